@@ -31,7 +31,8 @@ def percentages(title: str, curves: Sequence[Curve], ticks: Sequence[tuple[float
     axes = figure.subplots()
     for curve in curves:
         [line] = axes.plot(curve.xs, curve.ys, label=curve.name)
-        xs, ys = [x for x, _ in curve.points], [y for _, y in curve.points]
+        xs = [x for x, _ in curve.points]
+        ys = [y for _, y in curve.points]
         axes.plot(xs, ys, "o", color=line.get_color(), markerfacecolor="white", markersize=5, clip_on=False)
     axes.set(xscale="log", xlabel=xlabel, ylim=(0, 102))
     axes.set_xticks([value for value, _ in ticks], [label for _, label in ticks])

@@ -63,7 +63,8 @@ def median_interval(values: Sequence[float]) -> tuple[float, float, float]:
     ordered = sorted(values)
     count = len(ordered)
     half = 1.96 * count**0.5 / 2
-    low, high = int(count / 2 - half), int(count / 2 + half)
+    low = int(count / 2 - half)
+    high = int(count / 2 + half)
     return statistics.median(ordered), ordered[max(0, low)], ordered[min(count - 1, high)]
 
 

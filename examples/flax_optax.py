@@ -33,7 +33,8 @@ def train_step(params, state, learning_rate, beta2, inputs, targets):
 
 held_out = make_batch(np.random.default_rng(0))
 learner, params = atoll.jax.join(model.init(jax.random.key(0), held_out[0]), steps=1000)
-state, random = optax.scale_by_adam().init(params), np.random.default_rng(learner.data_seed)
+state = optax.scale_by_adam().init(params)
+random = np.random.default_rng(learner.data_seed)
 while learner.running:
     inputs, targets = make_batch(random)
     # The schedule follows the run, not this learner's steps. The translation is neutral without --recipe-batch-tokens.

@@ -65,7 +65,8 @@ class SimAgent:
     def __init__(
         self, world: Environment, syncer: SimSyncer, spec: LearnerSpec, past: AgentHistory | None = None
     ) -> None:
-        self._world, self._syncer = world, syncer
+        self._world = world
+        self._syncer = syncer
         self.spec = spec
         self.core = Agent(name_wait_ns=NAME_WAIT_NS, past=past)
         self._chance = random.Random(f"agent/{world.seed}/{spec.name}/{len(world.processes)}")
@@ -76,7 +77,8 @@ class SimAgent:
         self.up = Line(world.clock, spec.latency_ns)
         self.down = Line(world.clock, spec.latency_ns)
         self.bulk = Bulk(world.clock, self._bulk_moved)
-        self.up_rate, self.down_rate = Rate(spec.up_bytes_per_s), Rate(spec.down_bytes_per_s)
+        self.up_rate = Rate(spec.up_bytes_per_s)
+        self.down_rate = Rate(spec.down_bytes_per_s)
         self.uploads: dict[int, Any] = {}
         """Upload buffers: the captured contribution of each fragment."""
         self.spares: dict[int, Any] = {}
@@ -186,10 +188,14 @@ class SimAgent:
     def heir(self, past: AgentHistory) -> SimAgent:
         """Start the next agent of the same session, with the shared memory that this one left."""
         agent = SimAgent(self._world, self._syncer, self.spec, past)
-        agent.session, agent.learner = self.session, self.learner
-        agent.uploads, agent.spares, agent.inboxes = self.uploads, self.spares, self.inboxes
+        agent.session = self.session
+        agent.learner = self.learner
+        agent.uploads = self.uploads
+        agent.spares = self.spares
+        agent.inboxes = self.inboxes
         agent.copies = self.copies
-        agent.up_rate, agent.down_rate = self.up_rate, self.down_rate
+        agent.up_rate = self.up_rate
+        agent.down_rate = self.down_rate
         self._world.replace_agent(self, agent, past)
         agent.start()
         return agent
@@ -246,7 +252,8 @@ class SimAgent:
         self.note_line()
 
     def _to_syncer(self, action: ToSyncer) -> None:
-        stream, message = self.stream, self._world.as_sent(self, action.message)
+        stream = self.stream
+        message = self._world.as_sent(self, action.message)
         if stream is not None:
             self.up.send(lambda: self._arrive(stream, message))
 
@@ -272,13 +279,15 @@ class SimAgent:
             self._feed(ConnectionLost("cut"))
             return
         stream = self._world.new_stream()
-        self.stream, self._welcomed = stream, False
+        self.stream = stream
+        self._welcomed = False
         hello = self._hello(generation)
         self.up.send(lambda: self._syncer.stream_opened(stream, self, hello))
 
     def _hello(self, generation: int) -> Hello:
         layout = self._world.layout
-        name, leaving = self.spec.name, self.core.leaving
+        name = self.spec.name
+        leaving = self.core.leaving
         return Hello(PROTOCOL_VERSION, "", name, generation, layout.fingerprint, layout.tensors(), resume_only=leaving)
 
     def receive(self, stream: int, message: SyncerMessage) -> None:
@@ -343,11 +352,16 @@ class SimAgent:
             self._syncer.feed(BulkProgress(self.session))
 
     def _start_upload(self, action: StartUpload) -> None:
-        session, clock, latency_ns = self.session, self._world.clock, self.spec.latency_ns
+        session = self.session
+        clock = self._world.clock
+        latency_ns = self.spec.latency_ns
         assert session is not None
         self._world.checkers.transfers.upload_begins(self, action)
-        began_ns, fragment, seq = clock.now_ns, action.fragment, action.seq
-        shard, key = self._syncer.shards[action.shard], ContributionId(session, fragment, seq)
+        began_ns = clock.now_ns
+        fragment = action.fragment
+        seq = action.seq
+        shard = self._syncer.shards[action.shard]
+        key = ContributionId(session, fragment, seq)
 
         def answer(result: str) -> None:
             if self._sending.get((action.shard, fragment, seq)) is not transfer:
@@ -386,7 +400,8 @@ class SimAgent:
 
     def _refill(self, action: Refill) -> None:
         assert self.learner is not None
-        fragment, spare = action.fragment, self.spares.pop(action.fragment)
+        fragment = action.fragment
+        spare = self.spares.pop(action.fragment)
         subtract = self.learner.body.subtract
         self.uploads[fragment] = subtract(fragment, spare, self.uploads[fragment]) if action.subtract_sent else spare
         self._world.clock.call_after(MS, lambda: self.feed(Refilled(fragment)))
@@ -412,13 +427,18 @@ class SimAgent:
 
     def _start_download(self, action: StartDownload) -> None:
         """Request a fragment from all shards, and again from those that returned an older version than others."""
-        clock, latency_ns, session = self._world.clock, self.spec.latency_ns, self.session
+        clock = self._world.clock
+        latency_ns = self.spec.latency_ns
+        session = self.session
         assert session is not None
-        fragment, inbox, shards = action.fragment, action.inbox, self._syncer.shards
+        fragment = action.fragment
+        inbox = action.inbox
+        shards = self._syncer.shards
         self._world.checkers.transfers.download_begins(self, fragment)
         found: dict[int, Published | None] = {}
 
-        rates, over = [self.down_rate, *self._world.site_rates(self.spec, up=False)], False
+        rates = [self.down_rate, *self._world.site_rates(self.spec, up=False)]
+        over = False
 
         def requested() -> None:
             if not over:

@@ -71,7 +71,8 @@ class Disk:
         file.synced = max(file.synced, count)
 
     def _answer(self, act: Callable[[], None], done: Callable[[bool], None]) -> None:
-        session, full = self._session, self.full
+        session = self._session
+        full = self.full
 
         def end() -> None:
             if session != self._session:

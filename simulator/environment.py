@@ -47,7 +47,9 @@ class Environment:
     """Least and greatest factor on the time of a merge, if there are several shards."""
 
     def __init__(self, seed: int, config: RunConfig, layout: Layout, sites: Sequence[Site]) -> None:
-        self.seed, self.config, self.layout = seed, config, layout
+        self.seed = seed
+        self.config = config
+        self.layout = layout
         self.fragment_bytes = list(self.layout.payload_sizes(self.config.payload))
         self.clock = Clock()
         self.sessions: list[Any] = []

@@ -85,14 +85,17 @@ class SimLearner:
         self.reader: SimReader = (
             before.reader if before else SimReader(world.dataset_rows, spec.rows, spec.batches_ahead)
         )
-        self.reader.private, self.reader.weight, self.reader.uneven = spec.private, spec.data_weight, spec.uneven
+        self.reader.private = spec.private
+        self.reader.weight = spec.data_weight
+        self.reader.uneven = spec.uneven
         executor = ActionExecutor(self._begin, Timers(), async_copies=spec.copy_ns > 0)
         self._core: LearnerCore
         if before is None:
             self._core = LearnerCore(self, world.config, world.layout, session, executor, self.reader)
         else:
             self._core = before._core
-            self._core.host, self._core.executor = self, executor
+            self._core.host = self
+            self._core.executor = executor
         self.machine = self._core.machine
         self._heir: SimLearner | None = None
         self.held: list[tuple[int, int]] = [(-1, -1)] * len(world.fragment_bytes)
@@ -166,7 +169,8 @@ class SimLearner:
         if self.machine.ended is not None and self.alive:
             self._end(self.machine.ended)
         if self._heir is not None:
-            heir, self._heir = self._heir, None
+            heir = self._heir
+            self._heir = None
             heir._busy = False
             heir._drain()
             heir._continue()
@@ -202,8 +206,12 @@ class SimLearner:
         self._world.checkers.sessions.succeeded(self.session)
         heir = self._heir = self.agent.learner = SimLearner(self._world, self.agent, self._core.session, self)
         self._world.sessions.append(heir)
-        heir.hung_until_ns, heir.slow, heir._terminated_ns = self.hung_until_ns, self.slow, self._terminated_ns
-        heir._queue, heir._busy, heir._yielding = self._queue, True, self._yielding
+        heir.hung_until_ns = self.hung_until_ns
+        heir.slow = self.slow
+        heir._terminated_ns = self._terminated_ns
+        heir._queue = self._queue
+        heir._busy = True
+        heir._yielding = self._yielding
 
     def _begin(self, action: ModelAction) -> PendingCopy:
         match action:
@@ -231,7 +239,8 @@ class SimLearner:
 
     def _copy(self, end: Callable[[], None]) -> PendingCopy:
         """Simulate a copy, which takes time only with an accelerator."""
-        clock, copy_ns = self._world.clock, self.agent.spec.copy_ns
+        clock = self._world.clock
+        copy_ns = self.agent.spec.copy_ns
         if not copy_ns:
             return PendingCopy(None, end)
         until_ns = clock.now_ns + int(self._chance.uniform(0.5, 1.5) * copy_ns)
@@ -279,7 +288,8 @@ class SimLearner:
             elif cause != self._cause:
                 self._record_wait(self._blocked_since_ns)
             if self._blocked_since_ns is None or cause != self._cause:
-                self._blocked_since_ns, self._cause = now_ns, cause
+                self._blocked_since_ns = now_ns
+                self._cause = cause
             return
         if self._blocked_since_ns is not None:
             self._record_wait(self._blocked_since_ns)
@@ -329,7 +339,8 @@ class SimLearner:
         self._shut_down()
         if not self.alive:
             return
-        tokens, decay = self.agent.spec.tokens, NO_DECAY
+        tokens = self.agent.spec.tokens
+        decay = NO_DECAY
         if self.machine.counts:
             self._world.checkers.steps(self)
             decay = self.body.step(tokens) or NO_DECAY

@@ -164,7 +164,8 @@ class Bulk:
     def release(self) -> None:
         self._holds -= 1
         if not self._holds:
-            held, self._paused = self._paused, []
+            held = self._paused
+            self._paused = []
             for transfer in held:
                 self._next(transfer)
 

@@ -14,8 +14,10 @@ class SimReader(Leases):
 
     def __init__(self, dataset_rows: int, batch_rows: int, ahead: int) -> None:
         super().__init__()
-        self.rows.dataset_rows, self.rows.first_rows = dataset_rows, 16 * batch_rows
-        self._batch_rows, self._ahead = batch_rows, ahead
+        self.rows.dataset_rows = dataset_rows
+        self.rows.first_rows = 16 * batch_rows
+        self._batch_rows = batch_rows
+        self._ahead = ahead
         self._held: deque[int] = deque()
 
     def next_batch(self) -> Sequence[int]:

@@ -95,13 +95,16 @@ class SimShard:
         self, world: Environment, syncer: Coordinator, number: int, *, merge_ns: int, link_ns: int | None
     ) -> None:
         """link_ns: latency to the syncer; None: same process."""
-        self._world, self._syncer = world, syncer
+        self._world = world
+        self._syncer = syncer
         self.number = number
         self.alive = True
-        self._merge_ns, self._merged_ns = merge_ns, 0
+        self._merge_ns = merge_ns
+        self._merged_ns = 0
         self._chance = random.Random(f"shard/{world.seed}/{number}")
         self._apart = link_ns is not None
-        self._down, self._up = Line(world.clock, link_ns or 0), Line(world.clock, link_ns or 0)
+        self._down = Line(world.clock, link_ns or 0)
+        self._up = Line(world.clock, link_ns or 0)
         self._session = self._session_at_syncer = 0
         """Its own session, and the one that the syncer addresses."""
         self._merger = world.make_merger(world)
@@ -156,7 +159,8 @@ class SimShard:
                 self._publish(action)
             case ExpectValues():
                 self._made.pop(action.fragment, None)
-                self._wanted[action.fragment], self._turns[action.fragment] = action, action.turn
+                self._wanted[action.fragment] = action
+                self._turns[action.fragment] = action.turn
             case DropValues():
                 self._made.pop(action.fragment, None)
                 self._wanted.pop(action.fragment, None)
@@ -220,11 +224,13 @@ class SimShard:
 
     def go_on(self) -> None:
         """Continue beside a restarted syncer."""
-        self.alive, self._session_at_syncer = True, self._session
+        self.alive = True
+        self._session_at_syncer = self._session
 
     def _return(self) -> None:
         self.alive = True
-        session, syncer = self._session, self._syncer
+        session = self._session
+        syncer = self._syncer
 
         def back() -> None:
             self._session_at_syncer = session
@@ -238,7 +244,8 @@ class SimShard:
         world = self._world
         payloads = [self._arrived[each.id] for each in action.inputs]
         assert self.published[action.fragment].version == action.base
-        state, announces = self.states[action.fragment], [self._expected[each.id].announce for each in action.inputs]
+        state = self.states[action.fragment]
+        announces = [self._expected[each.id].announce for each in action.inputs]
         made = self._made[action.fragment] = self._merger.merge(action, state, payloads, announces)
         coded_bytes = 0 if action.bits == PLAIN else world.wire_bytes(action.fragment, action.bits)
         chain = (*self.published[action.fragment].chain, (action.base, coded_bytes)) if coded_bytes else ()
@@ -267,10 +274,12 @@ class SimShard:
         return -(-size_bytes // len(self._syncer.shards))
 
     def _publish(self, action: Publish) -> None:
-        fragment, loaded = action.fragment, self._loaded.pop(action.fragment, None)
+        fragment = action.fragment
+        loaded = self._loaded.pop(action.fragment, None)
         state = self.states[fragment] = self._made.pop(fragment, loaded)
         made, chain = self._chains.pop(fragment, (None, ()))
-        payload, chain = self._merger.payload(state), chain if made == action.version else ()
+        payload = self._merger.payload(state)
+        chain = chain if made == action.version else ()
         self._wanted.pop(fragment, None)
         self.published[fragment] = Published(action.version, action.slot, dict(action.merged), payload, chain)
         self._world.checkers.values.served(fragment, self.published[fragment])
@@ -304,19 +313,27 @@ class SimShard:
     # ------------------------------------------------------------ checkpoints and values (R12, R39)
 
     def _save(self, action: Save) -> None:
-        states, session = self._made | self.states, self._session
+        states = self._made | self.states
+        session = self._session
         hashes = tuple(self._merger.hash(states[index]) for index in range(self._world.config.fragments))
 
         def stored(ok: bool) -> None:
             if session == self._session:
                 self._answer(Saved(action.name, hashes) if ok else SaveFailed(action.name, NO_SPACE, no_space=True))
 
-        file, disk = f"{action.name}/{self.number}", self._syncer.disk
+        file = f"{action.name}/{self.number}"
+        disk = self._syncer.disk
         self._later(SAVE_MERGES * self._merge_duration_ns(), lambda: disk.replace(file, (action.full, states), stored))
 
     def _load(self, action: Load) -> None:
-        self.states, self.published, self._made, self._loaded, self._wanted, self._chains = {}, {}, {}, {}, {}, {}
-        answer, merger = Loaded(action.turn), self._merger
+        self.states = {}
+        self.published = {}
+        self._made = {}
+        self._loaded = {}
+        self._wanted = {}
+        self._chains = {}
+        answer = Loaded(action.turn)
+        merger = self._merger
         for checkpoint in action.checkpoints:
             found = self._syncer.disk.safe(f"{checkpoint.name}/{self.number}")
             if not found:
@@ -336,7 +353,8 @@ class SimShard:
 
     def _values_arrived(self, key: ContributionId, payload: Any, admission: int, answer: Answer) -> bool:
         """Handle the values of a fragment; return False if the syncer's request for them has not arrived yet."""
-        fragment, wanted = key.fragment, self._wanted.get(key.fragment)
+        fragment = key.fragment
+        wanted = self._wanted.get(key.fragment)
         if self._turns.get(fragment, -1) < admission:
             return False
         if wanted is None or (wanted.session, wanted.turn) != (key.session, admission):

@@ -25,7 +25,9 @@ class SimStandbys:
     """Some standbys of one run. Each that takes over is replaced by a new one."""
 
     def __init__(self, world: Environment, syncer: SimSyncer, count: int) -> None:
-        self._clock, self._syncer, self._chance = world.clock, syncer, random.Random(f"standbys/{world.seed}")
+        self._clock = world.clock
+        self._syncer = syncer
+        self._chance = random.Random(f"standbys/{world.seed}")
         self.sign = Sign(1, released=False)
         self.takeovers = 0
         self._is_loading = False
@@ -35,7 +37,8 @@ class SimStandbys:
 
     def started(self) -> None:
         """Record that a syncer serves the run again."""
-        self.sign, self._is_loading = Sign(self.sign.term + (not self._is_loading), released=False), False
+        self.sign = Sign(self.sign.term + (not self._is_loading), released=False)
+        self._is_loading = False
 
     def offered(self) -> None:
         """Record that the syncer has paused. One that was deposed in its sleep releases only its own, older term."""
@@ -60,7 +63,9 @@ class SimStandbys:
         # Creating the next term's file fails if another standby was faster.
         if standby.takes_over and standby.sign.term == self.sign.term and self._syncer.snapshot().committed.model():
             assert not self._is_loading, "a standby deposes another one that is starting"
-            self.sign, self._is_loading, standby = Sign(self.sign.term + 1, released=False), True, Standby(QUIET_S)
+            self.sign = Sign(self.sign.term + 1, released=False)
+            self._is_loading = True
+            standby = Standby(QUIET_S)
             self.takeovers += 1
             self._syncer.replace(self._chance.choice(LOADING_NS))
         self._clock.call_after(S, partial(self._ask, standby))

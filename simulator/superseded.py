@@ -15,7 +15,10 @@ class Superseded:
 
     def __init__(self, clock: Clock, core: Syncer, streams: dict[int, Any], *, blocked: bool) -> None:
         """blocked: its messages already wait for a line."""
-        self._clock, self._core, self.streams, self._blocked = clock, core, streams, blocked
+        self._clock = clock
+        self._core = core
+        self.streams = streams
+        self._blocked = blocked
         self._timer = Timer(clock, lambda: self.feed(Wake()))
 
     def feed(self, event: SyncerEvent) -> None:
@@ -30,6 +33,8 @@ class Superseded:
 
     def exit(self) -> None:
         """End the process, which has noticed the other syncer."""
-        streams, self.streams, self._blocked = self.streams, {}, True
+        streams = self.streams
+        self.streams = {}
+        self._blocked = True
         for stream, peer in streams.items():
             peer.syncer_died(stream)

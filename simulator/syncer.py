@@ -136,7 +136,11 @@ class SimSyncer:
             self._world.clock.call_after(lingers_ns, old.exit)
         else:
             old.exit()
-        self.alive, self.streams, self._closing, self._held, self._flushing = False, {}, {}, None, False
+        self.alive = False
+        self.streams = {}
+        self._closing = {}
+        self._held = None
+        self._flushing = False
         self._term += 1
         self._commits.clear()
         for shard in self.shards:
@@ -179,11 +183,13 @@ class SimSyncer:
 
     def _restart(self) -> None:
         self.disk.sync_now("tape")
-        records, snapshot = self.disk.read("tape"), self.snapshot()
+        records = self.disk.read("tape")
+        snapshot = self.snapshot()
         if snapshot.record().phase == "over":  # a real syncer refuses to start
             self.over = True
             return
-        stored, known = set(map(id, records)), set(map(id, self.tape))
+        stored = set(map(id, records))
+        known = set(map(id, self.tape))
         # The commit of a new line was in progress, and now counts.
         self.tape[:] = [each for each in self.tape if id(each) in stored] + [r for r in records if id(r) not in known]
         if self.standbys:
@@ -340,7 +346,9 @@ class SimSyncer:
         """Store the lines so far, retrying while that fails. Then finish the commits, and release what waits."""
         if self._flushing or not (self._commits or self._held):
             return
-        self._flushing, commits, held = True, len(self._commits), len(self._held or ())
+        self._flushing = True
+        commits = len(self._commits)
+        held = len(self._held or ())
 
         def stored(ok: bool) -> None:
             if not ok:

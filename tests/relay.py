@@ -15,7 +15,8 @@ class Relay:
     """
 
     def __init__(self, port: int, host: str = "127.0.0.1", bytes_per_s: float = 0.0, *, keep: bool = False) -> None:
-        self._keep, self.seen = keep, bytearray()
+        self._keep = keep
+        self.seen = bytearray()
         self._bytes_per_s = bytes_per_s
         self._ways = threading.Lock(), threading.Lock()
         self._target = port

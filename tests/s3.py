@@ -36,7 +36,9 @@ def minio() -> str | None:
 def s3_server(folder: Path) -> Iterator[tuple[subprocess.Popen[bytes], dict[str, str]]]:
     """Yield the process, and the variables with which Atoll reaches BUCKET."""
     (folder / "runs").mkdir(parents=True)
-    address, user, password = f"127.0.0.1:{free_port()}", secrets.token_hex(8), secrets.token_hex(16)
+    address = f"127.0.0.1:{free_port()}"
+    user = secrets.token_hex(8)
+    password = secrets.token_hex(16)
     own = {"MINIO_ROOT_USER": user, "MINIO_ROOT_PASSWORD": password, "MINIO_BROWSER": "off", "MINIO_UPDATE": "off"}
 
     def is_ready() -> bool:
@@ -67,10 +69,13 @@ class FaultyProxy(ThreadingHTTPServer):
 
     def __init__(self, endpoint: str) -> None:
         super().__init__(("127.0.0.1", 0), _Relay)
-        self.target, self.url = endpoint.removeprefix("http://"), f"http://127.0.0.1:{self.server_address[1]}"
+        self.target = endpoint.removeprefix("http://")
+        self.url = f"http://127.0.0.1:{self.server_address[1]}"
         self.faults: Sequence[str] = ()
         """Keys of CODES, "stall" for `stall_s`, or "lost": the request succeeds, but gets no answer."""
-        self.share, self.stall_s, self.chance = 1.0, 600.0, random.Random(0)
+        self.share = 1.0
+        self.stall_s = 600.0
+        self.chance = random.Random(0)
         self.counts = Counter[str]()
         """Requests by kind, and faults."""
         threading.Thread(target=self.serve_forever, daemon=True).start()
@@ -84,7 +89,8 @@ class _Relay(BaseHTTPRequestHandler):
     server: FaultyProxy
 
     def relay(self) -> None:
-        proxy, body = self.server, self.rfile.read(int(self.headers.get("Content-Length", 0)))
+        proxy = self.server
+        body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
         faults = [each for each in proxy.faults if each != "409" or "If-None-Match" in self.headers]
         fault = proxy.chance.choice(faults) if faults and proxy.chance.random() < proxy.share else "sound"
         if "409" in faults and proxy.chance.random() < 5 * proxy.share:  # conditional writes are rare

@@ -98,7 +98,8 @@ def test_imports_between_groups_run_one_way(folder: str) -> None:
 
 def test_state_machines_are_pure() -> None:
     """Neither they nor their imports touch a clock, a file, a socket, a thread or a tensor; only sketches."""
-    reached, left = set[Path](), sorted(SOURCE.glob("*/machine/**/*.py"))
+    reached = set[Path]()
+    left = sorted(SOURCE.glob("*/machine/**/*.py"))
     assert len(left) > 30
     while left:
         path = left.pop()

@@ -23,7 +23,9 @@ import torch
 from blake3 import blake3
 from safetensors import SafetensorError, safe_open
 
-BLOCK, RANGE, CANCELLED = 65536, 1048576, 2.0**-20
+BLOCK = 65536
+RANGE = 1048576
+CANCELLED = 2.0**-20
 SPACINGS = {4: 0.25, 3: 0.5, 2: 0.95}
 TOLERANCE = 1e-3
 """Largest error of an orthogonalized band, as a share of its norm."""
@@ -52,27 +54,33 @@ def read_tensors(path):
 
 def whole(paths, key, trained, size):
     """Tensors of a fragment, and what is said of them, from the files of all shards: each names the values it has."""
-    found, head = {}, {}
+    found = {}
+    head = {}
     must(paths, "no file of", key)
     for path in paths:
         tensors, meta = read_tensors(path)
         head = json.loads(meta.get(key, "{}"))
         for name, tensor in tensors.items():
             low, high = {"sent": (0, trained), "delta": (0, trained), "buffers": (trained, size)}.get(name, (0, size))
-            into, at = found.setdefault(name, torch.zeros(high - low, dtype=tensor.dtype)), 0
+            into = found.setdefault(name, torch.zeros(high - low, dtype=tensor.dtype))
+            at = 0
             for a, b in head.get("values") or [(0, size)]:
                 a, b = max(a, low), max(a, low, min(b, high))
-                into[a - low : b - low], at = tensor[at : at + b - a], at + b - a
+                into[a - low : b - low] = tensor[at : at + b - a]
+                at = at + b - a
             must(at == len(tensor), f"{path}: {name} has {len(tensor)} values, not {at}")
     return found, head
 
 
 def cuts(sizes, trained):
     """Where the ranges of a fragment end: tensors in order, cut at RANGE values; buffers begin a new one."""
-    ends, start, at = [], 0, 0
+    ends = []
+    start = 0
+    at = 0
     for size in sizes:
         if at > start and (at + size - start > RANGE or at == trained):
-            ends, start = [*ends, at], at
+            ends = [*ends, at]
+            start = at
         while at + size - start > RANGE:
             start += RANGE
             ends.append(start)
@@ -82,11 +90,14 @@ def cuts(sizes, trained):
 
 def digest(parts, ends):
     """Of digests of ranges. parts: flat tensors that lie behind one another, each in its own type."""
-    found, at, start = b"", 0, 0
+    found = b""
+    at = 0
+    start = 0
     for part in parts:
         for end in [end for end in ends if at < end <= at + len(part)]:
             data = part[start - at : end - at].contiguous().view(torch.uint8).numpy()
-            found, start = found + blake3(data).digest(length=16), end
+            found = found + blake3(data).digest(length=16)
+            start = end
         at += len(part)
     return blake3(found).digest(length=16).hex()
 
@@ -104,7 +115,8 @@ def norm(x):
 
 def follow(shadow, theta, layout, trained, bits):
     """The values that learners hold after an update, before their rounding to the payload's format (section 10)."""
-    new, start = theta.clone(), 0
+    new = theta.clone()
+    start = 0
     for _, size, _ in layout if bits != 16 else ():
         quantized = size if size % RANGE >= 1024 else size - size % RANGE
         for first in range(start, min(start + quantized, trained), BLOCK):
@@ -136,26 +148,32 @@ def effective(weights):
 
 def rda(deltas, shares, clips, scale, least=0.0, anchor=None, claims=()):
     """Return the merged delta of one tensor, and the share of it that weight decay keeps."""
-    own, kept = [norm(d) for d in deltas], 1.0
+    own = [norm(d) for d in deltas]
+    kept = 1.0
     norms = [n * k for n, k in zip(own, clips)]
     factors = [s / n * k if n else 0.0 for s, n, k in zip(shares, norms, clips)]
     if any(claims):
         size = norm(anchor)
         decays = [min(claim, n / size) if size else 0.0 for claim, n in zip(claims, own)]
         kept = max(0.0, 1 - scale * math.fsum(s * (x * k) for s, x, k in zip(shares, decays, clips)))
-        deltas, factors = [*deltas, -anchor], [*factors, math.fsum(c * x for c, x in zip(factors, decays))]
+        deltas = [*deltas, -anchor]
+        factors = [*factors, math.fsum(c * x for c, x in zip(factors, decays))]
     d = weighted_sum(deltas, factors)
-    m, length = add(share * n for share, n in zip(shares, norms)), max(norm(d), least)
+    m = add(share * n for share, n in zip(shares, norms))
+    length = max(norm(d), least)
     return torch.zeros(len(d)) if length < CANCELLED or not m else (d * (m / length * scale)).float(), kept
 
 
 def merge(deltas, weights, layout, method, clips, scale=1.0, anchor=None, decays=()):
     """Return the merged delta of a fragment's parameters, and the share of each value that weight decay keeps."""
-    shares, parts, start = [w / add(weights) for w in weights], [], 0
+    shares = [w / add(weights) for w in weights]
+    parts = []
+    start = 0
     for index, (_, size, is_embedding) in enumerate(layout):
         if start == len(deltas[0]):  # the rest are buffers
             break
-        at, start = slice(start, start + size), start + size
+        at = slice(start, start + size)
+        start = start + size
         cut = [d[at] for d in deltas]
         if method == "orthogonalize":
             claims = [each[index] if each else 0.0 for each in decays]
@@ -197,7 +215,8 @@ def orthogonalized(band, weights, before, power, gate=True):
 
 def check_orthogonalized(run, line, plain, theta, momentum):
     """Return the kept delta of a merge, if it is `plain` with every band orthogonalized."""
-    p, folder = line["fragment"], run.dir / f"contributions/slot-{line['slot']:08d}"
+    p = line["fragment"]
+    folder = run.dir / f"contributions/slot-{line['slot']:08d}"
     files = sorted(folder.glob(f"orthogonalized-{line['version'][0]}.*"))
     kept = whole(files, "orthogonalized", run.trained[p], run.cuts[p][-1])[0]["delta"]
     for at in bands(run.run["layout"][p], run.run["matrices"][p], line["band_rows"]):
@@ -230,7 +249,9 @@ def nesterov(theta, momentum, delta, lr, mu):
 
 def read_tape(folder):
     """(heads, lines). The head of the newest file names those before it, and how many bytes of each count."""
-    heads, lines, last = [], [], sorted(folder.glob("*.jsonl"))[-1]
+    heads = []
+    lines = []
+    last = sorted(folder.glob("*.jsonl"))[-1]
     files = [*json.loads(last.read_text().split("\n")[0])["earlier"], [last.name, None]]
     for name, size in files:
         *whole, _ = (folder / name).read_bytes()[:size].decode().split("\n")  # the last one is empty, or torn
@@ -246,12 +267,14 @@ class Run:
         self.dir = Path(directory)
         self.heads, self.lines = read_tape(self.dir / "tape")
         must([x["i"] for x in self.lines] == list(range(len(self.lines))), "lines of the tape are missing")
-        self.run, self.set = self.lines[0], self.lines[0]["settings"]
+        self.run = self.lines[0]
+        self.set = self.lines[0]["settings"]
         must(
             self.run["kind"] == "runline" and self.heads[-1]["schema"] == 14,
             "the tape does not begin a run, in schema 14",
         )
-        self.P, self.s = self.set["fragments"], self.set["interval"] // self.set["fragments"]
+        self.P = self.set["fragments"]
+        self.s = self.set["interval"] // self.set["fragments"]
         self.trained = self.run["fragment_sizes"]
         self.payload = {"bf16": torch.bfloat16, "fp32": torch.float32}[self.set["payload"]]
         self.cuts = [cuts([n for _, n, _ in rows], t) for rows, t in zip(self.run["layout"], self.trained)]
@@ -283,14 +306,18 @@ class Run:
 
 def weigh(works, absent, batch):
     """(weights, scale) by section 4. A work is (steps, tokens, rounds, data weight, norm)."""
-    count, private, everyone = len(works), works[0][3], works + [work for work, _ in absent]
+    count = len(works)
+    private = works[0][3]
+    everyone = works + [work for work, _ in absent]
     weights = []
     for n, t, a, data, _ in everyone:
-        worth, fresh = batch / (t / n) if t / n > 100 * batch > 0 else 1.0, min(1.0, 6 / a)
+        worth = batch / (t / n) if t / n > 100 * batch > 0 else 1.0
+        fresh = min(1.0, 6 / a)
         weights.append((data or worth * (t / a)) * (fresh * fresh))
     spans = [work[2] for work in works] + [max(work[2], waited) for work, waited in absent]
     influences = weights if private else [(w / a) * (w / a) for w, a in zip(weights, spans)]
-    weights, scale = weights[:count], math.fsum(influences[:count]) / math.fsum(influences)
+    weights = weights[:count]
+    scale = math.fsum(influences[:count]) / math.fsum(influences)
     if not private:
         n, _, a, _, length = works[weights.index(max(weights))]
         steps, usual = (math.fsum(w * work[i] for w, work in zip(weights, works)) / math.fsum(weights) for i in (0, 4))
@@ -308,7 +335,11 @@ def schedule(method, learners, rounds):
 
 def redo_weights(run):
     """Check the weights and rates of every merge against the lines before it."""
-    state, ready, first, last, reached = {}, {}, {}, {}, 0
+    state = {}
+    ready = {}
+    first = {}
+    last = {}
+    reached = 0
     undone = set()
     batches = {0.0} | {x["batch_tokens"] for x in run.kind("fleetline")} | {run.set["batch_tokens"]}
     batches |= {dict(x["changes"]).get("batch_tokens") for x in run.tuned}
@@ -333,7 +364,9 @@ def redo_weights(run):
 
 def check_weights(run, line, ready, first, last):
     """first: the slot at which each session joined. last: slot and work of its newest merge into this fragment."""
-    slot, paper, works = line["slot"], run.set["weighting"] == "paper", {}
+    slot = line["slot"]
+    paper = run.set["weighting"] == "paper"
+    works = {}
 
     def rounds(k):
         return max(1.0, (slot - (last[k][0] if k in last else first[k])) / run.P)
@@ -351,7 +384,8 @@ def check_weights(run, line, ready, first, last):
     lr, mu = schedule(run.set["merge"], effective(weights), slot / run.P)
     weights = [w * m["clip"] * m["clip"] for w, m in zip(weights, line["merged"])]
     if line["backlog_weight"]:  # the tape lacks the tokens behind these weights, so only their share is checked
-        weights, scale = [m["weight"] for m in line["merged"]], min(1.0, line["scale"])
+        weights = [m["weight"] for m in line["merged"]]
+        scale = min(1.0, line["scale"])
         share = math.fsum(m["weight"] / m["clip"] ** 2 for m in line["merged"]) / line["backlog_weight"]
         close(share, scale, f"slot {slot}: share of the backlog")
     must(line["backlog_weight"] or not line["adopted"], f"slot {slot} adopts a model without an outage")
@@ -368,13 +402,15 @@ def grown(m, a, b):
 
 def redo_clips(run, line):
     """Check and return the factors of deltas that are too long (section 4)."""
-    sites, told = defaultdict(list), [m["clip"] for m in line["merged"]]
+    sites = defaultdict(list)
+    told = [m["clip"] for m in line["merged"]]
     for m in line["merged"]:
         sites[re.sub(".*@", "@", m["id"][0][0])].append(m)
     bounded = len(sites) >= 3 and (run.set["mode"], run.set["weighting"]) == ("decoupled", "auto")
     bounded = bounded and not line["merged"][0]["data_weight"]
     for site, m in ((site, m) for site, own in sites.items() for m in own):
-        others, expected = [own for other, own in sites.items() if other != site], 0.0
+        others = [own for other, own in sites.items() if other != site]
+        expected = 0.0
         for a, b in ((0.5, 0), (2, 0), (0, 0.5), (1, -0.5)) if bounded else ():
             usual = median_high(median_high(x["norm"] / grown(x, a, b) for x in own) for own in others)
             expected = max(expected, usual * grown(m, a, b))
@@ -399,8 +435,14 @@ class Fragment:
     """One fragment on its way from version 0 to the final model, through all terms."""
 
     def __init__(self, run, p, row):
-        self.run, self.p, self.trained, self.cuts = run, p, run.trained[p], run.cuts[p]
-        self.version, self.values, self.slot, self.lost = tuple(row[0]), Values(row[2]), 0, False
+        self.run = run
+        self.p = p
+        self.trained = run.trained[p]
+        self.cuts = run.cuts[p]
+        self.version = tuple(row[0])
+        self.values = Values(row[2])
+        self.slot = 0
+        self.lost = False
         self.momentum = None  # until a kept base shows what was loaded
         self.momenta = set(self.ranges(torch.zeros(self.cuts[-1])))
         self.sources = {tuple(x["source"]) for x in run.kind("recoveredline") if x["fragment"] == p}
@@ -416,13 +458,15 @@ class Fragment:
         return payload_digest(shadow, self.trained, torch.float32 if exact else self.run.payload, self.cuts)
 
     def become(self, version, values):
-        self.version, self.values = tuple(version), values
+        self.version = tuple(version)
+        self.values = values
         if self.version in self.sources:
             self.earlier[self.version] = values
 
     def return_to(self, source, row, where):
         """A recovery or a rollback: `row` continues with the values of version `source`."""
-        (version, _, told, exact, merges, _), source = row, tuple(source)
+        (version, _, told, exact, merges, _) = row
+        source = tuple(source)
         must(source in self.earlier, f"{where}: fragment {self.p} returns to version {source}, which it never had")
         same = tuple(version) == self.version and (source == self.version or self.values[:2] == (told, merges))
         must(
@@ -430,12 +474,14 @@ class Fragment:
         )
         old = self.earlier[source]
         if old.thetas:
-            n, payload = self.trained, torch.float32 if old.exact else self.run.payload
+            n = self.trained
+            payload = torch.float32 if old.exact else self.run.payload
             published = torch.cat((old.shadow[:n].to(payload).float(), old.shadow[n:]))
             old = Values(self.hash_of(old.shadow, exact), old.merges, (*old.thetas[:1], published), old.shadow, exact)
         must((told, merges) == old[:2], f"{where}: fragment {self.p} does not continue with version {source}")
         self.become(version, old)
-        self.momentum, self.lost = None, False
+        self.momentum = None
+        self.lost = False
 
     def check_theta(self, theta, where):
         if not self.values.thetas:
@@ -457,13 +503,19 @@ class Fragment:
         return kept["theta"], kept["momentum"], self.values.shadow if self.values.thetas else kept["theta"]
 
     def merge(self, line, seen):
-        run, slot, n, layout = self.run, line["slot"], self.trained, self.run.run["layout"][self.p]
-        ids, weights = [tuple(m["id"][0]) for m in line["merged"]], [m["weight"] for m in line["merged"]]
+        run = self.run
+        slot = line["slot"]
+        n = self.trained
+        layout = self.run.run["layout"][self.p]
+        ids = [tuple(m["id"][0]) for m in line["merged"]]
+        weights = [m["weight"] for m in line["merged"]]
         must(ids == sorted(set(ids)), f"slot {slot}: inputs are not in id order")
         theta, momentum, shadow = self.base(slot, line["version"][0])
         sent = [check_input(run, slot, self.p, m, self.version[1], seen) for m in line["merged"]]
-        deltas, anchor = [-flat for flat, _, _ in sent], shadow[:n].to(run.payload).float()
-        clips, decays = redo_clips(run, line), [decay for _, _, decay in sent]
+        deltas = [-flat for flat, _, _ in sent]
+        anchor = shadow[:n].to(run.payload).float()
+        clips = redo_clips(run, line)
+        decays = [decay for _, _, decay in sent]
         rule = "average" if line["adopted"] else run.set["merge"]
         delta, kept = merge(deltas, weights, layout, rule, clips, line["scale"], anchor, decays)
         if rule == "orthogonalize":
@@ -471,15 +523,18 @@ class Fragment:
         stepped, buf = nesterov(theta[:n] * kept, momentum[:n], delta, line["lr"], line["momentum"])
         buf = torch.zeros_like(buf) if line["adopted"] else buf
         buffers = weighted_sum([held for _, held, _ in sent], [w / add(weights) for w in weights]).float()
-        theta, self.momentum = torch.cat((stepped, buffers)), torch.cat((buf, momentum[n:]))
+        theta = torch.cat((stepped, buffers))
+        self.momentum = torch.cat((buf, momentum[n:]))
         shadow = follow(shadow, theta, layout, n, line["bits"])
-        redone, told = self.hash_of(shadow, line["exact"]), line["update_hash"]
+        redone = self.hash_of(shadow, line["exact"])
+        told = line["update_hash"]
         must(redone == told, f"slot {slot} fragment {self.p}: the merge gives {redone}, the tape says {told}")
         self.momenta.update(self.ranges(self.momentum))
         self.become(line["version"], Values(told, self.values.merges + 1, (theta,), shadow, line["exact"]))
 
     def check_order(self, line, term):
-        slot, made = line["slot"], (term, self.version[1] + 1) if line["merged"] else self.version
+        slot = line["slot"]
+        made = (term, self.version[1] + 1) if line["merged"] else self.version
         must(self.p == slot % self.run.P and slot > self.slot, f"slot {slot} is out of order")
         must(tuple(line["base"]) == self.version, f"slot {slot} starts from version {line['base']}, not {self.version}")
         must(tuple(line["version"]) == made, f"slot {slot} makes version {line['version']}, not {made}")
@@ -498,7 +553,8 @@ def check_join(head, term, fragments):
 
 def redo_recovery(line, fragment, merged, seen):
     """Contributions that are returned to their learners no longer count as merged."""
-    where, before = f"line {line['i']}", fragment.values.merges
+    where = f"line {line['i']}"
+    before = fragment.values.merges
     fragment.return_to(line["source"], line["continues"], where)
     must(before - fragment.values.merges == line["undone_merges"] >= 0, f"{where}: undone merges are not reported")
     for outcome in line["returned"]:
@@ -510,7 +566,10 @@ def redo_recovery(line, fragment, merged, seen):
 def redo_merges(run):
     """Every merge from version 0; returns merged tokens per session and fragment, and the number of merges."""
     redo_weights(run)
-    fragments, seen, merged, term = [], set(), defaultdict(int), 0
+    fragments = []
+    seen = set()
+    merged = defaultdict(int)
+    term = 0
     for line in sorted(run.heads + run.lines, key=lambda x: x["i"]):
         if line["kind"] == "headline":
             term = check_join(line, term, fragments)
@@ -555,7 +614,9 @@ def check_model(run, fragments):
 def check_input(run, slot, p, m, base_n, seen):
     path = run.dir / f"contributions/slot-{slot:08d}" / "{}-{}-{}.*".format(*m["id"][0], m["id"][2])
     tensors, head = whole(sorted(path.parent.glob(path.name)), "contribution", run.trained[p], run.cuts[p][-1])
-    sent, held, head = tensors["sent"], tensors.get("buffers", torch.zeros(0)), head["announce"]
+    sent = tensors["sent"]
+    held = tensors.get("buffers", torch.zeros(0))
+    head = head["announce"]
     same = sent.dtype == run.payload and digest((sent, held), run.cuts[p]) == m["hash"]
     must(same, f"{path}: bytes do not match the tape")
     told = {"fragment": p, "slot": slot, "seq": m["id"][2], "anchor": m["anchor"], "own_step": m["own_step"]}
@@ -564,7 +625,8 @@ def check_input(run, slot, p, m, base_n, seen):
     private = head.get("counters", {}).get("private") and run.set["weighting"] != "paper"
     must(m["data_weight"] == (head["counters"].get("data_weight") or 1 if private else 0), f"{path}: data weight")
     must(0 <= base_n - m["anchor"][1] <= run.set["stale_max"], f"{path}: anchor {m['anchor']} is stale")
-    key, flat = (*m["id"][0], m["id"][2]), sent.float()
+    key = (*m["id"][0], m["id"][2])
+    flat = sent.float()
     finite = bool(torch.isfinite(flat).all() and torch.isfinite(held).all())
     must(key not in seen and finite, f"{path}: merged twice or not finite")
     seen.add(key)
@@ -579,13 +641,26 @@ def length(run, settings):
 
 def check_pace(run):
     """Clocks from reports, quorums from clocks, waits from the tape (R2, R3, R5)."""
-    conf, locked = run.set, run.set["mode"] != "decoupled"
-    clock, steps, state, back, reached, quorum = {}, {}, {}, set(), 0, {}
-    lead_batch, tuned, progress, factor, covered = 0.0, dict(conf), 0.0, 1, 0
-    run_steps, stored = 0, {}  # a restarted syncer begins with the stored clocks
+    conf = run.set
+    locked = run.set["mode"] != "decoupled"
+    clock = {}
+    steps = {}
+    state = {}
+    back = set()
+    reached = 0
+    quorum = {}
+    lead_batch = 0.0
+    tuned = dict(conf)
+    progress = 0.0
+    factor = 1
+    covered = 0
+    # a restarted syncer begins with the stored clocks
+    run_steps = 0
+    stored = {}
     passed = {0: 0.0}  # this maps each quorum to the progress, in the run's unit
     for x in run.lines:
-        session, ready = tuple(x.get("session", ())), [k for k, v in state.items() if v == "ready"]
+        session = tuple(x.get("session", ()))
+        ready = [k for k, v in state.items() if v == "ready"]
         received = [session] if x.get("before") == "away" else list(clock) if x["kind"] == "clockjumpline" else []
         back |= set(received)
         left = length(run, tuned) // run.s - covered
@@ -593,29 +668,37 @@ def check_pace(run):
         if x["kind"] == "trafficline":
             factor = x["stretch"]
         elif x["kind"] == "resumedline":
-            clock, back = dict(stored), set()
+            clock = dict(stored)
+            back = set()
         elif x["kind"] == "grantline":
-            clock[session], stored[session], steps[session] = run_steps, run_steps, 0
+            clock[session] = run_steps
+            stored[session] = run_steps
+            steps[session] = 0
         elif x["kind"] == "memberline":
             must(state.get(session, "joining") == x["before"], f"line {x['i']}: {session} was {state.get(session)}")
             state[session] = x["state"]
         elif x["kind"] == "fleetline":
             lead_batch = x["batch_tokens"]
         elif x["kind"] == "settingsline" and not x["refused"]:
-            old, tuned = length(run, tuned), tuned | dict(x["changes"])
+            old = length(run, tuned)
+            tuned = tuned | dict(x["changes"])
             must(length(run, tuned) >= old, f"line {x['i']}: the run became shorter")
             if length(run, tuned) > old:
                 close(progress * old / length(run, tuned), x["progress"], f"line {x['i']}: progress")
                 progress = x["progress"]
         elif x["kind"] == "reopenedline":
             must(set(state.values()) <= {"ended"}, f"line {x['i']}: a session outlives the rollback")
-            reached, progress, done = x["slot"], x["progress"], x["progress"] * length(run, tuned)
+            reached = x["slot"]
+            progress = x["progress"]
+            done = x["progress"] * length(run, tuned)
             must(any(math.isclose(done, each) for each in passed.values()), f"the run never had progress {progress}")
             covered = round(done / run.s)
         elif x["kind"] == "reportline":
-            own, batch = x["steps"] and x["tokens"] / x["steps"], tuned["batch_tokens"] or lead_batch
+            own = x["steps"] and x["tokens"] / x["steps"]
+            batch = tuned["batch_tokens"] or lead_batch
             stride = min(1000, math.ceil(batch / own)) if own and batch >= 1.5 * own and not tuned["quorum"] else 1
-            new, steps[session] = x["steps"] // stride - steps[session] // stride, x["steps"]
+            new = x["steps"] // stride - steps[session] // stride
+            steps[session] = x["steps"]
             back = back | {session} if x["queued"] else back - {session}
             new = min(new, 0) if clock[session] == 0 < run_steps else new
             clock[session] = stored[session] = max(clock[session] + new, 0 if session in back else run_steps)
@@ -630,10 +713,12 @@ def check_pace(run):
             )
             least_steps = x["stretch"] * run.s if x["needed"] else 0  # nobody has trained for a slot without a quorum
             must(x["steps"] >= run_steps + least_steps, f"steps of slot {x['slot']}")
-            covered, run_steps = covered + (x["steps"] - run_steps) // run.s, x["steps"]
+            covered = covered + (x["steps"] - run_steps) // run.s
+            run_steps = x["steps"]
             by_steps = covered * run.s / length(run, tuned) if conf["steps"] else x["progress"]
             must(progress < 1 and progress - 1e-9 <= x["progress"] == by_steps, f"progress of slot {x['slot']}")
-            progress, passed[x["slot"]] = x["progress"], x["progress"] * length(run, tuned)
+            progress = x["progress"]
+            passed[x["slot"]] = x["progress"] * length(run, tuned)
             needed *= x["needed"] > 0  # a pause needs no quorum
             must((x["slot"], x["needed"], x["ready"]) == (reached + 1, needed, len(ready)), f"quorum of {x['slot']}")
             votes = sum(clock[k] >= run_steps and k not in back for k in ready)
@@ -646,7 +731,8 @@ def check_pace(run):
             window = conf["overlap"] * x["step_ns"] - x["quorum_wait_ns"] - x["sync_ns"]
             grace = max(0, min(conf["grace_factor"] * window, x["step_ns"] - 1))
             must(x["grace_ns"] == 0 or abs(grace - x["grace_ns"]) <= 4, f"grace of slot {x['slot']}: {x} {grace}")
-            reached, quorum[x["slot"]] = x["slot"], x
+            reached = x["slot"]
+            quorum[x["slot"]] = x
         elif x["kind"] == "closedline":
             must(x["ready"] == len(ready), f"slot {x['slot']}: {len(ready)} were ready")
             who = {tuple(session) for session, _, _ in x["participants"]}
@@ -664,7 +750,8 @@ def check_pace(run):
 
 def check_counts(run, merged):
     """Check the token counts of every session; return sessions without a step log, and steps that were not reported."""
-    unlogged, untold = [], {}
+    unlogged = []
+    untold = {}
     for (name, generation), end in run.ends.items():
         log = run.dir / f"steps/{name}-{generation}.jsonl"
         told = [x for x in run.kind("reportline") if x["session"] == [name, generation]] + [end]
@@ -683,10 +770,13 @@ def check_counts(run, merged):
 
 def check_log(log, told):
     """What the syncer was told after so many steps is the sum of the rows; returns how many rows came after that."""
-    rows, tokens, loss = [json.loads(x) for x in log.read_text().splitlines()], 0, 0.0
+    rows = [json.loads(x) for x in log.read_text().splitlines()]
+    tokens = 0
+    loss = 0.0
     must(max(told) <= len(rows), f"{log} has {len(rows)} steps, the syncer heard of {max(told)}")
     for n, row in enumerate(rows, 1):
-        tokens, loss = tokens + row["tokens"], loss + row["tokens"] * row["loss"]
+        tokens = tokens + row["tokens"]
+        loss = loss + row["tokens"] * row["loss"]
         x = told.get(n, {"tokens": tokens, "loss_sum": loss})
         same = tokens == x["tokens"] and math.isclose(loss, x["loss_sum"], rel_tol=1e-5)
         must(row["step"] == n and same, f"{log}: step {n} is not as told: {tokens} tokens, loss sum {loss}")
@@ -694,13 +784,16 @@ def check_log(log, told):
 
 
 def recount(run):
-    ends, sizes, out = run.ends.values(), run.run["fragment_sizes"], {}
+    ends = run.ends.values()
+    sizes = run.run["fragment_sizes"]
+    out = {}
     ledgers = {f: [sum(e[f][p] for e in ends) for p in range(run.P)] for f in ("merged", "overwritten", "lost")}
     ledgers |= {"computed": [sum(e["tokens"] for e in ends)] * run.P, "pending": [0] * run.P}
     out |= {"mode": run.set["mode"], "seed": run.set["seed"], "expected_learners": run.set["learners"]}
     out["learners"] = len({name for name, _ in run.ends})
     out["slots"] = max((x["slot"] for x in run.kind("closedline") if x["slot"] <= run.last), default=0)
-    out["steps"], out["work_ratio"] = max((x["steps"] for x in run.kind("quorumline")), default=0), None
+    out["steps"] = max((x["steps"] for x in run.kind("quorumline")), default=0)
+    out["work_ratio"] = None
     out["token_fragments"] = {f: sum(row) for f, row in ledgers.items()}
     out["tokens"] = {f: sum(z * n for z, n in zip(sizes, row)) / sum(sizes) for f, row in ledgers.items()}
     out["yield"] = sum(ledgers["merged"]) / sum(ledgers["computed"])
@@ -718,14 +811,19 @@ def recount(run):
 
 
 def participation(run):
-    state, closed, shares, by_fragment, by_name = {}, {}, [], defaultdict(list), defaultdict(list)
+    state = {}
+    closed = {}
+    shares = []
+    by_fragment = defaultdict(list)
+    by_name = defaultdict(list)
     for x in run.lines:
         if x["kind"] == "memberline":
             state[tuple(x["session"])] = x["state"]
         elif x["kind"] == "closedline":
             closed[x["slot"]] = (x["ready"], {n for (n, _), v in state.items() if v == "ready"})
         elif x["kind"] == "slotline" and x["slot"] in run.regular:
-            (ready, names), who = closed.get(x["slot"], (0, set())), {m["id"][0][0] for m in x["merged"]}
+            (ready, names) = closed.get(x["slot"], (0, set()))
+            who = {m["id"][0][0] for m in x["merged"]}
             if ready:
                 shares.append(min(1.0, len(who) / ready))
                 by_fragment[x["fragment"]].append(shares[-1])
@@ -739,7 +837,11 @@ def participation(run):
 
 
 def train_loss_and_uptime(run, span_s):
-    last, rows, pace, spans, excluded = {}, [], {}, [], ()
+    last = {}
+    rows = []
+    pace = {}
+    spans = []
+    excluded = ()
     for x in (x for x in run.lines if x["kind"] in ("reportline", "sessionendline", "fleetline")):
         if x["kind"] == "fleetline":
             excluded = x["excluded"]
@@ -747,21 +849,27 @@ def train_loss_and_uptime(run, span_s):
         session = tuple(x["session"])
         steps, tokens, loss, at = last.get(session, (0, 0, 0.0, None))
         if x["kind"] == "reportline" and x["steps"] > steps and at is not None:
-            new, ns, (t, n) = x["steps"] - steps, x["now_ns"] - at, pace.get(session, (0, 0))
+            new = x["steps"] - steps
+            ns = x["now_ns"] - at
+            (t, n) = pace.get(session, (0, 0))
             ns = min(ns, max(run.set["liveness_timeout_ns"], 4 * new * t // n)) if n else ns
             pace[session] = (t + ns, n + new)
             spans.append((x["now_ns"] - ns, x["now_ns"]))
         rows += [] if session[0] in excluded else [(x["tokens"] - tokens, x["loss_sum"] - loss)]
         newer = x["kind"] == "reportline" and (at is None or x["steps"] > steps)
         last[session] = (x["steps"], x["tokens"], x["loss_sum"], x["now_ns"] if newer else at)
-    total, wanted = 0.0, 0.1 * sum(t for t, _ in rows)
+    total = 0.0
+    wanted = 0.1 * sum(t for t, _ in rows)
     left = wanted
     for tokens, loss in reversed([r for r in rows if r[0] > 0]):
         part = min(1.0, max(0.0, left / tokens))
-        total, left = total + part * loss, left - part * tokens
-    stepping, end = 0, -math.inf
+        total = total + part * loss
+        left = left - part * tokens
+    stepping = 0
+    end = -math.inf
     for start, stop in sorted(spans):
-        stepping, end = stepping + max(0, stop - max(start, end)), max(end, stop)
+        stepping = stepping + max(0, stop - max(start, end))
+        end = max(end, stop)
     return total / wanted, stepping / 1e9 / span_s
 
 
@@ -771,7 +879,8 @@ def merge_uptime(run):
     if not marks:
         return 0.0
     stop = max(next(x["now_ns"] for x in run.since_reopened() if x.get("phase") == "draining"), marks[-1])
-    limit, points = 10 * (marks[-1] - start) / len(marks), [start, *marks, stop]
+    limit = 10 * (marks[-1] - start) / len(marks)
+    points = [start, *marks, stop]
     return 1 - sum(b - a for a, b in zip(points, points[1:]) if b - a > limit) / (stop - start)
 
 
@@ -812,16 +921,19 @@ def audit(directory):
     run = Run(directory)
     settings = tomllib.loads((run.dir / "run.toml").read_text())
     must(settings == run.set, "run.toml is not what the run began with, which is on the tape")
-    (merged, merges), slots = redo_merges(run), check_pace(run)
+    (merged, merges) = redo_merges(run)
+    slots = check_pace(run)
     unlogged, untold = check_counts(run, merged)
-    ours, summary = recount(run), json.loads((run.dir / "summary.json").read_text())
+    ours = recount(run)
+    summary = json.loads((run.dir / "summary.json").read_text())
     if (run.dir / "overview.msgpack").exists() and ours["train_loss"]:  # it keeps old losses in 1,024 sums
         must(math.isclose(ours.pop("train_loss"), summary["train_loss"], rel_tol=0.01), "train_loss")
     compare(ours, summary)
     known = "equal as far as it was logged" if unlogged else "all equal"
     print(f"audit: {known}: {merges} merges redone to the hash of model/, {slots} quorums, {len(run.ends)} sessions,")
     if recovered := run.kind("recoveredline"):
-        terms, undone = len({x["term"] for x in run.heads}), sum(x["undone_merges"] for x in recovered)
+        terms = len({x["term"] for x in run.heads})
+        undone = sum(x["undone_merges"] for x in recovered)
         print(f"audit: {terms} terms join, with {len(recovered)} recovered fragments and {undone} undone merges,")
     print(f"audit: yield {summary['yield']:.4f} and all other figures as in summary.json")
     if run.set["merge"] == "orthogonalize":

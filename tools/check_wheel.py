@@ -52,7 +52,8 @@ def check() -> None:
     for name in ("py.typed", "monitor/page/page.html"):
         assert files("atoll").joinpath(name).is_file(), f"the wheel lacks {name}"
     with tempfile.TemporaryDirectory() as folder:
-        run, atoll = Path(folder, "run"), Path(sys.executable).with_name("atoll")
+        run = Path(folder, "run")
+        atoll = Path(sys.executable).with_name("atoll")
         options = ["--run", run, "--learners", "2", "--listen", "127.0.0.1:0", "--quiet"]
         subprocess.run([atoll, "run", *options, Path(__file__).resolve(), "train"], check=True, timeout=300)
         np.testing.assert_allclose(load_file(run / "model/model.safetensors")["w"], 1, atol=0.2)

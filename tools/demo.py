@@ -23,7 +23,8 @@ from atoll.storage.tape.records import SlotLine
 
 ROOT = Path(__file__).resolve().parent.parent
 EXAMPLE = ROOT / "examples" / "language_model"
-LEARNERS, STEPS = 4, 600
+LEARNERS = 4
+STEPS = 600
 KILL_AT = 1 / 3
 """Progress of the run at which a learner is killed."""
 VICTIM = "l2"

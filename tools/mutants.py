@@ -146,7 +146,8 @@ class Hunt:
     """Runs mutants side by side and prints each as it finishes; the unchanged core runs aside, not behind them all."""
 
     def __init__(self, pool: ProcessPoolExecutor, aside: ProcessPoolExecutor) -> None:
-        self._pool, self._aside = pool, aside
+        self._pool = pool
+        self._aside = aside
         self._unchanged: dict[int, Future[Result]] = {}
         self.needed: dict[str, int] = {}
         """Worlds that it took to kill a mutant, by name."""
@@ -156,7 +157,8 @@ class Hunt:
         running = {self._pool.submit(hunt, mutant, seeds): mutant for mutant in mutants}
         left = []
         for future in as_completed(running):
-            mutant, result = running[future], future.result()
+            mutant = running[future]
+            result = future.result()
             tried = before + result.tried
             who = f"{mutant.name} [{' '.join(mutant.rules)}]:"
             if result.kind and self._fails_unchanged(result.seed):
@@ -226,7 +228,8 @@ def main() -> int:
         fresh = partial(ProcessPoolExecutor, mp_context=multiprocessing.get_context("spawn"), max_tasks_per_child=1)
         with fresh(args.jobs) as pool, fresh(1) as aside:
             hunts = Hunt(pool, aside)
-            first, end = args.seed + min(FIRST_SEEDS, args.seeds), args.seed + args.seeds
+            first = args.seed + min(FIRST_SEEDS, args.seeds)
+            end = args.seed + args.seeds
             hunts.test([mutant for mutant in mutants if mutant.test])
             others = [mutant for mutant in mutants if not mutant.test]
             left = hunts.round(others, range(args.seed, first), 0, last=first == end)

@@ -12,7 +12,8 @@ from atoll.syncer.machine.lifecycle.finish import PHASE
 from atoll.syncer.machine.slots.slot import SLOT
 
 PAGE = Path(__file__).parent.parent / "docs/internals/protocol.md"
-BEGIN, END = "<!-- pictures -->", "<!-- /pictures -->"
+BEGIN = "<!-- pictures -->"
+END = "<!-- /pictures -->"
 TABLES = (PHASE, MEMBER, SLOT, CONTRIBUTION, LEARNER)
 
 

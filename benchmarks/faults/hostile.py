@@ -54,7 +54,8 @@ from tests.launcher.looking import merges, pid_of
 from tests.ports import free_port
 from tests.waiting import wait_for
 
-CONNECTIONS, SLOTS = 1000, 60
+CONNECTIONS = 1000
+SLOTS = 60
 HELLO = bytes.fromhex("16030102000100")
 """The first bytes of a TLS handshake."""
 UPGRADE = (
@@ -71,7 +72,8 @@ class Attack:
     def __init__(self, run: Path) -> None:
         where = read_listening(run)
         assert where is not None
-        self._run, self._ports = run, (where.port, websocket_port(where.port))
+        self._run = run
+        self._ports = (where.port, websocket_port(where.port))
         self._access = access_to(str(run))
         self.revocations_s: list[float] = []
         self._merged = [line.merged[0].id for line in merges(run)]
@@ -163,7 +165,8 @@ class Attack:
 
     def revoked(self) -> None:
         """Keep a call open while its ticket is revoked, and then send large messages with that ticket: refused."""
-        token, ended = site_token("evil", new_token()), threading.Event()
+        token = site_token("evil", new_token())
+        ended = threading.Event()
         ticket = SiteTicket("evil", digest_of(token), False, 0.0, VALID)
         write_site_ticket(self._run, ticket)
         endpoint = self._endpoint(token)
@@ -230,7 +233,8 @@ def main() -> None:
     with running_job("--learners", 2, *where) as (run, process):
         wait_for(lambda: len(merges(run)) > SLOTS, "the first merges")
         syncer = psutil.Process(pid_of(run, "syncer"))
-        before, attack = figures(run, syncer), Attack(run)
+        before = figures(run, syncer)
+        attack = Attack(run)
         rss_mib = []
         for _ in range(10):
             time.sleep(6 * minutes)

@@ -27,7 +27,9 @@ from benchmarks.common import circumstances, write
 from benchmarks.faults.takeover import ATOLL, URL, Run
 from tests.launcher.looking import SCRIPT
 
-MERGES, SLOT_NS, LEARNERS = 1_300_000, 2 * 10**9, 4
+MERGES = 1_300_000
+SLOT_NS = 2 * 10**9
+LEARNERS = 4
 SEGMENT_BYTES = 128 * 1024
 
 
@@ -46,9 +48,13 @@ def age(run: Run, merges: int) -> int:
     """Append files to the tape of a paused run, and return its size."""
     tape = run.path / "tape"
     assert isinstance(tape, BucketPath)
-    past, term = past_of(tape, COUNT_MAX), newest_number(run.path)
-    files, number, saved = list(past.files), past.lines, past.standing.committed
-    now_ns, state = past.last_ns + merges * SLOT_NS, (saved.rows(), past.standing.record(), saved.checkpoints)
+    past = past_of(tape, COUNT_MAX)
+    term = newest_number(run.path)
+    files = list(past.files)
+    number = past.lines
+    saved = past.standing.committed
+    now_ns = past.last_ns + merges * SLOT_NS
+    state = (saved.rows(), past.standing.record(), saved.checkpoints)
 
     def add_file(lines: Iterator[records.Record], segment_bytes: int) -> bool:
         nonlocal number
@@ -79,7 +85,8 @@ def seconds(*words: object) -> float:
 
 def measure(run: Run) -> dict[str, float]:
     """Time each command on a paused run, and leave it paused."""
-    run.tape, term = TapeReader(run.path / "tape", first=-1), newest_number(run.path)
+    run.tape = TapeReader(run.path / "tape", first=-1)
+    term = newest_number(run.path)
     took_s = {"status": seconds("status", URL), "dashboard": seconds("dashboard", URL, "--save", run.folder / "page")}
     syncer = run.syncer(0)
     took_s["continue"] = run.wait(lambda: run.merges(term + 1))

@@ -63,7 +63,8 @@ def main() -> None:
     samples: Samples = defaultdict(list)
     with running_job("--learners", 4) as (run, process):
         wait_for(lambda: merges(run), "the first merges")
-        launcher, began_s = psutil.Process(process.pid), time.monotonic()
+        launcher = psutil.Process(process.pid)
+        began_s = time.monotonic()
         while (at := (time.monotonic() - began_s) / 3600) < hours:
             for name, value in look(run, launcher):
                 samples[name].append((at, value))

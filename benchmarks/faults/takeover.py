@@ -37,7 +37,8 @@ from tests.wan.runs import STAND_IN
 
 URL = f"{BUCKET}/first"
 ATOLL = (sys.executable, "-m", "atoll")
-POLL_S, PATIENCE_S = 0.25, 180.0
+POLL_S = 0.25
+PATIENCE_S = 180.0
 TAKEOVERS = 3
 FAULTY_SHARE = 0.01
 """Share of the requests to the bucket that fail or stall during chaos."""
@@ -47,10 +48,12 @@ class Run:
     """The processes of a run in a new bucket, and its tape so far."""
 
     def __init__(self, stack: ExitStack, host: str) -> None:
-        self._stack, self.folder = stack, Path(stack.enter_context(tempfile.TemporaryDirectory()))
+        self._stack = stack
+        self.folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
         _, environ = stack.enter_context(s3_server(self.folder / "s3"))
         os.environ.update(environ, XDG_STATE_HOME=str(self.folder / "state"))
-        self.path, self.lines = location_of(URL), list[Record]()
+        self.path = location_of(URL)
+        self.lines = list[Record]()
         self.proxy = stack.enter_context(FaultyProxy(environ["AWS_ENDPOINT"]))
         self.addresses = [f"{host}:{free_port()}" for _ in range(TAKEOVERS + 1)]
         self.tape = TapeReader(self.path / "tape")
@@ -100,7 +103,8 @@ class Run:
 
 def on_links(stack: ExitStack, sites: list[str]) -> dict[str, Any]:
     """Run in the hub's namespace. sites: those of the learners."""
-    run, took_s = Run(stack, HUB), []
+    run = Run(stack, HUB)
+    took_s = []
     syncer = run.syncer(0, "--address", ",".join(run.addresses), "--steps", "1000000", "--min-ready", str(len(sites)))
     run.wait((run.path / "listening.json").exists)
     ticket = (run.path / "ticket").read_bytes().decode()
@@ -118,7 +122,8 @@ def on_links(stack: ExitStack, sites: list[str]) -> dict[str, Any]:
 
 def in_chaos(stack: ExitStack, minutes: float) -> dict[str, Any]:
     """The launcher's syncer is frozen until a standby has the run, and gets it back when that one is destroyed."""
-    run, took_s = Run(stack, "127.0.0.1"), []
+    run = Run(stack, "127.0.0.1")
+    took_s = []
     words = "--run", URL, "--listen", run.addresses[0], "--address", ",".join(run.addresses), "--keep-contributions"
     launcher = run.start(
         *ATOLL,
@@ -135,11 +140,14 @@ def in_chaos(stack: ExitStack, minutes: float) -> dict[str, Any]:
         AWS_ENDPOINT=run.proxy.url,
     )
     run.wait(lambda: run.merges(1) >= 8)
-    run.proxy.share, run.proxy.stall_s, run.proxy.faults = FAULTY_SHARE, 6.0, ("stall", "403", "409", "503", "lost")
+    run.proxy.share = FAULTY_SHARE
+    run.proxy.stall_s = 6.0
+    run.proxy.faults = ("stall", "403", "409", "503", "lost")
     chaos = run.start(*ATOLL, "chaos", URL, "--rate", "300/h", "--last", f"{minutes:g}m")
     for number in range(1, TAKEOVERS + 1):
         time.sleep(60 * minutes / (TAKEOVERS + 3))
-        standby, frozen = run.syncer(number, "--standby"), pid_of(local_folder(run.path), "syncer")
+        standby = run.syncer(number, "--standby")
+        frozen = pid_of(local_folder(run.path), "syncer")
         term = newest_number(run.path)
         os.kill(frozen, signal.SIGSTOP)
         took_s.append(run.wait(lambda term=term: run.merges(term + 1)))  # type: ignore[misc]

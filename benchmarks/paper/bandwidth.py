@@ -123,7 +123,8 @@ def _published(cells: list[bandwidth_table.Cell]) -> Iterator[str]:
 
 
 def _picture(cells: list[bandwidth_table.Cell]) -> Figure:
-    curves, network = [], sim.Network(parameters=1e10, layers=48, step_s=0.8)
+    curves = []
+    network = sim.Network(parameters=1e10, layers=48, step_s=0.8)
     for name, method in sim.methods(network.layers).items():
         shares = 100 * sim.utilisation(network, method, sim.GRID)
         points = [(cell.published, 100 * cell.share) for cell in cells if (cell.model, cell.method) == ("10B", name)]

@@ -71,7 +71,8 @@ def methods(layers: int) -> dict[str, Method]:
 
 def utilisation(network: Network, method: Method, gbit_per_s: Array) -> Array:
     """Return the long-run share of time spent computing, for each link rate."""
-    layers, rates = network.layers, np.asarray(gbit_per_s, float) * 1e9
+    layers = network.layers
+    rates = np.asarray(gbit_per_s, float) * 1e9
     pass_s = network.step_s * FORWARD / layers, network.step_s * (1 - FORWARD) / layers
     layer_s = network.parameters * method.bits / layers / rates
     schedule = _send_schedule(layers, method)

@@ -29,7 +29,8 @@ class Cell:
 def cells() -> list[Cell]:
     """The whole published table."""
     published = table("bandwidth")
-    shares, found = published["compute_utilisation"], []
+    shares = published["compute_utilisation"]
+    found = []
     for model, row in published["models"].items():
         network = Network(parameters=float(model.rstrip("B")) * 1e9, layers=row["layers"], step_s=row["step_s"])
         for name, method in methods(network.layers).items():

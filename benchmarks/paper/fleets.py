@@ -48,7 +48,8 @@ def _change(runs: Sequence[Outcome], base: Sequence[Outcome]) -> str:
 
 def scavenging(results: Results, seeds: int) -> Iterator[str]:
     """Yield a table for four learners that are joined by borrowed ones for half of the tokens."""
-    paper, ours = table("goodput")["scavenging"], results.of_seeds([_divided(each, 4) for each in SCAVENGING], seeds)
+    paper = table("goodput")["scavenging"]
+    ours = results.of_seeds([_divided(each, 4) for each in SCAVENGING], seeds)
     elastic = PRETRAINING._replace(fleet=SCAVENGING[-1], batch=1 / 4, batches=PRETRAINING.steps)
     parallel = results.of_seeds([PRETRAINING, elastic], seeds)
     losses = (spread([one.loss for one in runs[0]], ".3f") for runs in (ours, parallel))
@@ -71,9 +72,11 @@ def unequal(results: Results, seeds: int) -> Iterator[str]:
     yield f"Unequal hardware: {FLEETS['unequal'][0]}.\n"
     yield "| Run | Time in steps | Goodput | Paper | Loss | Loss vs. waiting | Paper's score |\n" + "|---" * 7 + "|"
     for (title, _, name), runs in zip(UNEQUAL, rows, strict=True):
-        time, goodput = fmean(one.time for one in runs), fmean(one.steps / speed / one.time for one in runs)
+        time = fmean(one.time for one in runs)
+        goodput = fmean(one.steps / speed / one.time for one in runs)
         losses = spread([one.loss for one in runs], ".3f"), "" if runs is rows[0] else _change(runs, rows[0])
-        published, score = (f"{paper['goodput'][name]}%", str(paper["score"][name]))
+        published = f"{paper['goodput'][name]}%"
+        score = str(paper["score"][name])
         yield f"| {' | '.join((title, f'{time:.0f}', f'{goodput:.0%}', published, *losses, score))} |"
     yield ""
 

@@ -130,7 +130,8 @@ def _candidates(row: Row, options: Options, results: Results) -> list[Job]:
 
 def _jobs(row: Row, options: Options, results: Results, *, translated: bool) -> tuple[Job, Job]:
     """Return the baseline's job and Atoll's. A run with kills lasts longer, so that it computes as many tokens."""
-    baseline, stored = _tried(row.recipe, results, row.batch)[0], results.stored
+    baseline = _tried(row.recipe, results, row.batch)[0]
+    stored = results.stored
     if row.against is not None:
         baseline = _candidates(row._replace(settings=row.against), options, results)[0]._replace(translated=translated)
     ours = min(_candidates(row, options, results), key=lambda job: stored[job].loss if job in stored else inf)
@@ -140,7 +141,8 @@ def _jobs(row: Row, options: Options, results: Results, *, translated: bool) -> 
 
 def _gaps(row: Row, options: Options, results: Results, *, translated: bool) -> list[float]:
     """Return the gap of each stored seed."""
-    jobs, stored = _jobs(row, options, results, translated=translated), results.stored
+    jobs = _jobs(row, options, results, translated=translated)
+    stored = results.stored
     pairs = takewhile(set(stored).issuperset, ([job._replace(seed=seed) for job in jobs] for seed in count()))
     return [stored[ours].loss / stored[baseline].loss - 1 for baseline, ours in pairs]
 
@@ -177,7 +179,8 @@ def draw(options: Options, results: Results, path: Path) -> None:
         charts.Curve("data-parallel", sizes, [0] * len(sizes)),
         _curve("Atoll, unchanged recipe", options, results, translated=False),
     ]
-    title, ticks = "Held-out loss above data-parallel training, a dot per seed", [(n, str(n)) for n in sizes]
+    title = "Held-out loss above data-parallel training, a dot per seed"
+    ticks = [(n, str(n)) for n in sizes]
     figure = charts.percentages(title, curves, ticks, "learners")
     figure.axes[0].autoscale(axis="y")
     figure.axes[0].yaxis.set_major_formatter("{x:g}%")

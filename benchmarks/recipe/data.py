@@ -93,7 +93,8 @@ def share_of(corpus: Corpus, *, learner_index: int, learners: int) -> np.ndarray
 
 def check_corpus(corpus: Corpus, *, learners: int, length: int) -> None:
     """Raise DataError if a learner would get less than 8 windows, or the held-out part has less than one."""
-    share, needed = len(corpus.train) // learners, WINDOWS_MIN * (length + 1)
+    share = len(corpus.train) // learners
+    needed = WINDOWS_MIN * (length + 1)
     if share < needed:
         raise DataError(
             f"data {corpus.name!r} has {len(corpus.train)} training bytes, {share} for each of {learners} "

@@ -60,7 +60,8 @@ def rotate(x_BNTD: Tensor) -> Tensor:
     _, _, length, size = x_BNTD.shape
     frequency = ROPE_BASE ** (-torch.arange(0, size, 2, device=x_BNTD.device, dtype=torch.float32) / size)
     angle_TE = torch.arange(length, device=x_BNTD.device, dtype=torch.float32)[:, None] * frequency
-    cos, sin = angle_TE.cos().to(x_BNTD.dtype), angle_TE.sin().to(x_BNTD.dtype)
+    cos = angle_TE.cos().to(x_BNTD.dtype)
+    sin = angle_TE.sin().to(x_BNTD.dtype)
     left, right = x_BNTD.chunk(2, dim=-1)
     return torch.cat([left * cos - right * sin, right * cos + left * sin], dim=-1)
 
@@ -82,7 +83,8 @@ class Attention(nn.Module):
             layer(x_BTC).unflatten(-1, (self.heads, -1)).transpose(1, 2) for layer in (self.query, self.key, self.value)
         )
         size = (query.shape[-1],)
-        query, key = rotate(F.rms_norm(query, size)), rotate(F.rms_norm(key, size))
+        query = rotate(F.rms_norm(query, size))
+        key = rotate(F.rms_norm(key, size))
         mixed_BNTD = F.scaled_dot_product_attention(query, key, value, is_causal=True)
         return self.out(mixed_BNTD.transpose(1, 2).flatten(2))
 

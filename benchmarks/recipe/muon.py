@@ -91,7 +91,8 @@ class OwnMuon(getattr(torch.optim, "Muon", torch.optim.Optimizer)):  # type: ign
 
     def _update(self, param: Tensor, grad: Tensor, group: dict[str, Any]) -> None:
         """Update one matrix [rows, columns]."""
-        momentum, state = group["momentum"], self.state[param]
+        momentum = group["momentum"]
+        state = self.state[param]
         if "momentum_buffer" not in state:
             state["momentum_buffer"] = torch.zeros_like(grad)
         mean = state["momentum_buffer"].lerp_(grad, 1 - momentum)
@@ -101,7 +102,8 @@ class OwnMuon(getattr(torch.optim, "Muon", torch.optim.Optimizer)):  # type: ign
         dtype = torch.float32 if full.device.type == "cpu" else torch.bfloat16
         orthogonalized = orthogonal(full.to(dtype), group["ns_coefficients"], group["ns_steps"], group["eps"])
         param.mul_(1 - group["lr"] * group["weight_decay"])
-        local, rate = local_of(param), group["lr"] * max(1.0, rows / columns) ** 0.5
+        local = local_of(param)
+        rate = group["lr"] * max(1.0, rows / columns) ** 0.5
         for region, local_region in regions_of("a matrix", param):
             local_region.of(local).add_(region.of(orthogonalized).to(param.dtype), alpha=-rate)
 

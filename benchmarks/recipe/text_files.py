@@ -50,7 +50,8 @@ class Texts:
         """Describe what was read and left out; empty if nothing was left out."""
         if not self._left_out:
             return ""
-        count, size = len(self.files), sum(len(content) for _, content in self.files)
+        count = len(self.files)
+        size = sum(len(content) for _, content in self.files)
         read = f"{count:,} text{'' if count == 1 else 's'}, {size:,} bytes in total"
         return f"read: {read}; left out: {self.left_out}"
 

@@ -34,7 +34,8 @@ from benchmarks.common import circumstances, write
 from benchmarks.speed.players import Watched
 
 FRAGMENTS = 24
-STEP_S, WARM_UP_S = 0.05, 10.0
+STEP_S = 0.05
+WARM_UP_S = 10.0
 """With shorter steps, their reports would take much of the time of both event loops."""
 
 
@@ -59,7 +60,8 @@ class Trainer:
 
 def cpu_s(process: psutil.Process) -> Counter[str]:
     """Return the CPU seconds so far. Threads of Python other than the event loop count as workers."""
-    times, found = process.cpu_times(), Counter[str]()
+    times = process.cpu_times()
+    found = Counter[str]()
     for thread in process.threads():
         if thread.id == process.pid:
             found["event_loop"] += thread.user_time + thread.system_time
@@ -84,11 +86,15 @@ def window(trainer: Trainer, run: Path, syncer: psutil.Process, duration_s: floa
     """Train, and return what agent and syncer carried meanwhile."""
     [agent] = [child for child in psutil.Process().children() if "atoll.agent" in " ".join(child.cmdline())]
     memory = SharedMemory(os.open(f"/proc/{agent.pid}/fd/{agent.cmdline()[-2]}", os.O_RDWR))
-    merges_before, bytes_before = len(merges(run)), memory.progress_bytes
-    agent_before_s, syncer_before_s = cpu_s(agent), cpu_s(syncer)
+    merges_before = len(merges(run))
+    bytes_before = memory.progress_bytes
+    agent_before_s = cpu_s(agent)
+    syncer_before_s = cpu_s(syncer)
     trainer.train(duration_s)
-    agent_s, syncer_s = cpu_s(agent) - agent_before_s, cpu_s(syncer) - syncer_before_s
-    moved_mb, lines = (memory.progress_bytes - bytes_before) / 1e6, merges(run)[merges_before:]
+    agent_s = cpu_s(agent) - agent_before_s
+    syncer_s = cpu_s(syncer) - syncer_before_s
+    moved_mb = (memory.progress_bytes - bytes_before) / 1e6
+    lines = merges(run)[merges_before:]
     memory.release()
     up_mb = sum(each.wire_bytes for line in lines for each in line.merged) / 1e6
     millions = len(lines) * trainer.fragment_values / 1e6

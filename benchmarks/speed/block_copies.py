@@ -25,7 +25,11 @@ from atoll.learner.ranks.regions import Block, Region
 from atoll.tensors.layout import TensorSpec, make_layout
 from benchmarks.common import circumstances, write
 
-FRAGMENTS, TENSORS, OWN_SHAPE, RANKS, STEP_S = 24, 240, (256, 2048), 8, 0.05
+FRAGMENTS = 24
+TENSORS = 240
+OWN_SHAPE = (256, 2048)
+RANKS = 8
+STEP_S = 0.05
 
 
 def step_ms(*, in_thread: bool) -> float:
@@ -38,7 +42,8 @@ def step_ms(*, in_thread: bool) -> float:
     rank._anchors = defaultdict(bytes)
     if not in_thread:
         rank._transfer = lambda move, *args, after=None: move(*args)
-    times_s, copies = [], list[PendingCopy]()
+    times_s = []
+    copies = list[PendingCopy]()
     for step in range(4 * FRAGMENTS):
         time.sleep(STEP_S)
         began_s = time.perf_counter()

@@ -72,7 +72,9 @@ def wait_for_checkpoint(run: Path, syncer: Watched) -> None:
 def measure(millions: int, folder: Path, *, like: bool) -> dict[str, Any]:
     with torch.device("meta"):
         model = LlamaForCausalLM(config_of(millions))
-    layout, run, to = make_layout(specs_of(model), FRAGMENTS), folder / "run", folder / "to"
+    layout = make_layout(specs_of(model), FRAGMENTS)
+    run = folder / "run"
+    to = folder / "to"
     figures: dict[str, Any] = {"values": layout.size}
     words = ["--steps", str(10**6), "--fragments", str(FRAGMENTS), "--interval", str(FRAGMENTS), "--bits", "16"]
     syncer = Watched(run, words)

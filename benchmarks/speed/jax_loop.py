@@ -9,7 +9,9 @@ import flax.linen as nn
 import jax
 import optax
 
-WIDTH, LAYERS, VOCABULARY = 128, 4, 257
+WIDTH = 128
+LAYERS = 4
+VOCABULARY = 257
 OPTIMIZER = optax.adamw(1e-3)
 
 

@@ -21,7 +21,8 @@ from atoll.tensors.layout import TensorSpec, make_layout
 from benchmarks.common import circumstances, write
 from benchmarks.speed.players import Watched, play
 
-LEARNERS, FRAGMENTS = 4, 24
+LEARNERS = 4
+FRAGMENTS = 24
 WIDTH = 4096
 
 
@@ -43,7 +44,8 @@ def measure(layout: Any, slots: int, folder: Path, options: list[str]) -> dict[s
         lines = [entry.record for entry in read_tape(Path(name) / "run" / "tape")]
     closed_s = players[0].closed_s
     answers_ms = sorted(each for player in players for each in player.answers_ms)
-    span_s, written = closed_s[-1] - closed_s[0], [size for at_s, size in syncer.written if at_s >= closed_s[0]]
+    span_s = closed_s[-1] - closed_s[0]
+    written = [size for at_s, size in syncer.written if at_s >= closed_s[0]]
     per_slot = 2 * LEARNERS * sum(layout.payload_sizes("bf16")) / FRAGMENTS
     merged_ns = [line.now_ns for line in lines if isinstance(line, SlotLine) and line.merged]
     first, *_, last = (each for each in syncer.cpu if closed_s[0] <= each[0] <= closed_s[-1])

@@ -38,7 +38,8 @@ from benchmarks.common import circumstances, write
 
 def layer(width: int) -> list[TensorSpec]:
     """Return the matrices of a layer with the proportions of Llama 3."""
-    hidden, shared = 7 * width // 2, width // 4
+    hidden = 7 * width // 2
+    shared = width // 4
     rows = {"q": width, "k": shared, "v": shared, "out": width, "gate": hidden, "up": hidden}
     shapes = {name: (count, width) for name, count in rows.items()} | {"down": (width, hidden)}
     return [TensorSpec(name, shape, "float32") for name, shape in shapes.items()]
@@ -48,7 +49,8 @@ def timed(work: Callable[[], Any], values: int, repeat: int) -> dict[str, float]
     """Medians of wall and CPU nanoseconds per value."""
     rows = []
     for _ in range(repeat):
-        cpu, wall = time.process_time_ns(), time.perf_counter_ns()
+        cpu = time.process_time_ns()
+        wall = time.perf_counter_ns()
         work()
         rows.append(((time.perf_counter_ns() - wall) / values, (time.process_time_ns() - cpu) / values))
     walls, cpus = zip(*rows, strict=True)
@@ -61,7 +63,8 @@ class Bench:
     def __init__(self, specs: list[TensorSpec], threads: int, rule: str) -> None:
         values = sum(spec.size for spec in specs)
         settings = {"run_id": "bench", "steps": 1, "fragments": 1, "interval": 1, "merge": rule, "update_ratio_gate": 0}
-        self.pool, self.values = ThreadPool(threads), values
+        self.pool = ThreadPool(threads)
+        self.values = values
         self.merger = Merger(RunConfig.from_dict(settings), make_layout(specs, 1), self.pool)
         self.decay = np.full(len(specs), 1e-3, np.float32).tobytes()
         self.grid = self.merger.grids[0]

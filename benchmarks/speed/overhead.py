@@ -35,7 +35,8 @@ from benchmarks.recipe.training import PRESETS, make_optimizer, train_step
 LEARNERS = 2
 GOALS = {"tiny": 0.97, "small": 0.98, "jax": 0.97}
 """Tokens per second of the joined loop over those of the bare one."""
-FRAGMENTS, INTERVAL = 8, 24
+FRAGMENTS = 8
+INTERVAL = 24
 EXAMPLE = ROOT / "examples" / "language_model" / "train.py"
 
 
@@ -74,7 +75,9 @@ class Loop:
 
     def window(self, seconds: float) -> dict[str, float]:
         """Train for so long; tokens per second, and what step() and the agent took of it."""
-        before, steps, started = self.costs(), 0, time.perf_counter()
+        before = self.costs()
+        steps = 0
+        started = time.perf_counter()
         while time.perf_counter() - started < seconds:
             if not self.step():
                 raise SystemExit("the run ended before the benchmark did")
@@ -156,7 +159,8 @@ def alternate(model: str, pairs: int, window_s: float) -> dict[str, Any]:
         run = Path(directory) / "run"
         syncer, address = start_syncer(run, steps=10**7)
         context = mp.get_context("spawn")
-        pipes, workers = [], []
+        pipes = []
+        workers = []
         for index in range(LEARNERS):
             ours, theirs = context.Pipe()
             process = context.Process(target=worker, args=(model, index, address, theirs))
@@ -165,7 +169,8 @@ def alternate(model: str, pairs: int, window_s: float) -> dict[str, Any]:
             workers.append(process)
         for pipe in pipes:
             assert pipe.recv() == "ready"
-        syncer_cpu, rows = 0.0, []
+        syncer_cpu = 0.0
+        rows = []
         for pair in range(pairs):
             row: dict[str, Any] = {}
             for kind in ("bare", "joined") if pair % 2 else ("joined", "bare"):

@@ -58,7 +58,8 @@ from atoll.tensors.ranges import grids
 
 TOKENS = 100
 """Per step."""
-BEAT_S, ASK_S = 0.4, 0.05
+BEAT_S = 0.4
+ASK_S = 0.05
 CLOSING_S = 0.2
 """Time for gRPC to report the end of the pools' streams, which it cannot do once the loop is closed."""
 
@@ -67,10 +68,14 @@ class Player:
     """One of them. payload: bytes that every contribution begins with; long enough for the largest fragment."""
 
     def __init__(self, name: str, ticket: str, layout: Layout, payload: memoryview, seals: dict[int, bytes]) -> None:
-        self.name, self.layout = name, layout
+        self.name = name
+        self.layout = layout
         self._access = access_to(ticket)
-        self._up, self._down, self._pings = ConnectionPool(), ConnectionPool(), ConnectionPool()
-        self._payload, self._seals = payload, seals
+        self._up = ConnectionPool()
+        self._down = ConnectionPool()
+        self._pings = ConnectionPool()
+        self._payload = payload
+        self._seals = seals
         self._outbox: asyncio.Queue[Any] = asyncio.Queue()
         self._anchors: dict[int, Version] = {}
         self._fetching = asyncio.Lock()
@@ -166,7 +171,8 @@ class Player:
 
         header = (await self._move(self._down, request, ready.size_bytes)).download
         assert header is not None
-        version, merged = header.version, header.merged
+        version = header.version
+        merged = header.merged
         self.merged += merged.seq == self._open.get(ready.fragment)
         self._anchors[ready.fragment] = max(version, self._anchors.get(ready.fragment, version))
         if len(self._anchors) == len(self._captured) and not self._steps:
@@ -188,9 +194,11 @@ class Player:
         fragment = self._config.fragment_of(slot)
         if fragment in self._open or self._sending:
             return
-        self._next_slot, self._seq = slot, self._seq + 1
+        self._next_slot = slot
+        self._seq = self._seq + 1
         self._steps += self._config.slot_steps
-        c_steps, self._captured[fragment] = self._steps - self._captured[fragment], self._steps
+        c_steps = self._steps - self._captured[fragment]
+        self._captured[fragment] = self._steps
         size = self.layout.fragments[fragment].payload_bytes(self._config.payload)
         self._open[fragment] = self._seq
         self._outbox.put_nowait(
@@ -233,7 +241,9 @@ class _Transfer:
     """Keeps only the last answer, and stops an upload that the syncer does not want now."""
 
     def __init__(self, request: Callable[[int, int], Request]) -> None:
-        self._request, self.answer, self.moved_bytes = request, Answer(), 0
+        self._request = request
+        self.answer = Answer()
+        self.moved_bytes = 0
 
     async def request(self, start: int, stop: int) -> Request:
         return self._request(start, stop)

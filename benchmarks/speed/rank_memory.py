@@ -28,7 +28,11 @@ import atoll
 from benchmarks.common import circumstances, write
 from benchmarks.speed.overhead import INTERVAL, start_syncer
 
-RANKS, WIDTH, STEPS, BARE_STEPS, STEP_S = 2, 2048, 72, 2, 0.3
+RANKS = 2
+WIDTH = 2048
+STEPS = 72
+BARE_STEPS = 2
+STEP_S = 0.3
 # The allocator would otherwise keep up to 3 GB of freed memory, more in one process than in another.
 os.environ["MALLOC_MMAP_THRESHOLD_"] = "1000000"
 MB = 1e6

@@ -29,7 +29,8 @@ from benchmarks.recipe.model import SwiGLU, build_model
 from benchmarks.recipe.training import PRESETS
 from benchmarks.speed.overhead import INTERVAL, start_syncer
 
-RANKS, MODEL_RANKS = 4, 2
+RANKS = 4
+MODEL_RANKS = 2
 
 
 class Loop:
@@ -70,11 +71,13 @@ def worker(model: str, rank: int, meet: str, address: str, pairs: int, steps: in
     """One rank: all windows, then what it found."""
     torch.set_num_threads(1)
     dist.init_process_group("gloo", store=dist.FileStore(meet, RANKS), rank=rank, world_size=RANKS)
-    joined, bare = Loop(model, rank, address), Loop(model, rank, None)
+    joined = Loop(model, rank, address)
+    bare = Loop(model, rank, None)
     assert joined.learner is not None
     for loop in (joined, bare):
         loop.window(2 * INTERVAL if loop is joined else 5)  # the first round samples all replicated blocks
-    before, rows = joined.learner.timings, []
+    before = joined.learner.timings
+    rows = []
     for pair in range(pairs):
         order = (bare, joined) if pair % 2 else (joined, bare)
         spent = {loop is joined: loop.window(steps) for loop in order}

@@ -35,7 +35,11 @@ from benchmarks.speed.rehearsal.__main__ import measure_costs, printed
 from benchmarks.speed.rehearsal.fleet import Costs
 
 EXAMPLE = ROOT / "examples/pretraining"
-INTERVAL, ROUNDS, KILL_AFTER_ROUNDS, SITES, STEP_S = 12, 5, 2, 2, 10
+INTERVAL = 12
+ROUNDS = 5
+KILL_AFTER_ROUNDS = 2
+SITES = 2
+STEP_S = 10
 RECIPE = f"""
 import time
 import recipes
@@ -95,7 +99,8 @@ def train(folder: Path) -> Usage:
     environ = os.environ | {"PYTHONPATH": os.pathsep.join([*sys.path, str(EXAMPLE), f"{sys.prefix}/titan", "."])}
     (folder / "wide.py").write_text(RECIPE)
     subprocess.run([sys.executable, EXAMPLE / "prepare.py"], cwd=folder, env=environ, check=True)
-    usage, running = Usage(), dict[str, psutil.Popen]()
+    usage = Usage()
+    running = dict[str, psutil.Popen]()
 
     def start(name: str, *words: object, **more: str) -> None:
         command = [sys.executable, "-m", "atoll", *map(str, words)]
@@ -139,9 +144,12 @@ def _merges(run: Path) -> list[SlotLine]:
 
 def rows(run: Path, usage: Usage, costs: Costs) -> Iterator[dict[str, object]]:
     """Yield each process beside the rehearsal's formulas, for the merges that this run has made."""
-    layout, config, merges = read_layout(run), RunConfig.from_dict(read_settings(run)), _merges(run)
+    layout = read_layout(run)
+    config = RunConfig.from_dict(read_settings(run))
+    merges = _merges(run)
     assert layout is not None
-    sizes, payloads = layout.fragment_sizes, layout.payload_sizes(config.payload)
+    sizes = layout.fragment_sizes
+    payloads = layout.payload_sizes(config.payload)
     moved = defaultdict[str, float](float)
     for line in merges:
         for each in line.merged:
@@ -173,7 +181,8 @@ def main() -> None:
     parser.add_argument("--folder", type=Path, help="Keep the run in this new folder.")
     with tempfile.TemporaryDirectory() as scratch:
         (folder := (parser.parse_args().folder or Path(scratch)).absolute()).mkdir(exist_ok=True)
-        usage, view = train(folder), fold_run(folder / "run")
+        usage = train(folder)
+        view = fold_run(folder / "run")
         if view.phase != "over":
             sys.exit(f"the run is {view.phase}; see its output above")
         costs = measure_costs()

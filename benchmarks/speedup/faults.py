@@ -23,7 +23,8 @@ class Fault:
     """One of FAULTS, or none if `kind` is empty."""
 
     def __init__(self, kind: str, seed: int) -> None:
-        self._kind, self._random = kind, torch.Generator().manual_seed(seed)
+        self._kind = kind
+        self._random = torch.Generator().manual_seed(seed)
         self._tokens = torch.randperm(256, generator=self._random)
         self.lr_factor = LR_FACTOR if kind == "rate" else 1
 

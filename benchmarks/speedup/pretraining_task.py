@@ -21,13 +21,18 @@ from benchmarks.recipe.training import CLIP, WEIGHT_DECAY, make_optimizer
 from benchmarks.speedup.tasks import Batch, Task
 
 DICTIONARY = Path("/usr/share/dictd/gcide.dict.dz")
-CONTEXT, HEAD_WIDTH, LAYERS = 32, 32, 2
-HELD_OUT_ROWS, PIECE_CHARACTERS = 4096, 5000
+CONTEXT = 32
+HEAD_WIDTH = 32
+LAYERS = 2
+HELD_OUT_ROWS = 4096
+PIECE_CHARACTERS = 5000
 MUON_LR_RATIO = 2.5
 """Muon's learning rate, relative to that of AdamW for the embeddings and the head."""
-RMS_EPS, ROPE_BASE = 1e-6, 1000
+RMS_EPS = 1e-6
+ROPE_BASE = 1000
 ANGLES = torch.arange(CONTEXT)[:, None] * ROPE_BASE ** (-torch.arange(0, HEAD_WIDTH, 2) / HEAD_WIDTH)
-COS, SIN = ANGLES.cos(), ANGLES.sin()
+COS = ANGLES.cos()
+SIN = ANGLES.sin()
 
 
 def _tokens(folder: Path, vocabulary: int) -> np.ndarray:
@@ -77,8 +82,10 @@ class Block(nn.Module):
 
     def __init__(self, width: int) -> None:
         super().__init__()
-        self.qkv, self.out = nn.Linear(width, 3 * width, bias=False), nn.Linear(width, width, bias=False)
-        self.up, self.down = nn.Linear(width, 4 * width, bias=False), nn.Linear(4 * width, width, bias=False)
+        self.qkv = nn.Linear(width, 3 * width, bias=False)
+        self.out = nn.Linear(width, width, bias=False)
+        self.up = nn.Linear(width, 4 * width, bias=False)
+        self.down = nn.Linear(4 * width, width, bias=False)
 
     def forward(self, x_BTC: Tensor) -> Tensor:
         x_BTC = x_BTC + self.out(_attend(*_heads(self.qkv(_normalized(x_BTC)))))
@@ -90,7 +97,8 @@ class Gpt(nn.Module):
 
     def __init__(self, width: int, vocabulary: int) -> None:
         super().__init__()
-        self.words, self.positions = nn.Embedding(vocabulary, width), nn.Embedding(CONTEXT, width)
+        self.words = nn.Embedding(vocabulary, width)
+        self.positions = nn.Embedding(CONTEXT, width)
         self.lm_head = nn.Linear(width, vocabulary, bias=False)
         self.blocks = nn.Sequential(*(Block(width) for _ in range(LAYERS)))
         _initialize(self, width)
@@ -104,9 +112,12 @@ class LlamaBlock(nn.Module):
 
     def __init__(self, width: int) -> None:
         super().__init__()
-        self.attention_norm, self.mlp_norm = nn.RMSNorm(width, RMS_EPS), nn.RMSNorm(width, RMS_EPS)
-        self.qkv, self.out = nn.Linear(width, 3 * width, bias=False), nn.Linear(width, width, bias=False)
-        self.gate, self.up = nn.Linear(width, 3 * width, bias=False), nn.Linear(width, 3 * width, bias=False)
+        self.attention_norm = nn.RMSNorm(width, RMS_EPS)
+        self.mlp_norm = nn.RMSNorm(width, RMS_EPS)
+        self.qkv = nn.Linear(width, 3 * width, bias=False)
+        self.out = nn.Linear(width, width, bias=False)
+        self.gate = nn.Linear(width, 3 * width, bias=False)
+        self.up = nn.Linear(width, 3 * width, bias=False)
         self.down = nn.Linear(3 * width, width, bias=False)
 
     def forward(self, x_BTC: Tensor) -> Tensor:
@@ -121,7 +132,8 @@ class Llama(nn.Module):
 
     def __init__(self, width: int, vocabulary: int) -> None:
         super().__init__()
-        self.words, self.lm_head = nn.Embedding(vocabulary, width), nn.Linear(width, vocabulary, bias=False)
+        self.words = nn.Embedding(vocabulary, width)
+        self.lm_head = nn.Linear(width, vocabulary, bias=False)
         self.blocks = nn.Sequential(*(LlamaBlock(width) for _ in range(LAYERS)))
         self.norm = nn.RMSNorm(width, RMS_EPS)
         _initialize(self, width)
@@ -134,7 +146,8 @@ class Llama(nn.Module):
 class Pretraining(Task):
     """rows: the total batch, which the learners divide."""
 
-    row_tokens, clip = CONTEXT, CLIP
+    row_tokens = CONTEXT
+    clip = CLIP
 
     def __init__(
         self,
@@ -147,12 +160,17 @@ class Pretraining(Task):
         inner: str = "adamw",
         decay: float = WEIGHT_DECAY,
     ) -> None:
-        self._model, self._decay = model, decay
-        self.rows, self._width, self._vocabulary, self._inner = rows, width, vocabulary, inner
+        self._model = model
+        self._decay = decay
+        self.rows = rows
+        self._width = width
+        self._vocabulary = vocabulary
+        self._inner = inner
         tokens = _tokens(folder, vocabulary)
         windows = tokens[: len(tokens) - len(tokens) % (CONTEXT + 1)].reshape(-1, CONTEXT + 1)
         shuffled = torch.tensor(np.random.default_rng(0).permutation(windows))
-        self._heldout, self._train = shuffled[:HELD_OUT_ROWS], shuffled[HELD_OUT_ROWS:]
+        self._heldout = shuffled[:HELD_OUT_ROWS]
+        self._train = shuffled[HELD_OUT_ROWS:]
 
     def build(self, seed: int) -> nn.Module:
         torch.manual_seed(seed)

@@ -19,7 +19,9 @@ GAPS: dict[str, tuple[float, tuple[float | None, ...]]] = {
 }
 """Parameters, and the gap with 2, 4 and 8 learners."""
 TOKENS_PER_PARAMETER = 20
-FLOOR, OF_SIZE, OF_TOKENS = 1.69, (406.4, 0.34), (410.7, 0.28)
+FLOOR = 1.69
+OF_SIZE = (406.4, 0.34)
+OF_TOKENS = (410.7, 0.28)
 
 
 def slope(parameters: float) -> float:

@@ -30,9 +30,14 @@ from benchmarks.speedup.trial import Machine, Outcome, Trial, data_parallel, dec
 from benchmarks.speedup.tuning_tasks import Guesses, Preferences, Prose
 
 RESULTS = ROOT / "benchmarks" / "speedup" / "results.jsonl"
-ONE, SLOW, THIN = Machine(), Machine(speed=0.25), Machine(thin=True)
-BORROWED, JITTERY, LAGGING = Machine(borrowed=True), Machine(jitter=0.1), Machine(jitter=0.1, speed=1 / 1.18)
-SITE_A, SITE_B = Machine(site=0), Machine(site=1)
+ONE = Machine()
+SLOW = Machine(speed=0.25)
+THIN = Machine(thin=True)
+BORROWED = Machine(borrowed=True)
+JITTERY = Machine(jitter=0.1)
+LAGGING = Machine(jitter=0.1, speed=1 / 1.18)
+SITE_A = Machine(site=0)
+SITE_B = Machine(site=1)
 FLEETS: dict[str, tuple[str, tuple[Machine, ...]]] = {
     "1": ("1 machine", (ONE,)),
     "2": ("2 equal", (ONE,) * 2),
@@ -160,7 +165,8 @@ def task_of(recipe: str, data: Path) -> Task:
 
 def train(job: Job, data: Path) -> Outcome:
     """Run one trial."""
-    task, settings = task_of(job.recipe, data), dict(map(setting_of, job.settings.split()))
+    task = task_of(job.recipe, data)
+    settings = dict(map(setting_of, job.settings.split()))
     if job.translated:
         settings["recipe_batch_tokens"] = task.rows * task.row_tokens
     machines = tuple(replace(machine, batch=machine.batch * job.batch) for machine in FLEETS[job.fleet][1])
@@ -196,7 +202,9 @@ class Results:
     """Stored outcomes by job. The newest line of a job counts. again: repeat the trials of Atoll."""
 
     def __init__(self, path: Path, data: Path, pool: Executor, *, again: bool) -> None:
-        self._path, self._data, self._pool = path, data, pool
+        self._path = path
+        self._data = data
+        self._pool = pool
         self._circumstances = {key: value for key, value in circumstances().items() if key in ("commit", "processor")}
         try:
             lines = map(json.loads, path.read_text().splitlines() if path.exists() else [])

@@ -34,7 +34,8 @@ def _divided(name: str, fleet: str) -> Job:
 
 
 def _variants(name: str) -> dict[str, Job]:
-    solo, four = _solo(name), _divided(name, "4")
+    solo = _solo(name)
+    four = _divided(name, "4")
     return {
         "4 learners, if the recipe accumulates 4 batches": four._replace(accumulation=4),
         "4 learners that can merge only every 24 steps": four._replace(settings="interval=24"),

@@ -28,7 +28,8 @@ from benchmarks.speedup.faults import FAULTS
 from benchmarks.speedup.results import FLEETS, PRIVATE, RECIPES, RESULTS, Job, Results, speedup, spread, stored_trials
 from benchmarks.speedup.trial import Machine, Outcome
 
-TUNED_RECIPE, TUNED_FLEET = "gpt", "4"
+TUNED_RECIPE = "gpt"
+TUNED_FLEET = "4"
 """Data-parallel is also reported at its own best rate for this recipe, and for this fleet in the default recipes."""
 LENGTHS = (1, 2, 4)
 """Solo lengths, as multiples of the recipe's steps. Longer ones are trained only if a fleet needs them."""
@@ -63,7 +64,8 @@ class Study:
     def __init__(self, name: str, options: Options, results: Results) -> None:
         self.recipe = RECIPES[name]
         self.fleets = options.fleets or self.recipe.fleets
-        self._options, self._results = options, results
+        self._options = options
+        self._results = results
         solo = Job(name, self.recipe.steps, self.recipe.lr)
         self.solo = results.tuned(solo) if self.recipe.by_speedup else solo
         sound = [fleet for fleet in self.fleets if fleet not in FAULTS]
@@ -121,7 +123,9 @@ class Study:
         }[self._head(fleet)](fleet)
 
     def _speedup_cells(self, fleet: str) -> Sequence[str]:
-        runs, ours, parallel = self.outcomes(self.atoll(fleet)), self._speedups(self.atoll(fleet)), self.parallel(fleet)
+        runs = self.outcomes(self.atoll(fleet))
+        ours = self._speedups(self.atoll(fleet))
+        parallel = self.parallel(fleet)
         over_one = spread(list(map(truediv, ours, self._speedups(self.atoll("1"))))) if "1" in self.fleets else ""
         tunes = self.solo.recipe == TUNED_RECIPE or (fleet == TUNED_FLEET and self.solo.recipe in Options.recipes)
         tuned = _capped(self._speedups(self._results.tuned(parallel))) if tunes else ""

@@ -25,7 +25,8 @@ from benchmarks.recipe.muon import ADAMW_SHARE
 from benchmarks.recipe.training import CLIP, PRESETS, WEIGHT_DECAY, make_optimizer, train_step
 
 EXAMPLE = Path(__file__).parents[2] / "examples" / "language_model"
-EVAL_BYTES, EVAL_ROWS = 65_536, 32
+EVAL_BYTES = 65_536
+EVAL_ROWS = 32
 FASHION_MNIST = Path("/usr/share/datasets/fashion-mnist")
 BANKING77 = "https://raw.githubusercontent.com/PolyAI-LDN/task-specific-datasets/master/banking_data/{}.csv"
 """Casanueva et al. 2020, CC BY 4.0."""
@@ -88,8 +89,11 @@ class Text(Task):
     def __init__(self, model: str, corpus: data.Corpus, inner: str = "adamw") -> None:
         if model not in PRESETS:
             raise ConfigError(f"model={model!r} is unknown; use one of {', '.join(PRESETS)}")
-        self._model, self._corpus, self._inner = model, corpus, inner
-        self.rows, self.row_tokens = PRESETS[model].batch, PRESETS[model].length
+        self._model = model
+        self._corpus = corpus
+        self._inner = inner
+        self.rows = PRESETS[model].batch
+        self.row_tokens = PRESETS[model].length
 
     def build(self, seed: int) -> nn.Module:
         return build_model(self._model, seed)
@@ -150,7 +154,8 @@ class Classification(Task):
     """Labeled rows in memory. Each site has half of the classes."""
 
     def __init__(self, train: Batch, heldout: Batch) -> None:
-        self._train, self._heldout = train, heldout
+        self._train = train
+        self._heldout = heldout
         self.classes = int(train[1].max()) + 1
 
     def _site_of(self, labels: Tensor) -> Tensor:
@@ -217,7 +222,8 @@ class Intents(Classification):
     clip = CLIP
 
     def __init__(self, folder: Path, *, lora: bool) -> None:
-        (train, train_labels), (test, test_labels) = _intents(folder, "train"), _intents(folder, "test")
+        (train, train_labels) = _intents(folder, "train")
+        (test, test_labels) = _intents(folder, "test")
         # Embeddings of words that never occur would take most of the optimizer's time.
         self._words, ids = torch.cat([train, test]).unique(return_inverse=True)
         self._lora = lora
@@ -228,7 +234,8 @@ class Intents(Classification):
 
         torch.manual_seed(seed)
         encoder = AutoModel.from_pretrained(ENCODER)
-        encoder.encoder.layer, encoder.pooler = encoder.encoder.layer[:2], None
+        encoder.encoder.layer = encoder.encoder.layer[:2]
+        encoder.pooler = None
         words = encoder.get_input_embeddings().weight[self._words].detach()
         encoder.set_input_embeddings(nn.Embedding.from_pretrained(words, freeze=False))
         if self._lora:
@@ -243,7 +250,8 @@ class _Pooled(nn.Module):
 
     def __init__(self, encoder: nn.Module, classes: int) -> None:
         super().__init__()
-        self.encoder, self.classifier = encoder, nn.Linear(encoder.config.hidden_size, classes)
+        self.encoder = encoder
+        self.classifier = nn.Linear(encoder.config.hidden_size, classes)
 
     def forward(self, ids_BT: Tensor) -> Tensor:
         mask_BT = ids_BT > 0
@@ -254,8 +262,12 @@ class _Pooled(nn.Module):
 class PretrainedText(Task):
     """Fine-tunes all of distilgpt2 on Python sources. Its other data are the questions of Banking77 in `folder`."""
 
-    rows, row_tokens, clip = 4, 32, CLIP
-    TRAIN_BYTES, HELDOUT_BYTES, PIECE_BYTES = 400_000, 20_000, 500
+    rows = 4
+    row_tokens = 32
+    clip = CLIP
+    TRAIN_BYTES = 400_000
+    HELDOUT_BYTES = 20_000
+    PIECE_BYTES = 500
 
     def __init__(self, corpus: data.Corpus, folder: Path) -> None:
         from transformers import AutoTokenizer
@@ -319,8 +331,12 @@ class Languages(Task):
     Every word has two possible successors, so the best loss is ln 2.
     """
 
-    rows, row_tokens, clip = 8, 15, CLIP
-    WORDS, SITE_ROWS, HELDOUT_ROWS = 30, 3200, 256
+    rows = 8
+    row_tokens = 15
+    clip = CLIP
+    WORDS = 30
+    SITE_ROWS = 3200
+    HELDOUT_ROWS = 256
 
     def __init__(self) -> None:
         self._random = torch.Generator().manual_seed(0)

@@ -43,8 +43,11 @@ MODEL = "distilbert/distilgpt2"
 LIGHTNING = (sys.executable, str(ROOT / "tests/scripts/unchanged.py"), "lightning")
 ATOLL = (sys.executable, "-m", "atoll", "run")
 LEARNERS = {"two": "2", "four": "4"}
-ROW_CHARACTERS, BATCH, HELD_OUT_ROWS = 64, 2, 200
-SITES_STEPS, KILLED_AT = 0.75, 0.3
+ROW_CHARACTERS = 64
+BATCH = 2
+HELD_OUT_ROWS = 200
+SITES_STEPS = 0.75
+KILLED_AT = 0.3
 """Length of `sites` as a share of the steps of `alone`, and its progress at the kill."""
 
 
@@ -61,7 +64,8 @@ class Tools:
 
 def rows_of(tool: str) -> tuple[list[dict[str, str]], list[dict[str, str]]]:
     """Return rows for training, and held-out rows from other files."""
-    files, found = sorted(Path(sysconfig.get_path("stdlib")).glob("*.py")), []
+    files = sorted(Path(sysconfig.get_path("stdlib")).glob("*.py"))
+    found = []
     for part in ([file for index, file in enumerate(files) if index % 8], files[::8]):
         text = " ".join(word for file in part for word in file.read_text().split())
         texts = [text[start : start + ROW_CHARACTERS] for start in range(0, len(text) - ROW_CHARACTERS, ROW_CHARACTERS)]
@@ -73,7 +77,8 @@ def rows_of(tool: str) -> tuple[list[dict[str, str]], list[dict[str, str]]]:
 def preference(text: str) -> dict[str, str]:
     """Prefer the real continuation to one with two words exchanged."""
     words = text.split()
-    prompt, rest = words[: len(words) // 2] or ["#"], words[len(words) // 2 :][:8]
+    prompt = words[: len(words) // 2] or ["#"]
+    rest = words[len(words) // 2 :][:8]
     wrong = [*rest[:-3], *rest[-2:-1], *rest[-3:-2], *rest[-1:]]
     return {"prompt": " ".join(prompt), "chosen": " " + " ".join(rest), "rejected": " " + " ".join(wrong)}
 
@@ -100,7 +105,8 @@ def environment() -> dict[str, str]:
 
 def at_two_sites(options: Tools, command: tuple[str, ...], folder: Path, log: Any) -> None:
     """Train beside the syncer and behind a home link, and kill the second site's command once."""
-    run, more = folder / "run", {"cwd": folder, "stdout": log, "stderr": log}
+    run = folder / "run"
+    more = {"cwd": folder, "stdout": log, "stderr": log}
     with links.network([links.LINKS["home"]]) as (hub, (home,)):
         words = ("--run", run, "--address", links.HUB, "--steps", int(SITES_STEPS * options.steps))
         first = hub.start(*ATOLL, *words, "--", *command, env=environment(), **more)
@@ -117,7 +123,8 @@ def at_two_sites(options: Tools, command: tuple[str, ...], folder: Path, log: An
 
 def trial(options: Tools, tool: str, way: str, seed: int) -> dict[str, Any]:
     with tempfile.TemporaryDirectory(prefix="atoll-tools-") as name, open(Path(name, "log"), "w+") as log:
-        command, began_s = command_of(options, tool, seed, folder := Path(name)), time.monotonic()
+        command = command_of(options, tool, seed, folder := Path(name))
+        began_s = time.monotonic()
         try:
             if way == "sites":
                 at_two_sites(options, command, folder, log)
@@ -127,7 +134,8 @@ def trial(options: Tools, tool: str, way: str, seed: int) -> dict[str, Any]:
         except (AssertionError, subprocess.CalledProcessError):
             print(Path(log.name).read_text()[-4000:], file=sys.stderr)
             raise
-        seconds, own = round(time.monotonic() - began_s, 1), "" if way == "alone" else "l1"
+        seconds = round(time.monotonic() - began_s, 1)
+        own = "" if way == "alone" else "l1"
         loss = lightning_loss(folder, own) if tool == "lightning" else trl_loss(tool, folder / "out" / own)
     print(found := {"tool": tool, "way": way, "seed": seed, "seconds": seconds, "loss": round(loss, 4)}, flush=True)
     return found
@@ -162,8 +170,10 @@ def token_losses(texts: list[str], adapter: Path | None) -> list[Any]:
     from transformers import AutoModelForCausalLM, AutoTokenizer
 
     kind = AutoPeftModelForCausalLM if adapter else AutoModelForCausalLM
-    model, tokenizer = kind.from_pretrained(adapter or MODEL).eval(), AutoTokenizer.from_pretrained(MODEL)
-    rows, losses = [tuple(tokenizer(text + tokenizer.eos_token)["input_ids"]) for text in texts], dict[Any, Any]()
+    model = kind.from_pretrained(adapter or MODEL).eval()
+    tokenizer = AutoTokenizer.from_pretrained(MODEL)
+    rows = [tuple(tokenizer(text + tokenizer.eos_token)["input_ids"]) for text in texts]
+    losses = dict[Any, Any]()
     for _, group in groupby(sorted(rows, key=len), len):
         ids = torch.tensor(batch := list(group))
         with torch.no_grad():
@@ -188,7 +198,8 @@ def main(options: Tools) -> int:
 
     for kind in (AutoModelForCausalLM, AutoTokenizer):  # the trials are offline
         kind.from_pretrained(MODEL)
-    ways, tools = options.ways.split(","), options.tools.split(",")
+    ways = options.ways.split(",")
+    tools = options.tools.split(",")
     trials = [trial(options, tool, way, seed) for seed in range(options.seeds) for tool in tools for way in ways]
     write(
         "tools", {**circumstances(), "hook_ms": hook_ms(), "sft_loss_before": trl_loss("sft", None), "trials": trials}

@@ -9,7 +9,8 @@ from torch import Tensor, nn
 
 from benchmarks.speedup.tasks import Batch, Classification, Task
 
-NOISE_WIDTH, SAMPLES = 8, 8192
+NOISE_WIDTH = 8
+SAMPLES = 8192
 
 
 def _mlp(inputs: int, outputs: int, slope: float = 0.0) -> nn.Module:
@@ -24,7 +25,8 @@ def _normal(rows: int, columns: int, seed: int) -> Tensor:
 class Gan(Task):
     """Learns a Gaussian in four dimensions. Its loss is the mean distance between real and generated quantiles."""
 
-    rows, has_schedule = 64, False
+    rows = 64
+    has_schedule = False
 
     def __init__(self) -> None:
         self._real = torch.tensor([2.0, -1.0, 0.5, 3.0]) + torch.tensor([0.5, 1.0, 0.3, 0.7]) * _normal(SAMPLES, 4, 0)
@@ -37,7 +39,8 @@ class Gan(Task):
         return torch.optim.Adam(model.parameters(), lr, (0.5, 0.999), fused=True)
 
     def step(self, model: nn.Module, optimizer: torch.optim.Optimizer, batch: Batch) -> float:
-        (generator, critic), real = model.children(), batch[0]
+        (generator, critic) = model.children()
+        real = batch[0]
         for player in (generator, critic):
             score = critic(generator(torch.randn(len(real), NOISE_WIDTH)))
             loss = F.softplus(-score) if player is generator else F.softplus(score) + F.softplus(-critic(real))

@@ -38,7 +38,9 @@ from tests.reference.tensor_models import ModelBody, TensorMerger
 
 STEP_NS = 100 * MS
 """Step time of a machine of speed 1."""
-THIN_UP, THIN_DOWN, THIN_LATENCY_NS = 0.25, 1.25, 20 * MS
+THIN_UP = 0.25
+THIN_DOWN = 1.25
+THIN_LATENCY_NS = 20 * MS
 """A home line: its rates as shares of the default traffic, and its one-way latency."""
 CURVE_POINTS = 16
 DOWN_STEPS = 12
@@ -132,7 +134,8 @@ class Trainee:
         self.optimizer = task.optimizer(self.model, trial.lr)
         for group in self.optimizer.param_groups:
             group["weight_decay"] *= trial.decay_factor
-        self._lr, self._task = trial.lr, task
+        self._lr = trial.lr
+        self._task = task
         self.losses: list[float] = []
 
     def train(self, progress: float, batch: Batch) -> None:
@@ -168,7 +171,9 @@ class TraineeBody(ModelBody):
         super().__init__(self.trainee.model, world.layout, world.config.payload)
         restarts = sum(earlier.session.name == session.name for earlier in world.sessions)
         self._reader = Reader(trial, task, index, restarts)
-        self._world, self._session, self._row_tokens = world, session, task.row_tokens
+        self._world = world
+        self._session = session
+        self._row_tokens = task.row_tokens
         self._progress = self._progress_at_join = 0.0
         self._hyperparameters = Hyperparameters([self.trainee.optimizer])
         self._decay = DecayReader([self.trainee.optimizer], parameters_by_name(self.model).items())
@@ -178,11 +183,13 @@ class TraineeBody(ModelBody):
 
     def step(self, tokens: int) -> StepDecay:
         core = next(learner.machine for learner in self._world.sessions if learner.session == self._session)
-        self._progress, steps = core.progress, len(self.trainee.losses)
+        self._progress = core.progress
+        steps = len(self.trainee.losses)
         if not steps and not self._world.config.keep_recipe:
             self._progress_at_join = core.progress
         batch = self._fault.batch(*self._reader.draw(tokens // self._row_tokens))
-        translation, warmup = Translation(core.run_progress.batch_ratio), warmup_factor(steps, self._progress_at_join)
+        translation = Translation(core.run_progress.batch_ratio)
+        warmup = warmup_factor(steps, self._progress_at_join)
         self._hyperparameters.follow(core.run_progress.lr_factor * translation.lr_factor, warmup, translation)
         self.trainee.train(core.progress, batch)
         return self._decay.take(self._hyperparameters.step_decay_factor)
@@ -270,7 +277,8 @@ def _settings(trial: Trial, task: Task, tensors: tuple[TensorSpec, ...]) -> dict
 
 def _named(world: World) -> dict[str, float]:
     """Return the round in which each learner's fault was first reported."""
-    named, slot = dict[str, float](), 0
+    named = dict[str, float]()
+    slot = 0
     for line in world.syncer.tape:
         if isinstance(line, QuorumLine):
             slot = line.slot
@@ -316,7 +324,8 @@ def data_parallel(trial: Trial, task: Task) -> Outcome:
     """Train one model on the same tokens with a perfect network. Each machine adds the rows it has time for."""
     everyone = range(len(trial.machines))
     present = _present(trial)
-    trainee, readers = Trainee(trial, task), [Reader(trial, task, index) for index in everyone]
+    trainee = Trainee(trial, task)
+    readers = [Reader(trial, task, index) for index in everyone]
     rows = [round(task.rows * machine.batch * machine.speed) for machine in trial.machines]
     rows_before = [0, *accumulate(sum(rows[index] for index in machines) for machines in present)]
     for step, machines in enumerate(present):

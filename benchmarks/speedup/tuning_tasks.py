@@ -16,7 +16,9 @@ from benchmarks.speedup.tasks import Batch, Text
 from benchmarks.speedup.trial import Machine, Reader, Trainee, Trial
 
 PROSE = "https://raw.githubusercontent.com/karpathy/char-rnn/master/data/tinyshakespeare/input.txt"
-MODEL, LENGTH, BETA = "mini", 32, 0.1
+MODEL = "mini"
+LENGTH = 32
+BETA = 0.1
 PRETRAINING = Trial(machines=(Machine(),), steps=3000, lr=4e-3)
 
 
@@ -34,7 +36,8 @@ def _pretrained(folder: Path) -> dict[str, Tensor]:
     """Return the weights, which are trained at the first call."""
     if not (path := folder / "pretrained.pt").exists():
         task = Text(MODEL, data.load_corpus("stdlib"))
-        trainee, reader = Trainee(PRETRAINING, task), Reader(PRETRAINING, task, 0)
+        trainee = Trainee(PRETRAINING, task)
+        reader = Reader(PRETRAINING, task, 0)
         for step in range(PRETRAINING.steps):
             trainee.train(step / PRETRAINING.steps, reader.draw(16))
         torch.save(trainee.model.state_dict(), path)
@@ -47,7 +50,8 @@ class Prose(Text):
     def __init__(self, folder: Path) -> None:
         folder.mkdir(exist_ok=True)
         super().__init__(MODEL, _prose(folder))
-        self.row_tokens, self._weights = LENGTH, _pretrained(folder)
+        self.row_tokens = LENGTH
+        self._weights = _pretrained(folder)
 
     def build(self, seed: int) -> nn.Module:
         model = super().build(seed)
@@ -88,16 +92,16 @@ class Preferences(Prose):
 
     def __init__(self, folder: Path) -> None:
         super().__init__(folder)
-        self.rows, self.row_tokens = 4, 1
-        self._train, self._heldout = self._pairs(self._corpus.train, 8000), self._pairs(self._corpus.heldout, 1000)
+        self.rows = 4
+        self.row_tokens = 1
+        self._train = self._pairs(self._corpus.train, 8000)
+        self._heldout = self._pairs(self._corpus.heldout, 1000)
 
     @torch.no_grad()  # type: ignore[untyped-decorator]
     def _pairs(self, text: np.ndarray, count: int) -> Tensor:
         good, _ = data.windows(text, np.random.default_rng(0).integers(0, len(text) - LENGTH - 2, count), LENGTH + 1)
-        pairs, base = (
-            torch.stack([good, torch.cat([good[:, :16], good[:, 24:], good[:, 16:24]], 1)], 1),
-            super().build(0),
-        )
+        pairs = torch.stack([good, torch.cat([good[:, :16], good[:, 24:], good[:, 16:24]], 1)], 1)
+        base = super().build(0)
         reference = torch.cat([_log_likelihoods(base, part) for part in pairs.split(100)])
         return torch.cat([pairs, reference[..., None]], 2)
 
@@ -125,7 +129,8 @@ class Guesses(Prose):
 
     def __init__(self, folder: Path, *, lora: bool) -> None:
         super().__init__(folder)
-        self.rows, self._lora = 4, lora
+        self.rows = 4
+        self._lora = lora
 
     def build(self, seed: int) -> nn.Module:
         torch.manual_seed(seed)
@@ -133,7 +138,8 @@ class Guesses(Prose):
         return _with_lora(model, seed) if self._lora else model
 
     def step(self, model: nn.Module, optimizer: torch.optim.Optimizer, batch: Batch) -> float:
-        policy_NV, targets_N1 = model(batch[0]).flatten(0, 1).log_softmax(1), batch[1].reshape(-1, 1)
+        policy_NV = model(batch[0]).flatten(0, 1).log_softmax(1)
+        targets_N1 = batch[1].reshape(-1, 1)
         answers_NG = policy_NV.exp().multinomial(self.GROUP, replacement=True)
         rewards_NG = (answers_NG == targets_N1).float()
         deviation_N1, mean_N1 = torch.std_mean(rewards_NG, 1, keepdim=True)

@@ -20,7 +20,8 @@ from atoll.errors import RunOverError
 def train(config):
     """Train on one rank of a learner. Ray has initialized torch.distributed."""
     os.environ["ATOLL_NAME"] = config["name"]
-    device, generator = get_device(), torch.Generator()
+    device = get_device()
+    generator = torch.Generator()
     generator.seed()  # every rank reads other points
     model = prepare_model(torch.nn.Sequential(torch.nn.Linear(2, 64), torch.nn.ReLU(), torch.nn.Linear(64, 2)))
     optimizer = torch.optim.AdamW(model.parameters(), lr=1e-2)

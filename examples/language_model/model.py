@@ -21,7 +21,8 @@ def rotate(x_BNTH: Tensor) -> Tensor:
     _, _, length, channels = x_BNTH.shape
     frequency = torch.exp(torch.arange(0, channels, 2, device=x_BNTH.device) * (-math.log(10_000) / channels))
     angle_TH = torch.arange(length, device=x_BNTH.device)[:, None] * frequency
-    cos, sin = angle_TH.cos().to(x_BNTH.dtype), angle_TH.sin().to(x_BNTH.dtype)
+    cos = angle_TH.cos().to(x_BNTH.dtype)
+    sin = angle_TH.sin().to(x_BNTH.dtype)
     left, right = x_BNTH.chunk(2, dim=-1)
     return torch.cat([left * cos - right * sin, right * cos + left * sin], dim=-1)
 
@@ -46,7 +47,8 @@ class Block(nn.Module):
             layer(x_BTC).unflatten(-1, (-1, HEAD_CHANNELS)).transpose(1, 2)
             for layer in (self.query, self.key, self.value)
         )
-        query, key = rotate(norm(query)), rotate(norm(key))
+        query = rotate(norm(query))
+        key = rotate(norm(key))
         y_BNTH = F.scaled_dot_product_attention(query, key, value, is_causal=True)
         return self.mix(y_BNTH.transpose(1, 2).flatten(2))
 

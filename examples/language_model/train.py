@@ -31,7 +31,9 @@ parser.add_argument("--seed", type=int, default=0)
 parser.add_argument("--log-every", type=int, default=50, metavar="STEPS")
 args = parser.parse_args()
 
-rank, ranks = int(os.environ.get("RANK", 0)), int(os.environ.get("WORLD_SIZE", 1))  # torchrun sets these
+# torchrun sets these
+rank = int(os.environ.get("RANK", 0))
+ranks = int(os.environ.get("WORLD_SIZE", 1))
 on_gpu = torch.cuda.is_available()
 device = torch.device("cuda", int(os.environ.get("LOCAL_RANK", 0))) if on_gpu else torch.device("cpu")
 if on_gpu:
@@ -46,7 +48,8 @@ if ranks > 1:
     dist.init_process_group("nccl" if on_gpu else "gloo")
     model = DistributedDataParallel(model)
 
-learner, name = None, "alone"
+learner = None
+name = "alone"
 if "ATOLL_JOIN" in os.environ:
     learner = atoll.join(model, optimizer, steps=args.steps)  # the model now holds the parameters of the run
     name = f"{learner.name} {learner.generation}"
@@ -56,8 +59,12 @@ if "ATOLL_JOIN" in os.environ:
 text, _ = read_text(args.data)
 batches = random_batches(text, args.batch, args.length, seed=f"{args.seed} {name} {rank}")
 
-step, progress, running = 0, learner.progress if learner else 0.0, True
-loss_sum, logged_step, logged_s = 0.0, 0, time.perf_counter()
+step = 0
+progress = learner.progress if learner else 0.0
+running = True
+loss_sum = 0.0
+logged_step = 0
+logged_s = time.perf_counter()
 while running:
     lr = args.lr * lr_factor(progress, step)
     for group in optimizer.param_groups:
@@ -76,18 +83,22 @@ while running:
         running = learner.step(tokens=inputs.numel(), loss=loss)  # this exchanges fragments, and never waits
         progress = learner.progress
     else:
-        running, progress = step < args.steps, step / args.steps
+        running = step < args.steps
+        progress = step / args.steps
 
     loss_sum += loss.detach()
     if step % args.log_every == 0 or not running:
-        steps, now_s = step - logged_step, time.perf_counter()
+        steps = step - logged_step
+        now_s = time.perf_counter()
         tokens_s = steps * inputs.numel() * ranks / (now_s - logged_s)
         if rank == 0:
             print(
                 f"step {step:5}  {progress:4.0%}  loss {loss_sum / steps:.3f}  {tokens_s:7,.0f} tokens/s  lr {lr:.4f}",
                 flush=True,
             )
-        loss_sum, logged_step, logged_s = 0.0, step, now_s
+        loss_sum = 0.0
+        logged_step = step
+        logged_s = now_s
 
 if learner is None and rank == 0:  # with Atoll, the syncer writes the model
     save_file(plain_model.state_dict(), "model.safetensors")

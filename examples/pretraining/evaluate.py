@@ -21,7 +21,8 @@ device = "cuda" if torch.cuda.is_available() else "cpu"
 with TemporaryDirectory(dir=".", prefix=".evaluate-") as scratch:
     export = "export", args.model, "--like", args.recipe, "--to", (folder := f"{scratch}/model")
     subprocess.run([sys.executable, "-m", "atoll", *export], check=True)
-    model, tokenizer = AutoModelForCausalLM.from_pretrained(folder).to(device), AutoTokenizer.from_pretrained(folder)
+    model = AutoModelForCausalLM.from_pretrained(folder).to(device)
+    tokenizer = AutoTokenizer.from_pretrained(folder)
 
 loss_sum = tokens = 0
 texts = (json.loads(line)["text"] for line in Path("data/held_out.jsonl").read_bytes().splitlines())

@@ -51,7 +51,8 @@ def causal_attention(self, q, k, v, **_):
 
 def all_to_all(outputs, inputs, group):
     """Gloo exchanges parts of unequal sizes only as one tensor."""
-    sizes, whole = [len(each) for each in outputs], torch.cat(outputs)
+    sizes = [len(each) for each in outputs]
+    whole = torch.cat(outputs)
     torch.distributed.all_to_all_single(whole, torch.cat(inputs), sizes, [len(each) for each in inputs], group)
     torch._foreach_copy_(outputs, whole.split(sizes))
 

@@ -7,7 +7,9 @@ from pydoc_data.topics import topics
 
 from tokenizers import ByteLevelBPETokenizer
 
-FILES, HELD_OUT, VOCABULARY = 20, 50, 2048
+FILES = 20
+HELD_OUT = 50
+VOCABULARY = 2048
 
 
 def paragraphs(texts):
@@ -28,7 +30,8 @@ for name, texts in sources.items():
     for file in range(FILES):
         write(Path(f"data/{name}/{name}-{file:02}.jsonl"), texts[HELD_OUT + file :: FILES])
 
-tokenizer, special = ByteLevelBPETokenizer(), {"bos_token": "<s>", "eos_token": "</s>"}
+tokenizer = ByteLevelBPETokenizer()
+special = {"bos_token": "<s>", "eos_token": "</s>"}
 training = (text for texts in sources.values() for text in texts[HELD_OUT:])
 tokenizer.train_from_iterator(training, VOCABULARY, show_progress=False, special_tokens=list(special.values()))
 Path("tokenizer").mkdir(exist_ok=True)

@@ -22,13 +22,17 @@ MIX = {"prose": 3, "code": 1}
 def small():
     """A Llama with 2.8M parameters, for CPUs. Two sites together have 512 tokens per step."""
     config = llama3_debugmodel(seq_len=128)
-    config.model.layers, config.activation_remat = config.model.layers[:2], None
+    config.model.layers = config.model.layers[:2]
+    config.activation_remat = None
     for layer in config.model.layers:
         layer.attention.rope.original_max_position_embeddings = 64
-    config.training.steps, config.training.mixed_precision_param = 240, "float32"
+    config.training.steps = 240
+    config.training.mixed_precision_param = "float32"
     config.training.num_tokens_per_microbatch_per_dp_rank = 256
-    config.optim.optimizer.optimizers[0].lr, config.optim.lr_scheduler.warmup_steps = 2e-3, 20
-    config.dataloader, config.hf_assets_path = mix_of("json", documents_max=256), "tokenizer"
+    config.optim.optimizer.optimizers[0].lr = 2e-3
+    config.optim.lr_scheduler.warmup_steps = 20
+    config.dataloader = mix_of("json", documents_max=256)
+    config.hf_assets_path = "tokenizer"
     config.checkpointer = CheckpointManager.Config(interval=50, keep_latest_k=2)
     return config
 
@@ -36,10 +40,13 @@ def small():
 def large():
     """Llama 3 8B on 210B tokens, for two sites of 8 to 256 GPUs. Together they have 4,194,304 tokens per step."""
     config = llama3_8b(seq_len=8192)
-    config.training.steps, config.training.num_tokens_per_train_step = 50_000, 2_097_152
+    config.training.steps = 50_000
+    config.training.num_tokens_per_train_step = 2_097_152
     config.optim.optimizer.optimizers[0].lr = 3e-4
-    config.optim.lr_scheduler.warmup_steps, config.optim.lr_scheduler.decay_ratio = 2000, 0.2
-    config.dataloader, config.hf_assets_path = mix_of("parquet", documents_max=64), "tokenizer"
+    config.optim.lr_scheduler.warmup_steps = 2000
+    config.optim.lr_scheduler.decay_ratio = 0.2
+    config.dataloader = mix_of("parquet", documents_max=64)
+    config.hf_assets_path = "tokenizer"
     config.checkpointer = CheckpointManager.Config(interval=500, keep_latest_k=2)
     config.profiler.enable_profiling = False
     return config

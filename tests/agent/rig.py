@@ -29,7 +29,8 @@ from atoll.tensors.ranges import Grid
 
 SPECS = [TensorSpec(f"t{i}", (n,), "float32") for i, n in enumerate((900_001, 300_000, 5))]
 FRAGMENT = make_layout([*SPECS, TensorSpec("u", (1000,), "float32", kind=BUFFER)], 1).fragments[0]
-GRID, EXACT = Grid(FRAGMENT, "bf16"), Grid(FRAGMENT, "fp32")
+GRID = Grid(FRAGMENT, "bf16")
+EXACT = Grid(FRAGMENT, "fp32")
 SIZE = GRID.cuts[-1]
 VALUES = np.random.default_rng(0).integers(0, 0x3F00, SIZE // 2, dtype=np.uint16)
 SESSION = SessionId("a", 1)
@@ -42,10 +43,12 @@ class Rig:
         self.complete: list[tuple[Arrival, Sequence[InspectedRange]]] = []
         self.service = BulkService("r", threads, lambda *found: self.complete.append(found), lambda session: None)
         self.service.sessions.opened(SESSION)
-        self.data, self.moved_bytes = bytearray(VALUES.tobytes()), 0
+        self.data = bytearray(VALUES.tobytes())
+        self.moved_bytes = 0
         self.midway: Callable[[], None] | None = None
         """Called once, when a thirty-second of a fragment's bytes have moved."""
-        self.pool, self.address = ConnectionPool(), ""
+        self.pool = ConnectionPool()
+        self.address = ""
         self.pool.flow.connections.wanted = connections
         buffers: Any = self
         self.uploads = Uploads(self.pool, buffers, [GRID], [EXACT], lambda event: None)
@@ -65,7 +68,8 @@ class Rig:
     def moved(self, size_bytes: int) -> None:
         self.moved_bytes += size_bytes
         if self.midway is not None and self.moved_bytes > SIZE / 32:
-            midway, self.midway = self.midway, None
+            midway = self.midway
+            self.midway = None
             midway()
 
     def accept(self, seq: int) -> ContributionId:
@@ -84,7 +88,8 @@ class Rig:
 
     async def fetch(self, n: int) -> int:
         """Download version n, and return how many bytes that took."""
-        before, ended = self.moved_bytes, await self.download(n)
+        before = self.moved_bytes
+        ended = await self.download(n)
         assert (ended.hash_ok, ended.version) == (True, Version(1, n))
         assert self.data == (VALUES + np.uint16(n)).tobytes()
         return self.moved_bytes - before
@@ -94,7 +99,8 @@ def served(scenario: Callable[[Rig], Awaitable[None]], connections: int = 3) -> 
     """Run a scenario."""
 
     async def run() -> None:
-        threads, server = ThreadPool(2), grpc.aio.server(options=CONTROL_OPTIONS)
+        threads = ThreadPool(2)
+        server = grpc.aio.server(options=CONTROL_OPTIONS)
         rig = Rig(threads, connections)
         server.add_generic_rpc_handlers((rig.service.handlers(),))
         rig.address = f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}"

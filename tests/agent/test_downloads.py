@@ -19,7 +19,8 @@ class Quantized:
     """Publishes a random walk at 2 bits, from version 1 on."""
 
     def __init__(self, rig: Rig) -> None:
-        self._rig, self._n = rig, 0
+        self._rig = rig
+        self._n = 0
         self.update = Update(memoryview(bytes(SIZE)), "", b"")
         self.step()
 
@@ -27,14 +28,17 @@ class Quantized:
         for _ in range(count):
             self._n += 1
             code, data = encoded(bf16(NOISE[self._n :][: SIZE // 2]), bytes(self.update.data), GRID, 2)
-            digests, chain = range_digests(data, GRID.cuts), self.update.chain_with(memoryview(spoil(code)))
+            digests = range_digests(data, GRID.cuts)
+            chain = self.update.chain_with(memoryview(spoil(code)))
             new = self.update = Update(memoryview(data), identity(digests), b"".join(digests), chain[self._n == 1 :])
         self._rig.service.publish(0, Published(Version(1, self._n), 1, new.data, new.hash, new.digests, {}, new.chain))
 
     async def fetch(self, expected_bytes: int = SIZE // 7) -> float | None:
         """Return the bits per value that the download took; None if it failed."""
-        rig, action = self._rig, StartDownload(0, Version(1, self._n), 0, SIZE, coded_bytes=expected_bytes)
-        before, ended = rig.moved_bytes, await rig.downloads.download(action, lambda: None)
+        rig = self._rig
+        action = StartDownload(0, Version(1, self._n), 0, SIZE, coded_bytes=expected_bytes)
+        before = rig.moved_bytes
+        ended = await rig.downloads.download(action, lambda: None)
         assert not ended.hash_ok or rig.data == self.update.data
         return 16 * (rig.moved_bytes - before) / SIZE if ended.hash_ok else None
 

@@ -72,7 +72,8 @@ def test_earlier_contribution__was_refused__so_nothing_follows() -> None:
 
 @pytest.mark.parametrize(("code", "offers"), [(ReasonCode.BYTES_LATE, MISSES_MAX), (ReasonCode.STALE, 1)])
 def test_offers__are_limited(code: ReasonCode, offers: int) -> None:
-    last, slots = handed_over(())[0], []
+    last = handed_over(())[0]
+    slots = []
     while offer := last.advance():
         slots.append(offer.slot)
         settle(last, offer, code)
@@ -82,7 +83,8 @@ def test_offers__are_limited(code: ReasonCode, offers: int) -> None:
 @given(st.integers(0, 2**32), st.sampled_from(["bf16", "fp32"]), st.booleans())
 def test_spare_buffer__leaves_the_upload_alone__and_completes_it(seed: int, payload: str, merged: bool) -> None:
     specs = [TensorSpec("w", (9,), "float32"), TensorSpec("mean", (3,), "float32", kind=BUFFER)]
-    [fragment], file = make_layout(specs, 1).fragments, create_file()
+    [fragment] = make_layout(specs, 1).fragments
+    file = create_file()
     memory = SharedMemory(file)
     memory.grow(make_plan([fragment.payload_bytes(payload)], [64], 2))
     sent, whole = np.random.default_rng(seed).normal(size=(2, 12)).astype(np.float32)

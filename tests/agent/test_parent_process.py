@@ -20,7 +20,9 @@ def test_parent__without_pidfd__is_looked_for(monkeypatch: pytest.MonkeyPatch) -
     monkeypatch.setattr(os, "_exit", ended.append)
     agent = AgentDriver.__new__(AgentDriver)
     agent._loop = SimpleNamespace(call_later=lambda seconds, look, pid: later.append(pid))  # type: ignore[assignment]
-    agent._parent_pid, agent._pidfd, agent._detached = os.getppid(), -1, False
+    agent._parent_pid = os.getppid()
+    agent._pidfd = -1
+    agent._detached = False
     agent._end_with(os.getppid())
     assert (later, ended) == ([os.getppid()], [])
     agent._parent_pid = 0

@@ -104,7 +104,8 @@ def test_quantized_upload__stopped__leaves_its_buffer_alone() -> None:
         uploads = Uploads(ConnectionPool(), buffers, [grid], [grid], lambda event: None)
         begun = 0
         for turn in range(20):
-            values[:], values[1::2] = 0x3F81, 0x4100
+            values[:] = 0x3F81
+            values[1::2] = 0x4100
             upload = asyncio.ensure_future(uploads.upload(StartUpload(0, turn + 1, grid.cuts[-1], bits=1)))
             await asyncio.sleep(0.001 * turn)
             while turn % 2 and values[0] == 0x3F81 and not upload.done():  # on a busy machine, the thread starts late
@@ -120,7 +121,9 @@ def test_quantized_upload__stopped__leaves_its_buffer_alone() -> None:
 
 
 def test_beside__cancelled__ends_when_its_work_does() -> None:
-    begun, goes_on, done = threading.Event(), threading.Event(), []
+    begun = threading.Event()
+    goes_on = threading.Event()
+    done = []
 
     def work() -> None:
         begun.set()

@@ -59,7 +59,9 @@ def audit(directory: Path) -> str | None:
 
 def command(directory: Path) -> subprocess.CompletedProcess[str]:
     """`tools/audit.py DIRECTORY`, in this process, which has imported torch."""
-    out, err, code = io.StringIO(), io.StringIO(), 0
+    out = io.StringIO()
+    err = io.StringIO()
+    code = 0
     with pytest.MonkeyPatch.context() as patch, redirect_stdout(out), redirect_stderr(err):
         patch.setattr(sys, "argv", ["audit.py", str(directory)])
         try:
@@ -96,7 +98,8 @@ def test_it_passes_on_the_run_itself(run: Path) -> None:
 
 @pytest.mark.slow
 def test_it_passes_on_a_quantized_run_with_shards(tmp_path: Path) -> None:
-    directory, more = tmp_path / "run", ("--bits", "1", "--shards", "2")
+    directory = tmp_path / "run"
+    more = ("--bits", "1", "--shards", "2")
     command = [sys.executable, "-m", "atoll", "run", "--learners", "3", "--steps", "48", "--run", str(directory)]
     subprocess.run([*command, "--keep-contributions", "--quiet", *more, str(SCRIPT)], check=True, timeout=240)
     assert audit(directory) is None
@@ -235,7 +238,8 @@ def test_the_tolerance_of_orthogonalization__hides_no_mistake(
     run: Path, monkeypatch: pytest.MonkeyPatch, mistake: str
 ) -> None:
     """The bands must show it by themselves, without the tensors that are compared bit for bit."""
-    found, merge = AUDIT.Run(run), AUDIT.merge
+    found = AUDIT.Run(run)
+    merge = AUDIT.merge
 
     def mistaken(deltas, weights, *more):
         factor = {"a wrong weight": 1.1, "a dropped contribution": 0.0, "another power": 1.0}[mistake]

@@ -24,7 +24,8 @@ def test_atoll__is_compared_at_the_baselines_best_recipe(tmp_path) -> None:
 
 
 def test_the_papers_rule__gets_its_best_outer_step(tmp_path) -> None:
-    results, baseline = Results(tmp_path / "none", OUT, None, again=False), Job("pretrain", 1536, 0.008)
+    results = Results(tmp_path / "none", OUT, None, again=False)
+    baseline = Job("pretrain", 1536, 0.008)
     fleet = baseline._replace(fleet="8", atoll=True, batch=1 / 8)
     swept = [fleet._replace(settings=f"interval=24 {gap.PAPER} {each}") for each in gap.PAPER_OUTER[:3]]
     for job, loss in zip([baseline, *swept], (2.0, 2.4, 2.2, 2.3), strict=True):
@@ -47,14 +48,16 @@ def test_the_readme__shows_stored_gaps() -> None:
 
 
 def test_four_sites__the_page_shows_the_stored_runs() -> None:
-    runs, page = compare.Runs(compare.Options()), (ROOT / "benchmarks/faults/peers/README.md").read_text()
+    runs = compare.Runs(compare.Options())
+    page = (ROOT / "benchmarks/faults/peers/README.md").read_text()
     assert "\n".join(compare.table(runs)) + "\n\n" in page
     _, with_overlap, without_overlap = compare.equal_tokens_table(runs)
     assert f"{without_overlap}\n{with_overlap}\n" in page
 
 
 def test_again__repeats_the_trials_of_the_table__once_each(tmp_path, monkeypatch) -> None:
-    stored, trained = Results(RESULTS, OUT, None, again=False).stored, []
+    stored = Results(RESULTS, OUT, None, again=False).stored
+    trained = []
     monkeypatch.setattr("benchmarks.speedup.results.train", lambda job, _: trained.append(job) or stored[job])
     monkeypatch.setattr(gap, "draw", lambda *_: None)
     (copy := tmp_path / "results.jsonl").write_bytes(RESULTS.read_bytes())

@@ -52,7 +52,8 @@ def test_the_mean_of_the_weibull_law() -> None:
 
 def test_what_happens_while_a_job_stands_still_costs_nothing_more() -> None:
     """With Poisson failures at rate r and restarts of d it works 1 / (1 + r*d) of the time."""
-    chips, day_s = 600_000, 86_400.0
+    chips = 600_000
+    day_s = 86_400.0
     told = Failures(elastic=False, restart_s=60.0)
     found = [stalls(np.random.default_rng(i), told, chips, day_s) for i in range(40)]
     standing = np.mean([stall.length_s.sum() / day_s for stall in found])

@@ -88,7 +88,9 @@ class Schedule:
         self._steps: dict[int, int] = {}
         core = self.world.syncer.core
         self.world.checkers = Unwatched(core)  # type: ignore[assignment]
-        self._core, self._handle, self._try_start = core, core.handle, core.finish.try_start
+        self._core = core
+        self._handle = core.handle
+        self._try_start = core.finish.try_start
         core.handle = self._watched  # type: ignore[method-assign]
         core.finish.try_start = self._looked_at  # type: ignore[method-assign]
         try:
@@ -99,7 +101,9 @@ class Schedule:
         self.moments = [*self.moments[:1], *(now for before, now in pairs if now.matters(before))]
 
     def _watched(self, event: SyncerEvent, *, now_ns: int) -> list[SyncerAction]:
-        self._now, self._event, self._seen = now_ns, event, False
+        self._now = now_ns
+        self._event = event
+        self._seen = False
         self._busy: list[int] = []
         actions = self._handle(event, now_ns=now_ns)
         if self._seen:
@@ -123,7 +127,8 @@ class Schedule:
         return started
 
     def _moment(self) -> Moment:
-        core, event = self._core, self._event
+        core = self._core
+        event = self._event
         moment = Moment(self._now, wakes=isinstance(event, Wake | ClockJumped))
         for member in core.roster:
             if member.session not in self.sessions:
@@ -142,7 +147,8 @@ class Schedule:
         if isinstance(event, Received) and isinstance(event.message, Report):
             reporter = core.roster.by_stream(event.stream)
             if reporter is not None:
-                who, steps = self.sessions[reporter.session], event.message.counters.steps
+                who = self.sessions[reporter.session]
+                steps = event.message.counters.steps
                 moment.report = (who, steps - self._steps.get(who, 0))
                 self._steps[who] = steps
         moment.last = core.slots.last if core.finish.phase == "running" else 0
@@ -174,7 +180,9 @@ def _happened(slots: Slots, run: np.ndarray[Any, Any], moment: Moment) -> None:
         who, steps = moment.report
         slots.report(run, np.array([who]), now_ns, np.array([steps]))
     i = run[0]
-    slots.ready[i], slots.named[i], slots.busy[i] = False, 0, False
+    slots.ready[i] = False
+    slots.named[i] = 0
+    slots.busy[i] = False
     slots.ready[i, moment.ready] = True
     for who, fragment, slot in moment.named:
         slots.named[i, who, fragment] = slot
@@ -195,7 +203,8 @@ def decisions(schedule: Schedule) -> Iterator[tuple[Any, ...]]:
 def compare(seeds: Sequence[int]) -> int:
     """How many slots were equal; fails at the first that is not."""
     schedules = [Schedule(seed) for seed in seeds]
-    slots, count = replay(schedules), 0
+    slots = replay(schedules)
+    count = 0
     for run, (seed, schedule) in enumerate(zip(seeds, schedules, strict=True)):
         for expected in decisions(schedule):
             n = expected[0]

@@ -30,7 +30,8 @@ def test_models__have_their_real_sizes() -> None:
 @pytest.mark.parametrize("ranks", [64, 512])
 def test_hsdp__first_node_sends_one_copy__and_no_other_more_than_two(ranks: int) -> None:
     site = site_of("HSDP", ranks)
-    (first, *others), sockets = site.copies_sent(), site.sockets()
+    (first, *others) = site.copies_sent()
+    sockets = site.sockets()
     assert (first, max(others), site.copies_sent(quantized=True)[0]) == (1, 2, 2)
     assert first + sum(others) == ranks // 8 - 1, "each of the other nodes receives one copy"
     assert (sockets[0], max(sockets[1:])) == (ranks - 1, 4)

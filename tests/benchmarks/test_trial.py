@@ -27,7 +27,8 @@ class Points(Classification):
 
     def __init__(self, *, batch_norm: bool = False) -> None:
         generator = torch.Generator().manual_seed(99)
-        centers, self._batch_norm = torch.randn(8, 16, generator=generator), batch_norm
+        centers = torch.randn(8, 16, generator=generator)
+        self._batch_norm = batch_norm
 
         def points(count: int) -> Batch:
             labels = torch.randint(8, (count,), generator=generator)
@@ -68,7 +69,8 @@ def test_two_learners_that_divide_their_epochs__reach_a_low_loss(speed: float) -
 def test_both_methods_learn__from_about_the_same_tokens(muon: bool, corpus: Corpus) -> None:
     task = Example(corpus) if muon else Text("micro", corpus)
     trial = Trial(machines=(ONE, Machine(speed=0.5)), steps=12, lr=0.01, settings={"fragments": 2, "interval": 4})
-    ours, parallel = decoupled(trial, task), data_parallel(trial, task)
+    ours = decoupled(trial, task)
+    parallel = data_parallel(trial, task)
     assert max(ours.loss, parallel.loss) < 0.9 * math.log(256), "an untrained model guesses among 256 bytes"
     assert parallel.tokens == 18 * 256 <= ours.tokens <= 20 * 256
 
@@ -99,13 +101,15 @@ def test_gpu_trials__without_a_gpu__name_the_recipe_for_the_cpu(corpus: Corpus, 
 def test_one_learner_with_a_plain_outer_step__is_that_machine_alone() -> None:
     """The outer step has the right sign and size, also for BatchNorm's statistics."""
     plain = {"outer_lr": 1.0, "outer_momentum": 0.0, "payload": "fp32", "merge": "rda"}
-    trial, task = Trial(machines=(ONE,), steps=96, settings=plain), Points(batch_norm=True)
+    trial = Trial(machines=(ONE,), steps=96, settings=plain)
+    task = Points(batch_norm=True)
     assert decoupled(trial, task).loss == pytest.approx(data_parallel(trial, task).loss, rel=0.01)
 
 
 def test_trials_repeat_exactly__and_four_bits_change_little() -> None:
     trial = Trial(machines=(ONE, ONE), steps=48)
-    first, packed = decoupled(trial, Points()), decoupled(replace(trial, settings={"bits": 4}), Points())
+    first = decoupled(trial, Points())
+    packed = decoupled(replace(trial, settings={"bits": 4}), Points())
     assert first == decoupled(trial, Points())
     assert 0 < abs(packed.loss / first.loss - 1) < 0.01
 
@@ -158,15 +162,18 @@ def test_private_data__of_a_weak_site_is_learned(weak: Machine) -> None:
 
 def test_borrowed_machines__train_half_of_the_tokens__and_shorten_the_run() -> None:
     trial = Trial(machines=(ONE, Machine(borrowed=True)), steps=0, batches=480, lr=0.01)
-    ours, parallel = decoupled(trial, Points()), data_parallel(trial, Points())
+    ours = decoupled(trial, Points())
+    parallel = data_parallel(trial, Points())
     assert parallel.time == pytest.approx(360, abs=2)
     assert (ours.time, ours.steps) == pytest.approx((360, 480), rel=0.1)
 
 
 @pytest.mark.slow
 def test_a_private_site_with_its_own_language__is_learned__and_not_blamed() -> None:
-    trial, task = Trial(machines=(Machine(site=0), Machine(site=0), Machine(site=1)), steps=300), Languages()
-    ours, pooled = decoupled(trial, task), data_parallel(trial, task)
+    trial = Trial(machines=(Machine(site=0), Machine(site=0), Machine(site=1)), steps=300)
+    task = Languages()
+    ours = decoupled(trial, task)
+    pooled = data_parallel(trial, task)
     assert not ours.named
     assert ours.loss < 1.03 * pooled.loss
     assert ours.other_loss < 1.1 * pooled.other_loss

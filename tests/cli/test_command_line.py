@@ -33,7 +33,8 @@ def test_help__is_short__and_help_all_has_every_option(capsys, name: str, kind: 
         assert main([name, flag]) == 0
         return set(re.findall(r"^  (?:-h, )?--([a-z-]+)", capsys.readouterr().out, re.MULTILINE))
 
-    everyday, options = listed("--help"), {field.name.replace("_", "-") for field in fields(kind)} - {"script"}
+    everyday = listed("--help")
+    options = {field.name.replace("_", "-") for field in fields(kind)} - {"script"}
     assert len(everyday) <= 18
     assert {"steps", "help", "help-all"} <= everyday
     assert listed("--help-all") == options | {"help", "help-all"}

@@ -15,7 +15,8 @@ from atoll.monitor.summary import fold, summarise
 from atoll.storage.tape.records import NoticeLine, Record
 from tests.monitor.worlds import equal, tape_of, world
 
-KNOWN, NEW = "said before the start", "something is wrong"
+KNOWN = "said before the start"
+NEW = "something is wrong"
 
 
 @pytest.fixture(scope="module")

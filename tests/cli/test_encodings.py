@@ -44,7 +44,8 @@ for words in [json.loads(line) for line in sys.stdin]:
 )
 @pytest.mark.parametrize("name", [pytest.param("letters", marks=pytest.mark.slow), "no UTF-8"])
 def test_commands__print_in_any_encoding(tmp_path: Path, terminal: str, name: str) -> None:
-    run, other = tmp_path / NAMES[name], tmp_path / "other"
+    run = tmp_path / NAMES[name]
+    other = tmp_path / "other"
     lines = tape_of(world(equal(2), steps=40))
     told = NoticeLine(lines[-2].now_ns, f"{run} cannot be written: \u201cd\u00e9j\u00e0\u201d")
     for each in (run, other):

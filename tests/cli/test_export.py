@@ -137,7 +137,8 @@ def test_export__every__follows_the_run_keeps_the_newest_and_ends_with_it(run, c
     command = ["export", "run", "--to", "to", "--every", "1s", "--keep", "2"]
     follower = threading.Thread(target=lambda: codes.append(main(command)))
     follower.start()
-    to, warned = Path("to"), []
+    to = Path("to")
+    warned = []
 
     def waiting() -> bool:
         warned.extend(capsys.readouterr().err.splitlines())
@@ -173,7 +174,8 @@ def test_export__a_full_disk__is_one_line(run, capsys, monkeypatch) -> None:
 def test_export__like__prefers_the_saved_model_unless_it_is_stale(run) -> None:
     run.begin(5)
     assert export.saved_model("run") is None
-    reader, layout = MergedReader(run.path), read_layout(run.path)
+    reader = MergedReader(run.path)
+    layout = read_layout(run.path)
     pairs = zip(reader.versions(), layout.fragments, strict=True)
     finals = [FinalFragment(version, np.zeros(fragment.size, np.float32), "") for version, fragment in pairs]
     file = export_model(run.path / "model", "r", layout, finals)

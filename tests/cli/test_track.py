@@ -55,7 +55,8 @@ def run(tmp_path: Path) -> Path:
 
 
 def test_figures__are_those_of_the_run_once_per_round(run: Path) -> None:
-    rows, view = tracked(run), fold_run(run)
+    rows = tracked(run)
+    view = fold_run(run)
     assert rows.keys() == NAMES
     assert len(rows["merged"]) == view.settled_slots // view.fragments + 1
     assert [row["evaluated_loss"] for row in rows["merged"].values() if "evaluated_loss" in row] == [3.0, 2.0, 1.5]
@@ -154,12 +155,15 @@ def wandb_records(file: Path) -> Iterator[Any]:
     """Parse a log in LevelDB's format: blocks of 32 KiB, with records that may continue in the next block."""
     from wandb.proto.wandb_internal_pb2 import Record
 
-    data, at, record = file.read_bytes(), 7, b""
+    data = file.read_bytes()
+    at = 7
+    record = b""
     while at + 7 <= len(data):
         if 32768 - at % 32768 < 7:
             at += 32768 - at % 32768
             continue
-        size, kind = int.from_bytes(data[at + 4 : at + 6], "little"), data[at + 6]
+        size = int.from_bytes(data[at + 4 : at + 6], "little")
+        kind = data[at + 6]
         record += data[at + 7 : at + 7 + size]
         at += 7 + size
         if kind in (1, 4):  # whole, or the last part

@@ -167,7 +167,8 @@ def test_containers__of_an_unprivileged_user_train(pods: Pods, tmp_path: Path) -
 @pytest.mark.parametrize("pods", ["steps=100000,bucket.url=s3://runs/first,bucket.secret=keys"], indirect=True)
 def test_syncer__of_a_run_in_a_bucket__comes_back_in_an_empty_pod(s3, pods: Pods, tmp_path: Path) -> None:
     here = {"first-syncer": "127.0.0.1", ":7700": f":{free_port()}", ":7790": f":{free_port()}"}
-    run, syncer = location_of("s3://runs/first"), pods.start("Deployment", **here)
+    run = location_of("s3://runs/first")
+    syncer = pods.start("Deployment", **here)
     learner = pods.start("Job", **here, **{"=8": "=1", "train.py": str(SCRIPT)})
     wait_for(lambda: merges(run), "a merge", of=syncer)
     psutil.Process(syncer.pid).children()[0].kill()

@@ -26,7 +26,8 @@ def test_a_lost_node__its_learner_comes_back_on_another(start_python, tmp_path: 
     ray = pytest.importorskip("ray")
     from ray.cluster_utils import Cluster
 
-    run, path = tmp_path / "run", f"{Path(sys.executable).parent}:{os.environ['PATH']}"
+    run = tmp_path / "run"
+    path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
     monkeypatch.setenv("PATH", path)
     monkeypatch.setenv("PYTHONPATH", os.pathsep.join(filter(None, sys.path)))
     cluster = Cluster(initialize_head=True, head_node_args={"num_cpus": 3})
@@ -42,7 +43,9 @@ def test_a_lost_node__its_learner_comes_back_on_another(start_python, tmp_path: 
             return {session.name for session in taking_part()}
 
         wait_for(lambda: names() == {"l0", "l1"}, "both learners take part", deadline_s=240)
-        before, first, began_s = sessions(run, "l0") + sessions(run, "l1"), taking_part(), time.monotonic()
+        before = sessions(run, "l0") + sessions(run, "l1")
+        first = taking_part()
+        began_s = time.monotonic()
         cluster.remove_node(lost)
         cluster.add_node(num_cpus=2)
         wait_for(lambda: sessions(run, "l0") + sessions(run, "l1") > before, "a learner is back", deadline_s=240)

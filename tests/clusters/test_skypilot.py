@@ -21,7 +21,8 @@ URL = "s3://runs/first"
 @pytest.mark.slow
 @pytest.mark.parametrize("nodes", [1, 2])
 def test_tasks__train_a_run_in_a_bucket(s3, start_python, start_atoll, nodes: int) -> None:
-    port, run = free_port(), location_of(URL)
+    port = free_port()
+    run = location_of(URL)
 
     def start(task: str, **environ: str):
         line = yaml.safe_load((TASKS / f"{task}.yaml").read_text())["run"]

@@ -15,7 +15,8 @@ SPANS = st.tuples(st.integers(0, SIZE - 1), st.integers(1, SIZE)).map(lambda s: 
 
 @given(st.lists(st.tuples(st.booleans(), SPANS), max_size=12), SPANS)
 def test_cover__is_the_set_of_what_was_added_and_not_removed(changes, looked_at) -> None:
-    cover, truth = ByteIntervals(), set[int]()
+    cover = ByteIntervals()
+    truth = set[int]()
     for adds, (start, stop) in changes:
         if adds:
             cover.add(start, stop)

@@ -38,7 +38,8 @@ def sharded(values: np.ndarray, *axes: object, kind: AxisType = AxisType.Auto) -
 
 def check_round_trip(array: jax.Array) -> None:
     """Every value goes to its place, and `jit` cannot tell the new array from the old one."""
-    backend, target = JaxBackend([array]), np.arange(array.size, dtype=np.float32).reshape(array.shape) % 251 + 1
+    backend = JaxBackend([array])
+    target = np.arange(array.size, dtype=np.float32).reshape(array.shape) % 251 + 1
     for fragment in make_layout(backend.specs(), 3 if array.shape == STACKED else 1).fragments:
         values = np.concatenate([target[spec.rows].ravel() for spec in fragment.tensors])
         with jax.transfer_guard("disallow"):
@@ -69,10 +70,13 @@ def check_background_copies() -> None:
     """They agree with plain ones, and read the snapshot of an array that the next step has donated."""
     results = []
     for is_fast in (False, True):
-        backend, random = JaxBackend([sharded(np.zeros(STACKED, np.float32), "x")]), np.random.default_rng(0)
+        backend = JaxBackend([sharded(np.zeros(STACKED, np.float32), "x")])
+        random = np.random.default_rng(0)
         [fragment] = (layout := make_layout(backend.specs(), 1)).fragments
-        buffers, fast = LocalBuffers(layout, "bf16"), BackgroundCopies(backend, "bf16") if is_fast else None
-        fragments, train = ModelFragments(backend, layout, "bf16", buffers, fast), jax.jit(jnp.cos, donate_argnums=0)
+        buffers = LocalBuffers(layout, "bf16")
+        fast = BackgroundCopies(backend, "bf16") if is_fast else None
+        fragments = ModelFragments(backend, layout, "bf16", buffers, fast)
+        train = jax.jit(jnp.cos, donate_argnums=0)
         for how in ("adopt", "rebase", "damped", "overwrite"):
             encode_fragment(
                 random.random(fragment.size, np.float32), fragment, "bf16", inbox_of(buffers, fragment, 0, "bf16")
@@ -135,7 +139,8 @@ def train_step(params: dict, loss: jax.Array) -> tuple[dict, jax.Array]:
 
 def check_run(file: Path) -> None:
     params = {"layers": sharded(np.zeros(STACKED, np.float32), "x", "y"), "small": sharded(np.zeros(4, jnp.bfloat16))}
-    step, loss = jax.jit(train_step, donate_argnums=(0, 1)), sharded(np.float32(0))
+    step = jax.jit(train_step, donate_argnums=(0, 1))
+    loss = sharded(np.float32(0))
     params, loss = step(*step(params | {"count": sharded(np.int32(-2))}, loss))
     learner, params = atoll.jax.join(params)
     check_errors(learner, params)

@@ -15,7 +15,8 @@ jax.config.update("jax_num_cpu_devices", 2)
 jax.distributed.initialize(f"127.0.0.1:{sys.argv[2]}", 2, int(sys.argv[1]))
 compilations: list[str] = []
 jax.monitoring.register_event_duration_secs_listener(lambda name, *_, **__: compilations.append(name))
-MESH, STACKS = jax.make_mesh((2, 2), ("hosts", "devices"), (jax.sharding.AxisType.Auto,) * 2), {"layers": 1}
+MESH = jax.make_mesh((2, 2), ("hosts", "devices"), (jax.sharding.AxisType.Auto,) * 2)
+STACKS = {"layers": 1}
 SPLITS = {"layers": ("hosts", None, "devices"), "across": ("devices",), "within": (None, "hosts"), "everywhere": ()}
 
 

@@ -25,7 +25,9 @@ class Usage(nnx.Variable):
 class Network(nnx.Module):
     def __init__(self) -> None:
         self.first = nnx.BatchNorm(2, rngs=nnx.Rngs(0))
-        self.mean, self.counts, self.keys = nnx.Param(ONE + 1), Usage(ONE + 2), nnx.Cache(ONE + 3)
+        self.mean = nnx.Param(ONE + 1)
+        self.counts = Usage(ONE + 2)
+        self.keys = nnx.Cache(ONE + 3)
 
 
 def names(params: Any, kind: str) -> set[str]:

@@ -138,7 +138,8 @@ def cuda_graphs() -> None:
         optimizer.step()
     assert all(steps.ends_step() for _ in range(3)), "recorded after join"
     for backend in (TorchBackend(model), attach(model)[0]):
-        values, loss = StepValues(backend.scalar), torch.zeros(()).to("cuda:0")
+        values = StepValues(backend.scalar)
+        loss = torch.zeros(()).to("cuda:0")
         for value in (1, 3):
             values.add_batch(1, loss.fill_(value))
         assert values.end_step() == (2, 2.0)
@@ -148,7 +149,8 @@ def pinned_memory_is_freed_with_its_buffer() -> None:
     backend, _ = attach(linear())
     gc.collect()
     buffers = LocalBuffers(make_layout(backend.specs(), 1), "bf16", backend.gpu_copies)
-    inbox, before = buffers.inbox(0, 8), len(state.pinned)
+    inbox = buffers.inbox(0, 8)
+    before = len(state.pinned)
     buffers.free(0, 0)
     assert len(state.pinned) == before, "a copy may still use it"
     del inbox
@@ -186,8 +188,11 @@ def memory_of_a_cuda_graph_is_not_spare() -> None:
 def learning_rate_is_on_the_gpu() -> None:
     weight = nn.Parameter(torch.ones(2))
     optimizer = torch.optim.AdamW([weight], weight_decay=0.5)
-    reader, lr, found = DecayReader([optimizer], [("w", weight)]), torch.tensor(0.5).to("cuda:0"), []
-    optimizer.param_groups[0]["lr"], weight.grad = lr, torch.ones(2)
+    reader = DecayReader([optimizer], [("w", weight)])
+    lr = torch.tensor(0.5).to("cuda:0")
+    found = []
+    optimizer.param_groups[0]["lr"] = lr
+    weight.grad = torch.ones(2)
     for state.step in range(6):
         lr.fill_(0.5 if state.step < 3 else 0.25)
         with mock.patch("torch.optim.adam.adam"):  # its arithmetic would mix devices
@@ -250,7 +255,8 @@ def test_on_cuda(case: Callable[[], None]) -> None:
 
 
 def test_self_check__finds_an_event_that_comes_too_early__and_draws_no_random_numbers() -> None:
-    accelerator, random_state = late_accelerator(0, prompt=True), torch.get_rng_state()
+    accelerator = late_accelerator(0, prompt=True)
+    random_state = torch.get_rng_state()
     self_check(accelerator.device, accelerator, ["bfloat16", "float16", "float64"], "bf16")
     assert torch.equal(torch.get_rng_state(), random_state)
     accelerator.side.record = accelerator.training.record

@@ -40,11 +40,13 @@ def train(case: str, folder: Path) -> int:
             model, arguments, train_dataset=[{"inputs": n % 64} for n in range(20_480)], callbacks=[*callbacks]
         )
 
-    device, model = stand_in.install("gpu"), Counter()
+    device = stand_in.install("gpu")
+    model = Counter()
     if case == "nearly full":  # there is room for one more batch, but then not for a fragment
         trainer_of(max_steps=3).train()
         gc.collect()
-        state.limit, state.peak = state.peak + 20_480, state.used
+        state.limit = state.peak + 20_480
+        state.peak = state.used
     trainer = trainer_of(AtollCallback(), Faults(), max_steps=48)
     if case == "offloaded":  # this is what device_map="auto" does with layers that do not fit
         cpu_offload(model.embed.requires_grad_(False).cpu(), device)

@@ -24,7 +24,8 @@ COMPILATIONS_MAX = 20
 
 def check_run(output: str, run: Path) -> dict:
     """Check that the learner has learned, and ends with the bits of the model file. Returns its result."""
-    result, model = json.loads(output.splitlines()[-1]), train.make_model()
+    result = json.loads(output.splitlines()[-1])
+    model = train.make_model()
     print(result | {"compilations": Counter(result["compilations"])})
     atoll.load(model, run / "model/model.safetensors")
     assert result["sum"] == train.checksum(model)

@@ -73,10 +73,12 @@ def output_of(process: subprocess.Popen[str], status: int = 0) -> str:
 
 @pytest.mark.slow
 def test_syncer__starts_from_a_file__resumes__and_is_pulled(install, tmp_path: Path) -> None:
-    python, run = install(), tmp_path / "run"
+    python = install()
+    run = tmp_path / "run"
     output_of(python("-c", "from atoll.cli.main import COMMANDS; [__import__(f'atoll.cli.{n}') for n in COMMANDS]"))
     assert "can be a syncer, but no learner" in python("-m", "atoll", "doctor").communicate()[0]
-    initial, model = torch.nn.Linear(400, 400).bfloat16(), torch.nn.Linear(400, 400)
+    initial = torch.nn.Linear(400, 400).bfloat16()
+    model = torch.nn.Linear(400, 400)
     save_model(initial, tmp_path / "init.safetensors")
     words = ("-m", "atoll", "syncer", "--run", "run", "--listen", "127.0.0.1:0")
     syncer = python(*words, "--init", "init.safetensors", "--steps", "100000", "--bits", "2", *FAST)
@@ -101,7 +103,8 @@ def test_syncer__starts_from_a_file__resumes__and_is_pulled(install, tmp_path: P
 
 @pytest.mark.slow
 def test_two_jax_learners__one_is_killed__and_pytorch_is_refused(install, tmp_path: Path) -> None:
-    python, run = install("jax", "flax", "optax"), tmp_path / "run"
+    python = install("jax", "flax", "optax")
+    run = tmp_path / "run"
     words = ("--run", "run", "--learners", "2", "--steps", "1000000", str(ROOT / "examples/flax_optax.py"))
     launcher = python("-m", "atoll", "run", *words)
 
@@ -136,11 +139,10 @@ def test_jax__with_donated_sharded_and_stacked_arrays__never_recompiles(start, s
 @pytest.mark.slow
 @pytest.mark.parametrize("machines", ["aa", "ab"], ids=["one machine", "two machines"])
 def test_jax__on_two_hosts__is_one_learner__and_never_recompiles(start, start_python, tmp_path, machines) -> None:  # noqa: F811
-    syncer, port = (
-        start("syncer", settings={"steps": 240, "interval": 24, "fragments": 3, "merge": "average"}),
-        str(free_port()),
-    )
-    environ, file = {"ATOLL_JOIN": address_of(syncer), "JAX_COORDINATOR_IP": "127.0.0.1"}, "run/model/model.safetensors"
+    syncer = start("syncer", settings={"steps": 240, "interval": 24, "fragments": 3, "merge": "average"})
+    port = str(free_port())
+    environ = {"ATOLL_JOIN": address_of(syncer), "JAX_COORDINATOR_IP": "127.0.0.1"}
+    file = "run/model/model.safetensors"
     hosts = [
         start_python("-m", "tests.devices.jax_hosts", str(process), port, file, ATOLL_MACHINE=machine, **environ)
         for process, machine in enumerate(machines)

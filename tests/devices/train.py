@@ -57,9 +57,12 @@ def extra_memory(peaks: list[int], own_bytes: int) -> Iterator[None]:
 
 
 def main(kind: str, budget: str = "auto", terminate_at: int = 0) -> int:
-    model, rows = make_model(), torch.arange(0, 2100, 100)
-    twin, (device, end_step, compilations) = copy.deepcopy(model), open_device(kind)
-    optimizer, inputs = torch.optim.SGD(model.to(device).parameters(), lr=0.5, foreach=False), rows.to(device)
+    model = make_model()
+    rows = torch.arange(0, 2100, 100)
+    twin = copy.deepcopy(model)
+    (device, end_step, compilations) = open_device(kind)
+    optimizer = torch.optim.SGD(model.to(device).parameters(), lr=0.5, foreach=False)
+    inputs = rows.to(device)
     tokens = torch.tensor(len(rows)).to(device)
 
     def train_step() -> torch.Tensor:
@@ -78,12 +81,17 @@ def main(kind: str, budget: str = "auto", terminate_at: int = 0) -> int:
         return loss.detach()
 
     first_loss = train_step().item()
-    own_bytes, peaks, compiled, waits, quiet_steps = state.used, [], [], Counter(), 0
+    own_bytes = state.used
+    peaks = []
+    compiled = []
+    waits = Counter()
+    quiet_steps = 0
     with extra_memory(peaks, own_bytes):
         learner = atoll.join(model, optimizer, options=atoll.JoinOptions(gpu_buffer_limit=budget))
     with contextlib.suppress(SystemExit):
         while learner.running:
-            loss, before = train_step(), learner.timings
+            loss = train_step()
+            before = learner.timings
             time.sleep(0.01)
             if learner.steps + 1 == terminate_at:
                 os.kill(os.getpid(), signal.SIGTERM)

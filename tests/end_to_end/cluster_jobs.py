@@ -24,9 +24,15 @@ from benchmarks.recipe.training import make_optimizer
 from tests.devices.stand_in import late_accelerator
 from tests.end_to_end.process import say
 
-VOCABULARY, WIDTH, HIDDEN, LAYERS, EXPERTS = 9001, 8, 14, 4, 4
+VOCABULARY = 9001
+WIDTH = 8
+HIDDEN = 14
+LAYERS = 4
+EXPERTS = 4
 """The embedding is large enough to be cut into slices, and most sizes do not divide by the number of ranks."""
-ROWS, LENGTH, RATE = 4, 3, 0.1
+ROWS = 4
+LENGTH = 3
+RATE = 0.1
 """Rows in the batch of each data-parallel rank, tokens in a row, and the learning rate."""
 TIED = {"head.weight": "embed.weight"}
 DATA = torch.randint(VOCABULARY, (4096, LENGTH + 1), generator=torch.Generator().manual_seed(0))
@@ -36,7 +42,8 @@ class Layer(nn.Module):
     def __init__(self) -> None:
         super().__init__()
         self.scale = nn.Parameter(torch.ones(1))
-        self.up, self.down = nn.Linear(WIDTH, HIDDEN), nn.Linear(HIDDEN, WIDTH)
+        self.up = nn.Linear(WIDTH, HIDDEN)
+        self.down = nn.Linear(HIDDEN, WIDTH)
 
     def forward(self, x: Tensor) -> Tensor:
         return x + self.scale * self.down(self.up(x).tanh())
@@ -168,7 +175,8 @@ class Zero(Job):
         config = {"train_micro_batch_size_per_gpu": ROWS, "zero_optimization": zero, "gradient_clipping": 0.0}
         config |= {"zero_allow_untested_optimizer": True, "bf16": {"enabled": "bf16" in variant}}
         if "offload" in variant:
-            zero["offload_optimizer"], config["zero_force_ds_cpu_optimizer"] = {"device": "cpu"}, False
+            zero["offload_optimizer"] = {"device": "cpu"}
+            config["zero_force_ds_cpu_optimizer"] = False
         if "fp32 gradients" in variant:  # DeepSpeed has another optimizer for this
             config["data_types"] = {"grad_accum_dtype": "fp32"}
         optimizer = torch.optim.SGD(net.parameters(), lr=RATE)
@@ -270,7 +278,8 @@ def _stage(net: Net, index: int, count: int) -> Net:
     stage.layers = nn.ModuleDict(
         {key: each for key, each in stage.layers.items() if int(key) * count // LAYERS == index}
     )
-    stage.embed, stage.head = (stage.embed if index == 0 else None), (stage.head if index == count - 1 else None)
+    stage.embed = stage.embed if index == 0 else None
+    stage.head = stage.head if index == count - 1 else None
     return stage
 
 
@@ -279,12 +288,16 @@ def _pipeline(net: Net, how: str, count: int) -> Job:
     from torch.distributed import pipelining
 
     mesh = _mesh(stages=2, shards=count // 2)
-    rank, group = mesh.get_local_rank("stages"), mesh.get_group("stages")
-    schedule, indices = pipelining.ScheduleGPipe, [rank]
+    rank = mesh.get_local_rank("stages")
+    group = mesh.get_group("stages")
+    schedule = pipelining.ScheduleGPipe
+    indices = [rank]
     if "interleaved" in how:
-        schedule, indices = pipelining.ScheduleInterleaved1F1B, [rank, rank + 2]
+        schedule = pipelining.ScheduleInterleaved1F1B
+        indices = [rank, rank + 2]
     elif "v" in how.split():
-        schedule, indices = pipelining.ScheduleZBVZeroBubble, [rank, 3 - rank]
+        schedule = pipelining.ScheduleZBVZeroBubble
+        indices = [rank, 3 - rank]
     total = 2 * len(indices)
     modules = [_stage(net, index, total) for index in indices]
     for module in modules if "fsdp" in how else ():

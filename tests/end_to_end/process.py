@@ -26,7 +26,8 @@ def say(kind: str, **values: Any) -> None:
 def die_at(when: str, module: str, owner: str, method: str, count: int) -> None:
     """kill -9 of this process before or after the `count`th call of a method."""
     kind = getattr(importlib.import_module(module), owner)
-    original, calls = getattr(kind, method), itertools.count(1)
+    original = getattr(kind, method)
+    calls = itertools.count(1)
 
     def fatal(*args: Any, **kw: Any) -> Any:
         now = next(calls) == count
@@ -201,7 +202,8 @@ def learner(
         except AtollError as error:
             say("failed", error=type(error).__name__, text=str(error), steps=join.steps, progress=join.progress)
             return 1
-        agent, generation = join._rank.client.process.pid, join.generation
+        agent = join._rank.client.process.pid
+        generation = join.generation
         say("step", n=join.steps, agent=agent, generation=generation, progress=join.progress)
     flat = torch.cat([p.detach().reshape(-1) for _, p in sorted(model.named_parameters())])
     cost = join.agent_cost
@@ -253,7 +255,8 @@ def rank(
     if learners > 1:  # the learners share one job, and each has neighboring ranks
         groups = [dist.new_group(list(range(i, i + count // learners))) for i in range(0, count, count // learners)]
         mine = number * learners // count
-        process_group, name = groups[mine], f"{name}{mine}"
+        process_group = groups[mine]
+        name = f"{name}{mine}"
     torch.manual_seed(0)
     model, optimizer = sharded(how if count > 1 else "plain", count, process_group, width)
     torch.manual_seed(0 if how == "tp" else 1 + number)

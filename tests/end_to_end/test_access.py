@@ -79,7 +79,8 @@ def test_bulk__for_a_session_that_nobody_knows__is_refused(start: Start) -> None
 
 def test_sessions__may_move_bytes_while_a_stream_is_open_and_a_little_longer() -> None:
     now_s = [0.0]
-    sessions, session = Sessions(lambda: now_s[0]), SessionId("a", 1)
+    sessions = Sessions(lambda: now_s[0])
+    session = SessionId("a", 1)
     assert session not in sessions
     sessions.opened(session)
     sessions.opened(session)  # the session reconnects before the old stream is closed

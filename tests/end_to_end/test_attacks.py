@@ -28,7 +28,9 @@ class Attacked:
     """A run of two learners; `go_on` starts its next syncer, at the port that they know."""
 
     def __init__(self, start: Start, folder: Path) -> None:
-        self._start, self.run, self.port = start, folder / "run", free_port()
+        self._start = start
+        self.run = folder / "run"
+        self.port = free_port()
         self.syncer = self.go_on(self.run, resume=False)
         self.learners = [start("learner", address=f"127.0.0.1:{self.port}", name=name) for name in "ab"]
         self.await_slots(12)
@@ -43,7 +45,8 @@ class Attacked:
 
     def ends_well(self, syncer: Process, *, whole: bool = True) -> None:
         """Stop the run once both learners take part again, and check it. The audit needs a whole tape."""
-        run, before = self.run, len(merged_slots(self.run))
+        run = self.run
+        before = len(merged_slots(self.run))
         wait_for(lambda: any(len(line.merged) == 2 for line in merged_slots(run)[before:]), "both", of=syncer.popen)
         ask_to_stop(run)
         done = [learner.expect("done") for learner in self.learners]

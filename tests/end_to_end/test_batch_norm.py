@@ -62,7 +62,8 @@ def run_two(start: Start, tmp_path: Path, shards: int) -> tuple[Path, dict[str, 
     for _ in range(shards if shards > 1 else 0):
         start("shard", syncer=address, run_dir=str(tmp_path / "run"))
     found: dict[str, nn.Module] = {}
-    plain, inner = net(), net()
+    plain = net()
+    inner = net()
     models = {"a": (plain, plain), "bb": (inner, torch.compile(inner, backend="eager"))}
     threads = [threading.Thread(target=train, args=(address, name, *pair, found)) for name, pair in models.items()]
     for thread in threads:
@@ -81,7 +82,8 @@ def test_batch_norm__the_file_is_as_good_as_the_learners__and_newcomers_of_any_w
     run, learners = run_two(start, tmp_path, shards)
     assert set(learners) == {"a", "bb"}
     file = run / "model" / "model.safetensors"
-    fresh, other = net(), torch.compile(net(), backend="eager")
+    fresh = net()
+    other = torch.compile(net(), backend="eager")
     # A strict load shows that nothing is missing.
     fresh.load_state_dict({**torch.load(_as_pt(file, tmp_path), weights_only=True)})
     atoll.load(other, file)

@@ -20,8 +20,10 @@ from tests.tapes import summarise_run, tape_lines
 SETTINGS = {"steps": 48, "interval": 16, "fragments": 4, "payload": "fp32", "bits": 16}
 AVERAGING = {"merge": "average"}
 """With one learner, the run's model then moves by exactly its contributions."""
-LOCAL_STEPS, RUN_SEED = 5, 7
-BF16_ERROR, FP32_ERROR = 0.03, 1e-4
+LOCAL_STEPS = 5
+RUN_SEED = 7
+BF16_ERROR = 0.03
+FP32_ERROR = 1e-4
 """Largest relative error of a contribution. In bf16, the forward and the backward pass round."""
 SCALAR_CHANGE_MIN = 0.03
 """A scalar usually moves by about 0.1. With some batches its steps cancel, but their rounding errors do not."""
@@ -125,7 +127,8 @@ def test_contribution__is_that_of_one_process(start, tmp_path, how, count, data_
     merged = load_file(tmp_path / "run" / "model" / "model.safetensors")
     assert merged.keys() == {"version", *before}
     for name, parameter in reference.model.named_parameters():
-        expected, found = parameter.detach() - before[name], merged[name] - before[name]
+        expected = parameter.detach() - before[name]
+        found = merged[name] - before[name]
         size = expected.norm().clamp(min=SCALAR_CHANGE_MIN if parameter.numel() == 1 else 0.0)
         assert (found - expected).norm() <= tolerance(how, parameter) * size, name
     reference.model.load_state_dict(merged, strict=False)

@@ -53,7 +53,8 @@ class Liar:
     """Makes each call once per session, with plausible values except for its lies."""
 
     def __init__(self, channel: grpc.Channel) -> None:
-        self._channel, self._names = channel, (f"liar{number}" for number in itertools.count())
+        self._channel = channel
+        self._names = (f"liar{number}" for number in itertools.count())
         observe = channel.unary_unary("/atoll.Control/Observe")
         self._run = bulk.OBSERVED.read(observe(codec.encode(bulk.ObserveQuery(PROTOCOL_VERSION))))
 

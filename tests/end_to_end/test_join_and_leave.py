@@ -151,10 +151,13 @@ def test_one_port_forwarded__the_model_comes_through_it__without_a_warning(
 
 
 def test_join__of_a_run_in_progress__warms_up_only_a_fresh_optimizer(start: Start) -> None:
-    address, (model, _), states = serving(start), small_model(), []
+    address = serving(start)
+    (model, _) = small_model()
+    states = []
 
     def learning_rates(name: str, *, restores: bool = False) -> list[float]:
-        optimizer, used = torch.optim.AdamW(model.parameters(), 0.01), []
+        optimizer = torch.optim.AdamW(model.parameters(), 0.01)
+        used = []
         with atoll.join(model, optimizer, address=address, name=name, timeout_s=30.0) as learner:
             if restores:
                 optimizer.load_state_dict(states[-1])
@@ -174,11 +177,14 @@ def test_join__of_a_run_in_progress__warms_up_only_a_fresh_optimizer(start: Star
 
 def test_join__of_a_run_that_translates__changes_adamw_once__and_refuses_sgd(start: Start) -> None:
     syncer = start("syncer", settings=SETTINGS | {"recipe_batch_tokens": 800})
-    address, (model, sgd), states = f"127.0.0.1:{syncer.expect('listening')['port']}", small_model(), []
+    address = f"127.0.0.1:{syncer.expect('listening')['port']}"
+    (model, sgd) = small_model()
+    states = []
     with pytest.raises(ConfigError, match="--recipe-batch-tokens, but SGD"):
         atoll.join(model, sgd, address=address, name="sgd", timeout_s=30.0)
     for name in ("first", "resumed"):
-        optimizer, used = torch.optim.AdamW(model.parameters(), 0.01, (0.9, 0.95), weight_decay=0.1), {}
+        optimizer = torch.optim.AdamW(model.parameters(), 0.01, (0.9, 0.95), weight_decay=0.1)
+        used = {}
         for state in states:
             optimizer.load_state_dict(state)
         with atoll.join(model, optimizer, address=address, name=name, timeout_s=30.0) as learner:

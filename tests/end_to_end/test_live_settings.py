@@ -15,7 +15,8 @@ from tests.waiting import wait_for
 
 @pytest.mark.slow
 def test_set__a_live_run__outlives_its_syncer__and_its_merges_are_audited(start, tmp_path, capsys) -> None:
-    settings, run = {**FAST, "steps": 1200, "learners": 1, "fragments": 4}, tmp_path / "run"
+    settings = {**FAST, "steps": 1200, "learners": 1, "fragments": 4}
+    run = tmp_path / "run"
     syncer = start("syncer", settings=settings)
     port = syncer.expect("listening")["port"]
     learner = start("learner", address=f"127.0.0.1:{port}", name="a")

@@ -72,7 +72,8 @@ def test_joins_and_closes__leave_no_more_than_three(start: Start, caplog: pytest
     caplog.set_level(logging.ERROR, logger="atoll")  # captured log records would look like a leak
     syncer: Any = start("syncer", settings=SETTINGS)
     address = f"127.0.0.1:{syncer.expect('listening')['port']}"
-    ours, theirs = psutil.Process(os.getpid()), psutil.Process(syncer.popen.pid)
+    ours = psutil.Process(os.getpid())
+    theirs = psutil.Process(syncer.popen.pid)
     joins(3, 0, address, 5)
     before = held(ours), held(theirs)
     joins(JOINS, 3, address, 5)

@@ -93,7 +93,8 @@ def test_export__over_the_network__gives_what_the_directory_gives(
     again = tmp_path / "again"
     assert main(["export", str(tmp_path / "run"), "--to", str(again)]) == 0
     assert metadata_of(again / found[0].name) == found[1]
-    pulled, read = load_file(found[0]), load_file(again / found[0].name)
+    pulled = load_file(found[0])
+    read = load_file(again / found[0].name)
     assert pulled.keys() == read.keys() == {f"{n}.{part}" for n in range(4) for part in ("weight", "bias")}
     assert all(torch.equal(pulled[name], read[name]) for name in read)
     flat = torch.cat([pulled[f"{n}.{part}"].reshape(-1) for n in range(4) for part in ("bias", "weight")])

@@ -19,7 +19,8 @@ SETTINGS = {"steps": 100_000, "interval": 4, "fragments": 2, "heartbeat_interval
 @pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
 def test_syncer__paused_by_a_signal__resumed__and_stopped_for_good(start: Start, tmp_path: Path, number: int) -> None:
-    run, model = tmp_path / "run", tmp_path / "run" / "model" / "manifest.json"
+    run = tmp_path / "run"
+    model = tmp_path / "run" / "model" / "manifest.json"
     syncer = start("syncer", settings=SETTINGS)
     port = syncer.expect("listening")["port"]
     learner = start("learner", address=f"127.0.0.1:{port}", name="a")

@@ -33,10 +33,12 @@ def served(start: Start, request: pytest.FixtureRequest) -> Process:
     return syncer
 
 
-LATE, FAR = {"late": True}, {"machines": 2}
+LATE = {"late": True}
+FAR = {"machines": 2}
 LONG = {"steps": 160}
 """Such an accelerator has a fragment ready for one slot of four: of 40 slots, not of 10, so that a few surely merge."""
-WIDE, SLICED = {"width": 8192}, LONG | {"bits": 2, "fragments": 4}
+WIDE = {"width": 8192}
+SLICED = LONG | {"bits": 2, "fragments": 4}
 """Tensors that are quantized, and cut into rows of which some ranks hold none."""
 
 

@@ -24,7 +24,8 @@ def test_learner_that_gives_up__saves_every_bit_of_its_model(
     start: Start, tmp_path: Path, how: str, count: int, machines: int
 ) -> None:
     syncer = start("syncer", settings=SETTINGS)
-    address, meet = f"127.0.0.1:{syncer.expect('listening')['port']}", str(tmp_path / "meet")
+    address = f"127.0.0.1:{syncer.expect('listening')['port']}"
+    meet = str(tmp_path / "meet")
     options = {"count": count, "meet": meet, "how": how, "machines": machines, "join": {"offline_timeout_s": 0.2}}
     ranks = [start("rank", address=address, number=number, name="a", **options) for number in range(count)]
     ranks[0].expect("step", lambda line: line["n"] >= 20)

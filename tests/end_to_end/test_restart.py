@@ -35,7 +35,8 @@ def nothing_counts_twice(run: Path) -> None:
         if isinstance(line, records.RecoveredLine):
             newest[line.fragment] = line.continues.version
             continue
-        base, newest[line.fragment] = newest.get(line.fragment), line.version
+        base = newest.get(line.fragment)
+        newest[line.fragment] = line.version
         if not line.merged:
             continue
         assert base in (None, line.base)
@@ -46,7 +47,8 @@ def nothing_counts_twice(run: Path) -> None:
 
 
 def test_syncer__killed_and_resumed__with_a_learner_that_joins_late(start, tmp_path) -> None:
-    settings, run = {**FAST, "steps": 100_000, "learners": 1, "fragments": 4}, tmp_path / "run"
+    settings = {**FAST, "steps": 100_000, "learners": 1, "fragments": 4}
+    run = tmp_path / "run"
     syncer = start("syncer", settings=settings)
     port = syncer.expect("listening")["port"]
     early = start("learner", address=f"127.0.0.1:{port}", name="early", step_s=0.03)
@@ -74,7 +76,8 @@ def test_syncer__killed_and_resumed__with_a_learner_that_joins_late(start, tmp_p
     assert sum(end.merged) > 0
 
 
-DRIVER, SHARD = "atoll.syncer.driver", "atoll.syncer.shard.merger"
+DRIVER = "atoll.syncer.driver"
+SHARD = "atoll.syncer.shard.merger"
 SAVER = "atoll.syncer.shard.checkpointer"
 FAIL_POINTS = [
     ("before", DRIVER, "SyncerServer", "_send", 1),  # a session is granted, and was not told
@@ -93,7 +96,8 @@ FAIL_POINTS = [
 
 @pytest.mark.slow
 def test_syncer__killed_at_each_fail_point__costs_no_merge_that_anyone_has_seen(start, tmp_path) -> None:
-    settings, run = {**FAST, "steps": 1500, "learners": 2, "fragments": 4}, tmp_path / "run"
+    settings = {**FAST, "steps": 1500, "learners": 2, "fragments": 4}
+    run = tmp_path / "run"
     port = free_port()
     a, b = (start("learner", address=f"127.0.0.1:{port}", name=name, step_s=0.03) for name in ("a", "b"))
     for dies in FAIL_POINTS:
@@ -117,9 +121,11 @@ def test_syncer__killed_at_each_fail_point__costs_no_merge_that_anyone_has_seen(
 @pytest.mark.slow
 @pytest.mark.parametrize("shards", [1, 2])
 def test_syncer__its_files_lost__goes_on_with_the_values_that_a_learner_holds(start, tmp_path, shards: int) -> None:
-    run, settings = tmp_path / "run", {**FAST, "steps": 500, "learners": 2, "fragments": 4, "shards": shards}
+    run = tmp_path / "run"
+    settings = {**FAST, "steps": 500, "learners": 2, "fragments": 4, "shards": shards}
     port = free_port()
-    address, numbers = f"127.0.0.1:{port}", range(shards if shards > 1 else 0)
+    address = f"127.0.0.1:{port}"
+    numbers = range(shards if shards > 1 else 0)
     syncer = start("syncer", settings=settings, port=port)
     others = [start("shard", syncer=address, run_dir=str(run), number=number) for number in numbers]
     learners = [start("learner", address=address, name=name, step_s=0.03) for name in "ab"]

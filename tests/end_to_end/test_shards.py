@@ -30,7 +30,8 @@ WIDE = 1200
 @pytest.mark.slow
 def test_two_shards__have_a_part_of_every_fragment__and_the_syncer_has_none(start, tmp_path) -> None:
     """The long liveness timeout makes the final round wait for late bytes. Only its merges are published in fp32."""
-    run, settings = tmp_path / "run", {**FAST, "liveness_timeout_ns": 30 * SECOND_NS}
+    run = tmp_path / "run"
+    settings = {**FAST, "liveness_timeout_ns": 30 * SECOND_NS}
     syncer = start("syncer", settings={**settings, "steps": 40, "learners": 2, "fragments": 2, "shards": 2})
     where = syncer.expect("listening")
     address = f"127.0.0.1:{where['port']}"
@@ -63,7 +64,8 @@ FAIL_POINTS = [
 
 @pytest.mark.slow
 def test_shards_and_syncer__killed_in_turn__cost_no_merge_that_anyone_has_seen(start, tmp_path) -> None:
-    run, port = tmp_path / "run", free_port()
+    run = tmp_path / "run"
+    port = free_port()
     settings = {**FAST, "steps": 1800, "learners": 2, "fragments": 4, "shards": 2}
     address = f"127.0.0.1:{port}"
     syncer = start("syncer", settings=settings, port=port)

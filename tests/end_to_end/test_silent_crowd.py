@@ -12,7 +12,8 @@ import pytest
 from tests.end_to_end.conftest import Start
 from tests.tls import credentials
 
-FEW, CROWD = 256, 300
+FEW = 256
+CROWD = 300
 SETTINGS = {"steps": 100_000, "interval": 4, "fragments": 1, "heartbeat_interval_ns": 100_000_000}
 PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + b"\0\0\0\4\0\0\0\0\0"
 """What opens an HTTP/2 session, with empty settings."""

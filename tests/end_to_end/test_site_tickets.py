@@ -59,18 +59,22 @@ def shards_of(ticket: str) -> list[Endpoint]:
 @pytest.mark.slow
 def test_sites__during_a_run(start, start_atoll, ticket, tmp_path: Path, shards: int) -> None:
     """With one shard, everything travels inside WebSocket."""
-    run, port = tmp_path / "run", free_port()
+    run = tmp_path / "run"
+    port = free_port()
     address = f"http://127.0.0.1:{port + 1}/x" if shards == 1 else "127.0.0.1"
     options = ("--listen", f"127.0.0.1:{port}", "--address", address, "--shards", str(shards), "--quiet")
     syncer = start_atoll("syncer", "--run", "run", "--steps", "1000000", *FAST, *options)
     wait_for((run / "listening.json").exists, "the syncer", of=syncer)
     for _ in range(shards if shards > 1 else 0):
         start_atoll("shard", "--run", "run")
-    good, evil, guest = ticket("add", "good"), ticket("add", "evil"), ticket("add", "guest", "--read-only")
+    good = ticket("add", "good")
+    evil = ticket("add", "evil")
+    guest = ticket("add", "guest", "--read-only")
     assert NetworkReader(guest).observe().run_id, "a new ticket works at once"
     stays, goes = (start("learner", {"ATOLL_JOIN": each}, address=None, name="a") for each in (good, evil))
     victim = SessionId("a@good", stays.expect("joined")["generation"])
-    own, run_id = SessionId("a@evil", goes.expect("joined")["generation"]), access_to(good).run_id
+    own = SessionId("a@evil", goes.expect("joined")["generation"])
+    run_id = access_to(good).run_id
     wait_for(lambda: any(len(line.merged) == 2 for line in merges(run)), "a merge of both sites")
 
     assert pulled(NetworkReader(guest))[0].versions
@@ -79,7 +83,8 @@ def test_sites__during_a_run(start, start_atoll, ticket, tmp_path: Path, shards:
     for name in ("a@good", "a"):
         hello = codec.seal([Hello(PROTOCOL_VERSION, "", name, victim.generation, "", ())])
         assert b"does not belong to site evil" in first_answer(Endpoint(access_to(evil)), "Control/Session", hello)
-    held, silence = [], queue.Queue()
+    held = []
+    silence = queue.Queue()
     endpoint = Endpoint(access_to(evil))
     channel = endpoint.blocking_channel(BULK_OPTIONS)
     no_request = channel.stream_stream("/atoll.Control/Observe")(iter(silence.get, None), metadata=endpoint.metadata)
@@ -107,7 +112,8 @@ def test_sites__during_a_run(start, start_atoll, ticket, tmp_path: Path, shards:
 
 @pytest.mark.slow
 def test_tickets__survive_kill_9__and_expire(start_python, start_atoll, ticket, tmp_path: Path) -> None:
-    run, listen = tmp_path / "run", ("--listen", f"127.0.0.1:{(port := free_port())}", "--quiet")
+    run = tmp_path / "run"
+    listen = ("--listen", f"127.0.0.1:{(port := free_port())}", "--quiet")
     address = ("--address", f"http://127.0.0.1:{port + 1}")
     syncer = start_atoll("syncer", "--run", "run", "--steps", "1000000", *FAST, *listen, *address)
     wait_for((run / "listening.json").exists, "the syncer", of=syncer)

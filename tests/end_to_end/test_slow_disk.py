@@ -25,7 +25,8 @@ from tests.waiting import wait_for
     ],
 )
 def test_disk__ill_for_a_while__learners_train_on_and_merging_recovers_by_itself(start, tmp_path, how: int) -> None:
-    run, flag = tmp_path / "run", tmp_path / "ill"
+    run = tmp_path / "run"
+    flag = tmp_path / "ill"
     syncer = start("syncer", settings={**FAST, "steps": 400, "learners": 1, "fragments": 4}, ill=[str(flag), how])
     learner = start("learner", address=f"127.0.0.1:{syncer.expect('listening')['port']}", name="a")
     wait_for(lambda: (run / "tape").exists() and len(merged_slots(run)) >= 4, "4 slots", of=syncer.popen)
@@ -45,7 +46,10 @@ def test_disk__ill_for_a_while__learners_train_on_and_merging_recovers_by_itself
 @pytest.mark.slow
 @pytest.mark.alone
 def test_large_checkpoint__that_all_merges_overtake__keeps_the_momentum(start, tmp_path) -> None:
-    run, flag, width, fragments = tmp_path / "run", tmp_path / "stall", 3584, 4
+    run = tmp_path / "run"
+    flag = tmp_path / "stall"
+    width = 3584
+    fragments = 4
     assert (fragments - 1) * width**2 * STATE_BYTES > HELD_BYTES_MIN
     syncer = start("syncer", settings={"steps": 10**6, "interval": 8, "fragments": fragments}, stalls=str(flag))
     start("learner", address=f"127.0.0.1:{syncer.expect('listening')['port']}", name="a", width=width)

@@ -20,7 +20,9 @@ from atoll.protocol.agent_pipe import Setup
 from atoll.protocol.messages import Counters, Report, Welcome
 from tests.end_to_end.conftest import DEADLINE_S, ROOT
 
-STEPS, INTERVAL, STEP_S = 40, 4, 0.02
+STEPS = 40
+INTERVAL = 4
+STEP_S = 0.02
 
 
 @pytest.fixture
@@ -88,7 +90,8 @@ def test_steps_dir__audit_is_equal__two_sessions_of_one_learner_and_one_that_was
     syncer, address = served
     folder = tmp_path / "run" / "steps"
     model, learner = join(address, step_log_dir=folder)
-    first, going_on = learner.generation, True
+    first = learner.generation
+    going_on = True
     is_granted_a_session_and_dies(learner._rank._connection.setup)
     while going_on and learner.steps < 6:
         step(model, learner, 0)  # empty and skipped batches have no row

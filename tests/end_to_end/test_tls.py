@@ -37,7 +37,8 @@ def answers_in_the_clear(port: int) -> bool:
     ],
 )
 def test_run__with_tls__is_encrypted_everywhere(start, tmp_path, monkeypatch, shards: int) -> None:
-    environ, run = credentials("run"), tmp_path / "run"
+    environ = credentials("run")
+    run = tmp_path / "run"
     syncer = start("syncer", environ, settings={**SETTINGS, "shards": shards, "steps": 10**6})
     where = syncer.expect("listening")
     address = f"127.0.0.1:{where['port']}"

@@ -17,7 +17,9 @@ from atoll.storage.directory.operator_requests import ask_to_stop
 from tests.end_to_end.test_real_run import address_of
 from tests.tapes import tape_lines
 
-MATRICES, WIDTH, FRAGMENTS = 96, 1024, 4
+MATRICES = 96
+WIDTH = 1024
+FRAGMENTS = 4
 
 
 @pytest.mark.parametrize(
@@ -63,7 +65,8 @@ def test_transfer_processes__share_the_bytes__and_their_death_loses_nothing(
 
         def after(fault) -> None:
             """Cause a fault while bytes move, and train until a new agent has moved a few fragments."""
-            moved, agent = client.memory.progress_bytes, psutil.Process(client.process.pid)
+            moved = client.memory.progress_bytes
+            agent = psutil.Process(client.process.pid)
             train_until(lambda: client.memory.progress_bytes > moved)
             children = agent.children()
             assert len(children) == 2

@@ -42,7 +42,8 @@ def run(start: Start, monkeypatch: pytest.MonkeyPatch) -> Callable[..., None]:  
 @pytest.fixture
 def steps(monkeypatch: pytest.MonkeyPatch) -> list[Step]:
     """All calls of `Learner.step`."""
-    calls, step = [], Learner.step
+    calls = []
+    step = Learner.step
 
     def record(self: Learner, tokens: Any, loss: Any, skipped: bool = False, metrics: Any = None) -> bool:
         calls.append(Step(int(tokens), float(loss), self._local.optimizers[0].param_groups[0]["lr"], metrics))

@@ -22,7 +22,8 @@ from tests.ports import free_port
 from tests.scripts.contract import witness
 from tests.waiting import wait_for
 
-SCRIPTS, PREFIX = Path(__file__).parent.parent / "scripts", Path(sys.prefix)
+SCRIPTS = Path(__file__).parent.parent / "scripts"
+PREFIX = Path(sys.prefix)
 EXAMPLE = SCRIPTS.parents[1] / "examples/pretraining"
 TORCHRUN = (sys.executable, "-m", "torch.distributed.run", "--standalone", "--local-addr", "127.0.0.1")
 
@@ -100,7 +101,10 @@ class Lab(contextlib.ExitStack):
 
     def __init__(self, name: str, folder: Path, steps: int, *packages: Path) -> None:
         super().__init__()
-        self.name, self.program, self.folder, self._port = name, PROGRAMS[name], folder, free_port()
+        self.name = name
+        self.program = PROGRAMS[name]
+        self.folder = folder
+        self._port = free_port()
         if not self.program.needs.exists():
             pytest.skip(f"`make slow` installs {name}; MaxText needs PYTHON312")
         folders = (

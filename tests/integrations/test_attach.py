@@ -182,7 +182,8 @@ def test_stage__chooses_a_training__across_the_processes_of_a_shell_script(finis
 def test_stage__lets_a_warm_up_train_by_itself(attached, steps, tmp_path: Path, monkeypatch) -> None:
     monkeypatch.setenv(ATTACH, "2")
     monkeypatch.setenv(EVENTS_FILE, str(tmp_path / "a.events"))
-    module, trainer = Module(), lightning.Trainer(default_root_dir=tmp_path, **QUIET)
+    module = Module()
+    trainer = lightning.Trainer(default_root_dir=tmp_path, **QUIET)
     for trainer.fit_loop.max_epochs in (1, 3):
         trainer.fit(module, DataLoader(DATA, BATCH), DataLoader(DATA, 100))
     assert [epoch for epoch, _ in module.validations] == [0, 1, 2]

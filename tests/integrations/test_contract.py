@@ -23,9 +23,12 @@ from tests.scripts.contract import witness
 
 pytestmark = [pytest.mark.alone, pytest.mark.timeout(1200)]
 CASES = [name if name == "accelerate" else pytest.param(name, marks=pytest.mark.slow) for name in PROGRAMS]
-STEPS, WAITING_PACE_S, PACE_S = 400, 1.5, 0.02
+STEPS = 400
+WAITING_PACE_S = 1.5
+PACE_S = 0.02
 SYNCER = "--interval 8 --fragments 2 --quorum 1 --min-ready 2 --batch-tokens 64 --recipe-batch-tokens 512"
-LR_FACTOR, DECAY_FACTOR = 0.5, 2
+LR_FACTOR = 0.5
+DECAY_FACTOR = 2
 """The translation for an eighth of the batch."""
 
 
@@ -58,7 +61,8 @@ def story(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFacto
             each.wait(200)
         slot = checkpoints_of(lab.folder / "run")[1].slot
         lab.finish(lab.atoll("rollback", "run", "--to", str(slot), "--lr-scale", "0.5"))
-        syncer, sites = lab.syncer(*SYNCER.split()), [*lab.site("a"), *lab.site("c")]
+        syncer = lab.syncer(*SYNCER.split())
+        sites = [*lab.site("a"), *lab.site("c")]
         _train(story, {"a": (1, 2 * witness.SAVE_EVERY + 5), "c": (0, 1)}, syncer, *sites)
         os.kill(lab.events("adam", "a.0")[-1]["pid"], signal.SIGKILL)
         _train(story, {"a": (2, 1)}, syncer, *sites)
@@ -92,7 +96,8 @@ def test_sites__read_different_data(story: Story) -> None:
 
 def test_sites__report_true_tokens_and_loss(story: Story) -> None:
     for site in "ab":
-        reports, pids = story.starts("report", site)[0][:20], {}
+        reports = story.starts("report", site)[0][:20]
+        pids = {}
         for name in story.lab.folder.glob(f"{site}.*.events"):
             pids[name] = next((each["pid"] for each in story.lab.events("batch", name.stem)), 0)
         batches = [each for each in story.lab.events("batch", f"{site}.*") if each["pid"] in pids.values()]
@@ -115,7 +120,8 @@ def test_sites__follow_the_schedule_of_the_run__with_the_translated_recipe(story
 
 def test_weight_decay__is_reported_for_every_matrix(story: Story) -> None:
     for site in "ab":
-        adam, report = story.starts("adam", site)[0][20], story.starts("report", site)[0][20]
+        adam = story.starts("adam", site)[0][20]
+        report = story.starts("report", site)[0][20]
         assert len(report["decay"]) >= 5
         assert report["decay"] == pytest.approx(dict.fromkeys(report["decay"], adam["lr"] * adam["weight_decay"]))
     assert report["decay"].keys() == story.starts("report", "a")[0][20]["decay"].keys()
@@ -145,7 +151,8 @@ def test_a_site_that_is_killed_after_a_rollback__resumes_its_newer_optimizer(sto
 
 
 def test_the_last_checkpoint_and_validation__have_the_merged_model(story: Story) -> None:
-    lab, dtype = story.lab, torch.bfloat16 if story.lab.name == "megatron" else torch.float32
+    lab = story.lab
+    dtype = torch.bfloat16 if story.lab.name == "megatron" else torch.float32
     merged = torch.tensor(lab.merged()).to(dtype).tolist()
     for site in "ac":
         assert (lab.saved(site), lab.events("validation", f"{site}.0")[-1]["seen"]) == (merged, merged)

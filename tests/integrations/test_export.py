@@ -76,7 +76,8 @@ def test_a_folder_with_both_names_of_a_tied_tensor(tmp_path: Path) -> None:
 
 
 def test_frozen_weights_come_from_an_old_folder(tmp_path: Path, capsys) -> None:
-    base, model = tiny_gpt2(0), tiny_gpt2(1)
+    base = tiny_gpt2(0)
+    model = tiny_gpt2(1)
     base.save_pretrained(tmp_path / "like")
     (tmp_path / "like" / "model.safetensors").unlink()
     torch.save(base.state_dict(), tmp_path / "like" / "pytorch_model.bin")
@@ -131,7 +132,8 @@ def test_a_run_in_progress(tmp_path: Path, monkeypatch, options: list[str], fold
 
 def test_a_sharded_final_model__is_read_by_from_pretrained_and_by_like(tmp_path: Path, monkeypatch) -> None:
     monkeypatch.setattr("atoll.storage.models.model_writer.FILE_BYTES_MAX", 10_000)
-    model, folder = tiny_gpt2(1), tmp_path / "model"
+    model = tiny_gpt2(1)
+    folder = tmp_path / "model"
     layout = make_layout(specs_of(model), 3)
     finals = [FinalFragment(Version(1, 1), gather(ModelTensors(model), each).numpy(), "") for each in layout.fragments]
     assert export_model(folder, "r", layout, finals) == folder
@@ -143,7 +145,8 @@ def test_a_sharded_final_model__is_read_by_from_pretrained_and_by_like(tmp_path:
 
 
 def test_init__a_model_whose_tensors_were_renamed(tmp_path: Path) -> None:
-    model, file = tiny_vit(), tmp_path / "model.safetensors"
+    model = tiny_vit()
+    file = tmp_path / "model.safetensors"
     layout = make_layout(specs_of(model), 1)
     save_file({f"old.{name}": tensor for name, tensor in model.state_dict().items()}, file)
     with pytest.raises(RunError, match="save_model"):

@@ -110,10 +110,8 @@ def test_torchtitan__on_a_newer_pytorch__ends_with_the_merged_model(degree: str,
     monkeypatch.setenv("MODEL", "experts" if degree == "expert" else "dense")
     with Lab("torchtitan", tmp_path, 160, newer) as lab:
         train_through_a_kill(lab, "--config split", "", DEGREE=degree)
-        saved, merged = (
-            lab.program.saved(lab, tmp_path / "outputs/b"),
-            load_file(tmp_path / "run/model/model.safetensors"),
-        )
+        saved = lab.program.saved(lab, tmp_path / "outputs/b")
+        merged = load_file(tmp_path / "run/model/model.safetensors")
         assert {name for name in merged if not torch.equal(saved[name], merged[name])} == set()
 
 

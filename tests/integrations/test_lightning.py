@@ -18,7 +18,8 @@ from atoll.integrations.lightning import AtollCallback
 
 IGNORE_TIPS = pytest.mark.filterwarnings("ignore:::lightning")
 EXAMPLE = Path(__file__).parent.parent.parent / "examples" / "huggingface" / "lightning_module.py"
-BATCH, BATCHES = 4, 12
+BATCH = 4
+BATCHES = 12
 DATA = TensorDataset(torch.rand(BATCH * BATCHES, 4), torch.arange(BATCH * BATCHES))
 QUIET = {"logger": False, "enable_progress_bar": False, "enable_model_summary": False, "num_sanity_val_steps": 0}
 
@@ -26,7 +27,9 @@ QUIET = {"logger": False, "enable_progress_bar": False, "enable_model_summary": 
 class Module(lightning.LightningModule):
     def __init__(self, interval: str = "epoch", stop_at: int = -1) -> None:
         super().__init__()
-        self.net, self.interval, self.stop_at = nn.Linear(4, 4), interval, stop_at
+        self.net = nn.Linear(4, 4)
+        self.interval = interval
+        self.stop_at = stop_at
         self.losses: list[float] = []
         self.validations: list[tuple[int, int]] = []
 
@@ -102,7 +105,8 @@ class Stream(IterableDataset):
 @IGNORE_TIPS
 def test_other_arguments__keep_the_epochs(run, tmp_path: Path, arguments: dict) -> None:
     run()
-    module, batches = fit(Module(), tmp_path, max_epochs=3, **arguments), arguments.get("limit_train_batches", BATCHES)
+    module = fit(Module(), tmp_path, max_epochs=3, **arguments)
+    batches = arguments.get("limit_train_batches", BATCHES)
     assert module.validations[:2] == [(0, batches), (1, 2 * batches)]
     assert len(module.validations) == 3
 

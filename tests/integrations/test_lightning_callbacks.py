@@ -26,7 +26,10 @@ class Layers(Module):
     def __init__(self, *, norm: bool = False, scheduled: bool = False, stop_at: int = -1) -> None:
         super().__init__(stop_at=stop_at)
         self.net = nn.Sequential(nn.Linear(4, 4), nn.BatchNorm1d(4) if norm else nn.Identity(), nn.Linear(4, 4))
-        self.lr, self.batch_size, self.scheduled, self.seen = 0.01, BATCH, scheduled, set()
+        self.lr = 0.01
+        self.batch_size = BATCH
+        self.scheduled = scheduled
+        self.seen = set()
 
     @property
     def backbone(self) -> nn.Module:

@@ -40,7 +40,8 @@ def test_the_users_arguments__win_over_those_of_the_program() -> None:
 
 
 def test_torchtitan__settings_of_equal_layers_count_once__and_the_context_is_free() -> None:
-    rope, layer = make_dataclass("Rope", ["theta", "max_context_length"]), make_dataclass("Layer", ["rope", "eps"])
+    rope = make_dataclass("Rope", ["theta", "max_context_length"])
+    layer = make_dataclass("Layer", ["rope", "eps"])
     model = make_dataclass("Model", ["layers"])([layer(rope(5, 16), eps) for eps in (1, 2)])
     assert settings_of(model) == {"model.layers.rope": "Rope", "model.layers.rope.theta": 5, "model.layers.eps": [1, 2]}
 

@@ -32,7 +32,8 @@ def rates(run, real_rates: list[float], monkeypatch: pytest.MonkeyPatch) -> list
 @pytest.fixture
 def real_rates(monkeypatch: pytest.MonkeyPatch) -> list[float]:
     """The rates that Adam really uses."""
-    found, begin = [], torch.optim.Adam._init_group
+    found = []
+    begin = torch.optim.Adam._init_group
     for kind in (torch.optim.AdamW, torch.optim.Adam):  # after any torch.compile, AdamW no longer inherits the method
         monkeypatch.setattr(kind, "_init_group", lambda o, g, *a: found.append(g["lr"]) or begin(o, g, *a))
     return found
@@ -101,7 +102,8 @@ def test_pretrained_classifier__is_as_good_on_two_learners_as_alone(
         json.loads((tmp_path / "out" / name / "eval_results.json").read_text()) for name in ("", "l1", "l2")
     )
     assert out.count("To match your recipe's result") == 1
-    loss, limit = max(each["eval_loss"] for each in ours), 1.25 * alone["eval_loss"]
+    loss = max(each["eval_loss"] for each in ours)
+    limit = 1.25 * alone["eval_loss"]
     if loss >= limit and (merge, pause_s) == ("orthogonalize", 0) and "interval 24 (the syncer needs" in out:
         pytest.xfail(f"loss {loss:.2f}: the learners left the syncer too little CPU time (benchmarks/trials.md)")
     assert loss < limit

@@ -27,7 +27,8 @@ from tests.waiting import wait_for
 PACKAGES = Path(sys.prefix, "titan")
 ON_CPU = EXAMPLE / "on_cpu.py"
 ONE_NODE = "--standalone --local-addr 127.0.0.1"
-ROW_TOKENS, PEAK_LR = 16, 8e-4
+ROW_TOKENS = 16
+PEAK_LR = 8e-4
 
 
 @pytest.fixture
@@ -105,7 +106,9 @@ def test_two_learners_with_two_ranks__train_one_model_through_a_kill(titan, tmp_
 def test_hsdp_on_two_nodes__trains_beside_another_site__through_the_replacement_of_a_node(
     titan, start_atoll, tmp_path: Path
 ) -> None:
-    run, port, steps = tmp_path / "run", free_port(), 100_000
+    run = tmp_path / "run"
+    port = free_port()
+    steps = 100_000
     other = titan("indexed", "--min-ready", "2", "--quorum", "1", steps=steps)
     wait_for((run / "listening.json").exists, "the syncer listens", of=other)
 
@@ -119,12 +122,14 @@ def test_hsdp_on_two_nodes__trains_beside_another_site__through_the_replacement_
         counts = Counter(each.id.session for line in merges(run) for each in line.merged if each.id.session[0] == name)
         return [*counts.values(), 0, 0][start]
 
-    first, second = start(0), start(1)
+    first = start(0)
+    second = start(1)
     wait_for(lambda: merged("paris") > 24, "merges of both nodes", of=first, deadline_s=400)
     for process in [psutil.Process(second.pid), *psutil.Process(second.pid).children(recursive=True)]:
         with contextlib.suppress(psutil.NoSuchProcess):
             process.kill()
-    second, before = start(1), merged("l1")
+    second = start(1)
+    before = merged("l1")
     wait_for(lambda: merged("paris", 1) > 24, "merges after the replacement", of=first, deadline_s=400)
     assert merged("l1") > before
     assert start_atoll("stop", "run").wait(200) == 0
@@ -132,7 +137,8 @@ def test_hsdp_on_two_nodes__trains_beside_another_site__through_the_replacement_
         output_of(process)
     newest = max(tmp_path.glob("outputs/paris/checkpoint/*/step-*"), key=lambda path: int(path.name[5:]))
     dcp_to_torch_save(newest, tmp_path / "saved.pt")
-    saved, final = torch.load(tmp_path / "saved.pt"), load_file(run / "model/model.safetensors")
+    saved = torch.load(tmp_path / "saved.pt")
+    final = load_file(run / "model/model.safetensors")
     assert torch.equal(saved["lm_head.weight"].bfloat16(), final["lm_head.weight"].bfloat16())
 
 

@@ -16,7 +16,9 @@ from atoll.integrations.reference_model import ReferenceModel
 from atoll.integrations.trainers import batch_size, learner_name, thaws_layers
 from atoll.learner.process.default_name import hold_default_name, release_name
 
-IDS, IMAGES, LABELS = torch.ones(3, 5, dtype=torch.int64), torch.rand(3, 2, 4, 4), torch.arange(3)
+IDS = torch.ones(3, 5, dtype=torch.int64)
+IMAGES = torch.rand(3, 2, 4, 4)
+LABELS = torch.arange(3)
 
 
 @pytest.mark.parametrize(

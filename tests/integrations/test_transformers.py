@@ -51,7 +51,8 @@ def test_epochs__end_with_those_of_the_run(run, steps, tmp_path: Path, caplog) -
     (unchanged := trainer_of(tmp_path, **arguments)).train()
     assert [step.rate for step in steps[: 3 * EPOCH_STEPS]] == pytest.approx(logged(unchanged, "learning_rate"))
 
-    count, before = len(steps), [parameter.clone() for parameter in trainer.model.parameters()]
+    count = len(steps)
+    before = [parameter.clone() for parameter in trainer.model.parameters()]
     trainer.train()
     assert len(steps) == count
     assert all(map(torch.equal, before, trainer.model.parameters()))
@@ -169,7 +170,8 @@ def test_data_parallel__reports_the_whole_batch_and_the_mean_loss(run, steps, tm
 
     run()
     trainer = trainer_of(tmp_path, AtollCallback(), kind=TwoReplicas, max_steps=8, logging_steps=1)
-    trainer.args._n_gpu, trainer._wrap_model = 2, lambda model, **_: model
+    trainer.args._n_gpu = 2
+    trainer._wrap_model = lambda model, **_: model
     trainer.train()
     assert {step.tokens for step in steps} == {4 * LENGTH}
     assert [step.loss for step in steps] == pytest.approx(logged(trainer, "loss"), rel=1e-3)

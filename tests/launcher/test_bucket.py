@@ -46,7 +46,8 @@ def merges_go_on(run: Location, term: int, *, of) -> None:
 
 
 def test_same_command__continues_on_an_empty_machine__and_any_machine_steers(s3, start_atoll, atoll, tmp_path) -> None:
-    run, evaluate = location_of(URL), f"{sys.executable} -c print(1.5)"
+    run = location_of(URL)
+    evaluate = f"{sys.executable} -c print(1.5)"
     words = ("run", "--run", URL, "--listen", f"0.0.0.0:{free_port()}", "--steps", "100000", "--keep-contributions")
     words = (*words, "--eval", evaluate, "--shards", "2", *FAST, *TRAIN)
     first = start_atoll(*words, XDG_STATE_HOME=str(tmp_path / "first"))
@@ -111,7 +112,8 @@ def test_standbys__replace_a_dead_and_a_frozen_syncer(s3, start_atoll, atoll, tm
 
 @pytest.mark.parametrize("fault", [signal.SIGKILL, signal.SIGSTOP])
 def test_pause__while_the_syncer_fails__pauses_the_run(s3, start_atoll, atoll, tmp_path, fault: int) -> None:
-    run, addresses = location_of(URL), [f"127.0.0.1:{free_port()}" for _ in range(2)]
+    run = location_of(URL)
+    addresses = [f"127.0.0.1:{free_port()}" for _ in range(2)]
     words = ("--run", URL, "--listen", addresses[0], "--address", ",".join(addresses), "--steps", "100000", *FAST)
     first = start_atoll("syncer", *words, XDG_STATE_HOME=str(tmp_path / "first"))
     start_atoll("syncer", "--run", URL, "--listen", addresses[1], "--standby")
@@ -139,7 +141,8 @@ def test_store_is_away_at_the_first_hello__the_learner_tries_again(s3, start_ato
 
 
 def test_store_is_away__merges_wait__and_nobody_takes_over(s3, start_atoll, atoll) -> None:
-    run, words = location_of(URL), ("--run", URL, "--listen", f"127.0.0.1:{free_port()}")
+    run = location_of(URL)
+    words = ("--run", URL, "--listen", f"127.0.0.1:{free_port()}")
     first = start_atoll("run", *words, "--steps", "100000", "--keep-contributions", *FAST, *TRAIN)
     merges_go_on(run, 1, of=first)
     standby = start_atoll("syncer", "--run", URL, "--standby")

@@ -69,7 +69,8 @@ def test_a_command_with_expired_credentials__says_to_renew_them(proxy, start_ato
 
 def test_a_conflict_without_a_winner__may_be_tried_again(proxy, monkeypatch) -> None:
     monkeypatch.setenv("AWS_ENDPOINT", proxy.url)
-    path, proxy.faults = location_of(URL) / "term", ["409"]
+    path = location_of(URL) / "term"
+    proxy.faults = ["409"]
     with pytest.raises(BlockingIOError):
         path.create(b"a")
     proxy.faults = []
@@ -87,7 +88,8 @@ def test_an_object_that_is_too_large_for_one_copy__is_streamed(proxy, monkeypatc
 
 @pytest.mark.parametrize("how", ["SIGTERM", "SIGINT", "stop"])
 def test_only_sigterm__passes_the_run_to_a_standby(start_atoll, tmp_path: Path, how: str) -> None:
-    run, addresses = tmp_path / "run", [f"127.0.0.1:{free_port()}" for _ in range(2)]
+    run = tmp_path / "run"
+    addresses = [f"127.0.0.1:{free_port()}" for _ in range(2)]
     first = start_atoll(*RUN, "--run", "run", "--listen", addresses[0], "--address", ",".join(addresses), *TRAIN)
     merges_go_on(run, 1, of=first)
     standby = start_atoll("syncer", "--run", "run", "--listen", addresses[1], "--standby", "--quiet")
@@ -115,7 +117,8 @@ def test_checkpoints_whose_disk_is_missing_for_a_while__are_loaded_once_it_is_ba
 def test_a_stray_403__fails_no_read__but_a_lasting_one_does(proxy, monkeypatch) -> None:
     monkeypatch.setenv("AWS_ENDPOINT", proxy.url)
     (path := location_of(URL) / "file").put(b"a")
-    proxy.faults, proxy.chance.random = ["403"], itertools.cycle([0.0, 1.0]).__next__
+    proxy.faults = ["403"]
+    proxy.chance.random = itertools.cycle([0.0, 1.0]).__next__
     assert (path.parent.is_dir(), path.read_bytes(), proxy.counts["403"]) == (True, b"a", 3)
     proxy.chance.random = float
     with pytest.raises(BlockingIOError, match="expired credentials"):

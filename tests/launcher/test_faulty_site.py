@@ -19,7 +19,8 @@ SCRIPT = Path(__file__).parents[1] / "scripts" / "faulty_site.py"
 
 @pytest.mark.slow
 def test_faulty_sites__in_a_real_run(tmp_path: Path, capsys) -> None:
-    run, log = tmp_path / "run", tmp_path / "log"
+    run = tmp_path / "run"
+    log = tmp_path / "log"
     options = (
         "--learners 5 --quorum 5 --steps 100000 --interval 8 --fragments 1 --shards 2 --keep-contributions --plain"
     )

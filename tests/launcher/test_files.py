@@ -14,7 +14,8 @@ from tests.waiting import wait_for
 
 SCRIPT = str(Path(__file__).parent.parent / "scripts" / "files.py")
 RUN = ("run", "--run", "run", "--listen", "127.0.0.1:0", "--learners", "2", *FAST)
-FILES, FILE_ROWS = 60, 80
+FILES = 60
+FILE_ROWS = 80
 
 
 @pytest.fixture(autouse=True)

@@ -40,7 +40,8 @@ def output(process, code: int = 0) -> str:
 @pytest.mark.slow
 @pytest.mark.parametrize("shards", [1, 2])
 def test_a_site__evaluates_checkpoints__and_sees_the_status(start_atoll, tmp_path: Path, shards: int) -> None:
-    run, listen = tmp_path / "run", f"127.0.0.1:{free_port()}"
+    run = tmp_path / "run"
+    listen = f"127.0.0.1:{free_port()}"
     words = "syncer", "--run", "run", "--steps", "100000", *FAST, "--listen", listen, "--shards", str(shards)
     syncer = start_atoll(*words)
     wait_for((run / "listening.json").exists, "the syncer", of=syncer)
@@ -56,7 +57,8 @@ def test_a_site__evaluates_checkpoints__and_sees_the_status(start_atoll, tmp_pat
     wait_for(lambda: any(each.loss for each in checkpoints_of(run)) if merges(run) else 0, "a checkpoint's result")
     syncer.kill()
     syncer.wait()
-    before, syncer = len(read_evals(run)), start_atoll(*words)
+    before = len(read_evals(run))
+    syncer = start_atoll(*words)
     wait_for(lambda: len(read_evals(run)) > before + 2, "results after the restart", of=evaluations[0])
     assert len({line.hash for line in read_evals(run)}) == len(read_evals(run)), "the guest has added none"
     best = choose(found := checkpoints_of(run), "best")
@@ -64,7 +66,9 @@ def test_a_site__evaluates_checkpoints__and_sees_the_status(start_atoll, tmp_pat
 
     output(start_atoll("stop", "run", "--pause"))
     assert "its evaluation was -" in output(start_atoll("rollback", "run", "--to", "best"))
-    undone, before, syncer = merges(run)[-1].slot, len(read_evals(run)), start_atoll(*words)
+    undone = merges(run)[-1].slot
+    before = len(read_evals(run))
+    syncer = start_atoll(*words)
     wait_for(lambda: read_evals(run)[-1].slot > undone, "a result after the rollback", of=evaluations[0])
 
     now = json.loads(output(start_atoll("status", "--json", ATOLL_JOIN=guest)))
@@ -80,7 +84,8 @@ def test_a_site__evaluates_checkpoints__and_sees_the_status(start_atoll, tmp_pat
         download(*arguments)
         progress_at_start.append(began)
 
-    download, progress_at_start = remote_model._Source.download, []
+    download = remote_model._Source.download
+    progress_at_start = []
     with patch.object(remote_model._Source, "download", download_slowly):
         pulled(reader)
     assert 0 < reader.at_download.progress <= min(progress_at_start)
@@ -103,7 +108,8 @@ def test_status__shows_a_standby__until_it_takes_over__and_sites_learn_of_a_paus
     def standby() -> bool:
         return json.loads(output(start_atoll("status", "run", "--json")))["standby"]
 
-    run, listen = tmp_path / "run", f"127.0.0.1:{free_port()}"
+    run = tmp_path / "run"
+    listen = f"127.0.0.1:{free_port()}"
     first = start_atoll("syncer", "--run", "run", "--steps", "100000", *FAST, "--listen", listen)
     wait_for((run / "ticket").exists, "the syncer", of=first)
     site = start_atoll("run", str(SCRIPT), "--step-s", "0.02", ATOLL_JOIN=str(run))

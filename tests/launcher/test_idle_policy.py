@@ -33,19 +33,23 @@ class Machine:
     """A learner under a policy. It joins in `join_s` and exits in `exit_s`. One tick is a second."""
 
     def __init__(self, join_s: float = 10, exit_s: float = 1) -> None:
-        self.policy, self.now_s = IdlePolicy(wait_s=60, kill_after_s=8), 0
+        self.policy = IdlePolicy(wait_s=60, kill_after_s=8)
+        self.now_s = 0
         self.actions: list[tuple[int, str]] = []
         self.texts: list[str] = []
-        self._join_s, self._exit_s = join_s, exit_s
+        self._join_s = join_s
+        self._exit_s = exit_s
         self._started_s = self._ends_s = 0.0
 
     def spend(self, seconds: int, busy: str = "", *, online: bool = True) -> None:
         for _ in range(seconds):
-            running, trained = self.now_s < self._ends_s, self.now_s >= self._started_s + self._join_s
+            running = self.now_s < self._ends_s
+            trained = self.now_s >= self._started_s + self._join_s
             seen = Seen(now_s=self.now_s, busy=busy, running=running, trained=trained, online=online)
             action, text = self.policy.decide(seen)
             if action == "start":
-                self._started_s, self._ends_s = self.now_s, float("inf")
+                self._started_s = self.now_s
+                self._ends_s = float("inf")
             elif action in ("stop", "kill"):
                 self._ends_s = self.now_s + (self._exit_s if action == "stop" else 0)
             self.actions += [(self.now_s, action)] * (action not in ("", "supervise"))
@@ -118,7 +122,8 @@ def verdicts(
     loads: Sequence[tuple[float, float]], available_gb: int = 50, own_gb: int = 0, cores: int = 8
 ) -> list[bool]:
     """loads: (all, own) cores in each second."""
-    judge, found = LoadJudge(cores), []
+    judge = LoadJudge(cores)
+    found = []
     for second in range(len(loads) + 1):
         cpu_s, own_cpu_s = (sum(load[index] for load in loads[:second]) for index in (0, 1))
         found.append(bool(judge.busy(Usage(second, cpu_s, own_cpu_s, 100 * GB, available_gb * GB, own_gb * GB))))
@@ -178,7 +183,8 @@ def lend(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[.
     child = Child(name="a", command=["true"], log=tmp_path / "a.log", environ=os.environ)
 
     def make(test: str, problem: tuple[str, float] = ("", 0.0), **options: object) -> tuple[Lender, list[str]]:
-        watch, lines = SimpleNamespace(online=not problem[0], over=False, problem=lambda: problem), []
+        watch = SimpleNamespace(online=not problem[0], over=False, problem=lambda: problem)
+        lines = []
         scripts = [Script(child=child)]
         return Lender(
             IdleOptions(idle_after=0, **options), scripts, CommandProbe(test, 1), watch, 1, lines.append
@@ -228,13 +234,15 @@ def test_outside_the_hours__the_machine_is_busy(lend, monkeypatch) -> None:
 def test_yield_after_training__ends_a_series_of_crashes(tmp_path: Path, monkeypatch, event, crashes: int) -> None:
     monkeypatch.setenv("HOME", str(tmp_path))
     monkeypatch.setattr(lender, "PROBE_EVERY_S", 0)
-    child, busy = Child(name="a", command=["sleep", "100"], log=tmp_path / "a.log", environ=os.environ), [""]
+    child = Child(name="a", command=["sleep", "100"], log=tmp_path / "a.log", environ=os.environ)
+    busy = [""]
     script = Script(child=child)
     watch = SimpleNamespace(online=True, over=False, problem=lambda: ("", 0.0))
     machine = Lender(IdleOptions(idle_after=0), [script], SimpleNamespace(busy=lambda: busy), watch, 1, print)
     machine.look()
     append_event(child.events.path, event)
-    script.failures, busy[0] = 4, "the owner is back"
+    script.failures = 4
+    busy[0] = "the owner is back"
     machine.look()
     wait_for(lambda: not child.running, "its exit")
     assert script.failures == crashes

@@ -60,7 +60,8 @@ def pause(process) -> str:
 
 @pytest.mark.slow
 def test_run__is_extended__while_running_paused_and_finished(start_atoll, atoll, tmp_path: Path) -> None:
-    run, words = tmp_path / "run", ("run", *RUN, "--listen", "0.0.0.0:0", "--bits", "4")
+    run = tmp_path / "run"
+    words = ("run", *RUN, "--listen", "0.0.0.0:0", "--bits", "4")
     first = start_atoll(*words, "--steps", "400", str(SCRIPT), "--step-s", "0.05")
     wait_for(lambda: len(merges(run)) >= 4, "four merges", of=first)
     assert "schedules that follow the run move back" in atoll("set", "run", "steps=439")
@@ -96,7 +97,8 @@ def test_spike__is_reported__and_the_run_continues_from_the_best_model(start_ato
     assert load_file(run / "model/model.safetensors")["weight"][0, 0] > 0.9
     status = atoll("status", "run")
     assert ("paused" in status, "--to best" in status) == (True, False)
-    before, again = len(merges(run)), start_atoll(*words)
+    before = len(merges(run))
+    again = start_atoll(*words)
     wait_for(lambda: len(merges(run)) > before + 4, "merges", of=again)
     atoll("stop", "run")
     assert again.wait(60) == 0
@@ -105,7 +107,8 @@ def test_spike__is_reported__and_the_run_continues_from_the_best_model(start_ato
 
 @pytest.mark.slow
 def test_rollback__of_shards__while_a_learner_trains__and_after_the_end(start_atoll, atoll, tmp_path: Path) -> None:
-    run, words = tmp_path / "run", ("syncer", *RUN, "--shards", "2", "--bits", "4", "--steps", "600")
+    run = tmp_path / "run"
+    words = ("syncer", *RUN, "--shards", "2", "--bits", "4", "--steps", "600")
     address = f"127.0.0.1:{free_port()}"
     syncer = start_atoll(*words, "--listen", address)
     wait_for((run / "ticket").exists, "the syncer listens", of=syncer)

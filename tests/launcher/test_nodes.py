@@ -71,7 +71,8 @@ def test_torchrun_behind_a_shell_script__is_found_by_its_variables() -> None:
 
 
 def test_the_hosts_of_jax__are_found_by_the_variables_of_maxtext() -> None:
-    nodes, coordinator = {"NNODES": "3", "NODE_RANK": "1"}, {"JAX_COORDINATOR_IP": "h", "JAX_COORDINATOR_PORT": "2222"}
+    nodes = {"NNODES": "3", "NODE_RANK": "1"}
+    coordinator = {"JAX_COORDINATOR_IP": "h", "JAX_COORDINATOR_PORT": "2222"}
     assert [site_of(["python", "t.py"], each) for each in (nodes | coordinator, nodes)] == [Site(3, "h", 3222, 1), None]
 
 
@@ -154,7 +155,8 @@ def test_two_nodes_of_one_rank__start_nothing() -> None:
 def test_script__is_killed_after_its_grace__and_a_node_that_cannot_kill_it_leaves(
     monkeypatch, verdict, grace_s
 ) -> None:
-    clock, link = Mock(return_value=0.0), Mock(**{"exchange.return_value": Verdict("1")})
+    clock = Mock(return_value=0.0)
+    link = Mock(**{"exchange.return_value": Verdict("1")})
     monkeypatch.setattr(node, "time", Mock(monotonic=clock))
     monkeypatch.setattr(node, "meet", lambda _: link)
     child = Mock(environ={"ATOLL_JOIN": "a:1"}, code=None, running=True, grace_s=60)

@@ -39,7 +39,8 @@ def received(folder: Path) -> Counter[int]:
 
 @pytest.mark.slow
 def test_no_row_is_lost__and_few_come_twice(start_atoll, tmp_path: Path) -> None:
-    run, rows = tmp_path / "run", tmp_path / "rows"
+    run = tmp_path / "run"
+    rows = tmp_path / "rows"
     rows.mkdir()
     script = str(SCRIPT.with_name("rows.py"))
     process = start_atoll(
@@ -55,7 +56,8 @@ def test_no_row_is_lost__and_few_come_twice(start_atoll, tmp_path: Path) -> None
     out = process.communicate(timeout=120)[0]
     assert process.returncode == 0, out
     assert not list((run / "contributions").iterdir()), "nobody asked the second syncer to keep them"
-    ledger, times = ledger_of(run), received(rows)
+    ledger = ledger_of(run)
+    times = received(rows)
     [source] = ledger.sources.values()
     still_open = [each.start for each in source.free]
     epochs = min([source.next, *still_open]) // ROWS
@@ -86,7 +88,8 @@ def test_textbook_loop__reads_its_epochs_once__and_ends_its_schedule(start_atoll
 @pytest.mark.alone
 @pytest.mark.parametrize("sampler", ["plain", "custom"])
 def test_one_epoch__with_a_late_join_and_a_kill__reads_each_row_once(start_atoll, tmp_path: Path, sampler: str) -> None:
-    run, rows = tmp_path / "run", 32_000
+    run = tmp_path / "run"
+    rows = 32_000
     (tmp_path / "rows").mkdir()
     command = str(SCRIPT.with_name("rows.py")), "rows", str(rows), sampler
     process = start_atoll("run", "--learners", "2", "--run", "run", "--epochs", "1", *FAST, *command)

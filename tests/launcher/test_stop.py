@@ -20,7 +20,8 @@ from tests.waiting import wait_for
 
 @pytest.mark.slow
 def test_stop__paused_continued_and_ended_from_another_terminal(start_atoll, tmp_path, capsys) -> None:
-    run, words = tmp_path / "run", ("run", "--run", "run", "--steps", "100000", *FAST, str(SCRIPT), "--step-s", "0.02")
+    run = tmp_path / "run"
+    words = ("run", "--run", "run", "--steps", "100000", *FAST, str(SCRIPT), "--step-s", "0.02")
     first = start_atoll(*words)
     wait_for(lambda: len(merges(run)) >= 2, "two merges", of=first)
     assert main(["stop", str(run), "--pause"]) == 0

@@ -33,7 +33,8 @@ class Site:
     """The nodes, and a syncer on a third machine."""
 
     def __init__(self, folder: Path, hub: Machine, machines: list[Machine]) -> None:
-        self._folder, self.machines = folder, machines
+        self._folder = folder
+        self.machines = machines
         words = "syncer", "--run", folder / "run", "--listen", f"{HUB}:7700", "--steps", 10**6, "--interval", 8
         syncer = hub.start(sys.executable, "-m", "atoll", *words, env=environment(), stdout=subprocess.DEVNULL)
         wait_for((folder / "run/listening.json").exists, "the syncer listens", of=syncer)
@@ -79,7 +80,8 @@ class Site:
 
     def replace(self, node: int, how: str) -> None:
         self.rank(node)
-        launcher, machine = psutil.Process(self.launchers[node].pid), self.machines[node]
+        launcher = psutil.Process(self.launchers[node].pid)
+        machine = self.machines[node]
         if how == "vanishes":
             machine.unplug()
         losses = self.console(1 - node).count("is lost")

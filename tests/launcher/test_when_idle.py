@@ -27,8 +27,11 @@ class Lent:
     """A syncer, and a machine that is lent to its run under the name b."""
 
     def __init__(self, start_atoll, folder: Path) -> None:
-        self._start_atoll, self._folder = start_atoll, folder
-        self.run, self.mark, self.busy = folder / "run", uuid.uuid4().hex, folder / "busy"
+        self._start_atoll = start_atoll
+        self._folder = folder
+        self.run = folder / "run"
+        self.mark = uuid.uuid4().hex
+        self.busy = folder / "busy"
         options = ("--steps", "1000000", "--listen", "127.0.0.1:0", "--keep-contributions", "--quiet")
         self.syncer = start_atoll("syncer", "--run", "run", *options, *FAST)
         wait_for((self.run / "listening.json").exists, "the syncer", of=self.syncer)

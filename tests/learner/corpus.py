@@ -23,8 +23,11 @@ class Corpus(FileSource):
     spread = 0.2
 
     def __init__(self, name: str, files: Sequence[int], size: int, weight: float = 1.0) -> None:
-        self.labels, self.weight, self._size = [f"{name}/{file}" for file in files], weight, size
-        self.name, self.read = name, 0
+        self.labels = [f"{name}/{file}" for file in files]
+        self.weight = weight
+        self._size = size
+        self.name = name
+        self.read = 0
 
     def length(self, file: int) -> int:
         return round(self._size * random.Random(self.labels[file]).uniform(1 - self.spread, 1 + self.spread))
@@ -34,9 +37,11 @@ class Corpus(FileSource):
         return sum(map(self.length, range(len(self.labels))))
 
     def chunks(self, part: Slice) -> Iterator[Chunk]:
-        end, size = 0, self.length(part.file)
+        end = 0
+        size = self.length(part.file)
         for index in np.flatnonzero(part.holds(np.arange(size))).tolist():
-            self.read, end = self.read + index + 1 - end, index + 1
+            self.read = self.read + index + 1 - end
+            end = index + 1
             yield Chunk(end, 1, (self.name, self.labels[part.file], index))
         self.read += size - end
         yield Chunk(size)
@@ -52,13 +57,18 @@ class IndexedCorpus(Corpus, IndexedSource):
 class Mix:
     """One rank's loader. A batch is a list of (source, file, index)."""
 
-    workers, prefetched = 1, 0
+    workers = 1
+    prefetched = 0
 
     def __init__(self, sources: list[Corpus], rank: int, ranks: int, batch: int) -> None:
-        self.sources, self.rank, self.ranks, self._batch = sources, rank, ranks, batch
+        self.sources = sources
+        self.rank = rank
+        self.ranks = ranks
+        self._batch = batch
 
     def batches(self, inputs: Inputs, seed: int) -> Iterator[list[Any]]:
-        chance, samples = random.Random(seed), [inputs.samples(index) for index in range(len(self.sources))]
+        chance = random.Random(seed)
+        samples = [inputs.samples(index) for index in range(len(self.sources))]
         while True:
             yield list(map(next, chance.choices(samples, [each.weight for each in self.sources], k=self._batch)))
 

@@ -25,7 +25,9 @@ class Site:
     """A learner. make(): returns a rank's loader. peers: ranks that share each batch."""
 
     def __init__(self, fleet: Fleet, make: Callable[[], Any], ranks: int = 1, peers: int = 1) -> None:
-        self.fleet, self.name, self.is_online = fleet, f"s{len(fleet.sites)}", True
+        self.fleet = fleet
+        self.name = f"s{len(fleet.sites)}"
+        self.is_online = True
         fleet.sites.append(self)
         fleet.bench.join(self.name)
         self._inbox: list[Any] = []
@@ -61,7 +63,8 @@ class Site:
         if not has_lease and isinstance(leases.time, SimpleNamespace):
             leases.time.s += timeout_s
         self.fleet.waits += self.leader.steps > 0
-        inbox, self._inbox = self._inbox, []
+        inbox = self._inbox
+        self._inbox = []
         return [MessageReceived(message, 0) for message in inbox]
 
     def step(self) -> list[Any]:
@@ -110,9 +113,11 @@ class Fleet:
     """A run. sites: the number with which it begins. epochs: its length, or 0."""
 
     def __init__(self, sites: int = 1, epochs: float = 0.0) -> None:
-        self.bench, self.epochs = Bench(learners=sites), epochs
+        self.bench = Bench(learners=sites)
+        self.epochs = epochs
         self.sites: list[Site] = []
-        self.passes, self.waits = 0.0, 0
+        self.passes = 0.0
+        self.waits = 0
 
     @property
     def notices(self) -> list[str]:
@@ -126,7 +131,9 @@ class Fleet:
 
     def train(self, make: Callable[[], Any], lives: list[tuple[int, int, float]], **site: int) -> Counter[int]:
         """Return how often each row was trained on. lives: start, duration of a step, and death of each session."""
-        due, rows, running = [(start, index) for index, (start, *_) in enumerate(lives)], Counter(), {}
+        due = [(start, index) for index, (start, *_) in enumerate(lives)]
+        rows = Counter()
+        running = {}
         heapq.heapify(due)
         while self.passes < self.epochs - 1e-9:
             now, index = heapq.heappop(due)

@@ -19,7 +19,8 @@ from atoll.tensors.layout import TensorSpec, make_layout
 from tests.reference.codec import decode, encode
 from tests.reference.tensor_models import Wire
 
-ROWS, COLUMNS = 30, 70
+ROWS = 30
+COLUMNS = 70
 LAYOUT = make_layout([TensorSpec("weight", (ROWS, COLUMNS), "float32")], 1)
 FRAGMENT = LAYOUT.fragments[0]
 
@@ -36,7 +37,8 @@ class Half(nn.Module):
 def test_learner_alone_whose_work_is_merged_whole__stays_where_it_is(bits: int) -> None:
     """With an outer step of 1 the update is the anchor and what was sent. What was not sent is still there."""
     heap = LocalBuffers(LAYOUT, "bf16")
-    models, ranks = [], []
+    models = []
+    ranks = []
     for start, rows in ((0, 13), (13, 17)):
         share = Share(LAYOUT, [Block("weight", "weight", Region((start, 0), (rows, COLUMNS)))])
         models.append(Half(rows))

@@ -12,7 +12,8 @@ from atoll.learner.machine.slot_forecast import Horizon
 from atoll.protocol.config import RunConfig
 
 MS = 1_000_000
-P, T = 8, 80
+P = 8
+T = 80
 """Fragments; slots that have closed."""
 CONFIG = RunConfig(run_id="r", steps=2400, fragments=P, interval=24)
 

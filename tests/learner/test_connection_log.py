@@ -16,7 +16,10 @@ GONE = StreamLost("connection refused")
 OTHER_RUN = StreamLost("it is of another run", "run")
 NO_AGENT = StreamLost("the agent process was killed by signal SIGKILL", of_agent=True)
 BACK = MessageReceived(Welcome(1, 1, True, (), 0, 0, "running", ()), 0)
-AWAY, REFUSED, IS_BACK, REACHED = "does not answer", "refuses this learner", "is back", "is reached again"
+AWAY = "does not answer"
+REFUSED = "refuses this learner"
+IS_BACK = "is back"
+REACHED = "is reached again"
 
 
 def told(caplog: pytest.LogCaptureFixture, items: list[Any], *, joined: bool = True) -> list[str]:

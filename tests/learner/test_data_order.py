@@ -51,7 +51,9 @@ class Prompts(Sampler[int]):
     """Like the sampler of GRPO: it seeds a generator of its own only once, and repeats each row."""
 
     def __init__(self, chance: Any) -> None:
-        self.seed, self.shuffle, self.chance = 0, True, chance
+        self.seed = 0
+        self.shuffle = True
+        self.chance = chance
 
     def __iter__(self) -> Iterator[int]:
         if isinstance(self.chance, torch.Generator):
@@ -65,7 +67,8 @@ class Session(DataOrder):
     data_seed = BaseLearner.data_seed
 
     def __init__(self, name: str, generation: int = 1) -> None:
-        self.name, self.generation = name, generation
+        self.name = name
+        self.generation = generation
         super().__init__(Leases(), seed=lambda: self.data_seed)
 
 
@@ -161,7 +164,8 @@ def test_stream_without_a_seed__is_divided_by_leases__and_read_on_without_one(ra
 
 @pytest.mark.parametrize("make", [lambda: DataLoader(Seeded(), 10), lambda: iter(range(10))])
 def test_stream__counts_as_a_pass_at_its_last_batch__and_by_the_batch_from_then_on(make: Callable[[], Any]) -> None:
-    session, loader = Session("a"), make()
+    session = Session("a")
+    loader = make()
     passes = [session._reader.take_passes() for _ in islice(session.batches(loader, by_epoch=True), 10)]
     assert passes == [0] * 9 + [1]
     next(session.batches(loader if isinstance(loader, DataLoader) else make(), by_epoch=True))
@@ -169,14 +173,16 @@ def test_stream__counts_as_a_pass_at_its_last_batch__and_by_the_batch_from_then_
 
 
 def test_stream__keeps_its_place_between_epochs() -> None:
-    session, dataset = Session("a"), Numbers()
+    session = Session("a")
+    dataset = Numbers()
     firsts = [int(next(session.batches(DataLoader(dataset), shared=False, by_epoch=True))) for _ in range(3)]
     assert firsts == [0, 1, 2]
     assert len(next(session.batches(DataLoader(dataset, 7), shared=False, by_epoch=True))) == 7
 
 
 def test_two_loops_over_one_loader__both_continue__and_count_once() -> None:
-    session, loader = Session("a"), loaders()["weighted"]
+    session = Session("a")
+    loader = loaders()["weighted"]
     assert len(list(islice(zip(session.batches(loader), session.batches(loader), strict=True), 20))) == 20
     assert session._reader.take_passes() == 21 / 8
 

@@ -36,7 +36,8 @@ DECOUPLED = [getattr(torch.optim, name) for name in ("AdamW", "Muon", "Adafactor
 def test_decoupled_decay__follows_the_schedule_and_the_runs_factor(kind) -> None:
     weight, optimizer, reader = watched(kind, factor=2.0)
     for lr in (0.1, 0.03):
-        optimizer.param_groups[0]["lr"], before = lr, weight[0, 0].item()
+        optimizer.param_groups[0]["lr"] = lr
+        before = weight[0, 0].item()
         optimizer.step()
         assert reader.take(2.0) == {"w": pytest.approx(1 - weight[0, 0].item() / before, rel=1e-4)}
         assert not reader.take()

@@ -9,7 +9,8 @@ from atoll.learner.process.default_name import hold_default_name, release_name
 
 def test_default_names__differ_while_they_are_held__and_come_back(monkeypatch) -> None:
     monkeypatch.setattr(socket, "gethostname", lambda: "a host" + 80 * "x")
-    first, second = hold_default_name(), hold_default_name()
+    first = hold_default_name()
+    second = hold_default_name()
     assert first.startswith("a-hostx")
     assert second[-2:] == "-2"
     assert len(second) <= 32, "room for a site"

@@ -25,7 +25,8 @@ METHODS = [f"{check}.{method}" for check in CHECKS for method in ("__init__", "s
 
 @pytest.mark.parametrize("method", [*METHODS, "ModelMonitor.before_update", "ModelMonitor.after_update"])
 def test_check_that_crashes__is_switched_off_with_one_warning(method: str, caplog) -> None:
-    backend, write = TorchBackend(nn.Linear(2, 2)), mock.Mock()
+    backend = TorchBackend(nn.Linear(2, 2))
+    write = mock.Mock()
     with mock.patch(f"{diagnostics.__name__}.{method}", side_effect=NotImplementedError("aten::view\nmore")):
         checks = diagnostics.Diagnostics(backend, make_layout(backend.specs(), 1), [], leads=True)
         for step in range(3):
@@ -53,7 +54,8 @@ def test_join__reads_the_first_parameters_back__and_needs_no_calls_of_linux(star
     address = address_of(start("syncer", settings={"steps": 8, "interval": 4, "fragments": 1}))
     for name in ("posix_fallocate", "memfd_create", "sched_getaffinity", "pidfd_open"):
         monkeypatch.delattr(os, name, raising=False)
-    model, broken = nn.Linear(4, 4), nn.Linear(4, 4)
+    model = nn.Linear(4, 4)
+    broken = nn.Linear(4, 4)
     learner = atoll.join(model, torch.optim.SGD(model.parameters()), address, name="a")
     with mock.patch.object(TorchBackend, "write"), pytest.raises(RunError, match="does not hold the run's values"):
         atoll.join(broken, torch.optim.SGD(broken.parameters()), address, name="b")

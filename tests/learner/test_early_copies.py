@@ -88,7 +88,8 @@ def test_a_reference__keeps_its_weights__and_is_reported_if_the_run_starts_from_
 
 def test_a_copy_that_the_script_drops__is_freed() -> None:
     kept = copy.deepcopy(model := network(0))
-    copies, weight = join(model, model), weakref.ref(kept[0].weight)
+    copies = join(model, model)
+    weight = weakref.ref(kept[0].weight)
     del kept
     copies.stepped(0)
     assert weight() is None
@@ -109,7 +110,8 @@ def test_other_tensors__are_never_overwritten() -> None:
 
 
 def test_scan__does_not_disturb_a_thread_that_is_building_a_tuple(monkeypatch: pytest.MonkeyPatch) -> None:
-    building, scanning = threading.Event(), threading.Event()
+    building = threading.Event()
+    scanning = threading.Event()
 
     def items() -> Iterator[int]:
         building.set()

@@ -18,7 +18,9 @@ from tests.end_to_end.conftest import start  # noqa: F401  (a fixture)
 from tests.end_to_end.test_real_run import address_of
 from tests.tapes import audit
 
-ROWS, BATCH, EPOCHS = 100, 4, 4
+ROWS = 100
+BATCH = 4
+EPOCHS = 4
 SETTINGS = {"interval": 4, "fragments": 2}
 
 
@@ -90,7 +92,8 @@ def test_late_learner__starts_in_the_current_epoch__and_its_surplus_passes_chang
 @pytest.mark.slow
 def test_peeks_and_validations__keep_the_epochs(start) -> None:  # noqa: F811
     script = Script(address_of(start("syncer", settings={"interval": 240, "fragments": 1})), epochs=3)
-    learner, batches = script.learner, ROWS // BATCH
+    learner = script.learner
+    batches = ROWS // BATCH
     next(peek := learner.batches(script.loader))
     assert len(script.epoch()) == batches - 1
     assert len(list(learner.batches(DataLoader(range(9), 2), shared=False))) == 5

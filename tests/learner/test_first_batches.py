@@ -11,7 +11,8 @@ from tests.syncer.helpers import Bench
 
 
 def checksum(seed: int, wrap=lambda model: model, tokens: int = 100) -> int:
-    model, chance = wrap(torch.nn.Embedding(100, 2)), torch.Generator().manual_seed(seed)
+    model = wrap(torch.nn.Embedding(100, 2))
+    chance = torch.Generator().manual_seed(seed)
     check = FirstBatches(model)
     for _ in range(5):
         model(input=torch.randint(tokens, (2, 8), generator=chance))
@@ -39,7 +40,8 @@ def test_a_compiled_model__is_checked__and_not_compiled_again() -> None:
 
 
 def test_the_syncer__names_both_learners_once() -> None:
-    bench, checksums = Bench(learners=5), {"a": 7, "b": 8, "c": 7, "d": 0, "e": 0}
+    bench = Bench(learners=5)
+    checksums = {"a": 7, "b": 8, "c": 7, "d": 0, "e": 0}
     for name in checksums:
         bench.join(name)
     for steps in (1, 2):

@@ -38,7 +38,8 @@ def frozen_model(seed: int = 0) -> nn.Module:
     "dtypes", [(torch.float32,), (torch.bfloat16,), (torch.float16,), (torch.float16, torch.bfloat16)]
 )
 def test_frozen_parameters__are_alike_in_any_precision(dtypes: tuple[torch.dtype, ...]) -> None:
-    model, ours = frozen_model(), frozen_marks(frozen_model())
+    model = frozen_model()
+    ours = frozen_marks(frozen_model())
     nn.init.zeros_(model[-1].weight)  # training changes these weights
     for dtype in dtypes:
         model = model.to(dtype)

@@ -39,7 +39,8 @@ class Twin:
         self.accelerator = late_accelerator(seed, prompt=seed % 2 == 1)
         self.models = [model(seed, dtype) for _ in range(2)]
         layout = make_layout(specs_of(self.models[0]), FRAGMENTS)
-        self.layout, self.payload = layout, payload
+        self.layout = layout
+        self.payload = payload
         self.heaps = [LocalBuffers(layout, payload) for _ in range(2)]
         passes = GpuCopies(self.accelerator, TorchBackend(self.models[1]).tensors, payload, budget_bytes)
         self.host = ModelFragments(TorchBackend(self.models[0]), layout, payload, self.heaps[0])
@@ -92,7 +93,8 @@ class Twin:
             self.copies.do(Capture(SimpleNamespace(fragment=fragment, bits=16)))
             self.busy[fragment] = "captured"
             return
-        how, less = self.chance.choice(["rebase", "damped", "overwrite"]), fragment in self.sent
+        how = self.chance.choice(["rebase", "damped", "overwrite"])
+        less = fragment in self.sent
         self.deliver(fragment)
         if self.chance.random() < 0.5:  # the host does not wait for what the device has to wait for
             self.device.begin_apply(fragment, 0, how, subtract_sent=less).end()

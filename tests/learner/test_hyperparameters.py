@@ -34,7 +34,8 @@ def test_change_in_a_closure__stays__and_gets_the_factor_once(factor: float, cha
 
 
 def test_tensor_from_a_closure__is_left_alone(factor: float) -> None:
-    (optimizer, group), rate = scaled(factor), torch.tensor(0.5)
+    (optimizer, group) = scaled(factor)
+    rate = torch.tensor(0.5)
     optimizer.step(lambda: group.update(lr=rate))
     optimizer.step(lambda: group["lr"].div_(2))
     assert group["lr"] is rate

@@ -33,7 +33,8 @@ def names() -> dict[str, Any]:
     """What a user's script has before."""
     model = nn.Sequential(nn.BatchNorm1d(4), nn.Linear(4, 2))
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-    inputs, targets = torch.randn(8, 4), torch.randint(2, (8,))
+    inputs = torch.randn(8, 4)
+    targets = torch.randint(2, (8,))
     loader = [(inputs, targets)] * 3
     return {
         "model": model, "optimizer": optimizer, "loader": loader, "torch": torch,
@@ -53,7 +54,8 @@ def test_a_loader_that_is_shorter_than_the_run__trains_to_its_end__and_the_file_
     assert served.wait() == 0
     space["file"] = tmp_path / "run" / "model" / "model.safetensors"
     exec(snippet("atoll.load"), space)
-    trained, fresh = space["model"].state_dict(), space["fresh_model"].state_dict()
+    trained = space["model"].state_dict()
+    fresh = space["fresh_model"].state_dict()
     for name in ("0.running_mean", "0.running_var", "1.weight"):
         torch.testing.assert_close(fresh[name], trained[name], atol=0.01, rtol=0.01)
 
@@ -67,7 +69,8 @@ def test_metrics__are_those_that_step_takes() -> None:
 
 @pytest.mark.parametrize(("before", "after", "skipped"), [(2.0, 1.0, True), (2.0, 2.0, False), (1.0, 2.0, False)])
 def test_scaler__a_step_that_it_skipped_is_reported(before: float, after: float, skipped: bool) -> None:
-    told, scales = [], iter([before, after])
+    told = []
+    scales = iter([before, after])
     space = names()
     space["scaler"] = SimpleNamespace(get_scale=lambda: next(scales), step=lambda _: None, update=lambda: None)
     space["learner"] = SimpleNamespace(step=lambda **given: told.append(given) or True)
@@ -102,7 +105,8 @@ def test_step_log_dir__holds_a_line_for_each_step(start: Start, tmp_path: Path, 
 def test_accumulation__drops_no_batch_at_the_end_of_an_epoch(start: Start) -> None:  # noqa: F811
     """3 batches per epoch, and 2 in a step."""
     served = start("syncer", settings={"interval": 4, "fragments": 2})
-    space, counts = names() | {"accumulate": 2}, []
+    space = names() | {"accumulate": 2}
+    counts = []
     address = f"127.0.0.1:{served.expect('listening')['port']}"
     with atoll.join(space["model"], space["optimizer"], address, epochs=100) as space["learner"]:
         for _ in range(4):

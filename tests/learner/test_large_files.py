@@ -25,9 +25,12 @@ READ_TWICE = pytest.mark.xfail(reason="readers that share a file all read the wh
 
 @pytest.mark.parametrize(("count", "ranks"), [(2, 4), pytest.param(8, 64, marks=pytest.mark.slow)])
 def test_a_mix_of_large_files__is_read_once__in_whole_files(count: int, ranks: int, clock) -> None:
-    readers, steps = count * ranks, 400
-    web, books = Corpus("web", range(5 * readers), 640, 0.3), Corpus("books", range(3 * readers), 640, 0.5)
-    sources, fleet = [web, books, Corpus("tiny", range(2), 20, 0.2)], Fleet(count)
+    readers = count * ranks
+    steps = 400
+    web = Corpus("web", range(5 * readers), 640, 0.3)
+    books = Corpus("books", range(3 * readers), 640, 0.5)
+    sources = [web, books, Corpus("tiny", range(2), 20, 0.2)]
+    fleet = Fleet(count)
     sites = [site_of(fleet, sources, ranks) for _ in range(count)]
     samples = train(sites, steps, clock)
     for source in sources:
@@ -44,7 +47,8 @@ def test_a_mix_of_large_files__is_read_once__in_whole_files(count: int, ranks: i
 @pytest.mark.slow
 @pytest.mark.parametrize("files_per_rank", [pytest.param(1.5, marks=READ_TWICE), 2.3, 10.5])
 def test_whole_epochs__read_little_more_than_they_train_on(files_per_rank: float, clock) -> None:
-    corpus, fleet = Corpus("web", range(round(512 * files_per_rank)), 640), Fleet(8)
+    corpus = Corpus("web", range(round(512 * files_per_rank)), 640)
+    fleet = Fleet(8)
     sites = [site_of(fleet, [corpus], 64) for _ in range(8)]
     epoch_steps = sum(map(corpus.length, range(len(corpus.labels)))) // (512 * 8)
     first = train(sites, round(0.9 * epoch_steps), clock)
@@ -55,13 +59,15 @@ def test_whole_epochs__read_little_more_than_they_train_on(files_per_rank: float
 
 @pytest.mark.parametrize("files", [1, 3, 9, 11])
 def test_few_files__are_divided__so_that_nothing_repeats_before_the_end(files: int, clock) -> None:
-    corpus, fleet = Corpus("web", range(files), 16_000 // files), Fleet(2)
+    corpus = Corpus("web", range(files), 16_000 // files)
+    fleet = Fleet(2)
     sites = [site_of(fleet, [corpus], 4) for _ in range(2)]
     assert repeats(train(sites, int(0.9 * sum(map(corpus.length, range(files))) / 64), clock)) < 0.01
 
 
 def test_a_kill__repeats_at_most_a_minute__and_skips_nothing(clock) -> None:
-    corpus, fleet = Corpus("web", range(40), 100_000), Fleet()
+    corpus = Corpus("web", range(40), 100_000)
+    fleet = Fleet()
     before = train([site := site_of(fleet, [corpus], 4)], 1000, clock)
     site.kill()
     samples = before + train([site_of(fleet, [corpus], 4)], 100, clock)
@@ -71,7 +77,9 @@ def test_a_kill__repeats_at_most_a_minute__and_skips_nothing(clock) -> None:
 
 
 def test_files_that_stay__keep_their_position__while_sites_change_their_data_one_by_one(clock) -> None:
-    old, new, fleet = Corpus("web", range(20), 400), Corpus("web", range(5, 30), 400, 0.9), Fleet(2)
+    old = Corpus("web", range(20), 400)
+    new = Corpus("web", range(5, 30), 400, 0.9)
+    fleet = Fleet(2)
     sites = [site_of(fleet, [old]) for _ in range(2)]
     samples = train(sites, 200, clock)
     for index in range(2):
@@ -89,8 +97,11 @@ def test_files_that_stay__keep_their_position__while_sites_change_their_data_one
 
 @pytest.mark.parametrize("order", [1, -1])
 def test_sources_of_a_mix_that_overlap__have_their_own_positions(order: int, clock) -> None:
-    whole, subset = Corpus("web", range(40), 400), Corpus("web", range(5), 400, 0.1)
-    subset.name, fleet, samples = "subset", Fleet(), []
+    whole = Corpus("web", range(40), 400)
+    subset = Corpus("web", range(5), 400, 0.1)
+    subset.name = "subset"
+    fleet = Fleet()
+    samples = []
     for _ in range(2):
         samples += train([site := site_of(fleet, [whole, subset][::order])], 400, clock)
         site.kill()
@@ -98,8 +109,10 @@ def test_sources_of_a_mix_that_overlap__have_their_own_positions(order: int, clo
 
 
 def test_a_run_that_is_extended__counts_its_later_epochs_in_full(clock) -> None:
-    corpus, fleet = Corpus("web", range(8), 400), Fleet(epochs=1)
-    site, samples = site_of(fleet, [corpus]), []
+    corpus = Corpus("web", range(8), 400)
+    fleet = Fleet(epochs=1)
+    site = site_of(fleet, [corpus])
+    samples = []
     while fleet.passes < fleet.epochs - 1e-9:
         samples += train([site], 1, clock)
         fleet.epochs = 3
@@ -126,7 +139,8 @@ def test_a_founder_with_missing_files__is_refused(clock) -> None:
 
 def test_a_restart_of_the_syncer__changes_nothing__and_an_outage_stops_nobody(clock) -> None:
     site = site_of(fleet := Fleet(), [Corpus("web", range(100), 400)], 2)
-    samples, site.is_online = train([site], 120, clock), False
+    samples = train([site], 120, clock)
+    site.is_online = False
     train([site], 200, clock)
     state = fleet.bench.core.data.ledger.state()
     restarted(fleet.bench)
@@ -157,7 +171,8 @@ def test_a_new_session__drops_the_old_leases_on_all_ranks(clock) -> None:
 
 
 def test_own_files__are_yielded_once_per_epoch__and_count_when_the_next_begins(clock, monkeypatch) -> None:
-    fleet, paths = Fleet(), [f"{number}.tar" for number in range(5)]
+    fleet = Fleet()
+    paths = [f"{number}.tar" for number in range(5)]
     found = []
     for count in (3, 3):
         site = Site(fleet, list)

@@ -29,7 +29,8 @@ from tests.end_to_end.test_real_run import address_of
 from tests.tapes import tape_lines
 from tests.waiting import wait_for
 
-RANKS, MACHINE_RANKS = 12, 2
+RANKS = 12
+MACHINE_RANKS = 2
 Change = Callable[[int, nn.ParameterList], Any]
 
 
@@ -42,7 +43,8 @@ class Traffic:
 
 @pytest.fixture(autouse=True)
 def count_traffic(monkeypatch: pytest.MonkeyPatch) -> None:
-    send_frame, send_bytes = RankSocket.send_frame, RankSocket.send_bytes
+    send_frame = RankSocket.send_frame
+    send_bytes = RankSocket.send_bytes
 
     def frame(link: RankSocket, *args: Any) -> None:
         Traffic.frames[link] += 1
@@ -66,7 +68,8 @@ def train(
     leaves: Callable[[int, int], bool] = lambda rank, steps: False,
 ) -> list[Any]:
     """Train to the end of the run. Returns for each rank its error, or its model and the frames that each step sent."""
-    gathered, barrier = [b""] * RANKS, threading.Barrier(RANKS)
+    gathered = [b""] * RANKS
+    barrier = threading.Barrier(RANKS)
     connections = {} if connections is None else connections
 
     def all_gather(number: int, data: bytes) -> list[bytes]:
@@ -80,7 +83,9 @@ def train(
         model = nn.ParameterList(weight() for _ in range(4))
         create = lambda: LocalModel(TorchBackend(model), [], None)  # noqa: E731
         rank = (Follower if number else Leader)(create, JoinArguments(address, "a"), connections[number])
-        link, frames, end = connections[number].links[0], [], None
+        link = connections[number].links[0]
+        frames = []
+        end = None
         try:
             while end is None:
                 with torch.no_grad():
@@ -145,7 +150,8 @@ def test_replicas__pass_updates_on__so_that_the_first_machine_sends_each_once(st
 @pytest.mark.parametrize("victim", [2, 4, 11])
 def test_replica_that_dies_in_the_middle_of_an_update__ends_all(address: str, monkeypatch, victim: int) -> None:
     ranks: dict[int, Connections] = {}
-    receive_into, steps = RankSocket.receive_into, Counter[int]()
+    receive_into = RankSocket.receive_into
+    steps = Counter[int]()
 
     def die(link: RankSocket, data: Any) -> None:
         receive_into(link, data)

@@ -69,7 +69,8 @@ def test_load__every_kind_of_model(
     tmp_path: Path, build: Callable[[], nn.Module], wrap: Callable, wrap_fresh: Callable
 ) -> None:
     torch.manual_seed(1)
-    trained, fresh = build(), build()
+    trained = build()
+    fresh = build()
     layout = make_layout(specs_of(wrap(trained)), 1)
     theta = gather(ModelTensors(trained), layout.fragments[0]).numpy()
     path = export_model(tmp_path / "model", "r", layout, [FinalFragment(Version(0, 1), theta, "")])

@@ -29,7 +29,8 @@ def model_of_two() -> nn.Sequential:
 @pytest.mark.parametrize("how", ["overwrite", "rebase", "damped"])
 def test_apply__gives_every_tensor_its_own_values(how: str, subtract_sent: bool) -> None:
     """A fragment of four tensors, trained further since its capture, against the formulas in torch (R7)."""
-    model, chance = model_of_two(), torch.Generator().manual_seed(1)
+    model = model_of_two()
+    chance = torch.Generator().manual_seed(1)
     layout = make_layout(specs_of(model), 1)
     memory = LocalBuffers(layout, "fp32")
     fragments = ModelFragments(TorchBackend(model), layout, "fp32", memory)
@@ -46,7 +47,8 @@ def test_apply__gives_every_tensor_its_own_values(how: str, subtract_sent: bool)
     update = torch.randn(layout.fragments[0].size, generator=chance)
     memory.inbox(0, update.nbytes)[:] = update.numpy().tobytes()
     sent = torch.frombuffer(memory.upload(0), dtype=torch.float32).clone() if subtract_sent else None
-    theta, anchor = torch.from_numpy(fragments.theta(0)), torch.from_numpy(fragments.anchor(0))
+    theta = torch.from_numpy(fragments.theta(0))
+    anchor = torch.from_numpy(fragments.anchor(0))
     keep = 0.5 if how == "damped" else 1.0
     expected = update if how == "overwrite" else rebase(theta, anchor, update, sent, keep)
     fragments.apply(0, 0, how, subtract_sent=subtract_sent)

@@ -164,7 +164,8 @@ def test_changes_of_structure_after_join__are_said_once(change, words, caplog) -
 def test_optimizers_that_step_the_model_s_own_weights__raise_no_alarm(make, size, caplog) -> None:
     torch.manual_seed(0)
     model = nn.Linear(16, 16)
-    watch, optimizer = attached(model), make(model.parameters())
+    watch = attached(model)
+    optimizer = make(model.parameters())
 
     def apply() -> None:
         with torch.no_grad():
@@ -184,7 +185,8 @@ def test_optimizers_that_step_the_model_s_own_weights__raise_no_alarm(make, size
 def test_optimizer_with_weights_of_its_own__is_said_once(caplog: pytest.LogCaptureFixture) -> None:
     torch.manual_seed(0)
     model = nn.Linear(16, 16)
-    watch, master = attached(model), model.weight.detach().clone()
+    watch = attached(model)
+    master = model.weight.detach().clone()
 
     def apply() -> None:
         with torch.no_grad():
@@ -236,7 +238,8 @@ def ctrl_c() -> Iterator[None]:
 
 @pytest.mark.usefixtures("ctrl_c")
 def test_ctrl_c__in_the_middle_of_a_step__comes_at_its_end() -> None:
-    whole, done = DeferredInterrupt(), []
+    whole = DeferredInterrupt()
+    done = []
 
     def step() -> None:
         with whole:
@@ -254,7 +257,8 @@ def test_ctrl_c__in_the_middle_of_a_step__comes_at_its_end() -> None:
 
 
 def test_two_threads__the_second_is_refused() -> None:
-    whole, errors = DeferredInterrupt(), []
+    whole = DeferredInterrupt()
+    errors = []
 
     def other() -> None:
         try:

@@ -18,7 +18,8 @@ class Steps:
     """Combines the two parts as `Learner.step` does."""
 
     def __init__(self, optimizers: list) -> None:
-        self.steps, self.values = OptimizerSteps(optimizers), step_values()
+        self.steps = OptimizerSteps(optimizers)
+        self.values = step_values()
 
     def add(self, tokens: int, loss: float | None, skipped: bool) -> tuple[int, float | None] | None:
         self.values.add_batch(tokens, loss)
@@ -101,7 +102,9 @@ class Learner(OptimizerState):
 
 
 def test_optimizer_state__is_saved_and_loaded__and_counts_no_step(tmp_path: Path, caplog) -> None:
-    old, new, other = Learner("a"), Learner("a"), Learner("b")
+    old = Learner("a")
+    new = Learner("a")
+    other = Learner("b")
     for _ in range(3):
         old.train()
     torch.save(old.state_dict(), tmp_path / "a.pt")

@@ -16,7 +16,9 @@ class Lookahead:
     """Keeps slow weights, in its own attributes or in the state of the optimizer that it wraps."""
 
     def __init__(self, optimizer: torch.optim.Optimizer, *, in_state: bool) -> None:
-        self.optimizer, self.param_groups, self.steps = optimizer, optimizer.param_groups, 0
+        self.optimizer = optimizer
+        self.param_groups = optimizer.param_groups
+        self.steps = 0
         [self.fast] = self.param_groups[0]["params"]
         self.slow = [[self.fast.detach().clone()]]
         if in_state:

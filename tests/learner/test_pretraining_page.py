@@ -22,7 +22,8 @@ SCRIPT = "\n".join(line[1:] for line in DIFF.splitlines() if not line.startswith
 def train(script: str, folder: Path, fail_at: int = -1) -> list[int]:
     """Return the position in the schedule at each step."""
     torch.manual_seed(0)
-    space, positions = names() | {"os": os, "out_dir": folder, "rank": 0, "max_steps": 96, "save_every": 50}, []
+    space = names() | {"os": os, "out_dir": folder, "rank": 0, "max_steps": 96, "save_every": 50}
+    positions = []
     space["optimizer"].param_groups[0]["initial_lr"] = 0.1  # as in nanochat, which has no scheduler
     # Progress comes from the syncer. If steps took no time, a short pause of it would leave the schedule far behind.
     space["random_batch"] = lambda: time.sleep(STEP_S) or (torch.randn(8, 4), torch.randint(2, (8,)))
@@ -47,5 +48,6 @@ def test_a_restarted_loop__ends_with_the_run(start: Start, tmp_path: Path, monke
     assert ("same batches as before its restart" in caplog.text) != seeded
     assert "scheduler" not in caplog.text
     assert served.wait() == 0
-    saved, merged = torch.load(tmp_path / "a/model.pt"), load_file(tmp_path / "run/model/model.safetensors")
+    saved = torch.load(tmp_path / "a/model.pt")
+    merged = load_file(tmp_path / "run/model/model.safetensors")
     assert torch.equal(saved["1.weight"].bfloat16(), merged["1.weight"].bfloat16())

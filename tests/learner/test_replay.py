@@ -32,17 +32,21 @@ from atoll.storage.tape.records import DataLine, DataReadLine, DataReturnLine
 from tests.learner.test_shared_rows import Reader
 from tests.learner.test_stream_leases import LIVES
 
-ROWS, BATCH = range(4001), 8
+ROWS = range(4001)
+BATCH = 8
 
 
 class Learner(Leases):
     """A learner whose requests are answered one step later."""
 
-    run_id, rank = "r", 0
+    run_id = "r"
+    rank = 0
 
     def __init__(self, fleet: Fleet, loader: Any) -> None:
         super().__init__()
-        self.fleet, self.session, self.answer = fleet, SessionId("a", len(fleet.learners)), None
+        self.fleet = fleet
+        self.session = SessionId("a", len(fleet.learners))
+        self.answer = None
         order = DataOrder(self, seed=lambda: self.session.generation, epochs=lambda: fleet.epochs)
         self.batches = order.batches(loader, by_epoch=True)
 
@@ -73,13 +77,18 @@ class Learner(Leases):
 
 class Fleet:
     def __init__(self, make: Callable[[], Any], epochs: float = 1.0) -> None:
-        self.make, self.epochs, self.ledger = make, epochs, DataLedger()
+        self.make = make
+        self.epochs = epochs
+        self.ledger = DataLedger()
         self.learners: list[Learner] = []
-        self.passes, self.size = 0.0, 0
+        self.passes = 0.0
+        self.size = 0
 
     def train(self, lives: list[tuple[int, int, float]]) -> Counter[int]:
         """Return how often each row was trained on. lives: start, duration of a step, and death of each session."""
-        due, rows, running = [(start, index) for index, (start, *_) in enumerate(lives)], Counter(), {}
+        due = [(start, index) for index, (start, *_) in enumerate(lives)]
+        rows = Counter()
+        running = {}
         heapq.heapify(due)
         self.size = sum(not start for start, *_ in lives)
         while self.passes < self.epochs - 1e-9:
@@ -157,7 +166,8 @@ def test_a_learner_that_joins_in_a_later_epoch__has_the_same_order(kind: str) ->
 
 def test_weights__keep_their_distribution__and_equal_seeds_do_not_repeat_draws() -> None:
     def make() -> DataLoader:
-        weights, generator = [1 + 2 * (row % 2) for row in ROWS], torch.Generator().manual_seed(0)
+        weights = [1 + 2 * (row % 2) for row in ROWS]
+        generator = torch.Generator().manual_seed(0)
         return DataLoader(ROWS, BATCH, sampler=WeightedRandomSampler(weights, len(ROWS), generator=generator))
 
     rows = Fleet(make).train(LIVES["three"])
@@ -198,7 +208,8 @@ def test_ranks_that_differ_only_in_their_seed__still_differ() -> None:
 
 
 def test_the_scripts_random_numbers_and_sampler__are_left_as_they_were() -> None:
-    loader, state = ONCE["in place"](), random.getstate()
+    loader = ONCE["in place"]()
+    state = random.getstate()
     batches_of(loader, 2, Reader())
     assert (random.getstate(), type(loader.batch_sampler)) == (state, InPlace)
 
@@ -210,7 +221,8 @@ def grouped_by_length() -> DataLoader:
 
 
 def two_data_sets_without_duplicates() -> DataLoader:
-    samplers, generator = pytest.importorskip("sentence_transformers.base.sampler"), torch.Generator()
+    samplers = pytest.importorskip("sentence_transformers.base.sampler")
+    generator = torch.Generator()
     data = pytest.importorskip("datasets").Dataset.from_dict({"text": [str(row % 500) for row in ROWS]})
     parts = [data.select(ROWS[:3000]), data.select(ROWS[3000:])]
     inner = [samplers.NoDuplicatesBatchSampler(each, BATCH, False, generator=generator) for each in parts]
@@ -279,7 +291,8 @@ class Prefetching:
 
     def __init__(self) -> None:
         self.loader = ONCE["plain"]()
-        self.dataset, self.sampler = self.loader.dataset, self.loader.sampler
+        self.dataset = self.loader.dataset
+        self.sampler = self.loader.sampler
 
     def __len__(self) -> int:
         return len(self.loader)

@@ -18,7 +18,8 @@ from atoll.learner.pytorch.optim.schedules import Schedules
 from atoll.protocol.config import Length
 from atoll.protocol.messages import SessionId
 
-EPOCHS, BATCHES = 6, 20
+EPOCHS = 6
+BATCHES = 20
 STEPS = EPOCHS * BATCHES
 BY_STEP: dict[str, Callable[[Any], Any]] = {
     "one cycle": lambda o: lr.OneCycleLR(o, 1.0, total_steps=STEPS),
@@ -42,7 +43,8 @@ class Script:
     """The textbook loop. With `follow`, the run decides which steps it makes."""
 
     def __init__(self, kind: str, length: Length | None = None, run: Length | None = None, at: int = 0) -> None:
-        self.kind, self.at = kind, at
+        self.kind = kind
+        self.at = at
         self.optimizer = torch.optim.Adam([torch.zeros(1)], lr=1.0)
         self.scheduler = SCHEDULERS[kind](self.optimizer)
         self.data = SimpleNamespace(between_epochs=False, batch_count=1, batches_per_pass=BATCHES)
@@ -58,7 +60,8 @@ class Script:
         return float(self.optimizer.param_groups[0]["lr"]), self.optimizer.param_groups[0]["betas"][0]
 
     def step(self, stride: int = 1) -> tuple[float, float]:
-        used, epoch = [], self.at // BATCHES
+        used = []
+        epoch = self.at // BATCHES
         with self.optimizer.register_step_pre_hook(lambda *_: used.append(self.rate())):
             self.optimizer.step()
         self.at += stride
@@ -82,7 +85,8 @@ def alone(kind: str) -> list[Any]:
 @pytest.mark.parametrize(("at", "stride"), [(0, 1), (0, 3), (70, 2)])
 @pytest.mark.parametrize("kind", SCHEDULERS)
 def test_scheduler__follows_the_run(kind: str, at: int, stride: int, run: Length | None) -> None:
-    script, expected = Script(kind, Length(epochs=EPOCHS), run, at), alone(kind)[at::stride]
+    script = Script(kind, Length(epochs=EPOCHS), run, at)
+    expected = alone(kind)[at::stride]
     rates = [script.step(stride) for _ in expected]
     assert rates[2:] == expected[2:]
     assert not at or all(rate[0] == 0 or rate == right for rate, right in zip(rates[:2], expected, strict=False))
@@ -99,7 +103,8 @@ def test_scheduler__spans_a_longer_run__and_never_passes_its_end(kind: str, leng
 
 @pytest.mark.parametrize("kind", SCHEDULERS)
 def test_scheduler__goes_back_with_the_run__and_ignores_old_checkpoints(kind: str) -> None:
-    script, file = Script(kind, Length(epochs=EPOCHS)), io.BytesIO()
+    script = Script(kind, Length(epochs=EPOCHS))
+    file = io.BytesIO()
     for _ in range(10):
         script.step(10)
     torch.save([script.optimizer.state_dict(), script.scheduler.state_dict()], file)
@@ -141,7 +146,8 @@ def test_scheduler__that_starts_after_a_manual_warm_up(caplog: pytest.LogCapture
 @pytest.mark.parametrize("with_scheduler", [False, True])
 @pytest.mark.parametrize("kind", SCHEDULERS)
 def test_scheduler__restored_before_join__still_follows_the_run(kind: str, with_scheduler: bool, caplog) -> None:
-    earlier, script = Script(kind), Script(kind, at=30)
+    earlier = Script(kind)
+    script = Script(kind, at=30)
     earlier.optimizer.param_groups[0]["params"][0].grad = torch.ones(1)
     for _ in range(100):
         earlier.step()

@@ -40,7 +40,9 @@ class Reader(Leases):
 
     def __init__(self, leased: int = ROWS, rank: int = 0, ranks: int = 1) -> None:
         super().__init__()
-        self.run_id, self.rank, self.ranks = "r", rank, ranks
+        self.run_id = "r"
+        self.rank = rank
+        self.ranks = ranks
         self.has_one_process = ranks == 1
         self._leased = leased
         self.now_ns = 0
@@ -55,7 +57,9 @@ class Reader(Leases):
 
 def atoll_sampler(reader: Reader, rows: int = ROWS) -> atoll.Sampler:
     own = atoll.Sampler(range(rows))
-    own.reader, own.split_again = reader, False  # another test in this process may have used Accelerate
+    # another test in this process may have used Accelerate
+    own.reader = reader
+    own.split_again = False
     return own
 
 
@@ -65,7 +69,8 @@ def loader_of(reader: Reader, **options: Any) -> DataLoader:
 
 @pytest.mark.parametrize("workers", [0, 2])
 def test_read__is_what_the_loop_received__not_what_the_loader_holds_ready(workers: int) -> None:
-    reader, seen = Reader(), []
+    reader = Reader()
+    seen = []
     for batch in islice(loader_of(reader, num_workers=workers), 20):
         seen += batch.tolist()
         reader.step()
@@ -81,7 +86,8 @@ def test_read__behind_a_loader_that_looks_one_batch_ahead__as_accelerate_does() 
     batches = iter(loader_of(reader))
     held = next(batches)
     for batch in islice(batches, 12):
-        received, held = held, batch
+        received = held
+        held = batch
         reader.step()
     assert reader.rows.read == RowsRead(120, 0)
     assert received.tolist() == rows_at(110, 120, ROWS, "r").tolist()
@@ -127,7 +133,8 @@ def test_ranks__divide_the_rows__and_get_the_same_number_of_batches() -> None:
 def test_request__comes_before_the_rows_end__and_again_if_nobody_answers() -> None:
     rows = SharedRows()
     assert rows.request(0) is None, "this learner shares no data"
-    rows.dataset_rows, rows.first_rows = ROWS, 64
+    rows.dataset_rows = ROWS
+    rows.first_rows = 64
     first = rows.request(0)
     assert first is not None
     assert (first.number, first.wanted, first.least) == (1, 64, 1)
@@ -177,7 +184,8 @@ def test_sampler__of_a_data_set_that_others_do_not_have__raises_what_the_syncer_
 
 
 def test_passes_of_one_step__do_not_repeat_the_same_batch() -> None:
-    reader, seen = Reader(), []
+    reader = Reader()
+    seen = []
     loader = loader_of(reader)
     for _ in range(5):
         for batch in islice(loader, 2):  # each step accumulates two batches
@@ -197,7 +205,8 @@ def test_loader_that_prefetches_much_more_than_the_first_lease__starts_at_once(m
 
 def test_two_passes_at_once__go_on_where_the_faster_one_is() -> None:
     reader = Reader()
-    slow, fast = iter(atoll_sampler(reader)), iter(atoll_sampler(reader))
+    slow = iter(atoll_sampler(reader))
+    fast = iter(atoll_sampler(reader))
     next(slow)
     for _ in range(300):
         list(islice(fast, 10))

@@ -45,7 +45,8 @@ def test_sigterm__steps_after_an_unsettled_contribution_go_to_the_spare_buffer(a
         pass
     hand.feed(ShutdownRequested(hand.now_ns + 8 * S))
     actions = hand.step()
-    [handover], first = only(actions, Handover), sent[0].announce
+    [handover] = only(actions, Handover)
+    first = sent[0].announce
     assert first in handover.unsettled
     spare = [each.c_steps for each in handover.captures if each.fragment == first.fragment]
     assert spare == ([first.c_steps + 1] if apply == "rebase" else []), "an overwrite would drop these steps"

@@ -39,7 +39,9 @@ class Device:
     """Its values reach the host `lag` steps after they were computed."""
 
     def __init__(self, lag: int) -> None:
-        self.lag, self.step, self.waits = lag, 0, set()
+        self.lag = lag
+        self.step = 0
+        self.waits = set()
 
     def scalar(self, value: float) -> DeviceScalar:
         due = self.step + self.lag
@@ -53,7 +55,8 @@ class Device:
 
 
 def test_value_on_a_gpu__is_read_beside_training() -> None:
-    device, found = Device(lag=2), []
+    device = Device(lag=2)
+    found = []
     metrics = StepMetrics(device.scalar)
     for device.step in range(5):
         metrics.add({"norm": device.step})
@@ -63,7 +66,9 @@ def test_value_on_a_gpu__is_read_beside_training() -> None:
 
 
 def test_loss_on_a_gpu__is_reported_late__and_only_the_first_is_waited_for() -> None:
-    device, values, found = Device(lag=2), step_values(), []
+    device = Device(lag=2)
+    values = step_values()
+    found = []
     for device.step, loss in enumerate([9, 8, 7, math.inf, 5, 4]):
         values.add_batch(3, device.scalar(loss))
         found.append(values.end_step())
@@ -74,7 +79,9 @@ def test_loss_on_a_gpu__is_reported_late__and_only_the_first_is_waited_for() -> 
 @given(st.lists(st.integers(0, 100), max_size=20), st.integers(0, 5))
 def test_tokens_on_a_gpu__add_up__and_empty_batches_have_no_loss(counts: list[int], lag: int) -> None:
     counts = [50, *counts, *[100] * 20]
-    device, values, found = Device(lag), step_values(), []
+    device = Device(lag)
+    values = step_values()
+    found = []
     for device.step, count in enumerate(counts):
         values.add_batch(device.scalar(count), device.scalar(1.0 if count else math.nan))
         found.append(values.end_step())

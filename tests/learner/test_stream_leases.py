@@ -22,7 +22,9 @@ from atoll.learner.data import leases
 from atoll.learner.pytorch.data.stream_files import files_of
 from tests.learner.fleet import Fleet, Site
 
-SHARDS, SAMPLES, BATCH = 24, 9600, 16
+SHARDS = 24
+SAMPLES = 9600
+BATCH = 16
 LIVES = {
     "one": [(0, 1, np.inf)],
     "three": [(0, 1, np.inf)] * 3,
@@ -64,7 +66,8 @@ def epoch_of(make: Callable[[], Any], lives: str = "three", epochs: float = 1, *
 
 
 def assert_divided(rows: Counter[int], samples: int = SAMPLES) -> None:
-    covered, twice = len(rows) / samples, (rows.total() - len(rows)) / samples
+    covered = len(rows) / samples
+    twice = (rows.total() - len(rows)) / samples
     assert covered >= 0.99, (covered, twice)
     assert twice <= 0.05, (covered, twice)
 
@@ -111,7 +114,8 @@ def generate(parts: list[int], count: int) -> Iterator[dict[str, int]]:
 @pytest.mark.parametrize("lives", ["unequal", "killed"])
 @pytest.mark.parametrize(("shards", "kind"), [(1, "files"), (7, "files"), (24, "generator"), (200, "generator")])
 def test_hugging_face__one_epoch_reads_each_sample_once(shards, kind, lives, tmp_path: Path, monkeypatch) -> None:
-    datasets, mapped = pytest.importorskip("datasets"), []
+    datasets = pytest.importorskip("datasets")
+    mapped = []
     monkeypatch.setattr(datasets.config, "HF_UPDATE_DOWNLOAD_COUNTS", False)  # it would report each load to the hub
     if kind == "files":
         for part in range(shards):
@@ -154,7 +158,8 @@ def test_a_validation__leaves_the_training_stream_alone(tars: list[str], by_epoc
 
 
 def test_short_sessions__make_progress(tars: list[str]) -> None:
-    fleet, rows = Fleet(epochs=1), []
+    fleet = Fleet(epochs=1)
+    rows = []
     for _ in range(3):
         rows += (site := Site(fleet, lambda: DataLoader(web(tars), BATCH))).rows(3)
         site.kill()
@@ -243,7 +248,10 @@ def test_a_mix_of_streams__keeps_its_weights__and_repeats_no_source_early(shuffl
 @pytest.mark.parametrize("shuffled", ["sources", "mix"])
 def test_a_kill__costs_about_one_shuffle_buffer(shuffled: str, monkeypatch) -> None:
     monkeypatch.setattr("atoll.learner.data.file_feeds.OFFSETS_EVERY_SHARE", 0)
-    fleet, size, buffer, rows = Fleet(), 40_000, 2000, Counter[int]()
+    fleet = Fleet()
+    size = 40_000
+    buffer = 2000
+    rows = Counter[int]()
 
     def make() -> DataLoader:
         datasets = pytest.importorskip("datasets")
@@ -257,7 +265,8 @@ def test_a_kill__costs_about_one_shuffle_buffer(shuffled: str, monkeypatch) -> N
     site.kill()
     rows.update(Site(fleet, make).rows(1600))
     opened = {row * 8 // size for row in before}
-    repeated, skipped = rows.total() - len(rows), sum(row * 8 // size in opened for row in range(size) if not rows[row])
+    repeated = rows.total() - len(rows)
+    skipped = sum(row * 8 // size in opened for row in range(size) if not rows[row])
     print(f"a buffer of {buffer} rows after the {shuffled}: {repeated} repeated, {skipped} skipped")
     assert repeated + skipped <= buffer + 2 * 1000 * (shuffled == "mix"), "a mix takes 1,000 rows of a source at once"
 

@@ -73,7 +73,8 @@ def test_a_hook_that_schedules_beta1__does_not_compound_beta2() -> None:
 
 def test_the_reported_decay__is_the_real_one() -> None:
     optimizer = torch.optim.AdamW([own := weight()], **RECIPE)
-    changes, reader = Hyperparameters([optimizer]), DecayReader([optimizer], [("w", own)])
+    changes = Hyperparameters([optimizer])
+    reader = DecayReader([optimizer], [("w", own)])
     changes.follow(EIGHTH.lr_factor, 0.3, EIGHTH)
     own.grad = torch.zeros(3, 4)
     optimizer.step()

@@ -37,7 +37,8 @@ def stepped(optimizer: Any, gradient: torch.Tensor) -> torch.Tensor:
 @pytest.mark.parametrize("kind", KINDS)
 def test_older_state__acts_like_a_fresh_one__and_newer_state_is_resumed(kind: str) -> None:
     fresh, spiked, resumed = (KINDS[kind]([torch.nn.Parameter(torch.zeros(4, 4))]) for _ in range(3))
-    gradient, resets = torch.randn(4, 4), []
+    gradient = torch.randn(4, 4)
+    resets = []
     stepped(spiked, 1e4 * torch.randn(4, 4))
     old = copy.deepcopy(spiked.state_dict())
     UndoneState([spiked, resumed], lambda: 1, lambda: resets.append(1)).check()
@@ -49,7 +50,9 @@ def test_older_state__acts_like_a_fresh_one__and_newer_state_is_resumed(kind: st
 
 
 def test_checkpoints_from_before_and_after_a_rollback__have_the_same_keys() -> None:
-    optimizer, count, keys = KINDS["AdamW"]([torch.nn.Parameter(torch.zeros(2))]), [0], []
+    optimizer = KINDS["AdamW"]([torch.nn.Parameter(torch.zeros(2))])
+    count = [0]
+    keys = []
     undone = UndoneState([optimizer], lambda: count[0], pytest.fail)
     for count[0] in (0, 1):
         undone.check()
@@ -93,9 +96,12 @@ def test_unknown_state__is_left_alone__with_a_remedy(caplog) -> None:
 
 @pytest.mark.slow
 def test_a_learner_that_trains_through_a_rollback__restarts_adam__at_the_lower_rate(start: Start, tmp_path) -> None:  # noqa: F811
-    run, port, settings = tmp_path / "run", free_port(), {"steps": 10**6, "interval": 4, "fragments": 1}
+    run = tmp_path / "run"
+    port = free_port()
+    settings = {"steps": 10**6, "interval": 4, "fragments": 1}
     (syncer := start("syncer", settings=settings, port=port)).expect("listening")
-    model, rates = torch.nn.Linear(4, 4), []
+    model = torch.nn.Linear(4, 4)
+    rates = []
     optimizer = torch.optim.Adam(model.parameters(), LR)
     with atoll.join(model, optimizer, address=f"127.0.0.1:{port}") as learner:
 

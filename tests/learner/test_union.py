@@ -142,7 +142,8 @@ def test_tied_stages__are_the_model_of_one_process(ranks: list[Any], tied: Any) 
 
 def mixture(experts: int, first: int = 0) -> nn.Module:
     model = nn.Module()
-    model.router, model.experts = nn.Linear(2, 4), nn.ModuleList(nn.Linear(2, 2) for _ in range(experts))
+    model.router = nn.Linear(2, 4)
+    model.experts = nn.ModuleList(nn.Linear(2, 2) for _ in range(experts))
     model.stacked_experts = nn.Module()
     model.stacked_experts.weight = nn.Parameter(torch.zeros(experts, 2, 2))
     model.stacked_experts.register_buffer("counts", first + torch.arange(experts))

@@ -26,7 +26,8 @@ from tests.learner.corpus import STEP_S, Corpus, Mix, repeats, site_of
 from tests.learner.fleet import Fleet, Site
 from tests.syncer.test_resume import back, restarted
 
-FILES, SIZE = 12, 200
+FILES = 12
+SIZE = 200
 EPOCH_STEPS = FILES * SIZE // 8
 pytestmark = pytest.mark.filterwarnings("ignore::ResourceWarning")  # WebDataset never closes its files.
 
@@ -228,7 +229,8 @@ def test_a_script_that_reads_its_own_files__has_the_last_one_named(clock, caplog
 
 # ---------------------------------------------------------------- real files
 
-ROWS, BAD = 40, 0
+ROWS = 40
+BAD = 0
 
 
 def write_tar(path: Path, rows: range) -> None:

@@ -67,7 +67,8 @@ def test_embeddings__are_matrices__and_buffers_are_not() -> None:
 )
 def test_bands_of_real_models(shape: tuple[int, ...], count: int, band: tuple[int, int]) -> None:
     tensor = TensorSpec("w", shape, "float32")
-    bands, without_values = list(bands_of(Fragment(0, (tensor,)), 1024)), np.broadcast_to(0, tensor.size)
+    bands = list(bands_of(Fragment(0, (tensor,)), 1024))
+    without_values = np.broadcast_to(0, tensor.size)
     assert [each.of(without_values).shape for each in bands] == [band] * count
     assert {each.size for each in bands} == {tensor.size // count}
     assert bands[0].size <= BAND_VALUES_MAX
@@ -114,7 +115,8 @@ def test_a_slice_of_experts__keeps_them_apart(framework: str) -> None:
 @given(st.lists(st.integers(1, 12), min_size=2, max_size=4), st.sets(st.integers(0, 3)), st.integers(2, 14))
 def test_bands__cover_their_tensor_once__as_in_the_audit(shape: list[int], stacked: set[int], band_rows: int) -> None:
     tensor = TensorSpec("w", tuple(shape), "float32", stack_axes=tuple(sorted(stacked & set(range(len(shape))))))
-    ours, matrices = positions(tensor, band_rows), matrices_of(tensor) or ()
+    ours = positions(tensor, band_rows)
+    matrices = matrices_of(tensor) or ()
     audited = AUDIT["bands"]([("w", tensor.size, False)], [matrices], band_rows)
     assert sorted(sorted(band.flat) for band in ours) == sorted(sorted(band.flatten().tolist()) for band in audited)
     assert sorted(at for band in ours for at in band.flat) == list(range(tensor.size if matrices else 0))

@@ -20,7 +20,8 @@ SIDES = st.integers(2, 70)
 
 
 def matrix(rows: int, columns: int, singular_values: np.ndarray, seed: int = 0) -> np.ndarray:
-    chance, rank = np.random.default_rng(seed), len(singular_values)
+    chance = np.random.default_rng(seed)
+    rank = len(singular_values)
     left, right = (np.linalg.qr(chance.standard_normal((side, rank)))[0] for side in (rows, columns))
     return ((left * singular_values) @ right.T).astype(np.float32)
 
@@ -41,7 +42,8 @@ def test_any_spectrum__keeps_its_norm__and_is_within_the_audit_tolerance(
     rows: int, columns: int, decades: float, power: float, exponent: int, seed: int
 ) -> None:
     values = matrix(rows, columns, np.logspace(exponent, exponent - decades, min(rows, columns)), seed)
-    found, norm = orthogonalized(values, power), np.linalg.norm(values.astype(np.float64))
+    found = orthogonalized(values, power)
+    norm = np.linalg.norm(values.astype(np.float64))
     assert np.linalg.norm(found.astype(np.float64)) == pytest.approx(norm, rel=1e-3)
     assert (
         np.linalg.norm(
@@ -64,7 +66,8 @@ def test_low_rank__does_not_turn_the_rounding_of_bf16_into_a_step(shape: tuple[i
 @pytest.mark.parametrize("shape", [(20, 50), (50, 20)])
 def test_rows_and_columns_that_nobody_trained__stay_zero(shape: tuple[int, int]) -> None:
     values = matrix(*shape, np.logspace(0, -1, 20))
-    values[3], values[:, 5] = 0, 0
+    values[3] = 0
+    values[:, 5] = 0
     found = orthogonalized(values)
     assert not found[3].any()
     assert not found[:, 5].any()
@@ -93,7 +96,8 @@ def test_a_decomposition_that_fails__leaves_the_band(monkeypatch: pytest.MonkeyP
 
 @pytest.mark.parametrize(("cosine", "power"), [(1.0, 0.0), (0.8, 0.0), (0.65, 0.5), (0.5, 1.0), (-0.9, 1.0)])
 def test_a_band_that_continues_the_momentum__is_orthogonalized_less(cosine: float, power: float) -> None:
-    band, sideways = np.float32([[4, 0], [0, 3]]), np.float32([[0, 5], [0, 0]])
+    band = np.float32([[4, 0], [0, 3]])
+    sideways = np.float32([[0, 5], [0, 0]])
     momentum = cosine * band + (1 - cosine**2) ** 0.5 * sideways
     assert strength(band, momentum) == strength(band, momentum, 0 * band) == pytest.approx(power, abs=1e-6)
     audited = AUDIT["orthogonalized"](*map(torch.tensor, (band, 0.0, momentum)), 1.0)

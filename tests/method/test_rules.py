@@ -15,8 +15,10 @@ from simulator.world import World
 
 def merge(name: str, deltas: list[np.ndarray], weights: list[float]) -> np.ndarray:
     """By the formula in the module's docstring, in fp64."""
-    rule, total = MERGE_RULES[name], sum(weights)
-    shares, norms = [weight / total for weight in weights], [float(np.linalg.norm(delta)) for delta in deltas]
+    rule = MERGE_RULES[name]
+    total = sum(weights)
+    shares = [weight / total for weight in weights]
+    norms = [float(np.linalg.norm(delta)) for delta in deltas]
     factors = rule.coefficients(shares, norms)
     result: np.ndarray = sum(factor * delta for factor, delta in zip(factors, deltas, strict=True))
     length = float(np.linalg.norm(result))

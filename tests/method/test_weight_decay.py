@@ -19,7 +19,9 @@ from simulator.specs import MS, LearnerSpec, S
 from simulator.world import World
 from tests.reference.tensor_models import ModelBody, TensorMerger
 
-STEPS, LR, DECAYS = 480, 0.01, (0.2, 0.1, 0.0)
+STEPS = 480
+LR = 0.01
+DECAYS = (0.2, 0.1, 0.0)
 
 
 def build() -> nn.Module:

@@ -13,7 +13,8 @@ from atoll.method.outer_step import AUTO_RATE, OuterRates, outer_rates
 from atoll.method.rules import MERGE_RULES
 from atoll.method.weighting import Absent, Work, weigh
 
-BATCH, LATE = 100.0, 50.0
+BATCH = 100.0
+LATE = 50.0
 STRONG = Work(24, 2400, 1.0)
 
 
@@ -67,7 +68,8 @@ def test_momentum__warms_up__grows_with_the_fleet__and_yields_to_a_setting() -> 
     assert outer_rates(rule, OuterRates(AUTO_RATE, 0.0), 16, LATE, 0.5)[:2] == (0.6, 0.0)
 
 
-COUNTS, ROUNDS = st.integers(1, COUNT_MAX), st.floats(1, 1e12)
+COUNTS = st.integers(1, COUNT_MAX)
+ROUNDS = st.floats(1, 1e12)
 WORKS = st.builds(Work, COUNTS, COUNTS, ROUNDS, st.just(0.0), st.floats(0, 1e38))
 
 

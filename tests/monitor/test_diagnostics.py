@@ -51,7 +51,8 @@ def generation_of(tape: list[Record], name: str) -> int:
 def with_outcomes(tape: list[Record], count: int, outcome: str, reason: Reason, c_tokens: int = 1000) -> list[Record]:
     """The same with so many outcomes of l1, each of another fragment, in the middle of it."""
     half = len(tape) // 2
-    now_ns, session = tape[half].now_ns, generation_of(tape, "l1")
+    now_ns = tape[half].now_ns
+    session = generation_of(tape, "l1")
     outcomes = [
         OutcomeLine(now_ns, 9, work("l1", session, i % 4, 900 + i), c_tokens, outcome, reason) for i in range(count)
     ]
@@ -145,7 +146,8 @@ def test_missed__is_told_only_of_a_whole_round(tape: list[Record], count: int) -
 
 
 def test_missed__a_merge_in_between_begins_the_round_anew(tape: list[Record]) -> None:
-    lines, session = list(tape), generation_of(tape, "l1")
+    lines = list(tape)
+    session = generation_of(tape, "l1")
     for where, fragments in ((len(tape) // 2, (2, 3)), (len(tape) // 4, (0, 1))):  # l1 is merged in each slot between
         now_ns = lines[where].now_ns
         missed = (
@@ -180,7 +182,8 @@ def test_trouble__is_told_before_there_is_enough_to_judge_settings(tape: list[Re
 
 def test_troubles__of_many_learners_are_counted() -> None:
     lines = tape_of(world(equal(9)))
-    now_ns, session = lines[-1].now_ns, 7
+    now_ns = lines[-1].now_ns
+    session = 7
     outcomes = [OutcomeLine(now_ns, 9, work(f"l{i}", session, 1, 900), 100, "refused", FAR) for i in range(9)]
     told = [found.text for found in findings(fold([*lines, *outcomes])) if found.kind == "refused"]
     assert len(told) == 4

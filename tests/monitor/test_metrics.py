@@ -63,7 +63,8 @@ def test_counters__never_fall__though_a_learner_crashes_and_sessions_are_forgott
     for second in (4, 8):
         made.at(second * S, lambda: made.crash("l1", back_after_ns=S))
     made.run()
-    whole, live = RunView(), RunView(live=True)
+    whole = RunView()
+    live = RunView(live=True)
     before: Samples = {}
     for number, line in enumerate(tape_of(made)):
         whole.feed(line)
@@ -132,7 +133,8 @@ def get(url: str) -> Any:
 
 @pytest.mark.slow
 def test_prometheus__scrapes_a_run__and_evaluates_every_expression(start_atoll, tmp_path: Path) -> None:
-    prometheus, promtool = shutil.which("prometheus"), shutil.which("promtool")
+    prometheus = shutil.which("prometheus")
+    promtool = shutil.which("promtool")
     if prometheus is None or promtool is None:
         pytest.skip("needs prometheus")
     subprocess.run([promtool, "check", "rules", MONITORING / "alerts.yml"], check=True)

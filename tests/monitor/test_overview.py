@@ -43,7 +43,8 @@ def run(lines: list[Record], tmp_path: Path, monkeypatch: pytest.MonkeyPatch) ->
 def test_old_files__are_not_read_again__and_the_figures_stay(run: Path, lines: list[Record]) -> None:
     for file in sorted((run / "tape").iterdir())[:-2]:
         file.write_bytes(b"damaged\n\n")
-    view, whole = fold_run(run), fold(lines)
+    view = fold_run(run)
+    whole = fold(lines)
     assert len(view.history.slots) < 0.7 * len(whole.history.slots)
     assert summarise(view) == summarise(whole) | {"train_loss": pytest.approx(whole.recent.mean, rel=1e-3)}
     for key in ("verdict", "events", "tokens"):

@@ -310,7 +310,8 @@ def test_evals__torn_and_damaged_lines_are_ignored(tmp_path: Path) -> None:
 
 
 def test_status__opens_with_the_headline__and_hides_the_errors_of_scripts_from_other_sites() -> None:
-    lines, view = tape_of(world(equal(2))), RunView()
+    lines = tape_of(world(equal(2)))
+    view = RunView()
     for line in lines[: len(lines) // 2]:
         view.feed(line)
     failed = Reason(ReasonCode.FAILED, "OSError: https://data.example.org/?key=SECRET in [/data]")

@@ -101,7 +101,8 @@ def view_tokens(view: RunView) -> float:
 def test_status__of_a_run_that_is_over_has_its_mean_speed_and_each_learners_last() -> None:
     found = world([*equal(2), LearnerSpec(name="slow", step_ns=400 * MS)])
     view = fold(tape_of(found))
-    now, summary = status(view), summarise(view)
+    now = status(view)
+    summary = summarise(view)
     assert now.phase == "over"
     assert now.tokens_per_s == pytest.approx(summary["tokens_per_s"])
     quick, _, slow = now.learners
@@ -112,7 +113,8 @@ def test_status__of_a_run_that_is_over_has_its_mean_speed_and_each_learners_last
 def test_finding__a_learner_unmerged_for_long_with_its_reason() -> None:
     thin = LearnerSpec(name="thin", up_bytes_per_s=5_000)
     made = world([*equal(2), thin], fragment_values=10_000, overlap=1, steps=400, bits=16, stale_max=1)
-    view, kinds = RunView(), set()
+    view = RunView()
+    kinds = set()
     texts = []
     for line in tape_of(made):
         view.feed(line)
@@ -155,7 +157,8 @@ def test_finding__first_rounds_of_many_fragments__are_no_waste() -> None:
 
 def test_finding__waste() -> None:
     thin = [LearnerSpec(name=name, up_bytes_per_s=20_000) for name in ("a", "b")]
-    view, texts = RunView(), []
+    view = RunView()
+    texts = []
     for line in tape_of(world([*equal(1), *thin], fragment_values=10_000, overlap=1, steps=400, bits=16, stale_max=1)):
         view.feed(line)
         texts += [finding.text for finding in findings(view) if finding.kind == "yield"]
@@ -258,7 +261,8 @@ def test_live__keeps_a_window_and_shows_the_same(monkeypatch: pytest.MonkeyPatch
             ),
         )
     ]
-    whole, live = RunView(), RunView(live=True)
+    whole = RunView()
+    live = RunView(live=True)
     for line in [*lines[:first], *came, *lines[first:]]:
         whole.feed(line)
         live.feed(line)

@@ -36,7 +36,8 @@ from tests.monitor.worlds import work
 from tests.tapes import write_tape
 
 SECOND = 1_000_000_000
-A, B = 1, 2
+A = 1
+B = 2
 
 
 def merged_one(name, generation, c_tokens, fragment=0):
@@ -188,7 +189,8 @@ def test_merge_uptime__nothing_published_is_zero():
 
 @given(st.lists(st.tuples(st.integers(1, 50), st.floats(0, 9)), min_size=1, max_size=60))
 def test_recent_loss__equals_the_mean_of_the_last_tenth(samples):
-    recent, single = RecentLoss(), []
+    recent = RecentLoss()
+    single = []
     for tokens, loss in samples:
         recent.add(tokens, tokens * loss)
         single += [loss] * tokens
@@ -201,7 +203,8 @@ def test_recent_loss__equals_the_mean_of_the_last_tenth(samples):
 
 @given(st.lists(st.tuples(st.integers(0, 50), st.integers(0, 20)), max_size=40))
 def test_union__equals_a_set_of_instants(spans):
-    union, instants = IntervalUnion(), set()
+    union = IntervalUnion()
+    instants = set()
     for stop, length in sorted(spans):
         union.add(stop - length, stop)
         instants |= set(range(stop - length, stop))

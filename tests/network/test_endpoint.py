@@ -13,7 +13,8 @@ from atoll.protocol.tls import Tls
 
 def test_close_port__waits_until_a_cancelled_call_has_cleaned_up() -> None:
     async def close_during_a_call() -> bool:
-        entered, cleaned = asyncio.Event(), asyncio.Event()
+        entered = asyncio.Event()
+        cleaned = asyncio.Event()
 
         async def handler(request: bytes, context: Any) -> None:
             entered.set()
@@ -23,7 +24,8 @@ def test_close_port__waits_until_a_cancelled_call_has_cleaned_up() -> None:
                 await asyncio.sleep(0.01)
                 cleaned.set()
 
-        server, methods = grpc.aio.server(), {"Call": grpc.unary_unary_rpc_method_handler(handler)}
+        server = grpc.aio.server()
+        methods = {"Call": grpc.unary_unary_rpc_method_handler(handler)}
         server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler("Service", methods),))
         port = open_port(server, "127.0.0.1", 0, Tls())
         await server.start()

@@ -22,7 +22,8 @@ from atoll.network.flow import (
 )
 from atoll.protocol.bulk_messages import CONNECTIONS_MAX
 
-MS, S = 1_000_000, 1_000_000_000
+MS = 1_000_000
+S = 1_000_000_000
 
 
 @dataclass
@@ -38,11 +39,13 @@ class Path:
         self._windows: defaultdict[int, Window] = defaultdict(self.flow.new_window)
         self._free_ns: defaultdict[int, float] = defaultdict(float)
         self._answers: list[tuple[int, int, Flight]] = []
-        self._now_ns, self._link_free_ns = S, 0.0
+        self._now_ns = S
+        self._link_free_ns = 0.0
         self.flow.pinged(int(self.round_trip_ms * MS))
 
     def _send(self, number: int) -> None:
-        window, round_trip_ns = self._windows[number], self.round_trip_ms * MS
+        window = self._windows[number]
+        round_trip_ns = self.round_trip_ms * MS
         flight = window.sent(window.piece_bytes(2**30), self._now_ns)
         tcp_ns = flight.size_bytes / self.tcp_window_bytes * round_trip_ns
         self._free_ns[number] = max(self._free_ns[number], self._now_ns) + tcp_ns
@@ -52,7 +55,10 @@ class Path:
 
     def saturate(self, seconds: int) -> tuple[float, float, float]:
         """Return the used share of the link, and the median number of connections and queue in ms."""
-        until_ns, moved_bytes, counts, queues_ms = self._now_ns + seconds * S, 0, [], []
+        until_ns = self._now_ns + seconds * S
+        moved_bytes = 0
+        counts = []
+        queues_ms = []
         while self._now_ns < until_ns:
             for number in range(self.flow.connections.wanted):
                 while self._windows[number].has_room:
@@ -118,7 +124,8 @@ def test_answers_that_come_together_after_a_standstill__do_not_make_a_link_fast(
 
 
 def test_count__under_any_noise__stays_within_the_limit__and_does_not_collapse() -> None:
-    chance, count = random.Random(0), ConnectionCount()
+    chance = random.Random(0)
+    count = ConnectionCount()
     for limit, _ in itertools.product((CONNECTIONS_MAX, 5, 0, 12), range(200)):
         count.limit(limit)
         assert count.wanted <= max(1, limit)

@@ -26,7 +26,8 @@ from tests.relay import Relay
 from tests.tls import credentials
 
 TLS = load_tls(credentials("run"), listens=True)
-LOGIN, QUOTED = "ada:s3cret@/x", "ada:s3cret%40%2Fx"
+LOGIN = "ada:s3cret@/x"
+QUOTED = "ada:s3cret%40%2Fx"
 MESSAGE = b"the model's bytes " * 50_000
 OK = b"HTTP/1.1 200 OK\r\nVia: test\r\n\r\n"
 
@@ -65,7 +66,8 @@ def http_server() -> Iterator[Callable[..., tuple[int, list[bytes]]]]:
     running = []
 
     def start(reply: bytes, to: int = 0) -> tuple[int, list[bytes]]:
-        listener, requests = socket.create_server(("127.0.0.1", 0)), list[bytes]()
+        listener = socket.create_server(("127.0.0.1", 0))
+        requests = list[bytes]()
         listener.setblocking(False)
 
         async def answer(stream: TcpStream) -> None:

@@ -11,8 +11,12 @@ import msgspec
 import numpy as np
 from blake3 import blake3
 
-pack, unpack = msgspec.msgpack.encode, msgspec.msgpack.decode
-outbox, settled, merged, closed = queue.Queue(), threading.Event(), threading.Event(), 0
+pack = msgspec.msgpack.encode
+unpack = msgspec.msgpack.decode
+outbox = queue.Queue()
+settled = threading.Event()
+merged = threading.Event()
+closed = 0
 
 
 def say(kind, **body):
@@ -34,7 +38,8 @@ def train(steps=0, seq=0):
         counters = {"steps": steps, "tokens": 100 * steps, "loss_sum": 250.0 * steps}
         if settled.is_set():  # nothing of ours is on its way
             settled.clear()
-            seq, work = seq + 1, {"own_step": steps, "c_steps": steps, "c_tokens": 100 * steps, "counters": counters}
+            seq = seq + 1
+            work = {"own_step": steps, "c_steps": steps, "c_tokens": 100 * steps, "counters": counters}
             say("Announce", seq=seq, fragment=0, slot=closed + 1, anchor=anchor, size_bytes=16, **work)
             upload(seq, np.full(4, 0.5, "<f4").tobytes())
         say("Report", counters=counters)
@@ -50,7 +55,8 @@ control = channel.stream_stream("/atoll.Control/Session")
 for kind, body in (message for envelope in control(iter(outbox.get, None)) for message in unpack(envelope)["messages"]):
     closed = body["slot"] if kind in ("Welcome", "Pace") else closed
     if kind == "Welcome":
-        run, session = dict(body["settings"]), ["peer", body["generation"]]
+        run = dict(body["settings"])
+        session = ["peer", body["generation"]]
     elif kind == "SeedRequest":
         upload(0, np.zeros(4, "<f4").tobytes())
     elif kind == "Outcome":
@@ -59,7 +65,8 @@ for kind, body in (message for envelope in control(iter(outbox.get, None)) for m
         merged.set()
     elif kind == "UpdateReady" and not body["slot"]:
         part = transfer(download={"fragment": 0, "version": body["version"], "size_bytes": 16})
-        theta, anchor = np.frombuffer(part["chunk"]["data"], "<f4"), part["download"]["version"]
+        theta = np.frombuffer(part["chunk"]["data"], "<f4")
+        anchor = part["download"]["version"]
         say("Report", counters={})
         settled.set()
         threading.Thread(target=train).start()

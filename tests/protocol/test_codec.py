@@ -26,7 +26,8 @@ from tests.protocol.strategies import values_of
 FRAGMENTS = 3
 TYPES = {type(example).__name__: type(example) for example in EXAMPLES}
 BYTES = {type(example).__name__: samples.encode(example) for example in EXAMPLES}
-pack, unpack = msgspec.msgpack.encode, msgspec.msgpack.decode
+pack = msgspec.msgpack.encode
+unpack = msgspec.msgpack.decode
 
 
 @pytest.mark.parametrize("kind", [*KINDS, *SHAPES])

@@ -101,10 +101,12 @@ def test_pipe__whose_other_end_is_closed__says_so() -> None:
 
 def test_memory__seen_from_both_sides() -> None:
     fd = create_file()
-    ours, theirs = SharedMemory(fd), SharedMemory(os.dup(fd))
+    ours = SharedMemory(fd)
+    theirs = SharedMemory(os.dup(fd))
     plan = make_plan((10_000, 6), (10_000,), PLACES)
     assert plan.total_bytes == PAGE_BYTES * (1 + 3 + 1 + 3 * PLACES)
-    ours.steps, ours.waiting = 7, True
+    ours.steps = 7
+    ours.waiting = True
     theirs.count_moved(9)
     assert (theirs.steps, theirs.waiting, ours.progress_bytes) == (7, True, 9)
     for side in (ours, theirs, ours):

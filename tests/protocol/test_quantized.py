@@ -60,7 +60,8 @@ CONTENT = zstandard.decompress(CODE[4:])
 
 @given(st.lists(st.integers(1, 70_000), min_size=1, max_size=4), st.sampled_from(list(LEVELS)), st.booleans())
 def test_sender_and_receiver__hold_the_same_bits(sizes: list[int], bits: int, based: bool) -> None:
-    grid, base = grid_of(*sizes), bf16(NOISE[-sum(sizes) :]) if based else None
+    grid = grid_of(*sizes)
+    base = bf16(NOISE[-sum(sizes) :]) if based else None
     code, values = encoded(bf16(NOISE[: sum(sizes)] ** 3), base, grid, bits)
     assert decoded(code, base, grid) == values
 
@@ -70,7 +71,8 @@ def test_size_and_error__are_as_planned__and_small_tensors_and_buffers_stay_exac
     large = RANGE_VALUES + 5001
     specs = [TensorSpec("a", (large,), "float32"), TensorSpec("b", (1023,), "float32")]
     [fragment] = make_layout([*specs, TensorSpec("c", (5000,), "float32", kind=BUFFER)], 1).fragments
-    data, grid = bf16(NOISE[: large + 1023]) + NOISE[:5000].tobytes(), Grid(fragment, "bf16")
+    data = bf16(NOISE[: large + 1023]) + NOISE[:5000].tobytes()
+    grid = Grid(fragment, "bf16")
     code, _ = encoded(data, None, grid, bits)
     values = decoded(code, None, grid)
     assert len(code) == pytest.approx(wire_bytes(fragment, "bf16", bits), rel=0.03)
@@ -91,7 +93,8 @@ HARD = {
 @pytest.mark.parametrize("bits", [1, 4])
 @pytest.mark.parametrize("kind", HARD)
 def test_residual__stays_bounded__when_the_same_change_comes_again_and_again(kind: str, bits: int) -> None:
-    change, grid = HARD[kind].astype(np.float64), grid_of(65_536)
+    change = HARD[kind].astype(np.float64)
+    grid = grid_of(65_536)
     residual = np.zeros_like(change)
     for _ in range(40):
         residual += change
@@ -100,7 +103,9 @@ def test_residual__stays_bounded__when_the_same_change_comes_again_and_again(kin
 
 
 def test_shadow__reaches_values_that_stand_still__by_a_chain_of_differences() -> None:
-    target, first, chain = bf16(NOISE[: SIZE + 9]), bf16(NOISE[-SIZE - 9 :]), b""
+    target = bf16(NOISE[: SIZE + 9])
+    first = bf16(NOISE[-SIZE - 9 :])
+    chain = b""
     shadow = first
     for _ in range(20):
         code, shadow = encoded(target, shadow, GRID, 2)

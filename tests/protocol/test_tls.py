@@ -28,7 +28,8 @@ def test_credentials__a_learner_needs_no_key(tmp_path: Path) -> None:
     assert not load_tls({})
     assert not load_token({CREDENTIALS: ""})
     environ = folder_with(tmp_path, {"certificate": "run/certificate", "token": b"secret\n"})
-    listens, learner = load_tls(credentials("run"), listens=True), load_tls(environ)
+    listens = load_tls(credentials("run"), listens=True)
+    learner = load_tls(environ)
     assert (listens.certificate, learner.key, load_token(environ)) == (learner.certificate, b"", "secret")
     assert listens.key.startswith(b"-----BEGIN")
     assert "PRIVATE" not in repr(listens), "no secret in a log"

@@ -61,7 +61,8 @@ class ModelBody(ABC):
 
     def __init__(self, model: nn.Module, layout: Layout, payload: str) -> None:
         self.model = model
-        self._layout, self._payload = layout, payload
+        self._layout = layout
+        self._payload = payload
         self.wire = Wire(layout)
         self._heap = LocalBuffers(layout, payload)
         self._fragments = ModelFragments(TorchBackend(model), layout, payload, self._heap)
@@ -130,7 +131,8 @@ class TensorMerger:
     """The real syncer's merges, for the simulator (simulator.fake_models.Merger)."""
 
     def __init__(self, config: RunConfig, layout: Layout) -> None:
-        self._config, self._layout = config, layout
+        self._config = config
+        self._layout = layout
         self._merger = Merger(config, layout, ThreadPool(1))
         self.wire = Wire(layout)
         """Counts the quantized updates."""

@@ -100,7 +100,8 @@ def test_merge__identical_deltas_give_that_delta(method, learners):
 
 @both
 def test_merge__zero_deltas_give_zero_and_one_zero_delta_harms_nobody(method):
-    zero, (delta,) = torch.zeros(30), random_deltas(2, 1, 30)
+    zero = torch.zeros(30)
+    (delta,) = random_deltas(2, 1, 30)
     fragment = fragment_of(30)
     assert torch.equal(merge_fragment([zero, zero], [1.0, 2.0], fragment, method), zero)
     torch.testing.assert_close(merge_fragment([zero, delta], [1.0, 3.0], fragment, method), delta * 0.75)
@@ -175,7 +176,8 @@ def test_fragment_norm__equals_plain_python_bit_for_bit(size):
 
 
 def test_merge__equals_the_documented_steps_bit_for_bit():
-    size, weights = 70_001, [3.7, 0.2, 11.0]
+    size = 70_001
+    weights = [3.7, 0.2, 11.0]
     deltas = random_deltas(9, 3, size, 0.01)
     total = (0.0 + weights[0] + weights[1]) + weights[2]
     share = [w / total for w in weights]

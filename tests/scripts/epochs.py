@@ -21,9 +21,11 @@ if "RANK" in os.environ:
 optimizer = torch.optim.AdamW(model.parameters())
 scheduler = torch.optim.lr_scheduler.OneCycleLR(optimizer, 0.02, total_steps=EPOCHS * len(loader))
 
-learner, epochs = atoll.join(model, optimizer, epochs=EPOCHS, steps_per_epoch=len(loader), scheduler=scheduler), []
+learner = atoll.join(model, optimizer, epochs=EPOCHS, steps_per_epoch=len(loader), scheduler=scheduler)
+epochs = []
 for _ in range(EPOCHS):
-    total, count = 0.0, 0
+    total = 0.0
+    count = 0
     for inputs, targets in learner.batches(loader):
         loss = nn.functional.cross_entropy(model(inputs), targets)
         optimizer.zero_grad()
@@ -32,6 +34,7 @@ for _ in range(EPOCHS):
         scheduler.step()
         time.sleep(0.02)
         learner.step(tokens=len(inputs), loss=loss)
-        total, count = total + loss.item(), count + 1
+        total = total + loss.item()
+        count = count + 1
     epochs.append({"steps": count, "loss": total / count, "rate": scheduler.get_last_lr()[0]})
 print(json.dumps(epochs) + "\n", end="", flush=True)

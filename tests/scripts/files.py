@@ -14,7 +14,8 @@ import torch
 import atoll
 
 torch.set_num_threads(1)
-folder, rank = Path(sys.argv[1]), os.environ.get("RANK", "0")
+folder = Path(sys.argv[1])
+rank = os.environ.get("RANK", "0")
 paths = sorted(map(str, folder.glob("*.jsonl")))
 
 

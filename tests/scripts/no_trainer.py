@@ -11,12 +11,16 @@ from accelerate import Accelerator
 
 from atoll.integrations.accelerate import run_epochs
 
-BATCH, ACCUMULATION, LR = 4, 2, 0.01
+BATCH = 4
+ACCUMULATION = 2
+LR = 0.01
 
 
 def prepare(steps):
-    accelerator, model = Accelerator(cpu=True, gradient_accumulation_steps=ACCUMULATION), torch.nn.Linear(2, 8)
-    optimizer, points = torch.optim.AdamW(model.parameters(), LR), torch.linspace(0, 1, 256).view(-1, 2)
+    accelerator = Accelerator(cpu=True, gradient_accumulation_steps=ACCUMULATION)
+    model = torch.nn.Linear(2, 8)
+    optimizer = torch.optim.AdamW(model.parameters(), LR)
+    points = torch.linspace(0, 1, 256).view(-1, 2)
     scheduler = torch.optim.lr_scheduler.LinearLR(optimizer, 1, 0, steps * accelerator.num_processes)
     loader = torch.utils.data.DataLoader(points, BATCH, shuffle=True)
     return accelerator, *accelerator.prepare(model, optimizer, loader, scheduler)

@@ -11,7 +11,9 @@ from transformers.trainer_utils import get_last_checkpoint
 
 from tests.scripts.tiny_gpt2 import trainer_of
 
-way, folder, starts = sys.argv[1], Path(sys.argv[3] if sys.argv[3:] else "out"), Path("starts")
+way = sys.argv[1]
+folder = Path(sys.argv[3] if sys.argv[3:] else "out")
+starts = Path("starts")
 
 
 class Preempt(TrainerCallback):

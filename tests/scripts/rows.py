@@ -13,7 +13,8 @@ from torch.utils.data import DataLoader, SubsetRandomSampler, TensorDataset
 import atoll
 
 torch.set_num_threads(1)
-folder, rows = Path(sys.argv[1]), int(sys.argv[2])
+folder = Path(sys.argv[1])
+rows = int(sys.argv[2])
 model = nn.Linear(8, 8)
 optimizer = torch.optim.SGD(model.parameters(), lr=1e-3)
 order = {"sampler": SubsetRandomSampler(range(rows))} if "custom" in sys.argv else {"shuffle": True}

@@ -11,7 +11,8 @@ from torch.distributed.fsdp import fully_shard
 from torch.utils.data import DataLoader, default_collate
 
 ROWS = (torch.arange(8)[:, None] * 5 + torch.arange(16)) % 64
-STEPS, RATE = 12, 0.1
+STEPS = 12
+RATE = 0.1
 FIRST_ROWS: list = []
 
 
@@ -30,7 +31,8 @@ def force_fsdp_onto_gloo() -> None:
     def forced(self, *args, fsdp_plugin=None, **kwargs) -> None:
         init(self, *args, fsdp_plugin=fsdp_plugin, **kwargs)
         if fsdp_plugin is not None:
-            self.distributed_type, self.fsdp_plugin = DistributedType.FSDP, fsdp_plugin
+            self.distributed_type = DistributedType.FSDP
+            self.fsdp_plugin = fsdp_plugin
             PartialState().distributed_type = DistributedType.FSDP
 
     AcceleratorState.__init__ = forced

@@ -11,7 +11,8 @@ os.environ.setdefault("TOKENIZERS_PARALLELISM", "false")
 import torch
 from transformers import GPT2Config, GPT2LMHeadModel, PreTrainedModel, Trainer, TrainerCallback, TrainingArguments
 
-VOCABULARY, LENGTH = 64, 16
+VOCABULARY = 64
+LENGTH = 16
 
 
 def tiny_gpt2(seed: int = 0) -> PreTrainedModel:

@@ -23,7 +23,8 @@ optimizer = torch.optim.AdamW(model.parameters(), lr=3e-3)
 learner = atoll.join(model, optimizer)
 print(f"{learner.name} joined at {learner.progress:.0%}", flush=True)
 generator = torch.Generator().manual_seed(learner.generation)
-running, steps = True, 0
+running = True
+steps = 0
 while running and (steps < arguments.steps or not arguments.steps):
     started = time.monotonic()
     inputs = torch.randint(32, (64, 4), generator=generator)

@@ -47,7 +47,11 @@ OUTCOMES = (
 TOO_EARLY = "before version 0"
 """A rogue is evicted for this too, when it joins before the first parameters are there."""
 
-FAULT, ROW, REFUSAL, OUTCOME, EXPELLED = "fault x slot", "row", "refusal", "outcome", "evicted"
+FAULT = "fault x slot"
+ROW = "row"
+REFUSAL = "refusal"
+OUTCOME = "outcome"
+EXPELLED = "evicted"
 
 
 class Coverage:
@@ -64,7 +68,8 @@ class Coverage:
     @contextmanager
     def watching(self) -> Iterator[None]:
         """Count the rows of the tables that are walked meanwhile. One world at a time per process."""
-        original, counts = Table.move, self.counts
+        original = Table.move
+        counts = self.counts
 
         def move(self: Table, state: str, cause: str) -> str:
             counts[ROW, _row(self, state, cause)] += 1

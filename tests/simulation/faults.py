@@ -118,7 +118,8 @@ class FaultWorld(World):
     # ------------------------------------------------------------ what chance may spoil
 
     def fault_of(self, announce: Announce) -> tuple[bool, bool, float]:
-        steps, long = announce.c_steps, self.config.norm_steps_max
+        steps = announce.c_steps
+        long = self.config.norm_steps_max
         spread = (0.9, 1.1) if self._has_sketches else (0.5, 2.0)  # a learner recovers only with a normal length
         usual = self._chance.uniform(*spread) * (sqrt(steps) if steps <= long else steps / sqrt(long))
         rise = self.plan.norms_rise
@@ -231,7 +232,8 @@ class FaultWorld(World):
         return True
 
     def _strike_values(self, fault: Fault) -> bool:
-        syncer, for_ns = self.syncer, max(fault.for_ns, 1)
+        syncer = self.syncer
+        for_ns = max(fault.for_ns, 1)
         match fault.kind:
             case "machine lost":
                 return syncer.die(for_ns, machine=True)
@@ -271,7 +273,9 @@ class FaultWorld(World):
         return late and any("only learners can bring" in text for text in self.syncer.notices)
 
     def is_troubled(self, learner: SimLearner, since_ns: int) -> bool:
-        name, slack_ns = learner.session.name, 2 * S + learner.agent.spec.latency_ns  # its agent backs off so long
+        # its agent backs off so long
+        name = learner.session.name
+        slack_ns = 2 * S + learner.agent.spec.latency_ns
         late = self.clock.now_ns < self._connected_ns.get(learner.session, 0) + 4 * learner.agent.spec.latency_ns + MS
         return late or name in self._liars or self.disturbed.get(name, -slack_ns) + slack_ns > since_ns
 

@@ -75,7 +75,8 @@ class Tally:
 
 def fuzz(options: argparse.Namespace) -> int:
     """Search, shrink the failures, and return the exit status. The last lines of the output replay the failures."""
-    tally, began_s = Tally(), time.monotonic()
+    tally = Tally()
+    began_s = time.monotonic()
     try:
         _search(options, tally)
         if not options.no_shrink:
@@ -169,7 +170,8 @@ def _shrink(failure: Outcome) -> None:
 
 
 def _size(plan: Plan) -> str:
-    faults, learners = count(len(plan.faults), "fault"), count(len(plan.learners), "learner")
+    faults = count(len(plan.faults), "fault")
+    learners = count(len(plan.learners), "learner")
     return f"{faults}, {learners}, {count(plan.settings['steps'], 'step')}"
 
 

@@ -34,7 +34,8 @@ def merges_of(world: World, name: str) -> int:
 
 def longest_gap_rounds(world: World, name: str, *, first: int = 1) -> float:
     """Longest time without a merge of any fragment of `name`, in rounds of P slots, from slot `first` to the end."""
-    rows, worst = merged_slots(world), 0
+    rows = merged_slots(world)
+    worst = 0
     for fragment in range(world.config.fragments):
         marks = [first, *(s for s in rows[name, fragment] if s >= first), world.syncer.core.slots.last]
         worst = max(worst, *(b - a for a, b in itertools.pairwise(marks)))

@@ -10,7 +10,8 @@ from simulator.specs import MS, LearnerSpec, S, Site
 from tests.simulation.plan import CHANGES, FAULTS, SYNCER_FAULTS, Fault, Plan
 from tests.simulation.rogue_peers import LIES, STRANGERS
 
-SLOTS_MIN, SLOTS_MAX = 110, 140
+SLOTS_MIN = 110
+SLOTS_MAX = 140
 FRAGMENT_VALUES = 10_000
 HEAL_AT = 0.6
 """Share of the run's expected time after which nothing breaks any more by the clock."""
@@ -20,9 +21,11 @@ CHANGING_LINKS_FROM = 1_000_000
 """From this seed on, all plans are of that kind."""
 FAULTY_SEEDS = range(500_000, 600_000)
 """Seeds whose plans all have learners that disagree with the others (R42)."""
-FAULTY, FAULTY_FROM = 0.3, 2_000_000
+FAULTY = 0.3
+FAULTY_FROM = 2_000_000
 """Share of such plans from this seed on. Earlier seeds keep their plans, because tests name them."""
-STANDBY_SEEDS, STANDBYS = range(600_000, 700_000), 0.2
+STANDBY_SEEDS = range(600_000, 700_000)
+STANDBYS = 0.2
 """Seeds whose plans have two standbys, SIGTERMs and often a slow syncer, and their share from FAULTY_FROM on."""
 USUAL_CHANGES = 4
 """Entries of CHANGES that are not about exclusion."""
@@ -58,7 +61,8 @@ CALM = 0.2
 
 def draw(seed: int) -> Plan:
     """Everything, from the seed."""
-    plan, chance = _draw(seed), random.Random(f"standbys/{seed}")
+    plan = _draw(seed)
+    chance = random.Random(f"standbys/{seed}")
     if plan.settings.get("epochs"):
         plan = replace(plan, settings=plan.settings | {"lr_factor_max": 2.0})
     else:
@@ -196,7 +200,8 @@ def _link_changes(chance: random.Random, learners: tuple[LearnerSpec, ...], expe
 
 def _for_comparisons(chance: random.Random, settings: dict[str, Any]) -> dict[str, Any]:
     """Return settings with many short rounds, in which learners are often merged together."""
-    fragments, slot_steps = chance.choice((1, 2, 3)), chance.choice((2, 3))
+    fragments = chance.choice((1, 2, 3))
+    slot_steps = chance.choice((2, 3))
     shape = {"fragments": fragments, "interval": fragments * slot_steps, "steps": chance.randint(50, 80) * slot_steps}
     return shape | {"mode": "decoupled", "stale_max": 6, "overlap": max(2, settings["overlap"]), "grace_factor": 0.8}
 
@@ -221,7 +226,9 @@ def _disagreements(
 
 def _outage(chance: random.Random, seed: int) -> Plan:
     """Every slot is empty for a while; then all must be merged as before, also where no anchor may be old."""
-    fragments, slot_steps, step_ns = chance.choice((2, 4)), chance.choice((1, 3, 6)), chance.choice((50, 100)) * MS
+    fragments = chance.choice((2, 4))
+    slot_steps = chance.choice((1, 3, 6))
+    step_ns = chance.choice((50, 100)) * MS
     learners = tuple(LearnerSpec(name=f"l{i}", step_ns=step_ns) for i in range(chance.randint(1, 3)))
     settings: dict[str, Any] = {
         "fragments": fragments,
@@ -231,8 +238,10 @@ def _outage(chance: random.Random, seed: int) -> Plan:
         "stale_max": chance.choice((0, 0, 1)),
         "learners": len(learners),
     }
-    expected_ns, round_ns = settings["steps"] * step_ns, fragments * slot_steps * step_ns
-    at_ns, for_ns = int(chance.uniform(0.1, 0.3) * expected_ns), int(chance.uniform(1.5, 5) * round_ns)
+    expected_ns = settings["steps"] * step_ns
+    round_ns = fragments * slot_steps * step_ns
+    at_ns = int(chance.uniform(0.1, 0.3) * expected_ns)
+    for_ns = int(chance.uniform(1.5, 5) * round_ns)
     return Plan(
         seed=seed,
         settings=settings,
@@ -246,7 +255,9 @@ def _outage(chance: random.Random, seed: int) -> Plan:
 
 def _thin(chance: random.Random, seed: int) -> Plan:
     """Equal learners without a fault; one is far away, or behind a link that carries a part of its load."""
-    fragments, slot_steps, step_ns = chance.choice((4, 8)), chance.choice((1, 2, 3)), chance.choice((50, 100)) * MS
+    fragments = chance.choice((4, 8))
+    slot_steps = chance.choice((1, 2, 3))
+    step_ns = chance.choice((50, 100)) * MS
     share = chance.uniform(0.2, 0.95)
     rate = _need(slot_steps, step_ns) * share
     jitter = chance.choice((0.0, 0.02, 0.2))
@@ -310,7 +321,8 @@ def _deaths(chance: random.Random, settings: dict[str, Any], expected_ns: int) -
     """Of the syncer; often none."""
     if chance.random() >= MORTAL:
         return []
-    timeout_ns, states = settings["liveness_timeout_ns"], (*_states(settings), "open")
+    timeout_ns = settings["liveness_timeout_ns"]
+    states = (*_states(settings), "open")
     return [
         Fault(
             kind="syncer dies",
@@ -328,9 +340,12 @@ def _losses(
     """Of the syncer's values, each with further faults during its recovery; often none."""
     if chance.random() >= LOST:
         return []
-    timeout_ns, states, faults = settings["liveness_timeout_ns"], (*_states(settings), "open"), []
+    timeout_ns = settings["liveness_timeout_ns"]
+    states = (*_states(settings), "open")
+    faults = []
     for _ in range(chance.randint(1, 4)):
-        at_ns, when = int(chance.uniform(0, HEAL_AT) * expected_ns), chance.choice(states)
+        at_ns = int(chance.uniform(0, HEAL_AT) * expected_ns)
+        when = chance.choice(states)
         for_ns = chance.choice((1 * MS, 300 * MS, timeout_ns // 2, timeout_ns * 13 // 10, 3 * timeout_ns))
         first = Fault(
             kind=chance.choice((*LOSSES[:4], "rollback", "syncer dies")), at_ns=at_ns, for_ns=for_ns, when=when
@@ -368,7 +383,8 @@ def _shards(chance: random.Random, settings: dict[str, Any], expected_ns: int) -
     """How many, how far from the syncer, and when which of them dies."""
     if chance.random() >= SPREAD:
         return 1, 0, []
-    count, timeout_ns = chance.choice((2, 2, 3, 4)), settings["liveness_timeout_ns"]
+    count = chance.choice((2, 2, 3, 4))
+    timeout_ns = settings["liveness_timeout_ns"]
     states = (*_states(settings), "open")
     deaths = [
         Fault(
@@ -436,8 +452,10 @@ def _faults(
 def _fault(
     chance: random.Random, learners: tuple[LearnerSpec, ...], expected_ns: int, settings: dict[str, Any]
 ) -> Fault:
-    kind, timeout_ns = chance.choice([*ANYWHERE, "rogue", "rogue"]), settings["liveness_timeout_ns"]
-    at_ns, when = int(chance.uniform(0, HEAL_AT) * expected_ns), ""
+    kind = chance.choice([*ANYWHERE, "rogue", "rogue"])
+    timeout_ns = settings["liveness_timeout_ns"]
+    at_ns = int(chance.uniform(0, HEAL_AT) * expected_ns)
+    when = ""
     if kind == "stop":
         at_ns = int(chance.uniform(0.5, 0.9) * expected_ns)
     if chance.random() < EARLY:

@@ -128,12 +128,14 @@ class Rogue(Stranger):
 
     def _counters(self, steps: int, tokens: int) -> Counters:
         """Counters with the kind of data that the honest learners have."""
-        zeros, honest = (0,) * self._world.config.fragments, self._world.learners[0]
+        zeros = (0,) * self._world.config.fragments
+        honest = self._world.learners[0]
         return Counters(steps, tokens, 0.0, zeros, zeros, private=honest.private, data_weight=honest.data_weight)
 
     def _announce(self, *, seq: int = 1, fragment: int = 0, tokens: int = 10) -> Announce:
         """A contribution to the next slot of `fragment` that is right but for what is asked for."""
-        slots, config = self._world.syncer.core.slots, self._world.config
+        slots = self._world.syncer.core.slots
+        config = self._world.config
         known = min(fragment, config.fragments - 1)
         slot = config.next_slot_of(known, slots.closed)
         counters = self._counters(1, 10)

@@ -54,21 +54,26 @@ def watched(
     plan: Plan, on_start: Callable[[FaultWorld], None] = lambda world: None
 ) -> tuple[Outcome, FaultWorld | None]:
     """Run a plan and catch what it does; the world as it was then, None where it could not be made."""
-    world, coverage = None, Coverage()
+    world = None
+    coverage = Coverage()
     try:
         with coverage.watching():
             world = FaultWorld(plan, coverage)
             on_start(world)
             world.run_plan()
     except NoProgress as error:
-        kind, text = "liveness", str(error)
+        kind = "liveness"
+        text = str(error)
     except AssertionError as error:
         frame = traceback.extract_tb(error.__traceback__)[-1]
-        kind, text = "safety", f"{error} ({frame.filename.rpartition('/')[2]}:{frame.lineno})"
+        kind = "safety"
+        text = f"{error} ({frame.filename.rpartition('/')[2]}:{frame.lineno})"
     except Exception:
-        kind, text = "crash", traceback.format_exc().strip()
+        kind = "crash"
+        text = traceback.format_exc().strip()
     else:
-        kind, text = "ok", ""
+        kind = "ok"
+        text = ""
     slots = world.syncer.core.slots.reached if world is not None else 0
     return Outcome(plan.seed, kind, text, slots, coverage.counts), world
 

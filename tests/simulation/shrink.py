@@ -250,10 +250,13 @@ def _plainer(fault: Fault) -> Iterator[Fault]:
 
 def _smaller(value: int, first: int = 0) -> Iterator[int]:
     """From `first` upwards in steps that double, and the next smaller one."""
-    less, step, last = first, 1, value - 1
+    less = first
+    step = 1
+    last = value - 1
     while less < last:
         yield less
-        less, step = less + step, step * 2
+        less = less + step
+        step = step * 2
     if last >= first:
         yield last
 

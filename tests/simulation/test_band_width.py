@@ -20,7 +20,8 @@ class Merging(World):
     """A round takes 2.4 s. The widest bands of a round take `widest_s` on one core."""
 
     def __init__(self, widest_s: float, width: int = 4096, cores: int = 1, **settings: Any) -> None:
-        self.widest_s, self.cores = widest_s, cores
+        self.widest_s = widest_s
+        self.cores = cores
         layout = make_layout([TensorSpec(f"w{index}", (width, 4 * width), "float32") for index in range(8)], 8)
         settings = {"steps": 480, "stretch_max": 16} | settings
         super().__init__(seed=1, learners=[LearnerSpec(name=name) for name in "ab"], layout=layout, **settings)

@@ -21,7 +21,8 @@ class TestDisk:
     def test_what_is_synced_outlives_a_crash(self) -> None:
         for seed in range(50):
             clock = Clock()
-            disk, done = Disk(clock, MS), []
+            disk = Disk(clock, MS)
+            done = []
             disk.append("tape", 1)
             disk.append("tape", 2)
             disk.sync("tape", done.append)
@@ -44,7 +45,8 @@ class TestDisk:
 
     def test_a_sync_covers_what_was_appended_when_it_began(self) -> None:
         clock = Clock()
-        disk, done = Disk(clock, MS), []
+        disk = Disk(clock, MS)
+        done = []
         disk.append("f", 1)
         disk.sync("f", done.append)
         disk.append("f", 2)
@@ -53,7 +55,8 @@ class TestDisk:
 
     def test_a_replaced_file_is_the_old_or_the_new_one(self) -> None:
         clock = Clock()
-        disk, done = Disk(clock, MS), []
+        disk = Disk(clock, MS)
+        done = []
         disk.replace("f", "old", done.append)
         run(clock)
         disk.replace("f", "new", done.append)
@@ -64,11 +67,13 @@ class TestDisk:
 
     def test_full_and_slow(self) -> None:
         clock = Clock()
-        disk, done = Disk(clock, MS), []
+        disk = Disk(clock, MS)
+        done = []
         disk.full = True
         disk.replace("f", 1, done.append)
         run(clock)
-        disk.full, disk.slow = False, 7.0
+        disk.full = False
+        disk.slow = 7.0
         begun_ns = clock.now_ns
         disk.replace("f", 2, done.append)
         run(clock)
@@ -77,7 +82,8 @@ class TestDisk:
 
 class TestLinks:
     def test_a_held_line_keeps_the_order_and_loses_nothing(self) -> None:
-        clock, received = Clock(), []
+        clock = Clock()
+        received = []
         line = Line(clock, 5 * MS)
         line.send(lambda: received.append(1))
         run(clock)
@@ -90,8 +96,10 @@ class TestLinks:
         assert received == [1, 2, 3]
 
     def test_two_transfers_share_a_link(self) -> None:
-        clock, ended = Clock(), []
-        rate, bulk = Rate(1000.0), Bulk(clock, lambda: None)
+        clock = Clock()
+        ended = []
+        rate = Rate(1000.0)
+        bulk = Bulk(clock, lambda: None)
         for _ in range(2):
             bulk.start(Transfer(1000, [rate], lambda t: ended.append(clock.now_ns / 1e9)))
         run(clock)
@@ -99,14 +107,16 @@ class TestLinks:
         assert rate.active == 0
 
     def test_the_narrowest_link_on_the_way_decides(self) -> None:
-        clock, ended = Clock(), []
+        clock = Clock()
+        ended = []
         bulk = Bulk(clock, lambda: None)
         bulk.start(Transfer(1000, [Rate(10_000.0), Rate(500.0), Rate(0.0)], lambda t: ended.append(clock.now_ns / 1e9)))
         run(clock)
         assert ended == [pytest.approx(2.0)]
 
     def test_a_cut_breaks_what_is_under_way__a_hold_does_not(self) -> None:
-        clock, ended = Clock(), []
+        clock = Clock()
+        ended = []
         bulk = Bulk(clock, lambda: None)
 
         def start() -> None:

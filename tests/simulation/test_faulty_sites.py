@@ -70,7 +70,8 @@ def test_after_a_relapse__it_must_agree_twice_as_long() -> None:
 def test_it_shows_in_status_and_dashboard() -> None:
     tape = tape_of(run(equal(4), disagrees()))
     view = fold(tape[: len(tape) // 2])
-    now, page = status(view), page_data(view)
+    now = status(view)
+    page = page_data(view)
     assert [row.state for row in now.learners] == ["ready"] * 3 + ["excluded"]
     assert [round(row.similarity, 1) for row in now.learners] == [0.5, 0.5, 0.5, 0.0]
     [warning] = now.warnings

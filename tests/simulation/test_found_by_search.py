@@ -101,7 +101,8 @@ def test_far_away__a_slot_that_is_about_to_close_is_left_for_the_next() -> None:
     settings: dict[str, Any] = {"fragments": 4, "interval": 4, "apply": "overwrite"}
     world = World(seed=5, learners=[*near, far], steps=312, fragment_values=10_000, **settings)
     world.run()
-    in_vain, merged = outcomes(world, "far", ReasonCode.SLOT_CLOSED), len(merged_slots(world, "far"))
+    in_vain = outcomes(world, "far", ReasonCode.SLOT_CLOSED)
+    merged = len(merged_slots(world, "far"))
     assert in_vain < 0.15 * (in_vain + merged), (in_vain, merged)
 
 
@@ -125,7 +126,8 @@ def test_far_away__no_fragment_is_passed_by_in_each_round(
     world.run()
     gaps = [longest_gap_rounds(world, "far", fragment) for fragment in range(4)]
     assert max(gaps) <= 13, gaps
-    in_vain, merged = outcomes(world, "far", ReasonCode.SLOT_CLOSED), len(merged_slots(world, "far"))
+    in_vain = outcomes(world, "far", ReasonCode.SLOT_CLOSED)
+    merged = len(merged_slots(world, "far"))
     assert in_vain < 0.15 * (in_vain + merged), (in_vain, merged)
 
 
@@ -155,7 +157,8 @@ def test_slow_checks__the_margin_of_a_thin_uplink_grows_by_what_the_syncer_needs
     settings: dict[str, Any] = {"fragments": 3, "interval": 18, "overlap": 1, "apply": "overwrite", "quorum": 1}
     world = World(seed=6, learners=learners, steps=690, fragment_values=10_000, merge_ns=200 * MS, **settings)
     world.run()
-    in_vain, merged = outcomes(world, "thin", ReasonCode.BYTES_LATE), len(merged_slots(world, "thin"))
+    in_vain = outcomes(world, "thin", ReasonCode.BYTES_LATE)
+    merged = len(merged_slots(world, "thin"))
     assert in_vain < 0.3 * (in_vain + merged), (in_vain, merged)
 
 
@@ -168,7 +171,8 @@ def test_end_of_grace__one_that_gives_the_quorum_itself_does_not_come_too_late_i
     learners = [slow, fast, replace(fast, name="l2", step_ns=75 * MS, jitter=0.2, latency_ns=MS)]
     world = World(seed=8, learners=learners, steps=139, fragment_values=10_000, merge_ns=40 * MS, **settings)
     world.run()
-    in_vain, merged = outcomes(world, "slow", ReasonCode.SLOT_CLOSED), len(merged_slots(world, "slow"))
+    in_vain = outcomes(world, "slow", ReasonCode.SLOT_CLOSED)
+    merged = len(merged_slots(world, "slow"))
     assert in_vain < 0.25 * (in_vain + merged), (in_vain, merged)
 
 
@@ -179,7 +183,8 @@ def test_thin_link__nothing_is_tried_that_cannot_arrive_while_the_link_is_known_
     settings: dict[str, Any] = {"fragments": 1, "interval": 6, "overlap": 4, "stale_max": 2, "grace_factor": 0.0}
     world = World(seed=7, learners=learners, steps=700, fragment_values=10_000, **settings)
     world.run()
-    in_vain, merged = outcomes(world, "thin", ReasonCode.BYTES_LATE), len(merged_slots(world, "thin"))
+    in_vain = outcomes(world, "thin", ReasonCode.BYTES_LATE)
+    merged = len(merged_slots(world, "thin"))
     assert in_vain < 0.2 * merged, (in_vain, merged)
 
 

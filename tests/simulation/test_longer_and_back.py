@@ -87,7 +87,8 @@ def test_rollback__learners_that_kept_training_drop_their_work__and_go_back_too(
 
 @pytest.mark.parametrize("run_s", [60, 3600, 86_400, 7 * 86_400])
 def test_checkpoints__are_recent_and_old__in_a_run_of_any_length(run_s: int) -> None:
-    kept, now_s = list[int](), 0.0
+    kept = list[int]()
+    now_s = 0.0
     while (now_s := now_s + wait_ns(0, int(now_s * S)) / S) < run_s:
         kept.append(round(10 * now_s))
         if len(kept) > KEPT:

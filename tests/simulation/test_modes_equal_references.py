@@ -19,7 +19,10 @@ from simulator.specs import LearnerSpec
 from tests.reference.tensor_models import ModelBody, TensorMerger
 from tests.simulation.world import World
 
-SIZE, LEARNERS, TOKENS, RATE = 12, 3, 100, 0.05
+SIZE = 12
+LEARNERS = 3
+TOKENS = 100
+RATE = 0.05
 
 
 class Model(nn.Module):
@@ -47,7 +50,8 @@ class QuadraticBody(ModelBody):
     def __init__(self, world: World, session: SessionId) -> None:
         self.quadratic = Model()
         super().__init__(self.quadratic, world.layout, world.config.payload)
-        self.steps, self.learner = 0, int(session.name[1:])
+        self.steps = 0
+        self.learner = int(session.name[1:])
 
     def step(self, tokens: int) -> None:
         with torch.no_grad():
@@ -112,7 +116,8 @@ def diloco_reference(rounds: int, interval: int, lr: float, mu: float) -> list[T
 def streaming_reference(slots: int, s: int, tau: int, apply: str, lr: float, mu: float) -> list[Tensor]:
     """Fragment k mod 2 is sent at step k*s and its update taken at k*s + tau; what is left goes at the end."""
     theta = [Model().a.detach(), Model().b.detach()]
-    anchors, buf = list(theta), [torch.zeros(SIZE), torch.zeros(SIZE)]
+    anchors = list(theta)
+    buf = [torch.zeros(SIZE), torch.zeros(SIZE)]
     local = [list(theta) for _ in range(LEARNERS)]
     sent: dict[int, list[Tensor]] = {}
     for step in range(slots * s + tau):
@@ -172,7 +177,8 @@ def test_one_learner__average_lr_1_mu_0__lands_on_its_own_weights() -> None:
         make_merger=shop_of,
     )
     world.run()
-    a, b = Model().a.detach(), Model().b.detach()
+    a = Model().a.detach()
+    b = Model().b.detach()
     for step in range(8):
         a, b = inner_step(a, b, 0, step)
     got = torch.tensor(world.syncer.shards[0].states[0].theta)

@@ -50,7 +50,8 @@ def test_long_run_by_epochs__exchanges_like_one_by_steps() -> None:
         config = opened(length, Recipe(scales_lr=True, steps_per_epoch=3200), learners=2)
         chosen = {name: getattr(config, name) for name in ("interval", "stretch_max", "lr_factor_max")}
         links = {"up_bytes_per_s": 3.3e6, "down_bytes_per_s": 3.3e6}
-        learners, chosen["fragments"] = equal(2, batches=3200, **links), config.interval
+        learners = equal(2, batches=3200, **links)
+        chosen["fragments"] = config.interval
         world = World(seed=1, learners=learners, merge_ns=45 * MS, **chosen, **length._asdict())
         assert set(factors(world)) == {1}
         return [(line.now_ns, line.bits, line.scale, line.merged) for line in world.records(SlotLine)[:1500]]

@@ -145,7 +145,8 @@ def test_final_round__waits_for_a_weak_learner_no_longer_than_its_work_is_worth(
 
 
 def test_console_and_status__explain_the_traffic() -> None:
-    world, console = ran(line("a", 0, 1.8), steps=480), ConsoleLines(intervals=False)
+    world = ran(line("a", 0, 1.8), steps=480)
+    console = ConsoleLines(intervals=False)
     run = RunLine(0, "", world.config.to_dict(), "", world.layout.fragment_sizes, {}, ())
     lines = [text for record in (run, *world.syncer.tape) for text in console.feed(record)]
     assert any(
@@ -159,7 +160,9 @@ def test_console_and_status__explain_the_traffic() -> None:
 
 
 def test_need_that_keeps_changing__is_followed_less_and_less_often() -> None:
-    steady, chance, values = Hysteresis(8), random.Random(0), [1]
+    steady = Hysteresis(8)
+    chance = random.Random(0)
+    values = [1]
     for turn in range(200):
         need = 1 + turn % 2
         for _ in range(chance.randint(8, 100)):

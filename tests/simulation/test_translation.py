@@ -87,6 +87,7 @@ def test_no_option_and_unlikely_batches(tokens: int, ratio: float, text: str) ->
 @pytest.mark.parametrize(("tokens", "expected"), [(0, (4, 2, 1)), (8000, (1, 1, 0))])
 def test_the_option__replaces_the_raise_and_the_gate_of_short_runs(tokens: int, expected: tuple) -> None:
     config = RunConfig(run_id="r", steps=1, fragments=1, interval=24, learners=4, recipe_batch_tokens=tokens)
-    recipe, tensors = Recipe(8, True, steps_per_epoch=400), [TensorSpec("w", (10,), "float32")]
+    recipe = Recipe(8, True, steps_per_epoch=400)
+    tensors = [TensorSpec("w", (10,), "float32")]
     config = adapted(config, Length(epochs=1), recipe, tensors, keeps_interval=False)
     assert (config.batch_divisor, config.lr_factor_max, config.update_ratio_gate) == expected

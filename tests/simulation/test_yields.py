@@ -64,7 +64,8 @@ def test_learner_returns__before_its_last_upload_has_ended() -> None:
 @pytest.mark.parametrize("after_ms", [-500, 300])
 @pytest.mark.parametrize("fault", ["link", "syncer"])
 def test_last_upload__survives_an_outage(fault: str, after_ms: int) -> None:
-    world, at_ns = world_with_yield(), YIELD_NS + after_ms * MS
+    world = world_with_yield()
+    at_ns = YIELD_NS + after_ms * MS
     if fault == "link":
         world.at(at_ns, world.agents["home"].cut_control)
         world.at(at_ns + 2 * S, world.agents["home"].mend_control)

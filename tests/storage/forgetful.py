@@ -22,7 +22,8 @@ class ForgetfulDisk:
     def __init__(
         self, root: Path, monkeypatch: pytest.MonkeyPatch, forgets: Callable[[Path], bool] = lambda path: False
     ) -> None:
-        self._root, self._forgets = root, forgets
+        self._root = root
+        self._forgets = forgets
         self._names: dict[Path, set[str]] = {}
         """Folder -> its names at its last sync."""
         self._safe: dict[int, bytes] = {}
@@ -56,8 +57,10 @@ class ForgetfulDisk:
 
     def _left(self, path: Path, chance: random.Random) -> bytes:
         """Some pages of now, the others as they were synced; where there are none, zeros."""
-        now, safe = path.read_bytes(), self._safe.get(path.stat().st_ino, b"")
+        now = path.read_bytes()
+        safe = self._safe.get(path.stat().st_ino, b"")
         size = len(now) if chance.random() < 0.5 else len(safe) or len(now)
-        now, safe = now.ljust(size, b"\0"), safe.ljust(size, b"\0")
+        now = now.ljust(size, b"\0")
+        safe = safe.ljust(size, b"\0")
         pages = [(now if chance.random() < 0.5 else safe)[at : at + PAGE] for at in range(0, size, PAGE)]
         return b"".join(pages)[:size]

@@ -30,7 +30,9 @@ def _begin(where: str, run_id: str, at: float, out) -> None:  # type: ignore[no-
 def test_open_rundir__of_processes_that_race_exactly_one_has_it(tmp_path):
     context = multiprocessing.get_context("fork")
     for round_ in range(5):
-        where, out, at = tmp_path / f"run{round_}", context.SimpleQueue(), time.time() + 0.1
+        where = tmp_path / f"run{round_}"
+        out = context.SimpleQueue()
+        at = time.time() + 0.1
         racers = [context.Process(target=_begin, args=(str(where), f"run-{i}", at, out)) for i in range(6)]
         for racer in racers:
             racer.start()
@@ -54,7 +56,9 @@ def test_write_first__where_the_file_system_has_no_links(tmp_path, monkeypatch):
 
 
 def test_remove_run__leaves_what_is_not_ours(tmp_path):
-    made, kept, shared = tmp_path / "made", tmp_path / "kept", tmp_path / "shared"
+    made = tmp_path / "made"
+    kept = tmp_path / "kept"
+    shared = tmp_path / "shared"
     kept.mkdir()
     for path in (made, kept, shared):
         open_rundir(path, "run")
@@ -75,7 +79,9 @@ def test_remove_run__leaves_what_is_not_ours(tmp_path):
 
 
 def test_asides__of_writers_that_were_killed_are_removed_and_fresh_ones_stay(tmp_path):
-    old, fresh, foreign = tmp_path / ".0001.a.0123abcd.aside", tmp_path / ".x.89abcdef.aside", tmp_path / ".mine.aside"
+    old = tmp_path / ".0001.a.0123abcd.aside"
+    fresh = tmp_path / ".x.89abcdef.aside"
+    foreign = tmp_path / ".mine.aside"
     for path in (old, fresh, foreign):
         path.write_bytes(b"half")
     os.utime(old, (time.time() - 3600,) * 2)
@@ -105,7 +111,8 @@ def test_write_atomic__a_failure_leaves_nothing(tmp_path, monkeypatch):
 
 def test_insist__waits_for_room_and_says_so_once(monkeypatch):
     monkeypatch.setattr(atomic_files, "RETRY_S", 0.0)
-    left, told = [3], []
+    left = [3]
+    told = []
 
     def work() -> None:
         left[0] -= 1

@@ -30,7 +30,8 @@ class Store:
     """fault: what happens to the next write: lost | unanswered (it is stored) | unconditional (all later ones too)."""
 
     def __init__(self) -> None:
-        self.objects, self.fault = MemoryStore(), ""
+        self.objects = MemoryStore()
+        self.fault = ""
 
     def __getattr__(self, name: str):
         return getattr(self.objects, name)
@@ -84,7 +85,9 @@ def test_sharded_model__replaces_the_old_one(store, monkeypatch) -> None:
 
 def test_tape__is_joined_into_few_objects__while_a_reader_follows(store, monkeypatch) -> None:
     monkeypatch.setattr(segments, "JOINED", 8)
-    tape, reader, seen = FakeRun(RUN).tape, TapeReader(RUN / "tape"), []
+    tape = FakeRun(RUN).tape
+    reader = TapeReader(RUN / "tape")
+    seen = []
     for number in range(60):
         tape.append(NoticeLine(0, str(number)), sync=True)
         seen += texts(reader.entries())

@@ -86,7 +86,8 @@ def test_read__of_a_checkpoint_that_is_removed_meanwhile__says_so(run, monkeypat
 
 def test_read__a_damaged_checkpoint__is_skipped_for_the_one_before(run) -> None:
     run.begin(6)
-    newest, reader = run.file(6), merged_model.MergedReader(run.path)
+    newest = run.file(6)
+    reader = merged_model.MergedReader(run.path)
     whole = newest.read_bytes()
     for damaged in (whole[:-1], whole[:100], b"", whole[:-1] + b"?", b"\xff" * len(whole), None):
         newest.unlink() if damaged is None else newest.write_bytes(damaged)

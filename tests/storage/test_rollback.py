@@ -95,7 +95,8 @@ def test_rollback__can_skip_the_undone_data__and_lower_the_learning_rate(run, ca
 
 
 def test_rollback__crashed_at_any_write__is_complete_or_void__and_can_be_repeated(run, tmp_path, monkeypatch) -> None:
-    original, outcomes = run.path, set()
+    original = run.path
+    outcomes = set()
     monkeypatch.setattr(os, "fsync", lambda fd: None)
     for crash_at in itertools.count():
         run.path = shutil.copytree(original, tmp_path / f"copy{crash_at}")
@@ -193,7 +194,8 @@ def test_evaluation__of_a_discarded_model__is_not_the_newest(rollbacks, slot) ->
 
 def test_evaluation__keeps_its_point__when_the_run_is_extended(run) -> None:
     (run.path / "evals.jsonl").write_text('{"slot":3')  # this torn line must not swallow the next
-    reader, evaluator = MergedReader(run.path), evaluation.Evaluator(["sh", "-c", "echo 1"])
+    reader = MergedReader(run.path)
+    evaluator = evaluation.Evaluator(["sh", "-c", "echo 1"])
     evaluation.evaluate_checkpoint(run.path, reader, reader.checkpoints()[-1], evaluator, final=False)
     view = RunView(evals=read_evals(run.path), config=run.config.with_length(Length(steps=60)))
     assert str(view.evals[0]) == "1 at 50% of 30 steps (slot 15)"

@@ -52,7 +52,8 @@ def test_settings__there_and_back(tmp_path) -> None:
 
 def test_terms__are_taken_once(tmp_path) -> None:
     run = run_directory.open_rundir(tmp_path, "one")
-    first, second = run.take_term(), run.take_term()
+    first = run.take_term()
+    second = run.take_term()
     assert (first.number, second.number) == (1, 2)
     assert first.holder != second.holder
     assert newest_term(tmp_path)[0] == second
@@ -99,7 +100,8 @@ def test_contribution__there_and_back(tmp_path) -> None:
 
 def test_contribution__with_buffers__keeps_both_parts(tmp_path) -> None:
     announce = Announce(3, 0, 7, Version(0, 1), 9, 2, 20, Counters(), 6)
-    sent, held = torch.tensor([1.5]).to(torch.bfloat16), torch.tensor([1.0 + 2**-20])
+    sent = torch.tensor([1.5]).to(torch.bfloat16)
+    held = torch.tensor([1.0 + 2**-20])
     payload = b"".join(t.view(torch.uint8).numpy().tobytes() for t in (sent, held))
     path = kept_contributions.keep_contribution(
         tmp_path, ContributionId(SessionId("l1", 5), 0, 3), announce, payload, "bf16", "ab", 2

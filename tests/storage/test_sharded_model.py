@@ -66,7 +66,9 @@ def test_final_model__is_one_file_up_to_the_limit_and_shards_above(tmp_path, mon
 
 @pytest.mark.parametrize("replaced", range(4))
 def test_crash__between_two_shards__leaves_nothing_that_loads(tmp_path, monkeypatch, replaced: int) -> None:
-    folder, replace, left = save(tmp_path / "model", 1), os.replace, iter(range(replaced))
+    folder = save(tmp_path / "model", 1)
+    replace = os.replace
+    left = iter(range(replaced))
 
     def crash(*paths: Path) -> None:
         if next(left, None) is None:
@@ -109,7 +111,8 @@ def test_load_and_init__read_shards_and_name_a_missing_one(tmp_path) -> None:
 
 
 def test_export__skips_damage_and_keeps_the_newest_folder(tmp_path, capsys) -> None:
-    run, to = FakeRun(tmp_path / "run"), tmp_path / "to"
+    run = FakeRun(tmp_path / "run")
+    to = tmp_path / "to"
     run.begin(6)
     spoil(run.file(6).with_name("0002-0.safetensors"))
     for line in (

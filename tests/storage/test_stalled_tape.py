@@ -10,7 +10,8 @@ from atoll.storage.tape.records import NoticeLine
 
 
 def test_lines_that_arrive_while_a_file_begins__are_kept_in_order(tmp_path: Path, monkeypatch) -> None:
-    tape, begin = files.Tape(tmp_path / "tape", 1, "", file_bytes_max=1), files._begin
+    tape = files.Tape(tmp_path / "tape", 1, "", file_bytes_max=1)
+    begin = files._begin
 
     def stall(*arguments) -> int:
         monkeypatch.undo()

@@ -64,7 +64,8 @@ def test_step_log__what_has_no_room_at_the_end_is_counted_and_said(tmp_path, mon
 
 
 def test_step_log__a_disk_that_is_full_before_the_file_is_made(tmp_path, monkeypatch):
-    real, full = os.open, [True]
+    real = os.open
+    full = [True]
 
     def opened(path, flags, *more):
         if full[0] and flags & os.O_CREAT:

@@ -177,7 +177,8 @@ def test_a_full_disk__loses_no_line_and_leaves_no_gap(tmp_path, monkeypatch) -> 
 
 def test_after_a_failed_sync__what_may_be_lost_is_written_again_in_a_new_file(tmp_path, monkeypatch) -> None:
     """R11: a second sync of the same file may lie."""
-    writer, reader = tape.Tape(tmp_path / "t", 1, ""), tape.TapeReader(tmp_path / "t")
+    writer = tape.Tape(tmp_path / "t", 1, "")
+    reader = tape.TapeReader(tmp_path / "t")
     writer.append(GRANT, sync=True)
     writer.append(SLOT)
     assert len(list(reader.entries())) == 3
@@ -211,12 +212,12 @@ def test_after_a_failed_sync__and_no_room_for_another_file__it_is_tried_again(tm
 
 
 def test_a_large_file__is_followed_by_another__whose_head_tells_what_is_committed(tmp_path) -> None:
-    folder, seed = (
-        tmp_path / "t",
-        SeedLine(0, "file", checkpoint_of("c", fragments=(FragmentVersion(Version(1, 0), 0, "h"),) * 4)),
-    )
-    writer, reader = tape.Tape(folder, 1, "", file_bytes_max=600), tape.TapeReader(folder)
-    seen, written = [], [seed, SLOT, GRANT, GRANT, GRANT]
+    folder = tmp_path / "t"
+    seed = SeedLine(0, "file", checkpoint_of("c", fragments=(FragmentVersion(Version(1, 0), 0, "h"),) * 4))
+    writer = tape.Tape(folder, 1, "", file_bytes_max=600)
+    reader = tape.TapeReader(folder)
+    seen = []
+    written = [seed, SLOT, GRANT, GRANT, GRANT]
     for record in written:
         writer.append(record, sync=True)
         seen += [entry.record for entry in reader.entries() if not isinstance(entry.record, HeadLine)]
@@ -259,8 +260,10 @@ def test_a_file_whose_writer_died_while_it_began__is_none(tmp_path) -> None:
 @given(st.lists(st.sampled_from(["append", "sync", "fail", "read"]), max_size=40))
 def test_any_order_of_lines_syncs_and_failures__reads_as_it_was_written(tmp_path_factory, steps: list[str]) -> None:
     folder = tmp_path_factory.mktemp("tape") / "t"
-    writer, reader = tape.Tape(folder, 1, "", file_bytes_max=500), tape.TapeReader(folder)
-    count, seen = 0, []
+    writer = tape.Tape(folder, 1, "", file_bytes_max=500)
+    reader = tape.TapeReader(folder)
+    count = 0
+    seen = []
     for step in [*steps, "read"]:
         if step == "append":
             writer.append(GrantLine(count, SESSION))

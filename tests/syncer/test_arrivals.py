@@ -42,7 +42,8 @@ def test_in_any_cut_and_interrupted__it_is_the_same_contribution(seed: int) -> N
     chance = random.Random(seed)
 
     async def run() -> None:
-        arrival, pool = Arrival(KEY, None, GRID, "bf16"), ThreadPool(2)
+        arrival = Arrival(KEY, None, GRID, "bf16")
+        pool = ThreadPool(2)
         start = chance.randrange(len(DATA))
         await arrival.place(start, memoryview(DATA)[start : chance.randrange(len(DATA))], pool)
         await send(arrival, DATA, chance, pool)
@@ -61,7 +62,8 @@ def test_a_damaged_range__is_asked_for_again__and_never_merged(bad: int) -> None
     bent[GRID.cuts[bad]] ^= 1
 
     async def run() -> None:
-        arrival, pool = Arrival(KEY, None, GRID, "bf16"), ThreadPool(2)
+        arrival = Arrival(KEY, None, GRID, "bf16")
+        pool = ThreadPool(2)
         await send(arrival, bytes(bent), random.Random(0), pool)
         assert await arrival.check(pool) is None
         assert list(arrival.cover.gaps(0, len(DATA))) == [GRID.cuts[bad : bad + 2]], "the other ranges are kept"
@@ -74,7 +76,9 @@ def test_a_damaged_range__is_asked_for_again__and_never_merged(bad: int) -> None
 
 def test_bytes_that_never_match__are_given_up() -> None:
     async def run() -> list[object]:
-        arrival, pool, answers = Arrival(KEY, None, GRID, "bf16"), ThreadPool(2), []
+        arrival = Arrival(KEY, None, GRID, "bf16")
+        pool = ThreadPool(2)
+        answers = []
         arrival.seal = b"x" * 16 * len(GRID)
         for _ in range(arrivals.DAMAGED_MAX):
             await send(arrival, DATA, random.Random(0), pool)
@@ -87,7 +91,8 @@ def test_bytes_that_never_match__are_given_up() -> None:
 
 def test_a_late_piece__changes_no_byte_that_has_arrived() -> None:
     async def run() -> None:
-        arrival, pool = Arrival(KEY, None, GRID, "bf16"), ThreadPool(2)
+        arrival = Arrival(KEY, None, GRID, "bf16")
+        pool = ThreadPool(2)
         await send(arrival, DATA, random.Random(0), pool)
         await arrival.place(0, memoryview(bytes(len(DATA))), pool)
         assert [bool(each) for each in await asyncio.gather(arrival.check(pool), arrival.check(pool))] == [True, False]
@@ -106,7 +111,8 @@ def held(pool: ThreadPool) -> threading.Event:
 
 def test_a_connection_that_breaks_while_digests_are_compared__takes_nothing_with_it() -> None:
     async def run() -> None:
-        arrival, pool = Arrival(KEY, None, GRID, "bf16", seal=b"".join(DIGESTS)), ThreadPool(1)
+        arrival = Arrival(KEY, None, GRID, "bf16", seal=b"".join(DIGESTS))
+        pool = ThreadPool(1)
         await arrival.place(0, memoryview(DATA)[:-2], pool)
         free = held(pool)
         await arrival.place(len(DATA) - 2, memoryview(DATA)[-2:], pool)
@@ -123,7 +129,8 @@ def test_a_connection_that_breaks_while_digests_are_compared__takes_nothing_with
 
 def test_a_call_that_is_cancelled_while_its_bytes_are_copied__changes_none_of_the_next_call() -> None:
     async def run() -> None:
-        arrival, pool = Arrival(KEY, None, GRID, "bf16", seal=b"".join(DIGESTS)), ThreadPool(1)
+        arrival = Arrival(KEY, None, GRID, "bf16", seal=b"".join(DIGESTS))
+        pool = ThreadPool(1)
         free = held(pool)
         first = asyncio.create_task(arrival.place(0, memoryview(bytes(len(DATA))), pool))
         await asyncio.sleep(0.01)
@@ -141,7 +148,8 @@ def test_a_call_that_is_cancelled_while_its_bytes_are_copied__changes_none_of_th
 
 
 def test_crew__waits_for_those_under_way_when_one_fails__and_lets_others_in_between() -> None:
-    pool, ended = ThreadPool(2), []
+    pool = ThreadPool(2)
+    ended = []
 
     def work(item: int) -> int:
         if item == 0:

@@ -53,7 +53,8 @@ def test_threads__never_share_pages() -> None:
 
 def test_refused_memory__is_requested_again_without_the_spares() -> None:
     allocate(SIZE_BYTES)
-    spare, pages = weakref.ref(buffers._spares[0]), mmap.mmap(-1, 2 * SIZE_BYTES)
+    spare = weakref.ref(buffers._spares[0])
+    pages = mmap.mmap(-1, 2 * SIZE_BYTES)
 
     def map_if_there_is_room(*_: object, **__: object) -> mmap.mmap:
         if spare() is not None:

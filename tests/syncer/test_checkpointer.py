@@ -38,7 +38,9 @@ class SlowThread:
 
 def begun(tmp_path, notice=print):
     (tmp_path / "checkpoints").mkdir()
-    bench, thread, answers = Bench(specs=SPECS[:1]), SlowThread(), []
+    bench = Bench(specs=SPECS[:1])
+    thread = SlowThread()
+    answers = []
     saver = checkpointer.Checkpointer(tmp_path, 0, bench.merger, thread, answers.append, notice)
     saver.save(Save(NAME, True, 0), {0: bench.state})
     return bench, saver, thread, answers

@@ -32,7 +32,9 @@ def test_norms__one_far_above_the_median_is_refused_small_ones_never() -> None:
     history = NormHistory()
     for _ in range(16):
         judge(history, [contribution(1.0)])
-    huge, tiny, usual = contribution(11.0), contribution(1e-9), contribution(9.0)
+    huge = contribution(11.0)
+    tiny = contribution(1e-9)
+    usual = contribution(9.0)
     assert judge(history, [huge, tiny, usual]) == ([huge], [], False, 0.5)
 
 
@@ -84,7 +86,8 @@ def test_norms__as_large_as_was_usual_once__are_taken_and_told() -> None:
         judge(history, [contribution(1.0)])
     for _ in range(64):
         judge(history, [contribution(0.001)])
-    burst, broken = contribution(0.9), contribution(1.1)
+    burst = contribution(0.9)
+    broken = contribution(1.1)
     judged = judge(history, [burst, broken, contribution(0.001)])
     assert (judged.refused, judged.raised, judged.overruled) == ([broken], [burst], False)
 
@@ -99,7 +102,8 @@ def test_norms__as_large_as_in_the_first_rounds__are_taken() -> None:
 
 @given(st.lists(st.lists(st.floats(1e-9, 1e9), min_size=1, max_size=4), max_size=60))
 def test_norms__what_is_refused_is_far_above_the_recent_and_above_all_that_was_usual(slots: list[list[float]]) -> None:
-    history, medians = NormHistory(), [0.0]
+    history = NormHistory()
+    medians = [0.0]
     seen: list[float] = []
     for norms in slots:
         candidates = [contribution(norm, c_steps=1) for norm in norms]

@@ -215,7 +215,8 @@ def test_another_data_set__has_a_position_of_its_own() -> None:
 
 @pytest.mark.parametrize("has_grown", [True, False])
 def test_a_longer_data_set__keeps_the_position__if_it_begins_with_the_old_one(has_grown: bool) -> None:
-    bench, seen = two(), []
+    bench = two()
+    seen = []
     for name, rows in (("a", ROWS), ("b", 1500)):
         shift = 0 if has_grown else rows
         fingerprint = (("ids", bytes((row + shift) % 251 for row in fingerprint_rows(rows))),)

@@ -14,7 +14,8 @@ from tests.syncer.test_data import two
 
 def notices(lrs: Callable[[int], tuple[float, float]], rounds_with_other_data: int = 0) -> list[str]:
     core = two().core
-    differences, fragments = Differences(core._ctx, core.roster), core._ctx.config.fragments
+    differences = Differences(core._ctx, core.roster)
+    fragments = core._ctx.config.fragments
     for slot in range(60 * fragments):
         for index, member in enumerate(core.roster):
             member.data = index * (slot < rounds_with_other_data * fragments)

@@ -22,7 +22,9 @@ from tests.protocol import lies
 from tests.protocol.lies import TOKENS, Lie
 from tests.syncer.helpers import MS, Bench
 
-FRAGMENTS, STEPS, STEP_NS = 2, 12, 100 * MS
+FRAGMENTS = 2
+STEPS = 12
+STEP_NS = 100 * MS
 RUNS: dict[str, dict[str, Any]] = {
     "steps": {"steps": STEPS},
     "tokens": {"steps": 0, "tokens": STEPS * TOKENS},
@@ -36,13 +38,16 @@ class Learner:
     """Sends every kind of message in each step, and uploads what it has announced."""
 
     def __init__(self, bench: Bench, name: str, *, private: bool = False) -> None:
-        self._bench, self._name, self._private = bench, name, private
+        self._bench = bench
+        self._name = name
+        self._private = private
         self.lies: Sequence[Lie] = ()
         self.steps = 0
 
     def messages(self) -> list[Any]:
         """Return the messages of the current step. The last one is sent only at the end."""
-        core, counted = self._bench.core, lies.counters(self.steps, FRAGMENTS, private=self._private)
+        core = self._bench.core
+        counted = lies.counters(self.steps, FRAGMENTS, private=self._private)
         slot = core.slots.closed + 1
         anchor = core.fragments.version(slot % FRAGMENTS)
         return [

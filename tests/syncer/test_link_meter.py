@@ -23,7 +23,8 @@ class Call:
 
 def test_more_streams_than_allowed__are_refused__until_one_leaves() -> None:
     async def main() -> None:
-        meter, call = LinkMeter(), Call()
+        meter = LinkMeter()
+        call = Call()
         waiting = [asyncio.create_task(meter.measure(None, call)) for _ in range(STREAMS_MAX)]
         await asyncio.sleep(0)
         further = asyncio.create_task(meter.measure(None, call))

@@ -70,7 +70,8 @@ def test_thousand_sessions__leave_nothing_in_the_machine(names: int, how: str, m
     monkeypatch.setattr(members, "NAMES_MAX", 20)
     bench = Bench(steps=10**6, liveness_timeout_ns=5 * S, learners_max=20)
     bench.join("stays")
-    marks, merged = [], 0
+    marks = []
+    merged = 0
     for index in range(SESSIONS):
         one_session(bench, f"n{index % names}", how)
         bench.beat("stays", 0)
@@ -86,11 +87,13 @@ def test_thousand_sessions__leave_nothing_in_the_machine(names: int, how: str, m
 
 @pytest.mark.slow
 def test_thousands_of_slots__leave_nothing_in_the_machine() -> None:
-    bench, marks = Bench(steps=10**6, liveness_timeout_ns=5 * S), []
+    bench = Bench(steps=10**6, liveness_timeout_ns=5 * S)
+    marks = []
     bench.join("a")
     for slot in range(1, 3001):
         bench.now_ns += 100 * MS
-        seq, version = (slot + 1) // 2, bench.core.fragments.version(slot % 2)
+        seq = (slot + 1) // 2
+        version = bench.core.fragments.version(slot % 2)
         bench.arrive("a", bench.announce("a", seq, slot, steps=2 * slot, anchor=version))
         bench.report("a", 2 * slot)
         bench.actions.clear()

@@ -47,7 +47,8 @@ class Bench:
     """One fragment, from version 0 on."""
 
     def __init__(self, threads: int = 2, specs: tuple[TensorSpec, ...] = SPECS, **settings: object) -> None:
-        self.config, self.layout = config(**settings), make_layout(specs, 1)
+        self.config = config(**settings)
+        self.layout = make_layout(specs, 1)
         self.merger = Merger(self.config, self.layout, ThreadPool(threads))
         self.theta = self.flat(0)
         self.state = self.merger.restore(0, Tensors(self.theta.numpy()))
@@ -56,7 +57,8 @@ class Bench:
         return torch.randn(self.layout.fragments[0].size, generator=torch.Generator().manual_seed(seed))
 
     def sent(self, seed: int, weight: float, flat: torch.Tensor | None = None) -> Sent:
-        [fragment], kind = self.layout.fragments, self.config.payload
+        [fragment] = self.layout.fragments
+        kind = self.config.payload
         payload = encode_fragment(self.flat(seed) if flat is None else flat, fragment, kind).numpy()
         grid = self.merger.grids[0]
         looked = [inspect_range(payload, grid, index, kind) for index in range(len(grid))]
@@ -101,7 +103,8 @@ def test_two_merges__have_the_bits_of_plain_torch__whatever_the_threads(payload:
     found = []
     for threads in (1, 3):
         bench = Bench(threads, payload=payload, merge=merge)
-        theta, momentum = bench.theta, torch.zeros_like(bench.theta)
+        theta = bench.theta
+        momentum = torch.zeros_like(bench.theta)
         for n in (1, 2):
             sent = [bench.sent(10 * n + i, weight) for i, weight in enumerate(WEIGHTS)]
             done = bench.merge(sent, n)
@@ -118,11 +121,13 @@ def test_two_merges__have_the_bits_of_plain_torch__whatever_the_threads(payload:
 
 def by_audit(bench: Bench, sent: list[Sent]):
     """Return the delta of the first merge, before its orthogonalization, and the share of each value that is kept."""
-    [fragment], cut = bench.layout.fragments, bench.layout.size
+    [fragment] = bench.layout.fragments
+    cut = bench.layout.size
     deltas = [-decode_fragment(each.payload.tobytes(), fragment, "bf16")[:cut] for each in sent]
     rows = [(spec.name, spec.size, spec.embedding) for spec in fragment.tensors]
     decays = [np.frombuffer(each.decay, np.float32).tolist() for each in sent]
-    clips, anchor = [each.clip for each in sent], bench.theta.bfloat16().float()
+    clips = [each.clip for each in sent]
+    anchor = bench.theta.bfloat16().float()
     return AUDIT["merge"](deltas, WEIGHTS, rows, bench.config.merge, clips, RATES.scale, anchor, decays)
 
 
@@ -159,9 +164,12 @@ def test_orthogonalized_merges__match_the_audit__whatever_the_threads() -> None:
         found.append(torch.tensor(bench.adopt().momentum))
     assert torch.equal(*found)
     expected = torch.cat([by_audit(bench, sent)[0], torch.zeros(7)])
-    layout, matrices = [(spec.name, spec.size, False) for spec in specs[:2]], [(1, 1100, 1, 1000, 1), (1, 16, 1, 72, 1)]
+    layout = [(spec.name, spec.size, False) for spec in specs[:2]]
+    matrices = [(1, 1100, 1, 1000, 1), (1, 16, 1, 72, 1)]
     for at in AUDIT["bands"](layout, matrices, 32):
-        ours, plain, theta = found[0][at], expected[at], bench.theta[at]
+        ours = found[0][at]
+        plain = expected[at]
+        theta = bench.theta[at]
         assert (ours - plain).norm() > 0.05 * plain.norm()
         assert (ours - AUDIT["orthogonalized"](plain, theta, torch.zeros(1), 1.0)).norm() < 1e-5 * plain.norm()
         expected[at] = ours
@@ -171,21 +179,26 @@ def test_orthogonalized_merges__match_the_audit__whatever_the_threads() -> None:
 @pytest.mark.parametrize("merge", ["rda", "average"])
 def test_a_clipped_contribution__counts_as_a_shorter_one(merge: str) -> None:
     bench = Bench(specs=SPECS[:2], merge=merge)
-    short, long = bench.sent(0, 1.0, bench.flat(2)), bench.sent(0, 1.0, 4 * bench.flat(2))._replace(clip=0.25)
+    short = bench.sent(0, 1.0, bench.flat(2))
+    long = bench.sent(0, 1.0, 4 * bench.flat(2))._replace(clip=0.25)
     assert bench.merge([bench.sent(1, 1.0), long]) == bench.merge([bench.sent(1, 1.0), short])
 
 
 def test_opposed_deltas__are_lengthened_no_more_than_independent_ones() -> None:
     bench = Bench(specs=SPECS[1:2])
-    common, opposed = 0.1 * bench.flat(1), bench.flat(2)
+    common = 0.1 * bench.flat(1)
+    opposed = bench.flat(2)
     done = bench.merge([bench.sent(0, 1.0, common + opposed), bench.sent(0, 1.0, common - opposed)])
     assert done.delta_norm == pytest.approx(2**0.5 * RATES.scale * float(common.norm()), rel=0.01)
 
 
 def test_quantized_updates__follow_theta__and_a_restarted_syncer_continues_from_the_same_shadow(tmp_path) -> None:
-    bench, follow = Bench(), AUDIT["follow"]
-    [fragment], [grid] = bench.layout.fragments, bench.merger.grids
-    rows, shadow = [(spec.name, spec.size, spec.embedding) for spec in fragment.tensors], bench.theta
+    bench = Bench()
+    follow = AUDIT["follow"]
+    [fragment] = bench.layout.fragments
+    [grid] = bench.merger.grids
+    rows = [(spec.name, spec.size, spec.embedding) for spec in fragment.tensors]
+    shadow = bench.theta
     for n, bits in enumerate((2, 4, 16, 3), 1):
         held = bytes(bench.state.update.data)
         done = bench.merge([bench.sent(n, 1.0)], n, bits=bits)
@@ -231,7 +244,8 @@ def test_a_checkpoint__is_served_and_merged_on_with_the_same_bits(tmp_path, exac
     bench = Bench()
     sent = [bench.sent(i, weight) for i, weight in enumerate(WEIGHTS)]
     bench.merge(sent, exact=exact)
-    before, expected = bench.adopt(), bench.merge(sent, 2)
+    before = bench.adopt()
+    expected = bench.merge(sent, 2)
     bench.reload(tmp_path / "file", exact=exact)
     assert (bench.state.update.hash, bytes(bench.state.update.data)) == (before.update.hash, bytes(before.update.data))
     assert bench.merge(sent, 2) == expected

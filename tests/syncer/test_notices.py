@@ -88,7 +88,8 @@ def test_an_evicted_lead__does_not_leave_its_batch_behind() -> None:
 
 
 def test_notes__are_shown_once__and_waste_once_for_each_learner() -> None:
-    bench, notes = Bench(learners=2), ((LOCAL_STATE, "frozen"), (WASTED, "broken"))
+    bench = Bench(learners=2)
+    notes = ((LOCAL_STATE, "frozen"), (WASTED, "broken"))
     for name in ("a", "b"):
         bench.join(name)
     for steps, known in ((2, notes[:1]), (4, notes), (6, notes), (8, ()), (10, ((WASTED, "other"), (WASTED, "text")))):

@@ -22,7 +22,8 @@ from tests.storage.forgetful import ForgetfulDisk
 
 def cut_everywhere(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, forgets: Callable[[Path], bool]) -> None:
     """A crash at each point of a run, each with several outcomes."""
-    chance, numbers = random.Random(0), itertools.count()
+    chance = random.Random(0)
+    numbers = itertools.count()
 
     def look(published: int) -> None:
         for found in (tmp_path / f"after-{next(numbers)}" for _ in range(4)):

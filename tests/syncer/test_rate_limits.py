@@ -13,7 +13,9 @@ A, B, C = (SessionId(name, 1) for name in "abc")
 
 @given(st.floats(1e3, 1e10), st.lists(st.tuples(st.integers(1, 2**21), st.integers(0, 10**9)), min_size=1))
 def test_cap__holds_over_any_stretch__whatever_the_pauses_between(bytes_s: float, moves: list[tuple[int, int]]) -> None:
-    cap, now_ns, moved = RateLimit(bytes_s), 10**12, 0
+    cap = RateLimit(bytes_s)
+    now_ns = 10**12
+    moved = 0
     begun_ns = now_ns
     for size_bytes, later_ns in moves:
         now_ns += later_ns
@@ -23,7 +25,8 @@ def test_cap__holds_over_any_stretch__whatever_the_pauses_between(bytes_s: float
 
 
 def test_caps__of_a_site_are_shared__and_the_strictest_counts() -> None:
-    caps, second_ns = RateLimits(), 10**9
+    caps = RateLimits()
+    second_ns = 10**9
     caps.add(A, "berlin", 1e6)
     caps.add(B, "berlin", 1e6)
     caps.add(C, "", 0.0)

@@ -170,7 +170,8 @@ def test_standing__of_a_head_is_that_of_all_lines_before_it(seed: int) -> None:
         return
     tape = world.syncer.disk.read("tape")
     for cut in (len(tape) // 3, len(tape) // 2):
-        whole, rest = RunSnapshot(world.config.norm_steps_max), RunSnapshot(world.config.norm_steps_max)
+        whole = RunSnapshot(world.config.norm_steps_max)
+        rest = RunSnapshot(world.config.norm_steps_max)
         for record in tape[:cut]:
             whole.feed(record)
         rest.feed(HeadLine(2, 0, 1, "", (), whole.committed.rows(), whole.record(), whole.committed.checkpoints))

@@ -35,7 +35,8 @@ class OneShard:
     """One of several shards, with its part of a merge."""
 
     def __init__(self, number: int, shards: int, whole: Bench) -> None:
-        self.whole, layout = whole, whole.layout
+        self.whole = whole
+        layout = whole.layout
         [self.part] = parts_of(layout, shards)[number]
         self.merger = Merger(config(), layout_of(layout, [self.part]), ThreadPool(1), bytes.hex)
 
@@ -62,14 +63,16 @@ def test_parts__merged_and_saved_apart__have_the_bits_of_the_whole(tmp_path, sha
     whole = Bench(specs=SPECS)
     decay = np.float32([0.01, 0, 0.03]).tobytes()
     sent = [whole.sent(i, weight)._replace(decay=decay) for i, weight in enumerate(WEIGHTS)]
-    told, state = whole.merge(sent, bits=bits), whole.adopt()
+    told = whole.merge(sent, bits=bits)
+    state = whole.adopt()
     done = [OneShard(number, shards, whole).merge(sent, bits) for number in range(shards)]
     assert joined_by(whole.layout, shards)(0, [each.update_hash for each, _ in done]) == told.update_hash
 
     (tmp_path / "checkpoints").mkdir()
     paths = [file_of(tmp_path, "name", 0, number) for number in range(shards)]
     hashes = tuple((write_tensors(path, made.tensors(full=True)),) for path, (_, made) in zip(paths, done, strict=True))
-    reader, checkpoint = CheckpointReader(tmp_path, config(shards=shards), whole.layout), checkpoint_of("name", hashes)
+    reader = CheckpointReader(tmp_path, config(shards=shards), whole.layout)
+    checkpoint = checkpoint_of("name", hashes)
     assert np.array_equal(reader.values(checkpoint, 0, published=False), state.theta)
     assert bytes(reader.update(checkpoint, 0, exact=False)) == bytes(state.update.data)
     paths[1].unlink()

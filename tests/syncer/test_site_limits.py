@@ -32,7 +32,8 @@ from atoll.syncer.serving.link_meter import STREAMS_MAX, LinkMeter
 from atoll.syncer.serving.observer_service import OBSERVERS_MAX, Observers
 from atoll.tensors.layout import TensorSpec, make_layout
 
-LIMIT_S, BURST_BYTES = 20, 20_000
+LIMIT_S = 20
+BURST_BYTES = 20_000
 LAYOUT = make_layout([TensorSpec("t", (10,), "float32")], 1)
 LEAVE = Leave(Reason(ReasonCode.INTERRUPTED), Counters(), Timings())
 FLOODS = {
@@ -93,8 +94,11 @@ class Served:
     def __init__(self, folder: Path) -> None:
         save_file({"t": np.zeros(10, np.float32)}, folder / "init.safetensors")
         self.lines: list[bytes] = []
-        self.throttled, self._listening = asyncio.Event(), asyncio.Event()
-        self._run, self._numbers, loop = folder / "run", itertools.count(), asyncio.get_running_loop()
+        self.throttled = asyncio.Event()
+        self._listening = asyncio.Event()
+        self._run = folder / "run"
+        self._numbers = itertools.count()
+        loop = asyncio.get_running_loop()
         options = SyncerOptions(
             run_dir=self._run,
             settings={"steps": 1000, "fragments": 1, "interval": 4},

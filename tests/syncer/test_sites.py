@@ -72,7 +72,8 @@ def test_merge_that_has_begun__is_committed() -> None:
 
 
 def test_rate_limit__of_one_site__does_not_throttle_another() -> None:
-    limits, victim = RateLimits(), SessionId("a@lab", 1)
+    limits = RateLimits()
+    victim = SessionId("a@lab", 1)
     limits.add(victim, "rack", 1e12)
     limits.add(SessionId("a@evil", 2), "rack", 1.0)
     assert limits.pause_s(victim, 1000, S) == 0
@@ -80,7 +81,8 @@ def test_rate_limit__of_one_site__does_not_throttle_another() -> None:
 
 @pytest.mark.parametrize("how", ["revoked", "expired", "replaced", "deleted", "damaged"])
 def test_every_end_of_a_ticket__locks_out_that_site_once(tmp_path: Path, how: str) -> None:
-    locked_out, file = [], tmp_path / "sites/lab.json"
+    locked_out = []
+    file = tmp_path / "sites/lab.json"
     watch = ticket_watch.TicketWatch(tmp_path, lambda tickets: None, lambda site, text: locked_out.append(site))
     for site in ("lab", "other"):
         write_site_ticket(tmp_path, replace(TICKET, site=site))
@@ -97,7 +99,9 @@ def test_every_end_of_a_ticket__locks_out_that_site_once(tmp_path: Path, how: st
 
 
 def test_directory_that_cannot_be_read__locks_out_nobody__but_tickets_still_expire(tmp_path, monkeypatch) -> None:
-    run, locked_out, now_s = tmp_path / "run", [], time.time()
+    run = tmp_path / "run"
+    locked_out = []
+    now_s = time.time()
     run.mkdir()
     write_site_ticket(run, TICKET)
     write_site_ticket(run, replace(TICKET, site="guest", expires_s=now_s + 1000))

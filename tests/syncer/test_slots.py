@@ -139,7 +139,8 @@ def test_liveness__a_short_pause_of_fast_steps_is_no_hang() -> None:
     for steps in range(2, 40, 2):
         bench.now_ns += 20 * MS
         bench.report("a", steps)
-    timeout_ns, member = bench.config.liveness_timeout_ns, bench.core.roster.by_name("a")
+    timeout_ns = bench.config.liveness_timeout_ns
+    member = bench.core.roster.by_name("a")
     assert member is not None
     paused_ns = bench.now_ns
     while bench.now_ns < paused_ns + timeout_ns - 100 * MS:

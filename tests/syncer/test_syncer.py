@@ -107,7 +107,8 @@ def test_reconnect__same_session_new_stream_gets_its_newest_merged_seq() -> None
     message = bench.announce("a", 1, 1, steps=2)
     bench.arrive("a", message)
     bench.report("a", 2)
-    session, old = bench.sessions["a"], bench.streams["a"]
+    session = bench.sessions["a"]
+    old = bench.streams["a"]
     bench.feed(StreamClosed(old))
     answer = bench.hello("a", generation=session.generation)
     assert isinstance(answer, Welcome)

@@ -113,7 +113,8 @@ def test_run_without_a_model__is_left_to_its_own_command(tmp_path, clock, capsys
 def test_store_fails_during_a_takeover__the_standby_tries_again(run, clock, monkeypatch, wrapped: bool) -> None:
     error: Exception = OSError(errno.EAGAIN, "the store is unreachable")
     if wrapped:
-        cause, error = error, RunError("layout.json cannot be read")
+        cause = error
+        error = RunError("layout.json cannot be read")
         error.__cause__ = cause
     monkeypatch.setattr(syncer, "serve_term", Mock(side_effect=[error, 0]))
     assert syncer.serve_as_standby(syncer.SyncerCommand(run=run.path, standby=True), None) == 0
@@ -129,7 +130,9 @@ def test_store_fails_at_the_start__no_site_is_locked_out(run, monkeypatch) -> No
 
 
 def test_open_view__follows_the_run_through_a_takeover(run, monkeypatch) -> None:
-    follower, view, phases = reader.Follower(run.path), RunView(live=True), []
+    follower = reader.Follower(run.path)
+    view = RunView(live=True)
+    phases = []
     for written in (True, False, False, True):
         monkeypatch.setattr(reader, "is_written", lambda _, written=written: written)
         follower.follow_into(lambda _: None, view)
@@ -141,7 +144,8 @@ def test_paused_finished_or_missing_run__is_not_taken(run, clock, tmp_path) -> N
     terms.release(run.path, terms.Term(1))
     assert stand_by(run, over=True) is None
     for path in (run.path, tmp_path / "none"):
-        run.path, clock.now_s = path, 0
+        run.path = path
+        clock.now_s = 0
         with pytest.raises(RunError, match="still waiting"):
             stand_by(run)
 

@@ -36,7 +36,8 @@ def test_nesterov__equals_torch_sgd(lr, mu):
     torch.manual_seed(0)
     weight = nn.Parameter(torch.randn(100))
     sgd = torch.optim.SGD([weight], lr=lr, momentum=mu, nesterov=mu > 0)
-    theta, momentum = weight.detach().clone(), torch.zeros(100)
+    theta = weight.detach().clone()
+    momentum = torch.zeros(100)
     for _ in range(6):
         weight.grad = torch.randn(100)
         theta, momentum = nesterov(theta, momentum, weight.grad, lr=lr, mu=mu)
@@ -47,7 +48,8 @@ def test_nesterov__equals_torch_sgd(lr, mu):
 def test_nesterov__equals_numpy_bit_for_bit_and_leaves_its_arguments():
     rng = np.random.default_rng(0)
     theta, momentum, delta = (rng.standard_normal(70_001).astype(np.float32) for _ in range(3))
-    lr, mu = np.float32(0.7), np.float32(0.9)
+    lr = np.float32(0.7)
+    mu = np.float32(0.9)
     buf = momentum * mu + delta
     expected = theta - (delta + buf * mu) * lr
     arguments = [torch.from_numpy(x.copy()) for x in (theta, momentum, delta)]
@@ -60,7 +62,8 @@ def test_nesterov__equals_numpy_bit_for_bit_and_leaves_its_arguments():
 @law
 @given(values, values)
 def test_one_learner_lands_on_its_own_weights(anchor, theta):
-    a, b = vector(anchor), vector(theta)
+    a = vector(anchor)
+    b = vector(theta)
     delta = -decode(encode(torch.sub(b, a), "fp32"), "fp32", 20)
     merged = merge_fragment([delta], [123.0], fragment_of(20), "average")
     landed, _ = nesterov(a, torch.zeros(20), merged, lr=1.0, mu=0.0)
@@ -73,7 +76,8 @@ def test_one_learner_lands_on_its_own_weights(anchor, theta):
 def test_many_small_bf16_deltas_add_up_without_bias():
     steps = 4000
     delta = decode(encode(-torch.full((8,), 2.0**-12), "bf16"), "bf16", 8)
-    theta, momentum = torch.ones(8), torch.zeros(8)
+    theta = torch.ones(8)
+    momentum = torch.zeros(8)
     swallowed = torch.ones(8, dtype=torch.bfloat16)
     for _ in range(steps):
         theta, momentum = nesterov(theta, momentum, merge_fragment([delta], [1.0], fragment_of(8)), lr=1.0, mu=0.0)
@@ -85,7 +89,9 @@ def test_many_small_bf16_deltas_add_up_without_bias():
 @law
 @given(values, values, values)
 def test_rebase_buffers__never_leaves_what_was_observed(theta, base, anchor_new):
-    t, b, n = vector(theta), vector(base), vector(anchor_new)
+    t = vector(theta)
+    b = vector(base)
+    n = vector(anchor_new)
     taken = rebase_buffers(t, b, n)
     assert torch.equal(rebase_buffers(t, t, n), n), "nothing was observed since"
     assert (taken >= torch.minimum(t, n)).all()
@@ -105,18 +111,21 @@ def test_rebase__equals_the_rule_in_numpy(theta, anchor, anchor_new, sent):
 
 
 def test_rebase__no_own_work_lands_on_the_anchor():
-    a, n = torch.randn(50), torch.randn(50)
+    a = torch.randn(50)
+    n = torch.randn(50)
     assert torch.equal(rebase(a, a, n, None), n)
 
 
 def test_rebase__what_the_codec_lost_comes_with_the_next_contribution():
     """Work below the codec's grain: over many sends the sum of what was sent follows the sum of the work."""
     anchor = theta = torch.zeros(64)
-    work, received = torch.zeros(64), torch.zeros(64)
+    work = torch.zeros(64)
+    received = torch.zeros(64)
     rng = torch.Generator().manual_seed(0)
     for _ in range(200):
         step = torch.rand(64, generator=rng) + 1.0
-        theta, work = theta + step, work + step
+        theta = theta + step
+        work = work + step
         sent = decode(encode(torch.sub(theta, anchor), "bf16"), "bf16", 64)
         received += sent
         anchor_new = anchor + sent
@@ -126,7 +135,9 @@ def test_rebase__what_the_codec_lost_comes_with_the_next_contribution():
     assert (decode(encode(work, "bf16"), "bf16", 64) - work).abs().max() > 0.02
 
 
-LEARNERS, ROUNDS, INNER = 2, 4, 3
+LEARNERS = 2
+ROUNDS = 4
+INNER = 3
 
 
 def a_model() -> nn.Sequential:
@@ -188,7 +199,8 @@ def test_diloco__lock_step_equals_the_reference(kind):
     assert not torch.allclose(theta, gather(parameters_by_name(a_model()), fragment), atol=0.01)
 
 
-STREAM_STEPS, TAU = 12, 1
+STREAM_STEPS = 12
+TAU = 1
 
 
 def reference_streaming() -> nn.Module:

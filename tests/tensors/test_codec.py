@@ -19,7 +19,8 @@ floats = st.lists(st.floats(width=32, min_value=-(2.0**127), max_value=2.0**127)
 def bf16_by_hand(value: float) -> float:
     """Round the upper 16 bits of an fp32 to nearest, ties to even, with integers."""
     bits = struct.unpack("<I", struct.pack("<f", value))[0]
-    upper, rest = bits >> 16, bits & 0xFFFF
+    upper = bits >> 16
+    rest = bits & 0xFFFF
     upper += rest > 0x8000 or (rest == 0x8000 and upper & 1)
     return struct.unpack("<f", struct.pack("<I", upper << 16))[0]
 

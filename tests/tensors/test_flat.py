@@ -62,8 +62,10 @@ def test_parameters_by_name__are_the_model_s_own_under_the_names_of_specs():
 @pytest.mark.parametrize("fragments", [1, 3])
 def test_gather_scatter__every_value_goes_to_its_place_and_back(dtype, fragments):
     torch.manual_seed(0)
-    source, target = Tied().to(dtype), Tied().to(dtype)
-    params, others = parameters_by_name(source), parameters_by_name(target)
+    source = Tied().to(dtype)
+    target = Tied().to(dtype)
+    params = parameters_by_name(source)
+    others = parameters_by_name(target)
     for fragment in make_layout(specs_of(source), fragments).fragments:
         flat = gather(params, fragment)
         assert flat.dtype == torch.float32

@@ -127,7 +127,8 @@ def test_outer__is_that_of_numpy_and_of_plain_torch(seed: int, size: int, kind: 
 
 @pytest.mark.parametrize("work", [kernels.outer, kernels_numpy.outer])
 def test_outer__with_nothing_to_merge__is_momentum_alone_and_says_what_is_not_finite(work) -> None:
-    theta, momentum = np.float32([1, 2]), np.float32([0.5, 3e38])
+    theta = np.float32([1, 2])
+    momentum = np.float32([0.5, 3e38])
     made = [np.empty(2, np.float32), np.empty(2, np.float32), np.empty(2, np.uint16)]
     fine = work(np.zeros(2, np.float32), kernels_numpy.State(theta, momentum, *made, lr=0.7, mu=0.5))
     assert fine.finite
@@ -141,13 +142,17 @@ def test_outer__with_nothing_to_merge__is_momentum_alone_and_says_what_is_not_fi
 
 @given(st.integers(0, 2**32), SIZES, KINDS)
 def test_capture_and_rebase__are_those_of_plain_torch(seed: int, size: int, kind: str) -> None:
-    theta, anchor, update = values(seed, size), payload(seed + 1, size, kind), payload(seed + 2, size, kind)
-    sent, old = np.empty(size, DTYPES[kind]), anchor.copy()
+    theta = values(seed, size)
+    anchor = payload(seed + 1, size, kind)
+    update = payload(seed + 2, size, kind)
+    sent = np.empty(size, DTYPES[kind])
+    old = anchor.copy()
     kernels.capture(theta.numpy(), anchor, sent)
     wide = decode(anchor.view(np.uint8), kind, size)
     assert sent.tobytes() == encode(torch.sub(theta, wide), kind).numpy().tobytes()
     for taken, keep in ((None, 1.0), (sent, 1.0), (sent, 0.5)):
-        ours, held = theta.numpy().copy(), old.copy()
+        ours = theta.numpy().copy()
+        held = old.copy()
         kernels.rebase(ours, held, update, taken, keep)
         less = None if taken is None else decode(taken.view(np.uint8), kind, size)
         expected = rebase(theta, wide, decode(update.view(np.uint8), kind, size), less, keep)
@@ -157,7 +162,8 @@ def test_capture_and_rebase__are_those_of_plain_torch(seed: int, size: int, kind
 
 @given(st.integers(0, 2**32), SIZES)
 def test_quantization__has_the_bits_of_numpy(seed: int, size: int) -> None:
-    sent, base = payload(seed, size, "bf16"), payload(seed + 1, size, "bf16") if seed % 2 else None
+    sent = payload(seed, size, "bf16")
+    base = payload(seed + 1, size, "bf16") if seed % 2 else None
     found = []
     for work in (kernels, kernels_numpy):
         levels, scales = work.quantize(sent, base, (0.25, 0.95, 1.95)[seed % 3])

@@ -59,7 +59,8 @@ def test_names__of_a_wrapped_model_are_those_of_the_plain_one(wrap) -> None:
 
 
 def test_names__of_a_compiled_part_too__and_a_user_s_own_module_keeps_its_name() -> None:
-    net, part = Net(), Net()
+    net = Net()
+    part = Net()
     part.body[0] = torch.compile(part.body[0], backend="eager")  # type: ignore[assignment]
     assert kinds(part) == kinds(net)
     own = nn.ModuleDict({"module": nn.Linear(2, 2)})
@@ -96,7 +97,8 @@ def test_constants__those_that_fit_travel__and_are_set() -> None:
     big.register_buffer("table", torch.zeros(200_000, dtype=torch.int64))
     assert "table" not in kinds(big)
     assert "table" in local_names(big, specs_of(big))
-    model, other = Net(), Net()
+    model = Net()
+    other = Net()
     model.ids += 7
     values = {spec.name: spec.value for spec in specs_of(model) if spec.kind == CONSTANT}
     set_constants(ModelTensors(other), values)
@@ -115,7 +117,8 @@ def test_payload__parameters_round_and_buffers_do_not() -> None:
         for payload in ("bf16", "fp32"):
             coded = encode_fragment(flat, fragment, payload)
             assert len(coded) == fragment.payload_bytes(payload)
-            back, trained = decode_fragment(coded, fragment, payload), fragment.parameters.size
+            back = decode_fragment(coded, fragment, payload)
+            trained = fragment.parameters.size
             assert torch.equal(back[trained:], flat[trained:])
             rounded = flat[:trained].bfloat16().float() if payload == "bf16" else flat[:trained]
             assert torch.equal(back[:trained], rounded)

@@ -88,7 +88,8 @@ def test_shards_and_replicas(shape: list[int], mesh: list[tuple[int, int | None]
 
 @given(st.integers(1, 30), st.integers(1, 4), st.integers(2, 4))
 def test_fsdp__splits_what_tensor_parallelism_has_left(rows: int, shards: int, model_ranks: int) -> None:
-    whole, placements = torch.arange(2 * rows).view(rows, 2), [_StridedShard(0, model_ranks), Shard(0)]
+    whole = torch.arange(2 * rows).view(rows, 2)
+    placements = [_StridedShard(0, model_ranks), Shard(0)]
     for place in itertools.product(range(shards), range(model_ranks)):
         local = chunk(chunk(whole, model_ranks, place[1], 0), shards, place[0], 0)
         check_blocks(whole, Sharded(whole.shape, placements, Mesh((shards, model_ranks), place), local))

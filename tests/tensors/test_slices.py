@@ -21,7 +21,8 @@ from atoll.storage.models.final_model import FinalFragment, export_model
 from atoll.storage.models.initial_model import check_fits, load_fragment
 from atoll.tensors.layout import TensorSpec, fragments_of, make_layout
 
-SHAPE, V0 = (1001, 300), Version(1, 0)
+SHAPE = (1001, 300)
+V0 = Version(1, 0)
 LAYOUT = make_layout([TensorSpec("w", SHAPE, "float32")], 3)
 VALUES = torch.randn(SHAPE, generator=torch.Generator().manual_seed(0))
 

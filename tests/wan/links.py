@@ -21,7 +21,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, NamedTuple
 
-HUB, ALL_MACHINES = "10.88.0.1", "10.88.0.0/16"
+HUB = "10.88.0.1"
+ALL_MACHINES = "10.88.0.0/16"
 PACKET_BITS = 12_000
 _numbers = itertools.count()
 
@@ -107,7 +108,8 @@ def network(links: Sequence[Link]) -> Iterator[tuple[Machine, list[Machine]]]:
     with ExitStack() as stack:
         hub, *sites = (_machine(stack) for _ in range(len(links) + 1))
         for number, (site, link) in enumerate(zip(sites, links, strict=True), 1):
-            site.device, subnet = f"wan{number}", f"10.88.{number}.0/24"
+            site.device = f"wan{number}"
+            subnet = f"10.88.{number}.0/24"
             if _has_netem():
                 _netem_link(hub, site, link, subnet)
             else:

@@ -19,7 +19,8 @@ class WanRun:
     """Starts `atoll syncer` with these options. Each process has a log in `folder`."""
 
     def __init__(self, machine: Machine, folder: Path, *options: object) -> None:
-        self.folder, self.path = folder, folder / "run"
+        self.folder = folder
+        self.path = folder / "run"
         self.processes: dict[str, subprocess.Popen[str]] = {}
         self.ticket = ""
         syncer = self.start(machine, "syncer", "-m", "atoll", "syncer", "--run", self.path, *options)

@@ -11,14 +11,16 @@ import atoll
 LAYERS = 48
 
 torch.set_num_threads(1)
-width, step_s = int((float(sys.argv[1]) / LAYERS) ** 0.5), float(sys.argv[2])
+width = int((float(sys.argv[1]) / LAYERS) ** 0.5)
+step_s = float(sys.argv[2])
 model = torch.nn.ModuleList(torch.nn.Linear(width, width, bias=False) for _ in range(LAYERS))
 optimizer = torch.optim.SGD(model.parameters(), lr=1e-4)
 noise = torch.randn(2 * width * width)
 
 begun_s = time.monotonic()
 learner = atoll.join(model, optimizer)
-joined_s, running = time.monotonic(), True
+joined_s = time.monotonic()
+running = True
 while running:
     due_s = time.monotonic() + step_s
     for each in model.parameters():

@@ -24,7 +24,8 @@ from tests.wan.servers import PASSWORD, drop, nginx, reverse_tunnel, tinyproxy, 
 
 # The finish may wait only 5 s for the far learner's last uploads (R22). Beside other tests, they can take longer.
 pytestmark = [pytest.mark.slow, pytest.mark.alone]
-URL, HIDDEN = f"https://{HUB}/atoll", "10.88.99.1"
+URL = f"https://{HUB}/atoll"
+HIDDEN = "10.88.99.1"
 ENDLESS = ("--steps", 10**6, "--keep-contributions")
 
 

@@ -54,7 +54,8 @@ def test_links_drop_to_a_tenth_and_recover__the_run_follows__survives_its_syncer
 
         def settle(*, thin: bool) -> list[SlotLine]:
             """Wait for a round with both learners in each merge, at the traffic that suits the links."""
-            since, found = len(merges(run.path)), list[SlotLine]()
+            since = len(merges(run.path))
+            found = list[SlotLine]()
 
             def settled() -> bool:
                 found[:] = merges(run.path)[since:][-24:]

@@ -78,7 +78,9 @@ def measure(site: Site, folder: Path) -> Run:
     processes.install_torchft()
     task = task_of(PRETRAINING.recipe, OUT)
     processes.run(site._replace(folder=str(folder)))
-    result, model, curve = torch.load(folder / "result0.pt"), task.build(0), []
+    result = torch.load(folder / "result0.pt")
+    model = task.build(0)
+    curve = []
     for at_s, weights in list(result["curve"].items())[0 if site.step_s else -1 :]:
         model.load_state_dict(weights)
         curve.append((round(at_s, 1), round(task.loss(model), 4)))
@@ -139,7 +141,8 @@ def draw(runs: Runs, ideal_loss: float, path: Path) -> None:
     """Draw the median seed of each system, and the outages."""
     from matplotlib.figure import Figure
 
-    figure, length_s = Figure(figsize=(8.5, 4.2), layout="constrained"), PRETRAINING.steps * STEP_S
+    figure = Figure(figsize=(8.5, 4.2), layout="constrained")
+    length_s = PRETRAINING.steps * STEP_S
     axes = figure.subplots()
     for outage in processes.OUTAGES:
         span_s = outage.start * length_s, outage.stop * length_s

@@ -60,18 +60,25 @@ class Training:
     """The model, data and pace, which are the same for all systems."""
 
     def __init__(self, site: Site) -> None:
-        task, machines = task_of(PRETRAINING.recipe, OUT), (Machine(),) * SITES
+        task = task_of(PRETRAINING.recipe, OUT)
+        machines = (Machine(),) * SITES
         trial = Trial(machines=machines, steps=site.steps, seed=site.seed, lr=site.lr, decay_factor=site.decay_factor)
         trainee = Trainee(trial, task)
-        self.site, self.model, self.optimizer = site, trainee.model, trainee.optimizer
-        self._reader, self._rows = Reader(trial, task, site.number, site.starts), task.rows // SITES
+        self.site = site
+        self.model = trainee.model
+        self.optimizer = trainee.optimizer
+        self._reader = Reader(trial, task, site.number, site.starts)
+        self._rows = task.rows // SITES
         self.tokens = self._rows * task.row_tokens
-        self._steps, self._began_s, self._longest_s = 0, 0.0, 0.0
+        self._steps = 0
+        self._began_s = 0.0
+        self._longest_s = 0.0
         self._curve: dict[float, dict[str, torch.Tensor]] = {}
 
     def ticks(self) -> Iterator[float]:
         """Wait for the other sites, and then yield the elapsed share of the run before each step, without end."""
-        site, start = self.site, Path(self.site.folder, "start")
+        site = self.site
+        start = Path(self.site.folder, "start")
         Path(site.folder, f"ready{site.number}").touch()
         wait_for(start.exists, "the other sites")
         self._began_s = start.stat().st_mtime
@@ -171,7 +178,9 @@ def train_with_diloco(training: Training) -> None:
     """Train with torchft's streaming DiLoCo. The result is the global model, without this site's own share."""
     from torchft.local_sgd import DiLoCo
 
-    site, model, turn_steps = training.site, training.model, INTERVAL // FRAGMENTS
+    site = training.site
+    model = training.model
+    turn_steps = INTERVAL // FRAGMENTS
     layers = [model.words, model.positions, *model.blocks, model.lm_head]
     fragments = [nn.ModuleList(layers[first::FRAGMENTS]) for first in range(FRAGMENTS)]
     outer = [torch.optim.SGD(x.parameters(), site.outer_lr, site.outer_momentum, nesterov=True) for x in fragments]

@@ -158,7 +158,8 @@ def _take_part(options: Goodput, job: compare.Job, rows: list[dict[str, Any]]) -
     shares = [100 * run(crowd, configs, seed=s).participation for s in tracked(seeds, SWEEP_SEEDS, "slot by slot")]
     means = np.mean(shares, axis=0)
     for k, row in enumerate(rows):
-        row["participation"], row["participation_without_grace"] = float(means[k]), float(means[k + job.learners])
+        row["participation"] = float(means[k])
+        row["participation_without_grace"] = float(means[k + job.learners])
 
 
 def _text(options: Goodput, job: compare.Job, rows: list[dict[str, Any]]) -> str:

@@ -56,7 +56,8 @@ class Job:
 
 def simulate(job: Job, *, seed: int, days: int = 8, within: float = WITHIN) -> list[Mean]:
     """(goodput, uptime, pace) in percent, over at least `days` independent days and until goodput is known `within`."""
-    config, speeds = job.config(), job.speeds or (1.0,) * job.learners
+    config = job.config()
+    speeds = job.speeds or (1.0,) * job.learners
 
     def day(number: int) -> np.ndarray[tuple[int], np.dtype[np.float64]]:
         chance = np.random.default_rng((seed, number))
@@ -101,7 +102,9 @@ def learners_of(row: str) -> int:
 def cells(seed: int, failures: Failures) -> Iterator[Cell]:
     """Every cell, simulated one after the other."""
     published = table("goodput")
-    rows, all_chips, tolerances = published["rows"], published["chips"], published["tolerance_points"]
+    rows = published["rows"]
+    all_chips = published["chips"]
+    tolerances = published["tolerance_points"]
     big = tolerances["at chips per learner of 1.2M and more"]
     for row, values in rows.items():
         learners = learners_of(row)

@@ -70,7 +70,8 @@ def run(crowd: Crowd, configs: Sequence[RunConfig], *, seed: int, ahead: bool = 
     counted = np.zeros(len(crowd.speeds), np.int64)
     for now, learner, steps_ended in zip(at_ns.tolist(), who.tolist(), stepped.tolist(), strict=True):
         _grace_ends(slots, runs, now)
-        now_ns, whom = np.full(len(runs), now), np.full(len(runs), learner)
+        now_ns = np.full(len(runs), now)
+        whom = np.full(len(runs), learner)
         slots.ready[:, learner] = steps_ended > 0
         if steps_ended:
             counted[learner] += 1
@@ -87,7 +88,9 @@ def run(crowd: Crowd, configs: Sequence[RunConfig], *, seed: int, ahead: bool = 
 
 def _events(chance: np.random.Generator, crowd: Crowd, config: RunConfig, steps: int) -> tuple[Array, Array, Array]:
     """(when [E], who [E], 1: a step ended, 0: it is idle), for learners that wait for nobody."""
-    at_s, who, kind = [], [], []
+    at_s = []
+    who = []
+    kind = []
     idle_s = max(IDLE_STEPS * crowd.step_s, config.liveness_timeout_ns / S)
     slowest = min(crowd.speeds)
     for learner, speed in enumerate(crowd.speeds):
@@ -122,7 +125,8 @@ class _Naming:
     """For which slots learners have announced their work."""
 
     def __init__(self, slots: Slots, crowd: Crowd, configs: Sequence[RunConfig], *, ahead: bool) -> None:
-        self._slots, self._ahead = slots, ahead
+        self._slots = slots
+        self._ahead = ahead
         self._fragments = np.array([c.fragments for c in configs])
         self.slot_steps = np.array([c.slot_steps for c in configs])
         self._step_ns = crowd.step_s * S / np.array(crowd.speeds)
@@ -132,7 +136,8 @@ class _Naming:
         """A step has ended: work goes to every slot that is expected to close before the next one ends (R4)."""
         if not self._ahead:
             return
-        slots, closed = self._slots, self._slots.closed[runs]
+        slots = self._slots
+        closed = self._slots.closed[runs]
         step_ns = self._step_ns[who]
         seen = np.maximum(closed - 8, 0)
         since_ns = np.where(seen > 0, slots.closed_ns[runs, seen], 0)

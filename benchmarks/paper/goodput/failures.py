@@ -100,7 +100,8 @@ def _back_s(failed_s: Array, repair_s: float, phase_s: float) -> Array:
 def _failed_s(chance: np.random.Generator, failures: Failures, chips: float, horizon_s: float) -> Array:
     """When its chips fail, from 0 on."""
     mean_s = failures.mtbi_s / chips
-    found, end_s = [], 0.0
+    found = []
+    end_s = 0.0
     while end_s < horizon_s:
         count = int((horizon_s - end_s) / mean_s * 1.05) + 16
         found.append(end_s + np.cumsum(LAWS[failures.law](chance, count)) * mean_s)
@@ -112,9 +113,11 @@ def _failed_s(chance: np.random.Generator, failures: Failures, chips: float, hor
 def _stalls(at_s: Array, length_s: Array, horizon_s: float, missing: float) -> Stalls:
     """Of these events those that find the learner at work. Which comes next is looked up for all at once."""
     costs = length_s > 0
-    at_s, length_s = at_s[costs], length_s[costs]
+    at_s = at_s[costs]
+    length_s = length_s[costs]
     after = np.searchsorted(at_s, at_s + length_s, side="left").tolist()
-    begins, event = [], 0
+    begins = []
+    event = 0
     while event < len(after):
         begins.append(event)
         event = after[event]

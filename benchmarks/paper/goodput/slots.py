@@ -33,7 +33,8 @@ class Averages:
 
     def add_steady(self, at: tuple[Array, ...], value: Array, least: Array | float = 0.0) -> None:
         """Weigh `value` in at the places `at`; once they are not young, it counts at most 4 averages, or `least`."""
-        old, count = self.value[at], self.count[at]
+        old = self.value[at]
+        count = self.count[at]
         limited = np.minimum(value, np.maximum(STEADY_FACTOR * old, least))
         value = np.where(count < YOUNG, value, limited)
         self.value[at] = np.where(count == 0, value, old + self._rate[at[0]] * (value - old))
@@ -48,7 +49,8 @@ class Slots:
     """
 
     def __init__(self, configs: Sequence[RunConfig], learners: int) -> None:
-        runs, fragments = len(configs), max(c.fragments for c in configs)
+        runs = len(configs)
+        fragments = max(c.fragments for c in configs)
         slots = max(c.slots for c in configs) + 1
         self._steps = np.array([c.slot_steps for c in configs])
         self._fragments = np.array([c.fragments for c in configs])
@@ -104,7 +106,8 @@ class Slots:
 
     def report(self, runs: Array, who: Array, now_ns: Array, new_steps: Array) -> None:
         """`new_steps` more since its last report (R2)."""
-        at, restarts = (runs, who), self._restarts[runs, who]
+        at = (runs, who)
+        restarts = self._restarts[runs, who]
         timed = (new_steps > 0) & (self._reported_ns[at] != NEVER) & ~restarts
         taken_ns = (now_ns - self._reported_ns[at])[timed] / new_steps[timed]
         self._step_ns.add_steady((runs[timed], who[timed]), taken_ns)
@@ -127,7 +130,8 @@ class Slots:
         """Close and open slots until nothing changes, as the syncer does after each event."""
         while runs.size:
             changed = self._close_due(runs, now_ns) | self._open_due(runs, now_ns)
-            runs, now_ns = runs[changed], now_ns[changed]
+            runs = runs[changed]
+            now_ns = now_ns[changed]
 
     def due_ns(self, runs: Array) -> Array:
         """When the grace of the newest slot ends; NEVER where none is in grace."""
@@ -144,7 +148,8 @@ class Slots:
         return answer
 
     def _close_due(self, runs: Array, now_ns: Array) -> Array:
-        slot, ready = self.reached[runs], self.ready[runs]
+        slot = self.reached[runs]
+        ready = self.ready[runs]
         everyone = ready.any(axis=1) & (self._naming(runs, slot) | ~ready).all(axis=1)
         due = self._in_grace(runs) & (self.last[runs] > 0) & (everyone | (now_ns >= self.due_ns(runs)))
         if not due.any():
@@ -166,13 +171,16 @@ class Slots:
         return votes
 
     def _open_due(self, runs: Array, now_ns: Array) -> Array:
-        slot, ready = self.reached[runs] + 1, self.ready[runs].sum(axis=1)
+        slot = self.reached[runs] + 1
+        ready = self.ready[runs].sum(axis=1)
         needed = self._quorum[runs, ready]
         busy = self.busy[runs, slot % self._fragments[runs]]
         due: Array = (slot <= self.last[runs]) & (ready > 0) & ~busy & (self._votes(runs, slot) >= needed)
         if not due.any():
             return due
-        runs, slot, now_ns = runs[due], slot[due], now_ns[due]
+        runs = runs[due]
+        slot = slot[due]
+        now_ns = now_ns[due]
         late = self._in_grace(runs)
         self._close(runs[late], now_ns[late])
         self._open(runs, slot, now_ns, needed[due])
@@ -191,7 +199,9 @@ class Slots:
 
     def _move_clock(self, runs: Array, needed: Array) -> None:
         """Move the run's clock up to that of the quorum, in whole slots (R2)."""
-        clocks, restarts, steps = self._clock[runs], self._restarts[runs], self._steps[runs]
+        clocks = self._clock[runs]
+        restarts = self._restarts[runs]
+        steps = self._steps[runs]
         kth = np.sort(clocks * (self.ready[runs] & ~restarts), axis=1)[np.arange(len(runs)), -needed]
         self._run_steps[runs] = np.where(self._locked[runs], self._run_steps[runs] + steps, kth // steps * steps)
         self._clock[runs] = np.where(restarts, clocks, np.minimum(clocks, self._run_steps[runs, None]))
@@ -212,7 +222,8 @@ class Slots:
     def _grace_ns(self, runs: Array, kth: Array) -> Array:
         none = self._locked[runs] | np.isinf(kth)
         waits_ns = self._quorum_wait.value[runs] + self._sync.value[runs]
-        factor, overlap = self._factor[runs], self._overlap[runs]
+        factor = self._factor[runs]
+        overlap = self._overlap[runs]
         window_ns = slot_rules.grace_ns(
             np.where(none, 0, kth), waits_ns, factor=factor, overlap=overlap, least=np.minimum, most=np.maximum
         )

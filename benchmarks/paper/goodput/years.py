@@ -59,7 +59,9 @@ def _stretches(befell: list[Stalls], kinds: list[int], missed_s: float, horizon_
     step before, on average, it ended its last one, and half a step after the next would have been due.
     """
     count = max(kinds) + 1
-    at_s, moves, readies = [np.zeros(0)], [np.zeros((0, count), np.int64)], [np.zeros(0, np.int64)]
+    at_s = [np.zeros(0)]
+    moves = [np.zeros((0, count), np.int64)]
+    readies = [np.zeros(0, np.int64)]
     for stall, kind in zip(befell, kinds, strict=True):
         end_s = stall.start_s + stall.length_s
         long = stall.length_s > missed_s

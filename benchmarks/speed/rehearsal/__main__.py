@@ -39,7 +39,8 @@ def measure_costs() -> Costs:
     moved = agent.measure(16, 200_000_000, 12.0)
     tune_allocator()  # these two as in the syncer
     threadpool_limits(1, "blas")
-    specs, times_ns = merge.layer(2048), {}
+    specs = merge.layer(2048)
+    times_ns = {}
     for rule in ("rda", "orthogonalize"):
         bench = merge.Bench(specs, 1, rule)
         payloads = [bench.payload(0)] * SITES

@@ -19,10 +19,16 @@ from atoll.tensors.shard_parts import parts_of
 from simulator.specs import MS, LearnerSpec, S
 from simulator.world import World
 
-SITES, CORES, LINK_BYTES_PER_S, LATENCY_NS = 8, 64, 100e9 / 8, 40 * MS
+SITES = 8
+CORES = 64
+LINK_BYTES_PER_S = 100e9 / 8
+LATENCY_NS = 40 * MS
 """The cores and the link are those of each shard's machine, and of the machine of each site's rank 0."""
-SETTLE_ROUNDS, SHARD_DOWN_NS, LIMIT_S = 5, 20 * S, 100_000
-CHECKPOINT_BYTES, STORE_BYTES_PER_S = 8, 1e9
+SETTLE_ROUNDS = 5
+SHARD_DOWN_NS = 20 * S
+LIMIT_S = 100_000
+CHECKPOINT_BYTES = 8
+STORE_BYTES_PER_S = 1e9
 
 
 class Costs(NamedTuple):
@@ -58,10 +64,12 @@ class Outcome(NamedTuple):
 class Fleet(World):
     """Equal sites. The simulator divides a fragment evenly among the shards, so their real parts set the rates."""
 
-    cores, merge_spread = CORES, (1.0, 1.0)
+    cores = CORES
+    merge_spread = (1.0, 1.0)
 
     def __init__(self, layout: Layout, costs: Costs, step_s: float, shards: int) -> None:
-        self._costs, self._values = costs, sum(layout.fragment_sizes)
+        self._costs = costs
+        self._values = sum(layout.fragment_sizes)
         self._by_shard = [[part.size for part in row] for row in parts_of(layout, shards)]
         groups = shards_by_process(self._values, shards, CORES) or [range(shards)]
         self._by_process = [[*map(sum, zip(*(self._by_shard[each] for each in own), strict=True))] for own in groups]
@@ -104,7 +112,8 @@ class Fleet(World):
         """Let the run settle, replace a site, and then kill a shard."""
         traffic = self.settle()
         interval = INTERVAL * traffic.stretch
-        round_s, sizes = interval * self._spec.step_ns / S, max(self._by_shard, key=sum)
+        round_s = interval * self._spec.step_ns / S
+        sizes = max(self._by_shard, key=sum)
         return Outcome(
             transfer_processes=len(self._by_process),
             interval=interval,
@@ -126,7 +135,8 @@ class Fleet(World):
     def _lose_shard(self) -> float:
         down_ns = SHARD_DOWN_NS + int(CHECKPOINT_BYTES * sum(self._by_shard[0]) / STORE_BYTES_PER_S * S)
         self.syncer.shards[0].die(down_ns)
-        merges, back_ns = self._merges, self.clock.now_ns + down_ns
+        merges = self._merges
+        back_ns = self.clock.now_ns + down_ns
         return self._takes_s(lambda: self.clock.now_ns > back_ns and self._merges > merges + 1)
 
     @property

@@ -10,7 +10,8 @@ from atoll.learner.ranks.regions import Block, Region
 from atoll.learner.ranks.union import Holding
 from atoll.tensors.layout import TensorSpec
 
-MACHINE_RANKS, STAGES = 8, 4
+MACHINE_RANKS = 8
+STAGES = 4
 SPLITS = ("FSDP2", "HSDP", "pipeline")
 
 
@@ -28,7 +29,8 @@ class Model(NamedTuple):
 
     def layer(self, number: int) -> Iterator[TensorSpec]:
         """Yield the tensors of a layer. The first and the last also have the embedding and the head."""
-        width, stack = self.width, (self.experts,) if self.experts else ()
+        width = self.width
+        stack = (self.experts,) if self.experts else ()
         shapes: dict[str, tuple[int, ...]] = {"q": (self.queries, width), "out": (width, self.queries)}
         shapes |= {"k": (self.keys, width), "v": (self.keys, width), "norm1": (width,), "norm2": (width,)}
         shapes |= dict.fromkeys(("gate", "up"), (*stack, self.hidden, width)) | {"down": (*stack, width, self.hidden)}
@@ -55,7 +57,8 @@ def tensors_of(model: Model, layers: Sequence[int] | None = None) -> tuple[Tenso
 def holdings_of(model: Model, split: str, ranks: int) -> list[Holding]:
     """Return what each rank holds. The stages of a pipeline are sharded with FSDP2."""
     stages = STAGES if split == "pipeline" else 1
-    parts, layers = model.replica_ranks if split == "HSDP" else ranks // stages, model.layers // stages
+    parts = model.replica_ranks if split == "HSDP" else ranks // stages
+    layers = model.layers // stages
     tensors = [tensors_of(model, range(stage * layers, (stage + 1) * layers)) for stage in range(stages)]
 
     @cache

@@ -35,7 +35,8 @@ class Site:
     """The ranks of one learner."""
 
     def __init__(self, holdings: Sequence[Holding], config: RunConfig) -> None:
-        self._roles, self._config = unite(holdings), config
+        self._roles = unite(holdings)
+        self._config = config
         self.layout: Layout = make_layout(self._roles[0].tensors, config.fragments)
         self._machines = [str(rank // MACHINE_RANKS) for rank in range(len(holdings))]
         self._routes = routes_of([role.blocks for role in self._roles], self._machines)
@@ -70,7 +71,8 @@ class Site:
 
     def _messages_ms(self) -> float:
         raise_limit()
-        frames, times_s = [self._stepped(rank) for rank in range(1, len(self._roles))], []
+        frames = [self._stepped(rank) for rank in range(1, len(self._roles))]
+        times_s = []
         with ExitStack() as stack:
             pairs = [[stack.enter_context(closing(RankSocket(end))) for end in socket.socketpair()] for _ in frames]
             group = stack.enter_context(closing(RankGroup([ours for ours, _ in pairs])))
@@ -78,7 +80,8 @@ class Site:
                 for (_, theirs), frame in zip(pairs, frames, strict=True):
                     theirs.send_frame(frame)
                 began_s = time.thread_time()
-                steps, check = group.answers(), ReplicaCheck()
+                steps = group.answers()
+                check = ReplicaCheck()
                 for rank, step in enumerate(steps, 1):
                     check.add(rank, step.progress.samples)
                 total_of([(each.tokens, each.loss) for each in steps], [role.data_rank for role in self._roles[1:]])

@@ -48,7 +48,9 @@ class Bulk:
         fail: Callable[[RunError], None],
     ) -> None:
         parts = parts_of(layout, config.shards)
-        self._memory, self._layout, self._payload = memory, layout, config.payload
+        self._memory = memory
+        self._layout = layout
+        self._payload = config.payload
         self._send = send
         self._holders = [holders_of(parts, fragment) for fragment in range(len(layout.fragments))]
         self._addresses = [""] * config.shards
@@ -120,7 +122,8 @@ class Bulk:
             if number not in holders:
                 link.forget_partial(action.inbox)
         found: dict[int, DownloadEnded] = {}
-        wanted, unrequested = action.version, set(holders)
+        wanted = action.version
+        unrequested = set(holders)
 
         def requested(number: int) -> None:
             if unrequested == {number}:

@@ -78,29 +78,37 @@ class _Incoming:
         moved: Callable[[int], None],
         requested: Callable[[], None],
     ) -> None:
-        self._first, self._progress, self._target = first, progress, target
-        self._moved, self.requested = moved, requested
+        self._first = first
+        self._progress = progress
+        self._target = target
+        self._moved = moved
+        self.requested = requested
 
     async def request(self, start: int, stop: int) -> Request:
         return Request(download=replace(self._first, start=start, size_bytes=stop - start))
 
     async def receive(self, start: int, stop: int, answer: Answer) -> None:
         """Store a piece. If its version differs from that of the earlier pieces, start the download over."""
-        header, progress, fragment = answer.download, self._progress, self._first.fragment
+        header = answer.download
+        progress = self._progress
+        fragment = self._first.fragment
         if header is None:
             raise WireError(f"version {self._first.version} of fragment {fragment} is not published")
         fits = header.size_bytes < progress.size_bytes if header.coded else header.size_bytes == progress.size_bytes
         if not fits or (header.coded and not self._first.base):
             raise WireError(f"fragment {fragment} has {header.size_bytes} bytes, not {progress.size_bytes}")
-        data, stop = answer.chunk.data, max(start, min(stop, header.size_bytes))
+        data = answer.chunk.data
+        stop = max(start, min(stop, header.size_bytes))
         if len(data) != stop - start:
             raise WireError(f"a piece of fragment {fragment} has {len(data)} bytes, not {stop - start}")
         if start and not data:
             return
         old = progress.header
         if old is None or (old.version, old.size_bytes) != (header.version, header.size_bytes):
-            progress.cover, progress.code = ByteIntervals(), bytearray(header.size_bytes if header.coded else 0)
-        progress.header, progress.digests = header, progress.digests if start else header.digests
+            progress.cover = ByteIntervals()
+            progress.code = bytearray(header.size_bytes if header.coded else 0)
+        progress.header = header
+        progress.digests = progress.digests if start else header.digests
         if data:
             (memoryview(progress.code) if header.coded else self._target)[start:stop] = data
             progress.cover.add(start, stop)
@@ -120,7 +128,8 @@ class Downloads:
     ) -> None:
         self.pool = pool
         self._buffers = buffers
-        self._grids, self._exact_grids = grids, exact_grids
+        self._grids = grids
+        self._exact_grids = exact_grids
         self._partials: dict[int, _Partial] = {}
         """Remains of broken downloads, by fragment."""
         self._bases: dict[int, _Base | None] = {}
@@ -138,8 +147,10 @@ class Downloads:
         requested: is called, perhaps repeatedly, once all pieces are requested.
         """
         cuts = (self._exact_grids if action.exact else self._grids)[action.fragment].cuts
-        share, action = cuts[-1] / max(1, action.size_bytes), replace(action, size_bytes=cuts[-1])
-        progress, target = self._resume(action), self._inbox(action, action.inbox)
+        share = cuts[-1] / max(1, action.size_bytes)
+        action = replace(action, size_bytes=cuts[-1])
+        progress = self._resume(action)
+        target = self._inbox(action, action.inbox)
         base = await self._base_of(action)
         incoming = self._incoming(action, progress, base, requested)
         try:
@@ -169,7 +180,8 @@ class Downloads:
             return None
         if action.fragment in self._bases or action.version.n > CHAIN_MAX:
             return self._bases.get(action.fragment)
-        own, cuts = self._buffers.upload(action.fragment), self._grids[action.fragment].cuts
+        own = self._buffers.upload(action.fragment)
+        cuts = self._grids[action.fragment].cuts
         return _Base(NO_VERSION, identity(await off_loop(lambda: range_digests(own, cuts), cuts[-1])), own)
 
     def _inbox(self, action: StartDownload, inbox: int) -> Writable:
@@ -204,7 +216,9 @@ class Downloads:
 
     async def _keep(self, action: StartDownload, data: Writable, header: DownloadHeader) -> None:
         """Keep a copy as the next base, if updates are quantized or this link may soon need them to be."""
-        held, size_bytes, flow = self._bases.get(action.fragment), action.size_bytes, self.pool.flow
+        held = self._bases.get(action.fragment)
+        size_bytes = action.size_bytes
+        flow = self.pool.flow
         self._bases[action.fragment] = None
         slow = flow.bytes_per_s < CODER_BYTES_PER_S / 2
         wanted = self._may_quantize and not action.exact and (action.coded_bytes or header.coded or slow)

@@ -305,7 +305,8 @@ class AgentDriver:
         """Return why the stream ended. A rejected ticket counts as a refusal."""
         if connection is not self._connection:
             return "replaced by a newer stream"
-        code, details = await connection.call.code(), await connection.call.details()
+        code = await connection.call.code()
+        details = await connection.call.details()
         if code is grpc.StatusCode.INTERNAL:
             code, details = await self._probe_status(channel) or (code, details)
         failure = self._syncer.failure(code, details)
@@ -466,7 +467,8 @@ class AgentDriver:
     def _report_problem(self) -> None:
         """Tell the training process that a shard is unreachable, or reachable again."""
         assert self._bulk is not None
-        (target, reason), was = self._bulk.trouble, self._unreachable_s
+        (target, reason) = self._bulk.trouble
+        was = self._unreachable_s
         if reason:
             self._unreachable_s = time.monotonic() if was is None else was
             self._send_learner(BulkTrouble(target, reason, time.monotonic() - self._unreachable_s))

@@ -84,7 +84,9 @@ def local_links(
     shards: Iterable[int], memory: SharedMemory, layout: Layout, config: RunConfig, send: Callable[[UploadSent], None]
 ) -> dict[int, LocalLink]:
     """Return links to these shards."""
-    payloads, parts, links = (config.payload, "fp32"), parts_of(layout, config.shards), {}
+    payloads = (config.payload, "fp32")
+    parts = parts_of(layout, config.shards)
+    links = {}
     whole = [grids(layout.fragments, payload) for payload in payloads]
     for shard in shards:
         buffers = Buffers(memory) if config.shards == 1 else PartBuffers(memory, parts[shard], *whole)

@@ -46,8 +46,12 @@ class _Upload:
         send: Callable[[UploadSent], None],
         codes: dict[int, _Code],
     ) -> None:
-        self._action, self._pool, self._buffers, self._grid = action, pool, buffers, grid
-        self._send, self._codes = send, codes
+        self._action = action
+        self._pool = pool
+        self._buffers = buffers
+        self._grid = grid
+        self._send = send
+        self._codes = codes
         self._values = (
             buffers.anchor(action.fragment, action.size_bytes, exact=action.exact)
             if action.anchor
@@ -69,7 +73,8 @@ class _Upload:
         self.task.cancel()
 
     async def _run(self) -> None:
-        self._code, cuts = await self._coded(), self._grid.cuts
+        self._code = await self._coded()
+        cuts = self._grid.cuts
         self._spans: Sequence[tuple[int, int]] = [(0, self._size_bytes)]
         if self._action.again:
             # The query comes first: a contribution that has arrived completely may be merged already, and its buffer
@@ -92,7 +97,8 @@ class _Upload:
         return kept.data if kept.seq == action.seq else b""
 
     def _quantize(self) -> bytes:
-        grid, codes = self._grid, []
+        grid = self._grid
+        codes = []
         for index, found in enumerate(grid.ranges):
             coded = encode_range(self._values[grid.bytes_of(index)], None, found, self._action.bits)
             with self._writing:
@@ -148,14 +154,17 @@ class Uploads:
         send: Callable[[UploadSent], None],
     ) -> None:
         self.pool = pool
-        self._buffers, self._grids, self._send = buffers, grids, send
+        self._buffers = buffers
+        self._grids = grids
+        self._send = send
         self._exact_grids = exact_grids
         self._codes: dict[int, _Code] = {}
         self._running: dict[tuple[int, int], _Upload] = {}
 
     async def upload(self, action: StartUpload) -> UploadEnded:
         """Send the shard's part of a fragment's upload buffer."""
-        key, grid = (action.fragment, action.seq), (self._exact_grids if action.exact else self._grids)[action.fragment]
+        key = (action.fragment, action.seq)
+        grid = (self._exact_grids if action.exact else self._grids)[action.fragment]
         upload = self._running[key] = _Upload(action, self.pool, self._buffers, grid, self._send, self._codes)
         with contextlib.suppress(_SettledError, WireError, asyncio.CancelledError):
             await upload.task

@@ -85,7 +85,8 @@ def _parameters(kind: type[Any], usual: Mapping[str, Any]) -> list[click.Paramet
 
 def _parameter(field: Field[Any], hint: Any, usual: Any) -> click.Parameter:
     """Return the parameter for a field whose type is T, `T | None` or `tuple[T, ...]`."""
-    about, repeated = field.metadata, get_origin(hint) is tuple
+    about = field.metadata
+    repeated = get_origin(hint) is tuple
     kinds = get_args(hint) or (hint,)
     is_store = BucketPath in kinds or kinds[0] == Location
     item = Path if is_store else kinds[0]
@@ -93,7 +94,8 @@ def _parameter(field: Field[Any], hint: Any, usual: Any) -> click.Parameter:
     path = Store() if is_store else LocalPath(path_type=item, readable=False)
     if about.get("positional"):
         return click.Argument([field.name], type=path, nargs=-1 if repeated else 1, help=about["help"], **given)
-    text, shown = about.get("help", ""), usual if field.default is None else field.default
+    text = about.get("help", "")
+    shown = usual if field.default is None else field.default
     if shown and shown is not MISSING:
         text += f" Default: {', '.join(map(str, shown)) if repeated else shown}."
     return (AdvancedOption if about.get("advanced") else click.Option)(

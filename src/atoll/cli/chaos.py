@@ -43,12 +43,15 @@ class Chaos:
 @command(Chaos)
 def main(options: Chaos) -> int:
     """Inject faults until the time is over, then print the results."""
-    per_hour, last_s = rate_of(options.rate), interval_s("last", options.last)
+    per_hour = rate_of(options.rate)
+    last_s = interval_s("last", options.last)
     launcher = registered(options.run).get(LAUNCHER)
     follower = Follower(options.run, view := RunView(live=True))
     if launcher is None or not launcher.alive:
         raise RunError(f"run {options.run} has no `atoll run` on this machine that would restart what fails; start it")
-    faults, begun_s, count = Faults(local_folder(options.run)), time.monotonic(), 0
+    faults = Faults(local_folder(options.run))
+    begun_s = time.monotonic()
+    count = 0
     print(f"{per_hour:g} faults an hour for {options.last}; Ctrl-C ends them, and the run goes on", flush=True)
     try:
         while time.monotonic() < begun_s + last_s and view.phase != "over" and launcher.alive:

@@ -102,7 +102,8 @@ def machine_checks(*, thorough: bool = False) -> Iterator[Check]:
         yield Check("install", "neither PyTorch nor JAX is installed, so this machine can be a syncer, but no learner")
     with ThreadPoolExecutor() as pool:
         yield from pool.map(partial(_framework, thorough=thorough), installed)
-    cores, threads = usable_cores(), os.environ.get(THREADS, "")
+    cores = usable_cores()
+    threads = os.environ.get(THREADS, "")
     if threads.isdecimal() and int(threads) > cores:
         yield Check("cores", f"{THREADS}={threads}, but this job may use only {cores}; set it to {cores}", ok=False)
     else:
@@ -200,7 +201,8 @@ def _link(reader: NetworkReader, observed: Observed) -> Iterator[Check]:
     if not observed.tensors:
         yield Check("link", f"{text}. Whether that is enough is known once learners train")
         return
-    config, layout = RunConfig.from_dict(dict(observed.settings)), layout_of(observed)
+    config = RunConfig.from_dict(dict(observed.settings))
+    layout = layout_of(observed)
     yield _memory(plan_of(layout, config).total_bytes)
     if not observed.slot_interval_ns:
         yield Check("link", f"{text}. Whether that is enough is known once learners train")
@@ -215,7 +217,8 @@ def judge_link(text: str, link: LinkSpeed, fit: LinkFit, round_ns: int) -> Check
     if shortest_ns > round_ns:
         need = f"an interval {shortest_ns / round_ns:.1f} times as long as the current one"
         return Check("link", f"{text}. The {limit} needs {need}; expect missed merges or a longer interval", ok=False)
-    up, down = fit.upload_bits(link, round_ns), fit.update_bits(link, round_ns)
+    up = fit.upload_bits(link, round_ns)
+    down = fit.update_bits(link, round_ns)
     bits = "" if up == down == PLAIN else f" (bits per parameter: {up} up, {down} down)"
     return Check("link", f"{text}, enough for this run{bits}")
 

@@ -134,7 +134,8 @@ class NetworkSource:
 
     def next(self, saved_id: ModelId | None, wait_s: float) -> Reading:
         """Return the next model, see Source. Retries for GONE_S if the syncer has become unreachable."""
-        deadline, warned = time.monotonic() + wait_s + GONE_S, False
+        deadline = time.monotonic() + wait_s + GONE_S
+        warned = False
         while True:
             try:
                 model, over = self._reader.read(wait_s, lambda run, versions: saved_id == (run, json.dumps(versions)))
@@ -260,7 +261,8 @@ class Follower:
             over = broken_off = False
             try:
                 reading = self._source.next(self._saved_id, wait_s)
-                over, broken_off = reading.over, reading.broken_off
+                over = reading.over
+                broken_off = reading.broken_off
                 self._save_newer(reading, quiet=every_s is not None)
                 wait_s = every_s or 0.0
                 notice.clear()

@@ -40,7 +40,8 @@ def main(options: Reclaim) -> int:
     report_at_s = time.monotonic() + REPORT_AFTER_S
     while processes := borrowing_processes():
         if time.monotonic() >= report_at_s:
-            report_at_s, pids = math.inf, " ".join(str(process.pid) for process in processes)
+            report_at_s = math.inf
+            pids = " ".join(str(process.pid) for process in processes)
             print(f"still waiting; if `atoll run` is suspended, resume it, or run: kill {pids}", flush=True)
         time.sleep(POLL_S)
     print("this machine is yours; `atoll reclaim --undo` lends it again")

@@ -48,7 +48,8 @@ class Rollback:
 def main(options: Rollback) -> int:
     """Return 0 once the list is printed or the rollback is stored."""
     run = options.run
-    opened, found = resumed_run(run), checkpoints_of(run)
+    opened = resumed_run(run)
+    found = checkpoints_of(run)
     if opened is None or not found:
         raise RunError(f"the run in {run} has no checkpoint, because no learner has brought its first model")
     if options.lr_scale is not None:

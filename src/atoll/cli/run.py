@@ -55,7 +55,8 @@ from atoll.syncer.options import new_run_id
 from atoll.syncer.persistence.takeover import OFFERED, ended_term, wait_for_last_syncer
 from atoll.syncer.serving.credentials import local_host, write_ticket
 
-SHUTDOWN_TIMEOUT_S, PAUSE_TIMEOUT_S = 8.0, 60.0
+SHUTDOWN_TIMEOUT_S = 8.0
+PAUSE_TIMEOUT_S = 60.0
 PYTHON = re.compile(r"python[0-9.]*")
 NOT_IN_A_NAME = re.compile(r"[^A-Za-z0-9._-]+")
 
@@ -210,7 +211,8 @@ def default_run_dir(command: Sequence[str]) -> Path:
     """Return runs/<UTC time>-<script>, with a number if that exists."""
     script = next((Path(word).stem for word in command if word.endswith(".py")), Path(command[0]).name)
     base = Path("runs") / f"{time.strftime('%Y%m%d-%H%M%S', time.gmtime())}-{NOT_IN_A_NAME.sub('-', script)}"
-    path, number = base, 1
+    path = base
+    number = 1
     while path.exists():
         number += 1
         path = base.with_name(f"{base.name}-{number}")
@@ -236,7 +238,8 @@ def join_run(options: Run, learners: int, run_dir: Location, command: Sequence[s
         read_ticket(source)  # the script would find damage only after it has loaded its model
     name = os.environ.get("ATOLL_NAME") or hold_default_name()
     names = [name] if learners == 1 else [f"{name}.{i + 1}" for i in range(learners)]
-    environ, console = dict(os.environ), Console(quiet=options.quiet)
+    environ = dict(os.environ)
+    console = Console(quiet=options.quiet)
     own = options.script_variables() | (borrowed_environment(options.pause_timeout_s) if options.when_idle else {})
     scripts = Processes(run_dir=run_dir, environ=environ).scripts(command, names, options.pause_timeout_s, own)
     run = LocalRun(run_dir=run_dir, scripts=scripts, **options.time_limits(), show=console.show)
@@ -262,7 +265,9 @@ def start_run(options: Run, learners: int, run_dir: Location, command: Sequence[
     evaluation = evaluation_of(options.eval)
     if options.track:
         check_tracker("track", options.track)
-    existed, run_id, tape = run_dir.exists(), owner_of(run_dir), run_dir / TAPE_FOLDER
+    existed = run_dir.exists()
+    run_id = owner_of(run_dir)
+    tape = run_dir / TAPE_FOLDER
     longer = None if run_id is None else greater_length(options, run_dir)
     if run_id is None:
         check_run_dir(run_dir)
@@ -276,7 +281,8 @@ def start_run(options: Run, learners: int, run_dir: Location, command: Sequence[
             f"pip install {options.track} && atoll track {run_dir} --to {options.track}"
         )
         options = replace(options, track=None)
-    console, claim = console_for(options), claim_run(run_dir)
+    console = console_for(options)
+    claim = claim_run(run_dir)
     created = False
     try:
         if run_id is not None:
@@ -303,7 +309,8 @@ def start_run(options: Run, learners: int, run_dir: Location, command: Sequence[
         for line in how_to_join(run_dir, ticket, joining, host, port):
             console.announce(line)
         # The address for others may not be reachable from the inside.
-        here, others = format_address(local_host(host), port), addresses_in(address)
+        here = format_address(local_host(host), port)
+        others = addresses_in(address)
         near = replace(ticket, address=",".join([here, *others[: ADDRESSES_MAX - 1]]) if len(others) > 1 else here)
         console.show(f"output of the learners: {local_folder(run_dir) / 'logs'}")
         if not known:

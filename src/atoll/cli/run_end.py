@@ -64,7 +64,8 @@ def closing_lines(run_dir: Location, summary: Mapping[str, Any], view: RunView) 
     loss = summary["train_loss"]
     problems = [*evaluation_rise(view, str(run_dir)), *other_data(view), *view.wasted]
     problems += [each.text for each in bottlenecks(view)]
-    model, best = final_model_of(run_dir), find_model(run_dir / "model" / BEST_FILE)
+    model = final_model_of(run_dir)
+    best = find_model(run_dir / "model" / BEST_FILE)
     return [
         "",
         f"run        {run_dir}: {_state(summary, view)} after {summary['wall_s']:.0f} s",
@@ -87,7 +88,8 @@ def _state(summary: Mapping[str, Any], view: RunView) -> str:
 
 def _shares(summary: Mapping[str, Any]) -> str:
     """Describe the outcomes of the computed tokens, where they are worth reporting."""
-    tokens, refused = summary["tokens"], summary["contributions"]["refused"]
+    tokens = summary["tokens"]
+    refused = summary["contributions"]["refused"]
     found = [
         f"{100 * tokens[name] / tokens['computed']:.1f}% {UNMERGED if name == 'pending' else name}"
         for name in ("merged", "overwritten", "lost", "pending")

@@ -46,7 +46,9 @@ class Set:
 @command(Set)
 def main(options: Set) -> int:
     """Return 0 once the change is in effect."""
-    run, tape, changes = options.run, options.run / TAPE_FOLDER, changes_of(options.changes)
+    run = options.run
+    tape = options.run / TAPE_FOLDER
+    changes = changes_of(options.changes)
     opened = resumed_run(run)
     if opened is None:
         raise RunError(

@@ -80,7 +80,8 @@ def main(options: SyncerCommand) -> int:
     """Return 0 when the run is over, and 128 plus the signal's number if one paused it."""
     if options.min_ready is not None and options.min_ready < 1:
         raise ConfigError(f"min_ready={options.min_ready} must be at least 1")
-    run, begun = options.run, owner_of(options.run) is not None
+    run = options.run
+    begun = owner_of(options.run) is not None
     if begun:
         check_settings(options)
         if not options.standby:
@@ -93,7 +94,8 @@ def main(options: SyncerCommand) -> int:
         return serve_as_standby(options, longer)
     if begun and is_over(run) and longer is None:
         return report_over(run)
-    term, console = wait_for_last_syncer(run, warn) if begun else None, console_for(options)
+    term = wait_for_last_syncer(run, warn) if begun else None
+    console = console_for(options)
     if longer is not None:
         term = extend_run(run, longer, console)
     return serve_term(options, console, term, serve_metrics(options, console))
@@ -101,14 +103,16 @@ def main(options: SyncerCommand) -> int:
 
 def serve_as_standby(options: SyncerCommand, longer: Length | None) -> int:
     """Take the run over whenever its syncer fails, until it is over or this syncer pauses it."""
-    run, console = options.run, console_for(options)
+    run = options.run
+    console = console_for(options)
     if longer is not None:
         raise ConfigError(f"a standby cannot extend the run to {longer}; omit the length, and use `atoll set {run}`")
     if (last := read_listening(run)) is not None and last.address is None and not is_loopback(last.host):
         warn("learners that join with a ticket cannot find a standby; restart the run with --address SYNCER,STANDBY")
     if owner_of(run) is not None and (opened := resumed_run(run)) is not None:
         check_memory(opened.config, opened.layout)  # at the takeover, it would be too late to find another machine
-    set_ready, watch = serve_metrics(options, console), TermWatch(run)
+    set_ready = serve_metrics(options, console)
+    watch = TermWatch(run)
     while (term := stand_by(run, partial(is_over, run), console.announce, watch)) is not None:
         try:
             return report_over(run) if is_over(run) else serve_term(options, console, term, set_ready)
@@ -190,7 +194,8 @@ def greater_length(options: RunOptions, run: Location) -> Length | None:
 
     The initial length changes nothing, so that the command that started a run always continues it.
     """
-    opened, given = resumed_run(run), options.length()
+    opened = resumed_run(run)
+    given = options.length()
     if opened is None or not any(given):
         return None
     length = opened.config.with_length(given).length
@@ -318,7 +323,8 @@ def given_address(options: RunOptions, run: Location) -> str | None:
 def access_of(options: RunOptions, run: Location, host: str, port: int) -> tuple[Credentials, str]:
     """Return the credentials and the address in the run's ticket. Raises ConfigError if they cannot work together."""
     given = given_address(options, run)
-    address, credentials = reachable_address(host, port, given), credentials_of(run)
+    address = reachable_address(host, port, given)
+    credentials = credentials_of(run)
     last = read_listening(run)
     if (
         last is not None

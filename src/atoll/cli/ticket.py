@@ -76,7 +76,9 @@ def tickets_of(run: Location) -> dict[str, SiteTicket]:
 @command(Add)
 def add(options: Add) -> int:
     """Print only the ticket to stdout, so that scripts can capture it."""
-    run, site, tickets = options.run, options.site, tickets_of(options.run)
+    run = options.run
+    site = options.site
+    tickets = tickets_of(options.run)
     if not re.fullmatch(SITE_PATTERN, site) or site == OWNER:
         raise ConfigError(f"site={site[:40]!r} must be {SITE_RULE}, and not {OWNER!r}")
     expires_s = 0.0 if options.expires is None else time.time() + interval_s("expires", options.expires)
@@ -110,7 +112,9 @@ def show(options: List) -> int:
 @command(Revoke)
 def revoke(options: Revoke) -> int:
     """Mark a site's ticket as revoked, or replace the owner's."""
-    run, site, tickets = options.run, options.site, tickets_of(options.run)
+    run = options.run
+    site = options.site
+    tickets = tickets_of(options.run)
     if site == OWNER:
         replace_first_ticket(run, key=options.key)
         for ticket in tickets.values() if options.key else ():  # they trust the old key

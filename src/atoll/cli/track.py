@@ -46,7 +46,8 @@ def main(options: Track) -> int:
     """
     check_tracker("to", options.to)
     yield_to_training()
-    follower, stop = Follower(options.run), threading.Event()
+    follower = Follower(options.run)
+    stop = threading.Event()
     local_folder(options.run).mkdir(parents=True, exist_ok=True)
     before = signal.signal(signal.SIGTERM, lambda number, frame: stop.set())
     try:
@@ -61,7 +62,8 @@ def main(options: Track) -> int:
 
 def follow(run_dir: Location, follower: Follower, tracker: Tracker, stop: threading.Event) -> None:
     """Send the metrics of a run until it and all its processes on this machine have ended, or until `stop` is set."""
-    figures, ended = Figures(tracker), False
+    figures = Figures(tracker)
+    ended = False
     notice = WaitNotice(warn)
     while not ended:
         ended = stop.is_set()  # this check comes before the read, so that nothing is missed
@@ -115,7 +117,8 @@ class Figures:
 
     def send(self, *, last: bool = False) -> None:
         """Send the metrics of the run, and of each learner that has trained since the last call."""
-        now, slots = status(self.view), self.view.settled_slots + last
+        now = status(self.view)
+        slots = self.view.settled_slots + last
         for learner in now.learners:
             curve = self.view.history.curves[learner.name]
             steps, tokens, loss_sum = self._sent.get(learner.name, (0, 0, 0.0))

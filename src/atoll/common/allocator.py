@@ -10,7 +10,9 @@ from __future__ import annotations
 import contextlib
 import ctypes
 
-M_TRIM_THRESHOLD, M_MMAP_THRESHOLD, M_ARENA_MAX = -1, -3, -8
+M_TRIM_THRESHOLD = -1
+M_MMAP_THRESHOLD = -3
+M_ARENA_MAX = -8
 """Options of mallopt(3)."""
 MESSAGE_BYTES_MAX = 4 * 2**20
 KEPT_BYTES_MAX = 16 * 2**20

@@ -234,7 +234,8 @@ def remove_asides(directory: Path, *, age_s: float = ASIDE_AGE_S) -> int:
 
     Files modified within `age_s` may still have a writer and are kept.
     """
-    removed, limit_s = 0, time.time() - age_s
+    removed = 0
+    limit_s = time.time() - age_s
     with contextlib.suppress(OSError), os.scandir(directory) as entries:
         for entry in entries:
             leftover = ASIDE.fullmatch(entry.name) and entry.is_file(follow_symlinks=False)

@@ -258,8 +258,10 @@ class _Reader(io.RawIOBase):
     """Reads the pieces of a file, several at once if they are small."""
 
     def __init__(self, path: BucketPath) -> None:
-        self._path, self._pieces = path, path._pieces()
-        self._offset, self._fetched = 0, memoryview(b"")
+        self._path = path
+        self._pieces = path._pieces()
+        self._offset = 0
+        self._fetched = memoryview(b"")
 
     def readable(self) -> bool:
         return True
@@ -270,7 +272,8 @@ class _Reader(io.RawIOBase):
     def seek(self, offset: int, whence: int = os.SEEK_SET) -> int:
         assert whence != os.SEEK_END
         if (wanted := offset + self._offset * (whence == os.SEEK_CUR)) != self._offset:
-            self._offset, self._fetched = wanted, memoryview(b"")
+            self._offset = wanted
+            self._fetched = memoryview(b"")
         return self._offset
 
     def readinto(self, buffer: Any) -> int:
@@ -281,7 +284,8 @@ class _Reader(io.RawIOBase):
                 self._pieces = self._path._pieces()
                 self._fetched = self._fetch()
         count = min(len(buffer), len(self._fetched))
-        buffer[:count], self._fetched = self._fetched[:count], self._fetched[count:]
+        buffer[:count] = self._fetched[:count]
+        self._fetched = self._fetched[count:]
         self._offset += count
         return count
 
@@ -291,7 +295,9 @@ class _Reader(io.RawIOBase):
             data = self._path._read(only, 0, PIECE_BYTES)
             self._pieces = [only._replace(stop=len(data))]
             return data
-        spans, at, limit = list[tuple[_Piece, int, int]](), self._offset, self._offset + PIECE_BYTES
+        spans = list[tuple[_Piece, int, int]]()
+        at = self._offset
+        limit = self._offset + PIECE_BYTES
         for piece in sorted(self._pieces, key=lambda each: (each.start, -each.stop)):
             if piece.start <= at < min(piece.stop, limit) and len(spans) < REQUESTS_AT_ONCE:
                 spans.append((piece, at, min(piece.stop, limit)))

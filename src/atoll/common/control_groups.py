@@ -18,9 +18,11 @@ def groups_of(controller: str, proc: Path = PROC, cgroups: Path = CGROUPS) -> It
         number, _, rest = line.partition(":")
         controllers, _, path = rest.partition(":")
         if number == "0" and not controllers:
-            version, root = 2, cgroups
+            version = 2
+            root = cgroups
         elif controller in controllers.split(","):
-            version, root = 1, cgroups / controller
+            version = 1
+            root = cgroups / controller
         else:
             continue
         folder = root / path.lstrip("/")

@@ -10,7 +10,8 @@ from pathlib import Path
 
 from atoll.common.control_groups import CGROUPS, PROC, groups_of, lines_of
 
-SAMPLE_NS, STARVED_NS = 100_000_000, 5_000_000_000
+SAMPLE_NS = 100_000_000
+STARVED_NS = 5_000_000_000
 STARVED_SHARE = 0.02
 """Share of a sample that a thread has waited for a core if it is starved. It then counts as such for STARVED_NS."""
 
@@ -37,7 +38,8 @@ class Starvation:
             waited_ns = sum(int(line.split()[1]) for line in lines_of(PROC / "thread-self/schedstat"))
             if waited_ns - self._waited_ns > STARVED_SHARE * span_ns:
                 self._until_ns = now_ns + STARVED_NS
-            self._sampled_ns, self._waited_ns = now_ns, waited_ns
+            self._sampled_ns = now_ns
+            self._waited_ns = waited_ns
         return now_ns < self._until_ns
 
 

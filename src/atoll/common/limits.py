@@ -11,10 +11,12 @@ from typing import Annotated, TypeVar
 from msgspec import Meta
 
 T = TypeVar("T")
-NAME_PATTERN, NAME_RULE = r"[A-Za-z0-9._-]{1,64}", "1 to 64 letters, digits, '.', '_' or '-'"
+NAME_PATTERN = r"[A-Za-z0-9._-]{1,64}"
+NAME_RULE = "1 to 64 letters, digits, '.', '_' or '-'"
 SITE_PATTERN = r"[a-z0-9][a-z0-9._-]{0,31}"
 SITE_RULE = "1 to 32 lowercase letters, digits, '.', '_' or '-' (first a letter or digit)"
-METRIC_PATTERN, METRIC_RULE = r"[A-Za-z0-9._/-]{1,64}", "1 to 64 letters, digits, '.', '_', '/' or '-'"
+METRIC_PATTERN = r"[A-Za-z0-9._/-]{1,64}"
+METRIC_RULE = "1 to 64 letters, digits, '.', '_', '/' or '-'"
 COUNT_MAX = 2**53
 """Largest number of tokens or steps: above it, floats are not exact. No run gets there."""
 FRAGMENTS_MAX = 100_000

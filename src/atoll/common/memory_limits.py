@@ -56,7 +56,8 @@ def _of_groups(proc: Path, cgroups: Path) -> Iterator[FreeSpace]:
 def _of_group(group: Path, limit: str, usage: str, cache: tuple[str, ...]) -> Iterator[FreeSpace]:
     """Yield one group's limit. Cached files, such as a model that was just loaded, count as free memory."""
     with contextlib.suppress(ValueError, IndexError):  # "max" means no limit; the file may also be missing
-        limit_bytes, used_bytes = int(lines_of(group / limit)[0]), int(lines_of(group / usage)[0])
+        limit_bytes = int(lines_of(group / limit)[0])
+        used_bytes = int(lines_of(group / usage)[0])
         idle = [int(line.split()[1]) for line in lines_of(group / "memory.stat") if line.startswith(cache)]
         yield FreeSpace(max(0, limit_bytes - used_bytes + sum(idle)), f"the memory limit of this job ({limit})")
 

@@ -7,7 +7,9 @@ from pathlib import Path
 
 ATTACH = "ATOLL_ATTACH"
 """Environment variable with the stage in which a Trainer joins, counted from 1. `atoll.join` removes it."""
-PRIVATE_DATA, DATA_WEIGHT, GPU_BUFFER_LIMIT = "ATOLL_PRIVATE_DATA", "ATOLL_DATA_WEIGHT", "ATOLL_GPU_BUFFER_LIMIT"
+PRIVATE_DATA = "ATOLL_PRIVATE_DATA"
+DATA_WEIGHT = "ATOLL_DATA_WEIGHT"
+GPU_BUFFER_LIMIT = "ATOLL_GPU_BUFFER_LIMIT"
 """Environment variables with the options of these names."""
 OWN_GPUS = "ATOLL_OWN_GPUS"
 """Environment variable with this learner's share of the GPUs, such as "CUDA_VISIBLE_DEVICES=2,3"."""

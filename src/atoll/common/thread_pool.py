@@ -38,7 +38,8 @@ class ThreadPool:
     """A fixed number of threads. Results keep the order of their items, so the thread count never changes a merge."""
 
     def __init__(self, threads: int) -> None:
-        self.threads, self._running_max = threads, threads + 1
+        self.threads = threads
+        self._running_max = threads + 1
         self._threads = ThreadPoolExecutor(threads, thread_name_prefix="atoll-range")
 
     def map(self, work: Callable[[Item], Result], items: Sequence[Item]) -> list[Result]:

@@ -40,7 +40,8 @@ def quantity(value: Any, kind: str, name: str, *, zero: bool = False) -> float:
     found = NUMBER.fullmatch(value if isinstance(value, str) else repr(value))
     if found is None:
         raise ConfigError(f"{name}={shown(value)} must be a number with a unit, like {EXAMPLES[kind]!r}")
-    number, unit = float(found[1].replace("_", "").replace(",", "")), found[2]
+    number = float(found[1].replace("_", "").replace(",", ""))
+    unit = found[2]
     factor = UNITS[kind].get(unit)
     if factor is None and not (number == 0 and not unit):
         raise ConfigError(f"{name}={shown(value)}: {_remedy(found[1], unit, kind)}")

@@ -56,7 +56,8 @@ def run_epochs(accelerator: Any, args: Any = None, *, loader: Any = None, **argu
     loader = next(iter(accelerator._dataloaders), None) if loader is None else loader
     if not models or not accelerator._optimizers or loader is None:
         raise ConfigError("run_epochs needs a model, an optimizer and a loader; pass them to accelerator.prepare first")
-    model, limit = nn.ModuleList(models) if models[1:] else models[0], getattr(args, "max_train_steps", None)
+    model = nn.ModuleList(models) if models[1:] else models[0]
+    limit = getattr(args, "max_train_steps", None)
     options = {"loss_scaling": accelerator.scaler is not None, "exchange_frozen": may_thaw(model, ())}
     program = Program(length={"steps": limit} if limit else {}, tokenizer=tokenizer_in(loader), options=options)
     arguments["name"] = learner_name(arguments.get("name"))
@@ -92,7 +93,9 @@ class Loop(contextlib.ExitStack):
 
     def __init__(self, accelerator: Any, learner: Any, loader: Any) -> None:
         super().__init__()
-        self._accelerator, self._learner, self._loader = accelerator, learner, copy_with(loader)
+        self._accelerator = accelerator
+        self._learner = learner
+        self._loader = copy_with(loader)
         self._size: Any = None
         self._loss: Any = None
         self._has_trained = False
@@ -115,7 +118,8 @@ class Loop(contextlib.ExitStack):
                 "the script trains on a loader that Atoll does not divide; pass it as run_epochs(..., loader=...), "
                 "loop over it in each epoch, and skip batches only with accelerator.skip_first_batches"
             )
-        self._loss, self._has_trained = loss.detach(), True
+        self._loss = loss.detach()
+        self._has_trained = True
         backward(loss, **kwargs)
 
     def end_epoch(self) -> None:
@@ -128,7 +132,10 @@ class Loop(contextlib.ExitStack):
 
     def _report(self) -> None:
         """Report the last batch, if the script has trained on it."""
-        size, loss, self._size, self._loss = self._size, self._loss, None, None
+        size = self._size
+        loss = self._loss
+        self._size = None
+        self._loss = None
         if loss is not None:
             skipped = self._accelerator.sync_gradients and self._accelerator.optimizer_step_was_skipped
             with blaming(getattr(self._accelerator, "atoll_resumed", None), lambda: self._learner):
@@ -145,4 +152,5 @@ def _load_state(accelerator: Any, input_dir: Any = None, *args: Any, **kwargs: A
             _load_any_state(accelerator, input_dir, *args, **kwargs)
 
 
-_load_any_state, Accelerator.load_state = Accelerator.load_state, _load_state
+_load_any_state = Accelerator.load_state
+Accelerator.load_state = _load_state

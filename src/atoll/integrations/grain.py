@@ -11,7 +11,8 @@ import numpy as np
 
 from atoll.learner.data.sources import IndexedSource, Slice
 
-FILE_ROWS, ROW_FILES_MAX = 2**14, 4096
+FILE_ROWS = 2**14
+ROW_FILES_MAX = 4096
 """A source with random access counts as files of this many rows, or of more if there would be too many."""
 
 
@@ -26,7 +27,10 @@ class RowFiles(IndexedSource):
     """
 
     def __init__(self, rows: Any, options: Any, checksum: Callable[[Any], int], *, is_mixed: bool) -> None:
-        self._rows, self._options, self._checksum, self.is_mixed = rows, options, checksum, is_mixed
+        self._rows = rows
+        self._options = options
+        self._checksum = checksum
+        self.is_mixed = is_mixed
         count = min(math.ceil(len(rows) / FILE_ROWS), ROW_FILES_MAX)
         self.labels = [f"{index} of {len(rows)} rows" for index in range(count)]
 

@@ -80,7 +80,8 @@ class AtollCallback(*_callback_classes()):  # type: ignore[misc]
         """Number of this call of `fit` if it comes before the one that joins, and otherwise 0."""
         self._first_epoch = 0
         self._resumed_run: str | None = None
-        self._patches, self._loaders = contextlib.ExitStack(), contextlib.ExitStack()
+        self._patches = contextlib.ExitStack()
+        self._loaders = contextlib.ExitStack()
         """Undo stacks: `_patches` restores the whole Trainer, and `_loaders` only its loaders."""
         self._is_attached = False
         """Whether `atoll run` has added this callback."""
@@ -210,7 +211,8 @@ class AtollCallback(*_callback_classes()):  # type: ignore[misc]
 
     def _epoch(self) -> int:
         """Return the run's epoch. The last one lasts until the run is over."""
-        passes, length = self.learner.passes + ROUNDING, self.learner.length.epochs
+        passes = self.learner.passes + ROUNDING
+        length = self.learner.length.epochs
         return int(self._first_epoch + min(passes, length - ROUNDING if length else passes) / self._epoch_passes)
 
     def _share_data(self, trainer: Any) -> None:
@@ -250,7 +252,9 @@ class AtollCallback(*_callback_classes()):  # type: ignore[misc]
         elif self._epochs_after and trainer.current_epoch + 1 == self._max_epochs:
             trainer.fit_loop.max_epochs += self._epochs_after
         else:
-            trainer.should_stop, trainer.fit_loop.min_epochs, trainer.fit_loop.epoch_loop.min_steps = True, 0, None
+            trainer.should_stop = True
+            trainer.fit_loop.min_epochs = 0
+            trainer.fit_loop.epoch_loop.min_steps = None
 
     def on_train_end(self, trainer: Any, module: Any) -> None:
         """Leave the run, if another callback ended training early, and give the Trainer its own loader back."""
@@ -388,7 +392,8 @@ def _postpone_limits(trainer: Any, epochs: int) -> None:
 
 def _validates(trainer: Any, check: Callable[[Any], bool], fetcher: Any) -> bool:
     """Return whether to validate after this batch: at the end of the run's epoch, and at `val_check_interval`."""
-    loop, interval = trainer.fit_loop.epoch_loop, trainer.val_check_interval
+    loop = trainer.fit_loop.epoch_loop
+    interval = trainer.val_check_interval
     if loop.batch_progress.is_last_batch and trainer.check_val_every_n_epoch is not None:
         return bool(loop._should_check_val_epoch())
     return not (isinstance(interval, float) and interval == 1) and check(fetcher)

@@ -32,7 +32,8 @@ class WandbTracker:
             setup(Settings(silent=True, console="off", x_disable_stats=True))  # a silent wandb never asks for a key
         except ValueError as error:
             raise RunError(f"wandb refuses its settings, which may come from WANDB_ variables: {error}") from error
-        self._run_dir, self._run_id = run_dir, run_id
+        self._run_dir = run_dir
+        self._run_id = run_id
         self._mode: str | None = None
         self._runs: dict[str, tuple[Any, int]] = {}
         """Runs by name, each with its first step that the server lacks."""
@@ -77,7 +78,8 @@ class TensorBoardTracker:
             from tensorboard.summary.writer.event_file_writer import EventFileWriter
         except ImportError as error:
             raise RunError("atoll track --to tensorboard needs tensorboard: pip install tensorboard") from error
-        self._folder, self._writer = run_dir / "tensorboard", EventFileWriter
+        self._folder = run_dir / "tensorboard"
+        self._writer = EventFileWriter
         self._writers: dict[str, Any] = {}
         print(f"show the figures with: tensorboard --logdir {self._folder}", flush=True)
 
@@ -90,7 +92,8 @@ class TensorBoardTracker:
             # This event purges older ones.
             self._writers[name].add_event(Event(step=0, session_log={"status": "START"}))
         steps = {"evaluated_loss": int(figures.get("evaluated_slot", slots))}  # a result may arrive hours later
-        writer, points = self._writers[name], [(key, value, steps.get(key, slots)) for key, value in figures.items()]
+        writer = self._writers[name]
+        points = [(key, value, steps.get(key, slots)) for key, value in figures.items()]
         if "loss" in figures:
             points += [(f"loss_over_{axis}", figures["loss"], int(figures[axis])) for axis in ("steps", "tokens")]
         for tag, value, step in points:

@@ -133,7 +133,8 @@ def blaming(checkpoint: Any, learner: Callable[[], Any] = lambda: None) -> Itera
 
 def has_failed(checkpoint: Any) -> bool:
     """Return whether a failure was marked since this checkpoint was written."""
-    files, mark = (Path(checkpoint), *Path(checkpoint).glob("*")), _failure_mark(checkpoint)
+    files = (Path(checkpoint), *Path(checkpoint).glob("*"))
+    mark = _failure_mark(checkpoint)
     return mark.exists() and all(each.stat().st_mtime_ns <= mark.stat().st_mtime_ns for each in files if each.exists())
 
 
@@ -175,7 +176,9 @@ class RunBatches:
     """Iterates over `learner.batches(loader)`, epoch after epoch, until the run is over."""
 
     def __init__(self, learner: Any, loader: Any, accumulation: int) -> None:
-        self._learner, self.loader, self._accumulation = learner, loader, accumulation
+        self._learner = learner
+        self.loader = loader
+        self._accumulation = accumulation
         self._batches = self._draw()
 
     def __getattr__(self, name: str) -> Any:

@@ -99,7 +99,8 @@ class AtollCallback(TrainerCallback):  # type: ignore[misc]
 
     def _take_over(self, trainer: Any) -> None:
         """Give the learner its own folder, and wrap the parts of the Trainer that have no callback event."""
-        self._trainer, args = trainer, trainer.args
+        self._trainer = trainer
+        args = trainer.args
         self._name = learner_name(self._arguments.get("name"))
         _separate_outputs(trainer, self._name)
         args.ignore_data_skip = True  # the run stores the position in the data
@@ -130,7 +131,8 @@ class AtollCallback(TrainerCallback):  # type: ignore[misc]
 
     def _train(self, train: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         """Resume only a checkpoint of this run, if there is one. Leave the run after an error."""
-        self._resumed, self._accumulation = None, self._trainer.args.gradient_accumulation_steps
+        self._resumed = None
+        self._accumulation = self._trainer.args.gradient_accumulation_steps
         if args and args[0] is not False:
             self._resumed = resumable(self._checkpoint(args[0]))
             args = (self._resumed, *args[1:])
@@ -151,7 +153,8 @@ class AtollCallback(TrainerCallback):  # type: ignore[misc]
 
         That includes None: the script may have searched a path that Atoll could not point to the learner's folder.
         """
-        folder, run = Path(self._trainer.args.output_dir), expected_run(self._arguments)
+        folder = Path(self._trainer.args.output_dir)
+        run = expected_run(self._arguments)
         is_path = wanted and wanted is not True
         if is_path and (_run_of(wanted) == run or Path(wanted).resolve().parent != folder.resolve()):
             check_checkpoint(wanted, _run_of(wanted), run)
@@ -197,7 +200,8 @@ class AtollCallback(TrainerCallback):  # type: ignore[misc]
             return
         epoch_steps = math.ceil(batch_count(loader := objects["train_dataloader"]) / self._accumulation)
         learner = self._join(args, objects["model"], objects["optimizer"], epoch_steps)
-        self._batches, self._unreported = RunBatches(learner, loader, args.gradient_accumulation_steps), []
+        self._batches = RunBatches(learner, loader, args.gradient_accumulation_steps)
+        self._unreported = []
         self._steps = learner.length.steps or math.ceil(learner.length.epochs * epoch_steps) or state.max_steps
         self._follow_schedule(script_steps=state.max_steps)
         state.num_train_epochs = math.ceil(self._steps / (epoch_steps or self._steps))
@@ -266,7 +270,8 @@ class AtollCallback(TrainerCallback):  # type: ignore[misc]
         loss = self._trainer.accelerator.reduce(sum(losses), "mean")
         skipped = getattr(objects["optimizer"], "step_was_skipped", False)
         self._over = not self.learner.step(sum(sizes), loss, skipped, metrics=self._metrics)
-        self._unreported, self._metrics = [], {}
+        self._unreported = []
+        self._metrics = {}
         self._show_progress(state)
         if self.learner.length.epochs:
             self._keep_places(args, state, control)
@@ -278,7 +283,8 @@ class AtollCallback(TrainerCallback):  # type: ignore[misc]
 
     def _keep_places(self, args: TrainingArguments, state: TrainerState, control: TrainerControl) -> None:
         """Evaluate and save at the script's places in the data. The Trainer counts only this learner's steps."""
-        before, self._position = self._position, round(self._steps * self.learner.progress)
+        before = self._position
+        self._position = round(self._steps * self.learner.progress)
 
         def is_due(every: int, requested: bool, delay: float = 0) -> bool:
             by_a_callback = requested and state.global_step % every != 0
@@ -362,7 +368,8 @@ def attach(trainer: Any) -> None:
 
 def _separate_outputs(trainer: Any, name: str) -> None:
     """Give the learner its own folders, and its own runs in trackers."""
-    args, before = trainer.args, Path(trainer.args.output_dir)
+    args = trainer.args
+    before = Path(trainer.args.output_dir)
     separate_output_dir(args, name)
     args.run_name = args.run_name and own_name(args.run_name, name)
     Path(args.output_dir).mkdir(parents=True, exist_ok=True)

@@ -27,8 +27,14 @@ from atoll.errors import is_installed
 from atoll.learner.api import running_learners
 from atoll.learner.pytorch.gpu import streams
 
-VOCABULARY, WIDTH, BATCH, RATE = 64, 64, 32, 1e-2
-STEPS, FAULT_STEP, STEP_S, START_S = 48, 10, 0.05, 150.0
+VOCABULARY = 64
+WIDTH = 64
+BATCH = 32
+RATE = 1e-2
+STEPS = 48
+FAULT_STEP = 10
+STEP_S = 0.05
+START_S = 150.0
 EVALUATION_S = 15.0
 """Longer than the time limits for a learner that is offline."""
 ZERO3 = {
@@ -58,10 +64,14 @@ class Faults:
     """Causes the faults of a mode: an overflow in fp16, and in bf16 a kill and a slow evaluation."""
 
     def __init__(self, mode: str, model: Counter, folder: Path, learners: int) -> None:
-        self._mode, self._model, self._folder, self._learners = mode, model, folder, learners
+        self._mode = mode
+        self._model = model
+        self._folder = folder
+        self._learners = learners
         self._is_victim = mode == "bf16" and folder.name == "l2"
         self._was_killed = folder.exists()
-        self._has_evaluated, self._steps = False, 0
+        self._has_evaluated = False
+        self._steps = 0
         self.figures: dict[str, float] = {}
 
     def after_step(self) -> None:
@@ -107,14 +117,16 @@ def with_trainer(mode: str, model: Counter, device: torch.device, after_step: Ca
     rows = [{"inputs": number % VOCABULARY} for number in range(4096)]
     trainer = Trainer(model, arguments, train_dataset=rows, callbacks=[callback])
     if mode == "fp16" and trainer.accelerator.scaler is None:  # Accelerate scales the loss only on GPUs
-        trainer.accelerator.scaler, trainer.args.max_grad_norm = torch.amp.GradScaler(device.type), 0.0
+        trainer.accelerator.scaler = torch.amp.GradScaler(device.type)
+        trainer.args.max_grad_norm = 0.0
     trainer.train()
     trainer.save_model()
 
 
 def with_loop(mode: str, model: Counter, device: torch.device, after_step: Callable[[], None]) -> None:
     """Train in a plain loop."""
-    optimizer, is_fp16 = torch.optim.AdamW(model.to(device).parameters(), RATE), mode == "fp16"
+    optimizer = torch.optim.AdamW(model.to(device).parameters(), RATE)
+    is_fp16 = mode == "fp16"
     scaler = torch.amp.GradScaler(device.type, 256.0, enabled=is_fp16)
     forward = torch.compile(model, backend=_compiler(device)) if mode == "compiled" else model
     learner = atoll.join(model, optimizer, steps=STEPS, options=atoll.JoinOptions(loss_scaling=is_fp16))
@@ -137,7 +149,8 @@ def _compiler(device: torch.device) -> str:
 
 def main(mode: str, learners: int) -> None:
     device = torch.accelerator.current_accelerator(check_available=True) or torch.device("cpu")
-    model, folder = Counter(), Path("out", os.environ["ATOLL_NAME"])
+    model = Counter()
+    folder = Path("out", os.environ["ATOLL_NAME"])
     faults = Faults(mode, model, folder, learners)
     folder.mkdir(parents=True, exist_ok=True)
     has_trainer = is_installed("transformers") and is_installed("accelerate")

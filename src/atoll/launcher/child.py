@@ -85,7 +85,9 @@ class Child:
 
     def start(self) -> None:
         """Start the command with an empty stdin and its output in the log. Ctrl-C reaches only the launcher."""
-        self.restart_at_s, self.started_s, self.killed_for = None, time.monotonic(), ""
+        self.restart_at_s = None
+        self.started_s = time.monotonic()
+        self.killed_for = ""
         self.events.clear()
         with open_log(self.log) as log:
             self._log_from = log.tell()

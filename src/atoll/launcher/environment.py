@@ -20,7 +20,9 @@ from atoll.common.script_state import OWN_GPUS, own_folder
 HOOK = str(Path(__file__).parent.parent / "integrations" / "hook")
 OUTPUT_OPTIONS = ("--output_dir", "--output-dir")
 THREADS = "OMP_NUM_THREADS"
-CUDA, HIP, XPU = "CUDA_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES", "ZE_AFFINITY_MASK"
+CUDA = "CUDA_VISIBLE_DEVICES"
+HIP = "HIP_VISIBLE_DEVICES"
+XPU = "ZE_AFFINITY_MASK"
 NO_PREALLOCATION = {"XLA_PYTHON_CLIENT_PREALLOCATE": "false"}
 """Otherwise JAX takes most of a GPU's memory at its start."""
 DRIVERS = ("nvidiactl", "kfd", "dri", "dxg")
@@ -80,7 +82,8 @@ def share_of(gpus: list[str], learner: int, learners: int) -> list[str]:
 
 def learner_environment(environ: Mapping[str, str], learner: int, learners: int) -> dict[str, str]:
     """Return the environment of one learner's script. A thread count that the user has set stays."""
-    gpus, share = gpus_of(environ), {}
+    gpus = gpus_of(environ)
+    share = {}
     defaults = {THREADS: str(max(1, usable_cores() // max(learners, len(gpus.names))))}  # each GPU may get a rank
     if learners > 1 and gpus.names:
         share = selecting(environ, share_of(gpus.names, learner, learners))

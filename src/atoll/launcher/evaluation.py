@@ -157,7 +157,8 @@ def evaluate_checkpoint(
     run: Location, reader: MergedReader, checkpoint: Checkpoint, evaluator: Evaluator, *, final: bool
 ) -> None:
     """Evaluate a checkpoint, and record the result. If it is the best so far, keep the checkpoint and its model."""
-    final_model, folder = final_model_of(run) if final else None, local_folder(run) / EVALUATED_FOLDER
+    final_model = final_model_of(run) if final else None
+    folder = local_folder(run) / EVALUATED_FOLDER
     shutil.rmtree(folder, ignore_errors=True)  # a killed evaluation may have left this folder
     folder.mkdir()
     copies = isinstance(run, Path) or checkpoint.size_bytes <= COPIED_BYTES_MAX
@@ -211,7 +212,8 @@ class RemoteEvaluation:
         from atoll.monitor.run_watch import RunWatch
 
         self._evaluator = evaluator
-        self._reader, self._watch = NetworkReader(source, Path.cwd()), RunWatch(source, joins=False)
+        self._reader = NetworkReader(source, Path.cwd())
+        self._watch = RunWatch(source, joins=False)
         self._unsent: list[EvalLine | EvalFault] = []
         self._versions: list[Version] = []
         self._slot = 0

@@ -17,7 +17,8 @@ import signal
 import sys
 import time
 
-PR_SET_PDEATHSIG, PR_SET_CHILD_SUBREAPER = 1, 36
+PR_SET_PDEATHSIG = 1
+PR_SET_CHILD_SUBREAPER = 36
 REST_S = 3.0
 """Seconds that processes have to end by themselves after the command has."""
 ABANDONED_S = 10.0
@@ -81,7 +82,9 @@ def is_uploader(pid: int) -> bool:
 
 def descendants(ancestor: int, *, uploaders: bool = False) -> list[int]:
     """Return the PIDs of all processes below `ancestor`, by default without the agents that outlive their learners."""
-    children, found, todo = all_children(), [], [ancestor]
+    children = all_children()
+    found = []
+    todo = [ancestor]
     while todo:
         below = children.get(todo.pop(), [])
         found += below
@@ -91,11 +94,13 @@ def descendants(ancestor: int, *, uploaders: bool = False) -> list[int]:
 
 def end_descendants(wait_s: float, spared: frozenset[int] = frozenset(), *, uploaders: bool = False) -> None:
     """End all processes below this one: with SIGTERM, and after `wait_s` seconds with SIGKILL."""
-    number, kill_at_s = signal.SIGTERM, time.monotonic() + wait_s
+    number = signal.SIGTERM
+    kill_at_s = time.monotonic() + wait_s
     signaled: set[int] = set()
     while remaining := [pid for pid in descendants(os.getpid(), uploaders=uploaders) if pid not in spared]:
         if time.monotonic() >= kill_at_s and number != signal.SIGKILL:
-            number, signaled = signal.SIGKILL, set()
+            number = signal.SIGKILL
+            signaled = set()
         for pid in set(remaining) - signaled:
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, number)
@@ -118,7 +123,8 @@ def reap() -> dict[int, int]:
 
 def start(command: list[str]) -> int:
     """Start the command and return its PID."""
-    keeper, pid = os.getpid(), os.fork()
+    keeper = os.getpid()
+    pid = os.fork()
     if pid:
         return pid
     die_with_parent(keeper)
@@ -190,7 +196,8 @@ def main(pipe: int, grace_s: float, command: list[str]) -> int:
             os.read(wake, 4096)
         if pipe in ready:  # the launcher is gone
             grace_s = min(grace_s, ABANDONED_S)
-            kill_at_s, stop = time.monotonic() + grace_s, Stop(grace_s)
+            kill_at_s = time.monotonic() + grace_s
+            stop = Stop(grace_s)
             stop.send(child, signal.SIGTERM)
     stop.wait_for_orphans()
     end_descendants(REST_S)

@@ -40,14 +40,18 @@ POLL_S = 0.1
 POLL_EMPTY_S = 0.25
 """Polling interval while no child runs. It is longer, to save CPU time on a borrowed machine."""
 REGISTER_EVERY_S = 2.0
-FOLLOW_SLOWER_MAX, LAST_LINES_S = 12, 10.0
+FOLLOW_SLOWER_MAX = 12
+LAST_LINES_S = 10.0
 SYNCER_TRIES = 3
 """Restarts of a syncer that says that it cannot work. A port, for example, may be free again."""
 LAST_FIGURES_S = 30.0
 """Seconds that the tracker has to send its last metrics."""
 WAITING_S = 30.0
 """Seconds after which the launcher says that it waits for the syncer to start, or for the run to end."""
-EXIT_OVER, EXIT_FAILED, EXIT_WRONG, EXIT_SIGNAL = 0, 1, 2, 128
+EXIT_OVER = 0
+EXIT_FAILED = 1
+EXIT_WRONG = 2
+EXIT_SIGNAL = 128
 
 
 class Signals:
@@ -149,7 +153,8 @@ class LocalRun:
         """Start all but the tracker. A node's script is only due, because it starts together with the other nodes."""
         first = self.scripts[0].child if len(self.scripts) == 1 else None
         if first is not None and (site := site_of(first.command, first.environ)):
-            self._node, first.restart_at_s = Node(site, self.scripts[0], self.show), 0.0
+            self._node = Node(site, self.scripts[0], self.show)
+            first.restart_at_s = 0.0
         for child in self._children:
             if child is not self.tracker and not child.due:
                 child.start()
@@ -201,7 +206,9 @@ class LocalRun:
             return
         self._following = self._following or in_background(self.follow)
         if wait([self._following], wait_s).done:
-            done, self._following, self._followed_s = self._following, None, time.monotonic()
+            done = self._following
+            self._following = None
+            self._followed_s = time.monotonic()
             with contextlib.suppress(BlockingIOError):  # the syncer reports what is wrong with the store
                 done.result()
 
@@ -226,7 +233,8 @@ class LocalRun:
             return
         self._registered_s = time.monotonic()
         self._reap_orphans()
-        was_gone, self._gone = self._gone, not self.run_dir.exists()
+        was_gone = self._gone
+        self._gone = not self.run_dir.exists()
         if not self._gone:
             register(self.run_dir, {LAUNCHER: os.getpid()} | {child.name: child.pid for child in self._children})
             self._warn_of_unjoined()  # this needs the events in run_dir
@@ -388,7 +396,8 @@ class LocalRun:
     def _look_after_node(self) -> None:
         if self._node is not None and (why := self._node.look()):
             script = self.scripts[0]
-            script.done, self.failures[script.child.name] = True, f"{script.child.name} cannot start: {why}"
+            script.done = True
+            self.failures[script.child.name] = f"{script.child.name} cannot start: {why}"
 
     def _verdict(self) -> int | None:
         """Return the exit status if no script is left."""

@@ -65,7 +65,8 @@ def where_to_listen(run: Location, listen: str | None, warn: Callable[[str], Non
     if listen is not None:
         host, port = parse_address(listen, "listen")
     elif (last := read_listening(run)) is not None:
-        host, port = last.host if _is_own(last.host) else ANYWHERE[0], last.port
+        host = last.host if _is_own(last.host) else ANYWHERE[0]
+        port = last.port
         if warn is not None and not _is_free(host, port):
             warn(f"port {port} is in use, so this run listens at another one; other machines need the new line below")
             port = 0

@@ -19,7 +19,9 @@ from atoll.syncer.options import Listening
 
 REGISTRY_FILE = "processes.json"
 LISTENING_FILE = "listening.json"
-LAUNCHER, SYNCER, TRACKER = "launcher", "syncer", "track"
+LAUNCHER = "launcher"
+SYNCER = "syncer"
+TRACKER = "track"
 PROC = Path("/proc")
 GONE = frozenset("ZXx")
 """States of a process that has ended but was not waited for."""

@@ -69,7 +69,8 @@ class Processes:
         environ: Mapping[str, str] | None = None,
     ) -> list[Script]:
         """Return one script for each learner. environ: further variables for them."""
-        logs, scripts = local_folder(self.run_dir) / "logs", []
+        logs = local_folder(self.run_dir) / "logs"
+        scripts = []
         for index, name in enumerate(names):
             log = logs / f"{name}.log"
             own = {

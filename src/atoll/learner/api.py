@@ -82,7 +82,8 @@ class BaseLearner:
         """A script that tries again may do all its training inside an `except` block."""
         self._read_translation = UNTRANSLATED
         """The newest `translation` that was read."""
-        rank.data.seed, rank.data.epochs = lambda: self.data_seed, lambda: self.length.epochs
+        rank.data.seed = lambda: self.data_seed
+        rank.data.epochs = lambda: self.length.epochs
         rank.report_hooks += [self._values.add_to, with_notes]
         _learners.add(self)
         _close_all_at_exit()

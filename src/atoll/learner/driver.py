@@ -109,25 +109,34 @@ class Driver:
         logs: SessionLogs,
         offline_timeout_s: float,
     ) -> None:
-        self.settings, self.client = connection.settings, connection.client
-        self.executor, self.timers = executor, timers
+        self.settings = connection.settings
+        self.client = connection.client
+        self.executor = executor
+        self.timers = timers
         self.rescuer: ActionExecutor | None = executor
         """Copies the model for `rescue`; None if that is impossible."""
-        self.interrupt, self.termination = DeferredInterrupt(), Termination()
+        self.interrupt = DeferredInterrupt()
+        self.termination = Termination()
         self.data = LeasedData(self.settings.run_id, self.client)
         self.check_ranks: Callable[[], None] | None = None
         """Called again and again during a wait for data, if the learner has other ranks."""
-        self._connection, self._logs = connection, logs
-        self._name, self._address = connection.setup.name, connection.setup.address
+        self._connection = connection
+        self._logs = logs
+        self._name = connection.setup.name
+        self._address = connection.setup.address
         self._is_borrowed = bool(connection.setup.lender_pid)
         self._sizes = connection.layout.fragment_sizes
-        self._connection_log, self._progress_log = ConnectionLog(self._address), ProgressLog()
+        self._connection_log = ConnectionLog(self._address)
+        self._progress_log = ProgressLog()
         self._problem_log = ProblemLog()
         self._activity = ActivityReporter()
-        self._empty_steps, self._active_s, self._has_merged = 0, -math.inf, False
+        self._empty_steps = 0
+        self._active_s = -math.inf
+        self._has_merged = False
         self._copies: set[int] = set()
         """Fragments whose copy buffers hold an anchor, until the syncer serves them again."""
-        session, timeout_ns = SessionId(self._name, connection.welcome.generation), int(offline_timeout_s * 1e9)
+        session = SessionId(self._name, connection.welcome.generation)
+        timeout_ns = int(offline_timeout_s * 1e9)
         self._core = LearnerCore(self, self.settings, connection.layout, session, executor, self.data, timeout_ns)
         self.report_hooks = self._core.report_hooks
 
@@ -137,7 +146,9 @@ class Driver:
 
     @property
     def status(self) -> Status:
-        core, machine, run = self._core, self._machine, self._machine.run_progress
+        core = self._core
+        machine = self._machine
+        run = self._machine.run_progress
         rest = run.lr_factor, run.batch_ratio, self._has_merged, run.lr_scale, run.rollbacks
         return Status(core.session, core.steps, machine.progress, machine.epochs, machine.length, *rest)
 

@@ -134,11 +134,13 @@ def prepare(
 
     leads: False on all ranks but the first, which need no tensors. scales_lr: the optimizer can follow `lr_factor`.
     """
-    options, source = arguments.options, source_of(arguments.address)
+    options = arguments.options
+    source = source_of(arguments.address)
     options.check()
     check_waits(timeout_s=arguments.timeout_s)
     load_shutdown_timeout_s()
-    data_choice, access = _data_choice(arguments), _access(source)
+    data_choice = _data_choice(arguments)
+    access = _access(source)
     if leads:
         check_tensors(tensors)
         check_specs_fit(tensors)
@@ -171,7 +173,8 @@ def start_driver(
     backend: ModelBackend, prepared: Prepared, attach: Callable[[Connection, Timers], ActionExecutor]
 ) -> Driver:
     """Connect, `attach` the model to the session, and wait for the parameters. Leaves nothing behind on failure."""
-    timers, offline_timeout_s = Timers(), prepared.options.offline_timeout_s
+    timers = Timers()
+    offline_timeout_s = prepared.options.offline_timeout_s
     connection = connect(prepared.setup, time.monotonic() + prepared.timeout_s, timers)
     try:
         driver = Driver(connection, attach(connection, timers), timers, prepared.logs, offline_timeout_s)
@@ -202,7 +205,8 @@ def check_framework(*objects: object) -> None:
 
 def _data_choice(arguments: JoinArguments) -> DataChoice:
     """Combine the script's arguments with the options of `atoll run`, which win."""
-    shared, weight = False if os.environ.get(PRIVATE_DATA) else arguments.shared, os.environ.get(DATA_WEIGHT)
+    shared = False if os.environ.get(PRIVATE_DATA) else arguments.shared
+    weight = os.environ.get(DATA_WEIGHT)
     try:
         return data_choice_of(shared, float(weight) if weight else arguments.data_weight)
     except ValueError:
@@ -256,7 +260,8 @@ def warn_of_coarse_dtypes(dtypes: set[str]) -> None:
 
 def _log_joined(connection: Connection, backend: ModelBackend, progress: float) -> None:
     """Print to stderr, because `logging` hides everything below a warning by default."""
-    layout, settings = connection.layout, connection.settings
+    layout = connection.layout
+    settings = connection.settings
     memory = format_quantity(
         plan_of(layout, settings).total_bytes + sum(layout.payload_sizes(settings.payload)), "size"
     )

@@ -162,11 +162,13 @@ class ModelFragments:
         self, fragment: int, inbox: int, how: str, *, subtract_sent: bool, exact: bool
     ) -> Callable[[], PendingCopy]:
         """Return what starts an update. It does not look at the model, so it may run at a later step boundary."""
-        whole, is_training = self._layout.fragments[fragment], how != "adopt" and not exact
+        whole = self._layout.fragments[fragment]
+        is_training = how != "adopt" and not exact
         if self._fast is None or not is_training or not self._fast.supports(whole):
             apply = partial(self.apply, fragment, inbox, how, subtract_sent=subtract_sent, exact=exact)
             return partial(PendingCopy, None, apply)
-        raw, sent = self._inbox(fragment, inbox, self._payload), self._upload(fragment) if subtract_sent else None
+        raw = self._inbox(fragment, inbox, self._payload)
+        sent = self._upload(fragment) if subtract_sent else None
         return partial(self._begin_fast_apply, whole, raw, sent, how)
 
     def _begin_fast_apply(self, whole: Fragment, raw: np.ndarray, sent: np.ndarray | None, how: str) -> PendingCopy:

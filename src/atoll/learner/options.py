@@ -63,7 +63,8 @@ class JoinOptions:
     def check(self) -> None:
         """Raise ConfigError for the first value that cannot work."""
         for field in fields(self):
-            value, kind = getattr(self, field.name), type(field.default)
+            value = getattr(self, field.name)
+            kind = type(field.default)
             if kind in (str, bool) and field.name != "buffers" and not isinstance(value, kind):
                 raise ConfigError(f"{field.name}={value!r:.60} must be {'text' if kind is str else 'True or False'}")
         if self.rate_limit:

@@ -32,7 +32,8 @@ def rescue(connection: Connection, executor: ActionExecutor, session: SessionId,
     name = f"{connection.settings.run_id}-{session.name}-{session.generation:x}.safetensors"
     constants = dict(connection.welcome.constants)
     specs = tuple(replace(spec, value=constants.get(spec.name, spec.value)) for spec in connection.layout.constants)
-    layout, failure = replace(connection.layout, constants=specs), ""
+    layout = replace(connection.layout, constants=specs)
+    failure = ""
     for folder in _folders():
         try:
             saved = _save(folder / name, layout, connection, executor)

@@ -58,7 +58,8 @@ class StepValues:
 
     def add_batch(self, tokens: Any, loss: Any, metrics: Any = None, *, first: bool = True) -> None:
         """Record a batch. Raises ConfigError for an invalid value; for metrics only in the `first` step."""
-        tokens, loss = self._scalar(tokens), self._scalar(loss)
+        tokens = self._scalar(tokens)
+        loss = self._scalar(loss)
         if _ready(tokens) or not self._batch_tokens:
             tokens = self._count(tokens)
         batch = Batch(tokens, None if loss is None else _number(loss, "loss"))
@@ -67,7 +68,8 @@ class StepValues:
 
     def end_step(self, *, skipped: bool = False) -> tuple[int, float | None]:
         """Return the tokens and the mean loss to report for the recorded batches."""
-        batches, self._batches = self._batches, []
+        batches = self._batches
+        self._batches = []
         estimate = sum(tokens if isinstance(tokens, int) else self._batch_tokens for tokens, _ in batches)
         if skipped or not estimate:
             return 0, None
@@ -97,7 +99,8 @@ class StepValues:
             self._loss = mean_loss(arrived)
 
     def _count(self, tokens: Any) -> int:
-        tokens, count = _get(tokens), -1
+        tokens = _get(tokens)
+        count = -1
         with contextlib.suppress(*NOT_A_NUMBER):
             count = operator.index(tokens)
         if isinstance(tokens, bool) or not 0 <= count <= TOKENS_MAX:
@@ -140,7 +143,8 @@ class StepMetrics:
     def pop(self) -> tuple[tuple[str, float], ...]:
         """Return the finite values that have arrived since the last call."""
         self._receive()
-        newest, self._newest = self._newest, {}
+        newest = self._newest
+        self._newest = {}
         return tuple((name, value) for name, value in newest.items() if math.isfinite(value))
 
     def _receive(self) -> None:

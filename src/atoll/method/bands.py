@@ -23,7 +23,9 @@ BAND_VALUES_MAX = 2**24
 """Longer bands are cut, so that one embedding does not keep all other cores waiting."""
 SHARE_ENOUGH = 1 / 4
 """Share of the shorter side that the widest bands have at a width of 4,096. Below it, the syncer warns."""
-PASS_NS, PRODUCT_NS, DECOMPOSITION_NS = 6.0, 0.07, 0.5
+PASS_NS = 6.0
+PRODUCT_NS = 0.07
+DECOMPOSITION_NS = 0.5
 """Measured time per value, per value and row, and per cubed row. Only their ratios matter."""
 
 
@@ -120,10 +122,13 @@ def work_of(layout: Layout, band_rows: int) -> Work:
     """Estimate the work for a model's bands of this width."""
     total = longest = 0.0
     for matrices in _all_matrices(layout):
-        (short, long), (across, along) = _sides(matrices), _counts(matrices, band_rows)
-        rows, length = short / across, long / along
+        (short, long) = _sides(matrices)
+        (across, along) = _counts(matrices, band_rows)
+        rows = short / across
+        length = long / along
         per_value = PASS_NS + PRODUCT_NS * rows + DECOMPOSITION_NS * rows * rows / length
-        total, longest = total + prod(matrices) * per_value, max(longest, rows * length * per_value)
+        total = total + prod(matrices) * per_value
+        longest = max(longest, rows * length * per_value)
     return Work(total / len(layout.fragments), longest)
 
 

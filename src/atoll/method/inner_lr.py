@@ -21,7 +21,8 @@ ROUNDS_MIN = 16
 """With fewer rounds, a fleet that lacks steps clearly falls behind the recipe."""
 STEPS_MIN = 192
 """With fewer steps, a recipe with a low learning rate can fall behind even at the shortest interval."""
-FADE_FROM_STEPS, FADE_TO_STEPS = 256, 768
+FADE_FROM_STEPS = 256
+FADE_TO_STEPS = 768
 """In a long run, the outer momentum makes up for the missing steps, and a raise would harm a tuned recipe."""
 
 

@@ -14,13 +14,16 @@ import numpy as np
 
 NOISE_FLOOR = 0.01
 """Singular values far below this share of the largest are not amplified. Rounding to bf16 stays below 0.002."""
-UPDATE_RATIO_FROM, UPDATE_RATIO_TO = 0.003, 0.02
+UPDATE_RATIO_FROM = 0.003
+UPDATE_RATIO_TO = 0.02
 """Range of |delta| / |weights| over which orthogonalization fades in, if `update_ratio_gate` is set."""
-COSINE_FROM, COSINE_TO = 0.5, 0.8
+COSINE_FROM = 0.5
+COSINE_TO = 0.8
 """Range of cos(delta, momentum) over which orthogonalization fades out. Tuned pretraining stays below it."""
 MOMENTUM_MIN = 1e-12
 """Norm below which momentum counts as zero. An idle expert's momentum decays until its squares underflow."""
-BLOCK_VALUES, BLOCK_LENGTH_MIN = 2**18, 2048
+BLOCK_VALUES = 2**18
+BLOCK_LENGTH_MIN = 2048
 
 
 def orthogonalize(band: np.ndarray, momentum: np.ndarray, power: float) -> None:
@@ -33,7 +36,8 @@ def orthogonalize(band: np.ndarray, momentum: np.ndarray, power: float) -> None:
         gram = sum(each @ each.T for each in map(_dense, _blocks(band)))
         if (mixer := _mixer(np.asarray(gram), power)) is None:
             return
-        squares, is_masked = 0.0, False
+        squares = 0.0
+        is_masked = False
         for block, before in zip(_blocks(band), _blocks(momentum), strict=True):
             mixed = np.matmul(mixer, _dense(block), out=np.empty_like(block))
             if (is_zero := block == 0).any():
@@ -96,7 +100,8 @@ def strength(band: np.ndarray, momentum: np.ndarray, weights: np.ndarray | None 
         return np.float64(sum(map(_dot, _blocks(a), _blocks(b))))
 
     with np.errstate(all="ignore"):
-        norm, momentum_norm = np.sqrt(dot(band, band)), np.sqrt(dot(momentum, momentum))
+        norm = np.sqrt(dot(band, band))
+        momentum_norm = np.sqrt(dot(momentum, momentum))
         update_ratio = np.inf if weights is None else norm / np.sqrt(dot(weights, weights))
         cosine = dot(band, momentum) / norm / momentum_norm if momentum_norm > MOMENTUM_MIN else 0.0
     moves = np.interp(np.nan_to_num(update_ratio), (UPDATE_RATIO_FROM, UPDATE_RATIO_TO), (0, 1))

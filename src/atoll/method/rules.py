@@ -15,9 +15,11 @@ from typing import NamedTuple, TypeAlias
 
 WARMUP_ROUNDS = 8
 """Rounds in which the outer momentum grows from 0. The first deltas are large, and momentum would overshoot."""
-LR_FIRST, LR = 1.1, 0.6
+LR_FIRST = 1.1
+LR = 0.6
 """Outer learning rate before and after the warm-up. It starts higher, or short runs would fall behind one machine."""
-MOMENTUM_ONE, MOMENTUM_MAX = 0.55, 0.8
+MOMENTUM_ONE = 0.55
+MOMENTUM_MAX = 0.8
 """Outer momentum after the warm-up for one learner, and its limit for many."""
 CANCELLED_BELOW = 2.0**-20
 """Norm below which a sum of unit vectors counts as zero. Rescaling it would amplify fp32 rounding (about 2**-24)."""

@@ -50,14 +50,17 @@ def similarities(directions: Sequence[Direction]) -> list[Similarity | None]:
     # A delta with few tokens is noisy, and one with many steps travels farther. Both lower its cosines with the others.
     strengths = {voter: fmean(sqrt(each.tokens) for each in own) for voter, own in by_voter.items()}
     total = np.sum([*votes.values()], axis=0)
-    all_squares, all_strengths = sum(squares.values()), sum(strengths.values())
+    all_squares = sum(squares.values())
+    all_strengths = sum(strengths.values())
 
     def similarity(each: Direction) -> Similarity | None:
-        count, others = len(votes) - (each.voter in votes), total - votes.get(each.voter, 0.0)
+        count = len(votes) - (each.voter in votes)
+        others = total - votes.get(each.voter, 0.0)
         if count < SITES_MIN - 1:
             return Similarity(_dot(each.unit, others), None) if count else None
         among = (_dot(others, others) - all_squares + squares.get(each.voter, 0.0)) / (count * (count - 1))
-        own, strength = sqrt(each.tokens), (all_strengths - strengths.get(each.voter, 0.0)) / count
+        own = sqrt(each.tokens)
+        strength = (all_strengths - strengths.get(each.voter, 0.0)) / count
         return Similarity(_dot(each.unit, others) / count, among * min(own, strength) / max(own, strength))
 
     return list(map(similarity, directions))

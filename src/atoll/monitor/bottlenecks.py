@@ -18,7 +18,8 @@ from atoll.protocol.config import RunConfig
 from atoll.protocol.reasons import GOOD_ENDS, ReasonCode
 from atoll.tensors.bits import BITS
 
-ROUNDS, SLOTS_LEAST = 8, 32
+ROUNDS = 8
+SLOTS_LEAST = 32
 """Length of the window. A learner is judged when it has trained for half of it."""
 MERGED_LEAST = 0.6
 """Share of the merges below which a learner counts as limited."""
@@ -39,7 +40,8 @@ class Bottleneck(NamedTuple):
 def bottlenecks(view: RunView) -> list[Bottleneck]:
     """Return the learners that were left out of many recent merges while they trained, sorted by name."""
     length = max(SLOTS_LEAST, ROUNDS * view.fragments)
-    recent, found = window(view, length), []
+    recent = window(view, length)
+    found = []
     merged: defaultdict[str, list[tuple[SlotRow, Contributor]]] = defaultdict(list)
     for row in recent.rows:
         for part in row.merged:
@@ -77,7 +79,8 @@ def _cause(view: RunView, name: str, session: SessionView, parts: list[Contribut
     merge_ns = fmean(row.settled_ns - row.closed_ns - row.collect_ns for row in recent.rows)
     if 2 * merge_ns > round_ns or round_ns < ROUND_LEAST_NS:
         return "very short steps", f"{rounds}, and the syncer needs {_time(merge_ns)} for each merge"
-    remedy, due = _link_remedy(view.config), f"one is due every {_time(slot_ns)}"
+    remedy = _link_remedy(view.config)
+    due = f"one is due every {_time(slot_ns)}"
     if parts and (upload_ns := median(part.upload_ns for part in parts)) > slot_ns:
         return "a slow link", f"an upload takes {_time(upload_ns)}, but {due}; {remedy}"
     if not parts and any(key[0] == name and key[3] == ReasonCode.BYTES_LATE for key in view.history.outcomes):

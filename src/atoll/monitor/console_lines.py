@@ -24,7 +24,8 @@ from atoll.storage.tape.records import (
     TrafficLine,
 )
 
-LINE_EVERY_PROGRESS, LINE_EVERY_NS = 0.2, 60_000_000_000
+LINE_EVERY_PROGRESS = 0.2
+LINE_EVERY_NS = 60_000_000_000
 """A round of slots gets a line if this much progress was made, or this much time has passed, since the last line."""
 
 
@@ -87,7 +88,8 @@ class ConsoleLines:
             return [f"the model starts with the weights of {'--init' if record.source == 'file' else record.source}"]
         if isinstance(record, StartLine):
             self._mark = self._totals(record.now_ns)
-            ready, expected = len(record.ready), self.view.config.learners if self.view.config else 0
+            ready = len(record.ready)
+            expected = self.view.config.learners if self.view.config else 0
             shortfall = f" of {expected} ({record.reason})" if ready < expected else ""
             return [f"training begins with {count(ready, 'learner')}{shortfall}"]
         if isinstance(record, PhaseLine):
@@ -103,10 +105,8 @@ class ConsoleLines:
 
     def _traffic(self, line: TrafficLine) -> list[str]:
         """Report the limits of links and syncer. Changes of the recipe have a notice of their own."""
-        before, self._limited = (
-            self._limited,
-            (line.bits, line.stretch) if line.bits_reason or line.stretch_reason else None,
-        )
+        before = self._limited
+        self._limited = (line.bits, line.stretch) if line.bits_reason or line.stretch_reason else None
         return [] if self._limited == before else [f"adapted the exchange: {self.view.exchange}"]
 
     def _member(self, record: MemberLine) -> list[str]:
@@ -155,7 +155,9 @@ class ConsoleLines:
         ]
 
     def _interval(self, now_ns: int) -> str:
-        view, mark, slots = self.view, self._mark, self._settled
+        view = self.view
+        mark = self._mark
+        slots = self._settled
         self._settled = []
         self._mark = self._totals(now_ns)
         parts = [f"{100 * view.progress:3.0f}% done"]

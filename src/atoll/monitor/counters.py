@@ -91,7 +91,8 @@ class SessionView:
     def count_merged(self, slot: int, fragment: int, c_tokens: int) -> None:
         """Count a merged contribution."""
         self.merged[fragment] += c_tokens
-        self.last_merged, self.last_outcome = max(self.last_merged, slot), "merged"
+        self.last_merged = max(self.last_merged, slot)
+        self.last_outcome = "merged"
         self.was_last_refused = False
         self.missed_fragments.clear()
 
@@ -189,7 +190,8 @@ class LossCurve:
         point).
         """
         step = -(-len(self._points) // points_max) or 1
-        found, before = [], (0, 0, 0.0)
+        found = []
+        before = (0, 0, 0.0)
         for now_ns, tokens, loss_sum in self._points[step - 1 :: step]:
             found.append((now_ns, tokens, (loss_sum - before[2]) / (tokens - before[1])))
             before = now_ns, tokens, loss_sum

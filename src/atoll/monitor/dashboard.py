@@ -55,7 +55,8 @@ class Dashboard:
             return self._data
 
     def _figures(self, name: str, *, must_have_begun: bool = False) -> Any:
-        (run, follower), view = self._runs[name], self._views[name]
+        (run, follower) = self._runs[name]
+        view = self._views[name]
         follower.follow_into(view.feed, view)
         if view.run is None and must_have_begun:
             raise RunError(f"run {run} {not_begun(run / TAPE_FOLDER)}")

@@ -102,7 +102,8 @@ def advice(view: RunView) -> list[Finding]:
 
 def _overdue(view: RunView) -> Iterator[Finding]:
     """Detect checkpoints that fail or take too long."""
-    age_s, saved = view.checkpoint_age_s, view.saved
+    age_s = view.checkpoint_age_s
+    saved = view.saved
     if age_s is None or saved is None or view.slots_closed < saved.slot + 2 * view.fragments:
         return
     if age_s > 2 * saved.wait_ns / 1e9 + OVERDUE_S:

@@ -141,18 +141,26 @@ class History:
 
     def quorum(self, line: QuorumLine, fragment: int) -> None:
         row = self.row(line.slot, fragment)
-        row.first_ns, row.quorum_ns = line.first_ns, line.now_ns
+        row.first_ns = line.first_ns
+        row.quorum_ns = line.now_ns
         row.progress = line.progress
-        row.needed, row.grace_ns, row.ready = line.needed, line.grace_ns, line.ready
+        row.needed = line.needed
+        row.grace_ns = line.grace_ns
+        row.ready = line.ready
 
     def closed(self, line: ClosedLine) -> None:
         row = self.row(line.slot, line.fragment)
-        row.closed_ns, row.waited_ns, row.reason, row.ready = line.now_ns, line.waited_ns, line.reason, line.ready
+        row.closed_ns = line.now_ns
+        row.waited_ns = line.waited_ns
+        row.reason = line.reason
+        row.ready = line.ready
         row.participants = tuple(each.session.name for each in line.participants)
 
     def settled(self, line: SlotLine) -> None:
         row = self.row(line.slot, line.fragment)
-        row.settled_ns, row.collect_ns, row.merge_ns = line.now_ns, line.collect_ns, line.merge_ns
+        row.settled_ns = line.now_ns
+        row.collect_ns = line.collect_ns
+        row.merge_ns = line.merge_ns
         row.held_ns = line.held_ns
         row.received_bytes, row.sent_bytes = sum(merge.wire_bytes for merge in line.merged), row.ready * line.wire_bytes
         row.merged = tuple(_part(merge) for merge in line.merged)
@@ -181,9 +189,11 @@ class History:
     def losses(self, points_max: int = 400) -> list[tuple[int, int, float]]:
         """Return up to about `points_max` evenly spaced points: (ns, tokens, mean loss since the previous point)."""
         step = max(1, len(self.loss_ns) // points_max)
-        found, last = [], (0, 0.0)
+        found = []
+        last = (0, 0.0)
         for index in range(step - 1, len(self.loss_ns), step):
-            tokens, loss_sum = self.loss_tokens[index], self.loss_sums[index]
+            tokens = self.loss_tokens[index]
+            loss_sum = self.loss_sums[index]
             found.append((self.loss_ns[index], tokens, (loss_sum - last[1]) / (tokens - last[0])))
             last = tokens, loss_sum
         return found
@@ -205,7 +215,8 @@ class History:
             if is_absent and not absent:
                 found.append(Absence(span.start_ns, now_ns, span.reason))
             elif absent and not is_absent:
-                found[-1].stop_ns, found[-1].came_back = span.start_ns, True
+                found[-1].stop_ns = span.start_ns
+                found[-1].came_back = True
             absent = is_absent
         return found
 

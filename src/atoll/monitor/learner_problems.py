@@ -21,7 +21,8 @@ LISTED_MAX = 3
 def refused(view: RunView) -> Iterator[str]:
     """Report refused contributions over all sessions of a learner."""
     for name, sessions in _sessions_by_name(view, lambda session: session.refused > 0):
-        count, tokens = sum(session.refused for session in sessions), sum(session.tokens for session in sessions)
+        count = sum(session.refused for session in sessions)
+        tokens = sum(session.tokens for session in sessions)
         share = min(1.0, sum(session.refused_tokens for session in sessions) / max(1, view.fragments * tokens))
         what = "contribution" if count == 1 else "contributions"
         why = _described(sessions[-1].last_refusal)
@@ -54,7 +55,8 @@ def other_units(view: RunView) -> Iterator[str]:
 
 def off_pace(view: RunView) -> Iterator[str]:
     """Report if the run's batch makes the strongest learner train far more or far fewer steps than `--steps`."""
-    batch, config = view.batch_tokens, view.config
+    batch = view.batch_tokens
+    config = view.config
     timed = {name: s for (name, _), s in view.sessions.items() if s.state == "ready" and s.steps and s.step_ns}
     if not timed or config is None or not config.steps or config.quorum or config.locked:
         return
@@ -81,7 +83,8 @@ def left(view: RunView) -> Iterator[str]:
     for name, sessions in _sessions_by_name(
         view, lambda session: _lost(view, session) > LOST_SHARE_MIN * session.tokens
     ):
-        lost, tokens = sum(_lost(view, session) for session in sessions), sum(session.tokens for session in sessions)
+        lost = sum(_lost(view, session) for session in sessions)
+        tokens = sum(session.tokens for session in sessions)
         why = sessions[-1].end.reason if sessions[-1].end is not None else ""
         newest = max(key for key in view.sessions if key[0] == name)
         back = view.sessions[newest] is not sessions[-1]

@@ -84,7 +84,8 @@ def _totals(view: RunView) -> Iterator[Metric]:
         yield _counter(name, text, "learner", {who: view.totals[what, who] for who in learners})
     merges = {str(fragment): view.totals["merges", fragment] for fragment in range(view.fragments)}
     yield _counter("atoll_merges", "Merges", "fragment", merges)
-    received, sent = view.totals["bytes", "received"], view.totals["bytes", "sent"]
+    received = view.totals["bytes", "received"]
+    sent = view.totals["bytes", "sent"]
     yield CounterMetricFamily("atoll_received_bytes", "Size of all merged contributions", received)
     yield CounterMetricFamily("atoll_sent_bytes", "Size of all updates for ready learners", sent)
 

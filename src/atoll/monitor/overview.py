@@ -50,7 +50,8 @@ def load_overview(run: Location, view: RunView) -> int:
 
 def update_overview(run: Location) -> None:
     """Add the tape files that were closed since the last overview. Raises OSError or RunError."""
-    view, closed = RunView(live=True, all_sessions=True), tape_files(run / TAPE_FOLDER)[:-1]
+    view = RunView(live=True, all_sessions=True)
+    closed = tape_files(run / TAPE_FOLDER)[:-1]
     first = load_overview(run, view)
     if sum(each.size_bytes for each in closed[first:]) < BEHIND_BYTES:
         return
@@ -77,7 +78,8 @@ def keep_overview(run: Location) -> None:
 
 def _container(kind: Any, value: Any) -> Any:
     """Decode the containers that msgspec does not have."""
-    origin, (first, *second) = get_origin(kind), get_args(kind)
+    origin = get_origin(kind)
+    (first, *second) = get_args(kind)
     if origin is deque:
         return deque(msgspec.convert(each, first) for each in value)
     if origin is Counter:

@@ -22,7 +22,13 @@ BINS_MAX = 160
 """Parts into which the time of a run is divided."""
 POINTS_MAX = 600
 EVENTS_MAX = 300
-ABSENT, OFFLINE, IDLE, JOINING, TRAINING, OWNER, EXCLUDED = -1, -2, -3, -4, -5, -6, -7
+ABSENT = -1
+OFFLINE = -2
+IDLE = -3
+JOINING = -4
+TRAINING = -5
+OWNER = -6
+EXCLUDED = -7
 """Cells of a learner's row that are no share of merges."""
 CELLS = {"away": OFFLINE, "idle": IDLE, "joining": JOINING, "ready": TRAINING, YIELDED: OWNER, "excluded": EXCLUDED}
 
@@ -91,13 +97,15 @@ class Bins:
 
     def cells(self, spans: Sequence[Span], name: str) -> list[int]:
         """Return for each part the percentage of slots that merged the learner while it trained, or its state."""
-        states, expected = [ABSENT] * self.count, [0] * self.count
+        states = [ABSENT] * self.count
+        expected = [0] * self.count
         for span in spans:
             stop_ns = span.stop_ns or self._stop_ns
             if span.state not in CELLS:
                 continue
             for number in range(self._at(span.start_ns), self._at(stop_ns) + 1):
-                start, stop = max(span.start_ns, self._begin_ns(number)), min(stop_ns, self._begin_ns(number + 1))
+                start = max(span.start_ns, self._begin_ns(number))
+                stop = min(stop_ns, self._begin_ns(number + 1))
                 if span.state == "ready":
                     expected[number] += bisect_left(self._closed_ns, stop) - bisect_left(self._closed_ns, start)
                 if states[number] == ABSENT or 2 * (stop - start) > self.length_s * 1e9:
@@ -121,7 +129,8 @@ class Bins:
 
     def _tokens(self, ns: int) -> float:
         """Return the tokens computed up to a moment, interpolated between slots."""
-        times, tokens = self._view.history.loss_ns, self._view.history.loss_tokens
+        times = self._view.history.loss_ns
+        tokens = self._view.history.loss_tokens
         after = bisect_left(times, ns)
         if after == len(times):
             return tokens[-1] if tokens else 0
@@ -130,7 +139,8 @@ class Bins:
 
     def traffic(self) -> dict[str, list[float]]:
         """Return the syncer's payload in MB/s, without retries and headers."""
-        sent, received = [0.0] * self.count, [0.0] * self.count
+        sent = [0.0] * self.count
+        received = [0.0] * self.count
         for row in self._rows:
             at = self._at(row.closed_ns)
             received[at] += row.stands_for * row.received_bytes
@@ -168,7 +178,8 @@ def _learner(view: RunView, learner: LearnerStatus, bins: Bins) -> dict[str, Any
 
 
 def _curve(view: RunView) -> dict[str, list[float]]:
-    start_ns, points = view.first_ns or 0, view.history.losses(POINTS_MAX)
+    start_ns = view.first_ns or 0
+    points = view.history.losses(POINTS_MAX)
     return {
         "t": [round((ns - start_ns) / 1e9, 2) for ns, *_ in points],
         "tokens": [tokens for _, tokens, _ in points],
@@ -177,7 +188,9 @@ def _curve(view: RunView) -> dict[str, list[float]]:
 
 
 def _evaluations(view: RunView) -> dict[str, list[float]]:
-    history, found, kept = view.history, [], sorted(view.history.slots)
+    history = view.history
+    found = []
+    kept = sorted(view.history.slots)
     for line in view.evals:
         row = history.slots[kept[bisect_left(kept, line.slot)]] if kept and 0 < line.slot <= kept[-1] else None
         at = bisect_left(history.loss_ns, row.settled_ns) if row is not None and row.settled_ns else 0

@@ -57,7 +57,8 @@ class Follower:
         if written:
             view.carry_on()
         stop_s = time.monotonic() + limit_s
-        unread, self._unread = self._unread or self.records(), None
+        unread = self._unread or self.records()
+        self._unread = None
         for count, record in enumerate(unread):
             feed(record)
             if count % CHECKED_EVERY == 0 and time.monotonic() > stop_s:

@@ -11,7 +11,8 @@ from atoll.monitor.counters import SessionView
 from atoll.monitor.history import SlotRow
 from atoll.monitor.run_view import RunView
 
-ROUNDS, SLOTS_LEAST = 4, 16
+ROUNDS = 4
+SLOTS_LEAST = 16
 
 
 @dataclass(frozen=True, slots=True)

@@ -185,7 +185,8 @@ class NetworkReader:
             raise NothingMergedError(
                 f"nothing is merged yet at {self._address}: no learner has joined; try again later"
             )
-        self._layout, self._payload = layout_of(observed), observed.payload
+        self._layout = layout_of(observed)
+        self._payload = observed.payload
         endpoints = self.shards_of(observed)
         parts = parts_of(self._layout, len(endpoints))
         if [(each.parts, each.payload) for each in self._shards] != [(row, self._payload) for row in parts]:
@@ -228,7 +229,8 @@ class NetworkReader:
                     slot = self._slot_of(heads[0].fragments)
                     read = partial(_joined, self._layout, self._payload, self._shards)
                     return MergedModel(self.run_id, slot, tuple(versions), self._layout, self._payload, read), ended
-            wait_s, at_checkpoint = 0.0, False
+            wait_s = 0.0
+            at_checkpoint = False
         raise OvertakenError(f"the run at {self._address} merges faster than its shards can be read; try again")
 
     def _slot_of(self, fragments: Sequence[PublishedFragment]) -> int:
@@ -249,8 +251,12 @@ class _Source:
     """One shard, and the parts that were downloaded from it."""
 
     def __init__(self, endpoint: Endpoint, parts: Sequence[Part], payload: str, scratch: Path | None) -> None:
-        self.endpoint, self.parts, self.payload, self._scratch = endpoint, parts, payload, scratch
-        self._hashes, self._lengths = [""] * len(parts), [0] * len(parts)
+        self.endpoint = endpoint
+        self.parts = parts
+        self.payload = payload
+        self._scratch = scratch
+        self._hashes = [""] * len(parts)
+        self._lengths = [0] * len(parts)
         self._sizes = [(part.payload_bytes(payload), part.payload_bytes("fp32")) for part in parts]
         self._offsets = [0, *accumulate(max(sizes) for sizes in self._sizes)]
 
@@ -284,12 +290,14 @@ class _Source:
                 self._download(call, index, row)
 
     def _download(self, call: Iterator[bytes], index: int, published: PublishedFragment) -> None:
-        data, part = _read_payload(call, index, published.size_bytes), self.parts[index]
+        data = _read_payload(call, index, published.size_bytes)
+        part = self.parts[index]
         if payload_identity(data, Grid(part, part.payload_of(len(data), self.payload)).cuts) != published.hash:
             raise WireError(f"the bytes of fragment {index} do not match their hash")
         self._hashes[index] = ""  # a failed write leaves neither version
         write_at(self._file.fileno(), data, self._offsets[index])
-        self._hashes[index], self._lengths[index] = published.hash, len(data)
+        self._hashes[index] = published.hash
+        self._lengths[index] = len(data)
 
     def stored(self, index: int) -> memoryview:
         """Return the downloaded part of a fragment."""
@@ -299,11 +307,13 @@ class _Source:
 
 def _joined(layout: Layout, payload: str, shards: Sequence[_Source], index: int) -> memoryview:
     """Combine the parts of all shards to a whole fragment."""
-    fragment, pieces = layout.fragments[index], [shard.stored(index) for shard in shards]
+    fragment = layout.fragments[index]
+    pieces = [shard.stored(index) for shard in shards]
     if len(pieces) == 1:
         return pieces[0]
     kind = fragment.payload_of(sum(map(len, pieces)), payload)
-    grid, data = Grid(fragment, kind), memoryview(bytearray(fragment.payload_bytes(kind)))
+    grid = Grid(fragment, kind)
+    data = memoryview(bytearray(fragment.payload_bytes(kind)))
     for shard, piece in zip(shards, pieces, strict=True):
         if piece:
             Scattered(data, grid.spans_of(shard.parts[index]))[0 : len(piece)] = piece

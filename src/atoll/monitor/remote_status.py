@@ -37,7 +37,8 @@ class RemoteStatus:
     """Asks a syncer for the status. source: as for `access_to`."""
 
     def __init__(self, source: str) -> None:
-        self._source, self._reader = source, NetworkReader(source)
+        self._source = source
+        self._reader = NetworkReader(source)
 
     def read(self) -> Status:
         """Return the status. Raises JoinError, which is a SyncerGoneError if the syncer does not answer."""
@@ -48,7 +49,8 @@ class RemoteStatus:
 
     def follow(self) -> Iterator[Status]:
         """Yield the status until the run is over. While the syncer is offline, the headline says so."""
-        watch, now = RunWatch(self._source, joins=False), self.read()
+        watch = RunWatch(self._source, joins=False)
+        now = self.read()
         while not watch.over:
             yield now
             time.sleep(POLL_S)

@@ -51,7 +51,8 @@ from atoll.storage.tape.records import (
 )
 from atoll.tensors.bits import PLAIN
 
-PAUSED, BROKEN_OFF = "paused", "interrupted"
+PAUSED = "paused"
+BROKEN_OFF = "interrupted"
 """Phases of a run without a syncer that is not over."""
 WASTED_MAX = 256
 ENDED = ("over", PAUSED, BROKEN_OFF)
@@ -225,10 +226,8 @@ class RunView:
         if self.phase not in ENDED:
             self._before_break = self.phase, self.end_reason
         if self.phase != "over" and paused:
-            self.phase, self.end_reason = (
-                PAUSED,
-                "to continue the run, repeat the command that started it, with --run RUN",
-            )
+            self.phase = PAUSED
+            self.end_reason = "to continue the run, repeat the command that started it, with --run RUN"
         elif self.phase != "over":
             self.phase = BROKEN_OFF
             self.end_reason = (
@@ -353,7 +352,8 @@ class RunView:
         self.run = line
         fields = RunConfig.__dataclass_fields__
         self.config = RunConfig.from_dict({k: v for k, v in line.settings.items() if k in fields})
-        self.run_id, self.mode = self.config.run_id, self.config.mode
+        self.run_id = self.config.run_id
+        self.mode = self.config.mode
 
     def _on_shard(self, line: ShardLine) -> None:
         self.shards_away.pop(line.shard, None)
@@ -367,7 +367,10 @@ class RunView:
 
     def _on_reopened(self, line: ReopenedLine) -> None:
         self.reached = self.slots_closed = line.slot
-        self.phase, self.end_reason, self.stopped, self.progress = line.phase, "", False, line.progress
+        self.phase = line.phase
+        self.end_reason = ""
+        self.stopped = False
+        self.progress = line.progress
         self.drain_ns = self.slots_last = None
         self.versions |= {index: each.version for index, each in enumerate(line.fragments)}
         self.saved = self.saved and self.saved._replace(now_ns=line.now_ns, slot=line.slot)
@@ -416,7 +419,8 @@ class RunView:
         session.clock = line.clock
 
     def _count_stepping(self, session: SessionView, line: ReportLine) -> None:
-        new, since_ns = line.steps - session.steps, session.stepped_ns
+        new = line.steps - session.steps
+        since_ns = session.stepped_ns
         if new > 0 or since_ns is None:
             session.stepped_ns = line.now_ns
         if new <= 0 or since_ns is None:
@@ -432,7 +436,9 @@ class RunView:
         self.stepping.add(line.now_ns - span_ns, line.now_ns)
 
     def _receive(self, session: SessionView, line: ReportLine | SessionEndLine) -> None:
-        name, steps, tokens = line.session.name, line.steps - session.steps, line.tokens - session.tokens
+        name = line.session.name
+        steps = line.steps - session.steps
+        tokens = line.tokens - session.tokens
         loss_sum = line.loss_sum - session.loss_sum
         self.history.curves[name].add(line.now_ns, tokens, loss_sum)
         # The loss of an excluded learner says nothing about the model, and would make a good run look diverged.
@@ -444,7 +450,9 @@ class RunView:
         self.totals["tokens", name] += tokens
         self.loss_sum += loss_sum
         self.loss_tokens += known
-        session.steps, session.tokens, session.loss_sum = line.steps, line.tokens, line.loss_sum
+        session.steps = line.steps
+        session.tokens = line.tokens
+        session.loss_sum = line.loss_sum
 
     def _on_session_end(self, line: SessionEndLine) -> None:
         session = self._session(line.session)
@@ -453,7 +461,9 @@ class RunView:
 
     def _on_quorum(self, line: QuorumLine) -> None:
         assert self.config is not None
-        self.reached, self.progress, self.run_steps = line.slot, line.progress, line.steps
+        self.reached = line.slot
+        self.progress = line.progress
+        self.run_steps = line.steps
         self.history.quorum(line, self.config.fragment_of(line.slot))
         if self.loss_tokens:
             self.history.loss(line.now_ns, self.tokens, self.loss_sum)
@@ -506,7 +516,8 @@ class RunView:
         self.end_reason = str(line.reason)
         self.stopped |= line.reason.code == ReasonCode.STOPPED
         if line.phase == "draining":
-            self.drain_ns, self.slots_last = line.now_ns, line.slot
+            self.drain_ns = line.now_ns
+            self.slots_last = line.slot
 
     def _on_outcome(self, line: OutcomeLine) -> None:
         self.history.missed(line)

@@ -16,7 +16,8 @@ from atoll.protocol.codec import encode
 from atoll.protocol.messages import PROTOCOL_VERSION
 from atoll.protocol.ticket import OVER, access_to, is_over, is_path
 
-RETRY_FIRST_S, RETRY_LAST_S = 0.5, 30.0
+RETRY_FIRST_S = 0.5
+RETRY_LAST_S = 30.0
 
 
 class RunWatch:
@@ -26,7 +27,8 @@ class RunWatch:
     """
 
     def __init__(self, source: str, *, joins: bool = True) -> None:
-        self._source, self._method = source, "Watch" if joins else "Follow"
+        self._source = source
+        self._method = "Watch" if joins else "Follow"
         self.online = self.over = False
         self._problem: tuple[str, float] = "", 0.0
         self._refusal: AtollError | None = None
@@ -76,7 +78,9 @@ class RunWatch:
             with syncer.blocking_channel(wire_channel.CONTROL_OPTIONS) as channel:
                 call = channel.unary_stream(f"/{wire_channel.CONTROL}/{self._method}")
                 for data in call(encode(WatchQuery(PROTOCOL_VERSION, run_id)), metadata=syncer.metadata):
-                    self.over, self.online, self._problem = WATCHED.read(data).over, True, ("", 0.0)
+                    self.over = WATCHED.read(data).over
+                    self.online = True
+                    self._problem = ("", 0.0)
         except grpc.RpcError as error:
             if error.code() is grpc.StatusCode.RESOURCE_EXHAUSTED:
                 return None

@@ -116,18 +116,21 @@ def status(view: RunView) -> Status:
 def _gb_per_hour(view: RunView) -> tuple[float | None, float | None]:
     rows = [row for row in window(view).rows if row.closed_ns]
     hours = seconds(rows[0].closed_ns, rows[-1].closed_ns) / 3600 if rows else 0.0
-    received, sent = sum(row.received_bytes for row in rows[1:]), sum(row.sent_bytes for row in rows[1:])
+    received = sum(row.received_bytes for row in rows[1:])
+    sent = sum(row.sent_bytes for row in rows[1:])
     return ratio(received / 1e9, hours), ratio(sent / 1e9, hours)
 
 
 def _upload_bits(view: RunView) -> float | None:
-    rows, sizes = newest(view, view.fragments), view.run.fragment_sizes if view.run is not None else ()
+    rows = newest(view, view.fragments)
+    sizes = view.run.fragment_sizes if view.run is not None else ()
     values = sum(len(row.merged) * sizes[row.fragment] for row in rows)
     return ratio(8 * sum(row.received_bytes for row in rows), values)
 
 
 def _shards(view: RunView) -> list[ShardStatus]:
-    shares, away = view.run.shard_shares if view.run is not None else (), view.shards_away
+    shares = view.run.shard_shares if view.run is not None else ()
+    away = view.shards_away
     return [
         ShardStatus(shard, part, seconds(away[shard], view.last_ns) if shard in away else None)
         for shard, part in enumerate(shares)

@@ -188,7 +188,8 @@ def merge_uptime(view: RunView) -> float | None:
     / merges. Longer gaps between neighboring points count as downtime in full. Without merges: 0.0; without StartLine:
     None.
     """
-    start_ns, stop_ns = view.start_ns, view.drain_ns if view.drain_ns is not None else view.last_report_ns
+    start_ns = view.start_ns
+    stop_ns = view.drain_ns if view.drain_ns is not None else view.last_report_ns
     if start_ns is None or stop_ns is None:
         return None
     if not view.merges.count:

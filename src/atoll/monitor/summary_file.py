@@ -14,7 +14,8 @@ from atoll.storage.directory.run_directory import SUMMARY_FILE
 
 def write_summary(run_dir: Location, summary: Mapping[str, Any], show: Callable[[str], object]) -> Location:
     """Write summary.json atomically. Waits for the store if necessary; then raises RunError."""
-    path, data = run_dir / SUMMARY_FILE, json.dumps(summary, indent=1).encode() + b"\n"
+    path = run_dir / SUMMARY_FILE
+    data = json.dumps(summary, indent=1).encode() + b"\n"
 
     def warn(error: OSError) -> None:
         show(f"{path} cannot be written ({error.strerror}); waiting up to {END_WAIT_S:.0f} s for the store")

@@ -67,7 +67,8 @@ class WebServer:
             max_request_body_size=0,  # Waitress would spool a gigabyte per connection to the disk
             ident=None,
         )
-        self.host, self.port = host, int(server.effective_port)
+        self.host = host
+        self.port = int(server.effective_port)
         logging.getLogger("waitress.queue").setLevel(logging.ERROR)  # several browsers at once are no problem
         threading.Thread(target=server.run, name="web", daemon=True).start()
 

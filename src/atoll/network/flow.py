@@ -16,7 +16,8 @@ from atoll.protocol.channel import CHUNK_BYTES_MAX, CHUNK_BYTES_MIN, KIB
 from atoll.protocol.config import SECOND_NS
 
 WINDOW_FIRST_BYTES = 128 * KIB
-WINDOW_MIN_BYTES, WINDOW_MAX_BYTES = 2 * CHUNK_BYTES_MIN, 2 * CHUNK_BYTES_MAX
+WINDOW_MIN_BYTES = 2 * CHUNK_BYTES_MIN
+WINDOW_MAX_BYTES = 2 * CHUNK_BYTES_MAX
 SPREAD_MIN_BYTES = 128 * KIB
 """Smallest piece that is worth a connection of its own."""
 QUEUE_NS = 100_000_000
@@ -27,11 +28,13 @@ ROUND_TRIPS_KEPT = 8
 BYTES_PER_NS_MAX = 4
 """Highest rate that a measurement may show. A piece can seem to take no time at all, because round trips vary."""
 
-TRANSFERS_KEPT, TRANSFERS_KEPT_NS = 32, 10 * SECOND_NS
+TRANSFERS_KEPT = 32
+TRANSFERS_KEPT_NS = 10 * SECOND_NS
 """Recent transfers, of which the quickest gives the rate while either side is short of cores."""
 CORE_WAIT_NS = SECOND_NS // 2
 """A shorter transfer may then consist of waiting for a core. We saw 0.3 s while other programs started."""
-TINY_BYTES, TRANSFERS_MIN = 16 * KIB, 4
+TINY_BYTES = 16 * KIB
+TRANSFERS_MIN = 4
 """Such a transfer cannot lower the rate if it is tiny, or if there are too few larger ones to compare."""
 ASSUMED_BYTES_PER_S = 125e6
 """The rate until a transfer can lower it. With an unknown rate, uploads would stay quantized, and so remain tiny."""
@@ -48,9 +51,11 @@ THIN_BYTES = 8 * KIB
 FORGETTING = 0.98
 """Factor applied to the highest measured number of bytes per round trip after each measurement."""
 GROWTH = 4
-GAIN_MIN, LOSS_MAX = 1.25, 0.92
+GAIN_MIN = 1.25
+LOSS_MAX = 0.92
 """More connections stay if the rate rises by the first factor; fewer stay if it keeps the second."""
-BUSY_SHARE, IDLE_SHARE = 0.2, 0.05
+BUSY_SHARE = 0.2
+IDLE_SHARE = 0.05
 """Shares of the time in use above which a link tries more connections, and below which it gives some up."""
 REST_MAX = 64
 """Largest number of measurements between two trials."""
@@ -90,7 +95,8 @@ class Window:
         """Grow after a quick answer, at most threefold per round trip, and shrink after a slow one."""
         self.in_flight_bytes -= flight.size_bytes
         self._answered_bytes += flight.size_bytes
-        delivered_bytes, latency_ns = self._answered_bytes - flight.answered_bytes, max(1, now_ns - flight.sent_ns)
+        delivered_bytes = self._answered_bytes - flight.answered_bytes
+        latency_ns = max(1, now_ns - flight.sent_ns)
         change_bytes = delivered_bytes * target_ns / latency_ns - self.size_bytes
         if latency_ns <= target_ns:
             self.size_bytes += min(max(0, change_bytes), 2 * flight.size_bytes)
@@ -128,7 +134,8 @@ class ConnectionCount:
 
     def measured(self, rate: float, busy_share: float) -> None:
         """Record the bytes per round trip with `wanted` connections, and the share of the time in use."""
-        before, self._before = self._before, None
+        before = self._before
+        self._before = None
         self._path_bytes = max(FORGETTING * self._path_bytes, rate if busy_share >= BUSY_SHARE else 0.0)
         least = min(max(1, int(self._path_bytes / CONNECTION_BYTES)), self._limit)
         if least > self.wanted:
@@ -138,7 +145,8 @@ class ConnectionCount:
             count, rate_before = before
             fewer_do = rate >= LOSS_MAX * rate_before or busy_share < IDLE_SHARE
             if not (rate >= GAIN_MIN * rate_before if self.wanted > count else fewer_do):
-                self.wanted, self._upward = min(max(count, least), self._limit), not self._upward
+                self.wanted = min(max(count, least), self._limit)
+                self._upward = not self._upward
                 self._rest_left = self._rest
                 self._rest = min(2 * self._rest + 1, REST_MAX)
                 return
@@ -152,7 +160,8 @@ class ConnectionCount:
         self._upward = can_grow and (self._upward or self.wanted == least)
         trial = min(GROWTH * self.wanted, self._limit) if self._upward else max(least, self.wanted // 2)
         if trial != self.wanted:
-            self._before, self.wanted = (self.wanted, rate), trial
+            self._before = (self.wanted, rate)
+            self.wanted = trial
 
 
 class OneWayDelays:
@@ -191,7 +200,8 @@ class Flow:
         self._recent_bytes = self._recent_ns = 0.0
         self._transfers: deque[tuple[int, float]] = deque(maxlen=TRANSFERS_KEPT)
         """End and bytes per second of each."""
-        self._large_transfers, self._is_doubtful = 0, False
+        self._large_transfers = 0
+        self._is_doubtful = False
         self._trusted_bytes_per_s = ASSUMED_BYTES_PER_S
         """The rate after the newest transfer that was not doubtful."""
         self.is_starved = False
@@ -254,8 +264,10 @@ class Flow:
         busy_ns = max(left_ns - max(begun_ns, self._free_ns), size_bytes / BYTES_PER_NS_MAX)
         span_ns = max(SECOND_NS, MEASURING_ROUND_TRIPS * self.round_trip_ns)
         kept = exp(min(0, self._answered_ns - now_ns) / span_ns)
-        self._recent_bytes, self._recent_ns = kept * self._recent_bytes + size_bytes, kept * self._recent_ns + busy_ns
-        self._free_ns, self._answered_ns = max(self._free_ns, left_ns), now_ns
+        self._recent_bytes = kept * self._recent_bytes + size_bytes
+        self._recent_ns = kept * self._recent_ns + busy_ns
+        self._free_ns = max(self._free_ns, left_ns)
+        self._answered_ns = now_ns
         if not self._since_ns:
             self._measure_from(now_ns + SETTLING_ROUND_TRIPS * self.round_trip_ns)
         elif now_ns > self._since_ns:
@@ -272,4 +284,6 @@ class Flow:
 
     def _measure_from(self, since_ns: int) -> None:
         """Start a measurement; 0: once the connections have settled after the next answer."""
-        self._since_ns, self._size_bytes, self._busy_ns = since_ns, 0, 0.0
+        self._since_ns = since_ns
+        self._size_bytes = 0
+        self._busy_ns = 0.0

@@ -73,14 +73,17 @@ class ConnectionPool:
     """The connections for one direction to one server. most: the largest number that this pool may open."""
 
     def __init__(self, method: str = "Transfer", most: int = CONNECTIONS_MAX) -> None:
-        self._method, self._most = f"/{BULK}/{method}", most
-        self.flow, self._delays = Flow(), OneWayDelays()
+        self._method = f"/{BULK}/{method}"
+        self._most = most
+        self.flow = Flow()
+        self._delays = OneWayDelays()
         self.unreachable = ""
         """Why the server cannot be reached; empty if the last attempt succeeded."""
         self._endpoint: Endpoint | None = None
         self._opening = PING
         self._connections: list[_Connection] = []
-        self._changed, self._starvation = asyncio.Event(), Starvation()
+        self._changed = asyncio.Event()
+        self._starvation = Starvation()
         self._pinged_ns = self._lost_ns = 0
         self._reason = "not connected"
 
@@ -88,7 +91,9 @@ class ConnectionPool:
         """Close all connections, and connect to `endpoint` unless it is None. opening: each stream's first message."""
         for connection in list(self._connections):
             self._close(connection)
-        self._endpoint, self._opening, self._delays = endpoint, opening, OneWayDelays()
+        self._endpoint = endpoint
+        self._opening = opening
+        self._delays = OneWayDelays()
         self.flow.interrupted()
         self._resize()
 
@@ -109,12 +114,16 @@ class ConnectionPool:
     async def _request_all(
         self, transfer: Transfer, spans: Sequence[tuple[int, int]], spawn: Callable[..., Any]
     ) -> None:
-        total_bytes, begun_ns, moved_bytes, answered_bytes = sum(stop - start for start, stop in spans), 0, 0, 0
+        total_bytes = sum(stop - start for start, stop in spans)
+        begun_ns = 0
+        moved_bytes = 0
+        answered_bytes = 0
 
         async def receive(start: int, stop: int, answer: asyncio.Future[Answer | None]) -> None:
             nonlocal moved_bytes, answered_bytes
             found = await self._answer(answer)
-            moved_bytes, answered_bytes = moved_bytes + len(found.chunk.data), answered_bytes + stop - start
+            moved_bytes = moved_bytes + len(found.chunk.data)
+            answered_bytes = answered_bytes + stop - start
             if answered_bytes == total_bytes:
                 self.flow.transferred(moved_bytes, begun_ns, time.monotonic_ns())
             await transfer.receive(start, stop, found)
@@ -156,7 +165,8 @@ class ConnectionPool:
     ) -> asyncio.Future[Answer | None]:
         if connection not in self._connections:
             raise BrokenError(self._reason)
-        now_ns, answer = time.monotonic_ns(), asyncio.get_running_loop().create_future()
+        now_ns = time.monotonic_ns()
+        answer = asyncio.get_running_loop().create_future()
         if now_ns - self._pinged_ns > PING_NS and self._idle:
             self._expect_ping(connection)
             connection.outbox.put_nowait(PING)
@@ -180,7 +190,8 @@ class ConnectionPool:
     def _receive(self, connection: _Connection, answer: Answer) -> None:
         if not connection.pending:
             raise WireError("an answer arrived without a request")
-        (flight, begun_ns, future, request_bytes), now_ns = connection.pending.popleft(), time.monotonic_ns()
+        (flight, begun_ns, future, request_bytes) = connection.pending.popleft()
+        now_ns = time.monotonic_ns()
         self.flow.connections.limit(min(self._most, answer.connections_max))
         self.flow.is_starved = self._starvation.is_starved(now_ns) or answer.starved
         if answer.overloaded:

@@ -45,7 +45,9 @@ class HopError(SyncerGoneError):
 
     def __init__(self, hop: str, text: str, *, final: bool = False) -> None:
         super().__init__(f"{hop}: {text}")
-        self.hop, self.text, self.final = hop, text, final
+        self.hop = hop
+        self.text = text
+        self.final = final
 
 
 @dataclass(frozen=True, slots=True)
@@ -187,7 +189,8 @@ def _shown(proxy: SplitResult) -> str:
 
 
 async def _through_proxy(proxy: str, host: str, port: int) -> TcpStream:
-    url, target = _parse_proxy(proxy), format_address(host, port)
+    url = _parse_proxy(proxy)
+    target = format_address(host, port)
     try:
         stream = await open_tcp(str(url.hostname), url.port or 80, "check https_proxy")
     except HopError as error:
@@ -253,7 +256,9 @@ def _web_trust(cert_file: str | None) -> ssl.SSLContext:
 
 
 async def _check_certificate(stream: Stream, tls: Tls) -> None:
-    context, incoming, outgoing = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), ssl.MemoryBIO(), ssl.MemoryBIO()
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    incoming = ssl.MemoryBIO()
+    outgoing = ssl.MemoryBIO()
     context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
     context.set_alpn_protocols(["h2"])
     context.load_verify_locations(cadata=tls.certificate.decode("ascii"))

@@ -12,7 +12,8 @@ from atoll.network.endpoint import Endpoint
 from atoll.network.pool import BrokenError, ConnectionPool
 from atoll.protocol.bulk_messages import NO_VERSION, Answer, Chunk, DownloadPiece, Request, UploadPiece
 
-LEAST_S, MOST_S = 2.0, 20.0
+LEAST_S = 2.0
+MOST_S = 20.0
 ROUND_TRIPS = 100
 """Further duration: on a long path, the pool needs time to find its number of connections."""
 TIMEOUT_S = 50.0
@@ -30,8 +31,11 @@ class _Zeros:
     """An endless transfer that counts the second half of `duration_s`, and then raises StopAsyncIteration."""
 
     def __init__(self, duration_s: float, *, up: bool) -> None:
-        self._up, self._half_s, self._begun_s = up, duration_s / 2, time.monotonic()
-        self._counted_from_s, self._counted_bytes = 0.0, 0
+        self._up = up
+        self._half_s = duration_s / 2
+        self._begun_s = time.monotonic()
+        self._counted_from_s = 0.0
+        self._counted_bytes = 0
         self.bytes_per_s = 0.0
 
     async def request(self, start: int, stop: int) -> Request:

@@ -69,7 +69,8 @@ class WebStream:
     def __init__(self, websocket: Any) -> None:
         from websockets.exceptions import ConnectionClosed
 
-        self._websocket, self._closed = websocket, ConnectionClosed
+        self._websocket = websocket
+        self._closed = ConnectionClosed
         self._frames: Any = None
 
     async def read(self) -> bytes:
@@ -120,7 +121,8 @@ async def _copy(source: Stream, target: Stream) -> None:
 
 def forward(connect: Callable[[], Awaitable[Stream]]) -> int:
     """Return a new loopback port, whose connections are spliced to `connect()` until this process ends."""
-    listener, loop = socket.create_server(("127.0.0.1", 0)), asyncio.get_running_loop()
+    listener = socket.create_server(("127.0.0.1", 0))
+    loop = asyncio.get_running_loop()
     listener.setblocking(False)
     running: set[asyncio.Task[None]] = set()
 

@@ -27,7 +27,8 @@ PORT = re.compile(r"[0-9]{1,5}")
 HOST = re.compile(r"[\w.:%-]+")
 URL = re.compile(r"https?://[\w.:/?&=%~+\[\]-]{1,290}", re.ASCII)
 
-CONTROL, BULK = "atoll.Control", "atoll.Bulk"
+CONTROL = "atoll.Control"
+BULK = "atoll.Bulk"
 """The two services. They share a port, but never a connection."""
 
 Options = tuple[tuple[str, int], ...]

@@ -185,7 +185,8 @@ def settings_of(method: Method, *, learners: int, counted_as: str = "learners") 
 
     learners: expected number. counted_as: the option that sets it.
     """
-    mode, quorum = choice("mode", method.mode, MODES), method.quorum
+    mode = choice("mode", method.mode, MODES)
+    quorum = method.quorum
     if quorum is not None and not 1 <= quorum <= learners:
         remedy = f"; raise {counted_as} with it" if quorum > learners else ""
         raise ConfigError(f"quorum={quorum} must be between 1 and {counted_as}={learners}{remedy}")
@@ -481,5 +482,6 @@ def in_force(config: RunConfig, changes: Iterable[tuple[str, int | float]]) -> R
 
 def rest_of(length: Length, progress: float) -> str:
     """Return the option for what remains of a run, such as "--steps 400". It is never zero."""
-    unit, rest = length.unit, max(length) * max(1 - progress, 0.01)
+    unit = length.unit
+    rest = max(length) * max(1 - progress, 0.01)
     return f"--epochs {rest:.3g}" if unit == "epochs" else f"--{unit} {ceil(rest)}"

@@ -14,12 +14,15 @@ from msgspec import Meta
 
 from atoll.common.limits import Count
 
-FILES_MAX, SOURCES_MAX = 2**18, 256
+FILES_MAX = 2**18
+SOURCES_MAX = 256
 """Limits on one learner's data."""
-NAME_BYTES, PROBES_MAX = 6, 4
+NAME_BYTES = 6
+PROBES_MAX = 4
 PARTS = 2**20
 """A file can be divided into this many parts. Each holds samples from all over the file."""
-PIECES_MAX, LEASE_PIECES_MAX = 2**17, 1024
+PIECES_MAX = 2**17
+LEASE_PIECES_MAX = 1024
 """Pieces that one session may hold, and pieces of one lease."""
 READ = 2**40
 """The offset of a piece that is read to its end."""

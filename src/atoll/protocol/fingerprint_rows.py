@@ -16,6 +16,7 @@ def _jump_hash(key: int, buckets: int) -> int:
     """Jump consistent hash (Lamping and Veach, arXiv 1406.2294)."""
     bucket = following = 0
     while following < buckets:
-        bucket, key = following, (key * 2862933555777941757 + 1) % WORD
+        bucket = following
+        key = (key * 2862933555777941757 + 1) % WORD
         following = ((bucket + 1) << 31) // ((key >> 33) + 1)
     return bucket

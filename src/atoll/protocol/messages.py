@@ -39,15 +39,19 @@ from atoll.tensors.layout import CONSTANTS_BYTES_MAX, EXTRA_LENGTH_MAX, TENSORS_
 
 PROTOCOL_VERSION = 19
 ADDRESS_LENGTH_MAX = 300
-FINGERPRINT_ROWS, FIELDS_MAX, FIELD_LENGTH_MAX = 32, 16, 40
+FINGERPRINT_ROWS = 32
+FIELDS_MAX = 16
+FIELD_LENGTH_MAX = 40
 ROWS_MAX = 2**40
 RANGES_MAX = GROWTHS_MAX = 16
 MILLION = 1_000_000
-DATA_WEIGHT_MIN, DATA_WEIGHT_MAX = 1e-9, 1e18
+DATA_WEIGHT_MIN = 1e-9
+DATA_WEIGHT_MAX = 1e18
 SETTINGS_MAX = 256
 Setting = tuple[Word, Annotated[str, Meta(max_length=128)] | int | float]
 Constant = tuple[TensorName, Annotated[bytes, Meta(max_length=CONSTANTS_BYTES_MAX)]]
-NOTES_MAX, NOTE_LENGTH_MAX = 8, 400
+NOTES_MAX = 8
+NOTE_LENGTH_MAX = 400
 Topic = Literal["", "wasted", "local", "greeting"]
 WASTED: Topic = "wasted"
 """Topic of notes and notices: work of a learner is wasted until its script is changed."""

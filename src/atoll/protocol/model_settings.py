@@ -33,7 +33,8 @@ def with_settings(line: str, settings: Mapping[str, object]) -> str:
 
 def conflict(run: str, learner: str, who: str = "the learner") -> str | None:
     """Describe the first setting in which two lines differ; None if they agree."""
-    ours, theirs = parse_settings(run), parse_settings(learner)
+    ours = parse_settings(run)
+    theirs = parse_settings(learner)
     name = next((name for name, value in ours.items() if name != HINT and theirs.get(name, value) != value), None)
     return name and f"{name:.200} is {ours[name]:.200} in the run and {theirs[name]:.200} in {who}"
 

@@ -29,9 +29,11 @@ def encode_range(data: Data, base: Data | None, found: Range, bits: int) -> tupl
 
     data, base: the range's bytes in a bf16 payload. With a base, the difference to it is quantized.
     """
-    values, old = _words(data).copy(), None if base is None else _words(base)
+    values = _words(data).copy()
+    old = None if base is None else _words(base)
     quantized, exact = _slices(found)
-    levels, scales = [NO_LEVELS], []
+    levels = [NO_LEVELS]
+    scales = []
     for at in quantized:
         before = None if old is None else old[at]
         own_levels, own_scales = kernels.quantize(values[at], before, LEVELS[bits].spacing)
@@ -74,20 +76,26 @@ def frames_of(code: memoryview, grid: Grid) -> tuple[list[memoryview], memoryvie
 def decode_range(frame: memoryview, old: np.ndarray | None, found: Range) -> memoryview:
     """Return the payload of one range. old: its values before a difference, as 16-bit words. Raises WireError."""
     quantized, exact = _slices(found)
-    count, exact_words = sum(map(_length, quantized)), sum(map(_length, exact))
+    count = sum(map(_length, quantized))
+    exact_words = sum(map(_length, exact))
     blocks = sum(kernels.blocks(_length(at)) for at in quantized)
     ends = np.cumsum([SCALE_BYTES * blocks, 2 * exact_words, -(-count // 4)])
     scales, words, symbols, overflow = np.split(_decompress(frame, int(ends[-1]), int(ends[-1]) + count), ends)
-    scales, words, levels = scales.view(np.float32), words.view(np.uint16), kernels.unpack(symbols, overflow, count)
+    scales = scales.view(np.float32)
+    words = words.view(np.uint16)
+    levels = kernels.unpack(symbols, overflow, count)
     if levels is None or not np.isfinite(scales).all():
         raise WireError("a quantized range has a scale that is not finite, or too few or too many levels")
     values = np.empty(count + exact_words, dtype=np.uint16)
     for at in exact:
-        values[at], words = words[: _length(at)], words[_length(at) :]
+        values[at] = words[: _length(at)]
+        words = words[_length(at) :]
     for at in quantized:
-        size, own_blocks = _length(at), kernels.blocks(_length(at))
+        size = _length(at)
+        own_blocks = kernels.blocks(_length(at))
         kernels.dequantize(levels[:size], scales[:own_blocks], None if old is None else old[at], values[at])
-        levels, scales = levels[size:], scales[own_blocks:]
+        levels = levels[size:]
+        scales = scales[own_blocks:]
     return values.data.cast("B")
 
 

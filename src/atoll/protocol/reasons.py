@@ -20,7 +20,9 @@ class ReasonCode(StrEnum):
 
     def __new__(cls, code: str, sentence: str, remedy: str = "") -> ReasonCode:
         member = str.__new__(cls, code)
-        member._value_, member.sentence, member.remedy = code, sentence, remedy
+        member._value_ = code
+        member.sentence = sentence
+        member.remedy = remedy
         return member
 
     @classmethod

@@ -90,7 +90,8 @@ def create_file() -> int:
 
 
 def _no_memory(plan: MemoryLayout, why: str) -> str:
-    uploads, buffers = sum(plan.upload_bytes), len(plan.inbox_offsets)
+    uploads = sum(plan.upload_bytes)
+    buffers = len(plan.inbox_offsets)
     return (
         f"this learner needs {gib(plan.total_bytes)} of shared memory ({gib(uploads)} for uploads, "
         f"{buffers} inboxes of {gib(plan.inbox_bytes)} for updates), and {why}; give it more, or train "
@@ -102,7 +103,8 @@ class SharedMemory:
     """One process's view of the shared file. transfer_process: its number, if it is one."""
 
     def __init__(self, fd: int, transfer_process: int = 0) -> None:
-        self.fd, self._own_progress = fd, _PROGRESS + transfer_process
+        self.fd = fd
+        self._own_progress = _PROGRESS + transfer_process
         self._page = mmap.mmap(fd, PAGE_BYTES)
         self._numbers = memoryview(self._page).cast("q")
         self._mapping: mmap.mmap | None = None

@@ -101,7 +101,8 @@ def read_ticket(line: str) -> Ticket:
         if len(text) > LENGTH_MAX:
             raise ValueError
         raw = base64.b64decode(data + "=" * (-len(data) % 4), altchars=b"-_", validate=True)
-        checksum, body = raw[:CHECKSUM_BYTES], raw[CHECKSUM_BYTES:]
+        checksum = raw[:CHECKSUM_BYTES]
+        body = raw[CHECKSUM_BYTES:]
         if checksum != _checksum(body):
             raise ValueError
         ticket = Ticket(*msgspec.msgpack.decode(body, type=tuple[str, str, str, bytes]))

@@ -36,7 +36,8 @@ class Tls:
 
 def load_tls(environ: Mapping[str, str] = os.environ, *, listens: bool = False) -> Tls:
     """Load the user's own certificate, if there is one. listens: load its key too. Raises ConfigError."""
-    folder, certificate = Path(environ.get(CREDENTIALS, "")), read_credential("certificate", environ)
+    folder = Path(environ.get(CREDENTIALS, ""))
+    certificate = read_credential("certificate", environ)
     key = read_credential("key", environ) if listens else b""
     if listens and bool(key) != bool(certificate):
         raise ConfigError(f"{CREDENTIALS}={str(folder)!r} needs both a certificate and its key; add the missing file")

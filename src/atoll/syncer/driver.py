@@ -175,7 +175,8 @@ class SyncerServer:
         """Open the ports, serve until the run is over, and close; return the exit status."""
         self._loop = asyncio.get_running_loop()
         self._done: asyncio.Future[int] = self._loop.create_future()
-        self._exporting, self._exported = asyncio.Lock(), ""
+        self._exporting = asyncio.Lock()
+        self._exported = ""
         self._opening = asyncio.Lock()
         self._model_path = ""
         self._tasks: set[asyncio.Task[Any]] = set()
@@ -266,7 +267,8 @@ class SyncerServer:
                 *self._open_shards(),
             )
         )
-        host, wanted = self._options.host, self._options.port
+        host = self._options.host
+        wanted = self._options.port
         port = open_port(server, host, wanted, self._tls)
         if not port:
             raise RunError(f"port={wanted} of {host} cannot be opened; is it in use? choose another")
@@ -369,7 +371,8 @@ class SyncerServer:
 
     async def _heartbeat(self) -> None:
         """Write heartbeats. Raises FencedError once another syncer has taken over."""
-        thread, written_s = MergeThread(self._reserve, self._fail), time.monotonic()
+        thread = MergeThread(self._reserve, self._fail)
+        written_s = time.monotonic()
         heartbeat = partial(terms.heartbeat, self._options.run_dir, self.term)
         with closing(thread):
             while True:
@@ -390,10 +393,12 @@ class SyncerServer:
 
     async def _poll(self) -> None:
         """Watch the store and the free descriptors, and pass operators' requests on."""
-        run, gone = self._options.run_dir, False
+        run = self._options.run_dir
+        gone = False
         while True:
             await asyncio.sleep(POLL_S)
-            was_gone, gone = gone, self._is_gone()
+            was_gone = gone
+            gone = self._is_gone()
             if gone and not was_gone:
                 self._show(f"{gone_text(run)}; the run continues when it comes back, and a signal ends it")
             self._check_descriptors()
@@ -578,7 +583,8 @@ class SyncerServer:
         self._clock_offset_ns = self._bootstrap.resumes_ns - time.monotonic_ns()
         self._awake_ns = self._now_ns()
         self._begin(opened)
-        standing, committed = past.record(), past.committed
+        standing = past.record()
+        committed = past.committed
         self._notice(f"syncer {self.term.number} of this run resumes at slot {standing.reached}")
         if (lr_scale := dict(standing.changes).get("lr_scale", 1)) != 1:
             self._notice(f"all learners multiply their learning rate by {lr_scale:g}; `atoll set` can change that")
@@ -588,7 +594,8 @@ class SyncerServer:
     def _begin(self, opened: Opened) -> None:
         """Start the state machine and the shards once the run has a model."""
         self._opened = opened
-        config, layout = opened.config, opened.layout
+        config = opened.config
+        layout = opened.layout
         memory_bytes = memory_for_contributions(self._options.memory_bytes, config, layout)
         self._machine = Syncer(
             config, layout, memory_bytes=memory_bytes, shards=config.shards, join=joined_by(layout, config.shards)

@@ -70,7 +70,8 @@ def check_memory(config: RunConfig, layout: Layout, *, shard: int | None = None)
 
 def check_disk(run: Location, layout: Layout) -> None:
     """Raise RunError if checkpoints and the final model would fill the disk. Kept contributions are not counted."""
-    directory, needed_bytes = local_folder(run), sum(layout.fragment_sizes) * _disk_bytes_per_value(run)
+    directory = local_folder(run)
+    needed_bytes = sum(layout.fragment_sizes) * _disk_bytes_per_value(run)
     while not directory.exists():
         directory = directory.parent
     free_bytes = shutil.disk_usage(directory).free

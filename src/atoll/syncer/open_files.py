@@ -33,7 +33,8 @@ class DescriptorReserve:
     def __init__(self, count: int = RESERVE) -> None:
         self._count = count
         self._held: list[int] = []
-        self._lock, self._borrowers = threading.Lock(), 0
+        self._lock = threading.Lock()
+        self._borrowers = 0
         self._fill()
 
     def _fill(self) -> None:

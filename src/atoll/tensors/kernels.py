@@ -23,8 +23,11 @@ from atoll.tensors import kernels_numpy
 Payload: TypeAlias = np.ndarray
 """uint16 (bf16) or float32, 1-D, contiguous."""
 LIBRARY = "_kernels"
-_POINTER, _INT, _LONG = ctypes.c_void_p, ctypes.c_int, ctypes.c_int64
-_DOUBLE, _FLOAT = ctypes.c_double, ctypes.c_float
+_POINTER = ctypes.c_void_p
+_INT = ctypes.c_int
+_LONG = ctypes.c_int64
+_DOUBLE = ctypes.c_double
+_FLOAT = ctypes.c_float
 _SIGNATURES: dict[str, tuple[list[Any], Any]] = {
     "atoll_squares": ([_POINTER, _INT, _LONG, _POINTER], _INT),
     "atoll_directions": ([_INT, _POINTER, _POINTER, _INT, _LONG, _POINTER], _INT),
@@ -51,7 +54,8 @@ def _load() -> ctypes.CDLL | str:
         library = ctypes.CDLL(str(path))
         for name, (arguments, result) in _SIGNATURES.items():
             function = getattr(library, name)
-            function.argtypes, function.restype = arguments, result
+            function.argtypes = arguments
+            function.restype = result
     except (OSError, AttributeError) as error:
         return f"the compiled kernels cannot be loaded ({' '.join(str(error).split())}); install Atoll again"
     return library
@@ -110,7 +114,8 @@ def directions(sent: Sequence[Payload], coefficients: Sequence[float]) -> np.nda
     if isinstance(library, str):
         return kernels_numpy.directions(sent, coefficients)
     size = len(sent[0])
-    sums, factors = np.empty(blocks(size), dtype=np.float64), np.array(coefficients, dtype=np.float64)
+    sums = np.empty(blocks(size), dtype=np.float64)
+    factors = np.array(coefficients, dtype=np.float64)
     wide = _wide(sent[0])
     _checked(library.atoll_directions(len(sent), _addresses(sent), address(factors), wide, size, address(sums)))
     return sums
@@ -147,7 +152,8 @@ def sketch(payload: Payload) -> np.ndarray:
     library = _load()
     if isinstance(library, str):
         return kernels_numpy.sketch(payload)
-    sums, signs = np.zeros(kernels_numpy.SKETCH_VALUES, dtype=np.float32), kernels_numpy.SIGNS
+    sums = np.zeros(kernels_numpy.SKETCH_VALUES, dtype=np.float32)
+    signs = kernels_numpy.SIGNS
     assert len(payload) <= len(signs) * len(sums)
     library.atoll_sketch(address(payload), _wide(payload), len(payload), address(signs), len(sums), address(sums))
     return sums
@@ -185,7 +191,8 @@ def quantize(values: Payload, base: Payload | None, spacing: float) -> tuple[np.
     library = _load()
     if isinstance(library, str):
         return kernels_numpy.quantize(values, base, spacing)
-    levels, scales = np.zeros(len(values), dtype=np.int8), np.empty(blocks(len(values)), dtype=np.float32)
+    levels = np.zeros(len(values), dtype=np.int8)
+    scales = np.empty(blocks(len(values)), dtype=np.float32)
     old = None if base is None else address(base)
     _checked(library.atoll_quantize(address(values), old, len(values), spacing, address(levels), address(scales)))
     return levels, scales
@@ -207,10 +214,12 @@ def pack(levels: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
 
     A Huffman code spends at least one bit on a byte, so it comes close to the entropy only with several levels in each.
     """
-    library, levels = _load(), np.concatenate((levels, np.zeros(-len(levels) % 4, dtype=np.int8)))
+    library = _load()
+    levels = np.concatenate((levels, np.zeros(-len(levels) % 4, dtype=np.int8)))
     if isinstance(library, str):
         return kernels_numpy.pack(levels)
-    symbols, overflow = np.empty(len(levels) // 4, dtype=np.uint8), np.empty(len(levels), dtype=np.uint8)
+    symbols = np.empty(len(levels) // 4, dtype=np.uint8)
+    overflow = np.empty(len(levels), dtype=np.uint8)
     return symbols, overflow[: library.atoll_pack(address(levels), len(symbols), address(symbols), address(overflow))]
 
 
@@ -219,7 +228,8 @@ def unpack(symbols: np.ndarray, overflow: np.ndarray, size: int) -> np.ndarray |
     library = _load()
     if isinstance(library, str):
         return kernels_numpy.unpack(symbols, overflow, size)
-    levels, padded = np.empty(4 * len(symbols), dtype=np.int8), np.zeros(4 * len(symbols), dtype=np.uint8)
+    levels = np.empty(4 * len(symbols), dtype=np.int8)
+    padded = np.zeros(4 * len(symbols), dtype=np.uint8)
     padded[: len(overflow)] = overflow
     taken = library.atoll_unpack(address(symbols), address(padded), len(symbols), address(levels))
     return levels[:size] if taken == len(overflow) else None

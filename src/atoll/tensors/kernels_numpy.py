@@ -106,16 +106,19 @@ def delta(sent: Sequence[np.ndarray], coefficients: Sequence[float], scale: floa
 
 def outer(delta: np.ndarray, state: State) -> Stepped:
     """Take the outer Nesterov step in six rounded fp32 operations (docs/internals/numerics.md, section 7)."""
-    lr, mu = np.float32(state.lr), np.float32(state.mu)
+    lr = np.float32(state.lr)
+    mu = np.float32(state.mu)
     with np.errstate(over="ignore", invalid="ignore"):
         before = state.momentum.copy()
         momentum = before * mu + delta
         theta = state.theta - (delta + momentum * mu) * lr
         step = theta - state.theta
-        wide, old = delta.astype(np.float64), before.astype(np.float64)
+        wide = delta.astype(np.float64)
+        old = before.astype(np.float64)
         moved = step.astype(np.float64)
         figures = np.array([wide @ wide, wide @ old, old @ old, moved @ moved])
-    state.theta_new[:], state.momentum_new[:] = theta, momentum
+    state.theta_new[:] = theta
+    state.momentum_new[:] = momentum
     state.update[:] = narrowed(theta, state.update.dtype)
     finite = bool(np.isfinite(widened(state.update)).all() and np.isfinite(momentum).all())
     return Stepped(finite, figures)
@@ -146,7 +149,8 @@ def _quantize_block(x: np.ndarray, spacing: float) -> tuple[np.ndarray, float]:
         return np.zeros(len(x)), np.nan
     step = max(spacing * np.sqrt(squares(x)[0] / len(x)), most / LEVEL_MAX, 2.0**-100)
     steps = x * np.float32(1 / step)
-    levels, fine = np.rint(steps).astype(np.int64), np.rint(steps * FINE).astype(np.int64)
+    levels = np.rint(steps).astype(np.int64)
+    fine = np.rint(steps * FINE).astype(np.int64)
     return levels, step * ((levels @ fine) / (FINE * (levels @ levels))) if levels.any() else 0.0
 
 

@@ -41,7 +41,8 @@ SERIAL_VALUES_MIN = 200_000_000
 """Serial size below which fragments are not enlarged, because one thread sends that many values within seconds."""
 SERIAL_SHARE_MAX = 0.85
 """Larger fragments must lower the serial size below this share."""
-SHARDED_FRAGMENTS_MIN, SHARDED_FRAGMENT_VALUES_MAX = 6, 6_000_000_000
+SHARDED_FRAGMENTS_MIN = 6
+SHARDED_FRAGMENT_VALUES_MAX = 6_000_000_000
 """Limits on larger fragments for the sake of the shards. Their buffers take the memory of each site's first node."""
 SMALL_VALUES = 16_384
 """Mean size of a fragment's tensors below which they are copied together."""
@@ -51,7 +52,9 @@ CONSTANT_BYTES = {"int64": 8, "int32": 4, "int16": 2, "int8": 1, "uint8": 1, "bo
 CONSTANTS_BYTES_MAX = 1024 * 1024
 """Total size of a model's constants, which are part of the Hello message."""
 EXTRA_LENGTH_MAX = 8000
-PARAMETER, BUFFER, CONSTANT = "parameter", "buffer", "constant"
+PARAMETER = "parameter"
+BUFFER = "buffer"
+CONSTANT = "constant"
 KINDS = (PARAMETER, BUFFER, CONSTANT)
 PYTORCH = "pytorch"
 
@@ -194,7 +197,8 @@ class Fragment:
 
         bf16 is too coarse for running statistics, position tables or masks, and they are small.
         """
-        width, exact = PAYLOAD_BYTES[payload], PAYLOAD_BYTES["fp32"]
+        width = PAYLOAD_BYTES[payload]
+        exact = PAYLOAD_BYTES["fp32"]
         trained = self.parameters.size
         return trained * width + (self.size - trained) * exact
 
@@ -397,7 +401,8 @@ def fragments_of(tensors: Sequence[TensorSpec], interval: int, shards: int = 1) 
 
 def _fewer_fragments(tensors: Sequence[TensorSpec], fragments: int, interval: int, serial_goal: float) -> int:
     """Lower P until the serial size reaches its goal. That does not help if the slices of an embedding just grow."""
-    layout, fewer = make_layout(tensors, fragments), fragments
+    layout = make_layout(tensors, fragments)
+    fewer = fragments
     while layout.serial_size > max(serial_goal, SERIAL_VALUES_MIN):
         fewer = largest_balanced_fragments(tensors, limit=fewer - 1, divides=interval)
         if fewer < SHARDED_FRAGMENTS_MIN or layout.size > fewer * SHARDED_FRAGMENT_VALUES_MAX:

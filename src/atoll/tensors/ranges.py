@@ -109,14 +109,16 @@ class Grid:
 
 def _ranges(fragment: Fragment) -> Iterator[Range]:
     """Yield ranges in tensor order; a tensor that does not fit into the current range starts a new one."""
-    start, segments = 0, list[Segment]()
+    start = 0
+    segments = list[Segment]()
     offsets = fragment.offsets()
     for index, (spec, first, last) in enumerate(offsets):
         trained = spec.kind == PARAMETER
         crowded = last - start > RANGE_VALUES or trained != (offsets[max(index - 1, 0)][0].kind == PARAMETER)
         if segments and crowded:
             yield Range(start, first, offsets[index - 1][0].kind == PARAMETER, tuple(segments))
-            start, segments = first, []
+            start = first
+            segments = []
         while last - start > RANGE_VALUES:
             yield Range(start, start + RANGE_VALUES, trained, (Segment(index, start, start + RANGE_VALUES),))
             start += RANGE_VALUES

@@ -15,9 +15,12 @@ class Scattered:
         self._spans = spans
 
     def _pieces(self, key: slice) -> Iterator[memoryview]:
-        at, first, last = 0, key.start or 0, key.stop
+        at = 0
+        first = key.start or 0
+        last = key.stop
         for start, stop in self._spans:
-            low, high = max(first, at), min(last, at + stop - start)
+            low = max(first, at)
+            high = min(last, at + stop - start)
             if low < high:
                 yield self._data[start + low - at : start + high - at]
             at += stop - start

@@ -54,7 +54,8 @@ def holders_of(parts: Parts, fragment: int) -> tuple[int, ...]:
 def _distribute(fragment: Fragment, totals: list[int]) -> list[Part]:
     """Split one fragment among all shards. totals: values per shard, updated in place."""
     ranges = Grid(fragment, "fp32").ranges
-    in_fragment, assigned = [0] * len(totals), [list[int]() for _ in totals]
+    in_fragment = [0] * len(totals)
+    assigned = [list[int]() for _ in totals]
     bundles = sorted(_bundles(fragment, ranges), key=lambda bundle: (-_values(ranges, bundle), bundle))
     for bundle in bundles:
         values = _values(ranges, bundle)
@@ -87,10 +88,13 @@ def _part(fragment: Fragment, ranges: Sequence[Range], places: Sequence[int]) ->
     """Build the part with these ranges, end to end."""
     rows = [(segment, place) for place in places for segment in ranges[place].segments]
     tensor_indices = [tensor for tensor, _ in groupby(segment.tensor for segment, _ in rows)]
-    sizes, position = dict.fromkeys(tensor_indices, 0), {tensor: at for at, tensor in enumerate(tensor_indices)}
-    part_ranges, start = [], 0
+    sizes = dict.fromkeys(tensor_indices, 0)
+    position = {tensor: at for at, tensor in enumerate(tensor_indices)}
+    part_ranges = []
+    start = 0
     for place in places:
-        found, shift = ranges[place], start - ranges[place].start
+        found = ranges[place]
+        shift = start - ranges[place].start
         segments = tuple(Segment(position[s.tensor], s.start + shift, s.stop + shift) for s in found.segments)
         for segment in found.segments:
             sizes[segment.tensor] += segment.stop - segment.start
@@ -107,7 +111,8 @@ def _part(fragment: Fragment, ranges: Sequence[Range], places: Sequence[int]) ->
 def _intervals(ranges: Sequence[Range], places: Sequence[int]) -> tuple[tuple[int, int], ...]:
     found: list[tuple[int, int]] = []
     for place in places:
-        start, stop = ranges[place].start, ranges[place].stop
+        start = ranges[place].start
+        stop = ranges[place].stop
         if found and found[-1][1] == start:
             start = found.pop()[0]
         found.append((start, stop))

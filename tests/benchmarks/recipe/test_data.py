@@ -50,7 +50,8 @@ def test_folder__one_file_in_twenty_is_held_out_whole_and_alike_wherever_it_lies
     (tmp_path / "y").mkdir()
     one, two = (load_corpus(write_folder(tmp_path / name)) for name in "xy")
     assert np.array_equal(one.train, two.train)
-    train, heldout = one.train.tobytes().decode(), one.heldout.tobytes().decode()
+    train = one.train.tobytes().decode()
+    heldout = one.heldout.tobytes().decode()
     for i in range(200):
         assert (train.count(f"<{i}>"), heldout.count(f"<{i}>")) in [(10, 0), (0, 10)]
     assert 2 <= sum(f"<{i}>" in heldout for i in range(200)) <= 25
@@ -104,7 +105,8 @@ def test_folder__an_unreadable_file_and_folder_are_named(tmp_path, monkeypatch):
     (tmp_path / "locked.txt").write_text("locked")
     (tmp_path / "memory").mkdir()
     (tmp_path / "memory" / "text.txt").write_text("closed")
-    read, scan = Path.read_bytes, os.scandir
+    read = Path.read_bytes
+    scan = os.scandir
 
     def refuse(path):
         if path.name == "locked.txt":
@@ -130,7 +132,8 @@ def test_folder__without_a_text_says_why(tmp_path):
 def test_paths__a_text_that_is_named_twice_counts_once(tmp_path):
     """Else it could be held out by one of its names and trained on by the other."""
     write_folder(tmp_path, 40)
-    once, twice = load_corpus(tmp_path), load_corpus(tmp_path, tmp_path / "part1", tmp_path / "part2" / "f2.txt")
+    once = load_corpus(tmp_path)
+    twice = load_corpus(tmp_path, tmp_path / "part1", tmp_path / "part2" / "f2.txt")
     assert np.array_equal(once.train, twice.train)
     assert np.array_equal(once.heldout, twice.heldout)
     assert "14 named twice (f1.txt, f10.txt, f13.txt and 11 more)" in twice.notice
@@ -255,7 +258,8 @@ def test_evaluate__is_mean_nats_per_byte_on_fixed_windows():
     corpus = corpus_of(500, heldout=700)
     model = Uniform(0.0)
     assert evaluate(model, corpus, batches=3, batch=4, length=32) == pytest.approx(np.log(256))
-    first, model.seen = model.seen, []
+    first = model.seen
+    model.seen = []
     evaluate(model, corpus, batches=3, batch=4, length=32)
     assert all(torch.equal(a, b) for a, b in zip(first, model.seen, strict=True))
     rows = torch.cat(first).to(torch.uint8)

@@ -69,7 +69,8 @@ def test_model__knows_the_order_of_what_it_has_seen():
 
 
 def test_rotate__keeps_norms_and_depends_on_distance_only():
-    query, key = torch.randn(8), torch.randn(8)
+    query = torch.randn(8)
+    key = torch.randn(8)
     q, k = (rotate(x.expand(1, 1, 9, 8))[0, 0] for x in (query, key))
     torch.testing.assert_close(q.norm(dim=1), query.norm().expand(9))
     scores = q @ k.T
@@ -80,7 +81,9 @@ def test_rotate__keeps_norms_and_depends_on_distance_only():
 def test_build_model__same_seed_same_bits_and_global_chance_is_left_alone():
     torch.manual_seed(3)
     before = torch.random.get_rng_state()
-    one, two, other = build_model("tiny", 7), build_model("tiny", 7), build_model("tiny", 8)
+    one = build_model("tiny", 7)
+    two = build_model("tiny", 7)
+    other = build_model("tiny", 8)
     assert torch.equal(torch.random.get_rng_state(), before)
     assert all(torch.equal(a, b) for a, b in zip(one.parameters(), two.parameters(), strict=True))
     assert not torch.equal(one.embed.weight, other.embed.weight)

@@ -99,7 +99,8 @@ def test_muon__on_a_torch_without_it_says_which_torch_has_it(monkeypatch):
 @pytest.mark.parametrize("shape", [(12, 30), (30, 12), (16, 16)])
 def test_on_a_cpu__it_turns_as_torch_does__in_fp32(shape: tuple[int, int]) -> None:
     chance = torch.Generator().manual_seed(0)
-    start, options = torch.randn(*shape, generator=chance), {"lr": 0.1, "weight_decay": 0.1, "momentum": 0.95}
+    start = torch.randn(*shape, generator=chance)
+    options = {"lr": 0.1, "weight_decay": 0.1, "momentum": 0.95}
     ours, theirs = (nn.Parameter(start.clone()) for _ in range(2))
     optimizers = make_muon([ours], lr=0.1, muon_lr=0.1, weight_decay=0.1), torch.optim.Muon([theirs], **options)
     assert type(optimizers[0]) is not torch.optim.Muon

@@ -13,7 +13,8 @@ from transformers import AutoTokenizer, LlamaConfig, LlamaForCausalLM
 
 class Rows(Dataset):
     def __init__(self, count=witness.FILES * witness.FILE_ROWS):
-        self.tokenizer, self.count = AutoTokenizer.from_pretrained(witness.TOKENIZER), count
+        self.tokenizer = AutoTokenizer.from_pretrained(witness.TOKENIZER)
+        self.count = count
 
     def __len__(self):
         return self.count
@@ -51,7 +52,8 @@ def with_trainer(model):
     every = {"save_steps": witness.SAVE_EVERY, "save_total_limit": 2, "eval_strategy": "steps", "eval_steps": 77}
     quiet = {"report_to": [], "use_cpu": True, "disable_tqdm": True}
     size = {"max_steps": witness.STEPS, "per_device_train_batch_size": witness.BATCH_ROWS}
-    args, rows = TrainingArguments("outputs", **recipe, **every, **quiet, **size), Rows()
+    args = TrainingArguments("outputs", **recipe, **every, **quiet, **size)
+    rows = Rows()
     trainer = Trainer(model, args, train_dataset=rows, eval_dataset=Rows(4), processing_class=rows.tokenizer)
     trainer.train(resume_from_checkpoint=any(Path(args.output_dir).glob("checkpoint-*")))
 
@@ -89,7 +91,8 @@ def with_accelerate(model):
 
     from atoll.integrations.accelerate import run_epochs
 
-    accelerator, folder = Accelerator(cpu=True), Path("outputs", os.environ["ATOLL_NAME"])
+    accelerator = Accelerator(cpu=True)
+    folder = Path("outputs", os.environ["ATOLL_NAME"])
     loader = DataLoader(Rows(), witness.BATCH_ROWS, shuffle=True)
     model, optimizer, scheduler, loader = accelerator.prepare(model, *adamw(model), loader)
     if (folder / "state").exists():

@@ -10,17 +10,25 @@ from pathlib import Path
 
 from atoll.learner.driver import Driver
 
-LR, BETA2, WEIGHT_DECAY, SAVE_EVERY = 2e-3, 0.95, 0.1, 20
-FILES, FILE_ROWS, ROW_TOKENS = 20, 1000, 16
+LR = 2e-3
+BETA2 = 0.95
+WEIGHT_DECAY = 0.1
+SAVE_EVERY = 20
+FILES = 20
+FILE_ROWS = 1000
+ROW_TOKENS = 16
 """A row begins with <s>, its file and its line."""
 SEEN_TOKEN = 5
 """Its embedding stands for the model."""
-STEPS, IS_SPLIT = int(os.environ.get("STEPS", 100)), os.environ.get("SPLIT") == "1"
+STEPS = int(os.environ.get("STEPS", 100))
+IS_SPLIT = os.environ.get("SPLIT") == "1"
 BATCH_ROWS = 8 if IS_SPLIT else 4
 SEQUENCE_TOKENS = ROW_TOKENS * (1 + IS_SPLIT)
 """For the programs that pack rows."""
-TOKENIZER, THETA = os.environ.get("TOKENIZER", "tokenizer"), int(os.environ.get("THETA", 10_000))
-steps, stepped_s = 0, 0.0
+TOKENIZER = os.environ.get("TOKENIZER", "tokenizer")
+THETA = int(os.environ.get("THETA", 10_000))
+steps = 0
+stepped_s = 0.0
 
 
 class FaultError(Exception):
@@ -81,7 +89,8 @@ def has_gradient(parameter):
 def watch_torch():
     from torch.optim import Adam
 
-    begin, seen = Adam._init_group, []
+    begin = Adam._init_group
+    seen = []
 
     def begin_group(optimizer, group, *args):
         seen.extend([optimizer] * (not seen))

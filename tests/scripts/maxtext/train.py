@@ -61,7 +61,9 @@ class Watched:
     """A compiled step, and what to do after each of its calls."""
 
     def __init__(self, step, watch):
-        self._step, self._watch, self.lower = step, watch, step.lower
+        self._step = step
+        self._watch = watch
+        self.lower = step.lower
 
     def __call__(self, state, batch):
         return self._watch(self._step, state, batch)
@@ -96,7 +98,8 @@ def watch():
 
     save = checkpointing.save_checkpoint
     checkpointing.save_checkpoint = lambda *args: note_model("saved", args[2]) or save(*args)
-    jit_train, jit_eval = train_utils.jit_train_step, train_utils.jit_eval_step
+    jit_train = train_utils.jit_train_step
+    jit_eval = train_utils.jit_eval_step
     train_utils.jit_train_step = lambda *args, **kwargs: Watched(jit_train(*args, **kwargs), train)
     train_utils.jit_eval_step = lambda *args, **kwargs: Watched(jit_eval(*args, **kwargs), evaluate)
     witness.watch_reports()

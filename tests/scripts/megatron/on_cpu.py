@@ -63,11 +63,15 @@ def for_megatron(value, otherwise):
 def patch_torch():
     for name in FACTORIES.split():
         setattr(torch, name, without_cuda(getattr(torch, name)))
-    tensor, cuda, type_name = torch.Tensor, torch.cuda, torch.Tensor.type
-    tensor.to, tensor.cuda = without_cuda(tensor.to), lambda self, *_, **__: self
+    tensor = torch.Tensor
+    cuda = torch.cuda
+    type_name = torch.Tensor.type
+    tensor.to = without_cuda(tensor.to)
+    tensor.cuda = lambda self, *_, **__: self
     tensor.record_stream = lambda *_: None
     tensor.type = lambda self, *args: type_name(self, *args) if args else type_name(self).replace(".", ".cuda.")
-    cuda.is_available, cuda.device_count = for_megatron(True, False), for_megatron(1, 0)
+    cuda.is_available = for_megatron(True, False)
+    cuda.device_count = for_megatron(1, 0)
     cuda.current_device = lambda: "cpu"
     cuda.Stream = cuda.Event = cuda.stream = cuda.current_stream = cuda.default_stream = Idle
     cuda.get_device_properties = lambda *_: SimpleNamespace(major=8, minor=0, total_memory=1, name="CPU")
@@ -76,7 +80,8 @@ def patch_torch():
     counters = "memory_allocated max_memory_allocated memory_reserved max_memory_reserved device_memory_used"
     for name in f"set_device synchronize empty_cache is_current_stream_capturing {counters}".split():
         setattr(cuda, name, lambda *_, **__: 0)
-    cuda.manual_seed, cuda.get_rng_state = torch.default_generator.manual_seed, lambda *_: torch.get_rng_state()
+    cuda.manual_seed = torch.default_generator.manual_seed
+    cuda.get_rng_state = lambda *_: torch.get_rng_state()
     cuda.set_rng_state = lambda state, *_: torch.set_rng_state(state)
     exchange = torch.distributed.all_to_all_single
     torch.distributed.all_to_all_single = lambda *args, **kwargs: exchange(

@@ -46,7 +46,8 @@ device_tokens = weakref.WeakValueDictionary()
 
 
 def prepare():
-    tokenizer, half = Tokenizer.from_file("tokenizer/tokenizer.json"), witness.FILES // 2
+    tokenizer = Tokenizer.from_file("tokenizer/tokenizer.json")
+    half = witness.FILES // 2
     for name, files in (("first", range(half)), ("second", range(half, witness.FILES))):
         builder = IndexedDatasetBuilder(f"data/{name}.bin")
         for file, line in ((file, line) for file in files for line in range(witness.FILE_ROWS)):
@@ -97,9 +98,11 @@ def save(iteration, model, *args, save_checkpoint=training.save_checkpoint, **kw
 def forward_step(iterator, model):
     if "LOAD" in os.environ:
         load(model, os.environ["LOAD"])
-    batch, is_first = batch_of(iterator, inner := unwrap_model(model)), ranks.get_tensor_model_parallel_rank() == 0
+    batch = batch_of(iterator, inner := unwrap_model(model))
+    is_first = ranks.get_tensor_model_parallel_rank() == 0
     if not model.training:  # all sites validate on the same noise, whose loss depends on every weight
-        batch["tokens"], batch["labels"] = NOISE[:, :-1], NOISE[:, 1:]
+        batch["tokens"] = NOISE[:, :-1]
+        batch["labels"] = NOISE[:, 1:]
     output = model(batch["tokens"], batch["position_ids"], None, labels=batch["labels"])
     if is_first and model.training and inner.pre_process:
         witness.write("input", ids=batch["tokens"].tolist())
@@ -115,10 +118,12 @@ def forward_step(iterator, model):
 if sys.argv[1:] == ["prepare"]:
     prepare()
 else:
-    os.environ["CUDA_DEVICE_MAX_CONNECTIONS"], sys.argv[1:1] = "1", RECIPE.split()
+    os.environ["CUDA_DEVICE_MAX_CONNECTIONS"] = "1"
+    sys.argv[1:1] = RECIPE.split()
     training.save_checkpoint = save
     witness.watch_torch()
     args = parse_and_validate_args()
-    model, data = argument_utils.gpt_config_from_args(args), argument_utils.gpt_data_config_from_args(args)
+    model = argument_utils.gpt_config_from_args(args)
+    data = argument_utils.gpt_data_config_from_args(args)
     set_run_config(config := argument_utils.pretrain_cfg_container_from_args(args, model, data_cfg=data))
     pretrain(config, datasets, ModelType.encoder_or_decoder, forward_step)

@@ -16,23 +16,29 @@ from torchtitan_recipes.tests.models.qwen3 import qwen3_moe_debug
 
 def recipe():
     config = llama3_debugmodel(seq_len=witness.SEQUENCE_TOKENS)
-    config.model.layers, config.activation_remat = config.model.layers[:1], None
-    config.hf_assets_path, config.model.layers[0].attention.rope.theta = witness.TOKENIZER, witness.THETA
-    config.training.steps, config.training.mixed_precision_param = witness.STEPS, "float32"
+    config.model.layers = config.model.layers[:1]
+    config.activation_remat = None
+    config.hf_assets_path = witness.TOKENIZER
+    config.model.layers[0].attention.rope.theta = witness.THETA
+    config.training.steps = witness.STEPS
+    config.training.mixed_precision_param = "float32"
     config.training.num_tokens_per_microbatch_per_dp_rank = 4 * witness.ROW_TOKENS
     config.checkpointer = CheckpointManager.Config(interval=witness.SAVE_EVERY, keep_latest_k=2)
-    packed, source = config.dataloader.dataset, IndexedJsonlSource.Config(patterns=("data/*.jsonl",))
+    packed = config.dataloader.dataset
+    source = IndexedJsonlSource.Config(patterns=("data/*.jsonl",))
     config.dataloader.dataset = replace(packed, dataset=replace(packed.dataset, source=source))
     config.dataloader.shuffle = True
     config.validator = Validator.Config(freq=77, steps=1, dataloader=config.dataloader)
     config.optim.optimizer.optimizers[0].lr = witness.LR
-    config.optim.lr_scheduler.warmup_steps, config.optim.lr_scheduler.decay_ratio = 0, 1.0
+    config.optim.lr_scheduler.warmup_steps = 0
+    config.optim.lr_scheduler.decay_ratio = 1.0
     return config
 
 
 def split():
     """A dense model or one with experts, which the environment's DEGREE splits over two ranks."""
-    config, degree = recipe(), os.environ.get("DEGREE")
+    config = recipe()
+    degree = os.environ.get("DEGREE")
     if degree:
         setattr(config.parallelism, f"{degree}_parallel_degree", 2)
     experts = partial(qwen3_moe_debug, parallelism=config.parallelism)
@@ -40,15 +46,18 @@ def split():
         seq_len=witness.ROW_TOKENS
     ).model
     config.model.layers = config.model.layers[: 1 if os.environ["MODEL"] == "experts" else 2]
-    config.training.num_tokens_per_train_step, config.training.disable_cuda_graphs = 8 * witness.ROW_TOKENS, True
-    config.validator, TrainingEngine.forward_backward = None, train.__defaults__[0]
+    config.training.num_tokens_per_train_step = 8 * witness.ROW_TOKENS
+    config.training.disable_cuda_graphs = True
+    config.validator = None
+    TrainingEngine.forward_backward = train.__defaults__[0]
     return config
 
 
 def train(engine, compute=TrainingEngine.forward_backward, **step):
     if witness.is_due("fail-loader"):
         raise DataloaderExhaustedError
-    result, [[batch]] = compute(engine, **step), step["microbatch_groups"]
+    result = compute(engine, **step)
+    [[batch]] = step["microbatch_groups"]
     witness.trained_on(batch.input[~batch.padding_mask], result.loss.item() * engine.parallelism_context.world_size)
     return result
 
@@ -59,5 +68,6 @@ def validate(validator, parts, step, compute=Validator.validate):
     witness.write("validation", seen=parts[0].tok_embeddings.weight.full_tensor()[witness.SEEN_TOKEN].tolist())
 
 
-TrainingEngine.forward_backward, Validator.validate = train, validate
+TrainingEngine.forward_backward = train
+Validator.validate = validate
 witness.watch_torch()

@@ -17,11 +17,15 @@ from torchtitan_recipes.tests.models.llama3 import llama3_debugmodel
 
 def indexed():
     config = llama3_debugmodel(seq_len=16)
-    config.model.layers, config.hf_assets_path, config.activation_remat = config.model.layers[:1], "tokenizer", None
-    config.training.steps, config.training.mixed_precision_param = int(os.environ.get("STEPS", 200)), "float32"
+    config.model.layers = config.model.layers[:1]
+    config.hf_assets_path = "tokenizer"
+    config.activation_remat = None
+    config.training.steps = int(os.environ.get("STEPS", 200))
+    config.training.mixed_precision_param = "float32"
     config.training.num_tokens_per_microbatch_per_dp_rank = 32
     config.checkpointer = CheckpointManager.Config(interval=20, keep_latest_k=2)
-    packed, source = config.dataloader.dataset, IndexedJsonlSource.Config(patterns=("data/*",))
+    packed = config.dataloader.dataset
+    source = IndexedJsonlSource.Config(patterns=("data/*",))
     config.dataloader.dataset = replace(packed, dataset=replace(packed.dataset, source=source))
     config.dataloader.shuffle = True
     return config
@@ -65,7 +69,8 @@ def unknown():
 
 
 def record(engine, compute=TrainingEngine.forward_backward, **step):
-    result, [optimizer] = compute(engine, **step), engine.optim.optimizers
+    result = compute(engine, **step)
+    [optimizer] = engine.optim.optimizers
     batches = [batch for group in step["microbatch_groups"] for batch in group]
     rows = [row[1:3] for batch in batches for row in batch.input[~batch.padding_mask].view(-1, 16).tolist()]
     line = {"pid": os.getpid(), "rows": rows, "loss": result.loss.item(), "lr": optimizer.param_groups[0]["lr"]}

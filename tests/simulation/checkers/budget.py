@@ -64,9 +64,11 @@ class Budget:
                 was_excluded = record.session.name in self._world.checkers.exclusion.ever
                 self._ended += min(tokens, record.budget_tokens) if was_excluded else tokens
             case SettingsLine() if record.progress is not None:
-                old, self._config = self._config, in_force(self._config, record.changes)
+                old = self._config
+                self._config = in_force(self._config, record.changes)
                 assert isclose(record.progress * sum(self._config.length), self._progress * sum(old.length))
-                self._progress, self._floors = record.progress, [0.0] * len(self._floors)
+                self._progress = record.progress
+                self._floors = [0.0] * len(self._floors)
             case QuorumLine():
                 assert self._progress <= record.progress <= 1, f"progress {record.progress} after {self._progress}"
                 if self._world.config.tokens:
@@ -86,10 +88,12 @@ class Budget:
         return batch / own_batch if own_batch > 100 * batch > 0 else 1.0
 
     def _check_spent(self, line: QuorumLine) -> None:
-        config, ready = self._config, {member.session for member in self._world.checkers.shadow.ready()}
+        config = self._config
+        ready = {member.session for member in self._world.checkers.shadow.ready()}
         least = most = self._ended
         for learner in self._world.sessions:
-            worth, merged = self._worth(learner.agent.spec.tokens), self._merged[learner.session] / config.fragments
+            worth = self._worth(learner.agent.spec.tokens)
+            merged = self._merged[learner.session] / config.fragments
             least += worth * merged
             ledger = learner.machine.ledger
             overwritten = sum(each.overwritten for each in ledger.fragments) / config.fragments
@@ -108,5 +112,6 @@ class Budget:
     def passed(self, learner: SimLearner) -> None:
         """Check a learner's progress after a step."""
         key = learner.session, learner.machine.length
-        before, self._seen[key] = self._seen.get(key, 0.0), learner.machine.progress
+        before = self._seen.get(key, 0.0)
+        self._seen[key] = learner.machine.progress
         assert before <= learner.machine.progress <= 1, f"{learner.session}: progress fell from {before}"

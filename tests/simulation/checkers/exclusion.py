@@ -48,7 +48,8 @@ class Exclusion:
 
     def check(self) -> None:
         """After each event of the syncer."""
-        checkers, ledger = self._world.checkers, self._world.syncer.core.data.ledger
+        checkers = self._world.checkers
+        ledger = self._world.syncer.core.data.ledger
         assert not self.names or checkers.settings.now("exclusion"), "exclusion is off"
         for member in checkers.shadow.members.values() if self.ever else ():
             listed = member.session.name in self.names

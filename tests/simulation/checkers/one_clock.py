@@ -20,21 +20,25 @@ from atoll.storage.tape.records import (
 if TYPE_CHECKING:
     from tests.simulation.world import World
 
-LONG_STEPS, FRESH_ROUNDS = 768, 6
+LONG_STEPS = 768
+FRESH_ROUNDS = 6
 
 
 class OneClock:
     """Follows the tape."""
 
     def __init__(self, world: World) -> None:
-        self._world, self._config = world, world.config
-        self._run_steps, self._stalled_slot = 0, -(10**6)
+        self._world = world
+        self._config = world.config
+        self._run_steps = 0
+        self._stalled_slot = -(10**6)
         self._own_steps: dict[SessionId, int] = {}
         self._in_outage: dict[SessionId, int] = {}
         """For each session that has been ready since the newest outage: its step in the middle of that outage."""
         self._applied: dict[int, float] = defaultdict(float)
         """How often each fragment has received that step."""
-        self._ready_max, self._factor_max = 0, 1.0
+        self._ready_max = 0
+        self._factor_max = 1.0
 
     def read(self, record: Record) -> None:
         match record:
@@ -54,13 +58,15 @@ class OneClock:
                 self._nobody_has_trained()
 
     def _find_outage(self, line: QuorumLine) -> None:
-        before, ready = self._own_steps, self._world.checkers.shadow.ready()
+        before = self._own_steps
+        ready = self._world.checkers.shadow.ready()
         self._own_steps = {each.session: each.machine.ledger.steps for each in self._world.sessions}
         if line.steps - self._run_steps >= line.stretch * (self._config.interval + self._config.slot_steps):
             is_separate = line.slot > self._stalled_slot + 3 * self._config.fragments
             trained = [m for m in ready if is_separate and m.reported_steps > before.get(m.session, 0) + 1]
             self._in_outage = {m.session: (before.get(m.session, 0) + m.reported_steps) // 2 for m in trained}
-            self._applied, self._stalled_slot = defaultdict(float), line.slot
+            self._applied = defaultdict(float)
+            self._stalled_slot = line.slot
         self._run_steps = line.steps
 
     def _counts_once(self, line: SlotLine) -> None:
@@ -73,11 +79,13 @@ class OneClock:
         assert times < 1.001, f"fragment {line.fragment} received the work of an outage {times:.2f} times (R43)"
 
     def _rate_fits_the_fleet(self, line: TrafficLine) -> None:
-        ready, factor = self._world.checkers.shadow.ready(), line.lr_factor
+        ready = self._world.checkers.shadow.ready()
+        factor = line.lr_factor
         assert factor <= max(1, len(ready)), f"{len(ready)} learners train at {factor} times the rate"
         assert factor == 1 or self._run_steps < LONG_STEPS, f"a long run trains at {factor} times the rate"
         assert len(ready) >= self._ready_max or factor <= self._factor_max, "the loss of a learner raised the rate"
-        self._ready_max, self._factor_max = max(self._ready_max, line.full_fleet[0]), max(self._factor_max, factor)
+        self._ready_max = max(self._ready_max, line.full_fleet[0])
+        self._factor_max = max(self._factor_max, factor)
 
     def _nobody_has_trained(self) -> None:
         for each in self._world.sessions:

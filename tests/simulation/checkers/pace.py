@@ -71,8 +71,10 @@ class Pace:
 
     def restart(self) -> None:
         """What it had begun is empty, or open again where it is of the last round; waits are counted anew."""
-        rate, now_ns = self._config.average_rate, self._world.clock.now_ns
-        self._quorum_wait, self._sync = _Mean(rate), _Mean(rate)
+        rate = self._config.average_rate
+        now_ns = self._world.clock.now_ns
+        self._quorum_wait = _Mean(rate)
+        self._sync = _Mean(rate)
         self._sole = self._first_ready_ns = None
         self._phase_ns = now_ns
         self._closed |= set(range(1, self._shadow.reached + 1))
@@ -122,7 +124,8 @@ class Pace:
         return sum(map(self._shadow.votes, ready))
 
     def _quorum(self, record: QuorumLine) -> None:
-        shadow, number = self._shadow, record.slot
+        shadow = self._shadow
+        number = record.slot
         assert self._phase == "running", "a slot opens only while the run goes on"
         assert not self._somebody_returns(), "a slot begins before all are back, or have had a timeout for it (R5)"
         assert number == shadow.reached + 1, "quorums come in slot order, one at a time"
@@ -130,7 +133,8 @@ class Pace:
         assert record.ready == len(shadow.ready()), f"{record.ready} ready, in truth {len(shadow.ready())}"
         leaving = not record.needed and self._may_skip_quorum
         assert leaving or record.needed == shadow.needed(), f"K_eff {record.needed}, by R3 {shadow.needed()}"
-        votes, last_epoch = self._votes(number), self._config.epochs and record.progress == 1
+        votes = self._votes(number)
+        last_epoch = self._config.epochs and record.progress == 1
         assert last_epoch or votes >= record.needed, f"slot {number}: {votes} of {record.needed} clocks"
         first_ns = shadow.first_ns if shadow.first_ns is not None else record.now_ns
         assert record.first_ns == first_ns, f"slot {number}: the first clock came at {first_ns}"
@@ -174,11 +178,14 @@ class Pace:
 
     def _all_ready_announced(self, number: int) -> bool:
         """R5: every ready learner has announced *for t*; nobody ready is nobody to wait for, but no reason either."""
-        ready, fragment = self._shadow.ready(), number % self._config.fragments
+        ready = self._shadow.ready()
+        fragment = number % self._config.fragments
         return bool(ready) and all(fragment in m.open and m.open[fragment].announce.slot == number for m in ready)
 
     def _close(self, record: ClosedLine) -> None:
-        shadow, number, now_ns = self._shadow, record.slot, record.now_ns
+        shadow = self._shadow
+        number = record.slot
+        now_ns = record.now_ns
         assert number not in self._closed, f"slot {number} closed twice"
         serves = number % self._config.fragments
         assert record.fragment == serves, f"slot {number} serves fragment {serves}, not {record.fragment} (R1)"
@@ -195,10 +202,12 @@ class Pace:
         assert record.ready == len(shadow.ready()), "ready is a number of its own"
         present = sum(m.present for m in shadow.members.values())
         assert record.live == present, f"{record.live} live, in truth {present}"
-        slot.closed_ns, slot.participants = now_ns, naming
+        slot.closed_ns = now_ns
+        slot.participants = naming
 
     def _close_regular(self, record: ClosedLine, slot: _Slot) -> None:
-        now_ns, reason = record.now_ns, record.reason.code
+        now_ns = record.now_ns
+        reason = record.reason.code
         assert record.waited_ns == now_ns - slot.quorum_ns, "each wait is recorded with its numbers"
         if reason == ReasonCode.ALL_ANNOUNCED:
             assert self._all_ready_announced(slot.number), f"slot {slot.number}: not all ready learners announced"
@@ -225,7 +234,8 @@ class Pace:
     def _close_final(self, record: ClosedLine) -> None:
         """R22: whoever may yet upload is waited for, while bytes of theirs move, for at most 10 bounds."""
         assert self._phase == "final", "the last slots close in the finish"
-        now_ns, timeout_ns = record.now_ns, self._config.liveness_timeout_ns
+        now_ns = record.now_ns
+        timeout_ns = self._config.liveness_timeout_ns
         may_hurry = not self._config.locked and not self._world.checkers.budget.private
         if (
             may_hurry
@@ -273,7 +283,8 @@ class Pace:
 
     def _outcome(self, record: OutcomeLine) -> None:
         """A contribution is missed only for a reason that is true."""
-        session, reason = record.id.session, record.reason.code
+        session = record.id.session
+        reason = record.reason.code
         member = self._shadow.members[session]
         if reason == ReasonCode.BYTES_LATE:
             slot = self._slots[record.slot]
@@ -323,7 +334,8 @@ class Pace:
     # ------------------------------------------------------------ the run
 
     def _moved(self, record: PhaseLine) -> None:
-        config, phase = self._config, record.phase
+        config = self._config
+        phase = record.phase
         if phase == "running":
             self._note_first_ready()
             waited = self._first_ready_ns is not None and (record.now_ns >= self._first_ready_ns + config.start_wait_ns)
@@ -338,7 +350,8 @@ class Pace:
             assert not self._slots, f"the last round begins while slots {list(self._slots)} are open"
         if phase == "finished":
             assert not self._slots, "the run ends and slots are open"
-        self._phase, self._phase_ns = phase, record.now_ns
+        self._phase = phase
+        self._phase_ns = record.now_ns
 
     def stopped(self) -> None:
         """Ctrl-C was taken: the newest slot that has its quorum is the last (R22)."""
@@ -352,7 +365,8 @@ class Pace:
 
     def after(self) -> None:
         """After each event of the syncer: nothing that is due is left undone."""
-        world, shadow = self._world, self._shadow
+        world = self._world
+        shadow = self._shadow
         self._note_first_ready()
         if world.syncer.core.ended:
             return

@@ -19,7 +19,10 @@ if TYPE_CHECKING:
 
 THIN_LEAST = 0.15
 """Links below this share of their need are not held to R4's bound: it says little then."""
-STALE_MOST, ANNOUNCED_MOST, BYTES_MOST, IN_VAIN_FEW = 0.03, 0.2, 0.33, 3
+STALE_MOST = 0.03
+ANNOUNCED_MOST = 0.2
+BYTES_MOST = 0.33
+IN_VAIN_FEW = 3
 """Share of contributions, and number, that may be captured in vain: for predictions that fail, and probes. A margin for
 bytes that just suffices is lost in 2.5 merges and found again by one contribution in vain
 (learner.machine.slot_forecast)."""
@@ -82,12 +85,14 @@ class Progress:
 
     def _bound(self, calm: Calm) -> None:
         """Merged into each fragment once in 2 * ceil(1/f) + 2 rounds, all fragments alike (R4)."""
-        world, fragments = self._world, self._world.config.fragments
+        world = self._world
+        fragments = self._world.config.fragments
         last_slot = world.syncer.core.slots.last
         closings = [r for r in world.records(ClosedLine) if calm.since_ns <= r.now_ns and r.slot <= last_slot]
         if len(closings) < 3:
             return
-        first, last = closings[0].slot, closings[-1].slot
+        first = closings[0].slot
+        last = closings[-1].slot
         interval_ns = max(1.0, median(b.now_ns - a.now_ns for a, b in pairwise(closings)))
         rounds = self.bound_rounds(calm.spec, interval_ns)
         if rounds is None or last - first < rounds * fragments:
@@ -140,10 +145,12 @@ class Progress:
 
     def bound_rounds(self, spec: LearnerSpec, interval_ns: float) -> int | None:
         """R4's bound for a learner in rounds; None where the rules promise none: too thin or shared, too slow."""
-        world, fragments = self._world, self._world.config.fragments
+        world = self._world
+        fragments = self._world.config.fragments
         if spec.site:
             return None
-        up_ns, down_ns = self._transfer_ns(spec.up_bytes_per_s), self._transfer_ns(spec.down_bytes_per_s)
+        up_ns = self._transfer_ns(spec.up_bytes_per_s)
+        down_ns = self._transfer_ns(spec.down_bytes_per_s)
         transfer_ns = max(up_ns, down_ns) + 3 * spec.latency_ns
         if not world.config.overlap:
             return None

@@ -36,7 +36,8 @@ class Rows:
     def check(self) -> None:
         """Free, leased and read positions are all there are, and none is two of them."""
         if self._world.dataset_rows:
-            ledger, still_open = self._world.syncer.core.data.ledger, self._open()
+            ledger = self._world.syncer.core.data.ledger
+            still_open = self._open()
             assert ledger.read_once + sum(map(len, still_open)) == self._source.next, "a row has two outcomes, or none"
 
     def check_end(self) -> None:

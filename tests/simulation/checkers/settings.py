@@ -71,7 +71,8 @@ class Settings:
 
     def _read_merge(self, line: SlotLine) -> None:
         """With the rates of its slot, not of the moment, and its part of the active learners (R17)."""
-        wanted, now = self.at(line.slot), {each.id.session for each in line.merged}
+        wanted = self.at(line.slot)
+        now = {each.id.session for each in line.merged}
         active = now | {each for each in self._ready[line.slot] if (each, line.fragment) in self._merged}
         rates = self._rates[line.slot]
         assert rates[:3] == (line.lr, line.momentum, line.scale), f"slot {line.slot} was merged with {rates}"

@@ -165,9 +165,11 @@ class Shadow:
         for member in self.members.values():
             for each in (member.open, member.heard_seq, member.told):
                 each.clear()
-            member.stream, member.connected = -1, False
+            member.stream = -1
+            member.connected = False
             member.reported_at_ns = member.delay_ns = member.step_ns = None
-            member.samples, member.steps_seen = 0, member.reported_steps
+            member.samples = 0
+            member.steps_seen = member.reported_steps
             member.waiting = member.declared = member.surplus = False
             member.last_sign_ns = member.last_advance_ns = now_ns
             member.clock = member.stored_clock
@@ -188,7 +190,8 @@ class Shadow:
 
     def needed(self, *, uploads: bool = False) -> int:
         """K_eff (R3). uploads: for collecting, where slow learners count too (R5)."""
-        ready, config = len(self.ready()), self._config
+        ready = len(self.ready())
+        config = self._config
         if config.mode != "decoupled":
             return max(1, ready)
         quorum = int(self._world.checkers.settings.now("quorum"))
@@ -206,7 +209,9 @@ class Shadow:
         return member.clock >= due and not member.surplus
 
     def reach(self, record: QuorumLine) -> None:
-        self.reached, self.steps, self.first_ns = record.slot, record.steps, None
+        self.reached = record.slot
+        self.steps = record.steps
+        self.first_ns = None
         for member in self.members.values():
             if member.state != "ready":
                 member.clock = member.stored_clock = 0
@@ -298,7 +303,8 @@ class Shadow:
         if isinstance(message, Welcome):
             member = self.members[SessionId(name, message.generation)]
             self._by_stream.pop(member.stream, None)
-            member.stream, member.connected = stream, True
+            member.stream = stream
+            member.connected = True
             member.uploading = member.state == "ended"
             self._by_stream[stream] = member
             member.last_sign_ns = self._world.clock.now_ns
@@ -345,12 +351,14 @@ class Shadow:
         """It takes part as any other; what came of it must come again."""
         self.accepted(action)
         contribution = self.members[action.id.session].open[action.id.fragment]
-        contribution.complete, contribution.held = False, True
+        contribution.complete = False
+        contribution.held = True
         contribution.parts.clear()
 
     def accepted(self, action: Accept | Hold) -> None:
         """R3, R6: from a ready learner, one per fragment, against a version that exists."""
-        session, announce = action.id.session, action.announce
+        session = action.id.session
+        announce = action.announce
         member = self.members[session]
         current = member.open.get(announce.fragment)
         if current is not None:
@@ -358,7 +366,8 @@ class Shadow:
                 f"{session} fragment {announce.fragment}: two contributions at once (R6)"
             )
             if action.admission > current.admission:
-                current.admission, current.held = action.admission, False
+                current.admission = action.admission
+                current.held = False
                 current.parts.clear()
                 current.progress_at_ns = self._world.clock.now_ns
                 current.kept_back_ns = current.progress_at_ns - current.announced_ns
@@ -421,7 +430,9 @@ class Shadow:
         """R10: each change of state has its reason in what was heard."""
         member = self.members[record.session]
         assert member.state == record.before, f"{record} but the member is {member.state}"
-        now_ns, timeout_ns, reason = record.now_ns, self._config.liveness_timeout_ns, record.reason.code
+        now_ns = record.now_ns
+        timeout_ns = self._config.liveness_timeout_ns
+        reason = record.reason.code
         if record.state == "away" and reason == ReasonCode.DISCONNECTED:
             assert self._closing == member.stream, f"{member.session} is away, its stream did not close"
         elif record.state == "away":
@@ -450,7 +461,8 @@ class Shadow:
                 assert not held, f"{member.session} is called silent, its agent lives and its line holds"
 
     def _time_report(self, member: ShadowMember, report: Report, now_ns: int) -> None:
-        before, member.delay_ns = member.delay_ns, now_ns - report.sent_ns if report.sent_ns else None
+        before = member.delay_ns
+        member.delay_ns = now_ns - report.sent_ns if report.sent_ns else None
         if before is not None and (member.delay_ns or 0) > before + self._config.heartbeat_interval_ns:
             self._comes_back(member, now_ns)
 
@@ -470,7 +482,8 @@ class Shadow:
         new = record.steps // member.stride - member.reported_steps // member.stride
         new = 0 if member.clock == 0 < self.steps else new
         member.adopted = True
-        member.reported_steps, member.reported_at_ns = record.steps, record.now_ns
+        member.reported_steps = record.steps
+        member.reported_at_ns = record.now_ns
         member.surplus = member.surplus and record.now_ns < member.surplus_until_ns
         member.clock = member.stored_clock = max(member.clock + new, 0 if member.surplus else self.steps)
         if self.votes(member) and self.first_ns is None:
@@ -525,7 +538,8 @@ class Shadow:
             gone = self._by_stream.pop(event.stream, None)
             assert gone is None or gone.stream != event.stream or not gone.present, f"{gone} is there, without a stream"
         self._granting = self._closing = None
-        now_ns, timeout_ns = self._world.clock.now_ns, self._config.liveness_timeout_ns
+        now_ns = self._world.clock.now_ns
+        timeout_ns = self._config.liveness_timeout_ns
         if self._world.syncer.core.ended:
             return
         ending = self._world.syncer.core.finish.phase in ("draining", "final", "finished")

@@ -188,7 +188,8 @@ class Tape:
 
     def _step_norm(self, key: tuple[SessionId, int], norm: float) -> float:
         """Work grows by the root of its steps, and in a long outage at most in proportion to them."""
-        steps, long = self._world.checkers.shadow.steps_of(key), 4 * self._world.config.interval
+        steps = self._world.checkers.shadow.steps_of(key)
+        long = 4 * self._world.config.interval
         return norm / sqrt(steps) if steps <= long else norm / steps * sqrt(long)
 
     def published(self, fragment: int, found: Published) -> None:

@@ -49,8 +49,10 @@ class Books:
         member = self._world.syncer.core.roster.by_session(learner.session)
         if member is None:
             return
-        core, account = learner.machine, member.account
-        tokens, over = core.ledger.tokens, core.over
+        core = learner.machine
+        account = member.account
+        tokens = core.ledger.tokens
+        over = core.over
         assert account.received.tokens <= tokens, f"{learner.session}: the syncer heard more than was computed"
         for fragment, ledger in enumerate(core.ledger.fragments):
             in_flight = ledger.in_flight_tokens
@@ -70,7 +72,8 @@ class Books:
 
     def _queues(self) -> None:
         """Every queue is bounded."""
-        config, core = self._world.config, self._world.syncer.core
+        config = self._world.config
+        core = self._world.syncer.core
         # A slot on its way holds a contribution, of which each learner has one per fragment; few can be empty.
         empty = [slot.number for slot in core.slots.live.values() if not slot.participants]
         assert len(empty) <= 2 * config.fragments + 1, f"slots {empty} are on their way and hold nothing"

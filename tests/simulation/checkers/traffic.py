@@ -16,10 +16,12 @@ class Traffic:
 
     def __init__(self, world: World) -> None:
         self._config = world.config
-        self.stretch, self._bits = 1, 16 if world.config.locked else max(2, world.config.bits or 16)
+        self.stretch = 1
+        self._bits = 16 if world.config.locked else max(2, world.config.bits or 16)
         self._covered = self._stretch_slot = self._bits_slot = 0
         self._over = False
-        self._band_rows, self._batch_ratio = {world.config.first_band_rows}, 0.0
+        self._band_rows = {world.config.first_band_rows}
+        self._batch_ratio = 0.0
         self.of_slot: dict[int, tuple[int, int]] = {}
         """Stretch and bits of each regular slot."""
 
@@ -61,8 +63,10 @@ class Traffic:
             if line.slot <= config.fragments and line.stretch == config.usual_stretch:
                 rounds = 0
             assert line.slot >= self._stretch_slot + rounds * config.fragments, "the interval oscillates"
-            self.stretch, self._stretch_slot = line.stretch, line.slot
+            self.stretch = line.stretch
+            self._stretch_slot = line.slot
         if line.bits != self._bits:
             assert (config.bits, config.apply, config.mode) == (0, "rebase", "decoupled"), "explicit settings win"
             assert 2 <= line.bits < self._bits or line.slot >= self._bits_slot + 2 * config.fragments, "bits oscillate"
-            self._bits, self._bits_slot = line.bits, line.slot
+            self._bits = line.bits
+            self._bits_slot = line.slot

@@ -124,7 +124,8 @@ class Transfers:
     # ------------------------------------------------------------ uploads
 
     def upload_begins(self, agent: SimAgent, action: StartUpload) -> None:
-        seen, upload = self._of(agent), (action.shard, action.fragment, action.seq)
+        seen = self._of(agent)
+        upload = (action.shard, action.fragment, action.seq)
         seen.sending[upload] = False, action.admission
         assert action.seq == 0 or action.admission > seen.answered.get(upload, -1), (
             f"{agent.name}: the upload of fragment {action.fragment}, seq {action.seq} was answered, and begins again"
@@ -147,7 +148,8 @@ class Transfers:
 
     def captured(self, agent: SimAgent, announce: Announce) -> None:
         """R4: the uplink holds the transfer in progress and at most one more when the next boundary comes."""
-        spec, world = agent.spec, self._world
+        spec = agent.spec
+        world = self._world
         steady = spec.up_bytes_per_s and not spec.site and spec.jitter <= 0.02 and not spec.tail
         timed = len(self._of(agent).timed) == len(world.syncer.shards)
         if world.config.locked or announce.final or not steady or not timed:

@@ -64,7 +64,8 @@ class Values:
 
     def _add(self, fragment: int, version: Version, merges: tuple[_Merge, ...]) -> None:
         assert version > self._newest[fragment], "versions only grow"
-        self._behind[fragment][version], self._newest[fragment] = merges, version
+        self._behind[fragment][version] = merges
+        self._newest[fragment] = version
 
     def _merge(self, line: SlotLine) -> None:
         assert line.base == self._newest[line.fragment], "a merge starts from the newest version"
@@ -79,9 +80,11 @@ class Values:
 
     def _recovered(self, line: RecoveredLine) -> None:
         behind = self._behind[line.fragment]
-        before, kept = behind[self._newest[line.fragment]], behind[line.source]
+        before = behind[self._newest[line.fragment]]
+        kept = behind[line.source]
         assert before[: len(kept)] == kept, f"fragment {line.fragment} returns to values that were rolled back"
-        undone, work = before[len(kept) :], {key: steps for merge in before[len(kept) :] for key, steps in merge.work}
+        undone = before[len(kept) :]
+        work = {key: steps for merge in before[len(kept) :] for key, steps in merge.work}
         returned = sum(outcome.c_tokens for outcome in line.returned)
         told = line.undone_merges, line.undone_tokens + returned
         assert told == (len(undone), sum(merge.tokens for merge in undone)), f"{line} reports other losses"
@@ -94,7 +97,8 @@ class Values:
     def gives_up(self, fragment: int, source: Version) -> None:
         """The syncer continues from this version, so no reachable learner may hold one with more of its merges."""
         behind = self._behind[fragment]
-        newest, kept = behind[self._newest[fragment]], len(behind[source])
+        newest = behind[self._newest[fragment]]
+        kept = len(behind[source])
         for learner in filter(self._is_reachable, self._world.sessions):
             held = behind.get(Version(*learner.held[fragment]), ())
             better = len(held) > kept and newest[: len(held)] == held
@@ -102,7 +106,8 @@ class Values:
 
     def _is_reachable(self, learner: SimLearner) -> bool:
         """Whether it has been in the run, and undisturbed, since before the values were lost."""
-        world, member = self._world, self._world.syncer.core.roster.by_session(learner.session)
+        world = self._world
+        member = self._world.syncer.core.roster.by_session(learner.session)
         online = member is not None and member.present and member.stream is not None
         return learner.alive and online and not learner.terminated and not world.is_troubled(learner, self.lost_ns)
 

@@ -25,7 +25,9 @@ class Waits:
 
     def captured(self, learner: SimLearner, announce: Announce) -> None:
         """R2, R6, R7: the anchor is what it holds, one per fragment is unsettled, slots serve their fragment."""
-        session, fragment, config = learner.session, announce.fragment, self._world.config
+        session = learner.session
+        fragment = announce.fragment
+        config = self._world.config
         assert announce.seq == self._seq.get(session, 0) + 1, f"{session}: seq {announce.seq} out of turn"
         self._seq[session] = announce.seq
         assert tuple(announce.anchor) == learner.held[fragment], (
@@ -75,7 +77,8 @@ class Waits:
 
     def waits(self, learner: SimLearner, cause: str) -> None:
         """R9: a training thread waits in five places."""
-        core, config = learner.machine, self._world.config
+        core = learner.machine
+        config = self._world.config
         if cause == "parameters":
             assert core.ledger.steps == 0, f"{learner.session} waits for parameters in the middle of its session"
         elif cause == "start":

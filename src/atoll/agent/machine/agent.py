@@ -151,7 +151,9 @@ class Agent:
         self._delivered: dict[int, Version] = {}
         self._inboxes: list[int] = []
         if past is not None:
-            self._generation, self._term, self._holder = past.generation, past.term, past.holder
+            self._generation = past.generation
+            self._term = past.term
+            self._holder = past.holder
             self._delivered = dict(past.held)
             self._inboxes = list(past.inboxes)
         self._spoken = False
@@ -244,7 +246,8 @@ class Agent:
         assert isinstance(event.welcome, Welcome)
         assert self.refusal_of(event.welcome) is None, "the driver asks first"
         restarted = 0 < self._term < event.welcome.term
-        self._term, self._settings = event.welcome.term, event.welcome.settings
+        self._term = event.welcome.term
+        self._settings = event.welcome.settings
         self._holder = event.welcome.holder
         if self._generation not in (0, event.welcome.generation):
             if self._leave is not None:
@@ -263,7 +266,8 @@ class Agent:
         if self._leave is not None and self._leave.uploading:
             # Leave goes first, or the syncer would reject the announcements because their learner is not ready.
             self._actions.append(ToSyncer(self._leave))
-        report, newest = self._report, self._newest
+        report = self._report
+        newest = self._newest
         for announce in sorted(self._announced.values(), key=lambda a: a.seq):
             assert newest is not None
             self._actions.append(ToSyncer(replace(announce, counters=newest)))
@@ -293,7 +297,8 @@ class Agent:
         if self._connected:
             self._lost_ns = self._now_ns
         self._connected = False
-        refusal, self._refusal = self._refusal, None
+        refusal = self._refusal
+        self._refusal = None
         delay_ns = self._backoff_ns
         if refusal is None:
             self._refused_ns = REFUSED_FIRST_NS
@@ -341,8 +346,10 @@ class Agent:
         if self._between_sessions:
             self._finish()
             return
-        self._leave, self._leave_by_ns = handover.leave, handover.deadline_ns
-        self._newest, self._report = handover.leave.counters, None
+        self._leave = handover.leave
+        self._leave_by_ns = handover.deadline_ns
+        self._newest = handover.leave.counters
+        self._report = None
         self._last_upload.begin(handover)
         if self._connected:
             self._actions.append(ToSyncer(handover.leave))
@@ -493,7 +500,8 @@ class Agent:
         if self._now_ns < self._download_after_ns:
             yield self._download_after_ns
             return
-        ready, inbox = wanted[0], self._inboxes.pop(0)
+        ready = wanted[0]
+        inbox = self._inboxes.pop(0)
         self._asked[ready.fragment] = _Download(exact=ready.exact)
         self._actions.append(
             StartDownload(

@@ -57,12 +57,16 @@ class LastUpload:
         match message:
             case Welcome():
                 if message.generation != self._generation:
-                    self._generation, self._merged, self._outcomes = message.generation, {}, {}
-                self._fragments, self._closed = int(dict(message.settings).get("fragments", 0)), message.slot
+                    self._generation = message.generation
+                    self._merged = {}
+                    self._outcomes = {}
+                self._fragments = int(dict(message.settings).get("fragments", 0))
+                self._closed = message.slot
                 for fragment, merged in enumerate(message.merged):
                     self._record_merged(fragment, merged)
             case Pace():
-                self._closed, self._slot_interval_ns = max(self._closed, message.slot), message.slot_interval_ns
+                self._closed = max(self._closed, message.slot)
+                self._slot_interval_ns = message.slot_interval_ns
             case UpdateReady():
                 self._record_merged(message.fragment, message.merged)
             case Outcome():
@@ -106,12 +110,15 @@ class LastUpload:
             return None
         work = min(ready, key=self._slot_for)
         self._seq += 1
-        work.announce, work.state = replace(work.announce, seq=self._seq, slot=self._slot_for(work)), "offered"
+        work.announce = replace(work.announce, seq=self._seq, slot=self._slot_for(work))
+        work.state = "offered"
         return work.announce
 
     def _continue(self, fragment: int, work: _Work) -> bool:
         """Prepare the next offer if the last one is settled. Returns False if nothing is left to offer."""
-        sent, spare, outcome = work.announce, work.spare, self._outcomes.get(fragment)
+        sent = work.announce
+        spare = work.spare
+        outcome = self._outcomes.get(fragment)
         if self._merged.get(fragment, 0) >= sent.seq:
             if spare is not None:
                 rest = replace(spare, c_steps=spare.c_steps - sent.c_steps, c_tokens=spare.c_tokens - sent.c_tokens)
@@ -125,12 +132,15 @@ class LastUpload:
         if spare is not None:
             self._refill(work, spare, subtract_sent=False)
             return True
-        work.state, work.misses = "ready", work.misses + 1
+        work.state = "ready"
+        work.misses = work.misses + 1
         return work.misses < MISSES_MAX and outcome.reason.code not in HOPELESS
 
     def _refill(self, work: _Work, announce: Announce, *, subtract_sent: bool) -> None:
         self._uploads.drop(announce.fragment, work.announce.seq)
-        work.announce, work.spare, work.state = announce, None, "refilling"
+        work.announce = announce
+        work.spare = None
+        work.state = "refilling"
         self._act(Refill(announce.fragment, subtract_sent))
 
     def _slot_for(self, work: _Work) -> int:

@@ -127,7 +127,8 @@ class _Queue:
         upload = self.sending
         assert upload is not None
         assert upload.key == key
-        self.sending, self.awaited[key] = None, upload
+        self.sending = None
+        self.awaited[key] = upload
 
     def ended(self, event: UploadEnded, now_ns: int) -> bool:
         """Handle the end of an upload. Returns whether its last byte had not been reported yet."""
@@ -135,7 +136,8 @@ class _Queue:
         upload = self.awaited.pop(key, None)
         unsaid = upload is None
         if upload is None:
-            upload, self.sending = self.sending, None
+            upload = self.sending
+            self.sending = None
             assert upload is not None
             assert upload.key == key
         if not upload.wanted:
@@ -229,7 +231,8 @@ class UploadQueues:
         here = {queue.shard for queue in self._queues if queue.sending is not None and queue.sending.key == key}
         leaving = self._leaving.pop(key, _Leaving(here))
         if here:
-            leaving.here, leaving.dropped = here, True
+            leaving.here = here
+            leaving.dropped = True
             self._leaving[key] = leaving
 
     def drop_values(self, fragment: int | None = None) -> None:
@@ -282,7 +285,8 @@ class UploadQueues:
             del self._leaving[key]
             self.upload_ns = now_ns - leaving.begun_ns if leaving.moved_bytes else self.upload_ns
         self._act(ToLearner(UploadDone(*key, leaving.moved_bytes, now_ns - leaving.begun_ns, left)))
-        leaving.moved_bytes, leaving.begun_ns = 0, None
+        leaving.moved_bytes = 0
+        leaving.begun_ns = None
 
     def pump(self, now_ns: int) -> Iterator[int]:
         """Begin the uploads that can begin. Yields times at which to check again."""

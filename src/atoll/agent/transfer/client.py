@@ -53,7 +53,9 @@ class TransferProcess:
     def __init__(
         self, begin: Begin, memory: SharedMemory, send: Callable[[UploadSent], None], fail: Callable[[RunError], None]
     ) -> None:
-        self._send, self._fail, self._loop = send, fail, asyncio.get_running_loop()
+        self._send = send
+        self._fail = fail
+        self._loop = asyncio.get_running_loop()
         self.newest = Pulse(0, {})
         self._heard_s = time.monotonic()
         self._numbers = itertools.count(1)
@@ -113,7 +115,8 @@ class RemoteLink:
     """A `ShardLink` in a transfer process."""
 
     def __init__(self, process: TransferProcess, shard: int) -> None:
-        self._process, self._shard = process, shard
+        self._process = process
+        self._shard = shard
 
     @property
     def unreachable(self) -> str:

@@ -45,7 +45,8 @@ class _Worker:
 
     async def run(self, memory_fd: int) -> None:
         begin: Begin = await self._orders.get()
-        config, memory = RunConfig.from_dict(begin.settings), SharedMemory(memory_fd, begin.number)
+        config = RunConfig.from_dict(begin.settings)
+        memory = SharedMemory(memory_fd, begin.number)
         layout = make_layout(begin.tensors, config.fragments)
         memory.grow(plan_of(layout, config))
         self._links = local_links(begin.shards, memory, layout, config, self._pipe.send)

@@ -24,7 +24,8 @@ class AfterImport:
     """An import finder that calls a function with a module, once that module is loaded."""
 
     def __init__(self, patches):
-        self._patches, self._finding = patches, set()
+        self._patches = patches
+        self._finding = set()
 
     def find_spec(self, name, path=None, target=None):
         if name not in self._patches or name in self._finding:
@@ -45,7 +46,8 @@ class Loader:
     """Loads a module with its own loader, and then patches it."""
 
     def __init__(self, inner, patch):
-        self._inner, self._patch = inner, patch
+        self._inner = inner
+        self._patch = patch
 
     def __getattr__(self, name):
         return getattr(object.__getattribute__(self, "_inner"), name)
@@ -124,7 +126,8 @@ def advice_for(frame):
     """Return advice for the training loop that has called an optimizer from this frame."""
     while frame.f_back is not None and f"{frame.f_globals.get('__name__')}.".startswith(WRAPPERS):
         frame = frame.f_back
-    package, file = str(frame.f_globals.get("__name__")).partition(".")[0], frame.f_code.co_filename
+    package = str(frame.f_globals.get("__name__")).partition(".")[0]
+    file = frame.f_code.co_filename
     if package in TRAINERS and not os.environ.get(ATTACH):
         return f"omit --no-attach, or give its Trainer the AtollCallback of atoll.integrations.{TRAINERS[package]}"
     if package in TRAINERS and (stage := os.environ[ATTACH]) != "1":
@@ -143,7 +146,8 @@ def check_launch():
     if os.environ.get("ACCELERATE_USE_FSDP") == "true" and os.environ.get("FSDP_VERSION") == "1":
         raise SystemExit("atoll: FSDP1 is not supported; set `fsdp_version: 2` in the fsdp_config of Accelerate")
     variable, _, own = os.environ.get(OWN_GPUS, "").partition("=")
-    ranks, gpus = os.environ.get("LOCAL_WORLD_SIZE", ""), set(own.split(","))
+    ranks = os.environ.get("LOCAL_WORLD_SIZE", "")
+    gpus = set(own.split(","))
     if own and ranks.isdecimal() and int(ranks) > len(gpus):
         raise SystemExit(
             f"atoll: the command starts {ranks} ranks, but this learner has only {len(gpus)} GPU(s); set num_processes "
@@ -177,7 +181,8 @@ def separate_ports(module):
 
 def watch_torch(module):
     check_launch()
-    torch, waiting = sys.modules["torch"], [True]
+    torch = sys.modules["torch"]
+    waiting = [True]
 
     def stepped(*_):
         if waiting and not torch.compiler.is_compiling():
@@ -208,7 +213,8 @@ def watch_keras(module):
 
 def run_the_users_own():
     """Import the sitecustomize that this one hides, and leave sys.path as it would be without Atoll."""
-    here, ours = os.path.dirname(os.path.abspath(__file__)), sys.modules.pop(__name__)
+    here = os.path.dirname(os.path.abspath(__file__))
+    ours = sys.modules.pop(__name__)
     sys.path[:] = [path for path in sys.path if os.path.abspath(path) != here]
     try:
         __import__(__name__)

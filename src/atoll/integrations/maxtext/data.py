@@ -31,7 +31,8 @@ def _record_sources(config: Any) -> Iterator[FileSource]:
     )
     storage = config.grain_index_storage_option
     for pattern, weight in zip(patterns, weights := weights or [1.0], strict=True):
-        files, share = loading.find_data_files(pattern, config.hf_access_token), weight / sum(weights)
+        files = loading.find_data_files(pattern, config.hf_access_token)
+        share = weight / sum(weights)
         rows = grain.MapDataset.source(
             grain.ArrayRecordDataSource(files, storage and {"index_storage_option": storage})
         )
@@ -47,8 +48,10 @@ class ParquetFiles(FileSource):
     """Files that are read from their start, several at a time."""
 
     def __init__(self, config: Any) -> None:
-        self._config, self.labels = config, loading.find_data_files(config.grain_train_files, config.hf_access_token)
-        self.shuffles, self.width = config.enable_data_shuffling, max(1, config.grain_num_threads)
+        self._config = config
+        self.labels = loading.find_data_files(config.grain_train_files, config.hf_access_token)
+        self.shuffles = config.enable_data_shuffling
+        self.width = max(1, config.grain_num_threads)
 
     def _rows(self, file: int) -> Iterator[Any]:
         return iter(input_pipeline_utils.make_parquet_iter_dataset(self.labels[file], self._config.hf_access_token))
@@ -57,7 +60,8 @@ class ParquetFiles(FileSource):
         return chunks_of(self._rows(part.file), part)
 
     def process(self, raws: list[Raw], seed: int) -> Iterator[Any]:
-        rows, size = Samples(super().process(raws, seed)), self._config.grain_shuffle_buffer_size
+        rows = Samples(super().process(raws, seed))
+        size = self._config.grain_shuffle_buffer_size
         return iter(
             grain.experimental.WindowShuffleIterDataset(rows, window_size=size, seed=seed) if self.shuffles else rows
         )
@@ -69,17 +73,22 @@ class ParquetFiles(FileSource):
 class SharedBatches(PlaceHolderDataIterator):  # type: ignore[misc]
     """The `Files` of one process, and its iterator. Checkpoints skip this base class; the run stores the position."""
 
-    workers, prefetched = 1, 0
+    workers = 1
+    prefetched = 0
 
     def __init__(self, config: Any, mesh: Any, process_indices: list[int]) -> None:
-        self._config, self._mesh = config, mesh
-        self.rank, self.ranks = process_indices.index(jax.process_index()), len(process_indices)
+        self._config = config
+        self._mesh = mesh
+        self.rank = process_indices.index(jax.process_index())
+        self.ranks = len(process_indices)
         is_parquet = config.grain_file_type == "parquet"
         self.sources: Sequence[FileSource] = [ParquetFiles(config)] if is_parquet else list(_record_sources(config))
-        self._batches, self._newest = leased_batches(self), None
+        self._batches = leased_batches(self)
+        self._newest = None
 
     def batches(self, inputs: Inputs, seed: int) -> Any:
-        config, sources = self._config, [Samples(inputs.samples(index)) for index in range(len(self.sources))]
+        config = self._config
+        sources = [Samples(inputs.samples(index)) for index in range(len(self.sources))]
         return loading._get_pipeline_fn(config)(
             dataset=grain.IterDataset.mix(sources, [each.weight for each in self.sources])
             if sources[1:]

@@ -67,7 +67,8 @@ def patch_training() -> None:
 
 def _untested_modes(config: Any) -> dict[str, object]:
     kind, files = (getattr(each, "value", each) for each in (config.dataset_type, config.grain_file_type))
-    optimizer, remedy = getattr(config.opt_type, "value", config.opt_type), "unless you pass --private-data"
+    optimizer = getattr(config.opt_type, "value", config.opt_type)
+    remedy = "unless you pass --private-data"
     return settings_named(config, UNTESTED) | {
         f"opt_type={optimizer}": optimizer != "adamw",
         "lora.enable_lora": config.lora.enable_lora,
@@ -81,7 +82,8 @@ def _untested_modes(config: Any) -> dict[str, object]:
 
 def _set_up(set_up: Callable[..., Any], config: Any, *args: Any, **kwargs: Any) -> Any:
     refuse("MaxText", _untested_modes(config))
-    name, values = os.environ["ATOLL_NAME"], config.get_keys()
+    name = os.environ["ATOLL_NAME"]
+    values = config.get_keys()
     name_tracker_runs(name)
     _declare_weights(config)
     values["checkpoint_dir"] = config.checkpoint_dir and checkpoint_folder(config.checkpoint_dir, name)
@@ -136,7 +138,9 @@ class Attached:
     """The loop as a learner. It wraps the compiled step, which precedes checkpoints and evaluations."""
 
     def __init__(self, config: Any, schedule: Any, device: Any, counters: Any, limits: Any) -> None:
-        self._config, self._counters, self._limits = config, counters, limits
+        self._config = config
+        self._counters = counters
+        self._limits = limits
         self._rates = np.asarray(jax.vmap(schedule)(np.arange(config.steps)))  # calling it would wait for the device
         tokenizes = config.tokenize_train_data and config.dataset_type != "synthetic"
         program = Program(
@@ -155,7 +159,8 @@ class Attached:
         """This learner's steps and the run's progress when a fresh optimizer began."""
         self._learner._rank.report_hooks.append(lambda report: replace(report, lr=self._control.lr))
         counters["metric_logger_instance"].learning_rate_schedule = lambda _: self._control.lr
-        device["p_train_step"], limits["steps"] = partial(self._step, device["p_train_step"]), counters["step"] + 1
+        device["p_train_step"] = partial(self._step, device["p_train_step"])
+        limits["steps"] = counters["step"] + 1
         self._state = state
         wrap(checkpointing, "_handle_post_checkpoint_preemption", self._leave_if_preempted)
 
@@ -168,12 +173,14 @@ class Attached:
             raise
 
     def _step(self, train_step: Callable[..., Any], state: Any, *batch: Any) -> tuple[Any, Any]:
-        learner, limits = self._learner, self._limits
+        learner = self._learner
+        limits = self._limits
         if not learner.running:  # this iteration only evaluates
             return state, {key: dict(each) for key, each in self._metrics.items()}
         self._follow(state)
         state, self._metrics = train_step(state, *batch)
-        scalars, decay = self._metrics["scalar"], self._control.lr * self._control.weight_decay
+        scalars = self._metrics["scalar"]
+        decay = self._control.lr * self._control.weight_decay
         step = scalars["learning/total_weights"], scalars["learning/lm_loss"]
         params = learner.step(_params_of(state), *step, decay=jax.tree.map(lambda each: each * decay, self._decays))
         _assign(_params_of(state), params)
@@ -186,9 +193,12 @@ class Attached:
 
     def _follow(self, state: Any) -> None:
         """Set the hyperparameters of the next step, and reset a state from before a rollback."""
-        learner, config, translation = self._learner, self._config, self._learner.translation
+        learner = self._learner
+        config = self._config
+        translation = self._learner.translation
         if self._control.rollbacks < learner.rollbacks:
-            self._fresh_at, adam = (learner.steps, learner.progress), state["optimizer"]["opt_state"][0]
+            self._fresh_at = (learner.steps, learner.progress)
+            adam = state["optimizer"]["opt_state"][0]
             _assign(adam, jax.tree.map(lambda each: jax.numpy.zeros_like(each, device=each.sharding), adam))
         warmup = (
             1.0 if learner.settings.keep_recipe else warmup_factor(learner.steps - self._fresh_at[0], self._fresh_at[1])

@@ -23,7 +23,9 @@ from atoll.learner.data.sources import FileSource, IndexedSource
 from atoll.learner.pytorch.data.stream_files import LoaderFiles
 from atoll.learner.pytorch.parallel.parallelism import Place
 
-FILE_TOKENS, SMALL_FILE_TOKENS, SMALL_FILES_MAX = 2**27, 2**11, 64
+FILE_TOKENS = 2**27
+SMALL_FILE_TOKENS = 2**11
+SMALL_FILES_MAX = 64
 """A small data set has smaller files, because sites with different sequence lengths cannot share one."""
 WIDTH = 8
 
@@ -31,15 +33,18 @@ WIDTH = 8
 class TokenFiles(IndexedSource):
     """One epoch of some `GPTDataset`s, whose documents the recipe's seed has shuffled."""
 
-    shuffles, width = True, WIDTH
+    shuffles = True
+    width = WIDTH
 
     def __init__(self, datasets: Sequence[Any], weight: float) -> None:
-        self.weight, self.is_mixed = weight, len(datasets) == 1
+        self.weight = weight
+        self.is_mixed = len(datasets) == 1
         self._files: list[tuple[Any, range]] = []
         self.labels: list[str] = []
         for dataset in datasets:
             _load_sample(dataset, 0)  # it may load its indices only now
-            samples, tokens = len(dataset), int(dataset._get_num_tokens_per_epoch())
+            samples = len(dataset)
+            tokens = int(dataset._get_num_tokens_per_epoch())
             dataset.shuffle_index = range(samples)
             count = max(math.ceil(tokens / FILE_TOKENS), min(SMALL_FILES_MAX, math.ceil(tokens / SMALL_FILE_TOKENS)))
             for index in range(count):
@@ -74,13 +79,15 @@ class Blend:
     """Draws from its sources by their weights. Data sets without weights are one source, so there may be many."""
 
     def __init__(self, dataset: Any) -> None:
-        datasets, weights = getattr(dataset, "datasets", [dataset]), np.array(getattr(dataset, "weights", [1.0]))
+        datasets = getattr(dataset, "datasets", [dataset])
+        weights = np.array(getattr(dataset, "weights", [1.0]))
         if not isinstance(datasets[0], GPTDataset):
             raise ConfigError(
                 f"Atoll cannot divide Megatron's {type(datasets[0]).__name__}; use a GPTDataset, or give each site its "
                 "own data and pass --private-data"
             )
-        shares, sizes = weights / weights.sum(), np.array([len(each) for each in datasets])
+        shares = weights / weights.sum()
+        sizes = np.array([len(each) for each in datasets])
         groups = (
             [(datasets, 1.0)] if np.allclose(shares, sizes / sizes.sum()) else zip(zip(datasets), shares, strict=True)
         )
@@ -88,7 +95,8 @@ class Blend:
 
     def samples(self, inputs: Callable[[int], Iterator[Any]], seed: int) -> Iterator[Any]:
         """Return the samples of the blend, given those of each source."""
-        sources, weights = [inputs(index) for index in range(len(self.sources))], [each.weight for each in self.sources]
+        sources = [inputs(index) for index in range(len(self.sources))]
+        weights = [each.weight for each in self.sources]
         chance = random.Random(seed)
         while True:
             yield next(*chance.choices(sources, weights))()
@@ -104,7 +112,8 @@ def endless_loader(build: Callable[[Any, int], Any], dataset: Any, consumed_samp
 
 def shared_loader(dataset: Any, config: Any, place: Place) -> LoaderFiles:
     """Return the `Files` of a training set that was built for one epoch. Raises ConfigError."""
-    blend, own = Blend(dataset), build_pretraining_data_loader(dataset, 0)
+    blend = Blend(dataset)
+    own = build_pretraining_data_loader(dataset, 0)
     options = {name: getattr(own, name) for name in ("num_workers", "pin_memory", "worker_init_fn")}
     loader = DataLoader(ChainDataset([]), config.train.micro_batch_size, **options)
     if not can_lease(files := LoaderFiles([loader, blend], blend, *place)):

@@ -47,7 +47,9 @@ def _place_of(name: str, sharded: Any, tensor: Tensor) -> tuple[str, tuple[int, 
     is_known = all(part.key == first.key and part.local_shape[1:] == tensor.shape[1:] for part in parts)
     if not is_known or sum(part.local_shape[0] for part in parts) != len(tensor):
         raise ConfigError(f"Atoll does not support the way in which Megatron splits {name!r}; use a GPT model")
-    stacked, regions, row = first.prepend_axis_num, [], 0
+    stacked = first.prepend_axis_num
+    regions = []
+    row = 0
     for part in parts:  # the gate and the projection of SwiGLU are one local tensor
         shape = tuple(part.local_shape)
         regions.append((Region(tuple(part.global_offset[stacked:]), shape), Region.whole(shape).shifted(row)))

@@ -75,7 +75,9 @@ def patch_pretrain() -> None:
 
 
 def _untested_modes(config: Any, arguments: dict[str, Any]) -> dict[str, object]:
-    args, layers, optimizer = get_args(), config.model.transformer, config.optimizer
+    args = get_args()
+    layers = config.model.transformer
+    optimizer = config.optimizer
     parts = args, config.train, config.ddp, optimizer, layers
     return {
         f"--{flag.replace('_', '-')}": any(getattr(part, flag, None) for part in parts) for flag in UNTESTED.split()
@@ -126,7 +128,8 @@ class Attached(Callback):  # type: ignore[misc]
 
     def __init__(self, config: Any, arguments: dict[str, Any]) -> None:
         refuse("Megatron", _untested_modes(config, arguments))
-        self._config, self.cleanup = config, contextlib.ExitStack()
+        self._config = config
+        self.cleanup = contextlib.ExitStack()
         self._learner: Any = None
         self._dataset: Any = None
         self._exit: SystemExit | None = None
@@ -149,7 +152,8 @@ class Attached(Callback):  # type: ignore[misc]
         arguments["callbacks"].add(self)
 
     def _separate_outputs(self, name: str) -> None:
-        saving, logger = self._config.checkpoint, self._config.logger
+        saving = self._config.checkpoint
+        logger = self._config.logger
         name_tracker_runs(name)
         logger.tensorboard_dir = logger.tensorboard_dir and own_folder(logger.tensorboard_dir, name)
         logger.wandb_exp_name = logger.wandb_exp_name and own_name(logger.wandb_exp_name, name)
@@ -164,17 +168,17 @@ class Attached(Callback):  # type: ignore[misc]
             tracker.with_name(f"iter_{tracker.read_text().strip():0>7}") if saving.save and tracker.exists() else None
         )
         if resumed := resumable(newest):
-            saving.load, saving.finetune, saving.load_optim = saving.save, False, saving.save_optim
+            saving.load = saving.save
+            saving.finetune = False
+            saving.load_optim = saving.save_optim
             saving.ckpt_step = None
         self.cleanup.enter_context(blaming(resumed, lambda: self._learner))
 
     def on_data_init_start(self, context: Any) -> None:
         """Note the recipe's length. Megatron would not save at the end if this learner had already reached it."""
         train = self._config.train
-        self._steps, self._samples = (
-            train.train_iters,
-            train.train_samples or train.train_iters * train.global_batch_size,
-        )
+        self._steps = train.train_iters
+        self._samples = train.train_samples or train.train_iters * train.global_batch_size
         train.train_iters = max(train.train_iters, context.train_state.iteration + 1)
 
     def _datasets(self, provider: Callable[..., Any], sizes: Any, **stage: Any) -> tuple[Any, Any, Any]:
@@ -186,13 +190,12 @@ class Attached(Callback):  # type: ignore[misc]
 
     def on_train_start(self, context: Any) -> None:
         """Join the run."""
-        config, group = self._config, parallel_state.get_data_parallel_group()
+        config = self._config
+        group = parallel_state.get_data_parallel_group()
         reads = self._dataset is not None and parallel_state.get_tensor_model_parallel_rank() == 0
         files = shared_loader(self._dataset, config, place_in("data_group", group)) if reads else None
-        chunks, chain = (
-            unwrap_model(context.model),
-            getattr(context.optimizer, "chained_optimizers", [context.optimizer]),
-        )
+        chunks = unwrap_model(context.model)
+        chain = getattr(context.optimizer, "chained_optimizers", [context.optimizer])
         declare_shards(chunks, optimizers := [each for each in chain if not each.is_stub_optimizer])
         for each in optimizers:
             _separate_step_counts(each.optimizer)
@@ -226,7 +229,9 @@ class Attached(Callback):  # type: ignore[misc]
 
     def on_train_step_end(self, context: Any) -> None:
         """Report the step. The last stage has the loss of the whole batch."""
-        config, learner, losses = self._config, self._learner, context.loss_dict
+        config = self._config
+        learner = self._learner
+        losses = context.loss_dict
         rows = config.train.global_batch_size // parallel_state.get_data_parallel_world_size()
         loss = losses.get("lm loss", next(iter(losses.values()), None))
         metrics = None if context.grad_norm is None else {"grad_norm": context.grad_norm}
@@ -249,8 +254,10 @@ class Attached(Callback):  # type: ignore[misc]
 
     def _follow(self, context: Any, iteration: int) -> None:
         """Show Megatron the run's place in the schedule, and its end."""
-        learner, train = self._learner, self._config.train
+        learner = self._learner
+        train = self._config.train
         context.scheduler.num_steps = round(learner.progress * self._samples)
         context.scheduler.step(0)
         remaining = max(1, round((learner.length.steps or self._steps) * (1 - learner.progress)))
-        train.train_iters, train.train_samples = iteration + remaining * learner.running, None
+        train.train_iters = iteration + remaining * learner.running
+        train.train_samples = None

@@ -48,10 +48,12 @@ def _batches(trainer: Any, place: Place, **changes: Any) -> Iterator[Any]:
 class GrainFiles:
     """The `Files` of torchtitan's loader."""
 
-    workers, prefetched = 1, 0
+    workers = 1
+    prefetched = 0
 
     def __init__(self, trainer: Any, place: Place) -> None:
-        self._trainer, (self.rank, self.ranks) = trainer, place
+        self._trainer = trainer
+        (self.rank, self.ranks) = place
         sources: list[FileSource] = []
         seed = trainer.config.dataloader.seed
 
@@ -101,8 +103,12 @@ class StreamFiles(FileSource):
     """A stream of Hugging Face. stages: adds the recipe's shuffling and tokenizing."""
 
     def __init__(self, stream: HubStream, stages: Callable[..., Any], policy: Any) -> None:
-        self._stream, [self._files], self._stages, self._policy = stream, stream.sources, stages, policy
-        self.labels, self.shuffles = self._files.labels, policy.shuffle
+        self._stream = stream
+        [self._files] = stream.sources
+        self._stages = stages
+        self._policy = policy
+        self.labels = self._files.labels
+        self.shuffles = policy.shuffle
 
     def chunks(self, part: Slice) -> Iterator[Chunk]:
         return self._files.chunks(part)

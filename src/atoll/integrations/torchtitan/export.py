@@ -24,7 +24,8 @@ from atoll.protocol.model_settings import SEPARATOR, conflict, with_settings
 
 LAYER = re.compile(r"layers\.\d+\.|")
 TOKENIZER_FILES = ("token*", "special_tokens*", "vocab*", "merges*", "*.jinja", "generation_config.json")
-EMBEDDING, HEAD = "tok_embeddings.weight", "lm_head.weight"
+EMBEDDING = "tok_embeddings.weight"
+HEAD = "lm_head.weight"
 
 
 class Recipe:
@@ -36,7 +37,8 @@ class Recipe:
         logging.disable(logging.WARNING)  # a recipe warns about its training
         try:
             config = getattr(importlib.import_module(module), name)()
-            self._model, self._assets = config.model, Path(config.hf_assets_path)
+            self._model = config.model
+            self._assets = Path(config.hf_assets_path)
         except Exception as error:  # the user's code may raise anything
             raise ConfigError(
                 f"like={like!r} is not a torchtitan recipe ({error}); export in the environment that you train in"
@@ -47,7 +49,8 @@ class Recipe:
             model = self._model.build()
         if (adapter := type(model).state_dict_adapter_cls) is None:
             raise ConfigError(f"torchtitan has no converter for {type(model).__name__}; export without --like")
-        self._like, self._adapter = like, adapter(self._model, None)
+        self._like = like
+        self._adapter = adapter(self._model, None)
         self._shapes = {name: tuple(each.shape) for name, each in model.state_dict().items()}
         self._config = self._llama_config() if type(model).__name__ == "Llama3Model" else self._stored_config()
 
@@ -73,23 +76,27 @@ class Recipe:
         return {name: tensor.nbytes for name, tensor in tensors.items()}
 
     def _parts(self, file: Path, file_bytes_max: int) -> Iterator[dict[str, torch.Tensor]]:
-        part, size_bytes = dict[str, torch.Tensor](), 0
+        part = dict[str, torch.Tensor]()
+        size_bytes = 0
         for layer in self._layers(file):
             for name, tensor in self._adapter.to_hf(layer).items():
                 if part and size_bytes + tensor.nbytes > file_bytes_max:
                     yield part
-                    part, size_bytes = {}, 0
+                    part = {}
+                    size_bytes = 0
                 part[name] = tensor.clone(memory_format=torch.contiguous_format)  # fused tensors share their memory
                 size_bytes += tensor.nbytes
         yield part
 
     def _layers(self, file: Path) -> Iterator[dict[str, torch.Tensor]]:
         """Yield the tensors layer by layer, as the stages of a pipeline pass them to the converter."""
-        is_tied, groups = getattr(self._model, "enable_weight_tying", False), defaultdict(list)
+        is_tied = getattr(self._model, "enable_weight_tying", False)
+        groups = defaultdict(list)
         with reading(file) as weights:
             stored = {EMBEDDING if is_tied and name == HEAD else name: name for name in weights.names()}
             for name in sorted((stored.keys() | self._shapes.keys()) - ({HEAD} if is_tied else set())):
-                ours, theirs = weights.shape(stored[name]) if name in stored else None, self._shapes.get(name)
+                ours = weights.shape(stored[name]) if name in stored else None
+                theirs = self._shapes.get(name)
                 if ours != theirs:
                     shapes = f"{ours or 'missing'} in the run and {theirs or 'missing'} in the recipe"
                     raise ConfigError(f"like={self._like!r} is not the recipe of this run: {name} is {shapes}")
@@ -102,8 +109,10 @@ class Recipe:
 
     def _llama_config(self) -> dict[str, Any]:
         """The recipe decides, because it may differ from the published model whose tokenizer it uses."""
-        model, layer = self._model, self._model.layers[0]
-        attention, rope = layer.attention, layer.attention.rope
+        model = self._model
+        layer = self._model.layers[0]
+        attention = layer.attention
+        rope = layer.attention.rope
         if rope.scaling not in ("none", "llama"):
             return self._stored_config()
         scaling = {"rope_type": "llama3", "factor": rope.scaling_factor} | {
@@ -137,7 +146,8 @@ class Recipe:
 
     def _stored_config(self) -> dict[str, Any]:
         """torchtitan has no converter for configurations. Check that the recipe's assets have one that fits."""
-        model, path = self._model, self._assets / "config.json"
+        model = self._model
+        path = self._assets / "config.json"
         try:
             config = dict(json.loads(path.read_text()))
         except (OSError, ValueError, TypeError) as error:

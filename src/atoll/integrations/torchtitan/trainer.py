@@ -94,7 +94,8 @@ class Attached:
     """A Trainer as a learner. torchtitan's step counter keeps counting this learner's own steps."""
 
     def __init__(self, trainer: Any) -> None:
-        self._trainer, self._engine = trainer, (engine := trainer.engine)
+        self._trainer = trainer
+        self._engine = (engine := trainer.engine)
         self._learner: Any = None
         self._loader = trainer.dataloader
         self._resumed: str | None = None
@@ -117,12 +118,15 @@ class Attached:
         has_trained()
 
     def _resume_and_join(self, load: Callable[[], bool]) -> bool:
-        engine, optim, config = self._engine, self._engine.optim, self._trainer.config
+        engine = self._engine
+        optim = self._engine.optim
+        config = self._trainer.config
         loaded = config.checkpointer is not None and self._resume(load)
         for optimizer in optim.optimizers:
             if type(optimizer).__name__ == "DistMuon":
                 optimizer.decoupled_weight_decay = True
-        layout, steps = engine.parallelism_context, config.training.steps
+        layout = engine.parallelism_context
+        steps = config.training.steps
         data_group = layout.get_mesh("dp") if layout.dp_enabled else torch.distributed.new_subgroups(1)[0]
         if shares_data():  # indexing may take long, so it comes before the run expects steps
             self._loader = shared_loader(self._trainer, place_in("data_group", data_group))
@@ -165,7 +169,8 @@ class Attached:
 
     def _forward_backward(self, compute: Callable[..., Any], **step: Any) -> Any:
         """Record this rank's tokens and their mean loss. torchtitan divides their sum by the tokens of all ranks."""
-        result, engine = compute(**step), self._engine
+        result = compute(**step)
+        engine = self._engine
         batches = (batch for group in step["microbatch_groups"] for batch in group)
         self._tokens = sum(int(batch.loss_token_counts.flatten()[0]) for batch in batches)
         # Each rank of context parallelism has only a part of that sum, and Atoll averages over them.

@@ -97,7 +97,10 @@ class Lender:
         show: Callable[[str], None],
     ) -> None:
         self._hours = None if options.idle_hours is None else hours_of(options.idle_hours)
-        self._scripts, self._probe, self._watch, self._show = scripts, probe, watch, show
+        self._scripts = scripts
+        self._probe = probe
+        self._watch = watch
+        self._show = show
         self._policies = [IdlePolicy(options.idle_after, shutdown_timeout_s) for _ in scripts]
         self._reclaim_file = reclaim_file()
         self._busy: Sequence[str] = []
@@ -154,11 +157,13 @@ class Lender:
     def _ask(self) -> Sequence[str]:
         """Return for each learner why it must not train; nothing while that is unknown."""
         try:
-            busy, self._fault = self._probe.busy(), ""
+            busy = self._probe.busy()
+            self._fault = ""
         except ProbeError as error:
             if str(error) != self._fault:
                 self._show(f"warning: {error}")
-            self._fault, busy = str(error), ["the idle check failed"] * len(self._scripts)
+            self._fault = str(error)
+            busy = ["the idle check failed"] * len(self._scripts)
         now = time.localtime()
         if self._hours is not None and not self._hours.contains(60 * now.tm_hour + now.tm_min):
             return [f"the machine is lent only from {self._hours}"] * len(self._scripts)

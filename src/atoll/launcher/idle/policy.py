@@ -11,7 +11,8 @@ from atoll.errors import ConfigError
 
 WAIT_MAX_S = 3600.0
 """Limit up to which short idle periods lengthen the wait."""
-BUSY_CORES, BUSY_SHARE = 0.5, 0.25
+BUSY_CORES = 0.5
+BUSY_SHARE = 0.25
 """Foreign CPU load, and share of all cores, above either of which the machine is busy. On a single core, the owner's
 job competes with the learner, and never gets more than half."""
 OWN_LOAD_ERROR = 0.02
@@ -67,7 +68,8 @@ class LoadJudge:
 
     def busy(self, usage: Usage) -> str:
         """Take the next sample. Returns why the machine is busy; empty if it is idle."""
-        last, self._last = self._last, usage
+        last = self._last
+        self._last = usage
         if last is not None and (span_s := usage.at_s - last.at_s) > 0:
             own = (usage.own_cpu_s - last.own_cpu_s) / span_s
             foreign = (usage.cpu_s - last.cpu_s) / span_s - own
@@ -132,18 +134,23 @@ class IdlePolicy:
 
     def _while_waiting(self, seen: Seen) -> Decision:
         if self._idle_since_s is None:
-            is_new, self._shown_busy = not self._shown_busy, True
+            is_new = not self._shown_busy
+            self._shown_busy = True
             return Decision(text=f"is waiting: {seen.busy}" if is_new else "")
         if seen.now_s < self._idle_since_s + self.wait_s or not seen.online:
             return Decision()
-        self.state, self._started_s, self._training_since_s = "borrowed", seen.now_s, None
+        self.state = "borrowed"
+        self._started_s = seen.now_s
+        self._training_since_s = None
         return Decision("start", "is starting: the machine is idle")
 
     def _while_borrowed(self, seen: Seen) -> Decision:
         if seen.trained and self._training_since_s is None:
             self._training_since_s = seen.now_s
         if seen.busy:
-            self.state, self._stopped_s, self._shown_busy = "yielding", seen.now_s, True
+            self.state = "yielding"
+            self._stopped_s = seen.now_s
+            self._shown_busy = True
             self._kill_at_s = seen.now_s + self._kill_after_s
             return Decision("stop", f"is yielding: {seen.busy}")
         if not seen.running and not seen.online:  # a restart would occupy the devices for nothing
@@ -164,7 +171,8 @@ class IdlePolicy:
     def _next_wait(self) -> str:
         """Double the wait if training was shorter than joining, and describe it."""
         began_s = self._stopped_s if self._training_since_s is None else self._training_since_s
-        joining_s, training_s = began_s - self._started_s, self._stopped_s - began_s
+        joining_s = began_s - self._started_s
+        training_s = self._stopped_s - began_s
         if training_s >= joining_s:
             self.wait_s = self._usual_wait_s
             return f"it will restart after {self.wait_s:g} s of idle time"

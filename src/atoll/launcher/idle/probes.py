@@ -59,12 +59,14 @@ class LoadProbe:
 
 
 def _usage() -> Usage:
-    own_cpu_s, own_bytes = sum(os.times()[:4]), 0
+    own_cpu_s = sum(os.times()[:4])
+    own_bytes = 0
     for process in own_processes():
         with contextlib.suppress(psutil.Error):
             own_cpu_s += sum(process.cpu_times()[:4])  # the sum includes children that have exited
             own_bytes += process.memory_info().rss
-    usable, cores = os.sched_getaffinity(0), psutil.cpu_times(percpu=True)
+    usable = os.sched_getaffinity(0)
+    cores = psutil.cpu_times(percpu=True)
     cpu_s = sum(core.user + core.nice + core.system for number, core in enumerate(cores) if number in usable)
     memory = psutil.virtual_memory()
     return Usage(time.monotonic(), cpu_s, own_cpu_s, memory.total, memory.available, own_bytes)
@@ -87,7 +89,8 @@ class GpuProbe:
         except self._nvml.NVMLError as error:
             raise ProbeError(f"NVIDIA's driver does not list the GPUs' processes ({error}); check nvidia-smi") from None
         # The driver may list a process for a moment after it has exited.
-        before, self._own_pids = self._own_pids, {process.pid for process in own_processes()}
+        before = self._own_pids
+        self._own_pids = {process.pid for process in own_processes()}
         self._own_pids |= before & set().union(*users.values())
         foreign = {gpu: pids - self._own_pids for gpu, pids in users.items()}
         return [
@@ -132,7 +135,8 @@ class CommandProbe:
         return ["--idle-test reports that the machine is busy" if self._code == EXIT_BUSY else ""] * self._learners
 
     def _start(self) -> None:
-        self._started_s, nothing = time.monotonic(), subprocess.DEVNULL
+        self._started_s = time.monotonic()
+        nothing = subprocess.DEVNULL
         try:
             self._process = subprocess.Popen(
                 self._command, shell=True, stdin=nothing, stdout=nothing, stderr=nothing, start_new_session=True
@@ -142,9 +146,11 @@ class CommandProbe:
 
     def _collect(self, process: subprocess.Popen[bytes]) -> None:
         if process.poll() is not None:
-            self._process, self._code = None, process.returncode
+            self._process = None
+            self._code = process.returncode
             self._fault = "" if self._code in (0, EXIT_BUSY) else f"failed with status {self._code}"
         elif time.monotonic() >= self._started_s + TEST_TIMEOUT_S:
             os.killpg(process.pid, signal.SIGKILL)
             process.wait()
-            self._process, self._fault = None, f"took longer than {TEST_TIMEOUT_S:.0f} s"
+            self._process = None
+            self._fault = f"took longer than {TEST_TIMEOUT_S:.0f} s"

@@ -50,7 +50,9 @@ class Attempts:
     """The head's decisions for this many nodes. names: yields names for attempts that no earlier head has used."""
 
     def __init__(self, nodes: int, names: Iterator[str]) -> None:
-        self._nodes, self._names, self._verdict = nodes, names, Verdict()
+        self._nodes = nodes
+        self._names = names
+        self._verdict = Verdict()
         self._members: dict[int, NodeState] = {}
 
     def decide(self, states: Mapping[int, NodeState]) -> None:
@@ -66,7 +68,8 @@ class Attempts:
         elif missing := self._missing(list(states.values())):
             self._verdict = msgspec.structs.replace(self._verdict, waiting=missing)
         else:
-            self._members, self._verdict = dict(states), Verdict(next(self._names))
+            self._members = dict(states)
+            self._verdict = Verdict(next(self._names))
 
     def verdict_for(self, key: int) -> Verdict:
         """Return what the node on this connection has to do."""

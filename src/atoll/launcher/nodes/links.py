@@ -123,7 +123,8 @@ class Member:
     """Any other launcher."""
 
     def __init__(self, site: Site) -> None:
-        self._site, self._retry_at_s = site, 0.0
+        self._site = site
+        self._retry_at_s = 0.0
         self._handshake: CallerHandshake | None = None
         self._link: _Link[Verdict] | None = None
         self._head = f"the first node at {site.host}:{site.port}"

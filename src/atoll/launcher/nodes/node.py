@@ -18,7 +18,8 @@ from atoll.launcher.restart_policy import EXCUSED
 from atoll.launcher.script import Script
 from atoll.protocol.ticket import JOIN, access_to, is_over, is_path, source_of
 
-GRACE_S, LOST_GRACE_S = 10.0, 3.0
+GRACE_S = 10.0
+LOST_GRACE_S = 3.0
 """Time for a script to end by itself after another node has failed, and after one is lost, which is noticed late."""
 STUCK_S = 60.0
 """A process that outlives SIGKILL for this long waits for a broken device."""
@@ -31,11 +32,15 @@ class Node:
     """One of a site's nodes. show: prints a line. Raises ConfigError if it cannot listen."""
 
     def __init__(self, site: Site, script: Script, show: Callable[[str], None]) -> None:
-        self._site, self._script, self._show, self._link = site, script, show, meet(site)
+        self._site = site
+        self._script = script
+        self._show = show
+        self._link = meet(site)
         self._state = NodeState(socket.gethostname() if site.node_rank is None else f"node {site.node_rank}")
         self._source = source_of(script.child.environ.get(JOIN))
         self._secret: bytes | None = None
-        self._verdict, self._shown = Verdict(), ""
+        self._verdict = Verdict()
+        self._shown = ""
         self._calm_s = self._busy_s = time.monotonic()
         """When the script's attempt was last valid, and when the script was last not waiting."""
         self._is_stuck = False
@@ -44,7 +49,8 @@ class Node:
         """Return whether the script may start now. The caller must then start it."""
         if self._verdict.attempt in ("", self._state.attempt):
             return False
-        self._state, self._shown = NodeState(self._state.name, self._verdict.attempt), ""
+        self._state = NodeState(self._state.name, self._verdict.attempt)
+        self._shown = ""
         self._show(f"{self._script.child.name} starts on all {self._site.nodes} nodes; the first reports its progress")
         return True
 
@@ -66,7 +72,8 @@ class Node:
         return self._wait()
 
     def _observed(self, *, leaving: bool) -> NodeState:
-        script, child = self._script, self._script.child
+        script = self._script
+        child = self._script.child
         state = replace(self._state, has_trained=script.trained)
         if script.decision is not None and not script.has_succeeded and not state.cause:
             state = replace(state, cause=script.how_it_ended()[:CAUSE_LENGTH_MAX], ending=script.decision.ending)
@@ -88,7 +95,8 @@ class Node:
         return self._link.exchange(self._state, self._secret)
 
     def _end_if_alone(self) -> None:
-        verdict, child = self._verdict, self._script.child
+        verdict = self._verdict
+        child = self._script.child
         if self._state.phase != "running" or verdict.attempt == self._state.attempt or verdict.end == "done":
             self._calm_s = time.monotonic()
             return
@@ -110,7 +118,8 @@ class Node:
         return GRACE_S
 
     def _wait(self) -> str:
-        waited_s, waiting = time.monotonic() - self._busy_s, self._verdict.waiting
+        waited_s = time.monotonic() - self._busy_s
+        waiting = self._verdict.waiting
         if waiting and waiting != self._shown and waited_s > QUIET_S:
             self._shown = waiting
             self._show(f"{self._script.child.name} waits for {waiting}")

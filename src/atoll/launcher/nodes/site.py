@@ -50,7 +50,8 @@ def site_of(command: Sequence[str], environ: Mapping[str, str]) -> Site | None:
     found = {name: environ.get(f"PET_{name.upper()}", "") for name in OPTION_NAMES} | _options_in(text)
     if not found["nnodes"]:
         return _jax_site(environ)
-    backend, host = found["rdzv_backend"] or "static", found["master_addr"] or "127.0.0.1" * ("accelerate" not in text)
+    backend = found["rdzv_backend"] or "static"
+    host = found["master_addr"] or "127.0.0.1" * ("accelerate" not in text)
     nodes = re.fullmatch(r"(\d+)(:\1)?", found["nnodes"])
     place = ADDRESS.fullmatch(found["rdzv_endpoint"] or f"[{host}]:{found['master_port'] or DEFAULT_PORT}")
     if nodes is None or int(nodes[1]) < 2 or place is None or backend not in ("static", "c10d"):

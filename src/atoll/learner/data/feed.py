@@ -95,7 +95,8 @@ class Feed:
 
     def put(self, number: int, parts: Sequence[Slice], *, is_surplus: bool) -> None:
         """Provide the lease for a pass. is_surplus: it lies beyond the run's last epoch."""
-        at, self._count = self._count % LEASES * self._lease_cells, self._count + 1
+        at = self._count % LEASES * self._lease_cells
+        self._count = self._count + 1
         cells = [len(parts), is_surplus, *(cell for part in parts for cell in part)]
         self._leases[at + 1 : at + 1 + len(cells)] = cells
         self._leases[at] = number

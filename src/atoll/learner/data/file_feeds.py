@@ -14,7 +14,8 @@ from atoll.learner.machine.shared_files import Assignment, FeedId, FeedState
 LEAD_STEPS = 4
 """Steps between a reader's request and its need. Requests and answers are exchanged only at step boundaries."""
 LEAD_BURSTS = 2
-OFFSETS_EVERY_S_MAX, OFFSETS_EVERY_SHARE = 30.0, 0.02
+OFFSETS_EVERY_S_MAX = 30.0
+OFFSETS_EVERY_SHARE = 0.02
 """Time between two reports of the offsets, and its limit as a share of the time so far. A kill repeats that much."""
 
 
@@ -66,8 +67,10 @@ class FileFeeds:
             self._due_s = now_s + min(OFFSETS_EVERY_S_MAX, OFFSETS_EVERY_SHARE * (now_s - self._first_s))
         found = []
         for name, own in self.feeds.items():
-            before, own.reported = own.reported, (own.feed.started, own.feed.wanted)
-            outputs, own.outputs = own.outputs, own.feed.outputs
+            before = own.reported
+            own.reported = (own.feed.started, own.feed.wanted)
+            outputs = own.outputs
+            own.outputs = own.feed.outputs
             if steps - own.first_step > own.lead_steps:  # the first steps fill the loader's buffers
                 # One output may be a whole lease, as a table. If it counted, each lease would be longer than the last.
                 own.burst_outputs = max(own.burst_outputs, own.outputs - outputs - 1)
@@ -87,7 +90,8 @@ class FileFeeds:
 
 
 def _state(name: FeedId, own: OwnFeed, steps: int, *, with_offsets: bool) -> FeedState:
-    feed, (started, wanted) = own.feed, map(int, own.reported)
+    feed = own.feed
+    (started, wanted) = map(int, own.reported)
     # A loader prefetches about as many steps as the lead has, so the first steps would overstate the rate.
     leads = max(own.lead_steps / (steps + own.lead_steps / 2), LEAD_BURSTS * own.burst_outputs / max(1, own.outputs))
     feed.lead_samples = feed.samples * leads

@@ -26,8 +26,10 @@ from atoll.learner.machine.shared_files import ReadFailure
 from atoll.protocol.file_messages import PARTS, READ, Access
 
 _log = logging.getLogger("atoll")
-LEAD_SAMPLES_MIN, LEAD_SAMPLES_MAX = 64, 2**14
-UNLEASED_SAMPLES_MIN, UNLEASED_SAMPLES_MAX = 32, 2**14
+LEAD_SAMPLES_MIN = 64
+LEAD_SAMPLES_MAX = 2**14
+UNLEASED_SAMPLES_MIN = 32
+UNLEASED_SAMPLES_MAX = 2**14
 """Size of a pass without a lease. It doubles while the syncer stays away, because each pass fills the buffers anew."""
 EARLY_SHARE = 0.5
 """Share of the samples above the offsets that counts toward the epoch. They would count twice after a kill."""
@@ -51,7 +53,10 @@ class FileReader:
     """
 
     def __init__(self, source: FileSource, feed: Feed, seed: int, readers: int) -> None:
-        self.source, self.feed, self._seed, self._readers = source, feed, seed, readers
+        self.source = source
+        self.feed = feed
+        self._seed = seed
+        self._readers = readers
         self._lock: Any = contextlib.nullcontext()
         """Becomes a lock in the process that reads, because a lock cannot be passed to a spawned worker."""
         self._unsafe: deque[tuple[int, int, int]] = deque()
@@ -72,14 +77,17 @@ class FileReader:
 
     def samples(self, wait_for_lease: Callable[[Feed], None]) -> Iterator[Any]:
         """Yield the source's outputs. Raises ConfigError if it has none, and DataError if no file can be read."""
-        feed, unleased, misses = self.feed, self._unleased_chunks(), 0
+        feed = self.feed
+        unleased = self._unleased_chunks()
+        misses = 0
         self._lock = threading.Lock()  # a library may read the pieces in threads
         while True:
             if not misses:
                 wait_for_lease(feed)
             parts, is_surplus = feed.begin_pass()
             if parts:
-                misses, self._worth = 0, SURPLUS_SHARE if is_surplus else 1.0
+                misses = 0
+                self._worth = SURPLUS_SHARE if is_surplus else 1.0
                 yield from self._leased_pass(parts)
             else:
                 yield from self._unleased_pass(unleased, misses)
@@ -88,10 +96,13 @@ class FileReader:
                 raise ConfigError("the loader has no batches; check its files and filters")
 
     def _outputs(self, raws: list[Raw]) -> Iterator[Any]:
-        feed, before = self.feed, self._samples
+        feed = self.feed
+        before = self._samples
         for output in self.source.process(raws, self._seed + int(feed.started)):
-            self._buffered, before = max(self._buffered, self._samples - before), self._samples
-            feed.samples, self._barren_files = before, 0.0
+            self._buffered = max(self._buffered, self._samples - before)
+            before = self._samples
+            feed.samples = before
+            self._barren_files = 0.0
             feed.outputs += 1
             self._failed_in_a_row.clear()
             yield output
@@ -138,8 +149,12 @@ class FileReader:
     # ------------------------------------------------------------ with a lease
 
     def _leased_pass(self, parts: list[Slice]) -> Iterator[Any]:
-        feed, first, files, count = self.feed, self._samples, sum(part.share for part in parts), 0
-        self._open_pieces, self._want_at_pieces = len(parts), len(parts) // 2
+        feed = self.feed
+        first = self._samples
+        files = sum(part.share for part in parts)
+        count = 0
+        self._open_pieces = len(parts)
+        self._want_at_pieces = len(parts) // 2
         self._barren_files += files
         for count, output in enumerate(self._leased_outputs(parts), 1):
             safe = self._publish_offsets()
@@ -150,7 +165,8 @@ class FileReader:
         self._unsafe.clear()
         feed.wanted = feed.started
         files = sum(self._read_share(index, part) for index, part in enumerate(parts))
-        self._done_files, self._done_outputs = self._done_files + files, self._done_outputs + count
+        self._done_files = self._done_files + files
+        self._done_outputs = self._done_outputs + count
         feed.file_outputs = self._done_outputs / self._done_files if self._done_files and feed.file_samples else 0.0
         feed.read_files = self._counted_files = self._counted_files + self._worth * files
 
@@ -189,7 +205,8 @@ class FileReader:
 
     def _raw(self, index: int, part: Slice) -> Iterator[Any]:
         """Yield the items of a piece. It is read a few steps ahead, so that its end is known early."""
-        ahead, samples = deque[Chunk](), 0
+        ahead = deque[Chunk]()
+        samples = 0
         self._opened.append(part)
         for chunk in self._chunks(index, part):
             if not chunk.samples:
@@ -215,7 +232,8 @@ class FileReader:
     def _ended(self, file_samples: int) -> None:
         """Record the end of a piece, and ask for the next lease when half of the pieces have ended."""
         with self._lock:
-            self._ends, self._end_samples = self._ends + 1, self._end_samples + file_samples
+            self._ends = self._ends + 1
+            self._end_samples = self._end_samples + file_samples
             self.feed.file_samples = self._end_samples / self._ends
             self._open_pieces -= 1
             if self._open_pieces <= self._want_at_pieces:
@@ -233,8 +251,10 @@ class FileReader:
 
     def _unleased_pass(self, chunks: Iterator[Chunk], misses: int) -> Iterator[Any]:
         """Read any samples for a short while. misses: such passes in a row before this one."""
-        feed, size = self.feed, min(UNLEASED_SAMPLES_MIN << min(misses, 32), UNLEASED_SAMPLES_MAX)
-        feed.wanted, stop = feed.started, self._samples + (1 if self.source.access is Access.WHOLE else size)
+        feed = self.feed
+        size = min(UNLEASED_SAMPLES_MIN << min(misses, 32), UNLEASED_SAMPLES_MAX)
+        feed.wanted = feed.started
+        stop = self._samples + (1 if self.source.access is Access.WHOLE else size)
 
         def raw() -> Iterator[Any]:
             while self._samples < stop and (chunk := next(chunks)).samples:

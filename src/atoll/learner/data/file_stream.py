@@ -24,7 +24,8 @@ from atoll.protocol.file_messages import FILES_MAX, PIECES_MAX, PROBES_MAX, SOUR
 
 Item = TypeVar("Item")
 PROBE_BYTES = 4096
-FAIR_FILES, UNFAIR_SHARE_MAX = 32, 0.1
+FAIR_FILES = 32
+UNFAIR_SHARE_MAX = 0.1
 """Random files that make a batch a fair sample of their source, and the share of it that other sources may have."""
 
 
@@ -32,7 +33,9 @@ class Inputs:
     """The readers of one rank, which a loader may pass on to its workers."""
 
     def __init__(self, readers: list[list[FileReader]], wait_for_lease: Callable[[Feed], None]) -> None:
-        self._readers, self._wait_for_lease, self._pid = readers, wait_for_lease, os.getpid()
+        self._readers = readers
+        self._wait_for_lease = wait_for_lease
+        self._pid = os.getpid()
 
     def __getstate__(self) -> dict[str, Any]:
         return vars(self) | {"_wait_for_lease": None}
@@ -92,9 +95,13 @@ class LeasedStream:
     def __init__(
         self, loader: Any, files: Files, length: int, seed: int, reader: Leases, epochs: Callable[[], float]
     ) -> None:
-        self.loader, self.length, self._given_length = loader, length, length
+        self.loader = loader
+        self.length = length
+        self._given_length = length
         self.names = [names_of(source.labels) for source in files.sources]
-        self._files, self._seed, self._reader = files, seed, reader
+        self._files = files
+        self._seed = seed
+        self._reader = reader
         self._main = max(range(len(self.names)), key=lambda index: files.sources[index].weight)
         self._epochs: Callable[[], int] = lambda: math.ceil(min(epochs(), FILES_MAX))
         self.batches = self._leased()
@@ -136,9 +143,11 @@ class LeasedStream:
 
     def _open_source(self, index: int, key: int) -> list[FileReader]:
         """Ask for the first leases of a source, and return its reader for each worker."""
-        files, source = self._files, self._files.sources[index]
+        files = self._files
+        source = self._files.sources[index]
         indices = {name: file for file, name in enumerate(self.names[index])}
-        epochs, readers = self._epochs if index == self._main else lambda: 0, files.ranks * files.workers
+        epochs = self._epochs if index == self._main else lambda: 0
+        readers = files.ranks * files.workers
         if self._reader.files is not None:
             self._reader.files.open(_described(key, source, indices, readers), epochs)
             self._reader.unreadable.open(key, source, self.names[index])
@@ -146,7 +155,9 @@ class LeasedStream:
         return [FileReader(source, feed, self._seed_of(key, worker), readers) for worker, feed in enumerate(feeds)]
 
     def _new_feed(self, key: int, worker: int, indices: dict[int, int], *, counts_epochs: bool) -> Feed:
-        files, reader, feed = self._files, self._reader, Feed(len(indices))
+        files = self._files
+        reader = self._reader
+        feed = Feed(len(indices))
         lead_steps = LEAD_STEPS * files.workers  # workers take turns, so each of n notices a lease at every n-th step
         history = deque([0.0], maxlen=files.prefetched + 1)
         name = FeedId(key, files.rank * files.workers + worker)
@@ -187,7 +198,9 @@ class _Paths(FileSource):
     prefetched = 0
 
     def __init__(self, paths: Sequence[Any], rank: int, ranks: int) -> None:
-        self._paths, self.rank, self.ranks = paths, rank, ranks
+        self._paths = paths
+        self.rank = rank
+        self.ranks = ranks
         self.labels = [str(each) if isinstance(each, str | int | os.PathLike) else "" for each in paths]
         self.sources: Sequence[FileSource] = [self]
 

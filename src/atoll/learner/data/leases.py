@@ -73,7 +73,9 @@ NO_ANSWERS = Answers()
 class Leases:
     """The data that a learner may read, and the kind of data that it reports to the syncer."""
 
-    run_id, rank, ranks = "", 0, 1
+    run_id = ""
+    rank = 0
+    ranks = 1
     """`rank` and `ranks` count only ranks that read different batches."""
     has_one_process = True
 
@@ -81,7 +83,8 @@ class Leases:
         self.rows = SharedRows()
         self.files: SharedFiles | None = None
         """Only the first rank has it."""
-        self.feeds, self.keys = FileFeeds(), itertools.count()
+        self.feeds = FileFeeds()
+        self.keys = itertools.count()
         self.own_stream_batches = self.stream_batches = 0
         """Batches in a pass over the files, as this rank and as rank 0 estimate it. Schedules must use the second."""
         self.restarts = 0
@@ -99,7 +102,8 @@ class Leases:
         self.choice = DataChoice()
         self.has_private_loader = False
         """Whether `batches` was called with shared=False."""
-        self.private, self.weight = False, 0.0
+        self.private = False
+        self.weight = 0.0
         self.loader_passes: float | None = None
         """Batches from `batches` since the last step, in passes over the loader; None without a loader."""
         self.steps = 0
@@ -123,11 +127,13 @@ class Leases:
 
     def take_passes(self) -> float:
         """Return the data that was read since the last call, in passes."""
-        rows, self._taken_rows = self.rows.received - self._taken_rows, self.rows.received
+        rows = self.rows.received - self._taken_rows
+        self._taken_rows = self.rows.received
         file_passes = self.files.take_passes() if self.files is not None else 0.0
         if not self.loader_passes:  # the script may use the sampler directly
             return rows / self.rows.dataset_rows if rows and self.rows.dataset_rows else file_passes
-        passes, self.loader_passes = self.loader_passes, 0.0
+        passes = self.loader_passes
+        self.loader_passes = 0.0
         return passes
 
     def add_passes(self, passes: float) -> None:
@@ -197,7 +203,9 @@ class FollowerData(Leases):
     def __init__(self, run_id: str, rank: int, ranks: int, receive: Callable[[], tuple[Answers, int]]) -> None:
         """receive: waits for the first leases of new data, and returns them with its length or checksum on rank 0."""
         super().__init__()
-        self.run_id, self.rank, self.ranks = run_id, rank, ranks
+        self.run_id = run_id
+        self.rank = rank
+        self.ranks = ranks
         self._receive = receive
         _newest[os.getpid()] = self
 
@@ -236,7 +244,8 @@ class LeasedData(Leases):
 
     def __init__(self, run_id: str, client: AgentClient) -> None:
         super().__init__()
-        self.run_id, self.files = run_id, SharedFiles()
+        self.run_id = run_id
+        self.files = SharedFiles()
         self.send_first: Callable[[Answers, int], None] | None = None
         """Sends the first leases of new data to the other ranks, with its length or checksum; None without ranks."""
         self._answers = NO_ANSWERS
@@ -290,7 +299,8 @@ class LeasedData(Leases):
 
     def take_answers(self) -> Answers:
         """Return the answers that the other ranks have not received."""
-        answers, self._answers = self._answers, NO_ANSWERS
+        answers = self._answers
+        self._answers = NO_ANSWERS
         return answers._replace(stream_batches=self.stream_batches)
 
     def wait_for_rows(self) -> None:

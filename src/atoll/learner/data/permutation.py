@@ -21,7 +21,8 @@ def rows_at(start: int, stop: int, rows: int, run_id: str, growth: Sequence[Grow
     The permutation is never stored: a Feistel network permutes the numbers below the next power of 4, and permutes
     those outside the data set again until they fall inside (cycle walking).
     """
-    positions, found = np.arange(start, stop, dtype=np.int64), np.empty(stop - start, dtype=np.int64)
+    positions = np.arange(start, stop, dtype=np.int64)
+    found = np.empty(stop - start, dtype=np.int64)
     for epoch in range(start // rows, (stop - 1) // rows + 1):
         here = positions // rows == epoch
         own = [each for each in growth if each.epoch == epoch]
@@ -47,7 +48,8 @@ def _permuted(values: Array, rows: int, key: str) -> Array:
     keys = np.frombuffer(hashlib.blake2b(key.encode(), digest_size=8 * ROUNDS).digest(), dtype="<u8")
     outside = np.ones(len(values), dtype=bool)
     while outside.any():
-        left, right = values[outside] >> half, values[outside] & mask
+        left = values[outside] >> half
+        right = values[outside] & mask
         for each in keys:
             mixed = (right + each) * MIX
             mixed = (mixed ^ (mixed >> np.uint64(31))) * MIX

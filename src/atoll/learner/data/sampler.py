@@ -29,7 +29,8 @@ class Sampler:
 
     def __init__(self, dataset: Sized, *, shuffle: bool = True) -> None:
         """shuffle: False keeps the order of the data set within the ranges that a learner receives."""
-        self._rows, self._shuffle = len(dataset), shuffle
+        self._rows = len(dataset)
+        self._shuffle = shuffle
         self.reader: Leases | None = None
         """The learner whose rows it draws. None: the one that joined last in this process."""
         self.split_again: bool | None = None
@@ -43,7 +44,8 @@ class Sampler:
 
     def __iter__(self) -> Iterator[int]:
         """Yield this rank's rows without end."""
-        reader, processes = self.reader or newest_reader(), _accelerated_processes()
+        reader = self.reader or newest_reader()
+        processes = _accelerated_processes()
         split_again = processes > 0 if self.split_again is None else self.split_again
         if split_again and reader.has_one_process and processes > 1:
             raise ConfigError(

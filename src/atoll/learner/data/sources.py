@@ -138,7 +138,8 @@ def names_of(labels: Sequence[str]) -> list[int]:
     paths = [re.sub(r"\?\S*|(?<=::).*/", "", label) for label in labels]
     bases = Counter(map(os.path.basename, paths))
     root = len(os.path.dirname(os.path.commonprefix(paths)))  # noqa: RUF071  (`commonpath` would rewrite URLs)
-    found, seen = [], Counter[str]()
+    found = []
+    seen = Counter[str]()
     for path in paths:
         name = os.path.basename(path) if bases[os.path.basename(path)] == 1 else path[root:].lstrip("/")
         seen[name] += 1  # a list may repeat a file to give it more weight

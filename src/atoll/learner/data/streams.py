@@ -68,8 +68,10 @@ class Stream:
     """
 
     def __init__(self, loader: Iterable[Any], seed: int, reader: Any, *, by_epoch: bool) -> None:
-        self.loader, self.length = loader, batch_count(loader)
-        self._by_epoch, self._warned = by_epoch, False
+        self.loader = loader
+        self.length = batch_count(loader)
+        self._by_epoch = by_epoch
+        self._warned = False
         dataset = getattr(loader, "dataset", loader)
         self.divides = reader is not None and not isinstance(loader, Iterator) and not can_reseed(dataset)
         self.batches = self._divided(reader) if self.divides else self._repeated(seed % SEEDS)
@@ -79,7 +81,8 @@ class Stream:
             for part in (getattr(self.loader, "dataset", ()), self.loader):
                 if hasattr(part, "set_epoch"):
                     part.set_epoch(turn + seed)
-            count, batches = 0, iter(self.loader)
+            count = 0
+            batches = iter(self.loader)
             batch = next(batches, END)
             while batch is not END:
                 count += 1
@@ -108,11 +111,14 @@ class Stream:
         here = newest = 0
         for index, number in leased_positions(reader, ROWS_MAX, FIRST_BATCHES, ahead=0):
             if number < newest:  # another learner has left this lease unread
-                batches, here = self._repeated(0), 0
+                batches = self._repeated(0)
+                here = 0
             if number < ROWS_MAX // 2:  # the numbers of an offline learner lie far ahead, and it just reads on
                 self._skip(batches, max(0, number - here))
-                here, newest = max(here, number), number
-            here, reader.drawn = here + 1, index + 1
+                here = max(here, number)
+                newest = number
+            here = here + 1
+            reader.drawn = index + 1
             yield next(batches)
 
     def _skip(self, batches: Iterator[Any], count: int) -> None:

@@ -41,11 +41,14 @@ class Learner(BaseLearner):
     def __init__(self, backend: JaxBackend, rank: Rank) -> None:
         super().__init__(backend, rank)
         self._backend = backend
-        self._lr_scale, self._rollbacks = 1.0, rank.status.rollbacks
+        self._lr_scale = 1.0
+        self._rollbacks = rank.status.rollbacks
 
     def _check_remedies(self) -> None:
         """Report an operator's remedies that do not reach this script, because it owns its optimizer."""
-        status, lr_scale, rollbacks = self._rank.status, self._lr_scale, self._rollbacks
+        status = self._rank.status
+        lr_scale = self._lr_scale
+        rollbacks = self._rollbacks
         self._lr_scale = status.lr_scale
         if lr_scale != status.lr_scale != self._read_translation.lr_scale:
             note(f"lr-scale={status.lr_scale:g} has no effect; multiply by learner.translation.lr_factor in every step")
@@ -98,7 +101,9 @@ class Learner(BaseLearner):
                 "apply it in every step (docs/guide/jax.md), or start a new run without the option"
             )
         if jax.process_index():  # the first process reports the whole batch
-            tokens, loss, metrics = 0, None, None
+            tokens = 0
+            loss = None
+            metrics = None
         self._backend.hold(params)
         try:
             if not self.steps:

@@ -40,7 +40,8 @@ class JaxBackend(ModelBackend):
         self.local_names: list[str] = []
         """Statistics that `buffers` keeps with the learner."""
         self.copies = "plain"
-        kinds, axes = kinds_of(params, names), stack_axes_of(params, names, stack_axes)
+        kinds = kinds_of(params, names)
+        axes = stack_axes_of(params, names, stack_axes)
         for position, (name, kind, axis, leaf) in enumerate(zip(names, kinds, axes, leaves, strict=True)):
             if kind is None or not _is_trainable(leaf):
                 continue
@@ -48,7 +49,8 @@ class JaxBackend(ModelBackend):
                 self.local_names.append(name)
             else:
                 array = leaves[position] = _concrete(name, leaf)
-                shape, stacked = layers_first(array.shape, axis or 0), () if axis is None else (0,)
+                shape = layers_first(array.shape, axis or 0)
+                stacked = () if axis is None else (0,)
                 spec = TensorSpec(name, shape, array.dtype.name, kind=kind, framework="jax", stack_axes=stacked)
                 self._specs.append(spec)
                 self._places[name] = _Place(spec, position, axis or 0, Region.whole(shape))
@@ -62,7 +64,8 @@ class JaxBackend(ModelBackend):
 
     def hold(self, params: Any) -> None:
         """Use these parameters until `release`. They are flattened only if a fragment is copied."""
-        self._params, self._leaves = params, None
+        self._params = params
+        self._leaves = None
 
     def release(self) -> Any:
         """Return the parameters with all updates, and keep no reference that would pin their memory."""
@@ -111,7 +114,8 @@ class JaxBackend(ModelBackend):
 
     def begin_read(self, part: Fragment) -> Callable[[], np.ndarray]:
         """Take a snapshot on the devices. Returns a function that waits for it, in any thread."""
-        values, copies = np.empty(part.size, dtype=np.float32), []
+        values = np.empty(part.size, dtype=np.float32)
+        copies = []
         with jax.set_mesh(None):  # a script's mesh forbids operations on a single shard
             for spec, start, stop in part.offsets():
                 shards = self._shards(self._places[spec.name])
@@ -166,7 +170,8 @@ class JaxBackend(ModelBackend):
 
     def _rows(self, spec: TensorSpec, flat: np.ndarray) -> Iterator[ShardRows]:
         """Yield the parts of a fragment's tensor on each device that has some."""
-        array, host = self._array(place := self._places[spec.name]), flat.reshape(spec.shape)
+        array = self._array(place := self._places[spec.name])
+        host = flat.reshape(spec.shape)
         for shard in array.addressable_shards:
             region = region_of(shard, array.shape, place.axis)
             if not host.ndim:

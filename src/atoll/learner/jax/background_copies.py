@@ -21,7 +21,8 @@ class BackgroundCopies:
     """The `FastCopies` of JAX. An update may differ from that of the plain path in the last bit of fp32."""
 
     def __init__(self, backend: JaxBackend, payload: str) -> None:
-        self._backend, self._dtype = backend, np.uint16 if payload == "bf16" else np.float32
+        self._backend = backend
+        self._dtype = np.uint16 if payload == "bf16" else np.float32
         self._worker = ThreadPoolExecutor(1, "atoll-copies")
         backend.copies = "background"
 
@@ -40,7 +41,8 @@ class BackgroundCopies:
         self, fragment: Fragment, update: np.ndarray, anchor: np.ndarray, sent: np.ndarray | None, how: str
     ) -> PendingCopy:
         """A rebase is linear in theta, so the host computes it for a theta of zero."""
-        shift, keep = np.zeros(fragment.size, dtype=np.float32), KEEP.get(how, 0.0)
+        shift = np.zeros(fragment.size, dtype=np.float32)
+        keep = KEEP.get(how, 0.0)
         payloads = anchor.view(self._dtype), update.view(self._dtype), None if sent is None else sent.view(self._dtype)
         done = self._worker.submit(kernels.rebase, shift, *payloads, keep)
         return PendingCopy(TransferEvent(done), lambda: self._backend.write(fragment, shift, keep))

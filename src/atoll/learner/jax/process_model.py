@@ -48,7 +48,8 @@ class ProcessModel:
         *,
         leads: bool,
     ) -> None:
-        payload, self.share = settings.payload, share
+        payload = settings.payload
+        self.share = share
         blocks = memory if isinstance(memory, RemoteBlocks) else Blocks(share, payload, memory)
         self._fragments = BlockFragments(self.backend, share, payload, blocks, BackgroundCopies(self.backend, payload))
 

@@ -38,7 +38,8 @@ def _collections(names: Sequence[str]) -> dict[str, str]:
     """
     paths = [tuple(name.split(".")) for name in names]
     trained = [path for path in paths if "params" in path[:-1]]
-    roots, leaf_names = {path[: path.index("params")] for path in trained}, {path[-1] for path in trained}
+    roots = {path[: path.index("params")] for path in trained}
+    leaf_names = {path[-1] for path in trained}
     beside: dict[tuple[str, ...], list[tuple[str, ...]]] = {}
     for path, root in itertools.product(set(paths) - set(trained), roots):
         if path[: len(root)] == root and len(path) > len(root) + 1:
@@ -52,7 +53,8 @@ def _collections(names: Sequence[str]) -> dict[str, str]:
 
 def _declared_kind(node: Any) -> str:
     """Return the kind that the type of a node gives to the arrays in it; empty if it gives none."""
-    nnx, equinox = sys.modules.get("flax.nnx"), sys.modules.get("equinox.nn")
+    nnx = sys.modules.get("flax.nnx")
+    equinox = sys.modules.get("equinox.nn")
     if nnx is not None and isinstance(node, nnx.Variable):
         if isinstance(node, nnx.Param):
             return PARAMETER
@@ -73,7 +75,8 @@ def _omitted_variables(params: Any) -> list[str]:
     """Search the modules of Flax NNX for statistics beside the given parameters, whose names do not show them."""
     paths = jax.tree_util.tree_flatten_with_path(params)[0]
     names = {id(leaf): jax.tree_util.keystr(path[:-2], simple=True, separator=".") for path, leaf in paths}
-    found, module_class = set(), sys.modules["flax.nnx"].Module
+    found = set()
+    module_class = sys.modules["flax.nnx"].Module
     for module in (each for each in gc.get_objects() if issubclass(type(each), module_class)):
         leaves = [(kind, leaf) for each in vars(module).values() for kind, leaf in _floats(each)]
         given = [names[id(leaf)] for _, leaf in leaves if id(leaf) in names]

@@ -152,8 +152,10 @@ class CapturePlanner:
 
     def _slots_of(self, fragment: int, link: _Uplink) -> list[int]:
         """Return the fragment's next slots, and later ones for an upload that takes more than a round."""
-        at, step = self._at, self._config.fragments
-        first, round_ns = self._config.next_slot_of(fragment, at.closed), step * at.slot_interval_ns
+        at = self._at
+        step = self._config.fragments
+        first = self._config.next_slot_of(fragment, at.closed)
+        round_ns = step * at.slot_interval_ns
         more = int(link.takes_ns(self._fragments[fragment].size_bytes) / round_ns) if round_ns else 0
         rounds = ROUNDS_AHEAD + min(more, self._config.stale_max)
         return [s for s in range(first, first + rounds * step, step) if s <= at.last_slot]
@@ -208,7 +210,8 @@ class CapturePlanner:
         extend the margin.
         """
         at = self._at
-        way_ns, closing_ns = at.delay_ns / 2, self.closing_ns(slot)
+        way_ns = at.delay_ns / 2
+        closing_ns = self.closing_ns(slot)
         margin_ns = way_ns + at.announce_late_ns
         if at.miss_ns >= margin_ns or not at.slot_interval_ns:
             return False

@@ -144,7 +144,8 @@ class LearnerFragment:
 
     def view(self, size_bytes: int) -> FragmentView:
         """Return what the planner needs for a contribution of this size."""
-        anchor, newest = self.anchor, self.newest
+        anchor = self.anchor
+        newest = self.newest
         assert anchor is not None
         return FragmentView(
             size_bytes,

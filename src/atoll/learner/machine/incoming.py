@@ -15,7 +15,8 @@ from atoll.protocol.agent_messages import UpdateArrived
 from atoll.protocol.config import RunConfig
 from atoll.protocol.messages import Outcome
 
-DAMPED_FROM, DAMPED_TO = 1 / 8, 1 / 2
+DAMPED_FROM = 1 / 8
+DAMPED_TO = 1 / 2
 """Range of update delays in which the rebase is damped, as fractions of the contribution's steps."""
 
 
@@ -60,7 +61,8 @@ class IncomingUpdates:
 
         state: the learner's. needed: fragments whose newest values the syncer has asked for, so that they cannot wait.
         """
-        outcomes, self._outcomes = self._outcomes, []
+        outcomes = self._outcomes
+        self._outcomes = []
         for outcome in outcomes:
             if self._fragments[outcome.fragment].copying:
                 self._outcomes.append(outcome)
@@ -70,7 +72,8 @@ class IncomingUpdates:
             if own.arrived is None or own.copying:
                 continue
             if state != "training" or fragment in needed or not self._held_back(own):
-                update, own.arrived = own.arrived, None
+                update = own.arrived
+                own.arrived = None
                 self._begin(fragment, own, update, joining=state == "joining", now_ns=now_ns)
 
     def _apply_outcome(self, outcome: Outcome) -> None:
@@ -115,7 +118,9 @@ class IncomingUpdates:
         a much longer wait, such as an outage, they are mostly new work.
         """
         assert own.unsettled is not None
-        config, steps, sent_steps = self._config, own.ledger.local_steps, own.unsettled.announce.c_steps
+        config = self._config
+        steps = own.ledger.local_steps
+        sent_steps = own.unsettled.announce.c_steps
         late = config.apply == "rebase" and not config.locked and steps > config.overlap
         return late and DAMPED_FROM * sent_steps <= steps <= DAMPED_TO * sent_steps
 
@@ -123,8 +128,10 @@ class IncomingUpdates:
         """Record that the update is in the model: it is the fragment's anchor now."""
         own = self._fragments[fragment]
         assert own.applying is not None
-        applying, own.applying = own.applying, None
-        update, contains = applying.update, applying.contains
+        applying = own.applying
+        own.applying = None
+        update = applying.update
+        contains = applying.contains
         self._act(Free(update.inbox))
         if applying.how == "adopt":
             own.anchor = update.version

@@ -341,7 +341,8 @@ class LearnerMachine:
 
     def _on_welcome(self, message: Welcome) -> None:
         assert message.generation == self._generation
-        self._term, self._holder = message.term, message.holder
+        self._term = message.term
+        self._holder = message.holder
         self._offline.back()
         self._offline.receive(message.progress, message.slot, self.ledger.steps)
         if self.state == "joining":
@@ -469,7 +470,8 @@ class LearnerMachine:
     def _offer_anchors(self) -> None:
         """Copy the anchors that the syncer has asked for. Contributions in the upload buffers stay as they are."""
         for fragment, request in list(self._anchor_requests.items()):
-            own, payload = self.fragments[fragment], "fp32" if request.exact else self._config.payload
+            own = self.fragments[fragment]
+            payload = "fp32" if request.exact else self._config.payload
             if own.anchor == request.version and not own.copying:
                 del self._anchor_requests[fragment]
                 self._actions.append(CopyOut(fragment, payload, anchor=True))

@@ -45,7 +45,8 @@ class FragmentLedger:
         """Move local work into flight. Returns (c_steps, c_tokens)."""
         assert self.in_flight_steps == 0, "one contribution per fragment is unsettled (R6)"
         assert self.local_steps > 0, "an empty contribution is never captured"
-        self.in_flight_steps, self.in_flight_tokens = self.local_steps, self.local_tokens
+        self.in_flight_steps = self.local_steps
+        self.in_flight_tokens = self.local_tokens
         self.in_flight_decay = self.local_decay
         self._clear_local()
         self.detached = False
@@ -90,10 +91,14 @@ class FragmentLedger:
         self._clear_in_flight()
 
     def _clear_local(self) -> None:
-        self.local_steps, self.local_tokens, self.local_decay = 0, 0, 0.0
+        self.local_steps = 0
+        self.local_tokens = 0
+        self.local_decay = 0.0
 
     def _clear_in_flight(self) -> None:
-        self.in_flight_steps, self.in_flight_tokens, self.in_flight_decay = 0, 0, 0.0
+        self.in_flight_steps = 0
+        self.in_flight_tokens = 0
+        self.in_flight_decay = 0.0
         self.detached = False
 
 

@@ -48,7 +48,8 @@ class LinkEstimate:
 
     def __init__(self, fit: LinkFit) -> None:
         self._fit = fit
-        self.up, self.down = Direction(), Direction()
+        self.up = Direction()
+        self.down = Direction()
         self.bits = max(fit.upload_bytes)
         """Bits per parameter of the next contribution."""
 
@@ -61,5 +62,6 @@ class LinkEstimate:
 
     def speed(self, round_trip_ns: int) -> LinkSpeed:
         """Return the link. The learner that uploaded version 0 has downloaded nothing, and assumes equal directions."""
-        up, down = self.up, self.down if self.down.bytes_per_s else self.up
+        up = self.up
+        down = self.down if self.down.bytes_per_s else self.up
         return LinkSpeed(up.bytes_per_s, down.bytes_per_s, round_trip_ns, up.ppm, down.ppm)

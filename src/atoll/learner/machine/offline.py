@@ -24,14 +24,16 @@ class OfflineProgress:
         self._wait_ns = wait_ns
         self._lost_at_ns: int | None = None
         self._at_end_since_ns: int | None = None
-        self._received, self._received_at_step = NO_PROGRESS, 0
+        self._received = NO_PROGRESS
+        self._received_at_step = 0
         self.progress = 0.0
         """Progress of the run, 0 to 1. Decreases only when the run is extended."""
         self.slot_limit = config.slots
         """Upper limit of the regular slots."""
         self.epochs = 0.0
         """Passes of the fleet over the data. Stays below the length, so the last epoch ends with the run."""
-        self.passes, self.private = 0.0, False
+        self.passes = 0.0
+        self.private = False
         """This session's own passes, and whether they are over private data."""
 
     @property
@@ -79,7 +81,8 @@ class OfflineProgress:
         Own steps count at once, as the run will count them at its next slot, however late that comes. If the run
         counts fewer, progress stands still until it has caught up.
         """
-        epochs, total = self._estimate_epochs(), self.length.epochs
+        epochs = self._estimate_epochs()
+        total = self.length.epochs
         self.epochs = max(self.epochs, min(epochs, nextafter(total, 0)) if total else epochs)
         own = (steps - self._received_at_step) * self._received.per_step
         done = epochs / total if total else self._received.done + own

@@ -133,7 +133,8 @@ class SharedFiles:
         for reader in range(stream.source.readers):
             for lease in self._feeds.pop(FeedId(key, reader)).leases.values():
                 self._returned += lease.values()
-        self._wants, self._introduces = [each for each in self._wants if each[0].key != key], True
+        self._wants = [each for each in self._wants if each[0].key != key]
+        self._introduces = True
 
     def is_waiting(self, key: int) -> bool:
         """Return whether the syncer has yet to answer a reader of this source."""
@@ -142,7 +143,8 @@ class SharedFiles:
 
     def take_passes(self) -> float:
         """Return the data that was read since the last call, in passes over the source that weighs most."""
-        passes, self._passes = self._passes, 0.0
+        passes = self._passes
+        self._passes = 0.0
         return passes
 
     # ------------------------------------------------------------ readers
@@ -159,9 +161,11 @@ class SharedFiles:
                 self._return_piece(feed, failure)
             if state.started < feed.state.started:
                 continue
-            stream, new_files = self._streams[state.feed.key], max(0.0, state.read_files - feed.read_files)
+            stream = self._streams[state.feed.key]
+            new_files = max(0.0, state.read_files - feed.read_files)
             self._passes += new_files / stream.source.files * (state.feed.key == main)
-            feed.state, feed.read_files = state, feed.read_files + new_files
+            feed.state = state
+            feed.read_files = feed.read_files + new_files
             self._mark(feed)
             if state.wanted == state.started >= max(feed.leases, default=1) and not feed.is_asking:
                 feed.is_asking = True
@@ -188,7 +192,8 @@ class SharedFiles:
         return found
 
     def _mark(self, feed: _Feed) -> None:
-        started, offsets = feed.state.started, feed.state.offsets
+        started = feed.state.started
+        offsets = feed.state.offsets
         for number in [number for number in feed.leases if number < started]:
             self._read |= {piece[:4]: piece._replace(offset=READ) for piece in feed.leases.pop(number).values()}
         pieces = feed.leases.get(started, {})
@@ -199,14 +204,17 @@ class SharedFiles:
 
     def assign(self, keys: Container[int] | None = None) -> list[Assignment]:
         """Give the granted leases of these sources, or of all, to their readers. All of them must be held."""
-        found, granted, self._granted = [], self._granted, []
+        found = []
+        granted = self._granted
+        self._granted = []
         for name, pieces in granted:
             if (feed := self._feeds.get(name)) is None:
                 self._returned += pieces
             elif keys is not None and name.key not in keys:
                 self._granted.append((name, pieces))
             elif pieces:
-                number, epochs = max([feed.state.started, *feed.leases]) + 1, self._streams[name.key].epochs()
+                number = max([feed.state.started, *feed.leases]) + 1
+                epochs = self._streams[name.key].epochs()
                 feed.leases[number] = dict(enumerate(pieces))
                 feed.is_asking = False
                 found.append(Assignment(name, number, pieces, 0 < epochs <= pieces[0].epoch))
@@ -228,7 +236,10 @@ class SharedFiles:
                 return None
             self._asked = self._next_request(), [feed for feed, _ in self._wants]
             self._reported_unreadable = self.unreadable
-            self._wants, self._read, self._returned, self._introduces = [], {}, [], False
+            self._wants = []
+            self._read = {}
+            self._returned = []
+            self._introduces = False
         self._repeat_ns = now_ns + REPEAT_NS
         return self._asked[0]
 
@@ -257,10 +268,13 @@ class SharedFiles:
         if message.needs_sources and request.wants:
             kept = [(feed, want) for feed, want in zip(feeds, request.wants, strict=True) if feed in self._feeds]
             request = self._with_sources(replace(request, wants=tuple(want for _, want in kept)))
-            self._asked, self._repeat_ns = (request, [feed for feed, _ in kept]), 0
+            self._asked = (request, [feed for feed, _ in kept])
+            self._repeat_ns = 0
             self._reported_unreadable = self.unreadable
             return
-        self._number, self._asked, self.fault = message.number, None, message.fault
+        self._number = message.number
+        self._asked = None
+        self.fault = message.fault
         self._granted += zip(feeds, message.leases, strict=False)
         self._passes += message.skipped_passes
         if not message.needs_sources:  # A restarted syncer lacks the list of unreadable files too.

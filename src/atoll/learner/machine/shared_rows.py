@@ -87,7 +87,8 @@ class SharedRows:
         if self._offset is None:
             self._offset = (offset + self.dataset_rows // 2) % self.dataset_rows
         count = max(self._per_step, self._stop - self.received)  # the count doubles while a loader fills its queue
-        start, stop = self._offset, min(self._offset + count, self.dataset_rows)
+        start = self._offset
+        stop = min(self._offset + count, self.dataset_rows)
         self._append(RowRange(epoch * self.dataset_rows + start, epoch * self.dataset_rows + stop), repeated=True)
         self._offset = stop % self.dataset_rows
 
@@ -114,7 +115,8 @@ class SharedRows:
 
         For each step, a loader draws as many rows as the loop receives. Before the first step, it also prefetches some.
         """
-        before, self._drawn = self._drawn, drawn
+        before = self._drawn
+        self._drawn = drawn
         if drawn == before:
             return
         self._per_step = drawn - before
@@ -134,7 +136,8 @@ class SharedRows:
             count = min(index - self.received, each.stop - each.start)
             if each.start + count < each.stop:
                 self._ranges.appendleft((each._replace(start=each.start + count), again))
-            leased, repeated = leased + count * (not again), repeated + count * again
+            leased = leased + count * (not again)
+            repeated = repeated + count * again
             self.received += count
         self.read = RowsRead(leased, repeated)
 
@@ -175,10 +178,14 @@ class SharedRows:
             self.begin_session()
         if message.number <= self._number or message.loader != self.loader:
             return
-        self._number, self._asked, self.fault, self.growth = message.number, None, message.fault, message.growth
+        self._number = message.number
+        self._asked = None
+        self.fault = message.fault
+        self.growth = message.growth
         for each in message.ranges:
             self._append(each, repeated=False)
-            self._newest, self._offset = each, None
+            self._newest = each
+            self._offset = None
         self._granted_rows = sum(stop - start for start, stop in message.ranges)
 
     @property
@@ -189,12 +196,22 @@ class SharedRows:
     def begin_session(self) -> None:
         """Continue in a new session. The old leases may go to others, so their rows count as repeated."""
         self._ranges = deque((each, True) for each, _ in self._ranges)
-        self._number, self._asked, self.read, self._switched_at = 0, None, RowsRead(), 0
+        self._number = 0
+        self._asked = None
+        self.read = RowsRead()
+        self._switched_at = 0
 
     def switch(self) -> None:
         """Leave the data set for another one, on all ranks at the same step. Its unread rows go to other learners."""
-        self.loader, self._switched_at = self.loader + 1, self.read.leased
-        self.dataset_rows, self.fingerprint, self.order, self.growth = 0, None, 0, ()
-        self._ranges, self._newest, self._offset = deque(), RowRange(0, 0), None
+        self.loader = self.loader + 1
+        self._switched_at = self.read.leased
+        self.dataset_rows = 0
+        self.fingerprint = None
+        self.order = 0
+        self.growth = ()
+        self._ranges = deque()
+        self._newest = RowRange(0, 0)
+        self._offset = None
         self._stop = self._drawn = self.received
-        self._number, self._asked = self._asked[0].number if self._asked else self._number, None
+        self._number = self._asked[0].number if self._asked else self._number
+        self._asked = None

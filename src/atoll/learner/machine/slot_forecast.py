@@ -110,7 +110,8 @@ class Forecast:
 
     def receive_pace(self, pace: Pace, at_ns: int) -> None:
         """Record the slack of the slot and the round trip of the message."""
-        self._slack_ns, self._stretch = pace.slack_ns, max(1, pace.stretch)
+        self._slack_ns = pace.slack_ns
+        self._stretch = max(1, pace.stretch)
         if pace.echo_ns:
             self._echoes.append(max(0, at_ns - pace.echo_ns - pace.echo_age_ns))
 
@@ -118,7 +119,8 @@ class Forecast:
         """Widen the margin for announcements or for bytes, depending on which arrived late."""
         if reason not in self._late_ns:
             return
-        margin_ns, most_ns = self._late_ns[reason], LATE_ROUNDS * self._config.fragments * self._interval_ns
+        margin_ns = self._late_ns[reason]
+        most_ns = LATE_ROUNDS * self._config.fragments * self._interval_ns
         more_ns = max(self._step_ns.get(), margin_ns) if reason == ReasonCode.BYTES_LATE else self._interval_ns
         self._late_ns[reason] = min(margin_ns + LATE_MORE * more_ns, most_ns)
 

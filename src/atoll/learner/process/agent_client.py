@@ -296,7 +296,10 @@ class HangDetector:
     def seen(self, heartbeats: int, now_s: float) -> bool:
         """Check the number of heartbeats. Returns True if the agent hangs."""
         if heartbeats != self._heartbeats:
-            self._starting, self._heartbeats, self._changed_s, self._suspect_s = False, heartbeats, now_s, None
+            self._starting = False
+            self._heartbeats = heartbeats
+            self._changed_s = now_s
+            self._suspect_s = None
         elif now_s >= self._changed_s + self.limit_s:
             if self._suspect_s is None:
                 self._suspect_s = now_s

@@ -69,10 +69,13 @@ def run_over(address: str, reason: str) -> RunOverError:
 
 def _welcomed(client: AgentClient, setup: Setup, deadline_s: float) -> list[Any]:
     """Return what the agent received, from the Welcome on."""
-    reason, logged, quiet_until_s = "It has not answered yet", "", time.monotonic() + QUIET_S
+    reason = "It has not answered yet"
+    logged = ""
+    quiet_until_s = time.monotonic() + QUIET_S
     while (now_s := time.monotonic()) < deadline_s:
         if now_s >= quiet_until_s and reason != logged:  # a firewall that drops packets is found only later
-            left_s, logged = deadline_s - now_s, reason
+            left_s = deadline_s - now_s
+            logged = reason
             _log.warning("not in the run at %s yet, trying for another %.0f s. %s", setup.address, left_s, reason)
         items = client.wait((deadline_s if logged else min(quiet_until_s, deadline_s)) - now_s)
         for index, item in enumerate(items):

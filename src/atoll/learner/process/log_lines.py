@@ -50,7 +50,9 @@ class ConnectionLog:
             if self._away is not None and self.joined:
                 what = "is reached again" if self._away.of_agent else "is back"
                 _log.warning("the syncer at %s %s", self._address, what)
-            self._away, self.store_fails, self._is_paused = None, False, False
+            self._away = None
+            self.store_fails = False
+            self._is_paused = False
         elif isinstance(item, MessageReceived) and isinstance(item.message, Advice):
             self._advised(item.message)
         elif (
@@ -77,7 +79,8 @@ class ConnectionLog:
 
     def _lost(self, item: StreamLost, progress: float) -> None:
         """Log a lost connection once, and again if a syncer answers but refuses. The client logs lost agents itself."""
-        before, self._away = self._away, item
+        before = self._away
+        self._away = item
         known = before is not None and (before.refusal, before.of_agent) == (item.refusal, item.of_agent)
         if not self.joined or known or item.of_agent:
             return
@@ -137,13 +140,17 @@ class ProgressLog:
     """Sends the run's progress to the launcher, because remote sites have no live view."""
 
     def __init__(self) -> None:
-        self._percent, self._told_s = -1, -math.inf
-        self._tokens, self._loss_sum = 0, 0.0
+        self._percent = -1
+        self._told_s = -math.inf
+        self._tokens = 0
+        self._loss_sum = 0.0
 
     def update(self, progress: float, tokens: int, loss: float | None, now_s: float, *, is_offline: bool) -> None:
         """Count a step, and report a changed percentage at most once a minute. now_s: from time.monotonic()."""
-        self._tokens, self._loss_sum = self._tokens + tokens, self._loss_sum + tokens * (loss or 0.0)
-        percent, span_s = int(100 * progress), now_s - self._told_s
+        self._tokens = self._tokens + tokens
+        self._loss_sum = self._loss_sum + tokens * (loss or 0.0)
+        percent = int(100 * progress)
+        span_s = now_s - self._told_s
         if percent == self._percent or progress >= 1 or span_s < PROGRESS_EVERY_S:
             return
         parts = [f"the run is {percent}% complete"]
@@ -152,7 +159,10 @@ class ProgressLog:
         parts += [f"loss {self._loss_sum / self._tokens:.3f}"] if self._loss_sum else []
         parts += [f"{self._tokens / span_s:,.0f} tokens/s here"] if span_s < math.inf else []
         report_line(" | ".join(parts))
-        self._percent, self._told_s, self._tokens, self._loss_sum = percent, now_s, 0, 0.0
+        self._percent = percent
+        self._told_s = now_s
+        self._tokens = 0
+        self._loss_sum = 0.0
 
 
 EVERY_S = 10.0
@@ -174,12 +184,14 @@ class TransferLog:
         return self._moved_s - self._begun_s
 
     def seed_moved(self, seed: SeedProgress, now_s: float) -> None:
-        self._seed, self._moved_s = (self._seed or seed) if seed.preparing else seed, now_s
+        self._seed = (self._seed or seed) if seed.preparing else seed
+        self._moved_s = now_s
 
     def update(self, cause: str, loaded: int, moved_bytes: int, now_s: float, *, is_explained: bool = False) -> None:
         """Log a line if one is due. loaded: the number of fragments that the wait has brought."""
         if moved_bytes > self._moved_bytes:
-            self._moved_bytes, self._moved_s = moved_bytes, now_s
+            self._moved_bytes = moved_bytes
+            self._moved_s = now_s
         if cause not in WAITS or is_explained or self._moved_s < self._logged_s + EVERY_S:
             return
         if self._seed is None or loaded:
@@ -190,9 +202,11 @@ class TransferLog:
         elif self._seed.offline:
             _log.warning("the syncer waits for learner %s, which may hold the newest model", self._seed.name)
         else:
-            name, done = self._seed.name, self._seed.fragments
+            name = self._seed.name
+            done = self._seed.fragments
             _log.warning("%s is uploading the initial model: %d of %d fragments", name, done, self._fragments)
-        self._logged_s, self._seed = now_s, None
+        self._logged_s = now_s
+        self._seed = None
 
 
 def pending_tokens(sizes: Sequence[int], ledger: LearnerLedger) -> float:

@@ -102,7 +102,8 @@ class DeferredInterrupt:
     def __enter__(self) -> DeferredInterrupt:
         if not self._lock.acquire(blocking=False):
             raise RunError("step() is being called from another thread; call it from one thread, one after another")
-        self.noted, self._handler = False, None
+        self.noted = False
+        self._handler = None
         if threading.current_thread() is threading.main_thread():
             handler = signal.getsignal(signal.SIGINT)
             if callable(handler):
@@ -116,7 +117,8 @@ class DeferredInterrupt:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        handler, self._handler = self._handler, None
+        handler = self._handler
+        self._handler = None
         if handler is not None:
             signal.signal(signal.SIGINT, handler)
         self._lock.release()

@@ -39,7 +39,8 @@ class Learner(BaseLearner):
         self, local: LocalModel, rank: Rank, script_length: Length = NO_LENGTH, options: JoinOptions = DEFAULTS
     ) -> None:
         super().__init__(local.backend, rank)
-        self._local, self._values.loss_scaling = local, options.loss_scaling
+        self._local = local
+        self._values.loss_scaling = options.loss_scaling
         self._raises_lr = self.settings.lr_factor_max > 1 and is_scalable(local.optimizers) and not options.keep_lr
         self._rates = Hyperparameters(local.optimizers)
         self._decay = DecayReader(local.optimizers, local.reported_parameters())
@@ -108,7 +109,8 @@ class Learner(BaseLearner):
     def _follow_lr_factor(self) -> None:
         steps, progress = self._fresh_at
         warmup = 1.0 if self.settings.keep_recipe else warmup_factor(self.steps - steps, progress)
-        scale, translation = self._read_translation.lr_scale, self.translation
+        scale = self._read_translation.lr_scale
+        translation = self.translation
         if scale != translation.lr_scale and not self._rates.can_change:
             note(f"lr-scale={translation.lr_scale:g} has no effect; give atoll.join an optimizer whose lr is a number")
         if warmup == translation.lr_scale == 1 and not (self._raises_lr or self.settings.recipe_batch_tokens):
@@ -140,7 +142,8 @@ class Learner(BaseLearner):
         """
         self._by_epoch = True
         while self.running:
-            epoch, steps = self.epoch, self._optimizer_steps.batches
+            epoch = self.epoch
+            steps = self._optimizer_steps.batches
             yield epoch
             if self.running and steps == self._optimizer_steps.batches:
                 raise ConfigError(f"epoch {epoch} ended without a step; call learner.step(...) after each batch")
@@ -191,8 +194,11 @@ class Learner(BaseLearner):
         if not self.running:
             yield from self._after_the_run(loader)
             return
-        data, epoch = self._rank.data, self.epoch
-        calls, passes, length = self._optimizer_steps.batches, data.loader_passes, batch_count(loader)
+        data = self._rank.data
+        epoch = self.epoch
+        calls = self._optimizer_steps.batches
+        passes = data.loader_passes
+        length = batch_count(loader)
         self._check_declared(length // accumulation)
         batches = self._data_order.batches(
             loader, shared=shared, by_epoch=self._by_epoch, verify=verify, accumulation=accumulation

@@ -49,7 +49,8 @@ class TorchBackend(ModelBackend):
         *,
         frozen: bool = False,
     ) -> None:
-        self.model, self.has_frozen = model, frozen
+        self.model = model
+        self.has_frozen = frozen
         self.tensors = HeldBlocks(model, names)
         self.devices = {local_of(each).device for each in model.parameters() if each.requires_grad or frozen}
         self.gpu_copies: GpuCopies | None = None

@@ -118,7 +118,9 @@ def _scratch_model(device: torch.device, dtypes: list[str]) -> nn.Module:
 
 def _exercise(model: nn.Module, payload: str, accelerator: Accelerator | None, budget_bytes: int) -> dict[str, int]:
     """Capture and update the model in every way, while it changes as in training. Returns checksums by name."""
-    backend, random, results = TorchBackend(model), np.random.default_rng(0), {}
+    backend = TorchBackend(model)
+    random = np.random.default_rng(0)
+    results = {}
     layout = make_layout(backend.specs(), 1)
     [fragment] = layout.fragments
     fast = None if accelerator is None else GpuCopies(accelerator, backend.tensors, payload, budget_bytes)

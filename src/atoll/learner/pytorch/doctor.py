@@ -15,7 +15,8 @@ from atoll.errors import EXIT_NO_GPU
 from atoll.learner.pytorch.copy_path import large_check, self_check
 from atoll.learner.pytorch.gpu.streams import CUDA, Accelerator, accelerator_of
 
-LARGE_VALUES, TRANSFER_BYTES = 100_000_000, 2**28
+LARGE_VALUES = 100_000_000
+TRANSFER_BYTES = 2**28
 
 
 def main(*, thorough: bool = False) -> int:
@@ -35,7 +36,8 @@ def main(*, thorough: bool = False) -> int:
 
 def _rates(accelerator: Accelerator) -> str:
     """Measure how fast host memory is pinned and transferred."""
-    there, times_s = torch.zeros(TRANSFER_BYTES, dtype=torch.uint8, device=accelerator.device), [time.perf_counter()]
+    there = torch.zeros(TRANSFER_BYTES, dtype=torch.uint8, device=accelerator.device)
+    times_s = [time.perf_counter()]
     here = torch.from_numpy(accelerator.host_memory(TRANSFER_BYTES))
     times_s.append(time.perf_counter())
     for target, source in ((there, here), (here, there)):

@@ -22,7 +22,8 @@ PIECE_VALUES = 4 * 1024 * 1024
 """Most values that are processed at once, to avoid temporary memory of the size of a whole fragment."""
 TRACED = {"xla": "torch_xla.core.xla_model", "lazy": "torch._lazy"}
 """Devices that record operations and compile them later, and the module with the `mark_step` of each."""
-_SHAPE, _IS_CPU = operator.attrgetter("shape"), operator.attrgetter("is_cpu")
+_SHAPE = operator.attrgetter("shape")
+_IS_CPU = operator.attrgetter("is_cpu")
 """Loops over thousands of tensors run in C with these: in Python they cost more than the copies."""
 
 

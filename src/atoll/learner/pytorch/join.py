@@ -152,7 +152,8 @@ def _start(create: Callable[..., LocalModel], arguments: JoinArguments, group: G
             [role] = unite([local.holding])
             prepared = prepare(role.tensors, arguments, scales_lr=local.scales_lr)
         return local, start_driver(local.backend, prepared, partial(_attach, local, role))
-    connections, kind = Connections(group.rank, group.all_gather), Follower if group.rank else Leader
+    connections = Connections(group.rank, group.all_gather)
+    kind = Follower if group.rank else Leader
     rank = kind(partial(create, leads=not group.rank), arguments, connections)
     return cast(LocalModel, rank.local), rank
 
@@ -182,7 +183,8 @@ def _local_model(
 
 @_without_garbage_collection()
 def _attach(local: LocalModel, role: Role, connection: Connection, timers: Timers) -> ActionExecutor:
-    share, constants = Share(connection.layout, role.blocks), dict(connection.welcome.constants)
+    share = Share(connection.layout, role.blocks)
+    constants = dict(connection.welcome.constants)
     local.attach(share, connection.settings, connection.client.memory, constants, leads=True, alone=True)
     return ActionExecutor(local.begin, timers, async_copies=local.backend.gpu_copies is not None)
 

@@ -48,7 +48,8 @@ def load(
     if not isinstance(model := module_of(model), nn.Module):
         raise ConfigError(f"model={type(model).__name__} must be a torch.nn.Module; for a pytree, use atoll.jax.load")
     check_local("file", file, DOWNLOAD_FIRST)
-    path, names = Path(file), GlobalNames(model, experts, tied)
+    path = Path(file)
+    names = GlobalNames(model, experts, tied)
     with reading(path) as weights:
         left = load_tensors(model, weights, {name: name for name in weights.names()}, path, names)
     if left:

@@ -52,7 +52,8 @@ class LocalModel:
         data_place: Place | None = None,
     ) -> None:
         self.backend = backend
-        self.optimizers, self.scales_lr = optimizers, is_scalable(optimizers)
+        self.optimizers = optimizers
+        self.scales_lr = is_scalable(optimizers)
         self._gpu_buffer_bytes = gpu_buffer_bytes
         self.specs = backend.specs()
         """The tensors that take part, with their local names."""
@@ -60,7 +61,8 @@ class LocalModel:
         self.holding = self._holding(data_place)
 
     def _holding(self, data_place: Place | None) -> Holding:
-        held, pairs = self.backend.tensors, zip(self.specs, self._whole_specs, strict=True)
+        held = self.backend.tensors
+        pairs = zip(self.specs, self._whole_specs, strict=True)
         for name, count in Counter(spec.name for spec in self._whole_specs if spec.kind == PARAMETER).items():
             if count > 1 and not held.names.tied_to(name):
                 raise ConfigError(f"{count} tensors of this rank are named {name!r}; {KEEP_NAMES}")
@@ -86,7 +88,9 @@ class LocalModel:
         """
         if settings.recipe_batch_tokens:
             check_translatable(self.optimizers)
-        backend, payload, self.share = self.backend, settings.payload, share
+        backend = self.backend
+        payload = settings.payload
+        self.share = share
         # Any other rank copies its blocks through buffers of its own, so its GPU never touches the agent's.
         direct = memory if alone and isinstance(memory, SharedMemory) and share.own == share.whole else None
         backend.gpu_copies = fast = choose_copies(backend, share.own, payload, direct, self._gpu_buffer_bytes)

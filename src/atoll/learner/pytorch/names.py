@@ -112,7 +112,8 @@ def _groups(model: nn.Module, *, frozen: bool = False) -> dict[str, list[_Group]
         tensor = ref.tensor
         if tensor is None:
             continue
-        identity, kind = identity_of(tensor), _kind_of(ref, tensor, frozen=frozen)
+        identity = identity_of(tensor)
+        kind = _kind_of(ref, tensor, frozen=frozen)
         if not ref.buffer:
             parameters.add(identity)
         if kind is not None:
@@ -172,7 +173,8 @@ def specs_of(
     buffers: see `JoinOptions.buffers`; its patterns match the `global_name`.
     frozen: include frozen parameters.
     """
-    groups, embeddings = _groups(model, frozen=frozen), _embedding_weights(model)
+    groups = _groups(model, frozen=frozen)
+    embeddings = _embedding_weights(model)
     specs = [
         TensorSpec(
             name=group.names[0],
@@ -195,7 +197,8 @@ def _buffer_spec(group: _Group, kind: str = BUFFER, value: bytes = b"") -> Tenso
 
 def _constants(groups: list[_Group]) -> list[TensorSpec]:
     """Return constants, smallest first, up to the size limit."""
-    specs, memory_bytes = [], CONSTANTS_BYTES_MAX
+    specs = []
+    memory_bytes = CONSTANTS_BYTES_MAX
     for group in sorted(groups, key=lambda group: (group.tensor.nbytes, group.names[0])):
         memory_bytes -= group.tensor.nbytes
         if memory_bytes >= 0:
@@ -267,9 +270,11 @@ class ModelTensors(Mapping[str, Tensor]):
 
         Creating thousands of views costs more than copying their values, so they are kept.
         """
-        size, specs = fragment.size, fragment.tensors
+        size = fragment.size
+        specs = fragment.tensors
         if size > len(self._copy):
-            self._copy, self._views = torch.empty(size, dtype=torch.float32, device="cpu"), {}
+            self._copy = torch.empty(size, dtype=torch.float32, device="cpu")
+            self._views = {}
         if id(specs) not in self._views:
             parts = self._copy[:size].split([spec.size for spec in specs])
             self._views[id(specs)] = [part.view(spec.shape) for part, spec in zip(parts, specs, strict=True)]

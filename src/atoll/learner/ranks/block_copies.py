@@ -65,7 +65,8 @@ class _ArrivingUpdate:
     """An update's way from the agent's memory to the device. Only the training thread may begin its second half."""
 
     def __init__(self, fetched: Event, begin: Callable[[], PendingCopy]) -> None:
-        self._fetched, self.copy = fetched, cache(begin)
+        self._fetched = fetched
+        self.copy = cache(begin)
 
     def query(self) -> bool:
         return self._fetched.query() and self.copy().ready

@@ -114,7 +114,8 @@ class Blocks:
             yield uploads, np.ndarray(shape, _BYTE, whole, start, strides), np.ndarray(shape, _BYTE, own, own_start)
 
     def _places_of(self, fragment: int, payload: str) -> Iterator[_Place]:
-        trained, own_start = self._share.whole.fragments[fragment].parameters.size, 0
+        trained = self._share.whole.fragments[fragment].parameters.size
+        own_start = 0
         for block, spec, position, region in self._share.parts[fragment]:
             width = PAYLOAD_BYTES[payload if spec.kind == PARAMETER else "fp32"]
             start = PAYLOAD_BYTES[payload] * min(position, trained) + width * max(0, position - trained)

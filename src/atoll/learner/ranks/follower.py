@@ -55,15 +55,19 @@ class Follower:
     """The `Rank` of all ranks but the first. Creating it waits until the model holds the run's parameters."""
 
     def __init__(self, create: Callable[[], RankModel], arguments: JoinArguments, connections: Connections) -> None:
-        [self._link], self._connections = connections.links, connections
-        self.timers, self.interrupt, self.termination = Timers(), DeferredInterrupt(), Termination()
+        [self._link] = connections.links
+        self._connections = connections
+        self.timers = Timers()
+        self.interrupt = DeferredInterrupt()
+        self.termination = Termination()
         self.report_hooks: list[Callable[[Report], Report]] = []
         """Never called, because only rank 0 reports to the syncer."""
         self._active_s = -math.inf
         self._activity = ActivityReporter()
         with contextlib.ExitStack() as self._resources, self._sharing_errors():
             self._resources.callback(connections.close)
-            self.local, prepared = create(), prepare((), arguments, leads=False)
+            self.local = create()
+            prepared = prepare((), arguments, leads=False)
             self._send(Introduction(self.local.holding, common_options(prepared, arguments)))
             role, *route = map(self._expect, self._receive())
             connections.open_route(*route)
@@ -98,9 +102,11 @@ class Follower:
     def step(self, tokens: int, loss: float | None, skipped: bool, decay: StepDecay) -> End | None:
         with self._sharing_errors(), self.data.feeds.held():
             self.data.stepped()
-            finite, progress = math.isfinite(loss or 0.0), self._executor.progress()
+            finite = math.isfinite(loss or 0.0)
+            progress = self._executor.progress()
             feeds = self.data.feeds.news(self.data.steps, time.monotonic())
-            loss, left_s = loss if finite else None, self.termination.left_s
+            loss = loss if finite else None
+            left_s = self.termination.left_s
             self._send(Stepped(tokens, loss, finite, skipped, progress, left_s, feeds, dict(decay)))
             return self._follow("ranks")
 

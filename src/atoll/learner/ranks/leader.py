@@ -139,7 +139,8 @@ class GroupExecutor(ActionExecutor):
 
     def __init__(self, group: RankGroup, own: RankExecutor, timers: Timers) -> None:
         super().__init__(self._collect, timers, async_copies=True)
-        self._group, self.own = group, own
+        self._group = group
+        self.own = own
         self._replicas = ReplicaCheck()
         self._orders: list[Order] = []
         self._ready = 0
@@ -176,7 +177,8 @@ class GroupExecutor(ActionExecutor):
 
     def send_orders(self, last: Any) -> None:
         """Send the collected orders, followed by `last`, and carry them out on this rank."""
-        orders, self._orders = self._orders, []
+        orders = self._orders
+        self._orders = []
         self._group.send(*orders, last)
         for order in orders:
             self.own.execute(order)
@@ -214,18 +216,26 @@ class Leader:
             self._driver: Driver = start_driver(local.backend, prepared, self._attach)
             self._release(None)
         driver = self._driver
-        self.settings, self.timers, self.interrupt = driver.settings, driver.timers, driver.interrupt
-        self.executor, self.data, self.report_hooks = driver.executor, driver.data, driver.report_hooks
+        self.settings = driver.settings
+        self.timers = driver.timers
+        self.interrupt = driver.interrupt
+        self.executor = driver.executor
+        self.data = driver.data
+        self.report_hooks = driver.report_hooks
         self.termination = driver.termination
-        self.data.ranks, self.data.has_one_process = roles[0].data_ranks, False
+        self.data.ranks = roles[0].data_ranks
+        self.data.has_one_process = False
         self.data.send_first = lambda leases, identity: group.send(FirstLeases(leases, identity))
         driver.check_ranks = self._check_ranks
         self._executor.own.sampler.joined()
 
     def _attach(self, connection: Connection, timers: Timers) -> GroupExecutor:
         """Prepare this rank's part of the model, and send the session to the others."""
-        welcome, settings, layout = connection.welcome, connection.settings, connection.layout
-        memory, constants = connection.client.memory, dict(welcome.constants)
+        welcome = connection.welcome
+        settings = connection.settings
+        layout = connection.layout
+        memory = connection.client.memory
+        constants = dict(welcome.constants)
         begin = Begin(connection.setup.name, welcome.generation, dict(welcome.settings), constants)
         self._group.send(begin, descriptors=(memory.fd,))
         self._group.memory = memory

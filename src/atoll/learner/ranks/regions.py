@@ -30,7 +30,8 @@ class Region:
 
     def within(self, rows: slice) -> Region:
         """Return the part in these rows of the tensor, counted from the first of them."""
-        first, last = max(rows.start, self.starts[0]), min(rows.stop, self.starts[0] + self.shape[0])
+        first = max(rows.start, self.starts[0])
+        last = min(rows.stop, self.starts[0] + self.shape[0])
         return Region((first - rows.start, *self.starts[1:]), (max(0, last - first), *self.shape[1:]))
 
     def shifted(self, rows: int) -> Region:

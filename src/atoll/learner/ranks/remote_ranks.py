@@ -30,7 +30,8 @@ class RemoteBlocks:
     """The `BlockMemory` of a rank on another machine. The arguments are links to the ranks of its `Route`."""
 
     def __init__(self, source: RankSocket, replicas: Sequence[RankSocket]) -> None:
-        self._source, self._replicas = source, replicas
+        self._source = source
+        self._replicas = replicas
 
     def write(self, fragment: int, own: np.ndarray, copy: str = "") -> None:
         self._source.send(PutBlocks(fragment, copy))

@@ -84,7 +84,8 @@ class Connections:
     """The links of one rank. Creating it connects the other ranks to rank 0. machine: replaces `host_id`."""
 
     def __init__(self, rank: int, all_gather: AllGather, machine: str | None = None) -> None:
-        self._rank, self._listener = rank, Listener()
+        self._rank = rank
+        self._listener = Listener()
         self._block_links: list[RankSocket] = []
         self._served: dict[RankSocket, tuple[Block, ...]] = {}
         self.remote: RemoteBlocks | None = None

@@ -29,7 +29,8 @@ class ReplicaSampler:
     """Samples one rank's replicated blocks at each capture. Never waits for the GPU after `joined`."""
 
     def __init__(self, model: RankModel) -> None:
-        self._model, share = model, model.share
+        self._model = model
+        share = model.share
         self._blocks = [[part.block for part in parts if part.block.is_replicated] for parts in share.parts]
         self._all = list({block.key: block for blocks in self._blocks for block in blocks}.values())
         self._at_join: dict[str, np.ndarray] = {}
@@ -84,7 +85,8 @@ class ReplicaCheck:
     def add(self, rank: int, samples: Sequence[Samples]) -> None:
         """Raise ConfigError if this rank's values differ from those of another."""
         for capture, changes in samples:
-            checked, key = self._checked[capture], changes[::KEY_STRIDE]
+            checked = self._checked[capture]
+            key = changes[::KEY_STRIDE]
             if checked.get(key) == changes:
                 continue
             checked[key] = changes

@@ -73,7 +73,8 @@ def _check_tied(holdings: Sequence[Holding]) -> None:
 
 def _stack(spec: TensorSpec, holdings: Sequence[Holding]) -> TensorSpec:
     """Return an integer buffer of stacked experts, with the rows of each rank."""
-    value, row_bytes = bytearray(spec.value), len(spec.value) // spec.shape[0]
+    value = bytearray(spec.value)
+    row_bytes = len(spec.value) // spec.shape[0]
     for holding in reversed(holdings):
         if block := next((block for block in holding.blocks if block.name == spec.name), None):
             rows = slice(*(row_bytes * edge for edge in _edges(block.region, 0)))
@@ -97,7 +98,8 @@ def _united_specs(holdings: Sequence[Holding]) -> dict[str, TensorSpec]:
                 f"must be equal, ranks must hold equally many experts, and {KEEP_NAMES}"
             )
         if spec.embedding and not first.embedding:
-            rank, first = ranks[first], replace(first, embedding=True)
+            rank = ranks[first]
+            first = replace(first, embedding=True)
             ranks[first] = rank
         united |= dict.fromkeys((first.name, *first.aliases), first)
     return united
@@ -144,7 +146,8 @@ def _cover(shape: tuple[int, ...], regions: tuple[Region, ...]) -> set[Region] |
         sorted({0, size, *(edge for region in regions for edge in _edges(region, dim))})
         for dim, size in enumerate(shape)
     ]
-    covered, needed = np.zeros([len(each) - 1 for each in edges], dtype=bool), set()
+    covered = np.zeros([len(each) - 1 for each in edges], dtype=bool)
+    needed = set()
     for region in regions:
         cells = tuple(
             slice(*(bisect_left(each, edge) for edge in _edges(region, dim))) for dim, each in enumerate(edges)

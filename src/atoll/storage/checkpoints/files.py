@@ -94,7 +94,8 @@ def _read(file: BinaryIO, expected: str, values: int, allocate: Callable[[int], 
         rows = msgspec.json.decode(header[8:], type=dict[str, _Row])
     except (msgspec.DecodeError, UnicodeDecodeError):
         return None
-    hasher, found = blake3(header), {}
+    hasher = blake3(header)
+    found = {}
     for name in (name for name in Tensors._fields if name in rows):
         start, stop = rows[name].data_offsets
         if not 0 < stop - start <= 4 * values:

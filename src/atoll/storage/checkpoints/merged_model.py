@@ -132,7 +132,8 @@ class MergedReader:
     def model_at(self, checkpoint: Checkpoint) -> MergedModel:
         """Return the model of a checkpoint. Raises RunError if the run's settings are damaged."""
         layout, config = self._model_of(checkpoint)
-        reader, rows = CheckpointReader(self._path, config, layout), checkpoint.fragments
+        reader = CheckpointReader(self._path, config, layout)
+        rows = checkpoint.fragments
         return MergedModel(
             run_id=self.run_id,
             slot=checkpoint.slot,  # after a rollback, the rows have the slots of the discarded model
@@ -197,7 +198,8 @@ def _only_adds_merges(saved: Sequence[Version], new: Sequence[Version]) -> bool:
 
 def write_merged(directory: Path, model: MergedModel) -> Written:
     """Write `model-<slot>.safetensors`, or the folder `model-<slot>`, holding one fragment at a time."""
-    layout, hashes = model.layout, []
+    layout = model.layout
+    hashes = []
     metadata = {
         "run_id": model.run_id,
         "slot": str(model.slot),

@@ -38,7 +38,9 @@ class CheckpointReader:
     """Joins the files of all shards. Methods raise DamagedError, or OSError if the store fails."""
 
     def __init__(self, run: Location, config: RunConfig, layout: Layout) -> None:
-        self._run, self._config, self._layout = run, config, layout
+        self._run = run
+        self._config = config
+        self._layout = layout
         self._pieces = pieces_of(layout, config.shards)
 
     def values(self, checkpoint: Checkpoint, fragment: int, *, published: bool) -> np.ndarray:
@@ -66,10 +68,8 @@ class CheckpointReader:
         """Check all files, and return the checkpoint with updates in the run's payload format instead of fp32."""
         rows = []
         for row, fragment in zip(checkpoint.fragments, self._layout.fragments, strict=True):
-            update, cuts = (
-                self.update(checkpoint, fragment.index, exact=False),
-                Grid(fragment, self._config.payload).cuts,
-            )
+            update = self.update(checkpoint, fragment.index, exact=False)
+            cuts = Grid(fragment, self._config.payload).cuts
             rows.append(row._replace(update_hash=payload_identity(update, cuts), exact=False))
         return replace(checkpoint, fragments=tuple(rows))
 
@@ -78,7 +78,8 @@ class CheckpointReader:
 
         def finals() -> Iterator[FinalFragment]:
             for row, fragment in zip(checkpoint.fragments, self._layout.fragments, strict=True):
-                theta, cuts = self.values(checkpoint, fragment.index, published=False), Grid(fragment, "fp32").cuts
+                theta = self.values(checkpoint, fragment.index, published=False)
+                cuts = Grid(fragment, "fp32").cuts
                 yield FinalFragment(row.version, theta, payload_identity(theta.data.cast("B"), cuts))
             fence()
 
@@ -107,7 +108,8 @@ def read_best(run: Location) -> Checkpoint | None:
 @contextlib.contextmanager
 def candidate(run: Location, checkpoint: Checkpoint) -> Iterator[Checkpoint]:
     """Yield a copy that the syncer does not prune. It is removed after the block, unless `keep_best` was called."""
-    own, before = f"{BEST}-{zlib.crc32(socket.gethostname().encode()):08x}", read_best(run)
+    own = f"{BEST}-{zlib.crc32(socket.gethostname().encode()):08x}"
+    before = read_best(run)
     try:
         yield replace(copy_checkpoint(run, checkpoint, own + secrets.token_hex(4)), kind=BEST)
     finally:

@@ -42,7 +42,8 @@ def reopening_lines(
         now_ns: Time on the run's clock.
         code: Why the sessions end: ROLLED_BACK by an operator, ALL_LOST if nobody holds a newer model, or RUN_OVER.
     """
-    standing, committed = snapshot.record(), snapshot.committed
+    standing = snapshot.record()
+    committed = snapshot.committed
     fragments = tuple(
         then._replace(version=Version(term, now.version.n + 1), slot=now.slot)
         for now, then in zip(committed.model(), target.fragments, strict=True)
@@ -99,7 +100,8 @@ def _end_line(now_ns: int, known: KnownSession, reason: Reason) -> SessionEndLin
     """Return the final token counts of a session. Its unmerged work is lost."""
     merged = known.merged
     lost = tuple(known.computed.tokens - tokens for tokens in merged)
-    overwritten, budget_tokens = (0,) * len(merged), sum(merged) / max(1, len(merged))
+    overwritten = (0,) * len(merged)
+    budget_tokens = sum(merged) / max(1, len(merged))
     return SessionEndLine(
         now_ns, known.session, reason, *known.computed, merged, overwritten, lost, (), 0, 0, 0, budget_tokens
     )

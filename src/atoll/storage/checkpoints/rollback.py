@@ -34,9 +34,11 @@ class IdleRun:
     """
 
     def __init__(self, run_dir: Location, config: RunConfig, layout: Layout) -> None:
-        self._dir, self._reader = open_rundir(run_dir, config.run_id), CheckpointReader(run_dir, config, layout)
+        self._dir = open_rundir(run_dir, config.run_id)
+        self._reader = CheckpointReader(run_dir, config, layout)
         self._last_term = newest_number(run_dir)
-        self._config, self._past = config, past_of(self._dir.tape, config.norm_steps_max)
+        self._config = config
+        self._past = past_of(self._dir.tape, config.norm_steps_max)
         self._length = in_force(config, self._past.standing.record().changes).length
 
     def roll_back(self, target: Checkpoint, *, skip_data: bool = False, lr_scale: float | None = None) -> float:
@@ -53,7 +55,8 @@ class IdleRun:
         Raises:
             RunError: The checkpoint is damaged. Nothing has changed then.
         """
-        target, term = self._checked(target), self._take_term()
+        target = self._checked(target)
+        term = self._take_term()
         if target.kind == BEST:  # the evaluation may replace its files
             target = copy_checkpoint(self._dir.path, target, checkpoint_name(term.number, 1))
         target = self._with_present_data(target) if skip_data else target
@@ -85,7 +88,8 @@ class IdleRun:
         """
         standing = self._past.standing.record()
         final = self._final_checkpoint() if standing.last >= 0 or standing.phase == "over" else None
-        term, progress = self._take_term(), self._length.rescaled(standing.progress, length)
+        term = self._take_term()
+        progress = self._length.rescaled(standing.progress, length)
         lines = [] if final is None else self._reopening(final, term, ReasonCode.RUN_OVER)
         changes = tuple((unit, value) for unit, value in length._asdict().items() if value)
         self._write(
@@ -95,7 +99,8 @@ class IdleRun:
 
     def _final_checkpoint(self) -> Checkpoint:
         """Return the checkpoint of the newest model, with the run's present progress."""
-        committed, standing = self._past.standing.committed, self._past.standing.record()
+        committed = self._past.standing.committed
+        standing = self._past.standing.record()
         for newest in committed.ancestors()[-1:]:
             if not committed.merges_since(newest):
                 return replace(self._checked(newest), length=self._length, progress=standing.progress)

@@ -14,7 +14,8 @@ from atoll.common.bucket import Location, local_folder
 from atoll.errors import FencedError, RunError
 from atoll.storage.directory.run_directory import SHARDS_FOLDER, RunDir, open_rundir, owner_of
 
-LOCK, TERM = "lock", "term"
+LOCK = "lock"
+TERM = "term"
 
 
 class ShardFiles:
@@ -54,7 +55,8 @@ class ShardFiles:
         if term < newest:
             raise FencedError(f"the syncer has term {term}, but shard {number} has accepted term {newest}")
         write_atomic(folder / TERM, f"{term}\n".encode())
-        self.run_id, self.number = run_id, number
+        self.run_id = run_id
+        self.number = number
         return rundir
 
     def close(self) -> None:

@@ -24,7 +24,10 @@ from atoll.storage.directory.run_directory import SITES_FOLDER
 SITES_MAX = 4096
 FILE_BYTES_MAX = 4096
 EXPIRES_MAX_S = 2**35
-VALID, REVOKED, EXPIRED, DAMAGED = "valid", "revoked", "expired", "damaged"
+VALID = "valid"
+REVOKED = "revoked"
+EXPIRED = "expired"
+DAMAGED = "damaged"
 
 
 @dataclass(frozen=True, slots=True)

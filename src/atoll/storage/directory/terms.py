@@ -61,7 +61,8 @@ def newest_term(run: Location, known: int = 0) -> tuple[Term, float] | None:
         number = newest_number(run, known)
         # Opening the file makes a network file system refresh its cached times.
         with _file(run, number).open("rb") as file:
-            data, beat_s = file.read(FILE_BYTES_MAX), _file(run, number).stat().st_mtime
+            data = file.read(FILE_BYTES_MAX)
+            beat_s = _file(run, number).stat().st_mtime
     except (FileNotFoundError, NotADirectoryError):
         return None
     try:

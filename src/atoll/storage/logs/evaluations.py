@@ -75,7 +75,8 @@ class EvalLog:
     """Reads the file incrementally, because in a bucket each line costs a request."""
 
     def __init__(self, run_dir: Location) -> None:
-        self._path, self._offset_bytes = run_dir / NAME, 0
+        self._path = run_dir / NAME
+        self._offset_bytes = 0
         self._lines: list[EvalLine] = []
         self.fault: EvalFault | None = None
         """The newest fault as of the last `read`, unless a result has followed it."""

@@ -163,7 +163,8 @@ class SessionLogs:
     """Writes one step log per session of a learner to `folder`; None disables it."""
 
     def __init__(self, folder: Path | None, name: str) -> None:
-        self._folder, self._name = folder, name
+        self._folder = folder
+        self._name = name
         self._log: StepLog | None = None
         self._sessions = self._step = 0
 
@@ -172,7 +173,8 @@ class SessionLogs:
         if self._folder is None:
             return
         self.close(wait_s=0.0)
-        self._sessions, self._step = self._sessions + 1, 0
+        self._sessions = self._sessions + 1
+        self._step = 0
         try:
             self._log = StepLog(step_log_path(self._folder, self._name, generation))
         except RunError as error:

@@ -32,7 +32,8 @@ class ModelWriter:
     def __init__(self, path: Location, files: Mapping[str, TensorFile], metadata: Mapping[str, str]) -> None:
         self.path = path
         """The file or folder that the model will be in."""
-        self._files, self._metadata = files, metadata
+        self._files = files
+        self._metadata = metadata
         self._file_of = {name: file for file in files.values() for name in file.entries}
 
     def write(self, fragment: Fragment, values: np.ndarray) -> None:
@@ -127,7 +128,8 @@ def _entry(spec: TensorSpec, *, fp32: bool) -> Entry:
 
 def _split(entries: Sequence[tuple[str, Entry]]) -> list[dict[str, Entry]]:
     """Split tensors into files. Within a file, wider dtypes come first, so that every tensor is aligned."""
-    groups, size_bytes = [list[tuple[str, Entry]]()], 0
+    groups = [list[tuple[str, Entry]]()]
+    size_bytes = 0
     for name, entry in entries:
         if size_bytes and size_bytes + entry.size_bytes > FILE_BYTES_MAX:
             groups.append([])

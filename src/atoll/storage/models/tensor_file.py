@@ -37,7 +37,8 @@ def write_at(fd: int, data: Data, offset: int) -> None:
     view = memoryview(data).cast("B")
     while len(view):
         written = os.pwrite(fd, view, offset)
-        view, offset = view[written:], offset + written
+        view = view[written:]
+        offset = offset + written
 
 
 def reserve(fd: int, size_bytes: int) -> None:
@@ -49,7 +50,8 @@ def reserve(fd: int, size_bytes: int) -> None:
 
 def header_of(entries: Mapping[str, Entry], metadata: Mapping[str, str]) -> bytes:
     """Return the JSON that describes these tensors, which follow each other without gaps."""
-    rows, end = dict[str, Any](__metadata__=metadata), 0
+    rows = dict[str, Any](__metadata__=metadata)
+    end = 0
     for name, entry in entries.items():
         rows[name] = {"dtype": CODES[entry.dtype], "shape": entry.shape, "data_offsets": (end, end + entry.size_bytes)}
         end += entry.size_bytes
@@ -63,8 +65,10 @@ class TensorFile:
     """
 
     def __init__(self, path: Path, entries: Mapping[str, Entry], memory_bytes: int = HEADER_BYTES) -> None:
-        self.path, self.entries = path, dict(entries)
-        self._offsets, end = {}, 0
+        self.path = path
+        self.entries = dict(entries)
+        self._offsets = {}
+        end = 0
         for name, entry in self.entries.items():
             self._offsets[name] = end
             end += entry.size_bytes

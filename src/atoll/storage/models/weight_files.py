@@ -85,7 +85,10 @@ class WeightFiles:
         # All files of one of our models have equal metadata, which includes the model's hash.
         if self._tensors and "run_id" in self.metadata | metadata and metadata != self.metadata:
             raise OSError(f"{path.name} is from another version of the model; read it again, or export it again")
-        self._file, self._path, self._mapped_values, self.metadata = file, path, 0, metadata
+        self._file = file
+        self._path = path
+        self._mapped_values = 0
+        self.metadata = metadata
         return file
 
 

@@ -64,7 +64,8 @@ class Committed:
 
     def _on_merge(self, line: SlotLine) -> None:
         before = self.newest(line.fragment)
-        merges, tokens = before.merges + 1, before.tokens + sum(each.c_tokens for each in line.merged)
+        merges = before.merges + 1
+        tokens = before.tokens + sum(each.c_tokens for each in line.merged)
         self._versions[line.fragment].append(
             FragmentVersion(line.version, line.slot, line.update_hash, line.exact, merges, tokens)
         )
@@ -73,7 +74,8 @@ class Committed:
             self._merged[line.fragment][work.session] = work
 
     def _on_undone(self, line: RecoveredLine) -> None:
-        fragment, merges = line.fragment, line.continues.merges
+        fragment = line.fragment
+        merges = line.continues.merges
         kept = [each for each in self._versions[fragment] if each.merges <= merges]
         self._versions[fragment] = deque([*kept, line.continues], maxlen=VERSION_HISTORY)
         returned = {outcome.id.session for outcome in line.returned}

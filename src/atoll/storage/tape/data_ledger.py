@@ -73,7 +73,8 @@ class DataLedger:
     def __init__(self, state: DataState = NO_DATA) -> None:
         self.sources = {source.number: source for source in state.sources}
         self.files = FileLedger(state.files, state.catalog)
-        self.read_once, self.repeated = state.read_once, state.repeated
+        self.read_once = state.read_once
+        self.repeated = state.repeated
         self.shares = {
             held.session: _SessionLeases(held.number, held.granted, list(held.unread), *held[4:]) for held in state.held
         }
@@ -136,10 +137,13 @@ class DataLedger:
         share = self.shares.setdefault(line.session, _SessionLeases())
         if (share.source, share.loader) != (line.source, line.loader):
             self._return(line.session)
-            share.source, share.loader, share.unread = line.source, line.loader, []
+            share.source = line.source
+            share.loader = line.loader
+            share.unread = []
         for each in line.ranges:
             self.sources[line.source] = _without(self.sources[line.source], each)
-        share.number, share.granted = line.number, line.ranges
+        share.number = line.number
+        share.granted = line.ranges
         share.unread += [LeasedRows(each.start, each.stop) for each in line.ranges]
 
     def _read(self, session: SessionId, rows: RowsRead) -> None:

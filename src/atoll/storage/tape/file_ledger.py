@@ -31,7 +31,8 @@ class Position:
         if piece.epoch > self.epoch:
             self.begin(piece.epoch)
         if (whole := self.free.pop(piece[:4], None)) is None:
-            whole, self.taken = piece._replace(stop=PARTS), self.taken | 1 << bit
+            whole = piece._replace(stop=PARTS)
+            self.taken = self.taken | 1 << bit
         if piece.stop < whole.stop:
             self.give(whole._replace(start=piece.stop))
 
@@ -41,7 +42,8 @@ class Position:
 
     def begin(self, epoch: int) -> None:
         """Begin an epoch. Pieces that have been free for a whole epoch belong to files that were removed."""
-        self.epoch, self.taken = epoch, 0
+        self.epoch = epoch
+        self.taken = 0
         self.free = {key: piece for key, piece in self.free.items() if piece.epoch >= epoch - 1}
 
 
@@ -124,7 +126,8 @@ class FileLedger:
 
     def _lease(self, line: FilesLine) -> None:
         held = self.held.setdefault(line.session, _SessionFiles())
-        held.number, held.granted = line.number, line.leases
+        held.number = line.number
+        held.granted = line.leases
         for piece in (piece for lease in line.leases for piece in lease):
             self._positions.setdefault(piece.source, Position()).take(piece, self.bits(piece.source)[piece.file])
             held.pieces[piece[:4]] = piece

@@ -90,10 +90,12 @@ def decode_line(line: bytes) -> tuple[int, str, Record | None]:
     """Return (i, kind, record). Raises msgspec.DecodeError if the line is damaged."""
     found = _HEAD.match(line)
     if found is not None:
-        i, kind = int(found[1]), found[2].decode()
+        i = int(found[1])
+        kind = found[2].decode()
     else:
         head = _head_decoder.decode(line)
-        i, kind = head.i, head.kind
+        i = head.i
+        kind = head.kind
     decoder = _decoders.get(kind)
     record: Any = decoder.decode(line) if decoder is not None else None
     if decoder is None:
@@ -183,7 +185,8 @@ class TapeReader:
             if file.name < self._name:
                 continue
             if file.name > self._name:
-                self._name, self._stop_bytes = file.name, 0
+                self._name = file.name
+                self._stop_bytes = 0
             yield from self._read(file)
 
     def _find_files(self) -> None:
@@ -268,7 +271,8 @@ def lock_of(folder: Location) -> Path | None:
 
 def _last_sign_s(folder: Location) -> float:
     """Return the Unix time of the newest line or heartbeat, or else that of the run's creation."""
-    newest, term = newest_file(folder), newest_term(folder.parent)
+    newest = newest_file(folder)
+    term = newest_term(folder.parent)
     written = newest or (folder.parent if isinstance(folder, Path) else folder.parent / "run.toml")
     return max(written.stat().st_mtime, 0.0 if term is None else term[1])
 
@@ -317,14 +321,18 @@ def past_of(folder: Location, steps_max: int, *, until_damage: bool = False) -> 
 
     Raises RunError if it is damaged. until_damage: return the lines before the damage instead.
     """
-    standing, lines, last_ns, stop = RunSnapshot(steps_max), 0, 0, 0
+    standing = RunSnapshot(steps_max)
+    lines = 0
+    last_ns = 0
+    stop = 0
     lost: list[str] = []
     files = tape_files(folder, lost if until_damage else None)
     if not files:
         return Past(standing)
     try:
         for entry in read_lines(folder / files[-1].name):
-            stop, lines = entry.stop_bytes, entry.i + (not isinstance(entry.record, HeadLine))
+            stop = entry.stop_bytes
+            lines = entry.i + (not isinstance(entry.record, HeadLine))
             if entry.record is not None:
                 standing.feed(entry.record)
                 last_ns = max(last_ns, entry.record.now_ns)
@@ -353,7 +361,10 @@ class Tape:
         file_bytes_max: int = FILE_BYTES_MAX,
     ) -> None:
         past = past or Past(RunSnapshot())
-        self._folder, self._term, self._holder, self._fence = folder, term, holder, fence
+        self._folder = folder
+        self._term = term
+        self._holder = holder
+        self._fence = fence
         self._segments: Segments | None = None
         self._file_bytes_max = file_bytes_max
         local_folder(folder).mkdir(exist_ok=True)
@@ -394,7 +405,9 @@ class Tape:
         if not FILE_NAME.fullmatch(tape_file(self._term, self._newest_part)):  # no reader would find it
             raise RunError(f"this syncer has used up its file names in {self._folder}; start it again")
         with self._lock:
-            part, first, count = self._newest_part, self._next - len(self._unsynced), len(self._unsynced)
+            part = self._newest_part
+            first = self._next - len(self._unsynced)
+            count = len(self._unsynced)
         earlier = self._earlier
         if self._fd >= 0:
             earlier = [*earlier, TapeFile(tape_file(self._term, self._part), self._flushed_bytes)]
@@ -415,11 +428,15 @@ class Tape:
         with self._lock:
             if self._fd >= 0:
                 os.close(self._fd)
-            self._fd, self._part, self._earlier, self._suspect = fd, part, earlier, True
+            self._fd = fd
+            self._part = part
+            self._earlier = earlier
+            self._suspect = True
             self._stop_bytes = self._flushed_bytes = len(data)
             self._mark_synced(count)
             write_all(fd, newer := b"".join(line for line, _ in self._unsynced))
-            self._stop_bytes, self._suspect = len(data) + len(newer), False
+            self._stop_bytes = len(data) + len(newer)
+            self._suspect = False
 
     def _begin_in_bucket(self, path: BucketPath, data: bytes) -> int:
         self._suspect = True  # a write that fails may still have created the file, which then ends the current one
@@ -468,7 +485,8 @@ class Tape:
     def _store(self) -> None:
         with self._flushing:
             with self._lock:
-                stop, count = self._stop_bytes, len(self._unsynced)
+                stop = self._stop_bytes
+                count = len(self._unsynced)
             if not count:
                 return
             if not self._synced(stop):

@@ -26,7 +26,10 @@ from atoll.tensors.bits import PLAIN
 TAPE_SCHEMA = 14
 VERSION_HISTORY = 64
 """Number of recent versions per fragment whose hashes are kept, so that a recovery can verify a learner's copy."""
-TIMED, ABANDONED, UNDO, BEST = "timed", "abandoned", "undo", "best"
+TIMED = "timed"
+ABANDONED = "abandoned"
+UNDO = "undo"
+BEST = "best"
 """Kinds of checkpoints. Only the first leads to the present model; the others hold merges that were undone."""
 
 

@@ -70,7 +70,9 @@ class RunSnapshot:
         """steps_max: longer contributions, as after an outage, are atypical and stay out of the norm history."""
         self._steps_max = steps_max
         self.committed = Committed()
-        self._phase, self._reached, self._last = INITIAL.phase, 0, -1
+        self._phase = INITIAL.phase
+        self._reached = 0
+        self._last = -1
         self._unsettled: dict[int, int] = {}
         """Time at which each unsettled slot began."""
         self._settled: dict[int, int] = {}
@@ -80,8 +82,12 @@ class RunSnapshot:
         self._changes: dict[str, int | float] = {}
         self._data = DataLedger()
         self._traffic = INITIAL.traffic
-        self._fleet, self._progress, self._ended_tokens = INITIAL.fleet, 0.0, 0.0
-        self._epochs, self._steps, self._rollbacks = 0.0, 0, 0
+        self._fleet = INITIAL.fleet
+        self._progress = 0.0
+        self._ended_tokens = 0.0
+        self._epochs = 0.0
+        self._steps = 0
+        self._rollbacks = 0
         self._adoption: Adoption | None = None
 
     def feed(self, record: Record) -> None:
@@ -95,12 +101,16 @@ class RunSnapshot:
                 self._sessions[record.session] = _Session(clock=self._steps)
             case MemberLine():
                 session = self._session(record.session)
-                session.state, session.reason = record.state, record.reason
+                session.state = record.state
+                session.reason = record.reason
                 session.adopted |= record.state == "ready"
             case ReportLine():
                 session = self._session(record.session)
-                session.reported_steps, session.adopted = record.steps, True
-                session.clock, session.passes, self._epochs = record.clock, record.passes, record.epochs
+                session.reported_steps = record.steps
+                session.adopted = True
+                session.clock = record.clock
+                session.passes = record.passes
+                self._epochs = record.epochs
                 session.computed = max(session.computed, Computed(record.steps, record.tokens, record.loss_sum))
             case QuorumLine() | ClosedLine():
                 self._reached = max(self._reached, record.slot)
@@ -127,7 +137,8 @@ class RunSnapshot:
             case SettingsLine():
                 self._changes |= {} if record.refused else dict(record.changes)
                 if record.progress is not None:
-                    self._progress, self._last = record.progress, -1
+                    self._progress = record.progress
+                    self._last = -1
             case ReopenedLine():
                 self._reopen(record)
             case SessionEndLine():
@@ -135,15 +146,21 @@ class RunSnapshot:
                 self._ended_tokens += record.budget_tokens
 
     def _feed_quorum(self, record: QuorumLine) -> None:
-        self._progress, self._steps = record.progress, record.steps
+        self._progress = record.progress
+        self._steps = record.steps
         self._last = record.slot if record.progress >= 1 else self._last
         for session in self._sessions.values():
             session.clock = min(session.clock, record.steps) if session.state == "ready" else 0
 
     def _reopen(self, record: ReopenedLine) -> None:
-        self._phase, self._last = record.phase, record.slot if record.progress >= 1 else -1
-        self._progress, self._epochs, self._ended_tokens = record.progress, record.epochs, record.ended_tokens
-        self._data, self._rollbacks, self._adoption = DataLedger(record.data), record.rollbacks, None
+        self._phase = record.phase
+        self._last = record.slot if record.progress >= 1 else -1
+        self._progress = record.progress
+        self._epochs = record.epochs
+        self._ended_tokens = record.ended_tokens
+        self._data = DataLedger(record.data)
+        self._rollbacks = record.rollbacks
+        self._adoption = None
 
     def _session(self, session: SessionId) -> _Session:
         return self._sessions.setdefault(session, _Session())
@@ -172,14 +189,22 @@ class RunSnapshot:
     # ------------------------------------------------------------ the head of a tape file
 
     def _begin(self, found: RunState) -> None:
-        self._phase, self._reached, self._last = found.phase, found.reached, found.last
-        self._unsettled, self._settled = dict.fromkeys(found.unsettled, 0), dict(enumerate(found.settled))
+        self._phase = found.phase
+        self._reached = found.reached
+        self._last = found.last
+        self._unsettled = dict.fromkeys(found.unsettled, 0)
+        self._settled = dict(enumerate(found.settled))
         self._norms = {i: deque(row.norms, maxlen=NORM_HISTORY) for i, row in enumerate(found.seen)}
         self._usual = {i: row.usual_most for i, row in enumerate(found.seen)}
         self._changes = dict(found.changes)
-        self._data, self._traffic = DataLedger(found.data), found.traffic
-        self._fleet, self._progress, self._ended_tokens = found.fleet, found.progress, found.ended_tokens
-        self._epochs, self._steps, self._rollbacks = found.epochs, found.steps, found.rollbacks
+        self._data = DataLedger(found.data)
+        self._traffic = found.traffic
+        self._fleet = found.fleet
+        self._progress = found.progress
+        self._ended_tokens = found.ended_tokens
+        self._epochs = found.epochs
+        self._steps = found.steps
+        self._rollbacks = found.rollbacks
         self._adoption = found.adoption
         self._sessions = {
             row.session: _Session(

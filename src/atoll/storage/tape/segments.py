@@ -37,8 +37,12 @@ class Segments:
             self._joining.join()
 
     def _join_in_background(self) -> None:
-        start, data, objects = self._start, bytes(self._data), self._objects
-        self._start, self._data, self._objects = start + len(data), bytearray(), []
+        start = self._start
+        data = bytes(self._data)
+        objects = self._objects
+        self._start = start + len(data)
+        self._data = bytearray()
+        self._objects = []
 
         def join() -> None:
             with contextlib.suppress(OSError):  # the small segments stay valid

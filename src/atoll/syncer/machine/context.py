@@ -101,5 +101,6 @@ class Context:
             self.problems[key] = problem
 
     def take(self) -> list[SyncerAction]:
-        actions, self._actions = self._actions, []
+        actions = self._actions
+        self._actions = []
         return actions

@@ -148,7 +148,8 @@ class Syncer:
             self.finish,
         )
         self.data = SharedData(self._ctx, self.roster)
-        self._files, self._differences = FileLeases(self._ctx, self.roster), Differences(self._ctx, self.roster)
+        self._files = FileLeases(self._ctx, self.roster)
+        self._differences = Differences(self._ctx, self.roster)
         self._rank_waits = RankWaits(self._ctx)
         self._problems = ProblemPublisher(self._ctx, self.roster)
         self._timer_ns: int | None = None
@@ -263,7 +264,8 @@ class Syncer:
     # ------------------------------------------------------------ start, commits and recovery
 
     def _on_started(self, event: Started) -> None:
-        self.roster.term, self._seeding.from_file = event.term, event.has_init
+        self.roster.term = event.term
+        self._seeding.from_file = event.has_init
         self._ctx.committed = Committed(event.committed, event.checkpoints)
         if event.standing is not None:
             self._resume_run(event.standing)
@@ -272,8 +274,10 @@ class Syncer:
 
     def _resume_run(self, standing: RunState) -> None:
         """Continue the run after a restart of the syncer. Averages of waits and steps start again."""
-        self._ctx.data, self._ctx.rollbacks = DataLedger(standing.data), standing.rollbacks
-        self._ctx.fleet, self.roster.ended_tokens = standing.fleet, standing.ended_tokens
+        self._ctx.data = DataLedger(standing.data)
+        self._ctx.rollbacks = standing.rollbacks
+        self._ctx.fleet = standing.fleet
+        self.roster.ended_tokens = standing.ended_tokens
         self._ctx.traffic = standing.traffic or self._ctx.traffic
         reached = standing.reached if standing.last < 0 else min(standing.reached, standing.last)
         self._ctx.write(ResumedLine(self._ctx.now_ns, self.roster.term, reached))
@@ -505,7 +509,8 @@ class Syncer:
             return
         if not self._receive(member, message.counters) or not self._check_data(member, message.counters):
             return
-        member.timings, member.link = message.timings, message.link
+        member.timings = message.timings
+        member.link = message.link
         self.roster.time_report(member, message.sent_ns)
         self.roster.advance(member, message.counters.steps, waiting=False)
         self.fragments.follow_lr(message.lr, has_trained=member.lr > 0)
@@ -517,7 +522,9 @@ class Syncer:
         self._ctx.write_rows(member.session, message.counters.rows)
         if message.metrics:
             self._ctx.write(MetricsLine(self._ctx.now_ns, member.session, dict(message.metrics)))
-        member.frozen, member.uneven, member.lr = message.frozen, message.uneven, message.lr or member.lr
+        member.frozen = message.frozen
+        member.uneven = message.uneven
+        member.lr = message.lr or member.lr
         show_notes(self._ctx, member, message.notes, self._shown_notes, self.roster.term)
         warn_of_same_batches(self._ctx, member, message.first_batches, self._first_batches)
         warn_of_another_base(self._ctx, self.roster, member)

@@ -56,7 +56,8 @@ class Opened:
 
 def resumed_run(path: Location) -> Opened | None:
     """Read run.toml and layout.json; return None if no learner had joined. Raises RunError if there is no run."""
-    settings, layout = read_settings(path), read_layout(path)
+    settings = read_settings(path)
+    layout = read_layout(path)
     if layout is None:
         return None
     try:

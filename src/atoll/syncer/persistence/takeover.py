@@ -36,7 +36,8 @@ BEAT_S = 2.5
 POLL_S = 0.1
 LAST_SYNCER_S = 20.0
 OFFERED = "if a standby is waiting, it takes the run over"
-RACES, RACERS = 3, 4
+RACES = 3
+RACERS = 4
 
 
 class TermWatch:
@@ -89,7 +90,8 @@ def beating(run: Location, term: Term) -> Iterator[None]:
 
 def ended_term(run: Location) -> Term | None:
     """Return the newest term once its syncer is gone, or None at its first sign of life. Takes up to QUIET_S."""
-    watch, first = TermWatch(run), None
+    watch = TermWatch(run)
+    first = None
     while not watch.look():
         first = first or watch.standby.sign
         if first != watch.standby.sign:
@@ -116,7 +118,9 @@ def keep_paused(run: Location) -> bool:
 
 def wait_for_last_syncer(run: Location, warn: Callable[[str], None]) -> int:
     """Wait until the run's last syncer is gone, and return its term. Raises RunError if it goes on."""
-    watch, give_up_s, warned = TermWatch(run), time.monotonic() + LAST_SYNCER_S, False
+    watch = TermWatch(run)
+    give_up_s = time.monotonic() + LAST_SYNCER_S
+    warned = False
     while not watch.look():
         if time.monotonic() >= give_up_s:
             raise RunError(
@@ -147,10 +151,14 @@ def stand_by(
 
 
 def _stand_by(run: Location, is_over: Callable[[], bool], show: Callable[[str], None], watch: TermWatch) -> int | None:
-    log, shown, had_failed, announce_s = LogOnce(show), None, False, 0.0
+    log = LogOnce(show)
+    shown = None
+    had_failed = False
+    announce_s = 0.0
     while True:
         try:
-            failed, term = watch.look() and watch.standby.takes_over, watch.term
+            failed = watch.look() and watch.standby.takes_over
+            term = watch.term
             if term.number and (shown is None or not shown.number) and isinstance(run, BucketPath):
                 check_races(run)
             if failed and past_of(run / TAPE_FOLDER, COUNT_MAX).standing.committed.model():
@@ -162,7 +170,8 @@ def _stand_by(run: Location, is_over: Callable[[], bool], show: Callable[[str], 
                 return None
             if (term, failed) != (shown, had_failed):
                 show(f"standing by: {_state_of(term, failed=failed)}")
-            shown, had_failed = term, failed
+            shown = term
+            had_failed = failed
             if term.number and time.monotonic() >= announce_s:
                 announce_s = time.monotonic() + STANDBY_BEAT_S
                 announce_standby(run, is_waiting=True)

@@ -21,8 +21,11 @@ from atoll.syncer.open_files import reason_of
 from atoll.syncer.shard.merge_thread import MergeThread
 
 WAITING_MAX = 1_000_000
-FLUSH_INTERVAL_S, BUCKET_INTERVAL_S = 1.0, 10.0
-STALL_S, GIVE_UP_S, GIVE_UP_SLOW_S = 5.0, 10.0, 60.0
+FLUSH_INTERVAL_S = 1.0
+BUCKET_INTERVAL_S = 10.0
+STALL_S = 5.0
+GIVE_UP_S = 10.0
+GIVE_UP_SLOW_S = 60.0
 
 
 class TapeWriter:
@@ -33,7 +36,9 @@ class TapeWriter:
     ) -> None:
         """interval_s: longest time for which a line that nobody waits for stays unstored."""
         self._interval_s = interval_s
-        self.tape, self._thread, self._show = tape, thread, show
+        self.tape = tape
+        self._thread = thread
+        self._show = show
         self._unwritten: deque[Record] = deque()
         self._count = self._stored = self._needed = 0
         """Line counts: written so far, stored, and required by `when_safe`."""
@@ -76,7 +81,8 @@ class TapeWriter:
 
     async def all_stored(self) -> None:
         """Wait until all lines so far are stored."""
-        done, self._needed = asyncio.Event(), self._count
+        done = asyncio.Event()
+        self._needed = self._count
         self._wanted.set()
         self.when_safe(done.set)
         await done.wait()
@@ -137,7 +143,9 @@ class TapeWriter:
         if self._failing_since_s is not None:
             self.problem = None
             self._show(Advice(f"the run's store works again after {self.failing_s:.0f} s", AdviceKind.STORE_WORKS))
-        self._stored, self._failing_since_s, self._has_error = count, None, False
+        self._stored = count
+        self._failing_since_s = None
+        self._has_error = False
         for waiting in (self._held, self._commits):
             while waiting and waiting[0][0] <= count:
                 waiting.popleft()[1]()

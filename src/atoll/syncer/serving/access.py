@@ -79,7 +79,8 @@ class AccessControl(grpc.aio.ServerInterceptor):  # type: ignore[misc]
         on_unknown: Callable[[str], Awaitable[None]] | None = None,
     ) -> None:
         self._owner_digest = digest_of(token) if token else ""
-        self._on_stranger, self._on_unknown = on_stranger, on_unknown
+        self._on_stranger = on_stranger
+        self._on_unknown = on_unknown
         self.tickets: dict[str, SiteTicket] = {}
         self._calls: dict[OpenCall, tuple[str, str]] = {}
         """Token and method of each call of a site."""
@@ -94,7 +95,8 @@ class AccessControl(grpc.aio.ServerInterceptor):  # type: ignore[misc]
     async def intercept_service(self, continuation: Callable[[Any], Awaitable[Any]], details: Any) -> Any:
         """Return the handler of this call, or one that refuses it. An unknown method needs no token."""
         handler = await continuation(details)
-        token, method = wire_channel.token_in(details.invocation_metadata), details.method.rpartition("/")[2]
+        token = wire_channel.token_in(details.invocation_metadata)
+        method = details.method.rpartition("/")[2]
         if handler is None or not self._owner_digest or hmac.compare_digest(digest_of(token), self._owner_digest):
             return handler
         site = site_of_token(token)
@@ -169,7 +171,8 @@ class CallLimit:
     """Limits the open calls of one kind for each ticket, so that no site can lock out another."""
 
     def __init__(self, calls_max: int, kind: str) -> None:
-        self._calls_max, self._refusal = calls_max, f"this ticket already has {calls_max} {kind}, its limit"
+        self._calls_max = calls_max
+        self._refusal = f"this ticket already has {calls_max} {kind}, its limit"
         self.open: Counter[str] = Counter()
 
     @asynccontextmanager

@@ -76,7 +76,8 @@ class ControlService:
         fragments: Callable[[], int],
         on_fault: Callable[[str], None],
     ) -> None:
-        self._streams_max, self._quota = streams_max, quota
+        self._streams_max = streams_max
+        self._quota = quota
         self._on_open = on_open
         self._on_message = on_message
         self._on_close = on_close

@@ -31,7 +31,8 @@ class Gateway:
     """Serves WebSocket, in the network thread, for the syncer at `host` and `port`. Raises RunError if it cannot."""
 
     def __init__(self, host: str, port: int) -> None:
-        self._host, self._port = host, port
+        self._host = host
+        self._port = port
         self.strangers: dict[_Connection, None] = {}
         """Connections in the order of their arrival."""
         self.answered: set[_Connection] = set()
@@ -73,7 +74,8 @@ class _Connection(ServerConnection):
 
     def __init__(self, gateway: Gateway, *args: Any, **options: Any) -> None:
         super().__init__(*args, **options)
-        self._strangers, self._answered = gateway.strangers, gateway.answered
+        self._strangers = gateway.strangers
+        self._answered = gateway.answered
         self._received_bytes = 0
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:

@@ -191,8 +191,10 @@ class Observers:
         opened = self._opened()
         if opened is None:
             return Observed(self._run_id)
-        layout, payload = opened.layout, opened.config.payload
-        fragments, tensors = len(layout.fragments), layout.tensors()
+        layout = opened.layout
+        payload = opened.config.payload
+        fragments = len(layout.fragments)
+        tensors = layout.tensors()
         return Observed(
             self._run_id,
             payload,

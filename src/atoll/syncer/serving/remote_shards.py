@@ -102,8 +102,11 @@ class RemoteShards:
         notice: Callable[[str], None],
         moved: Callable[[], None],
     ) -> None:
-        self._run_id, self._count = run_id, count
-        self._dispatch, self._notice, self._moved = dispatch, notice, moved
+        self._run_id = run_id
+        self._count = count
+        self._dispatch = dispatch
+        self._notice = notice
+        self._moved = moved
         self._links: dict[int, _Link] = {}
         self._sessions: dict[SessionId, SessionOpened] = {}
         self._streams: Counter[SessionId] = Counter()
@@ -131,8 +134,10 @@ class RemoteShards:
 
     def begin(self, opened: Opened, term: int, rundir: RunDir, *, init: Path | None, keep: bool) -> None:
         """Start the run on all connected shards once it has a model."""
-        config, layout = opened.config, opened.layout
-        settings, file = tuple(config.to_dict().items()), "" if init is None else os.fspath(init.absolute())
+        config = opened.config
+        layout = opened.layout
+        settings = tuple(config.to_dict().items())
+        file = "" if init is None else os.fspath(init.absolute())
         self._welcome = ShardWelcome(
             self._run_id, term, 0, settings, layout.tensors(), layout.extra, file, keep_contributions=keep
         )

@@ -31,10 +31,16 @@ class Reports:
     def __init__(
         self, run: Location, run_id: str, status: Callable[[], Awaitable[bytes]] | None, reached: Callable[[], int]
     ) -> None:
-        self._run, self._run_id, self._status, self._reached = run, run_id, status, reached
-        self._calls, self._evals = CallLimit(CALLS_MAX, "open calls"), EvalLog(run)
-        self._reading, self._writing = asyncio.Lock(), asyncio.Lock()
-        self._newest, self._newest_until_s = b"", 0.0
+        self._run = run
+        self._run_id = run_id
+        self._status = status
+        self._reached = reached
+        self._calls = CallLimit(CALLS_MAX, "open calls")
+        self._evals = EvalLog(run)
+        self._reading = asyncio.Lock()
+        self._writing = asyncio.Lock()
+        self._newest = b""
+        self._newest_until_s = 0.0
         self._lines_by_slot = Counter[int]()
 
     def handlers(self) -> grpc.GenericRpcHandler:
@@ -51,7 +57,8 @@ class Reports:
                 await context.abort(grpc.StatusCode.FAILED_PRECONDITION, fault)
             async with self._reading:
                 if self._status is not None and (loop := asyncio.get_running_loop()).time() >= self._newest_until_s:
-                    self._newest, self._newest_until_s = await self._status(), loop.time() + CALL_S
+                    self._newest = await self._status()
+                    self._newest_until_s = loop.time() + CALL_S
             await asyncio.sleep(CALL_S)
         return self._newest
 

@@ -23,7 +23,8 @@ class TapeQuota:
     """The quotas of all sites. tape_bytes(): the size of all lines so far. warn(site, text): a throttled log."""
 
     def __init__(self, tape_bytes: Callable[[], int], warn: Callable[[str, str], None]) -> None:
-        self._tape_bytes, self._warn = tape_bytes, warn
+        self._tape_bytes = tape_bytes
+        self._warn = warn
         self._limits: dict[str, RateLimit] = defaultdict(lambda: RateLimit(BYTES_PER_S, BURST_NS))
 
     async def wait(self) -> None:

@@ -29,7 +29,8 @@ class ThrottledLog:
         name: the learner, if it has the token and is refused for another reason. Each name of a source then has its own
         minute.
         """
-        source, now_s = " ".join(filter(None, (name, source_of(peer)))), self._clock_s()
+        source = " ".join(filter(None, (name, source_of(peer))))
+        now_s = self._clock_s()
         shown_s = self._shown_s.get(source)
         if shown_s is not None and now_s < shown_s + INTERVAL_S:
             self._suppressed[source] = self._suppressed.get(source, 0) + 1

@@ -12,7 +12,8 @@ from atoll.storage.directory.site_tickets import VALID, SiteTicket, read_site_ti
 from atoll.syncer.open_files import DescriptorReserve
 from atoll.syncer.serving.access import invalid_text
 
-POLL_S, BUCKET_POLL_S = 1.0, 5.0
+POLL_S = 1.0
+BUCKET_POLL_S = 5.0
 LOOKUPS_MAX = 16
 """Number of files that unknown tokens can make the syncer read between two polls."""
 
@@ -26,7 +27,9 @@ class TicketWatch:
         on_change: Callable[[tuple[SiteTicket, ...]], None],
         on_locked_out: Callable[[str, str], None],
     ) -> None:
-        self._run_dir, self._on_change, self._on_locked_out = run_dir, on_change, on_locked_out
+        self._run_dir = run_dir
+        self._on_change = on_change
+        self._on_locked_out = on_locked_out
         self._tickets: dict[str, SiteTicket] = {}
         self._lookups = 0
 
@@ -43,7 +46,8 @@ class TicketWatch:
 
         while True:
             await asyncio.sleep(POLL_S if isinstance(self._run_dir, Path) else BUCKET_POLL_S)
-            known, self._lookups = self._tickets, 0
+            known = self._tickets
+            self._lookups = 0
             try:
                 found = await asyncio.to_thread(read)
                 on_error(None)
@@ -69,9 +73,11 @@ class TicketWatch:
     def _apply(self, tickets: dict[str, SiteTicket]) -> None:
         if tickets == self._tickets:
             return
-        before, self._tickets = self._tickets, tickets
+        before = self._tickets
+        self._tickets = tickets
         for site in sorted(before | tickets):
-            old, new = before.get(site), tickets.get(site)
+            old = before.get(site)
+            new = tickets.get(site)
             replaced = new is None or (old is not None and old.digest != new.digest)
             if replaced or (new is not None and new != old and new.state != VALID):
                 self._on_locked_out(site, invalid_text(site, "" if new is None else new.state))

@@ -67,9 +67,11 @@ class InspectedRange(NamedTuple):
 
 def inspect_range(payload: np.ndarray, grid: Grid, index: int, kind: str) -> InspectedRange:
     """Compute the digest, the sums of squares and the sketch of a range."""
-    found, values = grid.ranges[index], values_of(payload, grid, index, kind)
+    found = grid.ranges[index]
+    values = values_of(payload, grid, index, kind)
     sums = [kernels.squares(values[s.start - found.start : s.stop - found.start]) for s in found.segments]
-    hashed, sketch = digest(payload[grid.bytes_of(index)].data), kernels.sketch(values) if found.trained else None
+    hashed = digest(payload[grid.bytes_of(index)].data)
+    sketch = kernels.sketch(values) if found.trained else None
     return InspectedRange(hashed, tuple(tuple(each.tolist()) for each in sums), sketch)
 
 
@@ -134,8 +136,11 @@ class Arrival:
         return self.coded_bytes or self.grid.cuts[-1]
 
     def _restart(self, coded_bytes: int) -> None:
-        self.coded_bytes, self.payload, self.cover = coded_bytes, None, ByteIntervals()
-        self._checks, self._decoding = {}, None
+        self.coded_bytes = coded_bytes
+        self.payload = None
+        self.cover = ByteIntervals()
+        self._checks = {}
+        self._decoding = None
 
     async def place(self, start: int, data: memoryview, pool: ThreadPool, coded_bytes: int = 0) -> None:
         """Store a piece, which must fit. Bytes that have arrived before stay, because they may be checked already.
@@ -152,7 +157,8 @@ class Arrival:
             gaps = list(self.cover.gaps(start, start + len(data)))
             if not (data and gaps):
                 return
-            payload, source = self._memory(), np.frombuffer(data, dtype=np.uint8)
+            payload = self._memory()
+            source = np.frombuffer(data, dtype=np.uint8)
 
             def copy() -> None:
                 for first, last in gaps:
@@ -174,7 +180,8 @@ class Arrival:
         self.cover.add(start, stop)
         if self.coded_bytes:
             return
-        payload, grid = self.payload, self.grid
+        payload = self.payload
+        grid = self.grid
         assert payload is not None
         for index in range(grid.range_at(start), grid.range_at(stop - 1) + 1):
             if index not in self._checks and self.cover.has(grid.cuts[index], grid.cuts[index + 1]):
@@ -182,7 +189,8 @@ class Arrival:
 
     async def _decode(self, code: np.ndarray, pool: ThreadPool) -> tuple[np.ndarray, tuple[InspectedRange, ...]]:
         """Return the payload with its digests and norms, which are empty if the code is invalid."""
-        payload, grid = allocate(self.grid.cuts[-1]), self.grid
+        payload = allocate(self.grid.cuts[-1])
+        grid = self.grid
 
         def decode(index: int, frame: memoryview) -> InspectedRange:
             payload.data[grid.bytes_of(index)] = decode_range(frame, None, grid.ranges[index])
@@ -213,7 +221,8 @@ class Arrival:
             self._damaged += not sound
             self.complete = sound or self._damaged >= DAMAGED_MAX
             if self.complete:
-                self.payload, self._decoding = payload, None
+                self.payload = payload
+                self._decoding = None
                 self.hash = identity([each.digest for each in inspected])
                 return inspected if sound else ()
             self._forget(wrong)

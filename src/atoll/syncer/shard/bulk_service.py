@@ -48,7 +48,8 @@ from atoll.tensors.hashing import DIGEST_BYTES
 
 ACCEPT_WAIT_S = 5.0
 """Seconds for which a call waits for the syncer's message about it, which travels on another connection."""
-UNWANTED, HELD = UploadState(unwanted=True), UploadState(held=True)
+UNWANTED = UploadState(unwanted=True)
+HELD = UploadState(held=True)
 PROGRESS_NS = 100_000_000
 SESSIONS_MAX = 8192
 CONNECTIONS_TOTAL = 2048
@@ -91,7 +92,8 @@ def _cut(parts: Sequence[memoryview], start: int, stop: int) -> memoryview:
     found = []
     for part in parts:
         found.append(part[start:stop])
-        start, stop = max(0, start - len(part)), max(0, stop - len(part))
+        start = max(0, start - len(part))
+        stop = max(0, stop - len(part))
     return found[0] if len(found) == 1 else memoryview(b"".join(found))
 
 
@@ -223,7 +225,8 @@ class BulkService:
         A learner may be notified of a version before a shard in another process has loaded it, so the call waits a
         little.
         """
-        fragment, version = piece.fragment, piece.version
+        fragment = piece.fragment
+        version = piece.version
         if self._timed_out.get(session) != (fragment, piece.attempt):
             try:
                 async with asyncio.timeout(ACCEPT_WAIT_S):
@@ -298,7 +301,8 @@ class BulkService:
         return self._answer()
 
     async def _wait_for_turn(self) -> None:
-        queued, arrived_ns = self._turn.locked(), time.monotonic_ns()
+        queued = self._turn.locked()
+        arrived_ns = time.monotonic_ns()
         await self._turn.acquire()
         asyncio.get_running_loop().call_soon(self._turn.release)
         if queued and time.monotonic_ns() - arrived_ns > OVERLOAD_NS:
@@ -313,7 +317,8 @@ class BulkService:
 
     async def _upload(self, session: SessionId, piece: UploadPiece) -> bytes:
         key = ContributionId(session, piece.fragment, piece.seq)
-        arrival, stored_ns = await self._expected(key, piece.admission), 0
+        arrival = await self._expected(key, piece.admission)
+        stored_ns = 0
         if arrival is not None and not arrival.complete:
             await self._store(arrival, piece)
             stored_ns = time.monotonic_ns()
@@ -332,7 +337,8 @@ class BulkService:
         return UploadState(arrival.complete, missing=tuple(Interval(*gap) for gap in islice(gaps, INTERVALS_MAX)))
 
     async def _store(self, arrival: Arrival, piece: UploadPiece) -> None:
-        data, grid = piece.chunk.data, arrival.grid
+        data = piece.chunk.data
+        grid = arrival.grid
         if piece.seal and len(piece.seal) != DIGEST_BYTES * len(grid):
             raise WireError(f"the seal has {len(piece.seal)} bytes, not {DIGEST_BYTES * len(grid)}")
         if len(arrival.cover) >= INTERVALS_MAX:
@@ -390,10 +396,14 @@ class BulkService:
         newest = await self._served(session, piece)
         if newest is None:
             return self._answer()
-        published, begun_ns = self._pin(session, piece, newest), time.monotonic_ns()
-        parts, seq = published.download(piece.base), published.newest_merged.get(session, 0)
-        size_bytes, merged = sum(map(len, parts)), Merged(session.generation, seq) if seq else Merged()
-        digests, coded = b"" if piece.start else published.digests, size_bytes < len(published.data)
+        published = self._pin(session, piece, newest)
+        begun_ns = time.monotonic_ns()
+        parts = published.download(piece.base)
+        seq = published.newest_merged.get(session, 0)
+        size_bytes = sum(map(len, parts))
+        merged = Merged(session.generation, seq) if seq else Merged()
+        digests = b"" if piece.start else published.digests
+        coded = size_bytes < len(published.data)
         header = DownloadHeader(published.version, published.slot, size_bytes, published.hash, digests, merged, coded)
 
         def answer() -> bytes:

@@ -23,7 +23,8 @@ from atoll.syncer.shard.merge_thread import MergeThread
 from atoll.syncer.shard.merger import Merger
 from atoll.syncer.shard.versions import State, Update
 
-HELD_BYTES_MIN, HELD_SHARE = 256 * 1024 * 1024, 1 / 2
+HELD_BYTES_MIN = 256 * 1024 * 1024
+HELD_SHARE = 1 / 2
 """Memory for parameters and momentum that merges have replaced before they were written: a share of what is free."""
 SPARE_BYTES = 16 * 1024 * 1024
 """Disk space that a checkpoint leaves for the tape."""
@@ -61,8 +62,13 @@ class Checkpointer:
         answer: Callable[[Saved | SaveFailed], None],
         notice: Callable[[str], None],
     ) -> None:
-        self._notice, self._has_warned = notice, False
-        self._run, self._shard, self._merger, self._thread, self._answer = run, shard, merger, thread, answer
+        self._notice = notice
+        self._has_warned = False
+        self._run = run
+        self._shard = shard
+        self._merger = merger
+        self._thread = thread
+        self._answer = answer
         self._saving: _Saving | None = None
 
     def save(self, action: Save, states: Mapping[int, State]) -> None:
@@ -87,7 +93,8 @@ class Checkpointer:
         ):
             return
         size_bytes = old.theta.nbytes + old.momentum.nbytes
-        held_bytes, memory = sum(saving.held_bytes.values()), free_memory()
+        held_bytes = sum(saving.held_bytes.values())
+        memory = free_memory()
         spare_bytes = 0 if memory is None else memory.free_bytes + held_bytes
         if held_bytes + size_bytes <= max(HELD_BYTES_MIN, HELD_SHARE * spare_bytes):
             saving.held_bytes[fragment] = size_bytes
@@ -154,10 +161,8 @@ class Checkpointer:
     def _read(self, checkpoint: CheckpointFiles, states: dict[int, State], fragment: int) -> None:
         """Replace a fragment in `states`, except for the momentum of an earlier checkpoint."""
         momentum = states.pop(fragment).momentum if fragment in states else None
-        path, size = (
-            file_of(self._run, checkpoint.name, fragment, self._shard),
-            self._merger.grids[fragment].ranges[-1].stop,
-        )
+        path = file_of(self._run, checkpoint.name, fragment, self._shard)
+        size = self._merger.grids[fragment].ranges[-1].stop
         tensors = read_tensors(path, checkpoint.hashes[self._shard][fragment], size, allocate)
         tensors = tensors if momentum is None else tensors._replace(momentum=momentum)
         if (state := self._merger.restore(fragment, tensors, exact=checkpoint.exact[fragment])) is None:

@@ -82,8 +82,14 @@ class Shard:
         keep: bool,
         part: int | None = None,
     ) -> None:
-        self._config, self._layout, self._rundir, self._service = config, layout, rundir, service
-        self._init, self._dispatch, self._keeps, self._part = init, dispatch, keep, part
+        self._config = config
+        self._layout = layout
+        self._rundir = rundir
+        self._service = service
+        self._init = init
+        self._dispatch = dispatch
+        self._keeps = keep
+        self._part = part
         self._log_once = LogOnce(notice)
         self._merger = Merger(config, layout, pool, digest_text if part is None else bytes.hex)
         self._threads = self._merging, self._keeping, saving = [MergeThread(reserve, fail) for _ in range(3)]
@@ -129,7 +135,8 @@ class Shard:
         return bool(self._merger.grids[fragment].ranges)
 
     def _accept(self, action: Accept) -> None:
-        grid, kind = self._merger.grids[action.id.fragment], self._config.payload
+        grid = self._merger.grids[action.id.fragment]
+        kind = self._config.payload
         if not self._stores(action.id.fragment):
             self._dispatch(ContributionArrived(action.id, "", True, True, 0.0, action.admission))
             return
@@ -153,10 +160,8 @@ class Shard:
         elif action.session is None:
             self._restore(action, None)
         else:
-            key, (grid, kind) = (
-                ContributionId(action.session, fragment, 0),
-                self._merger.format_of(fragment, exact=action.exact),
-            )
+            key = ContributionId(action.session, fragment, 0)
+            (grid, kind) = self._merger.format_of(fragment, exact=action.exact)
             self._service.accept(Arrival(key, None, grid, kind, admission=action.turn))
 
     def _drop_values(self, fragment: int) -> State | None:
@@ -199,7 +204,9 @@ class Shard:
 
         for fragment in range(len(self._merger.grids)):
             self._drop_values(fragment)
-        self._load, self._states, self._loaded = action, {}, {}
+        self._load = action
+        self._states = {}
+        self._loaded = {}
         self._service.withdraw()
         retry()
 
@@ -207,7 +214,8 @@ class Shard:
 
     def uploaded(self, arrival: Arrival, inspected: Sequence[InspectedRange]) -> None:
         """Report an upload whose bytes have all arrived. `inspected` is empty if they never matched their digests."""
-        key, sound = arrival.id, bool(inspected)
+        key = arrival.id
+        sound = bool(inspected)
         finite = all(math.isfinite(each) for row in inspected for sums in row.sums for each in sums)
         if arrival.announce is not None:
             arrival.norms = tensor_norms(arrival.grid.ranges, inspected) if sound and finite else ()
@@ -226,7 +234,8 @@ class Shard:
         if not self._stores(action.fragment):
             self._dispatch(MergeDone(action.slot, True, "", 0, 0.0))
             return
-        state, arrivals = self._states[action.fragment], [self._service.arrived(each.id) for each in action.inputs]
+        state = self._states[action.fragment]
+        arrivals = [self._service.arrived(each.id) for each in action.inputs]
         sent = []
         for arrival, each in zip(arrivals, action.inputs, strict=True):
             assert arrival.payload is not None
@@ -252,7 +261,8 @@ class Shard:
 
     def _keep(self, action: Merge, base: State, arrivals: Sequence[Arrival], delta: np.ndarray | None) -> None:
         """Keep the inputs of a merge for an audit."""
-        folder, fragment = self._rundir.contributions, self._layout.fragments[action.fragment]
+        folder = self._rundir.contributions
+        fragment = self._layout.fragments[action.fragment]
         kept_part = None if self._part is None else KeptPart(self._part, values_of(fragment))
         if not base.merged:
             keep_base(folder, action.slot, action.version.term, base.theta, base.momentum, kept_part)
@@ -280,12 +290,15 @@ class Shard:
         self._keeping.write(keep, kept)
 
     def _publish(self, action: Publish) -> None:
-        fragment, update = action.fragment, NOTHING
-        made, loaded = self._drop_values(fragment), self._loaded.pop(fragment, None)
+        fragment = action.fragment
+        update = NOTHING
+        made = self._drop_values(fragment)
+        loaded = self._loaded.pop(fragment, None)
         if self._stores(fragment):
             state = made or loaded
             assert state is not None, "only values that this shard has reported are committed"
-            self._states[fragment], update = state, state.update
+            self._states[fragment] = state
+            update = state.update
             self._checkpointer.replaced(fragment)
         merged = dict(action.merged)
         served = Published(action.version, action.slot, update.data, update.hash, update.digests, merged, update.chain)

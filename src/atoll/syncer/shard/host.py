@@ -46,7 +46,10 @@ class ShardHost:
         notice: Callable[[str], None],
         bytes_s: float | None = None,
     ) -> None:
-        self._reserve, self._dispatch, self._fail, self._notice = reserve, dispatch, fail, notice
+        self._reserve = reserve
+        self._dispatch = dispatch
+        self._fail = fail
+        self._notice = notice
         threadpool_limits(1, "blas")  # the pool uses all cores, and threads of BLAS would change its rounding
         self._pool = ThreadPool(threads or default_threads())
         # A band can take a second, and uploads that waited for it would look like a slow link.
@@ -76,7 +79,8 @@ class ShardHost:
         self, opened: Opened, term: int, rundir: RunDir, *, init: Path | None, keep: bool, part: int | None = None
     ) -> None:
         """Start the shard once the run has a model. keep: keep contributions for the audit. part: see `Shard`."""
-        config, whole = opened.config, opened.layout
+        config = opened.config
+        whole = opened.layout
         layout = whole if part is None else layout_of(whole, parts_of(whole, config.shards)[part])
 
         def read(fragment: int) -> np.ndarray:

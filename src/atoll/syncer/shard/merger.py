@@ -90,7 +90,9 @@ class Merger:
     def __init__(
         self, config: RunConfig, layout: Layout, pool: ThreadPool, hash_text: Callable[[bytes], str] = digest_text
     ) -> None:
-        self._config, self._layout, self._pool = config, layout, pool
+        self._config = config
+        self._layout = layout
+        self._pool = pool
         self.hash_text = hash_text
         self._scratch = _Scratch()
         self.grids = grids(layout.fragments, config.payload)
@@ -110,14 +112,16 @@ class Merger:
         theta, momentum, update = tensors
         grid, kind = self.format_of(fragment, exact=exact)
         if update is not None and len(update) != grid.cuts[-1]:  # the run was reopened after its last update in fp32
-            theta, update = update.view(np.float32), None
+            theta = update.view(np.float32)
+            update = None
         derived = "theta" if theta is None else "update" if update is None else ""
         values = self._allocate_values(fragment) if theta is None else theta
         payload = allocate(grid.cuts[-1]) if update is None else update
         zeros = self._allocate_values(fragment) if momentum is None else momentum
 
         def complete(index: int) -> _Row:
-            found, at = grid.ranges[index], grid.bytes_of(index)
+            found = grid.ranges[index]
+            at = grid.bytes_of(index)
             here = slice(found.start, found.stop)
             if update is None:
                 dtype = np.dtype(np.uint16 if kind == "bf16" and found.trained else np.float32)
@@ -142,7 +146,9 @@ class Merger:
         Buffers are not trained by gradients, so they are averaged with the same weights and get no outer step (R29).
         kept: receives the merged delta of the parameters, for an audit.
         """
-        fragment, grid, kind = action.fragment, self.grids[action.fragment], self._config.payload
+        fragment = action.fragment
+        grid = self.grids[action.fragment]
+        kind = self._config.payload
         shares = normalized([each.weight for each in sent])
         rule = MERGE_RULES["average" if action.adopts else self._config.merge]
         sources = [each.payload for each in sent]
@@ -150,7 +156,8 @@ class Merger:
         if rule.decays_once and has_same_format and any(each.decay for each in sent):
             sources.append(np.frombuffer(state.update.data, dtype=np.uint8))
         mixes = self._mixes(action, rule, sent, sources, shares)
-        theta, momentum = self._allocate_values(fragment), self._allocate_values(fragment)
+        theta = self._allocate_values(fragment)
+        momentum = self._allocate_values(fragment)
         payload = theta.view(np.uint8) if action.exact else allocate(grid.cuts[-1])
         # A band spans many ranges. The whole delta waits in the new momentum's buffer, so it needs no memory.
         bands_ns = self._orthogonalize(action, state, sources, mixes, momentum) if rule.orthogonalizes else 0
@@ -159,7 +166,8 @@ class Merger:
             found = grid.ranges[index]
             here = slice(found.start, found.stop)
             if found.trained:
-                delta, update = self._scratch.delta[: found.stop - found.start], self._scratch_update(found)
+                delta = self._scratch.delta[: found.stop - found.start]
+                update = self._scratch_update(found)
                 if rule.orthogonalizes:
                     delta[:] = momentum[here]
                 else:
@@ -172,8 +180,11 @@ class Merger:
                     momentum[here] = 0.0
             else:
                 payloads = [values_of(each.payload, grid, index, kind) for each in sent]
-                theta[here], momentum[here] = kernels_numpy.mean(payloads, shares), 0.0
-                update, finite, figures = theta[here], bool(np.isfinite(theta[here]).all()), None
+                theta[here] = kernels_numpy.mean(payloads, shares)
+                momentum[here] = 0.0
+                update = theta[here]
+                finite = bool(np.isfinite(theta[here]).all())
+                figures = None
             if action.exact:
                 return _Row(digest(theta[here].data.cast("B")), finite, figures)
             at = grid.bytes_of(index)
@@ -181,7 +192,8 @@ class Merger:
             return _Row(digest(payload[at].data), finite and code is not None, figures, code or b"")
 
         rows = self._pool.map(step, range(len(grid)))
-        update, finite = _update_of(payload, rows), all(row.finite for row in rows)
+        update = _update_of(payload, rows)
+        finite = all(row.finite for row in rows)
         done = MergeDone(action.slot, finite, self.hash_text(update.digests), len(payload), 0.0)
         done = replace(done, bands_ns=bands_ns, threads=self._pool.threads)
         if not finite:
@@ -200,8 +212,10 @@ class Merger:
         shares: Sequence[float],
     ) -> list[Mix]:
         """Apply the merge rule to every parameter of the fragment (docs/internals/numerics.md, section 6)."""
-        fragment, scale = action.fragment, action.rates.scale
-        tensors, clips = self._layout.fragments[fragment].parameters.tensors, [each.clip for each in sent]
+        fragment = action.fragment
+        scale = action.rates.scale
+        tensors = self._layout.fragments[fragment].parameters.tensors
+        clips = [each.clip for each in sent]
         norms = [[each.norms[index] * each.clip for each in sent] for index in range(len(tensors))]
         rules = [MERGE_RULES["average"] if t.embedding and rule.averages_embeddings else rule for t in tensors]
         decays = self._decays(fragment, sent, sources[-1]) if len(sources) > len(sent) else {}
@@ -233,7 +247,8 @@ class Merger:
         self, fragment: int, sources: Sequence[np.ndarray], factors: dict[int, tuple[float, ...]]
     ) -> dict[int, float]:
         """Return the norm of the weighted sum of each tensor in `factors`, which holds its coefficients."""
-        grid, kind = self.grids[fragment], self._config.payload
+        grid = self.grids[fragment]
+        kind = self._config.payload
         work = [
             i for i, each in enumerate(grid.ranges) if each.trained and any(s.tensor in factors for s in each.segments)
         ]
@@ -252,7 +267,8 @@ class Merger:
 
     def _decayed(self, found: Range, mixes: Sequence[Mix], state: State) -> np.ndarray:
         """Return a range of parameters after their weight decay, in memory that the thread may reuse."""
-        theta, decayed = state.theta[found.start : found.stop], self._scratch.theta[: found.stop - found.start]
+        theta = state.theta[found.start : found.stop]
+        decayed = self._scratch.theta[: found.stop - found.start]
         if all(mixes[segment.tensor].kept == 1 for segment in found.segments):
             return theta
         for segment in found.segments:
@@ -268,7 +284,8 @@ class Merger:
         self, grid: Grid, index: int, sources: Sequence[np.ndarray], mixes: Sequence[Mix], out: np.ndarray
     ) -> None:
         """Write the merged delta for a range of parameters to `out`."""
-        found, payloads = grid.ranges[index], [values_of(each, grid, index, self._config.payload) for each in sources]
+        found = grid.ranges[index]
+        payloads = [values_of(each, grid, index, self._config.payload) for each in sources]
         for segment in found.segments:
             mix = mixes[segment.tensor]
             values, *inputs = _cut([out, *payloads[: len(mix.coefficients)]], found, segment)
@@ -278,14 +295,16 @@ class Merger:
         self, action: Merge, state: State, sources: Sequence[np.ndarray], mixes: Sequence[Mix], delta: np.ndarray
     ) -> int:
         """Write a fragment's orthogonalized delta to `delta`. Return the wall time of its bands in nanoseconds."""
-        config, grid = self._config, self.grids[action.fragment]
+        config = self._config
+        grid = self.grids[action.fragment]
 
         def sum_range(index: int) -> None:
             self._sum(grid, index, sources, mixes, delta[grid.ranges[index].start : grid.ranges[index].stop])
 
         def orthogonalize_all(bands: Sequence[Band]) -> None:
             for band in bands:
-                values, before = _gathered(view := band.of(delta)), _gathered(band.of(state.momentum))
+                values = _gathered(view := band.of(delta))
+                before = _gathered(band.of(state.momentum))
                 if share := strength(values, before, band.of(state.theta) if config.update_ratio_gate else None):
                     orthogonalize(values, before, share * config.spectral_power)
                     view[:] = values  # numpy skips this if they are the same
@@ -304,7 +323,8 @@ def _gathered(band: np.ndarray) -> np.ndarray:
 
 def _jobs(bands: Iterable[Band]) -> list[list[Band]]:
     """Group small bands. The largest come first, so that all threads end at about the same time."""
-    jobs, room = list[list[Band]](), 0
+    jobs = list[list[Band]]()
+    room = 0
     for band in sorted(bands, key=lambda each: -each.size):
         if band.size > room:
             jobs.append([])

@@ -62,7 +62,8 @@ from atoll.tensors.layout import make_layout
 SHARD = f"/{wire_channel.CONTROL}/Shard"
 CALLS_MAX = 8192
 PORT_TRIES = 50
-RETRY_FIRST_S, RETRY_LAST_S = 0.1, 5.0
+RETRY_FIRST_S = 0.1
+RETRY_LAST_S = 5.0
 GOODBYE_S = 1.0
 LINGER_S = 8.0
 """Time from a signal to the exit, unless the syncer exits before. A container is killed after 10 s."""
@@ -159,11 +160,13 @@ class ShardServer:
         return _Stay(self._options, self._files, self._token, self._tls, self._options.port, self._show)
 
     async def _serve(self) -> None:
-        wait_s, away_since_s = RETRY_FIRST_S, time.monotonic()
+        wait_s = RETRY_FIRST_S
+        away_since_s = time.monotonic()
         while True:
             stay = self._stay = await self._open_stay()
             try:
-                self._port, self._port_published = stay.port, True
+                self._port = stay.port
+                self._port_published = True
                 if self._options.on_listening is not None and wait_s == RETRY_FIRST_S:
                     where = wire_channel.format_address(self._options.host, self._port)
                     self._callbacks(self._options.on_listening, where)
@@ -220,7 +223,9 @@ class _Stay:
     def __init__(
         self, options: ShardOptions, files: ShardFiles, token: str, tls: Tls, port: int, show: Callable[[str], None]
     ) -> None:
-        self._options, self._files, self._show = options, files, show
+        self._options = options
+        self._files = files
+        self._show = show
         self._syncer = Endpoint(Access(options.syncer, token, tls))
         self._gate = AccessControl(token, ThrottledLog(show).write)
         self.begun = self.over = False
@@ -287,7 +292,8 @@ class _Stay:
         return None
 
     async def _end_of(self, call: Any) -> str:
-        code, details = await call.code(), await call.details()
+        code = await call.code()
+        details = await call.details()
         if code is grpc.StatusCode.UNAUTHENTICATED:
             raise RunError("the token is missing or wrong; set ATOLL_CREDENTIALS as for the syncer")
         if code is grpc.StatusCode.UNIMPLEMENTED:

@@ -14,7 +14,8 @@ from atoll.learner.pytorch.flat import sample
 
 BATCHES = 8
 """Number of batches during which hooks record the modules that the model calls."""
-TENSORS, VALUES = 1024, 64
+TENSORS = 1024
+VALUES = 64
 """Number of tensors that are sampled, and of values in each."""
 FROZEN_SUMS = 16
 QUANTIZED_TOLERANCE = 0.6
@@ -31,7 +32,8 @@ class _Use:
         self.hook = module.register_forward_pre_hook(self._see)
 
     def _see(self, module: nn.Module, args: tuple[Any, ...]) -> None:
-        self.seen, self.compiled = True, torch.compiler.is_compiling()
+        self.seen = True
+        self.compiled = torch.compiler.is_compiling()
 
 
 class FrozenChecksums:
@@ -75,7 +77,8 @@ class FrozenChecksums:
         """Remove the hooks."""
         for use in self._uses.values():
             use.hook.remove()
-        self._signatures, self._uses = [], {}
+        self._signatures = []
+        self._uses = {}
 
 
 def _is_compiled(module: nn.Module) -> bool:

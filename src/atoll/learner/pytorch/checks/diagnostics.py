@@ -40,7 +40,8 @@ class Guarded(Generic[Check]):
 
     def close(self) -> None:
         """Switch the check off, and remove its hooks from the model."""
-        check, self._check = self._check, None
+        check = self._check
+        self._check = None
         if check is not None and hasattr(check, "close"):
             with contextlib.suppress(Exception):
                 check.close()
@@ -96,7 +97,8 @@ class Diagnostics:
 
     def add_to(self, report: Report) -> Report:
         """Return the report with the checksums that the syncer compares between learners."""
-        frozen, batches = self._frozen(lambda check: check.checksums), self._batches(FirstBatches.checksum)
+        frozen = self._frozen(lambda check: check.checksums)
+        batches = self._batches(FirstBatches.checksum)
         return replace(report, frozen=frozen or (), first_batches=batches or 0)
 
     def close(self) -> None:

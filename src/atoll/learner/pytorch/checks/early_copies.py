@@ -57,7 +57,8 @@ class EarlyCopies:
         readable = all(has_address(local_of(each)) for each in self._trained)
         # A sleeping vLLM has unmapped its copy of the weights, and reading those would ruin the CUDA context.
         self._found = self._find() if readable and "vllm" not in sys.modules else []
-        self._signatures, self._orders = {}, []
+        self._signatures = {}
+        self._orders = []
         self._copies: list[_Copy] = []
         self._reports_frozen = False
 
@@ -66,9 +67,11 @@ class EarlyCopies:
         for pairs in self._found:
             distances = [float((_rounded(copy) - _rounded(own)).norm()) * (own.ndim > 1) for copy, own in pairs]
             if any(distances):
-                probe, weak = distances.index(max(distances)), [(weakref.ref(copy), own) for copy, own in pairs]
+                probe = distances.index(max(distances))
+                weak = [(weakref.ref(copy), own) for copy, own in pairs]
                 self._copies.append(_Copy(weak, probe, _values(pairs[probe][0]).cpu().clone()))
-        self._found, self._reports_frozen = [], at_the_start
+        self._found = []
+        self._reports_frozen = at_the_start
 
     def stepped(self, step: int) -> None:
         """Overwrite each copy that has begun to follow the model, but is still nearer to the replaced weights."""
@@ -88,8 +91,10 @@ class EarlyCopies:
             copy.pending = AsyncHostCopy(_values(probe)), AsyncHostCopy(_values(copy.pairs[copy.probe][1]))
         if not all(each.ready for each in copy.pending):
             return False
-        (now, model), copy.pending = (each.get() for each in copy.pending), None
-        before, copy.before = copy.before, now
+        (now, model) = (each.get() for each in copy.pending)
+        copy.pending = None
+        before = copy.before
+        copy.before = now
         if torch.cosine_similarity(now - before, model - before, dim=0, eps=1e-20) < TOWARD_MIN:
             return False  # it has not changed, or it was cast or trained
         if (now - before).norm() < (now - model).norm():
@@ -106,7 +111,8 @@ class EarlyCopies:
         optimizers = (each for each in objects if issubclass(type(each), torch.optim.Optimizer))
         groups = (group for each in optimizers for group in vars(each).get("param_groups", ()))
         taken = {_address(each) for each in (*self._trained, *(p for group in groups for p in group["params"]))}
-        trained, found = set(map(id, self._trained)), []
+        trained = set(map(id, self._trained))
+        found = []
         for tensors in sorted(self._containers(objects), key=len, reverse=True):
             if all(_address(each) in taken for each in tensors):
                 continue
@@ -160,12 +166,15 @@ def _objects_except_tuples() -> list[Any]:
     A reference to a tuple that another thread is still building raises SystemError in that thread. So listing,
     filtering and releasing happen in one C-level call, during which no other thread runs.
     """
-    everything, kept = list[Any](), list[Any]()
+    everything = list[Any]()
+    kept = list[Any]()
     listed = chain.from_iterable(starmap(gc.get_objects, [()]))
     others = compress(everything, map(operator.is_not, map(type, everything), repeat(tuple)))
     steps = partial(everything.extend, listed), partial(kept.extend, others), everything.clear
     list(map(operator.methodcaller("__call__"), steps))
-    found, kept[:] = kept.copy(), []  # it contains itself, and would keep everything alive
+    # it contains itself, and would keep everything alive
+    found = kept.copy()
+    kept[:] = []
     return found
 
 

@@ -16,14 +16,16 @@ from torch.utils._pytree import tree_leaves
 from atoll.learner.pytorch.flat import sample
 from atoll.learner.pytorch.gpu.streams import AsyncHostCopy
 
-BATCHES, VALUES = 3, 256
+BATCHES = 3
+VALUES = 256
 
 
 class FirstBatches:
     """Watches a few batches. It begins after the first, so that a compiled model is traced without its hook."""
 
     def __init__(self, model: nn.Module) -> None:
-        self._model, self._batches = model, 0
+        self._model = model
+        self._batches = 0
         self._samples: list[AsyncHostCopy] = []
         self._inputs: list[Any] = []
         self._hook: Any = None

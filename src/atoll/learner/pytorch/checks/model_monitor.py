@@ -91,7 +91,8 @@ class ModelMonitor:
     def _check_model(self) -> None:
         self._tensors.refresh()
         now = {name: tensor for name, tensor in self._tensors.items() if tensor.requires_grad and tensor.is_leaf}
-        stepping, self._stepping = self._stepping, {}
+        stepping = self._stepping
+        self._stepping = {}
         self._check_placements(now)
         if not self._has_masters:
             self._check_optimizers(now, stepping)
@@ -196,7 +197,8 @@ class ModelMonitor:
     def _check_applied(self) -> None:
         """Check whether the optimizer stepped from the updated weights, or wrote back older ones."""
         if self._updated is not None:
-            (fragment, before, after), self._updated = self._updated, None
+            (fragment, before, after) = self._updated
+            self._updated = None
             self._stepped_on.append((before, after, self._samples.take(fragment)))
         while self._stepped_on and self._stepped_on[0][-1].ready:
             self._compare(*(copy.get() for copy in self._stepped_on.popleft()))

@@ -14,7 +14,8 @@ from atoll.learner.notes import note_waste
 from atoll.learner.pytorch.flat import sample
 from atoll.learner.pytorch.gpu.streams import AsyncHostCopy
 
-FIRST_STEP, LAST_STEP = 12, 64
+FIRST_STEP = 12
+LAST_STEP = 64
 """Steps that are watched. Before the first of them, optimizers create their state."""
 VALUES = 256
 
@@ -73,7 +74,9 @@ class OptimizerWeights:
 
     def _end(self) -> None:
         self._steps = LAST_STEP + 1
-        self._optimizers, self._parameter, self._others = [], None, []
+        self._optimizers = []
+        self._parameter = None
+        self._others = []
         self._comparisons.clear()
 
 

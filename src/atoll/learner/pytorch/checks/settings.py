@@ -31,7 +31,8 @@ def settings_of(model: nn.Module) -> dict[str, object]:
 
 def _flattened(path: str, value: Any, *, counts: bool = False) -> Iterator[tuple[str, object]]:
     name = path.rpartition(".")[2]
-    value, counts = value.to_dict() if hasattr(value, "to_dict") else value, counts or bool(MEANINGFUL.search(name))
+    value = value.to_dict() if hasattr(value, "to_dict") else value
+    counts = counts or bool(MEANINGFUL.search(name))
     if name in ("id2label", "alpha_pattern") and isinstance(value, Mapping):  # their keys matter too
         yield path, sorted((str(key), each) for key, each in value.items())
     elif isinstance(value, Mapping) and name != "quantization_config":

@@ -60,7 +60,9 @@ class DataOrder:
     """
 
     def __init__(self, reader: Leases, *, seed: Callable[[], int], epochs: Callable[[], float] = float) -> None:
-        self._reader, self._seed, self._epochs = reader, seed, epochs
+        self._reader = reader
+        self._seed = seed
+        self._epochs = epochs
         self._open_loops = self._turns = 0
         self._sharing = self._by_epoch = False
         self._loops: WeakValueDictionary[int, Generator[Any, None, None]] = WeakValueDictionary()
@@ -105,7 +107,8 @@ class DataOrder:
         self, loader: Any, shared: bool, by_epoch: bool, verify: bool | None, accumulation: int
     ) -> Generator[Any, None, None]:
         self._reader.has_private_loader |= not shared
-        self._by_epoch, counts = by_epoch, not self._open_loops
+        self._by_epoch = by_epoch
+        counts = not self._open_loops
         may_share = shared and self._reader.choice.shared and not self._sharing
         if _is_stream(loader):
             stream = self._stream(loader, may_share=may_share)
@@ -128,7 +131,9 @@ class DataOrder:
             source.close()
 
     def _shared(self, loader: Any, verify: bool | None, accumulation: int) -> Generator[Counted, None, None]:
-        reader, rows, self._sharing = self._reader, _rows_of(loader), True
+        reader = self._reader
+        rows = _rows_of(loader)
+        self._sharing = True
         # A script with epochs may create the same data set again for each.
         is_other = rows != batch_count(self._dataset) or not (loader.dataset is self._dataset or self._by_epoch)
         if reader.is_divided and self._dataset is not None and is_other:
@@ -137,8 +142,10 @@ class DataOrder:
         self.close_files()
         self._dataset = loader.dataset
         if verify is not False and reader.rows.fingerprint is None:
-            reader.rows.fingerprint, reader.rows.strict = data_fingerprint(loader), bool(verify)
-        length, ranks = batch_count(loader), 1 if _has_own_rows(loader) else reader.ranks
+            reader.rows.fingerprint = data_fingerprint(loader)
+            reader.rows.strict = bool(verify)
+        length = batch_count(loader)
+        ranks = 1 if _has_own_rows(loader) else reader.ranks
         prefetched = getattr(loader, "num_workers", 0) * (getattr(loader, "prefetch_factor", 0) or 0) + 1
         reader.rows.first_least = -(-rows // (length or rows)) * ranks * (LEAST_STEPS * accumulation + prefetched)
         try:
@@ -155,11 +162,14 @@ class DataOrder:
 
     def _in_own_order(self, loader: Any, accumulation: int) -> Generator[Counted, None, None]:
         while True:
-            seed, count, length = self._next_seed(), 0, batch_count(loader)
+            seed = self._next_seed()
+            count = 0
+            length = batch_count(loader)
             if hasattr(getattr(loader, "dataset", None), "set_epoch"):
                 loader.dataset.set_epoch(self._turns - 1)
             if isinstance(loader, Sequence):
-                batches, self._reader.uneven = rotated(loader, random.Random(seed)), True
+                batches = rotated(loader, random.Random(seed))
+                self._reader.uneven = True
             else:
                 batches = _one_pass(loader, reorder(loader, seed, self._reader.ranks, accumulation, self._turns - 1))
             for batch in batches:
@@ -171,7 +181,8 @@ class DataOrder:
     def _count(self, length: int, batches: int) -> None:
         """Count a batch. batches: how many of the loader's it stands for; 0 if its stream counts passes itself."""
         self.batch_count += 1
-        self.batches_per_pass, self._uncounted = length, self._uncounted + batches
+        self.batches_per_pass = length
+        self._uncounted = self._uncounted + batches
         self._reader.add_passes(self._uncounted / length if length else 0.0)
         self._uncounted = 0 if length else self._uncounted
 
@@ -257,7 +268,8 @@ def share(loader: Any, reader: Leases) -> Callable[[], None] | None:
         if is_plain := _is_plain(loader, outer, own):
             outer.sampler = Sampler(loader.dataset, shuffle=_shuffles(own))
         if isinstance(inner := getattr(outer, "sampler", None), Sampler):
-            inner.reader, inner.split_again = reader, type(loader).__module__.startswith("accelerate.")
+            inner.reader = reader
+            inner.split_again = type(loader).__module__.startswith("accelerate.")
             return partial(setattr, outer, "sampler", own) if is_plain else lambda: None
     return None
 
@@ -289,7 +301,9 @@ def _shuffles(plain: Any) -> bool:
 
 def _plain_rows(plain: Any, rows: int, chance: random.Random) -> Iterator[int]:
     """Yield a pass of a plain sampler, which would itself list all rows. A fixed order begins anywhere."""
-    rank, ranks, key = getattr(plain, "rank", 0), getattr(plain, "num_replicas", 1), chance.getrandbits(48)
+    rank = getattr(plain, "rank", 0)
+    ranks = getattr(plain, "num_replicas", 1)
+    key = chance.getrandbits(48)
     for start in range(0, end := len(plain) * ranks, CHUNK_ROWS * ranks):
         stop = min(start + CHUNK_ROWS * ranks, end)
         found = rows_at(start, stop, rows, str(key)) if _shuffles(plain) else range(key + start, key + stop)

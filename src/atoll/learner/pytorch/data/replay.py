@@ -45,7 +45,9 @@ class Replay:
     """
 
     def __init__(self, seed: str, accumulation: int = 1) -> None:
-        self._seed, self._accumulation, self._next_chunk = seed, accumulation, 0
+        self._seed = seed
+        self._accumulation = accumulation
+        self._next_chunk = 0
         self._sampler: Any = None
         self._chunks: dict[int, list[Group]] = {}
         self._source: Iterator[Any] | None = None
@@ -66,7 +68,9 @@ class Replay:
         if (sampler := getattr(loader, name)) is not self._sampler:  # a new one may have other rows or batch sizes
             self._chunks = {}
             self._rewind(self._next_chunk)
-        self._loader, self._sampler, self._kind = loader, sampler, type(sampler)
+        self._loader = loader
+        self._sampler = sampler
+        self._kind = type(sampler)
         try:  # wrappers of the loader and its persistent workers refer to this very object
             return replace_iter(sampler, draw)
         except TypeError:  # the class of a list or a generator cannot change
@@ -81,7 +85,8 @@ class Replay:
         for index, position in leased_positions(reader, self._rows, FIRST_ROWS):
             chunk = position * self._parts // self._rows
             first, stop = (-(-each * self._rows // self._parts) for each in (chunk, chunk + 1))
-            row, width = position - first, (stop - first) / len(groups := self._groups(chunk))
+            row = position - first
+            width = (stop - first) / len(groups := self._groups(chunk))
             # A group belongs to a single position, so no lease can cut it in two.
             for group in groups[round(row / width) : round((row + 1) / width)]:
                 for number, batch in enumerate(group, 1):
@@ -112,7 +117,9 @@ class Replay:
 
     def _rewind(self, chunk: int) -> None:
         """Go back to the start of this chunk's epoch."""
-        self._next_chunk, self._source, self._ahead = chunk - chunk % self._parts, None, []
+        self._next_chunk = chunk - chunk % self._parts
+        self._source = None
+        self._ahead = []
 
     def _build(self, chunk: int, *, keep: bool) -> list[Any]:
         """Return the batches of the next chunk, or skip them."""
@@ -130,7 +137,8 @@ class Replay:
             self.length = total // max(1, round(claimed / (batch_count(self._loader) or 1)))
             if keep:
                 self._look_ahead(size)
-            batches, self._ahead = self._ahead[:size], self._ahead[size:]
+            batches = self._ahead[:size]
+            self._ahead = self._ahead[size:]
             deque(itertools.islice(self._source, size - len(batches)), maxlen=0)
             self._source = self._source if self._look_ahead(1) else None
         return batches if keep else []
@@ -141,7 +149,8 @@ class Replay:
         That may be an estimate, so the last part takes the rest of the pass. A sampler that does not end soon after is
         endless, and continues in the next epoch.
         """
-        step, batch_rows = self._accumulation, batch_count(self._ahead[0]) or 1
+        step = self._accumulation
+        batch_rows = batch_count(self._ahead[0]) or 1
         total = claimed or math.ceil((self._rows or CHUNK_ROWS) / batch_rows)
         start, stop = (each * total // self._parts // step for each in (part, part + 1))
         size = step * max(1, min(stop - start, DRAWN_ROWS_MAX // batch_rows // step))
@@ -159,7 +168,8 @@ class Replay:
     @contextlib.contextmanager
     def _seeded(self, chunk: int) -> Iterator[None]:
         """Seed the global generators. Before an epoch or a pass, also seed the sampler and all samplers in it."""
-        chance, (epoch, is_within) = random.Random(f"{self._seed} {chunk}"), divmod(chunk, self._parts)
+        chance = random.Random(f"{self._seed} {chunk}")
+        (epoch, is_within) = divmod(chunk, self._parts)
         with global_seed(chance.getrandbits(30)) if self._seed else contextlib.nullcontext():
             for part in () if is_within and self._ahead else samplers_of(self._loader):
                 if hasattr(part, "set_epoch"):

@@ -47,7 +47,8 @@ class WebSource(FileSource):
         self._stages = list(_with_end_check(dataset.pipeline[first:stop]))
         self._later = [each for each in dataset.pipeline[stop:] if _name(each) != "check_empty"]
         self._urls = sorted(dataset.pipeline[0].urls) if web_shuffles(dataset) else dataset.pipeline[0].urls
-        self.labels, self.shuffles = list(map(_label, self._urls)), web_shuffles(dataset)
+        self.labels = list(map(_label, self._urls))
+        self.shuffles = web_shuffles(dataset)
         self.buffer_samples = sum(_buffer_of(each) for each in self._later if _name(each) in WEB_SHUFFLERS)
         self.sources: Sequence[FileSource] = [self]
 
@@ -132,7 +133,9 @@ class HubSource(FileSource):
     """The stages of a Hugging Face stream above one list of files. shuffles: whether these or later stages do."""
 
     def __init__(self, stage: Any, weight: float, *, shuffles: bool) -> None:
-        self.stage, self.weight, self.shuffles = stage, weight, shuffles
+        self.stage = stage
+        self.weight = weight
+        self.shuffles = shuffles
         *stages, self._files = _stages(stage)
         self.width = max((getattr(each, "max_input_shards", 1) for each in stages), default=1)
         count = self._files.num_shards
@@ -151,7 +154,8 @@ class HubSource(FileSource):
             return
         end = 0
         for key, table in self._file(part.file).iter_arrow():
-            first, end = end, end + len(table)
+            first = end
+            end = end + len(table)
             held = np.flatnonzero(part.holds(np.arange(first, end)))
             for start in range(0, len(held), CHUNK_ROWS):
                 rows = held[start : start + CHUNK_ROWS]
@@ -189,7 +193,8 @@ class HubStream:
 
     def samples(self, inputs: Callable[[int], Iterator[Any]], seed: int) -> Iterator[Any]:
         """Return the samples of the data set, given those of each source."""
-        numbers, endless = iter(range(len(self.sources))), _endless_stage()
+        numbers = iter(range(len(self.sources)))
+        endless = _endless_stage()
 
         def source(_: Any) -> Any:
             return endless(self.sources[number := next(numbers)].stage, inputs(number))
@@ -201,7 +206,8 @@ class HubStream:
 
 def _sources(stage: Any, weight: float, above: list[Any]) -> Iterator[HubSource]:
     if _has_mix(stage):
-        inputs, weights = _inputs(stage), getattr(stage, "probabilities", None)
+        inputs = _inputs(stage)
+        weights = getattr(stage, "probabilities", None)
         for index, each in enumerate(inputs):
             share = 1 / len(inputs) if weights is None else float(weights[index])
             yield from _sources(each, weight * share, [*above, stage])
@@ -231,11 +237,14 @@ def _endless_stage() -> type:
 
         is_typed = features = None
         iter_arrow: Any = None
-        num_shards, sleep_on_threads_shutdown = 1, False
+        num_shards = 1
+        sleep_on_threads_shutdown = False
 
         def __init__(self, stage: Any, outputs: Iterator[Any]) -> None:
             super().__init__()
-            self.is_typed, self.features, self._outputs = stage.is_typed, stage.features, outputs
+            self.is_typed = stage.is_typed
+            self.features = stage.features
+            self._outputs = outputs
             self.iter_arrow = stage.iter_arrow and (lambda: outputs)
             self.num_shards = worker.num_workers if (worker := get_worker_info()) else 1
 
@@ -284,7 +293,9 @@ class _Leased(IterableDataset):  # type: ignore[misc]
     """A data set over the readers of this process."""
 
     def __init__(self, dataset: Leasable, inputs: Inputs, seed: int) -> None:
-        self._dataset, self._inputs, self._seed = dataset, inputs, seed
+        self._dataset = dataset
+        self._inputs = inputs
+        self._seed = seed
 
     def __iter__(self) -> Iterator[Any]:
         worker = info.id if (info := get_worker_info()) else 0
@@ -296,7 +307,10 @@ class LoaderFiles:
 
     def __init__(self, chain: list[Any], dataset: Leasable, rank: int, ranks: int) -> None:
         """chain: the loader, and each object inside it down to the data set."""
-        self._chain, self._dataset, self.rank, self.ranks = chain, dataset, rank, ranks
+        self._chain = chain
+        self._dataset = dataset
+        self.rank = rank
+        self.ranks = ranks
         self.sources: Sequence[FileSource] = dataset.sources
         loaders = [each for each in chain if isinstance(each, DataLoader) and each.num_workers]
         self.workers = max((each.num_workers for each in loaders), default=1)
@@ -317,7 +331,8 @@ def files_of(loader: Any, rank: int, ranks: int) -> Files | None:
     if isinstance(loader, Files):
         return loader
     chain = chain_of(loader)
-    dataset, names = WebSource.of(chain[-1]) or HubStream.of(chain[-1]), {type(each).__name__ for each in chain}
+    dataset = WebSource.of(chain[-1]) or HubStream.of(chain[-1])
+    names = {type(each).__name__ for each in chain}
     if dataset is None or any(_is_web(each) and each.repetitions != 1 for each in chain):
         return None
     if names & {"DataLoaderDispatcher", "IterableDatasetShard"}:  # Accelerate divides the samples among the ranks

@@ -67,10 +67,12 @@ class GpuCopies:
         self.budget_bytes = budget_bytes
         self.piece_values = min(PIECE_VALUES, int(WORKSPACE_SHARE * budget_bytes) // WORKSPACE_BYTES_PER_VALUE)
         self._used_bytes = WORKSPACE_BYTES_PER_VALUE * self.piece_values
-        self._spare_share, self._steps = spare_share, 0
+        self._spare_share = spare_share
+        self._steps = 0
         self._limit_bytes = 0 if spare_share else budget_bytes
         self._accelerator = accelerator
-        self._training, self._side = accelerator.training, accelerator.side
+        self._training = accelerator.training
+        self._side = accelerator.side
         self._tensors = tensors
         self._dtype = PAYLOADS[payload]
 
@@ -174,7 +176,8 @@ def _update(
     store_anchor: bool = False,
 ) -> None:
     for piece in model:
-        theta, new = piece.theta, piece.load(update)
+        theta = piece.theta
+        new = piece.load(update)
         if how == "overwrite":
             theta.copy_(new)
         elif piece.is_parameter:

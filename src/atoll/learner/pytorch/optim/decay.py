@@ -82,7 +82,8 @@ class DecayReader:
     def take(self, factor: float = 1.0) -> dict[str, float]:
         """Return factor * lr * weight_decay by name, for the parameters that have stepped since the last call."""
         self._numbers.refresh()
-        decay, self._decay = self._decay, {}
+        decay = self._decay
+        self._decay = {}
         return decay if factor == 1 else {name: factor * value for name, value in decay.items()}
 
     def add_to(self, report: Report) -> Report:

@@ -102,7 +102,8 @@ class _Change(NamedTuple):
 
     def values(self, optimizer: Any, group: Group) -> Group:
         """Return the changed hyperparameters of a parameter group."""
-        translation, values = self.translation, {}
+        translation = self.translation
+        values = {}
         if _is_plain(group.get("lr")):
             values["lr"] = group["lr"] * self.lr_factor
         if translation.batch_ratio == 1:
@@ -120,7 +121,9 @@ class _ChangedGroup:
     """Changes a parameter group until `restore`."""
 
     def __init__(self, optimizer: Any, group: Group, change: _Change) -> None:
-        self._optimizer, self._group, self._change = optimizer, group, change
+        self._optimizer = optimizer
+        self._group = group
+        self._change = change
         self._changed = change.values(optimizer, group)
         self._own = {name: group[name] for name in self._changed}
         group.update(self._changed)
@@ -165,7 +168,9 @@ class Hyperparameters:
 
         lr_factor: includes that of the translation. warmup: applies unless the optimizers' state was restored.
         """
-        self._run_factor, self._warmup, self._translation = lr_factor, warmup, translation
+        self._run_factor = lr_factor
+        self._warmup = warmup
+        self._translation = translation
         if not self._hooks:
             self._hooks = self._hooked()
             for hook in self._hooks:  # the hooks that were added since `join` must still come after these
@@ -228,6 +233,8 @@ class Hyperparameters:
     def rest(self) -> None:
         """Change nothing until the next `follow`, and spare the steps the hooks."""
         self._restore()
-        self._run_factor, self._warmup, self._translation = 1.0, 1.0, UNTRANSLATED
+        self._run_factor = 1.0
+        self._warmup = 1.0
+        self._translation = UNTRANSLATED
         while self._hooks:
             self._hooks.pop().remove()

@@ -60,7 +60,8 @@ class OptimizerSteps:
         parameters = (p for optimizer in self._watched for group in optimizer.param_groups for p in group["params"])
         gradients = [parameter.grad for parameter in parameters if parameter.grad is not None]
         versions = [(id(each), each._version) for each in gradients if type(each) is Tensor and each.is_cuda]
-        replayed, self._gradient_versions = versions and versions == self._gradient_versions, versions
+        replayed = versions and versions == self._gradient_versions
+        self._gradient_versions = versions
         return self.has_deepspeed or bool(gradients and not replayed)  # DeepSpeed keeps the gradients elsewhere
 
     def ends_step(self, *, skipped: bool = False) -> bool:
@@ -117,8 +118,10 @@ class OptimizerState:
     """
 
     def __init__(self, model: nn.Module, optimizer_steps: OptimizerSteps, name: str, run_id: str) -> None:
-        self._model, self._optimizer_steps = model, optimizer_steps
-        self._name, self._run_id = name, run_id
+        self._model = model
+        self._optimizer_steps = optimizer_steps
+        self._name = name
+        self._run_id = run_id
 
     def state_dict(self) -> dict[str, Any]:
         from torch.distributed.checkpoint.state_dict import get_optimizer_state_dict

@@ -42,7 +42,8 @@ class Schedule:
     """A scheduler that only `seek` moves. The script's calls of its `step` go to `on_call`."""
 
     def __init__(self, scheduler: Any, on_call: Callable[..., None]) -> None:
-        self.scheduler, self._kind = scheduler, type(scheduler)
+        self.scheduler = scheduler
+        self._kind = type(scheduler)
         self.total: float | None = None
         """Number of positions in the whole run; None while it is unknown, or if the scheduler counts epochs."""
         self.calls = self.called_at_step = 0
@@ -130,7 +131,8 @@ def _restart(scheduler: Any, *, first: bool = True) -> None:
         return
     scheduler.last_epoch = -1
     if hasattr(scheduler, "T_cur"):
-        scheduler.T_cur, scheduler.T_i = -1, scheduler.T_0
+        scheduler.T_cur = -1
+        scheduler.T_i = scheduler.T_0
     if first:
         scheduler._initial_step()
 
@@ -152,7 +154,9 @@ class Schedules:
     def __init__(
         self, optimizers: Sequence[Any], script: Length, data: DataOrder, status: Callable[[], Status]
     ) -> None:
-        self._script, self._data, self._status = script, data, status
+        self._script = script
+        self._data = data
+        self._status = status
         self._schedules: list[Schedule] = []
         self._steps = self._first_batches = 0
         self._rates: list[float] = []
@@ -169,7 +173,8 @@ class Schedules:
 
     def follow(self, scheduler: Any, total: int | None) -> None:
         """Implement `Learner.follow`."""
-        scheduler, self._unfollowed = torch_scheduler(scheduler), False
+        scheduler = torch_scheduler(scheduler)
+        self._unfollowed = False
         if total is not None and not (isinstance(total, int) and 1 <= total <= STEPS_MAX):
             raise ConfigError(f"total={total!r:.60} must be the number of scheduler steps in the whole schedule")
         if isinstance(scheduler, ReduceLROnPlateau):
@@ -216,7 +221,8 @@ class Schedules:
         if self._data.between_epochs or schedule.fractional:
             return
         schedule.calls += 1
-        earlier, schedule.called_at_step = schedule.called_at_step, self._steps
+        earlier = schedule.called_at_step
+        schedule.called_at_step = self._steps
         # The script changes the rate only every few steps, or after a warm-up of its own.
         if OBSERVED_STEPS <= earlier < self._steps:
             period = self._steps - earlier

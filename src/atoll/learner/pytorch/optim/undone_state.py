@@ -42,7 +42,9 @@ class UndoneState:
     """Watches these optimizers. rollbacks: returns the run's count. on_reset: is called after each reset."""
 
     def __init__(self, optimizers: Sequence[Any], rollbacks: Callable[[], int], on_reset: Callable[[], None]) -> None:
-        self._optimizers, self._rollbacks, self._on_reset = with_hooks(optimizers), rollbacks, on_reset
+        self._optimizers = with_hooks(optimizers)
+        self._rollbacks = rollbacks
+        self._on_reset = on_reset
         self._hooks = [each.register_load_state_dict_post_hook(self._check) for each in self._optimizers]
 
     def check(self) -> None:
@@ -58,7 +60,8 @@ class UndoneState:
             group[ROLLBACKS] = rollbacks
         if seen >= rollbacks:
             return
-        name, states = type(optimizer).__name__, [each for each in optimizer.state.values() if each]
+        name = type(optimizer).__name__
+        states = [each for each in optimizer.state.values() if each]
         if not all(map(_can_reset, states)):
             note(f"Atoll cannot reset the state of {name} after the rollback; restart this site without its checkpoint")
         elif states:

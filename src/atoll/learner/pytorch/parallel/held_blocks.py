@@ -47,14 +47,17 @@ class HeldBlocks(LocalTensors):
         """Return the shape that a local tensor has in the whole model."""
         if (shard := shard_of(self.tensor(local))) is not None:
             return shard.shape
-        shape, ranks = zero.shape_of(self.tensor(local)), self.names.stack_of(local).ranks
+        shape = zero.shape_of(self.tensor(local))
+        ranks = self.names.stack_of(local).ranks
         if ranks > 1 and not shape:
             raise ConfigError(f"expert {local!r} is a scalar, so it cannot be stacked; give it the shape [1]")
         return (ranks * shape[0], *shape[1:]) if ranks > 1 else shape
 
     def blocks(self, local: str, name: str) -> list[Block]:
         """Return the blocks of a local tensor, whose name in the whole model is `name`."""
-        tensor, place, blocks = self.tensor(local), self.names.stack_of(local).rank, []
+        tensor = self.tensor(local)
+        place = self.names.stack_of(local).rank
+        blocks = []
         for index, (region, view) in enumerate(_parts_of(local, tensor)):
             key = local if view is None else f"{local} (part {index})"
             if view is not None:
@@ -87,7 +90,9 @@ def _parts_of(name: str, tensor: Tensor) -> list[tuple[Region, View | None]]:
     regions = regions_of(name, tensor)
     if not zero.is_managed(tensor):
         return [(region, local.of if len(regions) > 1 else None) for region, local in regions]
-    held, parts, start = zero.range_of(tensor), list[tuple[Region, View | None]](), 0
+    held = zero.range_of(tensor)
+    parts = list[tuple[Region, View | None]]()
+    start = 0
     for flat in flat_regions(zero.shape_of(tensor), held.start, held.stop):
         for region, local in regions:
             if (common := flat.common(local)).size:

@@ -85,7 +85,8 @@ class GlobalNames:
             if not _matches(prefix[:-1], pattern) or self._is_expert(prefix):
                 continue
             if isinstance(module, nn.ModuleList):
-                first, self._list_lengths[prefix] = place.rank * len(module), place.ranks * len(module)
+                first = place.rank * len(module)
+                self._list_lengths[prefix] = place.ranks * len(module)
                 self._renumbered |= {f"{prefix}{index}.": f"{prefix}{first + index}." for index in range(len(module))}
             else:
                 self._stacked[prefix] = place

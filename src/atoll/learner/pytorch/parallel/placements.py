@@ -13,7 +13,9 @@ from atoll.learner.pytorch.parallel.declared import shard_of
 from atoll.learner.pytorch.parallel.local_tensors import local_of
 from atoll.learner.ranks.regions import Region
 
-SHARD, STRIDED, REPLICATE = "Shard", "_StridedShard", "Replicate"
+SHARD = "Shard"
+STRIDED = "_StridedShard"
+REPLICATE = "Replicate"
 """Class names of torch's placements. Importing the classes takes most of a second."""
 
 
@@ -27,11 +29,13 @@ def regions_of(name: str, tensor: Any) -> list[tuple[Region, Region]]:
     if not hasattr(tensor, "placements"):
         return [(Region.whole(zero.shape_of(tensor)),) * 2]
     local_shape = local_of(tensor).shape
-    mesh, indices = tensor.device_mesh, [[range(size)] for size in tensor.shape]
+    mesh = tensor.device_mesh
+    indices = [[range(size)] for size in tensor.shape]
     if (coordinate := mesh.get_coordinate()) is None:
         return []
     for mesh_dim, split_factor in _splits(name, tensor):
-        dim, count = tensor.placements[mesh_dim].dim, mesh.size(mesh_dim)
+        dim = tensor.placements[mesh_dim].dim
+        count = mesh.size(mesh_dim)
         parts = (_chunk(indices[dim], split_factor, part) for part in range(split_factor))
         indices[dim] = [run for part in parts for run in _chunk(part, count, coordinate[mesh_dim])]
     if (shape := [sum(map(len, runs)) for runs in indices]) != list(local_shape) and prod(shape) + prod(local_shape):
@@ -64,10 +68,13 @@ def _splits(name: str, tensor: Any) -> list[tuple[int, int]]:
 def _chunk(runs: list[range], count: int, index: int) -> list[range]:
     """Return one of `count` chunks of these indices, as `torch.chunk` cuts them."""
     size = -(-sum(map(len, runs)) // count)
-    start, stop, found = index * size, (index + 1) * size, []
+    start = index * size
+    stop = (index + 1) * size
+    found = []
     for run in runs:
         found.append(run[max(0, start) : max(0, stop)])
-        start, stop = start - len(run), stop - len(run)
+        start = start - len(run)
+        stop = stop - len(run)
     return [run for run in found if run]
 
 

@@ -108,7 +108,8 @@ class MasterWeights:
     @contextmanager
     def _accessible(self, parameter: Tensor) -> Iterator[None]:
         """DeepSpeed's accessors skip a parameter that the script has frozen since, although it has master weights."""
-        before, parameter.requires_grad = parameter.requires_grad, id(parameter) in self._trained
+        before = parameter.requires_grad
+        parameter.requires_grad = id(parameter) in self._trained
         try:
             yield
         finally:

@@ -59,7 +59,9 @@ class Admission:
         # Within a slot, contributions stay in order of arrival, so the latest ones are held.
         ordered = sorted(self._open.values(), key=lambda c: (not c.merging, c.announce.slot))
         lowest = ordered[0].announce.slot
-        total_bytes, changed, admitted = 0, False, list[Contribution]()
+        total_bytes = 0
+        changed = False
+        admitted = list[Contribution]()
         for each in ordered:
             total_bytes += each.announce.size_bytes
             fits = total_bytes <= self._memory_bytes or each.merging or each.announce.slot == lowest

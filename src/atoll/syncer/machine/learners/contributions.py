@@ -97,7 +97,8 @@ class Contribution:
 
 def weight_is_valid(announce: Announce) -> bool:
     """Return whether the weight is finite and positive and the learner computed at least what it claims."""
-    steps, tokens = announce.c_steps, announce.c_tokens
+    steps = announce.c_steps
+    tokens = announce.c_tokens
     if steps < 1 or tokens < 1 or steps > announce.counters.steps or tokens > announce.counters.tokens:
         return False
     return isfinite(tokens * (tokens / steps))

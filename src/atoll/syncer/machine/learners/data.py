@@ -95,7 +95,8 @@ class SharedData:
         return ""
 
     def _grant(self, member: Member, message: RowsRequest, source: int) -> None:
-        member.rows_request, member.data = message, source
+        member.rows_request = message
+        member.data = source
         ranges = self._offer(source, message.wanted, min(message.least, LEAST_MAX))
         line = DataLine(self._ctx.now_ns, member.session, message.number, source, ranges, message.loader)
         self._ctx.write(line, sync=True)
@@ -111,7 +112,8 @@ class SharedData:
     def _offer(self, number: int, wanted: int, least: int) -> tuple[RowRange, ...]:
         """Choose a lease. Before anybody reads past the end of an epoch, offline learners give up their part of it."""
         ledger = self.ledger
-        rows, reached = ledger.sources[number].rows, ledger.sources[number].next + least
+        rows = ledger.sources[number].rows
+        reached = ledger.sources[number].next + least
         end = int(self._ctx.tuned.epochs * rows)
         for member in self._roster:
             if not member.ready and (share := ledger.shares.get(member.session)) and share.source == number:
@@ -122,16 +124,16 @@ class SharedData:
 
     def _source_of(self, member: Member, message: RowsRequest) -> RowSource:
         """Return the data set that a request describes, and add it to the ledger if it is new."""
-        rows, sources = message.dataset_rows, list(self.ledger.sources.values())[::-1]
-        exact, is_first = _exact(message.fingerprint), not message.loader
+        rows = message.dataset_rows
+        sources = list(self.ledger.sources.values())[::-1]
+        exact = _exact(message.fingerprint)
+        is_first = not message.loader
         if same := [each for each in sources if each.rows == rows and not _difference(exact, each.fingerprint)]:
             return same[0]
         new = RowSource(max(self.ledger.sources, default=0) + 1, rows, message.fingerprint)
         if shorter := [each for each in sources if _has_grown(each, new)]:
-            new, news = (
-                _grown(shorter[0], new),
-                f"grew by {rows - shorter[0].rows:,} rows; the run keeps its position",
-            )
+            new = _grown(shorter[0], new)
+            news = f"grew by {rows - shorter[0].rows:,} rows; the run keeps its position"
         elif (near := [each for each in sources if each.rows != rows and _is_near(rows, each.rows)]) and is_first:
             return near[0]
         else:
@@ -148,7 +150,8 @@ class SharedData:
 
         Only the start of a run is strict. Later, the user may be changing the data site by site.
         """
-        ours, theirs = f"learner {member.session.name}", f"learner {other.session.name}"
+        ours = f"learner {member.session.name}"
+        theirs = f"learner {other.session.name}"
         source = self.ledger.sources[self.ledger.shares[other.session].source]
         known = other.rows_request or replace(message, dataset_rows=source.rows, fingerprint=source.fingerprint)
         lengths = f"{ours} has {message.dataset_rows:,} rows of data, but {theirs} has {known.dataset_rows:,}"
@@ -205,7 +208,8 @@ def _has_grown(old: RowSource, new: RowSource) -> bool:
 def _grown(old: RowSource, new: RowSource) -> RowSource:
     """Give a grown data set the position of the old one. Its new rows are mixed into the rest of the epoch."""
     epoch, start = divmod(old.next, old.rows)
-    first, shift = epoch * old.rows, epoch * (new.rows - old.rows)
+    first = epoch * old.rows
+    shift = epoch * (new.rows - old.rows)
     free = tuple(RowRange(max(each.start, first) + shift, each.stop + shift) for each in old.free if each.stop > first)
     growth = (*(each for each in old.growth if each.epoch == epoch), Growth(epoch, old.rows, start))
     return new._replace(next=old.next + shift, free=free, growth=growth)

@@ -22,18 +22,21 @@ class Differences:
     """Compares the learners that train, at the end of each window of a few rounds."""
 
     def __init__(self, ctx: Context, roster: Roster) -> None:
-        self._ctx, self._roster = ctx, roster
+        self._ctx = ctx
+        self._roster = roster
         self._window = self._data_windows = self._lr_windows = 0
         self._lrs: dict[str, tuple[float, float]] = {}
         """Lowest and highest learning rate of each learner in this window."""
-        self._last_low_lr, self._last_ratio = 0.0, 1.0
+        self._last_low_lr = 0.0
+        self._last_ratio = 1.0
 
     def reported(self, member: Member, lr: float, slot: int) -> None:
         """Record a report. slot: the newest one."""
         if (window := slot // (WINDOW_ROUNDS * self._ctx.config.fragments)) != self._window:
             self._compare_data()
             self._compare_lrs()
-            self._window, self._lrs = window, {}
+            self._window = window
+            self._lrs = {}
         if lr > 0:
             lowest, highest = self._lrs.get(member.session.name, (lr, lr))
             self._lrs[member.session.name] = min(lowest, lr), max(highest, lr)
@@ -59,7 +62,8 @@ class Differences:
         low = min(lrs, key=lambda name: lrs[name][1], default="")
         low_lr, ratio = (lrs[low][1], lrs[high][0] / lrs[low][1]) if lrs else (0.0, 1.0)
         is_catching_up = low_lr > self._last_low_lr and LR_FACTOR < ratio < self._last_ratio
-        self._last_low_lr, self._last_ratio = low_lr, ratio
+        self._last_low_lr = low_lr
+        self._last_ratio = ratio
         if is_catching_up:  # many scripts warm up again when they restart
             return
         self._lr_windows = self._lr_windows + 1 if ratio > LR_FACTOR else 0

@@ -31,7 +31,9 @@ class OwnFiles:
     """The files of a source that one learner has."""
 
     def __init__(self, source: Source, number: int, bits: dict[int, int]) -> None:
-        self.source, self.number, self.names = source, number, names_in(source.names)
+        self.source = source
+        self.number = number
+        self.names = names_in(source.names)
         self.bits = {name: bits[name] for name in self.names}
         marks = bytearray(b"0" * len(bits))
         for bit in self.bits.values():
@@ -104,7 +106,11 @@ class Offer:
         self.position = replace(
             position, free={key: each for key, each in position.free.items() if own.can_read(each.file)}
         )
-        self._held, self._own, self._others, self._readers, self._salt = held, own, others, readers, salt
+        self._held = held
+        self._own = own
+        self._others = others
+        self._readers = readers
+        self._salt = salt
         self._supply: Supply | None = None
 
     @property

@@ -25,7 +25,8 @@ from atoll.syncer.machine.learners.file_offers import Offer, OwnFiles
 from atoll.syncer.machine.learners.file_watch import FileWatch
 from atoll.syncer.machine.learners.members import Member, Roster
 
-CATALOG_FILES_MAX, CATALOG_SOURCES_MAX = 2 * FILES_MAX, 2 * SOURCES_MAX
+CATALOG_FILES_MAX = 2 * FILES_MAX
+CATALOG_SOURCES_MAX = 2 * SOURCES_MAX
 """Limits on what the head of a tape file lists. Sources that nobody reads are forgotten to keep them."""
 WEIGHT_DECIMALS = 3
 
@@ -40,14 +41,16 @@ class FileLeases:
     """Answers requests for files."""
 
     def __init__(self, ctx: Context, roster: Roster) -> None:
-        self._ctx, self._roster = ctx, roster
+        self._ctx = ctx
+        self._roster = roster
         self._reported: set[tuple[int, int]] = set()
         """Each source and list of files that the user knows of."""
         self._watch = FileWatch(ctx, roster)
 
     def requested(self, member: Member, message: FilesRequest) -> str:
         """Record a learner's offsets, and lease pieces to it. Returns an error message for an invalid request."""
-        ctx, held = self._ctx, self._ctx.data.files.held.get(member.session)
+        ctx = self._ctx
+        held = self._ctx.data.files.held.get(member.session)
         number = held.number if held else 0
         if invalid := _invalid(message, number):
             return invalid
@@ -97,7 +100,8 @@ class FileLeases:
 
     def _offer(self, member: Member, own: OwnFiles, held: Sequence[Piece]) -> Offer:
         """Before anybody reads past the end of an epoch, offline learners give up their part of it."""
-        ctx, ledger = self._ctx, self._ctx.data.files
+        ctx = self._ctx
+        ledger = self._ctx.data.files
         if (own.mask & ~ledger.position(own.number).taken).bit_count() < own.source.readers:
             for other in self._roster:
                 if other.state == "away":
@@ -115,7 +119,8 @@ class FileLeases:
         """Find or add each of a learner's sources. Returns why it is refused, if it is."""
         if message.number == 1 and (fault := self._founders_differ(member, message.sources)):
             return fault
-        member.files, has_data = {}, bool(self._ctx.data.files.catalog)
+        member.files = {}
+        has_data = bool(self._ctx.data.files.catalog)
         matches = [(source, self._matches(source)) for source in message.sources]
         # Sources of one mix may overlap, as a subset with more weight does. Each needs a position of its own.
         for source, scores in sorted(matches, key=lambda match: -max(match[1].values(), default=0)):
@@ -146,7 +151,9 @@ class FileLeases:
 
     def _register(self, member: Member, source: Source, scores: dict[int, float], *, reports: bool) -> int | None:
         """Return the number of a source, after adding its new files to the catalog; None if they do not fit."""
-        ctx, ledger, names = self._ctx, self._ctx.data.files, names_in(source.names)
+        ctx = self._ctx
+        ledger = self._ctx.data.files
+        names = names_in(source.names)
         unused = (scores.keys() & ledger.catalog.keys()) - {own.number for own in member.files.values()}
         number = max(sorted(unused), key=scores.__getitem__, default=max(ledger.catalog, default=0) + 1)
         bits = ledger.bits(number) if number in unused else {}
@@ -162,9 +169,12 @@ class FileLeases:
 
     def _matches(self, source: Source) -> dict[int, float]:
         """Return the known sources that this may be, each with the share of files that the two have in common."""
-        ledger, names, found = self._ctx.data.files, set(names_in(source.names)), {}
+        ledger = self._ctx.data.files
+        names = set(names_in(source.names))
+        found = {}
         for number, known in ledger.catalog.items():
-            bits, probes = ledger.bits(number), dict(known.probes)
+            bits = ledger.bits(number)
+            probes = dict(known.probes)
             same = [probes[name] == checksum for name, checksum in source.probes if name in probes]
             share = len(bits.keys() & names) / max(len(names), len(bits))
             if any(same) if same else share >= 1 / 2:

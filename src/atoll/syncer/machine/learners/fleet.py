@@ -67,7 +67,8 @@ class Fleet:
         """Update the lead and the run's batch after a report."""
         if not new_steps or not member.tokens_per_ns or self._roster.is_excluded(member):
             return
-        lead, before = self._ctx.fleet.lead, member.reported_steps - new_steps
+        lead = self._ctx.fleet.lead
+        before = member.reported_steps - new_steps
         # First steps include compilation and warm-up, so each founder is compared once more after an interval.
         due = before == 0 or before < self._ctx.config.interval <= member.reported_steps
         if not lead or (member.founder and due):

@@ -405,7 +405,8 @@ class Roster:
 
         Both mappings are keyed by fragment. merged: the newest merged work. outcomes: the newest unmerged work.
         """
-        zeros, excluded = (0,) * self._config.fragments, self._ctx.fleet.excluded
+        zeros = (0,) * self._config.fragments
+        excluded = self._ctx.fleet.excluded
         received = Counters(*previous.computed, zeros, zeros, self._ctx.data.seen(previous.session))
         seqs = {fragment: work.seq for fragment, work in merged.items()}
         newest = {fragment: max(outcomes[fragment].seq, seqs.get(fragment, 0)) for fragment in outcomes}
@@ -433,8 +434,10 @@ class Roster:
             previous.session.generation, self._newest.get(previous.session.name, 0)
         )
         if previous.state == "ended":
-            self._settling[member.session], member.end_reason = member, previous.reason
-            member.uploading, member.ended_ns = previous.reason.code in HANDOVERS, self._ctx.now_ns
+            self._settling[member.session] = member
+            member.end_reason = previous.reason
+            member.uploading = previous.reason.code in HANDOVERS
+            member.ended_ns = self._ctx.now_ns
             self.close_ledger(member)
             return
         self._current[previous.session.name] = member
@@ -473,7 +476,9 @@ class Roster:
             del self._current[member.session.name]
             self._ended[member.session.name] = reason.code
             self._order()
-            self._settling[member.session], member.end_reason, member.ended_ns = member, reason, self._ctx.now_ns
+            self._settling[member.session] = member
+            member.end_reason = reason
+            member.ended_ns = self._ctx.now_ns
         member.uploading = uploading
         if member.stream is not None and not uploading:
             self._by_stream.pop(member.stream, None)
@@ -487,7 +492,8 @@ class Roster:
         member.ledger_closed = True
         self._settling.pop(member.session, None)
         warn_of_unmerged_work(self._ctx, member)
-        received, timings = member.account.received, member.timings
+        received = member.account.received
+        timings = member.timings
         self._ctx.write_rows(member.session, received.rows)
         budget_tokens = self.budget_tokens(member)
         self.ended_tokens += budget_tokens
@@ -537,7 +543,8 @@ class Roster:
         member.last_sign_ns = self._ctx.now_ns
         if member.state == "away" and member.stream is not None:
             cause = "returned" if member.adopted else "returned early"
-            member.catching_up, member.returned_ns = True, self._ctx.now_ns
+            member.catching_up = True
+            member.returned_ns = self._ctx.now_ns
             self.move(member, cause, Reason(ReasonCode.BACK))
             self._watch(member)
 
@@ -556,8 +563,10 @@ class Roster:
         now_ns = self._ctx.now_ns
         held_ns = (now_ns - member.echo_at_ns) - (sent_ns - member.echo_ns)
         if member.echo_ns and sent_ns and held_ns > self._config.heartbeat_interval_ns:
-            member.catching_up, member.returned_ns = True, now_ns
-        member.echo_ns, member.echo_at_ns = sent_ns, now_ns
+            member.catching_up = True
+            member.returned_ns = now_ns
+        member.echo_ns = sent_ns
+        member.echo_at_ns = now_ns
 
     def reported(self, member: Member, steps: int) -> int:
         """Record a report of cumulative steps; update the average step time and return the number of new steps."""
@@ -565,7 +574,8 @@ class Roster:
         now_ns = self._ctx.now_ns
         if new > 0 and member.reported_at_ns is not None and not member.catching_up:
             member.timed((now_ns - member.reported_at_ns) / new)
-        member.reported_steps, member.reported_at_ns = steps, now_ns
+        member.reported_steps = steps
+        member.reported_at_ns = now_ns
         self.adopt(member)
         self._watch(member)
         return new
@@ -592,7 +602,8 @@ class Roster:
         for member in self:
             member.last_sign_ns += gap_ns
             member.last_advance_ns += gap_ns
-            member.catching_up, member.returned_ns = True, self._ctx.now_ns
+            member.catching_up = True
+            member.returned_ns = self._ctx.now_ns
         for member in self.uploaders():
             member.last_sign_ns += gap_ns
         for member in self.with_open():
@@ -641,7 +652,8 @@ def _refused(count: int) -> str:
 
 def warn_of_unmerged_work(ctx: Context, member: Member) -> None:
     """Notify if a noticeable share of an ended session's work is not merged, weighted by fragment size."""
-    received, sizes = member.account.received, ctx.layout.fragment_sizes
+    received = member.account.received
+    sizes = ctx.layout.fragment_sizes
     lost = sum(size * missing for size, missing in zip(sizes, member.account.lost_at_end(), strict=True))
     whole = received.tokens * sum(sizes)
     if lost > LOST_SHARE_MIN * whole:

@@ -43,7 +43,8 @@ def warn_of_same_batches(ctx: Context, member: Member, checksum: int, seen: dict
     """Warn a session that begins with the batches of an earlier one. seen: the learner's name for each checksum."""
     if not checksum or member.batches_compared:
         return
-    name, member.batches_compared = member.session.name, True
+    name = member.session.name
+    member.batches_compared = True
     if checksum in seen:
         other = "before its restart" if seen[checksum] == name else f"learner {seen[checksum]}"
         text = (

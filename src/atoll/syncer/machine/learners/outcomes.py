@@ -78,7 +78,8 @@ class Outcomes:
 
     def _notify(self, member: Member, announce: Announce, reason: Reason) -> None:
         """Log a notice when a session's refusals have doubled, and when it has missed a whole round."""
-        name, fragments = member.session.name, self._ctx.config.fragments
+        name = member.session.name
+        fragments = self._ctx.config.fragments
         if self._roster.is_excluded(member):  # the exclusion has a notice of its own
             return
         if reason.outcome == "refused":

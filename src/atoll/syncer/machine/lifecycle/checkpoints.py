@@ -20,7 +20,9 @@ KEPT = 5
 BUDGET_BYTES_PER_S = 20_000_000
 STATE_BYTES = 8
 """Bytes per value of parameters and momentum."""
-WAIT_MIN_NS, WAIT_SMALL_NS, WAIT_MAX_NS = 2 * SECOND_NS, 30 * SECOND_NS, 900 * SECOND_NS
+WAIT_MIN_NS = 2 * SECOND_NS
+WAIT_SMALL_NS = 30 * SECOND_NS
+WAIT_MAX_NS = 900 * SECOND_NS
 WAIT_SHARE = 10
 RETRY_NS = 2 * SECOND_NS
 
@@ -56,7 +58,10 @@ class Checkpoints:
     """Saves one checkpoint at a time: the shards store their files, and then a line commits them."""
 
     def __init__(self, ctx: Context, roster: Roster, slots: SlotEngine, shards: Shards) -> None:
-        self._ctx, self._roster, self._slots, self._shards = ctx, roster, slots, shards
+        self._ctx = ctx
+        self._roster = roster
+        self._slots = slots
+        self._shards = shards
         self.damaged: set[str] = set()
         self.unreadable: set[str] = set()
         """Names of the checkpoints that could not be loaded, and of those among them whose files may come back."""
@@ -96,7 +101,8 @@ class Checkpoints:
     def _is_due(self) -> bool:
         if not (usable := self.usable()):
             return True
-        newest, now_ns = usable[-1], self._ctx.now_ns
+        newest = usable[-1]
+        now_ns = self._ctx.now_ns
         self._due_ns = newest.now_ns + self._wait_ns(newest)
         merges = self._ctx.committed.merges_since(newest)
         if now_ns < self._due_ns or not merges:
@@ -112,7 +118,8 @@ class Checkpoints:
         if self._is_current(full=True):
             return True
         self._is_demanded = True
-        model, full = self._ctx.committed.model(), not hurry or self._is_current(full=False)
+        model = self._ctx.committed.model()
+        full = not hurry or self._is_current(full=False)
         saving = self._saving
         if self._may_begin and (saving is None or saving.fragments != model or saving.full > full):
             self._begin(model, full=full)
@@ -172,7 +179,8 @@ class Checkpoints:
         if len(self._answers) < self._shards.count:
             return
         parts = [answer for _, answer in sorted(self._answers.items())]
-        hashes, size_bytes = tuple(part.hashes for part in parts), sum(part.size_bytes for part in parts)
+        hashes = tuple(part.hashes for part in parts)
+        size_bytes = sum(part.size_bytes for part in parts)
         new = replace(self._saving, hashes=hashes, size_bytes=size_bytes, time_s=event.time_s)
         self._saving = None
         self._committing = True
@@ -194,7 +202,8 @@ class Checkpoints:
         """Schedule another attempt. If the disk is full, an older checkpoint makes room."""
         if self._saving is None or event.name != self._saving.name:
             return
-        self._saving, self._retry_ns = None, self._ctx.now_ns + RETRY_NS
+        self._saving = None
+        self._retry_ns = self._ctx.now_ns + RETRY_NS
         is_blocking = self._is_demanded or not self._ctx.committed.model()
         remedy = "the syncer keeps trying, so free space in the run's store, or repair it"
         problem = Problem(f"a checkpoint could not be saved ({event.reason})", remedy, is_blocking)
@@ -209,6 +218,7 @@ class Checkpoints:
 
     def commit_done(self) -> None:
         """Delete the files of old checkpoints, now that their removal is stored on the tape."""
-        self._committing, self._due_ns = False, None
+        self._committing = False
+        self._due_ns = None
         kept = tuple(each.name for each in self._ctx.committed.checkpoints)
         self._ctx.act(Prune(checkpoint_name(self._roster.term, self._number), kept))

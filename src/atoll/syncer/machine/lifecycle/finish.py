@@ -94,7 +94,8 @@ class Finish:
 
     def restore(self, standing: RunState) -> None:
         """Resume in the phase that the run had before the syncer's restart."""
-        self.phase, self.stopping = standing.phase, standing.last >= 0 and standing.progress < 1
+        self.phase = standing.phase
+        self.stopping = standing.last >= 0 and standing.progress < 1
         if self.phase in ("final", "finished"):
             self._dismiss_uploaders()
             self._set_deadline()
@@ -157,7 +158,9 @@ class Finish:
 
     def change(self, event: SettingsRequested) -> None:
         """Apply other settings from the next slot on. Slots that have their quorum keep the old ones."""
-        slot, refused, length = self._slots.reached + 1, "", self._ctx.tuned.length
+        slot = self._slots.reached + 1
+        refused = ""
+        length = self._ctx.tuned.length
         changes = described(event.changes)
         try:
             if any(length_in(dict(event.changes))) and (self.stopping or self._slots.progress.done >= 1):
@@ -241,11 +244,13 @@ class Finish:
         Those that are still busy then get as much time again, since sites of unequal speed evaluate together.
         """
         assert self._deadline_ns is not None
-        present, now_ns = self._roster.present(), self._ctx.now_ns
+        present = self._roster.present()
+        now_ns = self._ctx.now_ns
         busy = [m.session.name for m in present if not m.waiting]
         if not busy or (self.phase == "final" and any(m.declared for m in present)):
             return
-        waited_ns, bound_ns = now_ns - self._began_ns, self._bound_ns()
+        waited_ns = now_ns - self._began_ns
+        bound_ns = self._bound_ns()
         until_ns = min(now_ns + waited_ns + bound_ns, self._began_ns + self._config.hang_timeout_ns)
         if until_ns > self._deadline_ns:
             self._slots.final_deadline_ns = self._deadline_ns = until_ns

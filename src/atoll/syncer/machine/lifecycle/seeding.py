@@ -122,7 +122,8 @@ class Seeding:
 
     def _stalled(self, current: Member, others: list[Member]) -> None:
         """Ask the next learner in turn, because the current one is connected but sends nothing."""
-        name, silent_s = current.session.name, self._patience_ns / 1e9
+        name = current.session.name
+        silent_s = self._patience_ns / 1e9
         text = f"first parameters are expected from learner {name}, which sent nothing for {silent_s:.0f} s"
         self._moved_ns = self._ctx.now_ns
         self._stalls += 1
@@ -140,7 +141,8 @@ class Seeding:
         """Ask the first candidate, and discard what another one had uploaded."""
         self.drop()
         for member in candidates[:1]:
-            self._seeder, self._moved_ns = member.session, self._ctx.now_ns
+            self._seeder = member.session
+            self._moved_ns = self._ctx.now_ns
             self._record_origin(member)
             self._expect()
             self.resend_request(member)
@@ -154,7 +156,8 @@ class Seeding:
         self._ctx.set_problem("stalled seeder", None)
 
     def _expect(self) -> None:
-        self._turn, self._parts = self._ctx.next_turn(), [{} for _ in range(self._ctx.config.fragments)]
+        self._turn = self._ctx.next_turn()
+        self._parts = [{} for _ in range(self._ctx.config.fragments)]
         for fragment in range(self._ctx.config.fragments):
             self._ctx.act(ExpectValues(fragment, self._seeder, self._turn))
 
@@ -193,13 +196,16 @@ class Seeding:
             if member is not None:
                 self._expel(member, "its first parameters are not finite or arrived damaged")
             return
-        self._moved_ns, self._parts[event.fragment][shard] = self._ctx.now_ns, event.update_hash
+        self._moved_ns = self._ctx.now_ns
+        self._parts[event.fragment][shard] = event.update_hash
         if (whole := self._shards.whole_hash(event.fragment, self._parts[event.fragment])) is not None:
             self._arrived[event.fragment] = FragmentVersion(Version(self._roster.term, 0), 0, whole)
 
     def committed(self) -> bool:
         """End the seeding. Return whether the shards still hold version 0."""
-        held, self._seeder, self._turn = self._complete, None, None
+        held = self._complete
+        self._seeder = None
+        self._turn = None
         return held
 
     @property

@@ -86,8 +86,10 @@ class CommittedFragments:
         """Serve and announce the committed version. `coded_bytes` and `bits` describe its quantized difference."""
         if not self.is_served(index):
             return
-        newest, state = self._ctx.committed.newest(index), self._states[index]
-        state.coded_bytes, state.bits = coded_bytes, bits
+        newest = self._ctx.committed.newest(index)
+        state = self._states[index]
+        state.coded_bytes = coded_bytes
+        state.bits = bits
         merged = tuple(sorted((work.session, work.seq) for work in self._ctx.committed.merged(index).values()))
         self._ctx.act(Publish(index, newest.version, newest.slot, merged))
         self.send_everyone(index)
@@ -104,7 +106,8 @@ class CommittedFragments:
         """Send the newest committed version of a fragment, with the newest merged seq of the receiver."""
         if not self.is_served(index):
             return
-        newest, state = self._ctx.committed.newest(index), self._states[index]
+        newest = self._ctx.committed.newest(index)
+        state = self._states[index]
         size_bytes = self._ctx.layout.fragments[index].payload_bytes(
             "fp32" if newest.exact else self._ctx.config.payload
         )

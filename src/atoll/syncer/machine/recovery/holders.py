@@ -9,7 +9,9 @@ from atoll.storage.tape.records import FragmentVersion
 from atoll.syncer.machine.context import Context
 from atoll.syncer.machine.learners.members import Member, Roster
 
-ABSENT_TIMEOUTS, ALL_ABSENT_TIMEOUTS, STOPPING_TIMEOUTS = 1, 60, 6
+ABSENT_TIMEOUTS = 1
+ALL_ABSENT_TIMEOUTS = 60
+STOPPING_TIMEOUTS = 6
 """Liveness timeouts to wait for a learner's answer: normally, when no other learner holds the model, and in that case
 after `atoll stop`. A distant learner may need minutes, for example until somebody opens the new syncer's port."""
 SILENT_TIMEOUTS = 12
@@ -52,7 +54,9 @@ class Holders:
     """The learners that may hold values during one recovery. lost: the fragments that are still missing."""
 
     def __init__(self, ctx: Context, roster: Roster, lost: set[int]) -> None:
-        self._ctx, self._roster, self._lost = ctx, roster, lost
+        self._ctx = ctx
+        self._roster = roster
+        self._lost = lost
         self._turn = ctx.next_turn()
         self._holders = {member.session: Holder(member, ctx.now_ns) for member in roster}
         self._since_ns: int | None = None
@@ -68,7 +72,8 @@ class Holders:
     def ask(self, member: Member) -> None:
         """Ask a learner that has connected what it holds. Its earlier answer no longer counts."""
         if (holder := self.get(member.session)) is not None:
-            holder.versions, holder.seen_ns = None, self._ctx.now_ns
+            holder.versions = None
+            holder.seen_ns = self._ctx.now_ns
             lost = tuple(index in self._lost for index in range(self._ctx.config.fragments))
             self._ctx.send(member.stream, AnchorQuery(self._turn, lost))
 

@@ -58,8 +58,14 @@ class Recovery:
         finish: Finish,
         outcomes: Outcomes,
     ) -> None:
-        self._ctx, self._roster, self._fragments, self._checkpoints = ctx, roster, fragments, checkpoints
-        self._shards, self._slots, self._finish, self._outcomes = shards, slots, finish, outcomes
+        self._ctx = ctx
+        self._roster = roster
+        self._fragments = fragments
+        self._checkpoints = checkpoints
+        self._shards = shards
+        self._slots = slots
+        self._finish = finish
+        self._outcomes = outcomes
         fragments.lost = set(range(ctx.config.fragments))
         checkpoints.cancel()
         self._holders = Holders(ctx, roster, fragments.lost)
@@ -119,7 +125,8 @@ class Recovery:
             CheckpointFiles(each.name, each.hashes, tuple(row.exact for row in each.fragments))
             for each in (*before, *usable[-1:])
         ]
-        self._load_turn, self._loaded = self._ctx.next_turn(), set()
+        self._load_turn = self._ctx.next_turn()
+        self._loaded = set()
         self._ctx.act(Load(self._load_turn, tuple(files)))
 
     def _retry_unreadable(self) -> None:
@@ -127,7 +134,9 @@ class Recovery:
         has_nothing = self._base is None and not self._lines and not self._transfers
         if has_nothing and self._checkpoints.unreadable and self._holders.has_passed(1, self._retried_ns):
             self._checkpoints.damaged -= self._checkpoints.unreadable
-            self._load_turn, self._loaded, self._retried_ns = None, set(), self._ctx.now_ns
+            self._load_turn = None
+            self._loaded = set()
+            self._retried_ns = self._ctx.now_ns
 
     @property
     def _newest_slot(self) -> int:
@@ -142,7 +151,8 @@ class Recovery:
             self._loaded.add(shard)
             return
         self._checkpoints.damaged.add(event.damaged)
-        self._load_turn, self._loaded = None, set()
+        self._load_turn = None
+        self._loaded = set()
         if event.unreadable:
             if event.damaged in self._checkpoints.unreadable:
                 return
@@ -244,7 +254,8 @@ class Recovery:
 
     def _request(self, fragment: int, offers: list[tuple[Holder, FragmentVersion]]) -> None:
         idle = [holder for holder, _ in offers if not holder.uploads and fragment in self._stolen]
-        holder, now_ns = quickest(idle or [holder for holder, _ in offers]), self._ctx.now_ns
+        holder = quickest(idle or [holder for holder, _ in offers])
+        now_ns = self._ctx.now_ns
         if holder is None or self._holders.get(holder.member.session) is None:
             return
         source = next(version for each, version in offers if each is holder)
@@ -259,7 +270,8 @@ class Recovery:
         self, fragment: int, transfer: _Transfer, offers: list[tuple[Holder, FragmentVersion]], best: FragmentVersion
     ) -> bool:
         """Return whether an upload should continue. If it is slow, a learner that has nothing to do takes it over."""
-        holder, stolen = transfer.holder, self._stolen.get(fragment, 0)
+        holder = transfer.holder
+        stolen = self._stolen.get(fragment, 0)
         others = [(each, version) for each, version in offers if each is not holder]
         if len(others) == len(offers) or transfer.source.merges < best.merges:
             return False
@@ -284,7 +296,8 @@ class Recovery:
 
     def moved(self, session: SessionId) -> None:
         """Record that bytes arrived from this session, and send the progress to learners that are still joining."""
-        holder, now_ns = self._holders.get(session), self._ctx.now_ns
+        holder = self._holders.get(session)
+        now_ns = self._ctx.now_ns
         if holder is None or not holder.uploads:
             return
         holder.moved_ns = now_ns
@@ -300,10 +313,12 @@ class Recovery:
 
     def arrived(self, event: ValuesArrived, shard: int = 0) -> None:
         """Record that a shard has its part of a fragment. Once all have, compare it with the tape."""
-        fragment, transfer = event.fragment, self._transfers.get(event.fragment)
+        fragment = event.fragment
+        transfer = self._transfers.get(event.fragment)
         if transfer is None or transfer.turn != event.turn:
             return
-        transfer.parts[shard], holder = event.update_hash, transfer.holder
+        transfer.parts[shard] = event.update_hash
+        holder = transfer.holder
         found = self._shards.whole_hash(fragment, transfer.parts) if event.sound else ""
         if found is None:
             return
@@ -362,7 +377,8 @@ class Recovery:
 
     def _result(self) -> str:
         lines = [line for _, line in sorted(self._lines.items())]
-        fetched, merges = sum(bool(line.learner) for line in lines), sum(line.undone_merges for line in lines)
+        fetched = sum(bool(line.learner) for line in lines)
+        merges = sum(line.undone_merges for line in lines)
         if not (fetched or merges) and self._base is not None:  # this may follow a rollback, which did lose work
             return f"the model is back from the checkpoint of slot {self._base.slot}"
         tokens = self._weighted([line.undone_tokens for line in lines])

@@ -21,20 +21,23 @@ class Standby:
     """Follows the signs of life of a run's syncer. quiet_s: the silence after which it counts as gone."""
 
     def __init__(self, quiet_s: float) -> None:
-        self._quiet_s, self._since_s = quiet_s, 0.0
+        self._quiet_s = quiet_s
+        self._since_s = 0.0
         self.sign = Sign()
         self.is_gone = self._has_waited = False
 
     def see(self, sign: Sign, asked_s: float, answered_s: float, *, has_exited: bool = False) -> None:
         """Record an answer of the store. The time that it took never counts as silence."""
         if sign != self.sign:
-            self.sign, self._since_s = sign, answered_s
+            self.sign = sign
+            self._since_s = answered_s
         self._has_waited |= not sign.released
         self.is_gone = sign.released or has_exited or asked_s >= self._since_s + self._quiet_s
 
     def store_failed(self) -> None:
         """Give the syncer its full time once the store is back, because it may be cut off too."""
-        self.sign, self.is_gone = self.sign._replace(heartbeat=-1.0), False
+        self.sign = self.sign._replace(heartbeat=-1.0)
+        self.is_gone = False
 
     @property
     def takes_over(self) -> bool:

@@ -24,7 +24,8 @@ class Adaptation:
     """Translates the recipe if the user has stated its batch. Otherwise acts only if learners divide the epochs."""
 
     def __init__(self, ctx: Context, roster: Roster) -> None:
-        self._ctx, self._roster = ctx, roster
+        self._ctx = ctx
+        self._roster = roster
         self._explained_learners = 0 if ctx.config.batch_divisor > 1 else 1
         self._warned = False
 
@@ -46,7 +47,9 @@ class Adaptation:
         Without its fastest learner, a fleet looks more even, and so larger. Losing a learner must not raise the rate,
         so the full fleet's factor is the limit while any learner is missing.
         """
-        config, speeds, (size, limit) = self._ctx.config, self._speeds(), line.full_fleet
+        config = self._ctx.config
+        speeds = self._speeds()
+        (size, limit) = line.full_fleet
         if config.lr_factor_max == 1:
             return line
         interval = config.interval * line.stretch
@@ -60,7 +63,8 @@ class Adaptation:
 
         After the first rounds, only the operator can change it. A new lead does not.
         """
-        config, batch_tokens = self._ctx.tuned, self._ctx.batch_tokens
+        config = self._ctx.tuned
+        batch_tokens = self._ctx.batch_tokens
         is_fixed = line.batch_ratio and slot > ELECTION_ROUNDS * config.fragments and not config.batch_tokens
         if is_fixed or not (config.recipe_batch_tokens and batch_tokens):
             return line
@@ -73,7 +77,9 @@ class Adaptation:
 
     def explain(self, run_steps: float) -> None:
         """Log the recipe's changes when the fleet reaches a new peak size. Warn once if the run is too short."""
-        config, traffic, sharing = self._ctx.tuned, self._ctx.traffic, self._speeds()
+        config = self._ctx.tuned
+        traffic = self._ctx.traffic
+        sharing = self._speeds()
         if len(sharing) < max(1, len(self._roster.ready())):
             return
         interval = config.interval * traffic.stretch
@@ -90,7 +96,8 @@ class Adaptation:
         longer = length_factor(self._shortfall(sharing), run_steps / interval, traffic.lr_factor)
         if longer >= LONGER_MIN and not self._warned:
             # More epochs also bring more rounds, whose square root counts too.
-            self._warned, epochs = True, ceil(10 * longer ** (2 / 3) * config.epochs) / 10
+            self._warned = True
+            epochs = ceil(10 * longer ** (2 / 3) * config.epochs) / 10
             cause = f", and {traffic.stretch_reason}" if traffic.stretch_reason else ""
             self._announce(
                 f"expect a worse model than from one machine: this run is short for {len(sharing)} learners{cause}; "

@@ -47,7 +47,8 @@ class BandWidth:
         self._enough_rows = min(enough_rows, self._widths[-1])
         self._narrower = Hysteresis(config.fragments)
         self._timings: deque[_Timing] = deque(maxlen=max(YOUNG, config.fragments))
-        self._merged_ns, self._threads = 0, 1
+        self._merged_ns = 0
+        self._threads = 1
         self._reported_rows = self._enough_rows
 
     def committed(self, slot: Slot) -> None:
@@ -55,8 +56,10 @@ class BandWidth:
         assert slot.merge is not None
         merged_ns = slot.merge_started_ns + slot.merge_ns
         merge_ns = max(0, merged_ns - max(slot.merge_started_ns, self._merged_ns))
-        self._merged_ns, self._threads = max(merged_ns, self._merged_ns), max(self._threads, slot.merge.threads)
-        bands_ns, span = min(slot.merge.bands_ns, merge_ns), self._work[slot.band_rows].span(self._threads)
+        self._merged_ns = max(merged_ns, self._merged_ns)
+        self._threads = max(self._threads, slot.merge.threads)
+        bands_ns = min(slot.merge.bands_ns, merge_ns)
+        span = self._work[slot.band_rows].span(self._threads)
         self._timings.append(_Timing(bands_ns / span if span else 0, merge_ns - bands_ns, self._ctx.now_ns - merged_ns))
 
     def shortest_round_ns(self, band_rows: int = 0, threads: int = 0) -> float:
@@ -72,10 +75,12 @@ class BandWidth:
 
     def next_rows(self, slot: int, round_ns: float) -> int:
         """Return the width from `slot` on. The synchronous modes keep theirs, so that timing changes no result."""
-        rows, has_bands = self._ctx.traffic.band_rows, MERGE_RULES[self._config.merge].orthogonalizes
+        rows = self._ctx.traffic.band_rows
+        has_bands = MERGE_RULES[self._config.merge].orthogonalizes
         if self._config.locked or not has_bands or len(self._widths) == 1 or not self._timings:
             return rows
-        needed, ample = self._fitting(round_ns), self._fitting(round_ns / SPARE)
+        needed = self._fitting(round_ns)
+        ample = self._fitting(round_ns / SPARE)
         rows = -self._narrower.next(-rows, -needed, -ample)  # negated, because fewer rows mean less load
         is_settled = ample <= rows <= needed and slot > CALM_ROUNDS * self._config.fragments
         if is_settled and rows < self._reported_rows:
@@ -88,7 +93,8 @@ class BandWidth:
     def _report(self, rows: int, round_ns: float) -> None:
         self._reported_rows = rows
         wanted = next(each for each in self._widths if each >= self._enough_rows)
-        more, fits_ns = range(self._threads + 1, CORES_MAX), round_ns / SPARE
+        more = range(self._threads + 1, CORES_MAX)
+        fits_ns = round_ns / SPARE
         cores = more.start + bisect_left(more, True, key=lambda n: self.shortest_round_ns(wanted, n) <= fits_ns)
         remedy = f"it would need about {cores:,} cores instead of {self._threads}"
         if cores >= CORES_MAX:

@@ -93,7 +93,8 @@ class SlotEngine:
         self.last = limit if standing.last < 0 else standing.last
         self.reached = self.closed = self._trained_slot = min(standing.reached, self.last)
         self.progress.done = self._closed_progress = standing.progress
-        self.progress.steps, self.progress.epochs = standing.steps, standing.epochs
+        self.progress.steps = standing.steps
+        self.progress.epochs = standing.epochs
         self.progress.begun |= standing.phase != "waiting"
         self.merging.backlog.restore(self.reached, standing.adoption)
         self._review_after = self.reached + YOUNG  # reports that were queued distort the first step times
@@ -106,7 +107,8 @@ class SlotEngine:
     def tune(self, changes: Mapping[str, int | float]) -> None:
         """Change the settings for slots that have no quorum yet. Raises ConfigError for invalid changes."""
         old = self._ctx.tuned.length
-        self._ctx.tuned, self._without_quorum = tuned(self._ctx.tuned, changes), None
+        self._ctx.tuned = tuned(self._ctx.tuned, changes)
+        self._without_quorum = None
         if (length := self._ctx.tuned.length) != old:
             self.progress.done = old.rescaled(self.progress.done, length)
             self._closed_progress = old.rescaled(self._closed_progress, length)
@@ -206,7 +208,8 @@ class SlotEngine:
 
     def _close_next_for(self, contributions: Iterable[Contribution]) -> bool:
         """Close the next slot without a quorum if any of these is complete and targets that slot or a later one."""
-        number, previous = self.reached + 1, self.live.get(self.reached)
+        number = self.reached + 1
+        previous = self.live.get(self.reached)
         highest = self._trained_slot + WITHOUT_QUORUM_ROUNDS * self._config.fragments
         newest = max((c.announce.slot for c in contributions if c.complete and c.announce.slot <= highest), default=0)
         if number > min(newest, self.last) or self._backed_up(self._config.fragment_of(number)):
@@ -229,10 +232,12 @@ class SlotEngine:
         now_ns = self._ctx.now_ns
         first_ns = self._first_clock_ns if self._first_clock_ns is not None else now_ns
         self._xi_quorum.add_steady(now_ns - first_ns, self._step_ns())
-        fragment, rates = self._config.fragment_of(number), self._rates()
+        fragment = self._config.fragment_of(number)
+        rates = self._rates()
         slot = Slot(number, fragment, first_ns=first_ns, quorum_ns=now_ns, needed=needed, rates=rates)
         slot.move("quorum")
-        slot.grace_ns, slot.bits = self._grace_ns(), self._ctx.traffic.bits
+        slot.grace_ns = self._grace_ns()
+        slot.bits = self._ctx.traffic.bits
         slot.stretch = self.progress.stretch if needed else 1  # slots opened by a pause contain no steps
         self.live[number] = slot
         self.reached = number
@@ -310,7 +315,8 @@ class SlotEngine:
         for number in range(self.last + 1, self.last + self._config.fragments + 1):
             if self._fragments[self._config.fragment_of(number)].settled_slot >= number:
                 continue
-            fragment, now_ns = self._config.fragment_of(number), self._ctx.now_ns
+            fragment = self._config.fragment_of(number)
+            now_ns = self._ctx.now_ns
             slot = Slot(number, fragment, quorum_ns=now_ns, exact=True, rates=self._rates())
             slot.move("final round")
             self.live[number] = slot
@@ -444,7 +450,8 @@ class SlotEngine:
 
     def _send_pace(self, member: Member, slot: int, slack_ns: int) -> None:
         age_ns = self._ctx.now_ns - member.echo_at_ns
-        progress, stretch = self.progress_for(member), self._ctx.traffic.stretch
+        progress = self.progress_for(member)
+        stretch = self._ctx.traffic.stretch
         pace = Pace(slot, self.interval_ns, slack_ns, member.echo_ns, age_ns, progress, stretch)
         self._ctx.send(member.stream, pace)
 

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 SPARE = 1.3
 """Factor by which links or cores must be faster than necessary before their load rises."""
-CALM_ROUNDS, CALM_ROUNDS_MAX = 2, 64
+CALM_ROUNDS = 2
+CALM_ROUNDS_MAX = 64
 
 
 class Hysteresis:
@@ -26,7 +27,11 @@ class Hysteresis:
             if since is not None:
                 soon = since < CALM_ROUNDS_MAX * self._round_slots
                 self._calm_rounds = min(2 * self._calm_rounds, CALM_ROUNDS_MAX) if soon else CALM_ROUNDS
-            value, self._above, self._slots_since_fall = min(self._above), [], None
+            value = min(self._above)
+            self._above = []
+            self._slots_since_fall = None
         elif len(self._below) >= self._calm_rounds * self._round_slots:
-            value, self._below, self._slots_since_fall = max(self._below), [], 0
+            value = max(self._below)
+            self._below = []
+            self._slots_since_fall = 0
         return value

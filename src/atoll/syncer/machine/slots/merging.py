@@ -75,14 +75,17 @@ class Merging:
     def _merge(self, slot: Slot) -> None:
         """Request the merge. Its result does not count until its line is stored."""
         slot.merge_started_ns = self._ctx.now_ns
-        fragment, base = slot.fragment, self._fragments.version(slot.fragment)
+        fragment = slot.fragment
+        base = self._fragments.version(slot.fragment)
         for contribution in slot.inputs:
             contribution.merging = True
         assert slot.rates is not None
         weights, scale = self._weigh(slot)
-        rule, rounds = MERGE_RULES[self._config.merge], slot.number / self._config.fragments
+        rule = MERGE_RULES[self._config.merge]
+        rounds = slot.number / self._config.fragments
         rates = outer_rates(rule, slot.rates, effective_learners(weights), rounds, slot.progress)._replace(scale=scale)
-        slot.backlog_weight, slot.adopted = 0.0, None
+        slot.backlog_weight = 0.0
+        slot.adopted = None
         if any(map(self.backlog.includes, slot.inputs)):
             weights, slot.backlog_weight = self.backlog.weigh(slot.number, slot.inputs, weights)
             slot.adopted = self.backlog.adopted
@@ -100,7 +103,8 @@ class Merging:
 
     def _weigh(self, slot: Slot) -> Weighted:
         """Weight the inputs, accounting for ready learners that contributed to this fragment before but not now."""
-        slot.works, slot.batch_tokens = [self._work(c, slot) for c in slot.inputs], self._ctx.batch_tokens
+        slot.works = [self._work(c, slot) for c in slot.inputs]
+        slot.batch_tokens = self._ctx.batch_tokens
         present = {c.session for c in slot.inputs}
         absent = [
             Absent(last, member.rounds_since_merge(slot.number, self._config) + 1)
@@ -112,7 +116,8 @@ class Merging:
         return weigh(slot.works, absent, slot.batch_tokens)
 
     def _work(self, contribution: Contribution, slot: Slot) -> Work:
-        announce, member = contribution.announce, self._member(contribution)
+        announce = contribution.announce
+        member = self._member(contribution)
         rounds = member.rounds_since_merge(slot.number, self._config)
         if slot.exact and rounds == 1 and (last := _last_work(member, slot)) and self._config.weighting == "auto":
             # Final contributions have few steps. Reuse the previous size, or other learners' old work would dominate.
@@ -136,8 +141,10 @@ class Merging:
 
     def _check_norms(self, slot: Slot) -> list[Contribution]:
         """Return the contributions that may be merged, in id order, and end the others."""
-        fresh, steps_max = self._without_excluded(self._fresh(slot, slot.participants)), self._config.norm_steps_max
-        history, typical = self._fragments[slot.fragment].history, self._fragments.typical_norm(slot.fragment)
+        fresh = self._without_excluded(self._fresh(slot, slot.participants))
+        steps_max = self._config.norm_steps_max
+        history = self._fragments[slot.fragment].history
+        typical = self._fragments.typical_norm(slot.fragment)
         check = history.check(fresh, steps_max=steps_max, stretch=slot.stretch, typical=typical)
         slot.usual_norm = check.usual
         if check.overruled:
@@ -171,7 +178,8 @@ class Merging:
     def _check_answers(self, slot: Slot) -> None:
         if len(slot.answers) < self._shards.count:
             return
-        merges, slot.answers = {shard: each for shard, each in slot.answers.items() if each is not None}, {}
+        merges = {shard: each for shard, each in slot.answers.items() if each is not None}
+        slot.answers = {}
         if len(merges) < self._shards.count:
             self._collect_again(slot)
         else:
@@ -185,9 +193,11 @@ class Merging:
                 self._outcomes.settle(contribution, Reason(ReasonCode.MERGE_NOT_FINITE))
             self._record_empty(slot)
             return
-        slot.merge, slot.merge_ns = event, self._ctx.now_ns - slot.merge_started_ns
+        slot.merge = event
+        slot.merge_ns = self._ctx.now_ns - slot.merge_started_ns
         slot.move("merged")
-        base, version = self._fragments.version(slot.fragment), self._fragments.next_version(slot.fragment)
+        base = self._fragments.version(slot.fragment)
+        version = self._fragments.next_version(slot.fragment)
         self._ctx.commit(slot_line(slot, base, version, self._ctx.now_ns))
 
     def _collect_again(self, slot: Slot) -> None:

@@ -16,7 +16,8 @@ from atoll.syncer.machine.context import Context
 from atoll.syncer.machine.learners.members import Member, Roster
 from atoll.syncer.machine.slots import rules
 
-UNELECTED_PER_STEP, UNELECTED_MAX = 1 / 300, 0.25
+UNELECTED_PER_STEP = 1 / 300
+UNELECTED_MAX = 0.25
 """Caps on progress until all initial learners have reported, because the first may count tokens in another unit."""
 UNMERGED_ROUNDS = 2
 """Rounds of a learner's unmerged work that count toward a budget. Uploads of older work may never arrive."""
@@ -60,7 +61,8 @@ class RunProgress:
     @property
     def stretch(self) -> int:
         """Factor on the open slot's length. The last one includes the remainder: learners would miss a short slot."""
-        usual, left = self._ctx.traffic.stretch, self._slots_left
+        usual = self._ctx.traffic.stretch
+        left = self._slots_left
         return left if left < 2 * usual else usual
 
     def total_steps(self) -> float:
@@ -116,7 +118,8 @@ class RunProgress:
 
     def count_passes(self, member: Member, passes: float) -> None:
         """Count a learner's passes over the data. With shared data they add up; otherwise the slowest one counts."""
-        new, member.passes = max(0.0, passes - member.passes), max(passes, member.passes)
+        new = max(0.0, passes - member.passes)
+        member.passes = max(passes, member.passes)
         epochs = self.epochs + (0.0 if self._roster.is_excluded(member) else new)
         if self._ctx.fleet.private:
             member.epochs = max(member.epochs, self.epochs) + new
@@ -128,7 +131,8 @@ class RunProgress:
 
         needed: size of the quorum; 0 in a pause. step_ns: duration of one step of the run, times the stretch.
         """
-        config, votes = self._config, self.votes(self._roster.ready())
+        config = self._config
+        votes = self.votes(self._roster.ready())
         slots = self.stretch if needed else self._count_last_steps()
         if 0 < needed <= len(votes) and not config.locked:
             slots = min((votes[-needed] - self.steps) // config.slot_steps, self._slots_left)
@@ -148,7 +152,8 @@ class RunProgress:
 
     def report_outage(self, steps: int, done_before: float) -> None:
         """Say how to make up for steps without merges. The run does not extend itself: its GPUs may be booked."""
-        length, share = self._config.length, steps / self.total_steps()
+        length = self._config.length
+        share = steps / self.total_steps()
         share = share or steps * done_before / max(1, self.steps - steps)  # a restarted syncer knows no speeds yet
         longer = sum(length) * (1 + share)
         remedy = f"`atoll set RUN {length.unit}={round(longer, 2 if length.epochs else None)}`"
@@ -159,7 +164,8 @@ class RunProgress:
         )
 
     def _spend_budget(self, step_ns: int) -> None:
-        config, roster = self._config, self._roster
+        config = self._config
+        roster = self._roster
         self._first_slot_ns = self._first_slot_ns or self._ctx.now_ns
         missing = any(m.founder and not m.reported_steps for m in roster.present())
         self._electing = missing and self._ctx.now_ns < self._first_slot_ns + config.start_wait_ns
@@ -183,7 +189,8 @@ class RunProgress:
         It extrapolates a budget by its own tokens alone, because it cannot see whether the others still train.
         """
         slowest = member.passes > 0 and member.epochs <= self.epochs
-        passes, factor = (self.epochs, member.passes, slowest), self._ctx.traffic.lr_factor
+        passes = (self.epochs, member.passes, slowest)
+        factor = self._ctx.traffic.lr_factor
         progress = Progress(done, self._per_step(member), self._config.length, *passes, factor, self.begun)
         ctx = self._ctx
         return progress._replace(batch_ratio=ctx.batch_ratio, lr_scale=ctx.tuned.lr_scale, rollbacks=ctx.rollbacks)

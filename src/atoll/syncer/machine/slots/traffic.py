@@ -33,7 +33,9 @@ class TrafficControl:
 
     def __init__(self, ctx: Context, roster: Roster, progress: RunProgress) -> None:
         config = self._config = ctx.config
-        self._ctx, self._roster, self._progress = ctx, roster, progress
+        self._ctx = ctx
+        self._roster = roster
+        self._progress = progress
         self._fit = LinkFit.of(config, ctx.layout)
         self._fine_fit = self._fit.down_to(UPDATE_BITS_HARMLESS)
         self._adaptation = Adaptation(ctx, roster)
@@ -43,7 +45,8 @@ class TrafficControl:
 
     def review(self, slot: int, step_ns: float) -> None:
         """Decide the traffic from `slot` on. step_ns: the duration of one step of the run."""
-        ready, before = self._roster.ready(), self._ctx.traffic
+        ready = self._roster.ready()
+        before = self._ctx.traffic
         round_ns = self._config.interval * max(1.0, step_ns)
         run_steps = self._progress.total_steps()
         stretch, stretch_cause = self._next_stretch(slot, ready, round_ns, run_steps)
@@ -60,7 +63,8 @@ class TrafficControl:
 
     def _next_stretch(self, slot: int, ready: list[Member], round_ns: float, run_steps: float) -> tuple[int, str]:
         """Return the stretch and its cause."""
-        config, current = self._config, self._ctx.traffic.stretch
+        config = self._config
+        current = self._ctx.traffic.stretch
         most = max(config.usual_stretch, int(min(config.stretch_max, run_steps / config.interval / RUN_ROUNDS_MIN)))
         shortest_ns, cause = self._shortest_round(ready, config.usual_stretch * round_ns)
         needed, ample = (min(max(1, ceil(spare * shortest_ns / round_ns)), most) for spare in (1, SPARE))
@@ -87,7 +91,8 @@ class TrafficControl:
         return max(needs, key=lambda need: need[0])
 
     def _next_bits(self, ready: list[Member], round_ns: float) -> tuple[int, str]:
-        main, weakest = self._decisive(ready, _download_s), max(ready, key=lambda m: _download_s(m.link))
+        main = self._decisive(ready, _download_s)
+        weakest = max(ready, key=lambda m: _download_s(m.link))
 
         def fitting(round_ns: float) -> int:
             for_weakest = max(self._fit.update_bits(weakest.link, round_ns), UPDATE_BITS_HARMLESS)

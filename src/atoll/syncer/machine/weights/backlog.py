@@ -34,7 +34,8 @@ class Backlog:
     """The work that had piled up at the end of the newest outage."""
 
     def __init__(self, ctx: Context, roster: Roster) -> None:
-        self._ctx, self._roster = ctx, roster
+        self._ctx = ctx
+        self._roster = roster
         self._slot = 0
         self._steps: dict[SessionId, int] = {}
         """Steps of each session at that time."""
@@ -47,7 +48,8 @@ class Backlog:
     def restore(self, slot: int, adoption: Adoption | None) -> None:
         """Continue after a restart, which may be an outage too. slot: the newest one."""
         if adoption is not None:
-            self._adopts, (self._slot, self.adopted) = True, adoption
+            self._adopts = True
+            (self._slot, self.adopted) = adoption
         self.begin(slot)
 
     def begin(self, slot: int, steps: int = 0) -> None:
@@ -61,7 +63,8 @@ class Backlog:
         self.adopted = self.adopted if self._adopts and not is_apart else None
         if is_apart:
             self._shares = {}
-        self._slot, self._steps = slot, {m.session: m.account.received.steps for m in self._roster.with_open()}
+        self._slot = slot
+        self._steps = {m.session: m.account.received.steps for m in self._roster.with_open()}
         ready = {m.session for m in self._roster.ready()}
         for fragment, (divided_at, shares) in list(self._shares.items()):
             if slot >= divided_at + OPEN_ROUNDS * config.fragments or not ready <= shares.keys():

@@ -38,7 +38,8 @@ EVIDENCE_MIN = 0.6
 """Expected similarity, summed over rounds, needed to declare a fault. Weak similarity is noisy, so it takes longer."""
 DOUBLINGS_MAX = 4
 """Limit on how often the rounds needed to clear a fault can double: from 3 up to 48."""
-DISAGREES_BELOW, AGREES_ABOVE = 0.25, 0.6
+DISAGREES_BELOW = 0.25
+AGREES_ABOVE = 0.6
 """Thresholds for disagreeing and for agreeing again, as fractions of the expected similarity."""
 NOISE_FACTOR = 4
 """Similarity counts as evidence only if the other sites agree by this many standard deviations above chance."""
@@ -69,7 +70,9 @@ class Verdict:
         rounds = ROUNDS << (min(self.recoveries, DOUBLINGS_MAX) if self.faulty else 0)
         if self.against >= rounds and self.weight >= EVIDENCE_MIN:
             self.recoveries += self.faulty
-            self.faulty, self.against, self.weight = not self.faulty, 0, 0.0
+            self.faulty = not self.faulty
+            self.against = 0
+            self.weight = 0.0
 
 
 @dataclass(slots=True)
@@ -108,7 +111,8 @@ class Screening:
 
     def compare(self, contributions: Sequence[Contribution]) -> None:
         """Compare a slot's contributions with each other. This may exclude or readmit their learners."""
-        members, directions = [], []
+        members = []
+        directions = []
         for contribution, ratio in zip(contributions, _norm_ratios(contributions), strict=True):
             member = self._roster.by_session(contribution.session)
             unit = direction(part.sketch for _, part in sorted(contribution.parts.items()))
@@ -148,14 +152,17 @@ class Screening:
 
     def _judge(self, member: Member, evidence: Evidence) -> None:
         """Weigh the evidence of a round. Only slots of three or more sites count, if there were any."""
-        found, evidence.comparisons = evidence.comparisons, []
+        found = evidence.comparisons
+        evidence.comparisons = []
         counted = [each for each in found if each[0].expected is not None] or found
-        own, ratio = fmean(each.own for each, _ in counted), median(ratio for _, ratio in counted)
+        own = fmean(each.own for each, _ in counted)
+        ratio = median(ratio for _, ratio in counted)
         expected = None if counted[0][0].expected is None else fmean(each.expected or 0.0 for each, _ in counted)
         clear = NOISE_FACTOR * self._noise * sqrt(len(found) / len(counted))
         disagrees = expected is not None and expected > clear and own < DISAGREES_BELOW * expected
         if self._ctx.fleet.private:  # another language or topic looks just like a fault
-            evidence.direction, evidence.length = Verdict(), Verdict()
+            evidence.direction = Verdict()
+            evidence.length = Verdict()
         elif evidence.direction.faulty:
             agrees = own > (clear if expected is None else max(clear / 2, AGREES_ABOVE * expected))
             evidence.direction.add(agrees and ratio <= NORM_RATIO_MAX)
@@ -171,7 +178,8 @@ class Screening:
 
     def _decide(self, member: Member, *, faulty: bool, disagrees: bool) -> None:
         """Exclude or readmit a learner. faulty: the verdict. disagrees: this round's evidence."""
-        name, excluded = member.session.name, self._ctx.fleet.excluded
+        name = member.session.name
+        excluded = self._ctx.fleet.excluded
         faulty = faulty and self._reads_a_fair_sample(member)
         if name in excluded and not faulty:
             self._fleet.exclude([each for each in excluded if each != name])
@@ -193,7 +201,8 @@ class Screening:
 
     def _announce(self, member: Member, evidence: Evidence, line: SimilarityLine) -> None:
         """Notify the operator and the learner if its fault or its exclusion has changed."""
-        name, excluded = member.session.name, self._roster.is_excluded(member)
+        name = member.session.name
+        excluded = self._roster.is_excluded(member)
         if evidence.announced == (line.fault, excluded):
             return
         evidence.announced = line.fault, excluded
