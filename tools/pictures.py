@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
+from typing import Any
 
 from atoll.common.state_machine import Table
 from atoll.learner.machine.learner import LEARNER
@@ -14,10 +15,10 @@ from atoll.syncer.machine.slots.slot import SLOT
 PAGE = Path(__file__).parent.parent / "docs/internals/protocol.md"
 BEGIN = "<!-- pictures -->"
 END = "<!-- /pictures -->"
-TABLES = (PHASE, MEMBER, SLOT, CONTRIBUTION, LEARNER)
+TABLES: tuple[Table[Any, Any], ...] = (PHASE, MEMBER, SLOT, CONTRIBUTION, LEARNER)
 
 
-def picture(table: Table) -> str:
+def picture(table: Table[Any, Any]) -> str:
     """A mermaid state diagram; parallel causes share an arrow."""
     causes: dict[tuple[str, str], list[str]] = {}
     for (state, cause), target in table.rows.items():

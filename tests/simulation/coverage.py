@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from atoll.common.state_machine import Table
 from atoll.learner.machine.learner import LEARNER
@@ -24,7 +24,7 @@ from tests.simulation.rogue_peers import LIES, STRANGERS
 if TYPE_CHECKING:
     from tests.simulation.faults import FaultWorld
 
-TABLES = (PHASE, MEMBER, SLOT, CONTRIBUTION, LEARNER)
+TABLES: tuple[Table[Any, Any], ...] = (PHASE, MEMBER, SLOT, CONTRIBUTION, LEARNER)
 LEAST_PER_1000 = 20
 REFUSALS = ("name", "settings", "finished", *STRANGERS)
 """Kinds of `Refuse`; `token` is said by the wire, which no world has."""
@@ -71,7 +71,7 @@ class Coverage:
         original = Table.move
         counts = self.counts
 
-        def move(self: Table, state: str, cause: str) -> str:
+        def move(self: Table[Any, Any], state: Any, cause: Any) -> Any:
             counts[ROW, _row(self, state, cause)] += 1
             return original(self, state, cause)
 
@@ -96,7 +96,7 @@ class Coverage:
                 self.counts[EXPELLED, lie] += 1
 
 
-def _row(table: Table, state: str, cause: str) -> str:
+def _row(table: Table[Any, Any], state: str, cause: str) -> str:
     return f"{table.name}: {state} --{cause}--> {table.rows.get((state, cause), '?')}"
 
 

@@ -8,30 +8,39 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass
+from typing import Generic, TypeVar
+
+StateT = TypeVar("StateT", bound=str)
+CauseT = TypeVar("CauseT", bound=str)
 
 
 @dataclass(frozen=True, slots=True)
-class Table:
-    """Transitions of one machine. `final` states have no way out."""
+class Table(Generic[StateT, CauseT]):
+    """Transitions of one machine. `final` states have no way out.
+
+    States and causes are `StrEnum`s, whose values label the diagrams.
+    """
 
     name: str
-    initial: str
-    final: frozenset[str]
-    rows: Mapping[tuple[str, str], str]
+    initial: StateT
+    final: frozenset[StateT]
+    rows: Mapping[tuple[StateT, CauseT], StateT]
 
-    def move(self, state: str, cause: str) -> str:
+    def move(self, state: StateT, cause: CauseT) -> StateT:
         """Return the next state. Raises AssertionError if the table has no such transition."""
-        assert (state, cause) in self.rows, f"{self.name}: no transition from {state!r} by {cause!r}"
+        assert (state, cause) in self.rows, f"{self.name}: no transition from '{state}' by '{cause}'"
         return self.rows[state, cause]
 
-    def states(self) -> frozenset[str]:
+    def states(self) -> frozenset[StateT]:
         """Return all states in the table."""
         sources = {state for state, _ in self.rows}
         return frozenset(sources | set(self.rows.values()) | {self.initial})
 
 
 YOUNG = 8
+"""Number of values below which an average is not trusted."""
 STEADY_FACTOR = 4
+"""Largest multiple of the average that `add_steady` lets in."""
 
 
 class Average:
