@@ -118,7 +118,7 @@ COMMANDS_SHOWN = [
 @pytest.mark.parametrize(("page", "line"), COMMANDS_SHOWN)
 def test_commands_that_a_page_shows__have_these_options(page: str, line: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(click.Command, "invoke", lambda command, ctx: 0)  # parses, but starts nothing
-    monkeypatch.setattr("atoll.cli.arguments.location_of", Path)  # it would contact the bucket
+    monkeypatch.setattr("atoll.cli.values.location_of", Path)  # it would contact the bucket
     assert main(shlex.split(line)[1:]) == 0
 
 

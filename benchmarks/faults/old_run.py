@@ -101,7 +101,9 @@ def measure(run: Run) -> dict[str, float]:
 def main(merges: int) -> None:
     with ExitStack() as stack:
         run = Run(stack, "127.0.0.1")
-        syncer = run.syncer(0, "--address", ",".join(run.addresses[:2]), "--steps", "10000000", "--min-ready", "4")
+        syncer = run.syncer(
+            0, "--address", ",".join(run.addresses[:2]), "--steps", "10000000", "--expected-learners", "4"
+        )
         run.wait((run.path / "listening.json").exists)
         site = "--run", run.folder / "site", "--learners", LEARNERS, SCRIPT, "--step-s", 0.1
         run.start(*ATOLL, "run", *site, ATOLL_JOIN=(run.path / "ticket").read_bytes().decode())

@@ -105,7 +105,9 @@ def on_links(stack: ExitStack, sites: list[str]) -> dict[str, Any]:
     """Run in the hub's namespace. sites: those of the learners."""
     run = Run(stack, HUB)
     took_s = []
-    syncer = run.syncer(0, "--address", ",".join(run.addresses), "--steps", "1000000", "--min-ready", str(len(sites)))
+    syncer = run.syncer(
+        0, "--address", ",".join(run.addresses), "--steps", "1000000", "--expected-learners", str(len(sites))
+    )
     run.wait((run.path / "listening.json").exists)
     ticket = (run.path / "ticket").read_bytes().decode()
     for site in sites:

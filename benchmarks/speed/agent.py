@@ -114,8 +114,17 @@ def window(trainer: Trainer, run: Path, syncer: psutil.Process, duration_s: floa
 
 
 def measure(bits: int, values: int, duration_s: float) -> dict[str, Any]:
-    words = ["--steps", str(10**9), "--merge", "average"]
-    words += ["--min-ready", "1", "--fragments", str(FRAGMENTS), "--interval", str(FRAGMENTS), "--bits", str(bits)]
+    words = ["--steps", str(10**9), "--set", "merge=average"]
+    words += [
+        "--expected-learners",
+        "1",
+        "--set",
+        f"fragments={FRAGMENTS}",
+        "--set",
+        f"interval={FRAGMENTS}",
+        "--set",
+        f"bits={bits}",
+    ]
     with tempfile.TemporaryDirectory() as folder:
         run = Path(folder) / "run"
         syncer = Watched(run, words)

@@ -76,7 +76,16 @@ def measure(millions: int, folder: Path, *, like: bool) -> dict[str, Any]:
     run = folder / "run"
     to = folder / "to"
     figures: dict[str, Any] = {"values": layout.size}
-    words = ["--steps", str(10**6), "--fragments", str(FRAGMENTS), "--interval", str(FRAGMENTS), "--bits", "16"]
+    words = [
+        "--steps",
+        str(10**6),
+        "--set",
+        f"fragments={FRAGMENTS}",
+        "--set",
+        f"interval={FRAGMENTS}",
+        "--set",
+        "bits=16",
+    ]
     syncer = Watched(run, words)
     try:
         play(syncer.ticket, ["p0"], layout, 1)

@@ -1,7 +1,7 @@
 """A large model through the syncer: seconds per slot, memory and disk writes, and whether checkpoints delay merges.
 
     python -m benchmarks.speed.large
-    python -m benchmarks.speed.large --values 100000000 --slots 2400 --merge rda
+    python -m benchmarks.speed.large --values 100000000 --slots 2400 --set merge=rda
 
 Four learners are played by one process, from one buffer, as fast as the syncer merges; nothing is trained. A billion
 parameters need 16 GB of memory, and 400 s for each checkpoint. Unknown options go to `atoll syncer`.
@@ -35,8 +35,18 @@ def layout_of(values: int) -> Any:
 
 
 def measure(layout: Any, slots: int, folder: Path, options: list[str]) -> dict[str, float]:
-    words = ["--min-ready", str(LEARNERS), "--quorum", str(LEARNERS), "--steps", str(10**6)]
-    words += ["--fragments", str(FRAGMENTS), "--interval", str(FRAGMENTS), "--bits", "16", "--memory", "2G", *options]
+    words = ["--expected-learners", str(LEARNERS), "--set", f"quorum={LEARNERS}", "--steps", str(10**6)]
+    words += [
+        "--set",
+        f"fragments={FRAGMENTS}",
+        "--set",
+        f"interval={FRAGMENTS}",
+        "--set",
+        "bits=16",
+        "--memory",
+        "2G",
+        *options,
+    ]
     with tempfile.TemporaryDirectory(dir=folder) as name:
         syncer = Watched(Path(name) / "run", words)
         players = play(syncer.ticket, [f"p{i}" for i in range(LEARNERS)], layout, slots)

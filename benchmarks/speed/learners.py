@@ -35,8 +35,8 @@ def layout_of() -> Any:
 
 def measure(learners: int, slots: int) -> dict[str, float]:
     """One run."""
-    words = ["--min-ready", str(learners), "--quorum", str(learners), "--steps", str(10**6)]
-    words += ["--fragments", str(FRAGMENTS), "--interval", str(FRAGMENTS)]
+    words = ["--expected-learners", str(learners), "--set", f"quorum={learners}", "--steps", str(10**6)]
+    words += ["--set", f"fragments={FRAGMENTS}", "--set", f"interval={FRAGMENTS}"]
     with tempfile.TemporaryDirectory() as folder:
         syncer = Watched(Path(folder) / "run", words)
         before_s = syncer.cpu_s

@@ -142,8 +142,8 @@ def start_syncer(
 ) -> tuple[subprocess.Popen[bytes], str]:
     """A syncer process, and the directory by which learners join it."""
     command = [sys.executable, "-m", "atoll", "syncer", "--run", str(run), "--listen", "127.0.0.1:0"]
-    command += ["--steps", str(steps), "--min-ready", str(learners), "--fragments", str(fragments)]
-    command += ["--interval", str(INTERVAL)]
+    command += ["--steps", str(steps), "--expected-learners", str(learners), "--set", f"fragments={fragments}"]
+    command += ["--set", f"interval={INTERVAL}"]
     process = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, cwd=ROOT)
     assert process.stdout is not None
     for line in process.stdout:
@@ -226,7 +226,7 @@ def undisturbed(model: str, steps: int) -> dict[str, Any]:
     with tempfile.TemporaryDirectory() as directory:
         run = Path(directory) / "run"
         command = [sys.executable, "-m", "atoll", "run", "--learners", str(LEARNERS), "--quiet", "--run", str(run)]
-        command += ["--steps", str(steps), "--fragments", str(FRAGMENTS), "--merge", "average"]
+        command += ["--steps", str(steps), "--set", f"fragments={FRAGMENTS}", "--set", "merge=average"]
         command += [str(EXAMPLE), "--model", model]
         subprocess.run(command, check=True, cwd=ROOT)
         summary = json.loads((run / "summary.json").read_text())

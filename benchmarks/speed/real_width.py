@@ -111,7 +111,16 @@ def train(folder: Path) -> Usage:
         titan = EXAMPLE / "on_cpu.py", "--module", "wide", "--config", "wide"
         start(name, "run", "--", *torchrun, *titan, ATOLL_JOIN=str(folder / "run"), ATOLL_NAME=name)
 
-    fleet = "--min-ready", SITES, "--interval", INTERVAL, "--fragments", INTERVAL, "--recipe-batch-tokens", 32 * SITES
+    fleet = (
+        "--expected-learners",
+        SITES,
+        "--set",
+        f"interval={INTERVAL}",
+        "--set",
+        f"fragments={INTERVAL}",
+        "--recipe-batch-tokens",
+        32 * SITES,
+    )
     start("", "syncer", "--run", "run", "--listen", "127.0.0.1:0", *fleet)
     try:
         site("a")

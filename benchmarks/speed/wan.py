@@ -40,7 +40,7 @@ print(*asyncio.run(speed_test.measure_speed(Endpoint(access_to(os.environ["ATOLL
 def participation(links: list[str], values: float, step_s: float, options: list[str]) -> dict[str, Any]:
     """Train with one learner behind each link."""
     with tempfile.TemporaryDirectory() as folder, network([LINKS[name] for name in links]) as (hub, sites):
-        run = WanRun(hub, Path(folder), "--listen", f"{HUB}:7700", "--min-ready", len(sites), *options)
+        run = WanRun(hub, Path(folder), "--listen", f"{HUB}:7700", "--expected-learners", len(sites), *options)
         names = [f"{link}-{number}" for number, link in enumerate(links, 1)]
         for name, site in zip(names, sites, strict=True):
             run.start(site, name, STAND_IN, values, step_s)

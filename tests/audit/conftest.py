@@ -29,7 +29,9 @@ def run(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 def train(directory: Path) -> None:
-    options = "--learners 2 --steps 64 --interval 8 --fragments 2 --apply overwrite --keep-contributions --quiet"
+    options = (
+        "--learners 2 --steps 64 --set interval=8 --set fragments=2 --set apply=overwrite --keep-contributions --quiet"
+    )
     script = [str(SCRIPT), "--slow", "l2", "--step-s", "0.03"]
     command = [sys.executable, "-m", "atoll", "run", "--run", str(directory), *options.split(), *script]
     done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=240)

@@ -54,7 +54,9 @@ def test_pages__show_the_stored_results() -> None:
     page, summary = ((ROOT / name).read_text() for name in ("benchmarks/trials.md", "docs/reference/quality.md"))
     rows = [line for line in summary.splitlines() if line.startswith("| ") and line.count("|") > 4]
     assert [
-        row for row in rows if row not in page and "GAN" not in row and "--merge" not in row and "Class" not in row
+        row
+        for row in rows
+        if row not in page and "GAN" not in row and "merge=average" not in row and "Class" not in row
     ] == []
     assert [line for table in tables.values() for line in table if line not in page] == []
     assert "| 4, and 16 by day | 0.607 ± 0.002 |" in "\n".join(fleets.scavenging(results, 3))

@@ -33,35 +33,35 @@ def refused(capsys, *argv: str, code: int = 2) -> str:
 
 
 SYNCER = [
-    (["--quorum", "5"], "quorum=5 must be between 1 and min_ready=1"),
-    (["--quorum", "0"], "quorum=0 must be between 1 and min_ready=1"),
-    (["--quorum", "1", "--mode", "streaming"], "quorum=1 does nothing in mode=streaming"),
-    (["--interval", "25", "--fragments", "8"], "interval=25 must be a multiple of fragments=8; try 24"),
-    (["--interval", "0"], "interval=0 must be a multiple"),
-    (["--fragments", "0"], "fragments=0 must be between 1 and"),
-    (["--mode", "diloco", "--fragments", "4"], "mode=diloco needs fragments=1 and overlap=0"),
-    (["--mode", "sync"], "'sync' is not one of 'decoupled', 'streaming', 'diloco'"),
+    (["--set", "quorum=5"], "quorum=5 must be between 1 and --expected-learners=1"),
+    (["--set", "quorum=0"], "quorum=0 must be between 1 and --expected-learners=1"),
+    (["--set", "quorum=1", "--set", "mode=streaming"], "quorum=1 does nothing in mode=streaming"),
+    (["--set", "interval=25", "--set", "fragments=8"], "interval=25 must be a multiple of fragments=8; try 24"),
+    (["--set", "interval=0"], "interval=0 must be a multiple"),
+    (["--set", "fragments=0"], "fragments=0 must be between 1 and"),
+    (["--set", "mode=diloco", "--set", "fragments=4"], "mode=diloco needs fragments=1 and overlap=0"),
+    (["--set", "mode=sync"], "mode='sync' is unknown; choose one of decoupled, streaming, diloco"),
     (["--shards", "0"], "shards=0 must be between 1 and"),
-    (["--apply"], "'--apply' requires an argument"),
-    (["--overlap", "-1"], "overlap=-1 must be between 0 and"),
-    (["--outer-lr", "nan"], "outer_lr=nan must be above 0 and at most 100"),
-    (["--outer-momentum", "1"], "outer_momentum=1.0 must be at least 0 and below 1"),
+    (["--set"], "'--set' requires an argument"),
+    (["--set", "overlap=-1"], "overlap=-1 must be between 0 and"),
+    (["--set", "outer-lr=nan"], "outer-lr=nan must be above 0 and at most 100"),
+    (["--set", "outer-momentum=1"], "outer-momentum=1.0 must be at least 0 and below 1"),
     (["--steps", "0"], "steps=0 must be between 1 and"),
-    (["--steps", "9", "--tokens", "2B"], "steps=9 and tokens=2000000000 both set the run's length; give only one"),
+    (["--steps", "9", "--tokens", "2B"], "--steps=9 and --tokens=2000000000 both set the run's length; give only one"),
     (["--tokens", "0"], "must be above 0"),
     (["--tokens", "0.2"], "tokens=0.2 must be between 1 and"),
     (["--tokens", "1e30"], "tokens=1e+30 must be between 1 and"),
     (["--tokens", "2GB"], "unit 'GB' is not a count unit"),
-    (["--batch-tokens", "-1"], "batch_tokens=-1 must be between 0 and"),
+    (["--set", "batch-tokens=-1"], "batch-tokens=-1 must be between 0 and"),
     (["--recipe-batch-tokens", "0"], "must be above 0"),
     (["--recipe-batch-tokens", "4MB"], "unit 'MB' is not a count unit"),
     (["--recipe-batch-tokens", "1e30"], "must be between 0 and"),
     (["--recipe-batch-tokens", "4M", "--keep-recipe"], "changes the recipe, but --keep-recipe keeps it"),
-    (["--outer-lr", "-1"], "outer_lr=-1.0 must be above 0"),
+    (["--set", "outer-lr=-1"], "outer-lr=-1.0 must be above 0"),
     (["--listen", "nowhere"], "listen='nowhere' must be HOST:PORT"),
     (["--init", "missing.safetensors"], "init file missing.safetensors cannot be read"),
     (["--init", "broken.safetensors"], "init file broken.safetensors cannot be read"),
-    (["--steps", "many"], "'--steps': 'many' is not a valid integer. See `atoll syncer --help`"),
+    (["--steps", "many"], "'--steps': 'many' is not a whole number such as 500 or 4M. See `atoll syncer --help`"),
     (["--memory", "8"], "a unit is missing"),
     (["--stepz", "5"], "'--steps'?"),
 ]
@@ -94,7 +94,7 @@ def test_syncer__a_port_in_use_is_named(here, capsys):
 
 
 def test_syncer__options_that_exclude_each_other(here, capsys):
-    assert "min_ready" in refused(capsys, "syncer", "--run", "run", "--min-ready", "0")
+    assert "--expected-learners=0" in refused(capsys, "syncer", "--run", "run", "--expected-learners", "0")
     assert "Missing option '--run'" in refused(capsys, "syncer")
     assert "--run s3://" in refused(capsys, "backup", "run")
 
@@ -110,10 +110,10 @@ def test_run__that_joins_another__needs_a_directory_of_its_own(here, capsys, mon
 def test_syncer__a_continued_run_keeps_its_settings(here, capsys):
     (here / "run").mkdir()
     (here / "run" / "run.toml").write_text('run_id = "r"\nsteps = 600\ninterval = 24\nfragments = 8\nquorum = 2\n')
-    for option, value in (("--interval", "48"), ("--quorum", "1")):
-        told = refused(capsys, "syncer", "--run", "run", option, value)
-        assert f"{option[2:]}={value} differs from" in told
-    assert "outer_lr=nan" in refused(capsys, "syncer", "--run", "run", "--outer-lr", "nan")
+    for setting in ("interval=48", "quorum=1"):
+        told = refused(capsys, "syncer", "--run", "run", "--set", setting)
+        assert f"{setting} differs from" in told
+    assert "outer-lr=nan" in refused(capsys, "syncer", "--run", "run", "--set", "outer-lr=nan")
 
 
 def test_unknown_commands(capsys):

@@ -15,6 +15,7 @@ from atoll.cli import run, syncer
 from atoll.cli.arguments import parse
 from atoll.cli.console import Console
 from atoll.cli.main import COMMANDS, main
+from atoll.common.options import is_setting
 from atoll.learner.options import JoinOptions
 
 COMPLETE = """
@@ -34,10 +35,10 @@ def test_help__is_short__and_help_all_has_every_option(capsys, name: str, kind: 
         return set(re.findall(r"^  (?:-h, )?--([a-z-]+)", capsys.readouterr().out, re.MULTILINE))
 
     everyday = listed("--help")
-    options = {field.name.replace("_", "-") for field in fields(kind)} - {"script"}
+    options = {field.name.replace("_", "-") for field in fields(kind) if not is_setting(field)} - {"script"}
     assert len(everyday) <= 18
-    assert {"steps", "help", "help-all"} <= everyday
-    assert listed("--help-all") == options | {"help", "help-all"}
+    assert {"steps", "expected-learners", "help", "help-all"} <= everyday
+    assert listed("--help-all") == options | {"set", "help", "help-all"}
 
 
 def test_help__loads_neither_torch_nor_grpc() -> None:
@@ -60,8 +61,9 @@ def test_bash__completes_commands_options_and_choices() -> None:
     lines = {
         "atoll exp": "export",
         "atoll ticket rev": "revoke",
-        "atoll run --outer-m": "--outer-momentum",
-        "atoll syncer --merge av": "average",
+        "atoll run --hang-t": "--hang-timeout",
+        "atoll run --set outer-m": "outer-momentum=",
+        "atoll syncer --set merge=av": "merge=average",
     }
     environ = os.environ | {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
     output = subprocess.check_output(["bash", "-c", COMPLETE, "bash", *lines], env=environ, text=True)

@@ -51,10 +51,10 @@ def tool(*words: str) -> str:
 def test_chart__is_what_kubernetes_takes(tmp_path: Path) -> None:
     tool("helm", "lint", "--strict", str(CHART))
     rendered = tmp_path / "all.yaml"
-    options = "syncerOptions={--merge,average},ingress.host=a.org,ingress.className=nginx,ingress.tlsSecret=web"
+    options = "syncerOptions={--set,merge=average},ingress.host=a.org,ingress.className=nginx,ingress.tlsSecret=web"
     rendered.write_text(tool("helm", "template", "first", str(CHART), "--set", f"{options},lowPriority=true"))
     tool("kubernetes-validate", "--strict", str(rendered))
-    for words in ("--merge", "kind: Ingress", "--address=https://a.org/first", "path: /first"):
+    for words in ("merge=average", "kind: Ingress", "--address=https://a.org/first", "path: /first"):
         assert words in rendered.read_text()
     objects = {each["kind"]: each for each in yaml.safe_load_all(rendered.read_text())}
     assert (
@@ -145,7 +145,11 @@ def pods(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Pods]:
     if os.getuid() or shutil.which("unshare") is None:
         pytest.skip("needs root")
     started = Pods(
-        tmp_path, "--set", getattr(request, "param", "steps=60"), "--set", "syncerOptions={--interval,8,--fragments,2}"
+        tmp_path,
+        "--set",
+        getattr(request, "param", "steps=60"),
+        "--set",
+        "syncerOptions={--set,interval=8,--set,fragments=2}",
     )
     yield started
     started.close()

@@ -37,7 +37,7 @@ def check_run(output: str, run: Path) -> dict:
 
 @pytest.mark.slow
 def test_cuda__under_atoll_run__never_waits__and_passes_the_audit(start_atoll, tmp_path: Path) -> None:
-    options = (f"--{name}={value}" for name, value in SETTINGS.items())
+    options = (f"--steps={n}" if name == "steps" else f"--set={name}={n}" for name, n in SETTINGS.items())
     launcher = start_atoll("run", "--run", "run", "--keep-contributions", *options, train.__file__, "cuda")
     output = launcher.communicate()[0]
     assert launcher.returncode == 0, output

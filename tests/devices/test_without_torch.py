@@ -81,7 +81,7 @@ def test_syncer__starts_from_a_file__resumes__and_is_pulled(install, tmp_path: P
     model = torch.nn.Linear(400, 400)
     save_model(initial, tmp_path / "init.safetensors")
     words = ("-m", "atoll", "syncer", "--run", "run", "--listen", "127.0.0.1:0")
-    syncer = python(*words, "--init", "init.safetensors", "--steps", "100000", "--bits", "2", *FAST)
+    syncer = python(*words, "--init", "init.safetensors", "--steps", "100000", "--set", "bits=2", *FAST)
     wait_for((run / "ticket").exists, "the syncer listens", of=syncer)
     with atoll.join(model, torch.optim.SGD(model.parameters()), str(run)) as learner:
         assert torch.equal(model.weight, initial.weight.float())
@@ -96,7 +96,7 @@ def test_syncer__starts_from_a_file__resumes__and_is_pulled(install, tmp_path: P
         before = merges(run)
         syncer = python(*words[:-2])
         wait_for(lambda: trained(len(before) + 3), "merges after the restart", of=syncer)
-    output_of(python("-m", "atoll", "stop", "run", "--pause"))
+    output_of(python("-m", "atoll", "pause", "run"))
     output_of(python("-m", "atoll", "export", "run", "--to", "pulled"))
     assert (load_file(next(tmp_path.glob("pulled/*.safetensors")))["weight"] - initial.weight).mean() > 0.01
 

@@ -22,9 +22,9 @@ def test_set__a_live_run__outlives_its_syncer__and_its_merges_are_audited(start,
     learner = start("learner", address=f"127.0.0.1:{port}", name="a")
     wait_for(lambda: (run / "tape").exists() and len(merged_slots(run)) >= 4, "4 slots", of=syncer.popen)
     assert main(["set", str(run), "outer-lr=0.25", "outer-momentum=0"]) == 0
-    assert capsys.readouterr().out.endswith("on: outer_lr=0.25, outer_momentum=0.0\n")
+    assert capsys.readouterr().out.endswith("on: outer-lr=0.25, outer-momentum=0.0\n")
     assert main(["set", str(run), "outer-lr=0.25"]) == 2
-    assert "outer_lr=0.25 is already in effect" in capsys.readouterr().err
+    assert "outer-lr=0.25 is already in effect" in capsys.readouterr().err
     wait_for(lambda: not (run / REQUEST_FILE).exists(), "its removal")  # or the next syncer would answer it again
     syncer.kill()
     syncer = start("syncer", settings=settings, port=port, resume=True)

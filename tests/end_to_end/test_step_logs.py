@@ -29,7 +29,7 @@ STEP_S = 0.02
 def served(tmp_path: Path) -> Iterator[tuple[subprocess.Popen[str], str]]:
     """A syncer by hand that keeps contributions, in run/, and the directory to join."""
     command = [sys.executable, "-m", "atoll", "syncer", "--run", "run", "--listen", "127.0.0.1:0"]
-    command += ["--steps", str(STEPS), "--interval", str(INTERVAL), "--fragments", "2", "--keep-contributions"]
+    command += ["--steps", str(STEPS), "--set", f"interval={INTERVAL}", "--set", "fragments=2", "--keep-contributions"]
     syncer = subprocess.Popen(command, cwd=tmp_path, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
     assert syncer.stdout is not None
     said = [syncer.stdout.readline(), syncer.stdout.readline()]

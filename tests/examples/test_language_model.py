@@ -122,7 +122,7 @@ def test_evaluate_and_sample__read_a_model_file(
 def test_train__with_a_syncer(
     start_python, text: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    settings = ("--steps", "8", "--fragments", "1", "--interval", "2", "--listen", "127.0.0.1:0")
+    settings = ("--steps", "8", "--set", "fragments=1", "--set", "interval=2", "--listen", "127.0.0.1:0")
     syncer = start_python("-m", "atoll", "syncer", "--run", "run", *settings, stderr=PIPE)
     assert " listens at " in syncer.stdout.readline()
     words = (str(EXAMPLE / "train.py"), "--data", str(text), *TINY)

@@ -75,7 +75,7 @@ def test_small_recipe__trains__and_exports_the_same_function(tmp_path: Path) -> 
 
 def test_readme_and_service__show_only_options_that_exist(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(click.Command, "invoke", lambda command, ctx: 0)
-    monkeypatch.setattr("atoll.cli.arguments.location_of", Path)
+    monkeypatch.setattr("atoll.cli.values.location_of", Path)
     text = (EXAMPLE / "README.md").read_text() + (EXAMPLE / "atoll-syncer.service").read_text()
     commands = re.findall(r"^(?:ExecStart=\S+)?atoll (.*)", text, re.MULTILINE)
     assert [main(shlex.split(each)) for each in commands] == [0] * 7

@@ -72,7 +72,7 @@ def two_learners(start_atoll, start_python, tmp_path: Path) -> Callable[..., str
     """two_learners(WORDS, options=..., VARIABLE=...): run a script twice with the pasted line. Returns all output."""
 
     def train(*words: str, options: tuple[str, ...] = (), **environ: str) -> str:
-        settings = ("--run", "run", "--listen", "127.0.0.1:0", "--interval", "8", "--min-ready", "2")
+        settings = ("--run", "run", "--listen", "127.0.0.1:0", "--set", "interval=8", "--expected-learners", "2")
         syncer = start_atoll("syncer", *settings, *options)
         assert any("ATOLL_JOIN=" in line for line in syncer.stdout)
         processes = [syncer, *(start_python(*words, ATOLL_JOIN=str(tmp_path / "run"), **environ) for _ in range(2))]

@@ -59,7 +59,9 @@ def test_training_on_another_loader__is_an_error_at_the_first_batch(run) -> None
 def test_a_killed_learner__resumes__and_saves_the_merged_model(start_atoll, tmp_path: Path, ranks: int) -> None:
     command = sys.executable, "-m", "torch.distributed.run", "--standalone", f"--nproc-per-node={ranks}"
     script = no_trainer.__file__, "--output_dir", "out", "--max_train_steps", "96", "--kill_at", "50"
-    process = start_atoll("run", "--run", "run", "--listen", "127.0.0.1:0", "--interval", "8", "--", *command, *script)
+    process = start_atoll(
+        "run", "--run", "run", "--listen", "127.0.0.1:0", "--set", "interval=8", "--", *command, *script
+    )
     out = process.communicate(timeout=280)[0]
     assert (process.returncode, out.count("restarting it")) == (0, 1), out
     assert "resumed out/l1/step_40" in (tmp_path / "run/logs/l1.log").read_text()

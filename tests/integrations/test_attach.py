@@ -28,7 +28,7 @@ from tests.integrations.test_lightning import BATCH, DATA, IGNORE_TIPS, QUIET, M
 from tests.scripts.tiny_gpt2 import trainer_of
 
 SCRIPT = str(Path(__file__).parent.parent / "scripts" / "unchanged.py")
-RUN = ("run", "--run", "run", "--interval", "8", "--fragments", "2", "--listen", "127.0.0.1:0")
+RUN = ("run", "--run", "run", "--set", "interval=8", "--set", "fragments=2", "--listen", "127.0.0.1:0")
 TEXTS = ["".join(chr(65 + (start + n) % 26) for n in range(8)) for start in range(520)]
 NEEDS_TOOLS = pytest.mark.skipif(not all(map(find_spec, ("trl", "jsonargparse"))), reason="needs trl and jsonargparse")
 

@@ -26,7 +26,8 @@ CASES = [name if name == "accelerate" else pytest.param(name, marks=pytest.mark.
 STEPS = 400
 WAITING_PACE_S = 1.5
 PACE_S = 0.02
-SYNCER = "--interval 8 --fragments 2 --quorum 1 --min-ready 2 --batch-tokens 64 --recipe-batch-tokens 512"
+SYNCER = "--set interval=8 --set fragments=2 --set quorum=1 --expected-learners 2"
+SYNCER += " --set batch-tokens=64 --recipe-batch-tokens 512"
 LR_FACTOR = 0.5
 DECAY_FACTOR = 2
 """The translation for an eighth of the batch."""
@@ -57,7 +58,7 @@ def story(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFacto
         _train(story, {"b": (1, 15)}, syncer, *sites)
         for each in sites:
             each.send_signal(signal.SIGTERM)
-        for each in (*sites, lab.atoll("stop", "run", "--pause"), syncer):
+        for each in (*sites, lab.atoll("pause", "run"), syncer):
             each.wait(200)
         slot = checkpoints_of(lab.folder / "run")[1].slot
         lab.finish(lab.atoll("rollback", "run", "--to", str(slot), "--lr-scale", "0.5"))

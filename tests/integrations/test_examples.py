@@ -14,7 +14,7 @@ from atoll.cli.main import main
 from atoll.storage.models.initial_model import check_model_file
 
 EXAMPLES = Path(__file__).parent.parent.parent / "examples" / "huggingface"
-RUN = ("run", "--run", "run", "--interval", "8", "--listen", "127.0.0.1:0")
+RUN = ("run", "--run", "run", "--set", "interval=8", "--listen", "127.0.0.1:0")
 
 
 @pytest.mark.slow

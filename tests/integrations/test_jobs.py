@@ -12,7 +12,7 @@ from tests.integrations.programs import PROGRAMS, Lab
 from tests.tapes import tape_lines
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
-SYNCER = ("--interval", "8", "--fragments", "2")
+SYNCER = ("--set", "interval=8", "--set", "fragments=2")
 
 
 def session_ends(lab: Lab, count: int) -> list[dict]:

@@ -15,7 +15,7 @@ from atoll.launcher.environment import HOOK
 from tests.integrations.programs import PREFIX, Lab
 from tests.launcher.looking import merges
 
-SYNCER = "--interval", "8", "--fragments", "2", "--quorum", "1", "--min-ready", "2"
+SYNCER = "--set", "interval=8", "--set", "fragments=2", "--set", "quorum=1", "--expected-learners", "2"
 OVERLAP = "--overlap-grad-reduce --overlap-param-gather"
 EXPERTS = """
     --num-experts 4 --moe-router-topk 2 --moe-token-dispatcher-type alltoall --moe-router-score-function sigmoid
@@ -123,7 +123,7 @@ def test_one_site_with_plain_averaging__has_the_losses_of_the_program_alone__whi
         lab.finish(lab.start(*lab.command()))
         (tmp_path / "outputs").rename(tmp_path / "outputs alone")
         lab.set_pace(0.2)  # an update that is many steps late would be damped
-        options = "--listen", "127.0.0.1:0", "--merge", "average", "--private-data"
+        options = "--listen", "127.0.0.1:0", "--set", "merge=average", "--private-data"
         lab.finish(run := lab.atoll("run", "--run", "run", *options, "--", *lab.command()))
         alone, attached = ([each["loss"] for each in lab.events("batch", f"{site}.0")] for site in ("alone", "l1"))
         print(f"{name}: the last losses are {alone[-1]:.4f} alone, and {attached[len(alone) - 1]:.4f} attached")

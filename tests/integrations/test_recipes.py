@@ -96,7 +96,7 @@ def test_pretrained_classifier__is_as_good_on_two_learners_as_alone(
 ) -> None:
     script = str(Path(__file__).parent.parent / "scripts/classifier.py")
     assert start_python(script).communicate(timeout=400)
-    options = "--listen", "127.0.0.1:0", "--learners", "2", "--merge", merge
+    options = "--listen", "127.0.0.1:0", "--learners", "2", "--set", f"merge={merge}"
     print(out := start_atoll("run", *options, script, PAUSE_S=str(pause_s)).communicate(timeout=400)[0])
     alone, *ours = (
         json.loads((tmp_path / "out" / name / "eval_results.json").read_text()) for name in ("", "l1", "l2")

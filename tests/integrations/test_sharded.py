@@ -19,7 +19,7 @@ from tests.scripts import sharded
 
 pytestmark = pytest.mark.slow
 TORCHRUN = (sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2")
-RUN = ("run", "--run", "run", "--listen", "127.0.0.1:0", "--mode", "diloco", "--interval", "4")
+RUN = ("run", "--run", "run", "--listen", "127.0.0.1:0", "--set", "mode=diloco", "--set", "interval=4")
 
 
 def train(folder: Path, *command: str) -> dict[str, torch.Tensor]:

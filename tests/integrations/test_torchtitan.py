@@ -109,7 +109,7 @@ def test_hsdp_on_two_nodes__trains_beside_another_site__through_the_replacement_
     run = tmp_path / "run"
     port = free_port()
     steps = 100_000
-    other = titan("indexed", "--min-ready", "2", "--quorum", "1", steps=steps)
+    other = titan("indexed", "--expected-learners", "2", "--set", "quorum=1", steps=steps)
     wait_for((run / "listening.json").exists, "the syncer listens", of=other)
 
     def start(node: int):
@@ -155,7 +155,7 @@ def test_tokens_and_loss__are_those_of_all_ranks(titan, tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_a_translated_recipe__logs_the_real_learning_rate__on_all_ranks(titan, tmp_path: Path) -> None:
-    output = output_of(titan("indexed", "--recipe-batch-tokens", "512", "--batch-tokens", "64", ranks=2, steps=24))
+    output = output_of(titan("indexed", "--recipe-batch-tokens", "512", "--set", "batch-tokens=64", ranks=2, steps=24))
     assert output.count("multiplies the learning rate by 0.5 ") == 1
     for rank in ("l1.0", "l1.1"):
         last = steps_of(tmp_path, rank)[-1]
@@ -185,7 +185,7 @@ def test_a_damaged_file__is_named_and_skipped(titan, tmp_path: Path) -> None:
 def test_two_sites__roll_back__skip_data__lower_the_rate__and_anneal(titan, start_atoll, tmp_path: Path) -> None:
     process = titan("mixed", "--learners", "2", steps=160)
     wait_for(lambda: min(len(steps_of(tmp_path, f"l{n}.0")) for n in "12") > 60, "steps", of=process, deadline_s=400)
-    assert start_atoll("stop", "run", "--pause").wait(200) == 0
+    assert start_atoll("pause", "run").wait(200) == 0
     process.communicate(timeout=200)
     before = rows_of(tmp_path)
     for file in tmp_path.glob("*.steps"):

@@ -23,7 +23,7 @@ from tests.scripts.tiny_gpt2 import LENGTH, loss_of, rows, tiny_gpt2, trainer_of
 
 EPOCH_STEPS = 16
 SCRIPT = Path(__file__).parent.parent / "scripts" / "trainer.py"
-RUN = ("run", "--run", "run", "--interval", "8", "--fragments", "2", "--listen", "127.0.0.1:0")
+RUN = ("run", "--run", "run", "--set", "interval=8", "--set", "fragments=2", "--listen", "127.0.0.1:0")
 TORCHRUN = ("--", sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2")
 
 

@@ -15,7 +15,7 @@ from atoll.storage.tape.records import GrantLine, SlotLine
 from tests.waiting import wait_for
 
 SCRIPT = Path(__file__).parent.parent / "scripts/train.py"
-FAST = ("--interval", "8", "--fragments", "2")
+FAST = ("--set", "interval=8", "--set", "fragments=2")
 
 
 def merges(run: Location) -> list[SlotLine]:

@@ -16,7 +16,7 @@ from atoll.integrations.hook import sitecustomize
 from atoll.launcher.child import Child
 from atoll.launcher.environment import hooked_path
 
-RUN = ("run", "--run", "run", "--interval", "8", "--fragments", "2", "--listen", "127.0.0.1:0")
+RUN = ("run", "--run", "run", "--set", "interval=8", "--set", "fragments=2", "--listen", "127.0.0.1:0")
 SCRIPTS = Path(__file__).parent.parent / "scripts"
 LOOP = """
 import time, torch

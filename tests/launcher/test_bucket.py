@@ -60,7 +60,7 @@ def test_same_command__continues_on_an_empty_machine__and_any_machine_steers(s3,
     assert "accepts this machine" in start_atoll("doctor", URL).communicate()[0]
     atoll("export", URL, "--to", "models")
     atoll("dashboard", URL, "--save", "page.html")
-    atoll("stop", URL, "--pause")
+    atoll("pause", URL)
     said = first.communicate(timeout=60)[0] + "".join(log.read_text() for log in tmp_path.glob("first/**/*.log"))
     assert not [name for name in ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY") if os.environ[name] in said]
     assert "best" in atoll("rollback", URL)
@@ -121,7 +121,7 @@ def test_pause__while_the_syncer_fails__pauses_the_run(s3, start_atoll, atoll, t
     site = start_atoll("run", *TRAIN, ATOLL_JOIN=(run / "ticket").read_bytes().decode())
     merges_go_on(run, 1, of=site)
     first.send_signal(fault)
-    assert "is paused" in atoll("stop", URL, "--pause")
+    assert "is paused" in atoll("pause", URL)
     assert is_closed(run / "tape")
     first.send_signal(signal.SIGCONT)
     assert first.wait(60) == (2 if fault == signal.SIGSTOP else -signal.SIGKILL)

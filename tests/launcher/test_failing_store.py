@@ -95,7 +95,7 @@ def test_only_sigterm__passes_the_run_to_a_standby(start_atoll, tmp_path: Path, 
     standby = start_atoll("syncer", "--run", "run", "--listen", addresses[1], "--standby", "--quiet")
     assert "standing by: syncer 1" in standby.stdout.readline()
     ticket = (run / "ticket").read_text()
-    start_atoll("stop", "run", "--pause") if how == "stop" else first.send_signal(getattr(signal, how))
+    start_atoll("pause", "run") if how == "stop" else first.send_signal(getattr(signal, how))
     first.communicate(timeout=60)
     if how == "SIGTERM":
         merges_go_on(run, 2, of=start_atoll("run", *TRAIN, ATOLL_JOIN=ticket))

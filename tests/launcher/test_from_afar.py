@@ -64,7 +64,7 @@ def test_a_site__evaluates_checkpoints__and_sees_the_status(start_atoll, tmp_pat
     best = choose(found := checkpoints_of(run), "best")
     assert best.loss == -best.slot == min(each.loss or 0 for each in found)
 
-    output(start_atoll("stop", "run", "--pause"))
+    output(start_atoll("pause", "run"))
     assert "its evaluation was -" in output(start_atoll("rollback", "run", "--to", "best"))
     undone = merges(run)[-1].slot
     before = len(read_evals(run))
@@ -121,7 +121,7 @@ def test_status__shows_a_standby__until_it_takes_over__and_sites_learn_of_a_paus
     before = len(merges(run))
     wait_for(lambda: len(merges(run)) > before + 4, "merges of the standby", of=second)
     assert not standby()
-    output(start_atoll("stop", "run", "--pause"))
+    output(start_atoll("pause", "run"))
     assert any("the run is paused; training continues" in line for line in site.stdout)
 
 

@@ -61,7 +61,7 @@ def pause(process) -> str:
 @pytest.mark.slow
 def test_run__is_extended__while_running_paused_and_finished(start_atoll, atoll, tmp_path: Path) -> None:
     run = tmp_path / "run"
-    words = ("run", *RUN, "--listen", "0.0.0.0:0", "--bits", "4")
+    words = ("run", *RUN, "--listen", "0.0.0.0:0", "--set", "bits=4")
     first = start_atoll(*words, "--steps", "400", str(SCRIPT), "--step-s", "0.05")
     wait_for(lambda: len(merges(run)) >= 4, "four merges", of=first)
     assert "schedules that follow the run move back" in atoll("set", "run", "steps=439")
@@ -88,7 +88,7 @@ def test_spike__is_reported__and_the_run_continues_from_the_best_model(start_ato
     (tmp_path / "spoiled").touch()
     wait_for(lambda: read_evals(run)[-1].loss > 2, "a spoiled model", of=first)
     assert "--to best" in atoll("status", "run")
-    assert "--pause" in atoll("rollback", "run", "--to", "best", code=2)
+    assert "atoll pause" in atoll("rollback", "run", "--to", "best", code=2)
     assert "atoll rollback run --to best" in pause(first)
     (tmp_path / "spoiled").unlink()
     assert load_file(run / "model/model.safetensors")["weight"][0, 0] < 0
@@ -108,7 +108,7 @@ def test_spike__is_reported__and_the_run_continues_from_the_best_model(start_ato
 @pytest.mark.slow
 def test_rollback__of_shards__while_a_learner_trains__and_after_the_end(start_atoll, atoll, tmp_path: Path) -> None:
     run = tmp_path / "run"
-    words = ("syncer", *RUN, "--shards", "2", "--bits", "4", "--steps", "600")
+    words = ("syncer", *RUN, "--shards", "2", "--set", "bits=4", "--steps", "600")
     address = f"127.0.0.1:{free_port()}"
     syncer = start_atoll(*words, "--listen", address)
     wait_for((run / "ticket").exists, "the syncer listens", of=syncer)

@@ -188,7 +188,7 @@ def test_a_script_with_a_mistake__is_not_started_again(start_atoll, tmp_path: Pa
         (["--init", "missing", __file__], "init file missing"),
         (["--", "no-such-command"], "'no-such-command' was not found"),
         (["--learners", "0", __file__], "learners=0 must be between"),
-        (["--quorum", "3", "--learners", "2", __file__], "quorum=3 must be between 1 and"),
+        (["--set", "quorum=3", "--learners", "2", __file__], "quorum=3 must be between 1 and"),
         (["--lerners", "2", __file__], "'--learners'"),
         (["--track", "mlflow", __file__], "track='mlflow' is unknown; use one of wandb, tensorboard"),
     ],

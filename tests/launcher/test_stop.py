@@ -24,7 +24,7 @@ def test_stop__paused_continued_and_ended_from_another_terminal(start_atoll, tmp
     words = ("run", "--run", "run", "--steps", "100000", *FAST, str(SCRIPT), "--step-s", "0.02")
     first = start_atoll(*words)
     wait_for(lambda: len(merges(run)) >= 2, "two merges", of=first)
-    assert main(["stop", str(run), "--pause"]) == 0
+    assert main(["pause", str(run)]) == 0
     assert first.wait(60) == 143
     paused = len(merges(run))
     again = start_atoll(*words)
@@ -94,8 +94,8 @@ def test_pause__in_a_long_step_behind_a_wrapper__merges_every_step(start_atoll, 
     assert json.loads((tmp_path / "run/summary.json").read_text())["tokens"]["merged"] == 21
 
 
-def refusal(run: Path, capsys: pytest.CaptureFixture[str], *options: str) -> str:
-    assert main(["stop", str(run), *options]) == 2
+def refusal(run: Path, capsys: pytest.CaptureFixture[str], command: str = "stop") -> str:
+    assert main([command, str(run)]) == 2
     return capsys.readouterr().err
 
 
@@ -105,7 +105,7 @@ def test_stop__what_cannot_be_stopped_is_refused_with_what_to_do(tmp_path, capsy
     run.begin(1)
     run.tape.close()
     release(run.path, Term(1))
-    assert "is not running; the command that started it continues it" in refusal(run.path, capsys, "--pause")
+    assert "is not running; the command that started it continues it" in refusal(run.path, capsys, "pause")
 
 
 def test_stop__several_requests_are_one(tmp_path) -> None:

@@ -35,7 +35,7 @@ class Site:
     def __init__(self, folder: Path, hub: Machine, machines: list[Machine]) -> None:
         self._folder = folder
         self.machines = machines
-        words = "syncer", "--run", folder / "run", "--listen", f"{HUB}:7700", "--steps", 10**6, "--interval", 8
+        words = "syncer", "--run", folder / "run", "--listen", f"{HUB}:7700", "--steps", 10**6, "--set", "interval=8"
         syncer = hub.start(sys.executable, "-m", "atoll", *words, env=environment(), stdout=subprocess.DEVNULL)
         wait_for((folder / "run/listening.json").exists, "the syncer listens", of=syncer)
         self.launchers: dict[int, subprocess.Popen[str]] = {}

@@ -142,9 +142,9 @@ def test_ticket_of_another_run__is_reported_at_once(lent: Lent, start_atoll) -> 
     [
         (["--when-idle"], "set ATOLL_JOIN"),
         (["--idle-hours", "19-7"], "--idle-hours does nothing without --when-idle"),
-        (["--when-idle", "--idle-hours", "night"], "idle_hours='night'"),
-        (["--when-idle", "--idle-after", "nan"], "idle_after=nan"),
-        (["--when-idle", "--idle-test", " "], "idle_test is empty"),
+        (["--when-idle", "--idle-hours", "night"], "--idle-hours='night'"),
+        (["--when-idle", "--idle-after", "nan"], "--idle-after=nan"),
+        (["--when-idle", "--idle-test", " "], "--idle-test is empty"),
     ],
 )
 def test_options_that_cannot_work(words: list[str], expected: str, capsys, monkeypatch) -> None:

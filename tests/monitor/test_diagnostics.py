@@ -203,8 +203,8 @@ def test_advice__names_only_settings_that_there_are() -> None:
 
 
 def test_quorum__above_what_is_expected_is_refused_with_the_remedy() -> None:
-    with pytest.raises(ConfigError, match="quorum=2 must be between 1 and min_ready=1; raise min_ready with it"):
-        settings_of(Method(quorum=2), learners=1, counted_as="min_ready")
+    with pytest.raises(ConfigError, match="quorum=2 must be between 1 and --option=1; raise --option with it"):
+        settings_of(Method(quorum=2), learners=1, counted_as="--option")
 
 
 # ---------------------------------------------------------------- who is awaited

@@ -135,7 +135,7 @@ def test_rollback__of_a_run_in_progress__is_refused(tmp_path, capsys) -> None:
     run.train(1, 3)
     run.save()
     assert rollback(run, "--to", "3") == 2
-    assert "--pause" in capsys.readouterr().err
+    assert "atoll pause" in capsys.readouterr().err
     run.tape.close()
 
 

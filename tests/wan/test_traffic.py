@@ -67,7 +67,7 @@ def test_links_drop_to_a_tenth_and_recover__the_run_follows__survives_its_syncer
             return found
 
         limit(10, 20)
-        options = "--listen", f"{HUB}:7700", "--min-ready", 2, "--steps", 10**6, "--keep-contributions"
+        options = "--listen", f"{HUB}:7700", "--expected-learners", 2, "--steps", 10**6, "--keep-contributions"
         run = WanRun(hub, tmp_path, *options)
         for name, site in zip("ab", sites, strict=True):
             run.start(site, name, STAND_IN, VALUES, 0.1, ATOLL_STEP_LOGS=str(run.path / "steps"))
@@ -90,7 +90,7 @@ def test_links_drop_to_a_tenth_and_recover__the_run_follows__survives_its_syncer
 @pytest.mark.alone  # its join has only 8 s
 def test_join__outlasts_its_timeout_while_bytes_arrive__and_skips_what_it_holds(tmp_path: Path) -> None:
     with network([LINKS["thin"]._replace(down_mbit=1.0)] * 3) as (hub, sites):
-        run = WanRun(hub, tmp_path, "--listen", f"{HUB}:7700", "--min-ready", 4, "--steps", 300)
+        run = WanRun(hub, tmp_path, "--listen", f"{HUB}:7700", "--expected-learners", 4, "--steps", 300)
         # These two start earlier and wait for the first, or its upload could end while they import PyTorch.
         run.start(sites[1], "same", "-c", JOIN, 1, run.path / "layout.json")
         run.start(sites[2], "other", "-c", JOIN, 2, run.path / "layout.json")

@@ -58,7 +58,7 @@ def install_torchft() -> None:
 
 def _coordinator_command(site: Site) -> tuple[object, ...]:
     if site.system == "atoll":
-        run = ("--run", Path(site.folder, "run"), "--steps", site.steps, "--min-ready", SITES)
+        run = ("--run", Path(site.folder, "run"), "--steps", site.steps, "--expected-learners", SITES)
         return "-m", "atoll", "syncer", *run, "--listen", ADDRESS
     settings = ("--min_replicas", 1, *(("--heartbeat_timeout_ms", 1000) if site.step_s else ()))
     return PACKAGES / "bin" / "torchft_lighthouse", *settings, "--bind", ADDRESS

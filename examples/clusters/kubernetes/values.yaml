@@ -2,7 +2,7 @@
 image: registry.example.org/train:latest
 
 steps: 100000                # length of the run
-syncerOptions: []            # more options of `atoll syncer`, such as [--merge, average]
+syncerOptions: []            # more options of `atoll syncer`, such as [--set, merge=average]
 syncerResources:
   requests: {cpu: "4", memory: 16Gi}
 disk: 100Gi                  # for the run's directory: about fifteen times the model in fp32

@@ -23,7 +23,8 @@ EVERYDAY = {
     "dashboard": "Show runs in a browser, or save the page as a file.",
     "eval": "Evaluate the merged model with your command, on any machine.",
     "export": "Save the merged model as safetensors or for Hugging Face.",
-    "stop": "End or pause a run from another terminal.",
+    "pause": "Pause a run from another terminal, to continue it later.",
+    "stop": "End a run early and for good.",
     "ticket": "Add, list or revoke the join tickets of other sites.",
     "reclaim": "Take this machine back from `atoll run --when-idle`.",
     "doctor": "Check whether this machine and its network are ready.",
@@ -44,7 +45,7 @@ REMOVED = {
 }
 LASTING = frozenset({"run", "syncer", "shard", "eval", "export", "track"})
 """Commands that continue even if their output can no longer be written."""
-SETTINGS = {"help_option_names": ["-h", "--help"], "max_content_width": 120}
+CONTEXT_SETTINGS = {"help_option_names": ["-h", "--help"], "max_content_width": 120}
 EXIT_BAD_INPUT = 2
 EXIT_DIVERGED = 3
 EXIT_INTERRUPTED = 130
@@ -72,7 +73,7 @@ class LazyGroup(click.Group):
 @click.group(
     cls=LazyGroup,
     commands=[click.Command(name, short_help=text) for name, text in COMMANDS.items()],
-    context_settings=SETTINGS,
+    context_settings=CONTEXT_SETTINGS,
 )
 @click.version_option(__version__, "-V", "--version", message="atoll %(version)s")
 def atoll() -> None:

@@ -120,7 +120,7 @@ def roll_back(options: Rollback, opened: Opened, target: Checkpoint) -> float:
     """Roll the run back and return its progress. Raises RunError if it is running or its disk fails."""
     run = options.run
     if not TermWatch(run).look() and is_running(run):
-        raise RunError(f"the run in {run} is in progress; pause it first: atoll stop {run} --pause")
+        raise RunError(f"the run in {run} is in progress; pause it first: atoll pause {run}")
     claim = claim_run(run)
     try:
         idle = IdleRun(run, opened.config, opened.layout)

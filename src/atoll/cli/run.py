@@ -28,7 +28,7 @@ from atoll.launcher.first_options import store_options, with_stored_options
 from atoll.launcher.idle.lender import IdleOptions, Lender, borrowed_environment, check_idle_options, probe_for
 from atoll.launcher.local_run import EXIT_FAILED, EXIT_OVER, LocalRun
 from atoll.launcher.nodes.site import site_of
-from atoll.launcher.options import USUAL, RunOptions
+from atoll.launcher.options import RENAMED_OPTIONS, USUAL, RunOptions
 from atoll.launcher.preflight import check_run_dir, claim_run, is_over, shard_ports, where_to_listen
 from atoll.launcher.processes import Processes, forwarded
 from atoll.learner.data.leases import data_choice_of
@@ -111,7 +111,8 @@ class Run(RunOptions, IdleOptions, Shown):
     )
     shutdown_timeout: float | None = advanced(
         "Seconds that learners have to upload their work and exit. Default: 60 after Ctrl-C, and 8 after SIGTERM or "
-        "when the owner needs the machine."
+        "when the owner needs the machine.",
+        is_duration=True,
     )
 
     @property
@@ -143,7 +144,7 @@ class Run(RunOptions, IdleOptions, Shown):
         }
 
 
-@arguments.command(Run, usual=USUAL, allow_interspersed_args=False)
+@arguments.command(Run, usual=USUAL, renamed=RENAMED_OPTIONS, allow_interspersed_args=False)
 def main(options: Run) -> int:
     """Return 0 at the end of the run or the job, 1 if a script has failed, and 128 plus the number of a signal."""
     if not options.script:
@@ -157,7 +158,12 @@ def main(options: Run) -> int:
     if learners is None:
         learners = max(1, len(gpus_of(os.environ).names)) if options.when_idle else 1
     between("learners", learners, 1, LEARNERS_MAX)
-    between("min_ready", learners if options.min_ready is None else options.min_ready, 1, LEARNERS_MAX)
+    between(
+        "expected_learners",
+        learners if options.expected_learners is None else options.expected_learners,
+        1,
+        LEARNERS_MAX,
+    )
     between("shards", options.shards or 1, 1, SHARDS_MAX)
     options.length()
     options.script_variables()
@@ -260,7 +266,7 @@ def start_run(options: Run, learners: int, run_dir: Location, command: Sequence[
     """Start a run, or continue the one in `run_dir`, with a syncer and learners."""
     if owner_of(run_dir) is not None:
         options = with_stored_options(options, run_dir)
-    settings_of(options, learners=options.min_ready or learners)
+    settings_of(options, learners=options.expected_learners or learners, counted_as="--expected-learners")
     options.recipe_settings()
     evaluation = evaluation_of(options.eval)
     if options.track:
@@ -297,7 +303,7 @@ def start_run(options: Run, learners: int, run_dir: Location, command: Sequence[
         created = run_id is None
         store_options(options, run_dir)
         if console.view.run is None:
-            options = replace(options, min_ready=options.min_ready or learners)
+            options = replace(options, expected_learners=options.expected_learners or learners)
         # Learners start together with the syncer, which takes a few seconds. So the ticket must be there before.
         credentials, address = access_of(options, run_dir, host, port)
         ticket = write_ticket(run_dir, str(owner_of(run_dir)), address, credentials)
@@ -445,7 +451,7 @@ def report(run_dir: Location, console: Console, code: int, run: LocalRun) -> int
     ended = {script.child.name for script in run.scripts}
     term = ended_term(run_dir) if is_paused else None
     if is_paused and term is None:
-        console.show(f"the run continues with another syncer; to pause it:  atoll stop {run_dir} --pause")
+        console.show(f"the run continues with another syncer; to pause it:  atoll pause {run_dir}")
         return code
     summary = close_run(run_dir, console.view, end="paused" if is_paused else "finished")
     console.closing(closing_lines(run_dir, summary, console.view), summary)

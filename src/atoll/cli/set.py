@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import time
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, fields
 
 from atoll.cli.arguments import command
+from atoll.cli.settings import Setting, parse_settings, respell, spelling_of
 from atoll.common.bucket import Location, poll_s
 from atoll.common.options import argument
-from atoll.common.units import quantity
 from atoll.errors import ConfigError, RunError
-from atoll.protocol.config import choice, in_force
+from atoll.protocol.config import RunConfig, in_force
 from atoll.storage.directory.operator_requests import answered, ask
 from atoll.storage.directory.run_directory import TAPE_FOLDER
 from atoll.storage.tape.files import TapeReader, past_of
@@ -22,9 +22,8 @@ from atoll.syncer.persistence.takeover import is_running
 
 POLL_S = 0.1
 ANSWER_S = 30.0
-NAMES = {"grace": "grace_factor"}
-"""Names on the command line that differ from those of the settings."""
-WHOLE = ("quorum", "batch_tokens", "steps", "tokens", "exclusion")
+SPELLINGS = {name: spelling_of(name) for name in TUNABLE}
+WHOLE_NUMBERS = ("quorum", "batch_tokens", "steps", "tokens")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -46,9 +45,16 @@ class Set:
 @command(Set)
 def main(options: Set) -> int:
     """Return 0 once the change is in effect."""
-    run = options.run
-    tape = options.run / TAPE_FOLDER
     changes = changes_of(options.changes)
+    try:
+        return change_settings(options.run, changes)
+    except ConfigError as error:
+        raise ConfigError(respell(str(error), SPELLINGS)) from error
+
+
+def change_settings(run: Location, changes: dict[str, int | float]) -> int:
+    """Send the changes to the run's syncer, and wait for its answer."""
+    tape = run / TAPE_FOLDER
     opened = resumed_run(run)
     if opened is None:
         raise RunError(
@@ -75,31 +81,26 @@ def main(options: Set) -> int:
 
 
 def changes_of(words: Sequence[str]) -> dict[str, int | float]:
-    """Parse NAME=VALUE words into settings by name."""
-    changes: dict[str, int | float] = {}
-    for word in words:
-        given, _, text = word.partition("=")
-        name = NAMES.get(given, given.replace("-", "_"))
-        if name == "tokens":
-            text = str(round(quantity(text, "count", name)))
-        if name == "exclusion":
-            text = str(SWITCH.index(choice(name, text, SWITCH)))
-        try:
-            changes[name] = int(text) if name in WHOLE else float(text)
-        except ValueError:
-            kind = "a whole number" if name in WHOLE else "a number"
-            raise ConfigError(f"{word!r} must be NAME=VALUE with {kind}, like outer-lr=0.5") from None
-    if not changes:
-        names = ", ".join(name.removesuffix("_factor").replace("_", "-") for name in TUNABLE)
+    """Parse NAME=VALUE words into settings by name. Raises ConfigError."""
+    names = ", ".join(SPELLINGS.values())
+    if not words:
         raise ConfigError(f"nothing to change; give NAME=VALUE, like outer-lr=0.5, for {names}")
-    return changes
+    fixed = {spelling_of(field.name): f"cannot change during a run; choose from {names}" for field in fields(RunConfig)}
+    values = parse_settings(words, [_setting(name) for name in TUNABLE], fixed)
+    return {name: SWITCH.index(value) if isinstance(value, str) else value for name, value in values.items()}
+
+
+def _setting(name: str) -> Setting:
+    if name == "exclusion":
+        return Setting(name, str, choices=SWITCH)
+    return Setting(name, int if name in WHOLE_NUMBERS else float)
 
 
 def report(line: SettingsLine) -> int:
     """Print the syncer's answer. Raises ConfigError if it refused the change."""
     if line.refused:
         raise ConfigError(line.refused)
-    print(f"from slot {line.slot} on: {described(line.changes)}")
+    print(f"from slot {line.slot} on: {respell(described(line.changes), SPELLINGS)}")
     if line.progress is not None:
         print(RESCALED.format(line.progress))
     return 0

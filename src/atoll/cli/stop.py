@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from atoll.cli import arguments
 from atoll.cli.console import warn
 from atoll.common.bucket import Location, local_folder, poll_s
-from atoll.common.options import argument, option
+from atoll.common.options import argument
 from atoll.common.thread_pool import in_background
 from atoll.errors import RunError
 from atoll.launcher.preflight import is_over
@@ -38,29 +38,22 @@ class Stop:
     """End a run early and for good.
 
     Learners upload their remaining work, and the syncer writes the final model. This command waits for that;
-    Ctrl-C ends only the waiting.
+    Ctrl-C ends only the waiting. To continue the run later, use `atoll pause` instead.
     """
 
     run: Location = argument("Directory or bucket of the run.")
-    pause: bool = option("Pause the run instead, like Ctrl-C in its terminal. Other sites keep training.", False)
 
 
-@arguments.command(Stop)
+@arguments.command(Stop, renamed={"--pause": "atoll pause RUN"})
 def main(options: Stop) -> int:
-    """Return 0 if the run is over or paused, 1 if it ended without a model."""
+    """Return 0 if the run is over, 1 if it ended without a model."""
     run = options.run
     shards = read_settings(run).get("shards", 1)
     if is_over(run):
         raise RunError(f"the run in {run} is over; its model is in {final_model_of(run) or run / 'model'}")
     running = runs_here(run) or is_running(run)
-    if options.pause and not running:
-        raise RunError(f"the run in {run} is not running; the command that started it continues it")
     if shards != 1 and not running:
         raise RunError(f"the run in {run} is paused and has shards; continue it with its command, then stop it")
-    if options.pause:
-        pause(run)
-        print(f"the run in {run} is paused; the command that started it continues it, with --run {run}")
-        return 0
     request_stop(run)
     if running:
         print(f"stopping the run in {run}; learners upload their remaining work", flush=True)

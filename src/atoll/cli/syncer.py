@@ -21,7 +21,7 @@ from atoll.common.script_events import has_launcher
 from atoll.common.units import quantity
 from atoll.errors import AtollError, ConfigError, FencedError, NothingMergedError
 from atoll.launcher.first_options import store_options, with_stored_options
-from atoll.launcher.options import MIN_READY_HELP, USUAL, RunOptions
+from atoll.launcher.options import EXPECTED_LEARNERS_HELP, RENAMED_OPTIONS, USUAL, RunOptions
 from atoll.launcher.preflight import check_port, check_run_dir, is_over, where_to_listen
 from atoll.launcher.process_registry import read_listening, register_syncer, report_listening, unregister_syncer
 from atoll.monitor.overview import keep_overview
@@ -72,14 +72,14 @@ class SyncerCommand(RunOptions, Shown):
     rate_limit: str | None = advanced(
         'Bandwidth limit of uploads and downloads together, such as "1 Gbit/s". With --shards, each shard has its own.'
     )
-    min_ready: int | None = option(f"{MIN_READY_HELP} Default: 1.")
+    expected_learners: int | None = option(f"{EXPECTED_LEARNERS_HELP} Default: 1.")
 
 
-@command(SyncerCommand, usual=USUAL)
+@command(SyncerCommand, usual=USUAL, renamed=RENAMED_OPTIONS)
 def main(options: SyncerCommand) -> int:
     """Return 0 when the run is over, and 128 plus the signal's number if one paused it."""
-    if options.min_ready is not None and options.min_ready < 1:
-        raise ConfigError(f"min_ready={options.min_ready} must be at least 1")
+    if options.expected_learners is not None and options.expected_learners < 1:
+        raise ConfigError(f"expected_learners={options.expected_learners} must be at least 1")
     run = options.run
     begun = owner_of(options.run) is not None
     if begun:
@@ -160,7 +160,7 @@ def serve_term(
 def check_settings(options: SyncerCommand) -> None:
     """Raise ConfigError if an option contradicts the settings with which the run began."""
     began = read_settings(options.run)
-    names = {field.name: field.name for field in fields(Method)} | {"shards": "shards", "min_ready": "learners"}
+    names = {field.name: field.name for field in fields(Method)} | {"shards": "shards", "expected_learners": "learners"}
     recipe = options.recipe_settings()
     for given, name in (names | {name: name for name in recipe}).items():
         value = getattr(options, given)
@@ -228,7 +228,8 @@ def syncer_options_of(
     from atoll.monitor.remote_status import public_status
 
     settings = (
-        settings_of(options, learners=options.min_ready or 1, counted_as="min_ready") | options.length()._asdict()
+        settings_of(options, learners=options.expected_learners or 1, counted_as="--expected-learners")
+        | options.length()._asdict()
     )
     settings |= {"hang_timeout_ns": int(1e9 * options.hang_timeout_s)} | options.recipe_settings()
     host, port = where_to_listen(options.run, options.listen)

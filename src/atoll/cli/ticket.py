@@ -135,7 +135,7 @@ def replace_first_ticket(run: Location, *, key: bool) -> None:
     first = ticket_in(run)
     if is_written(run / TAPE_FOLDER) or not keep_paused(run):
         raise RunError(
-            f"the run's own learners and shards use the owner's ticket; first pause the run: atoll stop {run} --pause"
+            f"the run's own learners and shards use the owner's ticket; first pause the run: atoll pause {run}"
         )
     if key and first.certificate:
         first = write_ticket(run, first.run_id, first.address, Credentials(first.token, new_certificate()))

@@ -15,10 +15,11 @@ from atoll.protocol.config import Length, Method, RunConfig, between, length_of
 
 USUAL = {field.name: field.default for field in fields(RunConfig) if field.default not in (MISSING, 0, AUTO_RATE)}
 """Effective defaults of options whose value is None, for the help. Other help texts name their default."""
-MIN_READY_HELP = (
+EXPECTED_LEARNERS_HELP = (
     "Total number of learners expected across all machines. Atoll adapts short runs to this number. Training begins "
     "when all are ready, or after 30 seconds if some have not connected."
 )
+RENAMED_OPTIONS = {"--min-ready": "--expected-learners"}
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -40,7 +41,7 @@ class RunOptions(Method):
         "For pretraining: the batch, in tokens per step, for which you tuned the recipe, such as 4M. Give each learner "
         "a part of it, and Atoll adapts the learning rate, the weight decay and Adam's beta2 to that part."
     )
-    min_ready: int | None = advanced(f"{MIN_READY_HELP} Default: --learners.")
+    expected_learners: int | None = option(f"{EXPECTED_LEARNERS_HELP} Default: --learners.")
     init: Path | None = option(
         "Safetensors file to start from, such as another run's final model. Default: the first learner's weights."
     )

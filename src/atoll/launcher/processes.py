@@ -7,6 +7,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, fields
 
 from atoll.common.bucket import Location, local_folder
+from atoll.common.options import dashed, is_setting
 from atoll.common.script_events import EVENTS_FILE, events_file_of
 from atoll.common.script_state import ATTACH
 from atoll.launcher.child import Backoff, Child
@@ -97,7 +98,12 @@ def forwarded(options: RunOptions) -> Iterator[str]:
     """Yield the words for `atoll syncer` that repeat these options."""
     for field in fields(RunOptions):
         value = getattr(options, field.name)
-        if value != field.default:
-            yield f"--{field.name.replace('_', '-')}"
-            if value is not True:
-                yield str(value)
+        if value == field.default:
+            continue
+        name = dashed(field.name)
+        if is_setting(field):
+            yield from ("--set", f"{name}={value}")
+        elif value is True:
+            yield f"--{name}"
+        else:
+            yield from (f"--{name}", str(value))

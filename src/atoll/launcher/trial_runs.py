@@ -36,7 +36,9 @@ def trial_run(mode: str) -> str:
     """Train in a temporary folder, and describe the result. Raises RunError if anything is wrong with it."""
     torchrun = ["-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2"]
     learners, launcher = (2, []) if mode in MODES else (1, torchrun)
-    run = atoll_command("run", "--run", "run", "--listen", "127.0.0.1:0", "--interval", "8", f"--learners={learners}")
+    run = atoll_command(
+        "run", "--run", "run", "--listen", "127.0.0.1:0", "--set", "interval=8", f"--learners={learners}"
+    )
     script = [sys.executable, *launcher, "-m", "atoll.integrations.trial_script", mode, str(learners)]
     environ = os.environ | selecting(os.environ, gpus_of(os.environ).names[:2])
     environ.pop(JOIN, None)

@@ -56,7 +56,7 @@ class JoinOptions:
     keep_lr: bool = False
     """Never raise the learning rate. Set this for reinforcement learning."""
     tiny_steps: bool = False
-    """Let a new run exchange fp32, unless it has `--bits`. For learning rates near 1e-6, except in bf16."""
+    """Let a new run exchange fp32, unless its `bits` are set. For learning rates near 1e-6, except in bf16."""
     one_learner_per_rank: bool = False
     """Make each rank of `torch.distributed` a learner by itself."""
 

@@ -3,8 +3,8 @@
     merged = gain * sum_l coefficient_l * Delta_l
 
 A rule chooses these numbers, and syncer/shard/merger.py does the sum. To try another rule or another schedule of the
-outer learning rate, add an entry to `MERGE_RULES`. `--merge NAME` then selects it in runs, and `--settings merge=NAME`
-in benchmarks. A rule that is no weighted sum, such as a median, needs a kernel of its own.
+outer learning rate, add an entry to `MERGE_RULES`. `--set merge=NAME` then selects it in runs, and
+`--settings merge=NAME` in benchmarks. A rule that is no weighted sum, such as a median, needs a kernel of its own.
 """
 
 from __future__ import annotations

@@ -90,7 +90,7 @@ def _cause(view: RunView, name: str, session: SessionView, parts: list[Contribut
 
 def _link_remedy(config: RunConfig) -> str:
     if config.bits > min(BITS):
-        return "start the next run without --bits, so that uploads fit the link"
+        return "start the next run without --set bits, so that uploads fit the link"
     return "it needs a faster link to take part more often"
 
 

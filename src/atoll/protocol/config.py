@@ -9,7 +9,7 @@ from math import ceil, inf
 from typing import Any, NamedTuple
 
 from atoll.common.limits import COUNT_MAX, FRAGMENTS_MAX, NAME_PATTERN, NAME_RULE
-from atoll.common.options import advanced
+from atoll.common.options import setting
 from atoll.errors import ConfigError
 from atoll.method.bands import BAND_ROWS, FIRST_ROWS
 from atoll.method.outer_step import AUTO_RATE
@@ -122,52 +122,52 @@ def length_of(steps: Any = None, tokens: Any = None, epochs: Any = None) -> Leng
 
 @dataclass(frozen=True, kw_only=True)
 class Method:
-    """How work is merged. Each field is an option of `atoll run` and `atoll syncer`.
+    """How work is merged. Users give each field to `atoll run` or `atoll syncer` as `--set NAME=VALUE`.
 
     None means that Atoll decides: `RunConfig` has the defaults, and run.toml the result.
     """
 
-    mode: str = advanced(
+    mode: str = setting(
         "decoupled waits for nobody; streaming and diloco wait for all learners.", "decoupled", choices=MODES
     )
-    quorum: int | None = advanced(
+    quorum: int | None = setting(
         "K: number of learners that a merge needs. Default: half of those that keep up with the fastest."
     )
-    batch_tokens: int | None = advanced(
+    batch_tokens: int | None = setting(
         "Tokens in one step of the run. Smaller batches count as part of a step. Default: the batch of the strongest "
         "learner at the start."
     )
-    fragments: int | None = advanced(
+    fragments: int | None = setting(
         "P: parts of the model, merged in turn. Default: 1 for diloco, otherwise a number that splits the model evenly."
     )
-    interval: int | None = advanced(
+    interval: int | None = setting(
         "H: learner steps between two merges of the same fragment. A multiple of P. Default: 24; shorter in short "
         "runs, and longer while the links need it."
     )
-    overlap: int | None = advanced("tau: steps that a transfer may take. Always 0 for diloco.")
-    merge: str | None = advanced(
+    overlap: int | None = setting("tau: steps that a transfer may take. Always 0 for diloco.")
+    merge: str | None = setting(
         "Merge rule and outer step. orthogonalize suits language models; rda is the paper's rule; average is the plain "
         "mean of the models, for GANs and small data sets. Default: orthogonalize (streaming, diloco: rda).",
         choices=CHOICES["merge"],
     )
-    weighting: str | None = advanced(
+    weighting: str | None = setting(
         "auto weights learners by their throughput, or by their data if it is private; paper uses tokens times "
         "tokens per step.",
         choices=WEIGHTINGS,
     )
-    apply: str | None = advanced(
+    apply: str | None = setting(
         "rebase keeps work that was done while an update was on its way, at half the length if the update is late; "
         "overwrite drops it, as in the paper.",
         choices=APPLY_MODES,
     )
-    bits: int | None = advanced(
+    bits: int | None = setting(
         "Bits per parameter on the wire: 16, 4, 3, 2 or 1. Use 2 where traffic costs money. Default: as many as the "
         "links can carry."
     )
-    outer_lr: float | None = advanced(
+    outer_lr: float | None = setting(
         "Learning rate of the outer Nesterov step. Default: 1.1 at first, then 0.6 (rda: 0.7, average: 1)."
     )
-    outer_momentum: float | None = advanced(
+    outer_momentum: float | None = setting(
         "Momentum of the outer Nesterov step. Default: 0 at first, then 0.55 to 0.8 by fleet size (rda: 0.5, "
         "average: 0)."
     )

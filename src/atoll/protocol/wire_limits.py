@@ -42,6 +42,7 @@ def check_layout_fits(layout: Layout, shards: int) -> None:
     if (ranges := len(largest.ranges)) > PART_RANGES_MAX:
         raise LayoutError(
             f"with fragments={fragments} and shards={shards}, one transfer has {largest.size:,} values in {ranges:,} "
-            f"ranges, and at most {PART_RANGES_MAX:,} ranges can be sent; raise --fragments or --shards by a factor of "
+            f"ranges, and at most {PART_RANGES_MAX:,} ranges can be sent; raise the setting `fragments` or --shards by "
+            "a factor of "
             f"at least {-(-ranges // PART_RANGES_MAX)}"
         )

@@ -412,7 +412,7 @@ class SyncerServer:
         if request.pause:  # `_end_term` removes it, so a standby that takes over meanwhile pauses too
             self._pause_asked = True
             if not self._exit_status:
-                self._pause(signal.SIGTERM, "atoll stop --pause")
+                self._pause(signal.SIGTERM, "atoll pause")
             return
         if self._machine is None:
             await asyncio.to_thread(remove)

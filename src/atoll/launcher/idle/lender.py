@@ -39,7 +39,9 @@ class IdleOptions:
         "back.",
         False,
     )
-    idle_after: float = option("Seconds for which the machine must be idle before training starts.", IDLE_AFTER_S)
+    idle_after: float = advanced(
+        "Seconds for which the machine must be idle before training starts.", IDLE_AFTER_S, is_duration=True
+    )
     idle_hours: str | None = option("Train only within these hours of local time, such as 19:00-07:00.")
     idle_test: str | None = advanced(
         "Shell command that replaces the check of GPUs or CPU load. Exit status 0 means idle; 1 means busy."
