@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Protocol
 
 from atoll.common.atomic_files import QUIET_S
 from atoll.syncer.machine.recovery.standby import Sign, Standby
@@ -12,8 +12,9 @@ from atoll.syncer.persistence.takeover import BEAT_S
 from simulator.specs import MS, S
 
 if TYPE_CHECKING:
+    from atoll.storage.tape.run_snapshot import RunSnapshot
+    from simulator.disk import Disk
     from simulator.environment import Environment
-    from simulator.syncer import SimSyncer
 
 OPERATOR_NS = 60 * S
 """Time after which somebody restarts a syncer that no standby has replaced."""
@@ -21,10 +22,24 @@ LOADING_NS = (MS, 2 * S, 25 * S)
 """Times from a new term until its syncer serves. The longest exceeds the silence that causes a takeover."""
 
 
+class WatchedSyncer(Protocol):
+    """The part of the simulated syncer that its standbys use."""
+
+    alive: bool
+    disk: Disk
+
+    @property
+    def asleep(self) -> bool: ...
+
+    def snapshot(self) -> RunSnapshot: ...
+
+    def replace(self, loading_ns: int, /) -> None: ...
+
+
 class SimStandbys:
     """Some standbys of one run. Each that takes over is replaced by a new one."""
 
-    def __init__(self, world: Environment, syncer: SimSyncer, count: int) -> None:
+    def __init__(self, world: Environment, syncer: WatchedSyncer, count: int) -> None:
         self._clock = world.clock
         self._syncer = syncer
         self._chance = random.Random(f"standbys/{world.seed}")
@@ -37,7 +52,8 @@ class SimStandbys:
 
     def started(self) -> None:
         """Record that a syncer serves the run again."""
-        self.sign = Sign(self.sign.term + (not self._is_loading), released=False)
+        term = self.sign.term if self._is_loading else self.sign.term + 1  # A standby has taken its term already.
+        self.sign = Sign(term, released=False)
         self._is_loading = False
 
     def offered(self) -> None:
@@ -59,7 +75,7 @@ class SimStandbys:
         if sign is None:
             standby.store_failed()
         else:
-            standby.see(sign, asked_ns / S, self._clock.now_ns / S)
+            standby.record_sign(sign, asked_ns / S, self._clock.now_ns / S)
         # Creating the next term's file fails if another standby was faster.
         if standby.takes_over and standby.sign.term == self.sign.term and self._syncer.snapshot().committed.model():
             assert not self._is_loading, "a standby deposes another one that is starting"

@@ -158,7 +158,7 @@ class World(Environment):
     def why_pending(self) -> str:
         """Describe why the run is not over."""
         core = self.syncer.core
-        members = ", ".join(f"{m.session} {m.state} clock {m.clock}" for m in core.roster)
+        members = ", ".join(f"{m.session} {m.state} clock {m.position.clock}" for m in core.roster)
         slots = ", ".join(f"{s.number} {s.state}" for s in core.slots.live.values())
         waits = ", ".join(f"{x.session} waits: {x.cause}" for x in self.sessions if x.alive and x.blocked)
         phase = f"{core.finish.phase}, lost {sorted(core.fragments.lost)}"

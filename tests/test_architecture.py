@@ -68,7 +68,8 @@ def imports(path: Path) -> frozenset[str]:
 
 def file_of(module: str) -> Path | None:
     """None where it is no module of ours."""
-    path = SOURCE.parent.joinpath(*module.split("."))
+    root = ROOT if module.partition(".")[0] == "simulator" else SOURCE.parent
+    path = root.joinpath(*module.split("."))
     return next((each for each in (path.with_suffix(".py"), path / "__init__.py") if each.is_file()), None)
 
 
@@ -143,7 +144,8 @@ def test_a_framework_stays_in_its_folder(package: str, folder: str) -> None:
 
 
 def test_no_import_cycles__not_even_for_annotations() -> None:
-    graph = {path: set(filter(None, map(file_of, imports(path)))) for path in modules() if path.name != "__init__.py"}
+    paths = [*modules(), *(ROOT / "simulator").glob("*.py")]
+    graph = {path: set(filter(None, map(file_of, imports(path)))) for path in paths if path.name != "__init__.py"}
     graphlib.TopologicalSorter(graph).prepare()
 
 

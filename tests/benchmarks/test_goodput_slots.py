@@ -135,11 +135,11 @@ class Schedule:
                 self.sessions[member.session] = len(self.sessions)
                 moment.joined.append(self.sessions[member.session])
             who = self.sessions[member.session]
-            if member.catching_up and member.returned_ns == self._now:
+            if member.pace.catching_up and member.pace.returned_ns == self._now:
                 moment.returned.append(who)
             if member.ready:
                 moment.ready.append(who)
-        for member in core.roster.with_open():
+        for member in core.roster.with_settling():
             who = self.sessions[member.session]
             moment.named += [(who, f, c.announce.slot) for f, c in member.open.items()]
         if isinstance(event, CommitDone) and isinstance(event.record, SlotLine):

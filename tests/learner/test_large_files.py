@@ -153,11 +153,11 @@ def test_a_restart_of_the_syncer__changes_nothing__and_an_outage_stops_nobody(cl
 
 def test_a_restarted_syncer__learns_the_sources__long_before_the_next_lease(clock) -> None:
     train([site := site_of(fleet := Fleet(), [Corpus("web", range(4), 100_000)])], 5, clock)
-    known = fleet.bench.core.roster.by_name(site.name).data
+    known = fleet.bench.core.roster.by_name(site.name).data.identity
     restarted(fleet.bench)
     back(fleet.bench, site.name)
     train([site], 5, clock)
-    assert fleet.bench.core.roster.by_name(site.name).data == known
+    assert fleet.bench.core.roster.by_name(site.name).data.identity == known
 
 
 def test_a_new_session__drops_the_old_leases_on_all_ranks(clock) -> None:

@@ -164,7 +164,7 @@ class FaultWorld(World):
     def slot_states(self) -> set[str]:
         """States that slots are in now, or that the run is finished."""
         core = self.syncer.core
-        states = {slot.state for slot in core.slots.live.values()}
+        states = {str(slot.state) for slot in core.slots.live.values()}
         states |= {"recovering"} if core.fragments.lost else set()
         states |= {"saving"} if core._checkpoints._saving else set()
         states |= {"stalled"} if "committing" in states and self.syncer.disk.full else set()

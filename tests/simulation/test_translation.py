@@ -56,7 +56,7 @@ def test_a_first_batch_that_is_not_typical__is_corrected__unless_it_is_close(tok
 def test_a_new_lead__changes_nothing() -> None:
     world = world_of(LearnerSpec(name="late", tokens=4000, joins_at_ns=3 * S), expected=1)
     world.at(8 * S, lambda: world.crash("a"))
-    world.at(9 * S, lambda: world.syncer.core._fleet.evicted(world.syncer.core.roster.by_name("a")))
+    world.at(9 * S, lambda: world.syncer.core._departures._fleet.evicted(world.syncer.core.roster.by_name("a")))
     assert ratios(world) == {8}
     assert world.records(FleetLine)[-1].batch_tokens == 4000
 
@@ -64,7 +64,7 @@ def test_a_new_lead__changes_nothing() -> None:
 def test_the_first_step__expects_equal_parts__unless_the_batch_is_given() -> None:
     for settings, ratio in (({}, 2), ({"batch_tokens": 2000}, 4)):
         world = world_of(LearnerSpec(name="b"), **settings)
-        world.run_until(lambda world=world: any(m.reported_steps for m in world.syncer.core.roster), limit_s=10)
+        world.run_until(lambda world=world: any(m.pace.reported_steps for m in world.syncer.core.roster), limit_s=10)
         assert {each.machine.run_progress.batch_ratio for each in world.sessions} == {ratio}
 
 

@@ -18,9 +18,9 @@ def notices(lrs: Callable[[int], tuple[float, float]], rounds_with_other_data: i
     fragments = core._ctx.config.fragments
     for slot in range(60 * fragments):
         for index, member in enumerate(core.roster):
-            member.data = index * (slot < rounds_with_other_data * fragments)
-            differences.reported(member, lrs(slot)[index], slot)
-    lines = (each.record for each in core._ctx.take() if isinstance(each, Write))
+            member.data.identity = index * (slot < rounds_with_other_data * fragments)
+            differences.record_report(member, lrs(slot)[index], slot)
+    lines = (each.record for each in core._ctx.take_actions() if isinstance(each, Write))
     return [line.text for line in lines if isinstance(line, NoticeLine)]
 
 

@@ -186,7 +186,7 @@ def test_step_average__a_tiny_first_sample_does_not_hold_it_down() -> None:
             bench.beat("a", step - 1)
         bench.report("a", step)
     assert [m.state for m in bench.written(MemberLine)] == ["ready"]
-    assert bench.core.roster.by_name("a").step_ns.get() > 1 * S  # type: ignore[union-attr]
+    assert bench.core.roster.by_name("a").pace.step_ns.get() > 1 * S  # type: ignore[union-attr]
 
 
 def test_liveness__one_that_was_silent_on_an_open_stream_is_told_what_it_missed() -> None:

@@ -583,12 +583,12 @@ class SyncerServer:
         self._clock_offset_ns = self._bootstrap.resumes_ns - time.monotonic_ns()
         self._awake_ns = self._now_ns()
         self._begin(opened)
-        standing = past.record()
+        run_state = past.record()
         committed = past.committed
-        self._notice(f"syncer {self.term.number} of this run resumes at slot {standing.reached}")
-        if (lr_scale := dict(standing.changes).get("lr_scale", 1)) != 1:
+        self._notice(f"syncer {self.term.number} of this run resumes at slot {run_state.reached}")
+        if (lr_scale := dict(run_state.changes).get("lr_scale", 1)) != 1:
             self._notice(f"all learners multiply their learning rate by {lr_scale:g}; `atoll set` can change that")
-        state = standing, committed.rows(), committed.checkpoints
+        state = run_state, committed.rows(), committed.checkpoints
         self.dispatch(Started(self.term.number, self._options.init is not None, *state, self._shards.missing))
 
     def _begin(self, opened: Opened) -> None:

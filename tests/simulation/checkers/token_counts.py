@@ -77,7 +77,7 @@ class Books:
         # A slot on its way holds a contribution, of which each learner has one per fragment; few can be empty.
         empty = [slot.number for slot in core.slots.live.values() if not slot.participants]
         assert len(empty) <= 2 * config.fragments + 1, f"slots {empty} are on their way and hold nothing"
-        for member in core.roster.with_open():
+        for member in core.roster.with_settling():
             assert len(member.open) <= config.fragments, "one contribution per fragment"
         for agent in self._world.processes:
             assert len(agent.inboxes) <= config.inboxes, "inboxes are bounded"

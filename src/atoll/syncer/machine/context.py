@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from itertools import count
 
+from atoll.common.state_machine import SetTimer
 from atoll.method.translation import batch_ratio_of
 from atoll.protocol.config import RunConfig
 from atoll.protocol.messages import RowsRead, SessionId, SyncerMessage
@@ -16,7 +17,7 @@ from atoll.tensors.layout import Layout
 
 
 class Context:
-    """Receives the time in `begin` and returns the collected actions from `take`."""
+    """Shared state of the machine. Each event starts with `begin`, and ends with `take_actions`."""
 
     def __init__(self, config: RunConfig, layout: Layout) -> None:
         self.config = config
@@ -27,13 +28,15 @@ class Context:
         self.layout = layout
         self.now_ns = 0
         self.data = DataLedger()
+        """The position in the training data, as the tape records it."""
         self.committed = Committed()
-        """`data` and `committed` mirror the tape. A commit is applied only once it is stored."""
+        """The versions and checkpoints on the tape. A commit is applied only once it is stored."""
         self.rollbacks = 0
-        self.commits = 0
+        self.pending_commits = 0
         """Number of commits that are not stored yet."""
         self.problems: dict[str, Problem] = {}
         self._turns = count()
+        self._timer_ns: int | None = None
         self._actions: list[SyncerAction] = []
 
     @property
@@ -43,7 +46,10 @@ class Context:
 
     @property
     def batch_ratio(self) -> float:
-        """The k of the recipe's translation. Until a batch is known, each expected learner has an equal part."""
+        """Ratio between the recipe's batch and one learner's, for which the hyperparameters are translated.
+
+        Until a batch is known, each expected learner is assumed to have an equal part of the recipe's.
+        """
         config = self.tuned
         if not config.recipe_batch_tokens:
             return 1.0
@@ -58,18 +64,25 @@ class Context:
         self._actions.append(action)
 
     def write(self, record: Record, *, sync: bool = False) -> None:
+        """Append a line to the tape. With `sync`, later messages to learners wait until it is stored."""
         self.data.feed(record)
         self.committed.feed(record)
         self.act(Write(record, sync))
 
     def commit(self, record: Record) -> None:
         """Request a commit. It cannot be withdrawn."""
-        self.commits += 1
+        self.pending_commits += 1
         self.act(Commit(record))
 
     def commit_done(self, record: Record) -> None:
-        self.commits -= 1
+        self.pending_commits -= 1
         self.committed.feed(record)
+
+    def set_timer(self, at_ns: int | None) -> None:
+        """Request a Wake event at this time, unless the timer is already set to it."""
+        if at_ns is not None and at_ns != self._timer_ns:
+            self.act(SetTimer(at_ns))
+        self._timer_ns = at_ns
 
     def next_turn(self) -> int:
         """Return a new request number, so that late answers to earlier requests can be ignored."""
@@ -81,7 +94,7 @@ class Context:
             self.write(DataReadLine(self.now_ns, session, rows))
 
     def send(self, stream: int | None, message: SyncerMessage) -> None:
-        """Send a message on a member's stream. A member without one catches up when it reconnects (Welcome)."""
+        """Send a message on a member's stream. A member without one gets the current state when it reconnects."""
         if stream is not None:
             self.act(Send(stream, message))
 
@@ -100,7 +113,7 @@ class Context:
         else:
             self.problems[key] = problem
 
-    def take(self) -> list[SyncerAction]:
+    def take_actions(self) -> list[SyncerAction]:
         actions = self._actions
         self._actions = []
         return actions

@@ -29,14 +29,14 @@ CHECKPOINTS_MAX = 64
 class Started:
     """First event of a syncer.
 
-    `standing`, `committed` and `checkpoints` describe a run that is resumed. The last two are empty before version 0.
+    `run_state`, `committed` and `checkpoints` describe a resumed run. The last two are empty before version 0.
     """
 
     term: int
-    """Claimed by exclusive creation of a file, so that no two syncers share it."""
+    """Fencing number of this syncer. It is claimed by creating a file exclusively, so no two syncers share it."""
     has_init: bool
     """Whether version 0 is read from a file."""
-    standing: RunState | None = None
+    run_state: RunState | None = None
     committed: tuple[CommittedFragment, ...] = ()
     checkpoints: tuple[Checkpoint, ...] = ()
     missing_shards: tuple[int, ...] = ()
@@ -82,9 +82,9 @@ class ContributionArrived:
     hash_ok: bool
     finite: bool
     norm: float
-    """|Delta| in fp64, if finite."""
+    """Norm of the delta, computed in fp64; meaningful only if the delta is finite."""
     admission: int = 0
-    """Copied from its Accept. An older number means that the bytes have been dropped since."""
+    """The `admission` of the Accept that this answers. If it is outdated, the bytes have been dropped since."""
     wire_bytes: int = 0
     sketch: Annotated[bytes, Meta(max_length=SKETCH_BYTES)] = b""
     """Random projection of the delta (tensors/sketches.py); empty if this shard stores no part of it."""
@@ -92,11 +92,12 @@ class ContributionArrived:
 
 @dataclass(frozen=True, slots=True)
 class ValuesArrived:
-    """Answer to ExpectValues. sound: the bytes match their digests, and the values are finite."""
+    """Answer to ExpectValues."""
 
     fragment: FragmentIndex
     turn: int
     sound: bool
+    """Whether the bytes match their digests, and the values are finite."""
     update_hash: Hashes = ""
 
 
@@ -117,10 +118,11 @@ class MergeDone:
     momentum_norm: float = 0.0
     """Norm of the momentum before the merge."""
     coded_bytes: int = 0
-    """Size of the quantized difference; 0: there is none."""
+    """Size of the quantized difference, or 0 if the update is not quantized."""
     bands_ns: Count = field(default=0, compare=False)
+    """Wall time of the orthogonalization."""
     threads: Count = field(default=1, compare=False)
-    """Wall time of the orthogonalization, and the threads that shared it. Neither is part of the result."""
+    """Number of threads that shared the merge."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -143,11 +145,12 @@ class Saved:
 
 @dataclass(frozen=True, slots=True)
 class SaveFailed:
-    """A checkpoint could not be stored, and its files are removed. no_space: older ones could make room."""
+    """A checkpoint could not be stored, and its files are removed."""
 
     name: CheckpointName
     reason: str
     no_space: bool = False
+    """Whether the disk is full, so that removing an older checkpoint may help."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -158,7 +161,7 @@ class Loaded:
     damaged: str = ""
     reason: str = ""
     unreadable: bool = False
-    """Whether a file is missing or cannot be read, which may pass: its disk may not be mounted yet."""
+    """Whether a file is missing or cannot be read, perhaps only because its disk is not mounted yet."""
 
 
 ShardAnswer = ContributionArrived | ValuesArrived | MergeDone | Saved | SaveFailed | Loaded
@@ -191,7 +194,7 @@ class ShardBack:
 
 @dataclass(frozen=True, slots=True)
 class SiteLockedOut:
-    """The ticket of a site was revoked or has expired. message: the reason for its learners."""
+    """The ticket of a site was revoked or has expired. Its learners are refused with `message`."""
 
     site: str
     message: str
@@ -308,7 +311,7 @@ class Merge:
     band_rows: Annotated[int, Meta(ge=2, le=BAND_ROWS[-1])] = FIRST_ROWS
     """Largest width of the bands that are orthogonalized."""
     adopts: bool = False
-    """Use the rule `average` instead of the run's, and leave no momentum (R43)."""
+    """Whether the run takes over one learner's model after a long outage: plain averaging, no momentum (R43)."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -359,9 +362,9 @@ class Save:
 
     name: CheckpointName
     full: bool
-    """False: only the published values."""
+    """Whether to save the fp32 parameters and the momentum, and not only the values that learners download."""
     first: FragmentIndex
-    """The fragment that is merged next."""
+    """The fragment to write first, because it is merged next."""
 
 
 class CheckpointFiles(NamedTuple):

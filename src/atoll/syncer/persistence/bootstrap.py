@@ -117,9 +117,9 @@ class Bootstrap:
             self._begin_again(path)
         if self.resumed is None and self.past.standing.committed.model():
             raise RunError(f"{layout_file(path)} is lost, so the run's model cannot be read; restore it from a copy")
-        standing = self.past.standing.record()
-        self.resumes_ns = self.past.last_ns + outage_ns(self.rundir.tape, standing, paused=paused)
-        if standing.phase == "over":
+        run_state = self.past.standing.record()
+        self.resumes_ns = self.past.last_ns + outage_ns(self.rundir.tape, run_state, paused=paused)
+        if run_state.phase == "over":
             release(path, term)
             raise RunError(f"the run in {path} is over; its model is in {self.rundir.model}")
         return self.rundir, term

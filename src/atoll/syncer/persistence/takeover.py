@@ -57,7 +57,7 @@ class TermWatch:
             self.standby.store_failed()
             raise
         sign = Sign(self.term.number, self.term.released, self.term.offered, beat_s)
-        self.standby.see(sign, asked_s, time.monotonic(), has_exited=self._has_ended_here())
+        self.standby.record_sign(sign, asked_s, time.monotonic(), has_exited=self._has_ended_here())
         return self.standby.is_gone
 
     def _has_ended_here(self) -> bool:

@@ -25,7 +25,7 @@ from atoll.protocol.validation import WireError
 from atoll.storage.directory.run_directory import RunDir
 from atoll.storage.directory.site_tickets import SiteTicket
 from atoll.syncer.machine.events import BulkProgress, FromShard, RunOver, ShardAction, ShardBack, ShardLost, SyncerEvent
-from atoll.syncer.machine.model.shards import Join, only
+from atoll.syncer.machine.model.shards import JoinHashes, only_hash
 from atoll.syncer.persistence.bootstrap import Opened
 from atoll.syncer.serving.outbox import Outbox
 from atoll.syncer.shard.bulk_service import Published
@@ -69,10 +69,10 @@ def _address_for_learners(peer: str, address: str) -> str:
     return address if wire_channel.is_loopback(host) else wire_channel.format_address(host, int(address[1:]))
 
 
-def joined_by(layout: Layout, shards: int) -> Join:
+def joined_by(layout: Layout, shards: int) -> JoinHashes:
     """Return the function that computes a fragment's hash from the range digests of each shard."""
     if shards == 1:
-        return only
+        return only_hash
     parts = parts_of(layout, shards)
 
     def join(fragment: int, hashes: Sequence[str]) -> str:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from atoll.protocol.config import RunConfig
 from atoll.protocol.messages import Hello, Refuse, SessionId, protocol_fault
 from atoll.protocol.model_settings import conflict
-from atoll.syncer.machine.learners.members import Member, Roster
+from atoll.syncer.machine.learners.members import Member, MemberState, Roster
 from atoll.syncer.machine.lifecycle.finish import Finish
 from atoll.tensors.layout import Layout, fingerprint, first_difference
 
@@ -35,21 +35,34 @@ class Handshake:
     def resumed(self, hello: Hello) -> Member | None:
         """Return the session that this Hello resumes, or None if the learner needs a new session."""
         member = self._roster.by_session(SessionId(hello.name, hello.generation))
-        return member if member is not None and (member.state != "ended" or member.uploading) else None
+        if member is not None and (member.state is not MemberState.ENDED or member.uploading):
+            return member
+        return None
 
     def refusal(self, hello: Hello) -> Refuse | None:
         """Return why this Hello is refused, or None if it is answered with Welcome."""
-        if refusal := wrong_syncer(hello, self._config.run_id):
-            return refusal
-        if hello.fingerprint != self._layout.fingerprint:
-            difference = first_difference(self._layout.tensors(), hello.tensors)
-            if difference := difference or conflict(self._layout.extra, hello.extra):
-                return Refuse("layout", f"{difference}; {OTHER_MODEL}")
-            if hello.fingerprint != fingerprint(self._layout.tensors(), hello.extra):
-                return Refuse("layout", "the models' fingerprints differ; install the same version")
-        member = self._roster.by_name(hello.name)
-        if self.resumed(hello) is not None:
+        refusal = wrong_syncer(hello, self._config.run_id)
+        if refusal is None:
+            refusal = self._wrong_model(hello)
+        if refusal is None and self.resumed(hello) is None:
+            refusal = self._refusal_of_new_session(hello)
+        return refusal
+
+    def _wrong_model(self, hello: Hello) -> Refuse | None:
+        """Return a refusal if the learner's model does not fit the run's."""
+        if hello.fingerprint == self._layout.fingerprint:
             return None
+        difference = first_difference(self._layout.tensors(), hello.tensors)
+        if not difference:
+            difference = conflict(self._layout.extra, hello.extra)
+        if difference:
+            return Refuse("layout", f"{difference}; {OTHER_MODEL}")
+        if hello.fingerprint != fingerprint(self._layout.tensors(), hello.extra):
+            return Refuse("layout", "the models' fingerprints differ; install the same version")
+        return None
+
+    def _refusal_of_new_session(self, hello: Hello) -> Refuse | None:
+        member = self._roster.by_name(hello.name)
         if hello.resume_only:
             return Refuse("replaced", f"this session of learner {hello.name!r} has ended")
         if self._roster.newest_generation(hello.name) > hello.generation > 0:
@@ -67,9 +80,9 @@ class Handshake:
         if hello.extra == self._layout.extra:
             return None
         for member in self._roster.present():
-            if member.model_settings is None or member.session.name == hello.name:
+            if member.setup.model_settings is None or member.session.name == hello.name:
                 continue
-            difference = conflict(member.model_settings, hello.extra)
+            difference = conflict(member.setup.model_settings, hello.extra)
             if difference:
                 return Refuse("layout", f"{difference}; correct this learner, or learner {member.session.name}")
         return None

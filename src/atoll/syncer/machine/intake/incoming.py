@@ -10,13 +10,19 @@ from atoll.protocol.reasons import Reason, ReasonCode
 from atoll.syncer.machine.context import Context
 from atoll.syncer.machine.events import ContributionArrived, Discard
 from atoll.syncer.machine.learners.admission import Admission
-from atoll.syncer.machine.learners.contributions import Contribution, weight_is_valid
-from atoll.syncer.machine.learners.members import Member, Roster
+from atoll.syncer.machine.learners.contributions import (
+    Contribution,
+    ContributionCause,
+    ContributionState,
+    weight_is_valid,
+)
+from atoll.syncer.machine.learners.members import Member, MemberState, Roster
 from atoll.syncer.machine.learners.outcomes import Outcomes
-from atoll.syncer.machine.lifecycle.finish import Finish
+from atoll.syncer.machine.lifecycle.finish import Finish, Phase
 from atoll.syncer.machine.model.fragments import CommittedFragments
-from atoll.syncer.machine.model.shards import Shards, arrived
+from atoll.syncer.machine.model.shards import Shards, complete_contribution
 from atoll.syncer.machine.slots.engine import SlotEngine
+from atoll.syncer.machine.slots.slot import SlotState
 
 
 class IncomingContributions:
@@ -44,25 +50,27 @@ class IncomingContributions:
 
     # ------------------------------------------------------------ announced
 
-    def announced(self, member: Member, message: Announce) -> str | None:
+    def handle_announce(self, member: Member, message: Announce) -> str | None:
         """Expect the contribution, or send its outcome at once. Return the fault if the peer broke the protocol."""
-        newest_seq = member.newest_seq.get(message.fragment, 0)
+        newest_seq = member.history.newest_seq.get(message.fragment, 0)
         if message.seq <= newest_seq:
-            self._repeat(member, message)
+            self._answer_repetition(member, message)
             return None
-        fault = self._fault(member, message) or member.account.receive(message.counters)
-        if fault:
+        fault = self._malformation(member, message)
+        if fault is None:
+            fault = member.account.receive(message.counters)
+        if fault is not None:
             return fault
         unsettled = member.account.unsettled(message.fragment)
-        # A claim above the computed tokens is refused below.
+        # A claim of more tokens than it has ever computed is no fault: `_refusal` treats it as an invalid weight.
         if unsettled < message.c_tokens <= message.counters.tokens:
             return (
                 f"it sent {message.c_tokens} tokens for fragment {message.fragment}, but only {unsettled} have no "
                 "outcome yet"
             )
-        self._roster.adopt(member)
-        self._roster.advance(member, message.own_step, waiting=False)
-        member.newest_seq[message.fragment] = message.seq
+        self._roster.mark_adopted(member)
+        self._roster.record_steps(member, message.own_step, waiting=False)
+        member.history.newest_seq[message.fragment] = message.seq
         refusal = self._refusal(member, message)
         if refusal is not None:
             # Its first pieces are on their way, and would block their connections while they wait for an Accept.
@@ -70,12 +78,13 @@ class IncomingContributions:
             self._outcomes.send(member, message, refusal)
             return None
         now_ns = self._ctx.now_ns
-        contribution = member.open[message.fragment] = Contribution(member.session, message, now_ns, now_ns)
+        contribution = Contribution(member.session, message, announced_at_ns=now_ns, progress_at_ns=now_ns)
+        member.open[message.fragment] = contribution
         self._admission.offer(contribution)
         return None
 
-    def _fault(self, member: Member, message: Announce) -> str | None:
-        """Return what is malformed, or None."""
+    def _malformation(self, member: Member, message: Announce) -> str | None:
+        """Return how an announcement breaks the protocol, or None if it is well-formed."""
         config = self._ctx.config
         if not 0 <= message.fragment < config.fragments:
             return f"fragment {message.fragment} does not exist"
@@ -103,44 +112,44 @@ class IncomingContributions:
         may_add_slots = member.uploading and slots.reached < slots.last
         if message.slot > slots.last and not may_add_slots:
             slot = slots.live.get(message.slot)
-            if slot is None or slot.state != "final" or not message.final:
+            if slot is None or slot.state is not SlotState.FINAL or not message.final:
                 return Reason(ReasonCode.RUN_ENDING)
             return None
         if message.slot <= slots.closed:
             return Reason(ReasonCode.SLOT_CLOSED, f"slot {message.slot}")
-        if self._finish.phase not in ("waiting", "running"):
+        if self._finish.phase not in (Phase.WAITING, Phase.RUNNING):
             return Reason(ReasonCode.RUN_ENDING)
         if not member.training and not member.uploading:
-            return Reason(ReasonCode.NOT_READY, member.state)
+            return Reason(ReasonCode.NOT_READY, member.state.value)
         return None
 
-    def _repeat(self, member: Member, message: Announce) -> None:
+    def _answer_repetition(self, member: Member, message: Announce) -> None:
         """Answer an announcement repeated after a reconnect: expect the bytes, or send the outcome again."""
         current = member.open.get(message.fragment)
         if current is not None and current.announce.seq == message.seq:
-            if current.state == "announced":
-                self._admission.repeat(current)
+            if current.state is ContributionState.ANNOUNCED:
+                self._admission.send_request(current)
             return
         self._ctx.act(Discard(ContributionId(member.session, message.fragment, message.seq)))
-        outcome = member.last_outcome.get(message.fragment)
+        outcome = member.history.last_outcome.get(message.fragment)
         if outcome is not None and outcome.seq == message.seq:
             self._ctx.send(member.stream, outcome)
 
     # ------------------------------------------------------------ on its way
 
-    def moved(self, member: Member) -> None:
+    def record_progress(self, member: Member) -> None:
         """Record that some of its bytes arrived."""
         for contribution in member.open.values():
             if not contribution.complete:
                 contribution.progress_at_ns = self._ctx.now_ns
 
-    def arrived(self, event: ContributionArrived, shard: int = 0) -> None:
+    def record_arrival(self, event: ContributionArrived, shard: int = 0) -> None:
         """Record that one shard has its whole part of a contribution."""
         member = self._roster.by_session(event.id.session)
         contribution = member.open.get(event.id.fragment) if member is not None else None
         if member is None or contribution is None or contribution.id != event.id:
             return
-        if contribution.state != "announced" or event.admission != contribution.admission:
+        if contribution.state is not ContributionState.ANNOUNCED or event.admission != contribution.admission:
             return
         if not event.hash_ok:
             self._outcomes.settle(contribution, Reason(ReasonCode.DAMAGED))
@@ -148,10 +157,10 @@ class IncomingContributions:
             self._outcomes.settle(contribution, Reason(ReasonCode.NOT_FINITE))
         else:
             contribution.parts[shard] = event
-            self._finish.moved()
+            self._finish.extend_for_transfer()
             if len(contribution.parts) == self._shards.count:
-                arrived(contribution, self._shards.join)
-                requested_ns = contribution.announced_at_ns + contribution.kept_back_ns
+                complete_contribution(contribution, self._shards.join)
+                requested_ns = contribution.announced_at_ns + contribution.deferred_ns
                 contribution.upload_ns = self._ctx.now_ns - requested_ns
                 member.transfer_ns.add(contribution.upload_ns)
 
@@ -170,24 +179,24 @@ class IncomingContributions:
     # ------------------------------------------------------------ shards
 
     def shard_lost(self, shard: int, kept: Container[ContributionId]) -> None:
-        """Mark the parts on a lost shard as missing. kept: contributions that are merged and need no bytes.
+        """Mark the parts on a lost shard as missing, except for the `kept` contributions, which are already merged.
 
         If its agent has left, a contribution cannot be sent again, so it is missed.
         """
-        for member in self._roster.with_open():
+        for member in self._roster.with_settling():
             for contribution in list(member.open.values()):
                 if contribution.id in kept:
                     continue
                 contribution.parts.pop(shard, None)
                 if not contribution.complete:
                     continue
-                contribution.move("bytes lost")
-                if member.state == "ended" and not member.uploading:
+                contribution.move(ContributionCause.BYTES_LOST)
+                if member.state is MemberState.ENDED and not member.uploading:
                     self._outcomes.settle(contribution, Reason(ReasonCode.BYTES_LOST))
 
     def request_again(self) -> None:
         """Request all incomplete contributions again once all shards are online."""
-        for member in self._roster.with_open():
+        for member in self._roster.with_settling():
             for contribution in member.open.values():
-                if contribution.state == "announced":
+                if contribution.state is ContributionState.ANNOUNCED:
                     self._admission.request(contribution)

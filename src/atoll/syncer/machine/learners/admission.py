@@ -11,7 +11,7 @@ from __future__ import annotations
 from atoll.protocol.messages import Admitted, ContributionId
 from atoll.syncer.machine.context import Context
 from atoll.syncer.machine.events import Accept, Hold
-from atoll.syncer.machine.learners.contributions import Contribution
+from atoll.syncer.machine.learners.contributions import Contribution, ContributionCause, ContributionState
 from atoll.syncer.machine.learners.members import Roster
 
 
@@ -21,7 +21,7 @@ def memory_bytes_min(learners: int, fragment_bytes: tuple[int, ...]) -> int:
 
 
 class Admission:
-    """Admits open contributions to memory. memory_bytes: the budget for their bytes; None means unlimited."""
+    """Admits open contributions to a budget of `memory_bytes`, which is unlimited if that is None."""
 
     def __init__(self, ctx: Context, roster: Roster, memory_bytes: int | None) -> None:
         self._ctx = ctx
@@ -62,27 +62,27 @@ class Admission:
         total_bytes = 0
         changed = False
         admitted = list[Contribution]()
-        for each in ordered:
-            total_bytes += each.announce.size_bytes
-            fits = total_bytes <= self._memory_bytes or each.merging or each.announce.slot == lowest
-            if fits and each.state == "held":
-                admitted.append(each)
-            elif not fits and each.state != "held":
-                self._hold(each)
+        for contribution in ordered:
+            total_bytes += contribution.announce.size_bytes
+            fits = total_bytes <= self._memory_bytes or contribution.merging or contribution.announce.slot == lowest
+            if fits and contribution.state is ContributionState.HELD:
+                admitted.append(contribution)
+            elif not fits and contribution.state is not ContributionState.HELD:
+                self._hold(contribution)
                 changed = True
-        for each in admitted:  # only now is the memory of the dropped contributions free
-            self._admit(each)
+        for contribution in admitted:  # Holding the others has freed the memory for these.
+            self._admit(contribution)
         return changed or bool(admitted)
 
     def _hold(self, contribution: Contribution) -> None:
-        contribution.move("no memory")
+        contribution.move(ContributionCause.NO_MEMORY)
         self._held.add(contribution.id)
         contribution.held_since_ns = self._ctx.now_ns
         contribution.parts.clear()
         self._ctx.act(Hold(contribution.id, contribution.announce, contribution.admission))
 
     def _admit(self, contribution: Contribution) -> None:
-        contribution.move("memory")
+        contribution.move(ContributionCause.MEMORY)
         self._held.discard(contribution.id)
         contribution.held_ns += self._ctx.now_ns - contribution.held_since_ns
         self.request(contribution)
@@ -91,11 +91,12 @@ class Admission:
         """Request the bytes again: memory has space for them, or a shard lost them."""
         contribution.parts.clear()
         contribution.admission += 1
-        contribution.admitted_at_ns = contribution.progress_at_ns = self._ctx.now_ns
-        self.repeat(contribution)
+        contribution.admitted_at_ns = self._ctx.now_ns
+        contribution.progress_at_ns = self._ctx.now_ns
+        self.send_request(contribution)
 
-    def repeat(self, contribution: Contribution) -> None:
-        """Expect the bytes, and ask the learner to send them. Repeated if the first message may have been lost."""
+    def send_request(self, contribution: Contribution) -> None:
+        """Make the shards expect the bytes, and ask the learner for them unless its first upload is still valid."""
         admission = contribution.admission
         self._ctx.act(Accept(contribution.id, contribution.announce, admission))
         member = self._roster.by_session(contribution.session)

@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
+from enum import StrEnum
 from math import isfinite
 from statistics import median
 from typing import NamedTuple
@@ -27,22 +28,46 @@ NORM_FACTOR_MAX = 10.0
 LR_JUMP_MIN = 3.0
 """Multiple of the run's peak learning rate above which the norm history is reset."""
 
+
+class ContributionState(StrEnum):
+    """The states of a contribution."""
+
+    ANNOUNCED = "announced"
+    COMPLETE = "complete"
+    HELD = "held"
+    MISSED = "missed"
+    REFUSED = "refused"
+    MERGED = "merged"
+
+
+class ContributionCause(StrEnum):
+    """Reasons for a contribution to change its state."""
+
+    ARRIVED = "arrived"
+    NO_MEMORY = "no memory"
+    BYTES_LOST = "bytes lost"
+    MEMORY = "memory"
+    MISSED = "missed"
+    REFUSED = "refused"
+    MERGED = "merged"
+
+
 CONTRIBUTION = Table(
     name="contribution",
-    initial="announced",
-    final=frozenset({"merged", "missed", "refused"}),
+    initial=ContributionState.ANNOUNCED,
+    final=frozenset({ContributionState.MERGED, ContributionState.MISSED, ContributionState.REFUSED}),
     rows={
-        ("announced", "arrived"): "complete",
-        ("announced", "no memory"): "held",
-        ("complete", "no memory"): "held",
-        ("complete", "bytes lost"): "announced",
-        ("held", "memory"): "announced",
-        ("held", "missed"): "missed",
-        ("announced", "missed"): "missed",
-        ("announced", "refused"): "refused",
-        ("complete", "missed"): "missed",
-        ("complete", "refused"): "refused",
-        ("complete", "merged"): "merged",
+        (ContributionState.ANNOUNCED, ContributionCause.ARRIVED): ContributionState.COMPLETE,
+        (ContributionState.ANNOUNCED, ContributionCause.NO_MEMORY): ContributionState.HELD,
+        (ContributionState.COMPLETE, ContributionCause.NO_MEMORY): ContributionState.HELD,
+        (ContributionState.COMPLETE, ContributionCause.BYTES_LOST): ContributionState.ANNOUNCED,
+        (ContributionState.HELD, ContributionCause.MEMORY): ContributionState.ANNOUNCED,
+        (ContributionState.HELD, ContributionCause.MISSED): ContributionState.MISSED,
+        (ContributionState.ANNOUNCED, ContributionCause.MISSED): ContributionState.MISSED,
+        (ContributionState.ANNOUNCED, ContributionCause.REFUSED): ContributionState.REFUSED,
+        (ContributionState.COMPLETE, ContributionCause.MISSED): ContributionState.MISSED,
+        (ContributionState.COMPLETE, ContributionCause.REFUSED): ContributionState.REFUSED,
+        (ContributionState.COMPLETE, ContributionCause.MERGED): ContributionState.MERGED,
     },
 )
 
@@ -55,10 +80,11 @@ class Contribution:
     announce: Announce
     announced_at_ns: int
     progress_at_ns: int
-    state: str = CONTRIBUTION.initial
+    """Time at which its upload last made progress."""
+    state: ContributionState = CONTRIBUTION.initial
     hash: str = ""
     norm: float = 0.0
-    """|Delta|, set when the contribution is complete."""
+    """Norm of the delta, set when the contribution is complete."""
     clip: float = 1.0
     """Factor applied to the delta in the merge; below 1 if its norm is far larger than the others'."""
     upload_ns: int = 0
@@ -69,7 +95,7 @@ class Contribution:
     held_ns: int = 0
     """Total time for which it was held."""
     admitted_at_ns: int | None = None
-    """When its bytes were last requested again; None if they were requested only once."""
+    """Time of the newest repeated request for its bytes; None if they were requested only once."""
     admission: int = 0
     """Number of times its bytes were requested again, after it was held or a shard lost them."""
     parts: dict[int, ContributionArrived] = field(default_factory=dict)
@@ -81,17 +107,18 @@ class Contribution:
 
     @property
     def complete(self) -> bool:
-        return self.state == "complete"
+        return self.state is ContributionState.COMPLETE
 
     @property
-    def kept_back_ns(self) -> int:
+    def deferred_ns(self) -> int:
         """Time that is added to its deadlines because it waited for memory or for a shard."""
         return 0 if self.admitted_at_ns is None else self.admitted_at_ns - self.announced_at_ns
 
     def step_norm(self, steps_max: int) -> float:
+        """Return the norm divided by the square root of its steps, so that long and short contributions compare."""
         return step_norm(self.norm, self.announce.c_steps, steps_max)
 
-    def move(self, cause: str) -> None:
+    def move(self, cause: ContributionCause) -> None:
         self.state = CONTRIBUTION.move(self.state, cause)
 
 
@@ -123,7 +150,7 @@ class NormHistory:
     """
 
     def __init__(self, norms: Iterable[float] = (), usual_max: float = 0.0) -> None:
-        """norms: values of norm / sqrt(steps) from before a restart, newest last."""
+        """Start from the step norms before a restart, newest last, and the largest median until then."""
         self._seen: deque[float] = deque(norms, maxlen=NORM_HISTORY)
         self._usual_max = usual_max
         self.usual = self._median()
@@ -146,16 +173,18 @@ class NormHistory:
         learner is no majority: one that is alone in its slot (with K = 1 most are) is refused until the history has
         seen enough of its norms.
 
-        typical: this fragment's norm if its values moved like those of the median fragment. It replaces a smaller
+        `typical` is this fragment's norm if its values moved like those of the median fragment. It replaces a smaller
         median, because experts without tokens barely move, and may get their first tokens at any time.
         """
         usual = self.usual
         self._usual_max = max(self._usual_max, usual)
-        known = usual > 0 and len(self._seen) >= NORM_HISTORY_MIN
+        has_history = usual > 0 and len(self._seen) >= NORM_HISTORY_MIN
         limit = NORM_FACTOR_MAX * max(usual, typical)
-        far = [c for c in candidates if known and c.step_norm(steps_max) > limit]
+        far = [c for c in candidates if has_history and c.step_norm(steps_max) > limit]
         outside = [c for c in far if c.step_norm(steps_max) > self._usual_max]
         overruled = len(outside) > max(1, len(candidates) // 2)
         self._seen.extend(c.step_norm(steps_max) for c in candidates if c.announce.c_steps <= steps_max * stretch)
         self.usual = self._median()
-        return NormCheck([] if overruled else outside, [c for c in far if c not in outside], overruled, usual)
+        refused = [] if overruled else outside
+        raised = [c for c in far if c not in outside]
+        return NormCheck(refused, raised, overruled, usual)

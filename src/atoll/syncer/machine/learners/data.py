@@ -33,11 +33,11 @@ LENGTH_TOLERANCE = 0.01
 UNREAD_SHARE_MAX = 0.03
 """Share of the data that may be unread at the end without a notice. The last leases never end at the same time."""
 UNREAD_MAX = 2**14
-"""Ranges that a learner may hold without having reported that it read them."""
+"""Number of ranges that a learner may hold without having reported that it read them."""
 ROW_SOURCES_MAX = 16
-"""Data sets whose positions the run keeps, besides those that learners are reading."""
+"""Number of data sets whose positions the run keeps, besides those that learners are reading."""
 COMPARED_MIN = 2
-"""Rows of two fingerprints that must be comparable to show that one data set begins with the other."""
+"""Number of sampled rows that two data sets must have in common to show that one begins with the other."""
 SAME_DATA = (
     "give all learners the same data set, tokenizer and num_proc, with a fixed seed for any random split, or start a "
     "new run with --private-data (or shared=False) on all of them"
@@ -52,11 +52,19 @@ def free_rows(ctx: Context, member: Member, before: int = 2**62) -> None:
 
 
 def report_unread(ctx: Context) -> None:
-    """Say how much of the data a run has skipped, at the end of its last epoch. It cannot if the data has changed."""
-    source, *others = ctx.data.sources.values() or [RowSource(0, 0)]
-    end = int(ctx.tuned.epochs * source.rows) if source.rows < ROWS_MAX else 0  # batch numbers have no epochs
-    if end and not others and (share := ctx.data.unread_below(source, end) / end) > UNREAD_SHARE_MAX:
-        ctx.notice(f"up to {share:.0%} of the data was skipped, because learners were slow or offline")
+    """Log how much of the data the run has skipped, at the end of its last epoch.
+
+    Nothing is logged if the run has read several data sets, because their positions cannot be compared.
+    """
+    if len(ctx.data.sources) != 1:
+        return
+    [source] = ctx.data.sources.values()
+    end = int(ctx.tuned.epochs * source.rows)
+    if not end or source.rows >= ROWS_MAX:  # An endless sequence of batch numbers has no epochs.
+        return
+    unread_share = ctx.data.unread_below(source, end) / end
+    if unread_share > UNREAD_SHARE_MAX:
+        ctx.notice(f"up to {unread_share:.0%} of the data was skipped, because learners were slow or offline")
 
 
 class SharedData:
@@ -71,122 +79,151 @@ class SharedData:
         """The outcome of every row."""
         return self._ctx.data
 
-    def requested(self, member: Member, message: RowsRequest) -> str:
-        """Lease rows to a learner. Returns an error message for an invalid request."""
+    def handle_request(self, member: Member, message: RowsRequest) -> str | None:
+        """Lease rows to a learner. Return the fault if the request breaks the protocol."""
         share = self.ledger.shares.get(member.session)
-        number, has_switched = (share.number, share.loader != message.loader) if share else (0, message.loader > 0)
-        if message.number == number and share is not None:
-            self._answer(member)
-            return ""
-        is_next = message.number == number + 1 or (has_switched and message.number > number)  # one may be lost
+        if share is not None and message.number == share.number:
+            self._send_lease(member)
+            return None
+        last_number = 0 if share is None else share.number
+        last_loader = 0 if share is None else share.loader
+        has_switched = message.loader != last_loader
+        # When the script switches to another loader, the last request of the old one may be lost.
+        is_next = message.number == last_number + 1 or (has_switched and message.number > last_number)
         if not is_next or not (message.dataset_rows and message.least):
-            return f"it asked for rows with number {message.number} after {number}, of {message.dataset_rows} rows"
+            return f"it asked for rows with number {message.number} after {last_number}, of {message.dataset_rows} rows"
         if share is not None and len(share.unread) > UNREAD_MAX:
             return f"it asked for rows again and again without reading them ({len(share.unread)} ranges)"
-        if message.number == 1 and (other := self._reader()) and (fault := self._compare(member, other, message)):
-            self._ctx.notice(fault)
-            self._ctx.send(member.stream, RowsGranted(message.number, fault=fault, loader=message.loader))
-            return ""
+        refusal = self._compare_with_others(member, message) if message.number == 1 else None
+        if refusal is not None:
+            self._ctx.notice(refusal)
+            self._ctx.send(member.stream, RowsGranted(message.number, fault=refusal, loader=message.loader))
+            return None
+        source = None
         if share is not None and has_switched:
             self._ctx.write_rows(member.session, share.seen._replace(leased=message.switched_at))
             free_rows(self._ctx, member)
-        known = self.ledger.sources.get(share.source) if share and not has_switched else None
-        self._grant(member, message, (known or self._source_of(member, message)).number)
-        return ""
+        elif share is not None:
+            source = self.ledger.sources.get(share.source)
+        if source is None:
+            source = self._find_or_add_source(member, message)
+        self._grant(member, message, source.number)
+        return None
 
     def _grant(self, member: Member, message: RowsRequest, source: int) -> None:
-        member.rows_request = message
-        member.data = source
-        ranges = self._offer(source, message.wanted, min(message.least, LEAST_MAX))
+        member.data.rows_request = message
+        member.data.identity = source
+        ranges = self._choose_ranges(source, message.wanted, min(message.least, LEAST_MAX))
         line = DataLine(self._ctx.now_ns, member.session, message.number, source, ranges, message.loader)
         self._ctx.write(line, sync=True)
         if self._roster.is_excluded(member):
             free_rows(self._ctx, member)
-        self._answer(member)
+        self._send_lease(member)
 
-    def _answer(self, member: Member) -> None:
+    def _send_lease(self, member: Member) -> None:
         share = self.ledger.shares[member.session]
         growth = self.ledger.sources[share.source].growth
         self._ctx.send(member.stream, RowsGranted(share.number, share.granted, "", share.loader, growth))
 
-    def _offer(self, number: int, wanted: int, least: int) -> tuple[RowRange, ...]:
+    def _choose_ranges(self, number: int, wanted: int, least: int) -> tuple[RowRange, ...]:
         """Choose a lease. Before anybody reads past the end of an epoch, offline learners give up their part of it."""
         ledger = self.ledger
         rows = ledger.sources[number].rows
         reached = ledger.sources[number].next + least
         end = int(self._ctx.tuned.epochs * rows)
+        is_last_epoch_over = 0 < end <= reached
+        free_before = reached if is_last_epoch_over else reached // rows * rows
         for member in self._roster:
-            if not member.ready and (share := ledger.shares.get(member.session)) and share.source == number:
-                free_rows(self._ctx, member, reached if 0 < end <= reached else reached // rows * rows)
+            share = ledger.shares.get(member.session)
+            if not member.ready and share is not None and share.source == number:
+                free_rows(self._ctx, member, free_before)
         return offer(ledger.sources[number], wanted, least, len(self._roster.ready()), end)
 
     # ------------------------------------------------------------ identity
 
-    def _source_of(self, member: Member, message: RowsRequest) -> RowSource:
+    def _find_or_add_source(self, member: Member, message: RowsRequest) -> RowSource:
         """Return the data set that a request describes, and add it to the ledger if it is new."""
         rows = message.dataset_rows
-        sources = list(self.ledger.sources.values())[::-1]
-        exact = _exact(message.fingerprint)
-        is_first = not message.loader
-        if same := [each for each in sources if each.rows == rows and not _difference(exact, each.fingerprint)]:
-            return same[0]
+        newest_first = list(reversed(self.ledger.sources.values()))
+        fingerprint = _without_floats(message.fingerprint)
+        for source in newest_first:
+            if source.rows == rows and _difference(fingerprint, source.fingerprint) is None:
+                return source
         new = RowSource(max(self.ledger.sources, default=0) + 1, rows, message.fingerprint)
-        if shorter := [each for each in sources if _has_grown(each, new)]:
-            new = _grown(shorter[0], new)
-            news = f"grew by {rows - shorter[0].rows:,} rows; the run keeps its position"
-        elif (near := [each for each in sources if each.rows != rows and _is_near(rows, each.rows)]) and is_first:
+        shorter = [source for source in newest_first if _has_grown(source, new)]
+        near = [source for source in newest_first if source.rows != rows and _is_near(rows, source.rows)]
+        is_first_loader = not message.loader
+        if shorter:
+            new = _with_position_of(shorter[0], new)
+            change = f"grew by {rows - shorter[0].rows:,} rows; the run keeps its position"
+        elif near and is_first_loader:
             return near[0]
         else:
-            news = "is new to the run, so rows that were also in its earlier data will be read again"
-        if sources and not (member.founder and message.number == 1):
-            self._ctx.notice(f"the data set of learner {member.session.name} {news}")
-        used = {share.source for share in self.ledger.shares.values()}
-        forgotten = tuple(each.number for each in sources[ROW_SOURCES_MAX - 1 :] if each.number not in used)
+            change = "is new to the run, so rows that were also in its earlier data will be read again"
+        if newest_first and not (member.founder and message.number == 1):
+            self._ctx.notice(f"the data set of learner {member.session.name} {change}")
+        in_use = {share.source for share in self.ledger.shares.values()}
+        oldest = newest_first[ROW_SOURCES_MAX - 1 :]
+        forgotten = tuple(source.number for source in oldest if source.number not in in_use)
         self._ctx.write(RowSourceLine(self._ctx.now_ns, new, forgotten))
         return new
 
-    def _compare(self, member: Member, other: Member, message: RowsRequest) -> str:
-        """Return why a learner is refused, if it is. Lesser differences from the other learner's data get a notice.
+    def _compare_with_others(self, member: Member, message: RowsRequest) -> str | None:
+        """Compare a new learner's data with another learner's. Return the reason if it must be refused.
 
-        Only the start of a run is strict. Later, the user may be changing the data site by site.
+        Lesser differences get a notice. Only the start of a run is strict, because later the user may be changing the
+        data site by site.
         """
+        other = self._find_reader()
+        if other is None:
+            return None
         ours = f"learner {member.session.name}"
         theirs = f"learner {other.session.name}"
-        source = self.ledger.sources[self.ledger.shares[other.session].source]
-        known = other.rows_request or replace(message, dataset_rows=source.rows, fingerprint=source.fingerprint)
+        known = other.data.rows_request
+        if known is None:  # The other learner's request went to an earlier syncer.
+            source = self.ledger.sources[self.ledger.shares[other.session].source]
+            known = replace(message, dataset_rows=source.rows, fingerprint=source.fingerprint)
         lengths = f"{ours} has {message.dataset_rows:,} rows of data, but {theirs} has {known.dataset_rows:,}"
         if not _is_near(message.dataset_rows, known.dataset_rows):
-            return f"{lengths}; {SAME_DATA}" if member.founder and not known.loader else ""
+            return f"{lengths}; {SAME_DATA}" if member.founder and not known.loader else None
         if known.dataset_rows != message.dataset_rows:
             self._ctx.notice(f"{lengths}, {INDEPENDENT}; prepare the same files with the same num_proc everywhere")
         elif difference := _difference(message.fingerprint, known.fingerprint):
             fault = f"{ours} has other data than {theirs} in {difference}; {SAME_DATA}"
-            if message.strict and member.founder and _difference(_exact(message.fingerprint), known.fingerprint):
+            integers_differ = _difference(_without_floats(message.fingerprint), known.fingerprint) is not None
+            if message.strict and member.founder and integers_differ:
                 return fault
             self._ctx.notice(fault, WASTED, (member.session.name, other.session.name))
-            for each in (member, other):  # either may be the wrong one
-                self._ctx.send(each.stream, Advice(fault))
+            for learner in (member, other):  # Either may have the wrong data.
+                self._ctx.send(learner.stream, Advice(fault))
         elif known.order != message.order:
             self._ctx.notice(
                 f"{ours} and {theirs} order their data differently, {INDEPENDENT}; give all the same batch size, "
                 "accumulation, number of GPUs and seed"
             )
-        return ""
+        return None
 
-    def _reader(self) -> Member | None:
+    def _find_reader(self) -> Member | None:
         """Return a learner that reads a data set: a connected one, or else one that this syncer has seen."""
-        readers = (
-            m for m in self._roster if m.session in self.ledger.shares and (m.stream is not None or m.echo_at_ns)
-        )
-        return min(readers, key=lambda member: member.stream is None, default=None)
+        readers = [member for member in self._roster if member.session in self.ledger.shares]
+        seen = [member for member in readers if member.stream is not None or member.pace.echo_at_ns]
+        return min(seen, key=lambda member: member.stream is None, default=None)
 
 
 def _is_near(rows: int, other_rows: int) -> bool:
     return abs(rows - other_rows) <= LENGTH_TOLERANCE * other_rows
 
 
-def _exact(fingerprint: Fingerprint) -> Fingerprint:
-    return tuple(each for each in fingerprint if not each[0].startswith(FLOATS))
+def _without_floats(fingerprint: Fingerprint) -> Fingerprint:
+    return tuple((name, hashes) for name, hashes in fingerprint if not name.startswith(FLOATS))
+
+
+def _only_samples(fingerprint: Fingerprint, indices: list[int]) -> Fingerprint:
+    """Return a fingerprint with only these of its sampled rows."""
+    fields = []
+    for name, hashes in fingerprint:
+        fields.append((name, bytes(hashes[index] for index in indices if index < len(hashes))))
+    return tuple(fields)
 
 
 def _has_grown(old: RowSource, new: RowSource) -> bool:
@@ -195,30 +232,31 @@ def _has_grown(old: RowSource, new: RowSource) -> bool:
         return False
     if old.next // old.rows * new.rows > COUNT_MAX:  # positions must stay within 64 bits
         return False
-    kept = [index for index, row in enumerate(fingerprint_rows(new.rows)) if row < old.rows]
-    ours, theirs = (
-        tuple(
-            (name, bytes(hashes[index] for index in kept if index < len(hashes))) for name, hashes in each.fingerprint
-        )
-        for each in (new, old)
-    )
-    return len(kept) >= COMPARED_MIN and bool(dict(ours).keys() & dict(theirs)) and not _difference(ours, theirs)
+    shared_samples = [index for index, row in enumerate(fingerprint_rows(new.rows)) if row < old.rows]
+    ours = _only_samples(new.fingerprint, shared_samples)
+    theirs = _only_samples(old.fingerprint, shared_samples)
+    shared_fields = dict(ours).keys() & dict(theirs).keys()
+    is_comparable = len(shared_samples) >= COMPARED_MIN and bool(shared_fields)
+    return is_comparable and _difference(ours, theirs) is None
 
 
-def _grown(old: RowSource, new: RowSource) -> RowSource:
+def _with_position_of(old: RowSource, new: RowSource) -> RowSource:
     """Give a grown data set the position of the old one. Its new rows are mixed into the rest of the epoch."""
     epoch, start = divmod(old.next, old.rows)
-    first = epoch * old.rows
+    epoch_start = epoch * old.rows
     shift = epoch * (new.rows - old.rows)
-    free = tuple(RowRange(max(each.start, first) + shift, each.stop + shift) for each in old.free if each.stop > first)
-    growth = (*(each for each in old.growth if each.epoch == epoch), Growth(epoch, old.rows, start))
-    return new._replace(next=old.next + shift, free=free, growth=growth)
+    free = [rows for rows in old.free if rows.stop > epoch_start]
+    shifted = tuple(RowRange(max(rows.start, epoch_start) + shift, rows.stop + shift) for rows in free)
+    earlier_growth = [growth for growth in old.growth if growth.epoch == epoch]
+    return new._replace(next=old.next + shift, free=shifted, growth=(*earlier_growth, Growth(epoch, old.rows, start)))
 
 
-def _difference(ours: Fingerprint, theirs: Fingerprint) -> str:
-    """Describe the first field in which two data sets differ; empty if there is none."""
+def _difference(ours: Fingerprint, theirs: Fingerprint) -> str | None:
+    """Describe the first field in which two data sets differ, if there is one."""
+    their_fields = dict(theirs)
     for name, hashes in ours:
-        same = [one == other for one, other in zip(hashes, dict(theirs).get(name, b""), strict=False)]
-        if same.count(False) > DIFFERENT_MAX * len(same):
-            return f"{same.count(False)} of {len(same)} rows (field {name!a})"
-    return ""
+        pairs = list(zip(hashes, their_fields.get(name, b""), strict=False))
+        different = sum(1 for our_hash, their_hash in pairs if our_hash != their_hash)
+        if different > DIFFERENT_MAX * len(pairs):
+            return f"{different} of {len(pairs)} rows (field {name!a})"
+    return None

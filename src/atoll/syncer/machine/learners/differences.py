@@ -24,15 +24,20 @@ class Differences:
     def __init__(self, ctx: Context, roster: Roster) -> None:
         self._ctx = ctx
         self._roster = roster
-        self._window = self._data_windows = self._lr_windows = 0
+        self._window = 0
+        self._data_windows = 0
+        """Number of windows in a row in which the data has differed."""
+        self._lr_windows = 0
+        """Number of windows in a row in which the learning rates have differed."""
         self._lrs: dict[str, tuple[float, float]] = {}
         """Lowest and highest learning rate of each learner in this window."""
         self._last_low_lr = 0.0
         self._last_ratio = 1.0
 
-    def reported(self, member: Member, lr: float, slot: int) -> None:
-        """Record a report. slot: the newest one."""
-        if (window := slot // (WINDOW_ROUNDS * self._ctx.config.fragments)) != self._window:
+    def record_report(self, member: Member, lr: float, newest_slot: int) -> None:
+        """Record a learner's learning rate. If a new window has begun, first evaluate the one that has ended."""
+        window = newest_slot // (WINDOW_ROUNDS * self._ctx.config.fragments)
+        if window != self._window:
             self._compare_data()
             self._compare_lrs()
             self._window = window
@@ -44,8 +49,8 @@ class Differences:
     def _compare_data(self) -> None:
         groups: dict[Hashable, list[str]] = defaultdict(list)
         for member in self._roster.present():
-            if member.data is not None:
-                groups[member.data].append(member.session.name)
+            if member.data.identity is not None:
+                groups[member.data.identity].append(member.session.name)
         self._data_windows = self._data_windows + 1 if len(groups) > 1 else 0
         if self._data_windows == DATA_WINDOWS:
             few, *_, most = sorted(groups.values(), key=len)
@@ -55,12 +60,20 @@ class Differences:
             )
 
     def _compare_lrs(self) -> None:
-        """A schedule passes through the same values on all learners, although a little earlier or later."""
+        """Warn if one learner's lowest rate in a window keeps exceeding another's highest.
+
+        Ranges are compared because learners pass through the same schedule a little earlier or later.
+        """
         ready = {member.session.name for member in self._roster.ready()}
-        lrs = {name: each for name, each in self._lrs.items() if name in ready}
-        high = max(lrs, key=lambda name: lrs[name][0], default="")
-        low = min(lrs, key=lambda name: lrs[name][1], default="")
-        low_lr, ratio = (lrs[low][1], lrs[high][0] / lrs[low][1]) if lrs else (0.0, 1.0)
+        lowest = {name: lr for name, (lr, _) in self._lrs.items() if name in ready}
+        highest = {name: lr for name, (_, lr) in self._lrs.items() if name in ready}
+        low_lr = 0.0
+        ratio = 1.0
+        if lowest:
+            high = max(lowest, key=lowest.__getitem__)
+            low = min(highest, key=highest.__getitem__)
+            low_lr = highest[low]
+            ratio = lowest[high] / low_lr
         is_catching_up = low_lr > self._last_low_lr and LR_FACTOR < ratio < self._last_ratio
         self._last_low_lr = low_lr
         self._last_ratio = ratio
@@ -69,7 +82,7 @@ class Differences:
         self._lr_windows = self._lr_windows + 1 if ratio > LR_FACTOR else 0
         if self._lr_windows == 2:  # in a single window, a learner that joins may have reported only once
             self._ctx.notice(
-                f"learner {high} has a learning rate of {lrs[high][0]:.3g}, but learner {low} has {lrs[low][1]:.3g}; "
+                f"learner {high} has a learning rate of {lowest[high]:.3g}, but learner {low} has {low_lr:.3g}; "
                 "give all scripts the run's original rate (a resumed checkpoint overrides the script's), and lower it "
                 "everywhere with `atoll set RUN lr-scale=X`"
             )

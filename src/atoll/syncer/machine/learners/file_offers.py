@@ -11,13 +11,16 @@ from atoll.protocol.file_messages import PARTS, Access, Piece, Source, Unreadabl
 from atoll.storage.tape.file_ledger import FileLedger, Position
 from atoll.syncer.machine.learners.lease_size import Supply, lease_files, preferred_files
 
-NEARLY = 0.75
-"""A lease or a piece with this share of its size counts as complete. The rest would cost the reading of a file."""
+COMPLETE_SHARE = 0.75
+"""Share of its planned size at which a lease or a piece is complete. Adding the rest would cost reading a file."""
 CANDIDATES_MAX = 16
-"""Free pieces among which a lease looks for another file."""
+"""Number of free pieces that are searched for a file that the lease does not have yet."""
 PIECES_MIXED = 4
-"""Files from which a short lease takes its parts, if its source reads several at once."""
+"""Number of files from which a short lease takes its parts, if its source reads several at once."""
 SKIPPED_SHARE_MAX = 0.01
+"""Share of a source's files that an epoch may skip because they are damaged."""
+SHUFFLE_MULTIPLIER = 0x9E3779B97F4A7C15
+"""2^64 divided by the golden ratio. Multiplying by it scatters consecutive integers over all 64 bits."""
 
 
 def may_skip(unreadable: Collection[UnreadableFile], files: int) -> bool:
@@ -27,20 +30,39 @@ def may_skip(unreadable: Collection[UnreadableFile], files: int) -> bool:
     return len(unreadable) <= limit and has_other_files and all(file.is_damaged for file in unreadable)
 
 
+def _mask_of(bits: Iterable[int], width: int) -> int:
+    """Return an integer with these bits set. It goes through binary digits, because adding large integers is slow."""
+    digits = bytearray(b"0" * width)
+    for bit in bits:
+        digits[width - 1 - bit] = ord("1")
+    return int(digits, 2)
+
+
+def _shuffled(names: Iterable[int], seed: int) -> list[int]:
+    """Return the names in an order that depends only on the seed, so that all learners agree on it."""
+    odd_factor = (seed * SHUFFLE_MULTIPLIER % 2**64) | 1
+    return sorted(names, key=lambda name: name * odd_factor % 2**64)
+
+
 class OwnFiles:
-    """The files of a source that one learner has."""
+    """The files of a source that one learner has.
+
+    A file is named by a hash, and has one bit in the masks of its source. `Position.taken` is such a mask.
+
+    Args:
+        source: The source as the learner has listed it.
+        number: The source's number in the run's catalog.
+        bits: The bit of each file in the catalog, by name.
+    """
 
     def __init__(self, source: Source, number: int, bits: dict[int, int]) -> None:
         self.source = source
         self.number = number
         self.names = names_in(source.names)
         self.bits = {name: bits[name] for name in self.names}
-        marks = bytearray(b"0" * len(bits))
-        for bit in self.bits.values():
-            marks[~bit] = ord("1")
-        self.mask = int(marks, 2)
+        self.mask = _mask_of(self.bits.values(), len(bits))
         self._queue: list[int] = []
-        self._epoch = -1
+        self._queue_epoch: int | None = None
         self.unreadable: dict[int, UnreadableFile] = {}
         self.readable_mask = self.mask
         self.file_samples = 0
@@ -50,7 +72,7 @@ class OwnFiles:
         """Replace the list of files that the learner cannot read."""
         self.unreadable = {file.file: file for file in files if file.key == self.source.key and file.file in self.bits}
         self.readable_mask = self.mask & ~sum(1 << self.bits[name] for name in self.unreadable)
-        self._epoch = -1  # The queue must be built again.
+        self._queue_epoch = None  # The queue must be built again.
 
     def can_read(self, name: int) -> bool:
         """Return whether the learner has this file, and has not failed on it."""
@@ -69,25 +91,28 @@ class OwnFiles:
         has_untaken = self.mask & ~self.readable_mask & ~position.taken
         return bool(has_untaken) or any(piece.file in self.unreadable for piece in position.free.values())
 
-    def untaken(self, position: Position, salt: int) -> int | None:
+    def is_taken(self, name: int, position: Position) -> bool:
+        """Return whether any reader has been leased a part of this file in the position's epoch."""
+        return bool((position.taken >> self.bits[name]) & 1)
+
+    def next_untaken(self, position: Position, salt: int) -> int | None:
         """Return the name of its next file that nobody has taken in this epoch."""
-        if self._epoch != position.epoch:
-            factor = (salt + position.epoch + 1) * 0x9E3779B97F4A7C15 % 2**64 | 1
-            order = sorted(self.names, key=lambda name: name * factor % 2**64) if self.source.shuffles else self.names
-            self._epoch = position.epoch
+        if self._queue_epoch != position.epoch:
+            order = _shuffled(self.names, salt + position.epoch + 1) if self.source.shuffles else self.names
+            self._queue_epoch = position.epoch
             self._queue = [name for name in reversed(order) if name not in self.unreadable]
-        while self._queue and position.taken >> self.bits[self._queue[-1]] & 1:
+        while self._queue and self.is_taken(self._queue[-1], position):
             self._queue.pop()
         return self._queue[-1] if self._queue else None
 
 
-class Offer:
-    """The leases of one source for one request. It leaves the ledger unchanged.
+class LeasePlanner:
+    """Plans the leases of one source for one request, on a copy of the source's position in the ledger.
 
     Args:
         ledger: The state of all files.
         own: The files of the learner that asks.
-        others: Those of the other learners that train on this source.
+        others: The files of the other learners that train on this source.
         readers: Number of the whole fleet's readers.
         salt: Gives each run another order of files.
         held: The pieces of this source that are leased.
@@ -103,9 +128,8 @@ class Offer:
         held: Sequence[Piece],
     ) -> None:
         position = ledger.position(own.number)
-        self.position = replace(
-            position, free={key: each for key, each in position.free.items() if own.can_read(each.file)}
-        )
+        readable = {key: piece for key, piece in position.free.items() if own.can_read(piece.file)}
+        self.position = replace(position, free=readable)
         self._held = held
         self._own = own
         self._others = others
@@ -122,12 +146,20 @@ class Offer:
         """Return the next lease, with at most this many pieces."""
         pieces: list[Piece] = []
         files: set[int] = set()
-        size = parts = 0
-        while len(pieces) < min(pieces_max, lease_pieces_max(len(self._own.names))) and parts <= NEARLY * size:
-            if self.is_exhausted and (parts > want.lead_parts or not self._begin_epoch()):
-                break
-            size = size or max(1, round(PARTS * lease_files(self._own.source, want, self._supply_for(want))))
-            piece = self._cut(self._next(files), min(size - parts, _piece_parts_max(self._own.source, want)))
+        source = self._own.source
+        pieces_max = min(pieces_max, lease_pieces_max(len(self._own.names)))
+        planned_parts = 0
+        parts = 0
+        while len(pieces) < pieces_max and parts <= COMPLETE_SHARE * planned_parts:
+            if self.is_exhausted:
+                lasts_until_next_lease = parts > want.lead_parts
+                if lasts_until_next_lease or not self._begin_epoch():
+                    break
+            if not planned_parts:
+                planned_files = lease_files(source, want, self._supply_for(want))
+                planned_parts = max(1, round(PARTS * planned_files))
+            piece_parts = min(planned_parts - parts, _piece_parts_max(source, want))
+            piece = self._cut(self._next_piece(files), piece_parts)
             self.position.take(piece, self._own.bits[piece.file])
             pieces.append(piece)
             files.add(piece.file)
@@ -135,7 +167,10 @@ class Offer:
         return tuple(pieces)
 
     def _begin_epoch(self) -> bool:
-        """Begin the next epoch, unless this one has files left that the learner lacks, or may not skip."""
+        """Begin the next epoch and return True, unless another learner must still read files of this one.
+
+        It does not begin either while this learner has unreadable files left that the run may not skip.
+        """
         lacking = ~self._own.mask & ~self.position.taken
         if any(other.readable_mask & lacking for other in self._others) or self._own.is_stuck(self.position):
             return False
@@ -145,15 +180,19 @@ class Offer:
 
     def _candidates(self) -> Iterator[Piece]:
         yield from itertools.islice(self.position.free.values(), CANDIDATES_MAX)
-        if (name := self._own.untaken(self.position, self._salt)) is not None:
+        if (name := self._own.next_untaken(self.position, self._salt)) is not None:
             yield Piece(self._own.number, self.position.epoch, name)
 
-    def _next(self, files: set[int]) -> Piece:
-        """Prefer a file that the lease does not have yet."""
-        return next((each for each in self._candidates() if each.file not in files), None) or next(self._candidates())
+    def _next_piece(self, leased_files: set[int]) -> Piece:
+        """Return the next piece to lease, preferably of a file that the lease does not have yet."""
+        for piece in self._candidates():
+            if piece.file not in leased_files:
+                return piece
+        return next(self._candidates())
 
     def _cut(self, piece: Piece, parts: int) -> Piece:
-        is_small = parts >= NEARLY * (piece.stop - piece.start)
+        """Return the first `parts` of a piece, or all of it if little would be left or its file cannot be divided."""
+        is_small = parts >= COMPLETE_SHARE * (piece.stop - piece.start)
         if is_small or self._own.source.access is Access.WHOLE:
             return piece
         return piece._replace(stop=piece.start + parts)
@@ -169,7 +208,7 @@ class Offer:
 
 
 def _piece_parts_max(source: Source, want: Want) -> int:
-    """The short leases of a run by epochs must still give a reader several files to interleave."""
+    """Return the largest size of one piece. Even the short leases of a run by epochs need files to interleave."""
     if not want.epochs or want.is_trial or source.width <= 1:
         return PARTS
     return round(PARTS * preferred_files(source, want) / min(PIECES_MIXED, source.files)) + 1

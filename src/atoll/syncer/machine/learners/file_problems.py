@@ -34,7 +34,7 @@ def unreadable_everywhere(holders: Sequence[OwnFiles]) -> list[UnreadableFile]:
 
 
 def source_problem(unreadable: Sequence[UnreadableFile], files: int) -> Problem | None:
-    """Describe the files that no site can read. files: the size of their source."""
+    """Describe the files that no site can read, in a source with this many `files`."""
     if not unreadable:
         return None
     if may_skip(unreadable, files):
@@ -66,7 +66,7 @@ def _listed(files: Sequence[UnreadableFile]) -> str:
 def early_repeats(held: Mapping[OwnFiles, Sequence[Piece]]) -> Problem | None:
     """Describe a source whose second epoch has begun too early.
 
-    held: each learner's pieces of the source, oldest first. Its readers are at the oldest ones.
+    `held` has each learner's pieces of the source, oldest first. Its readers are reading the oldest ones.
     """
     source = next(iter(held)).source
     first_epoch = [piece for pieces in held.values() for piece in pieces if piece.epoch == 0]
@@ -97,5 +97,5 @@ def unleased_repeats(name: str, request: FilesRequest) -> Problem | None:
 
 
 def _rough_percent(share: float) -> str:
-    """Keep one digit, because every site logs each change of a problem."""
+    """Format a share with one significant digit, because every site logs each change of a problem."""
     return f"{float(f'{100 * share:.1g}'):g}%"

@@ -18,7 +18,7 @@ from atoll.syncer.machine.learners.file_problems import (
 )
 from atoll.syncer.machine.learners.members import Member, Roster
 
-Holders = dict[OwnFiles, Member]
+SourceReaders = dict[OwnFiles, Member]
 """The online learners that read one source."""
 
 
@@ -32,46 +32,49 @@ class FileWatch:
         self._unleased: dict[str, Problem | None] = {}
 
     def review(self, member: Member, request: FilesRequest) -> bool:
-        """Update the problems after a learner's request. Returns whether that learner must wait."""
+        """Update the problems after a learner's request. Return whether that learner must wait."""
         self._unleased[member.session.name] = unleased_repeats(member.session.name, request)
         self._unleased = {name: problem for name, problem in self._unleased.items() if self._roster.by_name(name)}
         problems: dict[str, Problem | None] = {}
         own_problems = []
         held = self._held_pieces()
-        for source, holders in self._sources().items():
-            everywhere = unreadable_everywhere(list(holders))
-            common = source_problem(everywhere, max(own.source.files for own in holders))
+        for source, readers in self._sources().items():
+            everywhere = unreadable_everywhere(list(readers))
+            common = source_problem(everywhere, max(own.source.files for own in readers))
             if common is not None:  # The console shows each key once, and must show a wait that follows a skip.
                 problems[f"unreadable {source} {common.is_blocking}"] = common
-            for own, holder in holders.items():
-                local = self._site_problem(holder, own, everywhere)
-                problems[f"unreadable {source} at {holder.session.name}"] = local
-                if holder is member:
+            for own, reader in readers.items():
+                local = self._site_problem(reader, own, everywhere)
+                problems[f"unreadable {source} at {reader.session.name}"] = local
+                if reader is member:
                     own_problems += [common, local]
-            problems[f"repeats {source}"] = early_repeats({own: held[own] for own in holders})
+            problems[f"repeats {source}"] = early_repeats({own: held[own] for own in readers})
         problems |= {f"unleased {name}": problem for name, problem in self._unleased.items()}
         self._publish(problems)
         return any(problem.is_blocking for problem in own_problems if problem is not None)
 
     def skipped_passes(self, member: Member, wants: Sequence[Want], leases: Sequence[Sequence[Piece]]) -> float:
-        """Return the skipped share of an epoch that these leases end. Call this before they are in the ledger."""
+        """Return the share of an epoch that was skipped as unreadable, if these leases begin the next epoch.
+
+        Call this before the leases are in the ledger.
+        """
         for want, lease in zip(wants, leases, strict=True):
-            own = member.files[want.key]
+            own = member.data.files[want.key]
             position = self._ctx.data.files.position(own.number)
             if want.epochs and own.unreadable and any(piece.epoch > position.epoch for piece in lease):
                 everywhere = unreadable_everywhere(list(self._sources()[own.number]))
                 names = {file.file for file in everywhere} & own.bits.keys()
-                untaken = [name for name in names if not position.taken >> own.bits[name] & 1]
+                untaken = [name for name in names if not own.is_taken(name, position)]
                 free = [
                     piece for piece in position.free.values() if piece.file in names and piece.epoch == position.epoch
                 ]
                 return (len(untaken) + unread_files(free, own.file_samples)) / own.source.files
         return 0.0
 
-    def _sources(self) -> defaultdict[int, Holders]:
-        sources = defaultdict[int, Holders](dict)
+    def _sources(self) -> defaultdict[int, SourceReaders]:
+        sources = defaultdict[int, SourceReaders](dict)
         for member in self._roster.present():
-            for own in member.files.values():
+            for own in member.data.files.values():
                 sources[own.number][own] = member
         return sources
 
@@ -86,7 +89,7 @@ class FileWatch:
         ledger = self._ctx.data.files
         held = defaultdict[OwnFiles, list[Piece]](list)
         for member in self._roster.present():
-            repeating = {own.number: own for own in member.files.values() if ledger.position(own.number).epoch > 0}
+            repeating = {own.number: own for own in member.data.files.values() if ledger.position(own.number).epoch > 0}
             if not repeating:
                 continue
             for piece in ledger.pieces_of(member.session):

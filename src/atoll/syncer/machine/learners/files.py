@@ -5,6 +5,7 @@ from __future__ import annotations
 import zlib
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
+from math import ceil
 
 from atoll.protocol.file_messages import (
     FILES_MAX,
@@ -21,19 +22,22 @@ from atoll.protocol.file_messages import (
 )
 from atoll.storage.tape.records import FilesLine, FileSourceLine, FilesReadLine
 from atoll.syncer.machine.context import Context
-from atoll.syncer.machine.learners.file_offers import Offer, OwnFiles
+from atoll.syncer.machine.learners.file_offers import LeasePlanner, OwnFiles
 from atoll.syncer.machine.learners.file_watch import FileWatch
-from atoll.syncer.machine.learners.members import Member, Roster
+from atoll.syncer.machine.learners.members import Member, MemberState, Roster
 
 CATALOG_FILES_MAX = 2 * FILES_MAX
 CATALOG_SOURCES_MAX = 2 * SOURCES_MAX
-"""Limits on what the head of a tape file lists. Sources that nobody reads are forgotten to keep them."""
+"""Limits on the catalog, which each tape file repeats. To stay within them, unused sources are forgotten."""
 WEIGHT_DECIMALS = 3
 
 
 def free_files(ctx: Context, member: Member, source: int | None = None) -> None:
     """Free a learner's unread pieces for the others, or only those of one source. It may still read them too."""
-    if pieces := tuple(each for each in ctx.data.files.pieces_of(member.session) if source in (None, each.source)):
+    pieces = tuple(ctx.data.files.pieces_of(member.session))
+    if source is not None:
+        pieces = tuple(piece for piece in pieces if piece.source == source)
+    if pieces:
         ctx.write(FilesReadLine(ctx.now_ns, member.session, (), pieces), sync=True)
 
 
@@ -44,30 +48,33 @@ class FileLeases:
         self._ctx = ctx
         self._roster = roster
         self._reported: set[tuple[int, int]] = set()
-        """Each source and list of files that the user knows of."""
+        """Lists of files that were seen before and need no notice, as (source number, sum of file names)."""
         self._watch = FileWatch(ctx, roster)
 
-    def requested(self, member: Member, message: FilesRequest) -> str:
-        """Record a learner's offsets, and lease pieces to it. Returns an error message for an invalid request."""
+    def handle_request(self, member: Member, message: FilesRequest) -> str | None:
+        """Record a learner's offsets, and lease pieces to it. Return the fault if the request breaks the protocol."""
         ctx = self._ctx
-        held = self._ctx.data.files.held.get(member.session)
+        held = ctx.data.files.held.get(member.session)
         number = held.number if held else 0
-        if invalid := _invalid(message, number):
-            return invalid
-        if message.sources and (fault := self._meet(member, message)):
-            ctx.notice(fault)
-            ctx.send(member.stream, FilesGranted(message.number, fault=fault))
-            return ""
+        fault = _request_fault(message, number)
+        if fault is not None:
+            return fault
+        refusal = self._register_sources(member, message) if message.sources else None
+        if refusal is not None:
+            ctx.notice(refusal)
+            ctx.send(member.stream, FilesGranted(message.number, fault=refusal))
+            return None
         if message.unreadable is not None:
-            for own in member.files.values():
+            for own in member.data.files.values():
                 own.set_unreadable(message.unreadable)
         if held and message.number == number:
-            ctx.send(member.stream, FilesGranted(number, held.granted, must_wait=self._watch.review(member, message)))
-        elif any(want.key not in member.files for want in message.wants):
+            must_wait = self._watch.review(member, message)
+            ctx.send(member.stream, FilesGranted(number, held.granted, must_wait=must_wait))
+        elif any(want.key not in member.data.files for want in message.wants):
             ctx.send(member.stream, FilesGranted(message.number, needs_sources=True))
         else:
             self._grant(member, message)
-        return ""
+        return None
 
     def _grant(self, member: Member, message: FilesRequest) -> None:
         ctx = self._ctx
@@ -80,94 +87,126 @@ class FileLeases:
             free_files(ctx, member)
         must_wait = self._watch.review(member, message)
         answer = FilesGranted(
-            message.number, leases, needs_sources=not member.files, must_wait=must_wait, skipped_passes=skipped_passes
+            message.number,
+            leases,
+            needs_sources=not member.data.files,
+            must_wait=must_wait,
+            skipped_passes=skipped_passes,
         )
         ctx.send(member.stream, answer)
 
     def _leases(self, member: Member, wants: Sequence[Want]) -> Iterator[tuple[Piece, ...]]:
-        offers: dict[int, Offer] = {}
-        held = defaultdict[int, list[Piece]](list)
-        for piece in (piece for each in self._ctx.data.files.held.values() if wants for piece in each.pieces.values()):
-            held[piece.source].append(piece)
-        room = PIECES_MAX - len(self._ctx.data.files.pieces_of(member.session))
+        """Yield one lease for each reader's request. They share the pieces that the learner may still hold."""
+        if not wants:
+            return
+        ledger = self._ctx.data.files
+        held_by_source = defaultdict[int, list[Piece]](list)
+        for held in ledger.held.values():
+            for piece in held.pieces.values():
+                held_by_source[piece.source].append(piece)
+        planners: dict[int, LeasePlanner] = {}
+        pieces_left = PIECES_MAX - len(ledger.pieces_of(member.session))
         for index, want in enumerate(wants):
-            own = member.files[want.key]
-            own.file_samples = want.file_samples or own.file_samples
-            if own.number not in offers:
-                offers[own.number] = self._offer(member, own, held[own.number])
-            yield (lease := offers[own.number].lease(want, -(-room // (len(wants) - index))))
-            room -= len(lease)
+            own = member.data.files[want.key]
+            if want.file_samples:
+                own.file_samples = want.file_samples
+            if own.number not in planners:
+                planners[own.number] = self._make_planner(member, own, held_by_source[own.number])
+            pieces_max = ceil(pieces_left / (len(wants) - index))
+            lease = planners[own.number].lease(want, pieces_max)
+            pieces_left -= len(lease)
+            yield lease
 
-    def _offer(self, member: Member, own: OwnFiles, held: Sequence[Piece]) -> Offer:
-        """Before anybody reads past the end of an epoch, offline learners give up their part of it."""
+    def _make_planner(self, member: Member, own: OwnFiles, held: Sequence[Piece]) -> LeasePlanner:
+        """Prepare the leases of one source. Near the end of an epoch, offline learners first lose their pieces."""
         ctx = self._ctx
         ledger = self._ctx.data.files
-        if (own.mask & ~ledger.position(own.number).taken).bit_count() < own.source.readers:
+        untaken_files = (own.mask & ~ledger.position(own.number).taken).bit_count()
+        if untaken_files < own.source.readers:
             for other in self._roster:
-                if other.state == "away":
+                if other.state is MemberState.AWAY:
                     free_files(ctx, other, own.number)
         present = [other for other in self._roster.present() if other is not member]
-        others = [each for other in present for each in other.files.values() if each.number == own.number]
-        # Learners that have yet to ask probably have as many readers.
-        expected = max(1 + len(present), ctx.config.learners if member.founder else 0) - len(others)
-        readers = sum(each.source.readers for each in others) + max(1, expected) * own.source.readers
-        return Offer(ledger, own, others, readers, zlib.crc32(ctx.config.run_id.encode()), held)
+        others = [files for other in present for files in other.data.files.values() if files.number == own.number]
+        learners = 1 + len(present)
+        if member.founder:
+            learners = max(learners, ctx.config.learners)
+        # Learners that have yet to ask probably have as many readers as this one.
+        learners_like_this = max(1, learners - len(others))
+        readers = sum(files.source.readers for files in others) + learners_like_this * own.source.readers
+        salt = zlib.crc32(ctx.config.run_id.encode())
+        return LeasePlanner(ledger, own, others, readers, salt, held)
 
     # ------------------------------------------------------------ identity
 
-    def _meet(self, member: Member, message: FilesRequest) -> str:
-        """Find or add each of a learner's sources. Returns why it is refused, if it is."""
-        if message.number == 1 and (fault := self._founders_differ(member, message.sources)):
+    def _register_sources(self, member: Member, message: FilesRequest) -> str | None:
+        """Find or add each of a learner's sources. Return the reason if the learner must be refused."""
+        if message.number == 1 and (fault := self._compare_with_founders(member, message.sources)):
             return fault
-        member.files = {}
+        member.data.files = {}
         has_data = bool(self._ctx.data.files.catalog)
-        matches = [(source, self._matches(source)) for source in message.sources]
+        matches = [(source, self._match_scores(source)) for source in message.sources]
         # Sources of one mix may overlap, as a subset with more weight does. Each needs a position of its own.
         for source, scores in sorted(matches, key=lambda match: -max(match[1].values(), default=0)):
-            if (number := self._register(member, source, scores, reports=has_data)) is None:
+            number = self._register(member, source, scores, should_report=has_data)
+            if number is None:
                 return (
                     f"learner {member.session.name} would take the run over its limit of {CATALOG_FILES_MAX:,} files "
                     f"or {CATALOG_SOURCES_MAX} sources, counted over all sites; give all sites the same data"
                 )
-            member.files[source.key] = OwnFiles(source, number, self._ctx.data.files.bits(number))
-        member.data = frozenset(
+            member.data.files[source.key] = OwnFiles(source, number, self._ctx.data.files.bits(number))
+        member.data.identity = frozenset(
             (own.number, len(own.names), sum(own.names), round(own.source.weight, WEIGHT_DECIMALS))
-            for own in member.files.values()
+            for own in member.data.files.values()
         )
-        return ""
+        return None
 
-    def _founders_differ(self, member: Member, sources: Sequence[Source]) -> str:
-        """At the start of a run, a difference is a mistake. Later, the user may be changing the data site by site."""
+    def _compare_with_founders(self, member: Member, sources: Sequence[Source]) -> str | None:
+        """Return a refusal if a learner that starts the run lists another number of files than the others.
+
+        At the start, a difference is a mistake. Later, the user may be changing the data site by site.
+        """
+        if not member.founder:
+            return None
         count = sum(len(source.names) for source in sources) // NAME_BYTES
-        for other in self._roster.present() if member.founder else ():
-            theirs = sum(len(own.names) for own in other.files.values())
-            if other is not member and len(other.files) == len(sources) and theirs != count:
+        for other in self._roster.present():
+            theirs = sum(len(own.names) for own in other.data.files.values())
+            if other is not member and len(other.data.files) == len(sources) and theirs != count:
                 return (
                     f"learner {member.session.name} streams {count:,} files, but learner {other.session.name} streams "
                     f"{theirs:,}; give all learners the same files, or start a new run with --private-data (or "
                     "shared=False) on all of them"
                 )
-        return ""
+        return None
 
-    def _register(self, member: Member, source: Source, scores: dict[int, float], *, reports: bool) -> int | None:
+    def _register(self, member: Member, source: Source, scores: dict[int, float], *, should_report: bool) -> int | None:
         """Return the number of a source, after adding its new files to the catalog; None if they do not fit."""
         ctx = self._ctx
         ledger = self._ctx.data.files
         names = names_in(source.names)
-        unused = (scores.keys() & ledger.catalog.keys()) - {own.number for own in member.files.values()}
-        number = max(sorted(unused), key=scores.__getitem__, default=max(ledger.catalog, default=0) + 1)
-        bits = ledger.bits(number) if number in unused else {}
+        assigned = {own.number for own in member.data.files.values()}
+        candidates = (scores.keys() & ledger.catalog.keys()) - assigned
+        if candidates:
+            number = max(sorted(candidates), key=scores.__getitem__)
+            bits = ledger.bits(number)
+        else:
+            number = max(ledger.catalog, default=0) + 1
+            bits = {}
         new = [name for name in names if name not in bits]
-        if (forgotten := self._to_forget(len(new), number)) is None:
+        forgotten = self._sources_to_forget(len(new), number)
+        if forgotten is None:
             return None
-        if (key := (number, sum(names))) not in self._reported and reports:
-            self._report(member, len(names), len(new), len(bits) + len(new) - len(names))
-        self._reported = {key, *(self._reported if len(self._reported) < CATALOG_FILES_MAX else ())}
+        key = (number, sum(names))
+        if should_report and key not in self._reported:
+            self._report_change(member, len(names), len(new), missing=len(bits) + len(new) - len(names))
+        if len(self._reported) >= CATALOG_FILES_MAX:
+            self._reported.clear()
+        self._reported.add(key)
         if new:
             ctx.write(FileSourceLine(ctx.now_ns, number, joined_names(new), source.probes, forgotten), sync=True)
         return number
 
-    def _matches(self, source: Source) -> dict[int, float]:
+    def _match_scores(self, source: Source) -> dict[int, float]:
         """Return the known sources that this may be, each with the share of files that the two have in common."""
         ledger = self._ctx.data.files
         names = set(names_in(source.names))
@@ -175,17 +214,20 @@ class FileLeases:
         for number, known in ledger.catalog.items():
             bits = ledger.bits(number)
             probes = dict(known.probes)
-            same = [probes[name] == checksum for name, checksum in source.probes if name in probes]
+            probes_equal = [probes[name] == checksum for name, checksum in source.probes if name in probes]
             share = len(bits.keys() & names) / max(len(names), len(bits))
-            if any(same) if same else share >= 1 / 2:
+            # Checksums of the same files decide. Without any, the names alone must do.
+            is_match = any(probes_equal) if probes_equal else share >= 1 / 2
+            if is_match:
                 found[number] = share
         return found
 
-    def _to_forget(self, new_files: int, kept: int) -> tuple[int, ...] | None:
+    def _sources_to_forget(self, new_files: int, kept: int) -> tuple[int, ...] | None:
+        """Return the unused sources to drop so that source `kept` can grow by `new_files`; None if it cannot."""
         catalog = self._ctx.data.files.catalog
         sizes = {number: len(source.names) // NAME_BYTES for number, source in catalog.items()}
         sizes[kept] = sizes.get(kept, 0) + new_files
-        used = {kept, *(own.number for member in self._roster for own in member.files.values())}
+        used = {kept, *(own.number for member in self._roster for own in member.data.files.values())}
         unused = [number for number in sizes if number not in used]
         while len(sizes) > CATALOG_SOURCES_MAX or sum(sizes.values()) > CATALOG_FILES_MAX:
             if not unused:
@@ -193,7 +235,7 @@ class FileLeases:
             del sizes[unused.pop(0)]
         return tuple(number for number in catalog if number not in sizes)
 
-    def _report(self, member: Member, files: int, new: int, missing: int) -> None:
+    def _report_change(self, member: Member, files: int, new: int, missing: int) -> None:
         name = member.session.name
         if new == files:
             self._ctx.notice(
@@ -207,7 +249,7 @@ class FileLeases:
             )
 
 
-def _invalid(message: FilesRequest, number: int) -> str:
+def _request_fault(message: FilesRequest, number: int) -> str | None:
     if message.number < max(1, number):  # a gap is fine: a crash can lose the lines of requests without leases
         return f"it asked for files with number {message.number} after {number}"
     if sum(len(source.names) for source in message.sources) > FILES_MAX * NAME_BYTES:
@@ -215,4 +257,4 @@ def _invalid(message: FilesRequest, number: int) -> str:
     for source in message.sources:
         if not source.names or len(set(names_in(source.names))) * NAME_BYTES != len(source.names):
             return "it listed a source without files, or one file twice"
-    return ""
+    return None

@@ -28,6 +28,13 @@ DECLARED_BY = {
 """Arguments that select each kind of data."""
 
 
+def _data_kind(counters: Counters) -> str:
+    """Return the key in DECLARED_BY, which is also the name of this kind of data on the tape."""
+    if counters.data_weight:
+        return "weighted"
+    return "private" if counters.private else "shared"
+
+
 def elect(candidates: Sequence[Member]) -> Member:
     """Return the lead: the strong learner with the quickest steps. All candidates must have a measured speed.
 
@@ -36,7 +43,7 @@ def elect(candidates: Sequence[Member]) -> Member:
     batch_max = UNITS_FACTOR * median_low(m.batch_tokens for m in candidates)
     eligible = [m for m in candidates if m.batch_tokens <= batch_max]
     strong = STRONG_SHARE * max(m.tokens_per_ns for m in eligible)
-    return min((m for m in eligible if m.tokens_per_ns >= strong), key=lambda m: m.mean_step_ns.get())
+    return min((m for m in eligible if m.tokens_per_ns >= strong), key=lambda m: m.pace.mean_step_ns.get())
 
 
 class Fleet:
@@ -46,37 +53,39 @@ class Fleet:
         self._ctx = ctx
         self._roster = roster
 
-    def data_fault(self, name: str, counters: Counters) -> str:
-        """Return why a learner's kind of data does not fit the run, or "". The first learner that trains sets it.
+    def check_data_kind(self, name: str, counters: Counters) -> str | None:
+        """Return why a learner's kind of data does not fit the run, if so. The first learner that trains sets it.
 
         Shared and private data are weighted differently in a merge, so a run cannot mix them (R34).
         """
         if not counters.steps or self._ctx.config.weighting == "paper":
-            return ""
-        kind = "weighted" if counters.data_weight else "private" if counters.private else "shared"
-        self._change(replace(self._ctx.fleet, data=self._ctx.fleet.data or kind))
+            return None
+        kind = _data_kind(counters)
+        if not self._ctx.fleet.data:
+            self._change(replace(self._ctx.fleet, data=kind))
         if kind == self._ctx.fleet.data:
-            return ""
+            return None
         return (
             f"learner {name} passes {DECLARED_BY[kind]}, but this run began with "
             f"{DECLARED_BY[self._ctx.fleet.data]}; correct this learner's script, or correct the others and start a "
             "new run"
         )
 
-    def reported(self, member: Member, new_steps: int) -> None:
+    def record_report(self, member: Member, new_steps: int) -> None:
         """Update the lead and the run's batch after a report."""
         if not new_steps or not member.tokens_per_ns or self._roster.is_excluded(member):
             return
         lead = self._ctx.fleet.lead
-        before = member.reported_steps - new_steps
+        earlier_steps = member.pace.reported_steps - new_steps
         # First steps include compilation and warm-up, so each founder is compared once more after an interval.
-        due = before == 0 or before < self._ctx.config.interval <= member.reported_steps
-        if not lead or (member.founder and due):
+        is_due = earlier_steps == 0 or earlier_steps < self._ctx.config.interval <= member.pace.reported_steps
+        if not lead or (member.founder and is_due):
             timed = [m for m in self._roster if m.tokens_per_ns and not self._roster.is_excluded(m)]
-            self._elect([m for m in timed if m.founder or not lead])
+            candidates = [m for m in timed if m.founder] if lead else timed
+            self._elect(candidates)
         self._warn_of_units(member)
 
-    def evicted(self, member: Member) -> None:
+    def distrust(self, member: Member) -> None:
         """If the evicted learner set the run's batch, stop trusting it and elect a new lead at the next report."""
         if member.session.name == self._ctx.fleet.lead:
             self._change(replace(self._ctx.fleet, lead=""))
@@ -84,7 +93,8 @@ class Fleet:
     def exclude(self, names: Sequence[str]) -> None:
         """Replace the list of excluded learners. They count toward no quorum, lead, budget or epoch (R42)."""
         fleet = self._ctx.fleet
-        self._change(replace(fleet, excluded=tuple(names[-NAMES_MAX:]), lead="" if fleet.lead in names else fleet.lead))
+        lead = "" if fleet.lead in names else fleet.lead
+        self._change(replace(fleet, excluded=tuple(names[-NAMES_MAX:]), lead=lead))
         for member in self._roster:
             self._roster.follow_exclusion(member)
             if self._roster.is_excluded(member):
@@ -105,7 +115,7 @@ class Fleet:
 
     def _warn_of_units(self, member: Member) -> None:
         text = units_problem(member.session.name, member.batch_tokens, self._ctx.batch_tokens)
-        if text and not member.units_warned:
-            member.units_warned = True
+        if text and not member.warnings.units_warned:
+            member.warnings.units_warned = True
             self._ctx.notice(text)
             self._ctx.send(member.stream, Advice(text))

@@ -13,23 +13,26 @@ from atoll.protocol.file_messages import PARTS, Access, Source, Want
 
 LEADS_MIN = 2
 LEADS_MAX = 256
-"""Length of a lease, as a multiple of the data that its reader uses while a request is on its way."""
+"""Bounds on a lease, as multiples of the data that its reader uses while a request is on its way."""
 LEARNER_SHARE_MAX = 1 / 4
 """Share of a source that one learner's readers lease at once. More sites may be on their way."""
 WIDE_LEARNER_SHARE = 1 / 8
-"""The same, for leases that hold several files so that the reader can interleave them."""
+"""Share that one learner may lease to give each of its readers several files to interleave."""
 USUAL_LEARNER_SHARE = 1 / 32
+"""Share that one learner leases at once if its files are small."""
 TRIAL_LEARNER_SHARE = 1 / 384
-"""The same, for the short first lease that shows how many samples a file has."""
+"""Share that one learner gets in its short first leases, which show how many samples a file has."""
 FEW_FILES_PER_READER = 2
 """With no more files than this, a whole file for each reader would be half of the source or more."""
 
 
 class Taper(NamedTuple):
-    """How leases shrink. Both fields are shares of what each reader would get if all got the same."""
+    """The rate at which leases shrink toward the end of an epoch."""
 
     of_unleased: float
+    """Size of a lease, as a share of the unleased files per reader."""
     smallest_of_source: float
+    """Smallest size of a lease, as a share of the source's files per reader."""
 
 
 COARSE = Taper(of_unleased=1 / 2, smallest_of_source=1 / 8)
@@ -37,12 +40,14 @@ FINE = Taper(of_unleased=1 / 8, smallest_of_source=1 / 256)
 
 
 class Supply(NamedTuple):
-    """The current epoch of a source. readers: those of the whole fleet. unread_files: includes the unleased ones."""
+    """The remainder of a source's current epoch."""
 
     epoch: int
     readers: int
+    """Number of readers of all learners together."""
     unleased_files: float
     unread_files: float
+    """The unleased files, plus the unread parts of the leased ones."""
 
 
 def lease_files(source: Source, want: Want, supply: Supply) -> float:

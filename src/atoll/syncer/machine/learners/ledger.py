@@ -9,8 +9,20 @@ The unit is one token's work on one fragment. Each has exactly one outcome, so t
 from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
+from operator import ge
 
 from atoll.protocol.messages import DATA_WEIGHT_MAX, DATA_WEIGHT_MIN, Counters
+
+
+def _is_monotone(old: Counters, new: Counters) -> bool:
+    """Return whether no counter has decreased."""
+    return (
+        new.steps >= old.steps
+        and new.tokens >= old.tokens
+        and all(map(ge, new.overwritten, old.overwritten))
+        and all(map(ge, new.lost, old.lost))
+        and all(map(ge, new.rows, old.rows))
+    )
 
 
 @dataclass(slots=True)
@@ -28,42 +40,40 @@ class SessionAccount:
         zeros = (0,) * fragments
         return cls(Counters(overwritten=zeros, lost=zeros), [0] * fragments)
 
-    def receive(self, counters: Counters, *, leaving: bool = False) -> str:
-        """Accept newer counters and return "", or change nothing and return the fault.
+    def receive(self, counters: Counters, *, leaving: bool = False) -> str | None:
+        """Accept newer counters. If they are impossible, change nothing and return the fault.
 
-        leaving: the learner is leaving and counts what it has in flight as lost, although some of that may be merged
-        here.
+        A learner that is `leaving` counts its uploads in flight as lost, although some may still be merged.
         """
-        old = self.received
-        if not (counters.overwritten and counters.lost):
+        if not (counters.overwritten and counters.lost):  # An empty tuple stands for all zeros.
             zeros = (0,) * len(self.merged)
             counters = replace(counters, overwritten=counters.overwritten or zeros, lost=counters.lost or zeros)
+        fault = self._fault_in(counters, leaving=leaving)
+        if fault is not None:
+            return fault
+        if not self.excluded:
+            self.counted_overwritten += sum(counters.overwritten) - sum(self.received.overwritten)
+        self.received = counters
+        return None
+
+    def _fault_in(self, counters: Counters, *, leaving: bool) -> str | None:
         if len(counters.overwritten) != len(self.merged) or len(counters.lost) != len(self.merged):
             return "its cumulative counters do not have the fragments of this run"
         if counters.tokens < counters.steps or (counters.tokens and not counters.steps):
             return f"it reported {counters.tokens} tokens in {counters.steps} steps"
         if counters.data_weight and not DATA_WEIGHT_MIN <= counters.data_weight <= DATA_WEIGHT_MAX:
             return f"its data weight {counters.data_weight:g} is out of range"
-        monotone = counters.steps >= old.steps and counters.tokens >= old.tokens
-        monotone = monotone and all(map(int.__ge__, counters.overwritten, old.overwritten))
-        monotone = monotone and all(map(int.__ge__, counters.lost, old.lost))
-        monotone = monotone and all(map(int.__ge__, counters.rows, old.rows))
-        if not monotone:
+        if not _is_monotone(self.received, counters):
             return "its cumulative counters ran backwards"
-        for fragment, (merged, overwritten, lost) in enumerate(
-            zip(self.merged, counters.overwritten, counters.lost, strict=True)
-        ):
-            if (
-                max(overwritten + lost, overwritten + merged, 0 if leaving else overwritten + lost + merged)
-                > counters.tokens
-            ):
+        by_fragment = zip(self.merged, counters.overwritten, counters.lost, strict=True)
+        for fragment, (merged, overwritten, lost) in enumerate(by_fragment):
+            merged_or_lost = max(merged, lost) if leaving else merged + lost
+            if overwritten + merged_or_lost > counters.tokens:
                 return (
                     f"it reported {counters.tokens} tokens for fragment {fragment}, but {overwritten} overwritten, "
                     f"{lost} lost and {merged} merged"
                 )
-        self.counted_overwritten += 0 if self.excluded else sum(counters.overwritten) - sum(old.overwritten)
-        self.received = counters
-        return ""
+        return None
 
     def unsettled(self, fragment: int) -> int:
         """Return the tokens for a fragment that have no outcome yet. No contribution can contain more."""

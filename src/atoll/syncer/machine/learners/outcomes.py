@@ -13,8 +13,8 @@ from atoll.storage.tape.records import OutcomeLine
 from atoll.syncer.machine.context import Context
 from atoll.syncer.machine.events import Discard
 from atoll.syncer.machine.learners.admission import Admission
-from atoll.syncer.machine.learners.contributions import Contribution
-from atoll.syncer.machine.learners.members import Member, Roster
+from atoll.syncer.machine.learners.contributions import Contribution, ContributionCause
+from atoll.syncer.machine.learners.members import Member, MemberState, Roster
 
 EXPECTED = (ReasonCode.RUN_ENDING, ReasonCode.LOCKED_OUT)
 """Reasons that no learner can avoid, so they cause no notice."""
@@ -35,30 +35,29 @@ class Outcomes:
 
     def settle(self, contribution: Contribution, reason: Reason) -> None:
         """End a contribution that is not merged: record it, send it to the learner, free its bytes."""
-        contribution.move(reason.outcome)
+        contribution.move(ContributionCause(reason.outcome))
         member = self._close(contribution)
         self.send(member, contribution.announce, reason)
         self._roster.close_ledger(member)
 
-    def raised(self, contribution: Contribution, times: float) -> None:
+    def report_large_norm(self, contribution: Contribution, times: float) -> None:
         """Log a notice if a contribution is merged although its norm is `times` the usual one."""
         member = self._roster.by_session(contribution.session)
         assert member is not None, "a session outlives its open contributions"
-        member.raised += 1
-        if is_power_of_two(member.raised):
+        member.warnings.raised += 1
+        if is_power_of_two(member.warnings.raised):
             self._ctx.notice(
                 f"work of learner {member.session.name} on fragment {contribution.announce.fragment} has {times:.0f} "
-                f"times the usual norm; it was merged, because earlier norms were as large; {member.raised} "
+                f"times the usual norm; it was merged, because earlier norms were as large; {member.warnings.raised} "
                 f"so far ({ReasonCode.NORM_TOO_LARGE.remedy})"
             )
 
-    def merged(self, contribution: Contribution) -> None:
+    def settle_merged(self, contribution: Contribution) -> None:
         """End a contribution whose slot is committed."""
-        contribution.move("merged")
+        contribution.move(ContributionCause.MERGED)
         member = self._close(contribution)
         member.account.merged[contribution.announce.fragment] += contribution.announce.c_tokens
-        member.first_miss_ns = None
-        member.missed_fragments.clear()
+        member.warnings.record_merge()
         self._roster.close_ledger(member)
 
     def send(self, member: Member, announce: Announce, reason: Reason) -> None:
@@ -67,13 +66,14 @@ class Outcomes:
         line = OutcomeLine(self._ctx.now_ns, announce.slot, key, announce.c_tokens, reason.outcome, reason)
         self._ctx.write(line)
         self._notify(member, announce, reason)
-        message = member.last_outcome[announce.fragment] = outcome_of(line)
+        message = outcome_of(line)
+        member.history.last_outcome[announce.fragment] = message
         self._ctx.send(member.stream, message)
 
     def send_undone(self, line: OutcomeLine) -> None:
         """Send the outcome of a contribution whose merge is undone."""
         if (member := self._roster.by_session(line.id.session)) is not None:
-            member.last_outcome[line.id.fragment] = outcome_of(line)
+            member.history.last_outcome[line.id.fragment] = outcome_of(line)
             self._ctx.send(member.stream, outcome_of(line))
 
     def _notify(self, member: Member, announce: Announce, reason: Reason) -> None:
@@ -83,26 +83,22 @@ class Outcomes:
         if self._roster.is_excluded(member):  # the exclusion has a notice of its own
             return
         if reason.outcome == "refused":
-            member.refusals += 1
-            if is_power_of_two(member.refusals):
+            member.warnings.refusals += 1
+            if is_power_of_two(member.warnings.refusals):
                 self._ctx.notice(
                     f"work of learner {name} was refused: {announce.c_tokens} tokens on fragment {announce.fragment}, "
-                    f"{member.refusals} so far: {reason.with_remedy()}"
+                    f"{member.warnings.refusals} so far: {reason.with_remedy()}"
                 )
-        elif reason.code not in EXPECTED and member.state != "ended":
-            # With quick steps, any pause of a busy machine outlasts a round, and the next merge includes that work.
-            member.first_miss_ns = member.first_miss_ns or self._ctx.now_ns
-            if self._ctx.now_ns < member.first_miss_ns + self._ctx.config.liveness_timeout_ns:
-                return
-            before = len(member.missed_fragments)
-            member.missed_fragments.add(announce.fragment)
-            if before < len(member.missed_fragments) == fragments and fragments > 1:
-                text = (
-                    f"learner {name} missed a whole round: none of its work on the {fragments} fragments was merged; "
-                    f"last reason: {reason.with_remedy()}"
-                )
-                self._ctx.notice(text)
-                self._ctx.send(member.stream, Advice(text))
+            return
+        if reason.code in EXPECTED or member.state is MemberState.ENDED:
+            return
+        if member.warnings.record_miss(announce.fragment, self._ctx.now_ns, self._ctx.config):
+            text = (
+                f"learner {name} missed a whole round: none of its work on the {fragments} fragments was merged; "
+                f"last reason: {reason.with_remedy()}"
+            )
+            self._ctx.notice(text)
+            self._ctx.send(member.stream, Advice(text))
 
     def _close(self, contribution: Contribution) -> Member:
         """Free a contribution and remove it from its member, which is returned."""

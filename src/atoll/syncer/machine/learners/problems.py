@@ -10,7 +10,7 @@ from atoll.syncer.machine.learners.members import Member, Roster
 
 
 class ProblemPublisher:
-    """Follows `Context.problems`, in which any part of the machine may record a problem."""
+    """Publishes the changes of `Context.problems`, in which any part of the machine may record a problem."""
 
     def __init__(self, ctx: Context, roster: Roster) -> None:
         self._ctx = ctx

@@ -11,7 +11,7 @@ REMEDY = "check that rank's log, or restart the site (`atoll run` does so after 
 
 
 class RankWaits:
-    """The learners whose rank 0 has been waiting for another rank."""
+    """Tracks the learners whose rank 0 is waiting for another rank."""
 
     def __init__(self, ctx: Context) -> None:
         self._ctx = ctx
@@ -24,13 +24,13 @@ class RankWaits:
         if heartbeat.awaited_rank is None:
             self._end_wait(name)
             return
-        self._waiting[name] = (member, member.steps_seen)
+        self._waiting[name] = (member, member.liveness.steps_seen)
         self._ctx.set_problem(_key(name), Problem(f"{name} waits for its rank {heartbeat.awaited_rank}", REMEDY))
 
     def advance(self) -> None:
         """End the waits of learners that send no heartbeats, because they train again or are gone."""
         for name, (member, steps) in list(self._waiting.items()):
-            if member.steps_seen > steps or not member.present:
+            if member.liveness.steps_seen > steps or not member.present:
                 self._end_wait(name)
 
     def _end_wait(self, name: str) -> None:

@@ -16,14 +16,16 @@ from atoll.syncer.machine.model.shards import Shards
 from atoll.syncer.machine.slots.engine import SlotEngine
 
 KEPT = 5
-"""Number of checkpoints, besides the undo of a rollback."""
+"""Number of checkpoints to keep, not counting the one that can undo a rollback."""
 BUDGET_BYTES_PER_S = 20_000_000
+"""Average rate at which checkpoints may be written. Larger models are saved less often."""
 STATE_BYTES = 8
 """Bytes per value of parameters and momentum."""
 WAIT_MIN_NS = 2 * SECOND_NS
 WAIT_SMALL_NS = 30 * SECOND_NS
 WAIT_MAX_NS = 900 * SECOND_NS
 WAIT_SHARE = 10
+"""A small model waits this fraction (1/10) of the syncer's uptime, from WAIT_MIN_NS up to WAIT_SMALL_NS."""
 RETRY_NS = 2 * SECOND_NS
 
 
@@ -34,23 +36,26 @@ def wait_ns(size_bytes: int, uptime_ns: int) -> int:
 
 
 def least_useful(slots: Sequence[int]) -> int:
-    """Return the index of the checkpoint to remove. slots: in ascending order.
+    """Return the index of the checkpoint to remove, given the checkpoints' slots in ascending order.
 
     One checkpoint from the first half of the run is always kept, and so is its successor, which is at least twice as
     far into the run. Of the rest, remove the one whose neighbors are closest in age, so that gaps grow with age.
     """
-    if len(slots) < 4 or 2 * slots[1] <= slots[-1]:
+    is_second_in_first_half = len(slots) > 1 and 2 * slots[1] <= slots[-1]
+    if len(slots) < 4 or is_second_in_first_half:
         return 0
-    ages = [slots[-1] - slot + max(1, slots[-1] - slots[-2]) for slot in slots]
-    first = 2 if slots[1] >= 2 * slots[0] else 1
+    newest_age = max(1, slots[-1] - slots[-2])
+    ages = [slots[-1] - slot + newest_age for slot in slots]
+    is_second_the_successor = slots[1] >= 2 * slots[0]
+    first = 2 if is_second_the_successor else 1
     return min(range(first, len(slots) - 1), key=lambda index: ages[index - 1] / ages[index + 1])
 
 
 def thinned(checkpoints: Sequence[Checkpoint], count: int) -> list[Checkpoint]:
     """Thin the checkpoints out to at most `count`, which must be positive; return them sorted by slot."""
-    kept = sorted(checkpoints, key=lambda each: each.slot)
+    kept = sorted(checkpoints, key=lambda checkpoint: checkpoint.slot)
     while len(kept) > count:
-        del kept[least_useful([each.slot for each in kept])]
+        del kept[least_useful([checkpoint.slot for checkpoint in kept])]
     return kept
 
 
@@ -63,8 +68,9 @@ class Checkpoints:
         self._slots = slots
         self._shards = shards
         self.damaged: set[str] = set()
+        """Names of the checkpoints that could not be loaded."""
         self.unreadable: set[str] = set()
-        """Names of the checkpoints that could not be loaded, and of those among them whose files may come back."""
+        """Names of those damaged checkpoints whose files are only missing or unreadable, and so may come back."""
         self._number = 0
         self._saving: Checkpoint | None = None
         self._seeder = ""
@@ -80,13 +86,23 @@ class Checkpoints:
 
     def usable(self) -> list[Checkpoint]:
         """Return the checkpoints from which the run can continue, oldest first."""
-        return [each for each in self._ctx.committed.ancestors() if each.name not in self.damaged]
+        return [checkpoint for checkpoint in self._ctx.committed.ancestors() if checkpoint.name not in self.damaged]
+
+    def newest_full(self) -> list[Checkpoint]:
+        """Return a list with the newest usable checkpoint that includes the momentum, or an empty one."""
+        full = [checkpoint for checkpoint in self.usable() if checkpoint.full]
+        return full[-1:]
 
     def _is_current(self, *, full: bool) -> bool:
-        return any(each.full >= full and not self._ctx.committed.merges_since(each) for each in self.usable()[-1:])
+        """Return whether the newest checkpoint has the newest merge and, if `full` is set, the momentum."""
+        usable = self.usable()
+        if not usable or (full and not usable[-1].full):
+            return False
+        return not self._ctx.committed.merges_since(usable[-1])
 
     def _wait_ns(self, after: Checkpoint) -> int:
-        self._started_ns = self._ctx.now_ns if self._started_ns is None else self._started_ns
+        if self._started_ns is None:
+            self._started_ns = self._ctx.now_ns
         return wait_ns(max(after.size_bytes, STATE_BYTES * self._values), after.now_ns - self._started_ns)
 
     # ------------------------------------------------------------ when
@@ -99,7 +115,8 @@ class Checkpoints:
             self._begin(self._ctx.committed.model(), full=True)
 
     def _is_due(self) -> bool:
-        if not (usable := self.usable()):
+        usable = self.usable()
+        if not usable:
             return True
         newest = usable[-1]
         now_ns = self._ctx.now_ns
@@ -107,13 +124,14 @@ class Checkpoints:
         merges = self._ctx.committed.merges_since(newest)
         if now_ns < self._due_ns or not merges:
             return False
-        unheld = not self._roster.present()
-        return merges >= self._ctx.config.fragments or unheld or now_ns >= newest.now_ns + WAIT_MAX_NS
+        has_whole_round = merges >= self._ctx.config.fragments
+        is_only_copy = not self._roster.present()
+        return has_whole_round or is_only_copy or now_ns >= newest.now_ns + WAIT_MAX_NS
 
     def demand(self, *, hurry: bool = False) -> bool:
         """Return whether the newest versions are in a checkpoint; if not, start saving one when possible.
 
-        hurry: save the published values first, because the process may be killed soon.
+        With `hurry`, a smaller checkpoint of only the published values comes first, in case the process is killed.
         """
         if self._is_current(full=True):
             return True
@@ -121,7 +139,8 @@ class Checkpoints:
         model = self._ctx.committed.model()
         full = not hurry or self._is_current(full=False)
         saving = self._saving
-        if self._may_begin and (saving is None or saving.fragments != model or saving.full > full):
+        is_under_way = saving is not None and saving.fragments == model and (full or not saving.full)
+        if self._may_begin and not is_under_way:
             self._begin(model, full=full)
         return False
 
@@ -133,7 +152,8 @@ class Checkpoints:
 
     def cancel(self) -> None:
         """Abandon the checkpoint in progress, because its values are lost. A commit that has begun still completes."""
-        self._saving = self._due_ns = None
+        self._saving = None
+        self._due_ns = None
 
     @property
     def _may_begin(self) -> bool:
@@ -171,7 +191,7 @@ class Checkpoints:
             return restored.slot
         return max(row.slot for row in fragments)
 
-    def saved(self, event: Saved, shard: int = 0) -> None:
+    def record_saved(self, event: Saved, shard: int = 0) -> None:
         """Record that a shard has stored its files. Once all have, commit the checkpoint."""
         if self._saving is None or event.name != self._saving.name:
             return
@@ -192,14 +212,15 @@ class Checkpoints:
 
     def _replaced_by(self, new: Checkpoint) -> tuple[str, ...]:
         """Return the checkpoints to remove. The one before always stays, in case the new one is damaged."""
-        others = [each for each in self._ctx.committed.checkpoints if each.kind != UNDO]
-        sound = [each for each in others if each.full and each.name not in self.damaged - self.unreadable]
+        others = [checkpoint for checkpoint in self._ctx.committed.checkpoints if checkpoint.kind != UNDO]
+        broken = self.damaged - self.unreadable
+        sound = [checkpoint for checkpoint in others if checkpoint.full and checkpoint.name not in broken]
         kept = thinned(sound, KEPT - 1) if new.full else sound
-        kept += [each for each in self.usable() if each.full][-1:]
-        return tuple(each.name for each in others if each not in kept)
+        kept += self.newest_full()
+        return tuple(checkpoint.name for checkpoint in others if checkpoint not in kept)
 
-    def failed(self, event: SaveFailed) -> None:
-        """Schedule another attempt. If the disk is full, an older checkpoint makes room."""
+    def record_failure(self, event: SaveFailed) -> None:
+        """Schedule another attempt. If the disk is full, remove the oldest checkpoint that is not needed."""
         if self._saving is None or event.name != self._saving.name:
             return
         self._saving = None
@@ -210,8 +231,8 @@ class Checkpoints:
         shown = self._ctx.problems.get("checkpoint")
         if shown is None or shown.is_blocking != is_blocking:  # The reason may name another file at each attempt.
             self._ctx.set_problem("checkpoint", problem)
-        needed = [each for each in self.usable() if each.full][-1:] + self.usable()[-1:]
-        spare = [each for each in self._ctx.committed.checkpoints if each not in needed]
+        needed = self.newest_full() + self.usable()[-1:]
+        spare = [checkpoint for checkpoint in self._ctx.committed.checkpoints if checkpoint not in needed]
         if event.no_space and spare and needed:
             self._committing = True
             self._ctx.commit(CheckpointLine(self._ctx.now_ns, None, (spare[0].name,), self._wait_ns(needed[-1])))
@@ -220,5 +241,5 @@ class Checkpoints:
         """Delete the files of old checkpoints, now that their removal is stored on the tape."""
         self._committing = False
         self._due_ns = None
-        kept = tuple(each.name for each in self._ctx.committed.checkpoints)
+        kept = tuple(checkpoint.name for checkpoint in self._ctx.committed.checkpoints)
         self._ctx.act(Prune(checkpoint_name(self._roster.term, self._number), kept))

@@ -6,7 +6,7 @@ from atoll.syncer.machine.context import Context
 from atoll.syncer.machine.events import Paused
 from atoll.syncer.machine.learners.members import Roster
 from atoll.syncer.machine.lifecycle.checkpoints import Checkpoints
-from atoll.syncer.machine.lifecycle.finish import Finish
+from atoll.syncer.machine.lifecycle.finish import Finish, Phase
 from atoll.syncer.machine.model.fragments import CommittedFragments
 from atoll.syncer.machine.slots.engine import SlotEngine
 
@@ -49,21 +49,26 @@ class EarlyEnd:
         if self._pause_by_ns is None:
             return self._end_without_learners()
         merging = self._slots.merging
-        if self._finish.phase == "running" and not merging.frozen and self._slots.merge_departed():
+        if self._finish.phase is Phase.RUNNING and not merging.frozen and self._slots.merge_departed():
             self._pause_by_ns = self._ctx.now_ns + PAUSE_MAX_NS
             return True
-        merging.frozen |= self._slots.settled or (self._ctx.now_ns >= self._pause_by_ns and not merging.busy)
-        if merging.frozen and not merging.busy and self._is_saved():
+        is_overdue = self._ctx.now_ns >= self._pause_by_ns
+        if self._slots.settled or (is_overdue and not merging.busy):
+            merging.frozen = True
+        if merging.frozen and not merging.busy and self._ensure_saved():
             self.paused = True
             self._ctx.act(Paused())
         return False
 
-    def _is_saved(self) -> bool:
-        """Return whether the model is in a checkpoint, or cannot be saved because it is not in memory."""
-        return not self._fragments.seeded or bool(self._fragments.lost) or self._checkpoints.demand(hurry=True)
+    def _ensure_saved(self) -> bool:
+        """Return whether the model is in a checkpoint, or cannot be saved. Otherwise start saving it."""
+        is_in_memory = self._fragments.seeded and not self._fragments.lost
+        if not is_in_memory:
+            return True
+        return self._checkpoints.demand(hurry=True)
 
     def _end_without_learners(self) -> bool:
-        if self._finish.phase != "running" or self._finish.stopping or not self._roster.scripts_ended:
+        if self._finish.phase is not Phase.RUNNING or self._finish.stopping or not self._roster.scripts_ended:
             self._end_at_ns = None
             return False
         if self._end_at_ns is None and self._slots.settled:

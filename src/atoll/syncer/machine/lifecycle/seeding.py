@@ -32,7 +32,7 @@ COPY_NS_PER_VALUE = 100
 class Seeding:
     """Chooses the source of version 0 and tracks its progress.
 
-    `expel` evicts a learner that uploads unusable values.
+    `evict` evicts a learner that uploads unusable values.
     """
 
     def __init__(
@@ -40,13 +40,13 @@ class Seeding:
         ctx: Context,
         roster: Roster,
         checkpoints: Checkpoints,
-        expel: Callable[[Member, str], None],
+        evict: Callable[[Member, str], None],
         shards: Shards,
     ) -> None:
         self._ctx = ctx
         self._roster = roster
         self._checkpoints = checkpoints
-        self._expel = expel
+        self._evict = evict
         self._shards = shards
         self.from_file = False
         self._seeder: SessionId | None = None
@@ -55,7 +55,10 @@ class Seeding:
         self._parts: list[dict[int, str]] = []
         """Hashes of the parts that have arrived, by fragment and shard."""
         self._arrived: dict[int, FragmentVersion] = {}
-        self._moved_ns = self._progress_ns = 0
+        self._moved_ns = 0
+        """Time at which the seeder was asked, or last sent bytes."""
+        self._progress_ns = 0
+        """Time of the last progress message to the waiting learners."""
         self._stalls = 0
 
     @property
@@ -64,17 +67,17 @@ class Seeding:
 
     def advance(self) -> None:
         """Ask for version 0, ask another learner if the first left or stalled, or save what has arrived."""
-        if self._shards.away or self._ctx.commits:
+        if self._shards.away or self._ctx.pending_commits:
             return
         if self._complete:
             self._ctx.set_problem("stalled seeder", None)
             source = "file" if self._seeder is None else self._seeder.name
-            self._checkpoints.seed(source, tuple(each for _, each in sorted(self._arrived.items())))
+            self._checkpoints.seed(source, tuple(version for _, version in sorted(self._arrived.items())))
         elif not self.from_file:
             self._follow_seeder()
         elif self._turn is None:
             self._record_origin(None)
-            self._expect()
+            self._expect_values()
 
     def _follow_seeder(self) -> None:
         current = self._roster.by_session(self._seeder) if self._seeder is not None else None
@@ -83,13 +86,15 @@ class Seeding:
         if current is None or all(member is not current for member in candidates):
             self._ask(candidates)
         elif self._ctx.now_ns >= self._deadline_ns:
-            self._stalled(current, [member for member in candidates if member is not current])
+            self._handle_stall(current, [member for member in candidates if member is not current])
 
     def _candidates(self) -> list[Member]:
         """Return the learners whose weights may become version 0."""
         present = self._roster.present()
-        loaded = [member for member in present if member.weights.origin is WeightsOrigin.LOADED]
-        return loaded or [member for member in present if member.weights.origin is not WeightsOrigin.MISSING]
+        loaded = [member for member in present if member.setup.weights.origin is WeightsOrigin.LOADED]
+        if loaded:
+            return loaded
+        return [member for member in present if member.setup.weights.origin is not WeightsOrigin.MISSING]
 
     def _missing_weights(self) -> Problem | None:
         """Explain why none of the learners that are online is asked."""
@@ -97,7 +102,7 @@ class Seeding:
         if not present:
             return None
         name = present[0].session.name
-        weights = present[0].weights
+        weights = present[0].setup.weights
         cause = f"the run has no model, because learner {name} has not loaded the checkpoint {weights.checkpoint}"
         return Problem(cause, f"start a site that has loaded it, or {weights.remedy}", is_blocking=True)
 
@@ -105,25 +110,27 @@ class Seeding:
         """Report a learner that brings a checkpoint after the run has begun with another's random weights."""
         seeder = self._ctx.fleet.random_seeder
         is_decided = self._complete or bool(self._ctx.committed.model())
-        if is_decided and seeder is not None and member.weights.origin is WeightsOrigin.LOADED:
+        if is_decided and seeder is not None and member.setup.weights.origin is WeightsOrigin.LOADED:
             cause = (
                 f"the run began with the random weights of learner {seeder}, so the checkpoint "
-                f"{member.weights.checkpoint} of learner {member.session.name} is not used"
+                f"{member.setup.weights.checkpoint} of learner {member.session.name} is not used"
             )
             remedy = "to continue from that checkpoint, start a new run, and let that learner join first"
             self._ctx.set_problem("unused checkpoint", Problem(cause, remedy))
 
     def _record_origin(self, seeder: Member | None) -> None:
-        is_random = seeder is not None and seeder.weights.origin is WeightsOrigin.RANDOM
-        name = seeder.session.name if seeder is not None and is_random else None
+        """Record on the tape whether version 0 consists of a learner's random weights."""
+        name = None
+        if seeder is not None and seeder.setup.weights.origin is WeightsOrigin.RANDOM:
+            name = seeder.session.name
         if name != self._ctx.fleet.random_seeder:
             self._ctx.fleet = replace(self._ctx.fleet, now_ns=self._ctx.now_ns, random_seeder=name)
             self._ctx.write(self._ctx.fleet)
 
-    def _stalled(self, current: Member, others: list[Member]) -> None:
+    def _handle_stall(self, current: Member, others: list[Member]) -> None:
         """Ask the next learner in turn, because the current one is connected but sends nothing."""
         name = current.session.name
-        silent_s = self._patience_ns / 1e9
+        silent_s = self._timeout_ns / 1e9
         text = f"first parameters are expected from learner {name}, which sent nothing for {silent_s:.0f} s"
         self._moved_ns = self._ctx.now_ns
         self._stalls += 1
@@ -132,7 +139,7 @@ class Seeding:
             self._ctx.set_problem("stalled seeder", Problem(text, remedy, is_blocking=True))
             return
         later = [member for member in others if member.session > current.session]
-        chosen = (later or others)[0]
+        chosen = later[0] if later else others[0]
         self._ask([chosen])
         problem = Problem(text, f"asking {chosen.session.name} instead", is_blocking=True)
         self._ctx.set_problem("stalled seeder", problem)
@@ -140,22 +147,25 @@ class Seeding:
     def _ask(self, candidates: list[Member]) -> None:
         """Ask the first candidate, and discard what another one had uploaded."""
         self.drop()
-        for member in candidates[:1]:
+        if candidates:
+            member = candidates[0]
             self._seeder = member.session
             self._moved_ns = self._ctx.now_ns
             self._record_origin(member)
-            self._expect()
+            self._expect_values()
             self.resend_request(member)
 
     def drop(self) -> None:
         """Discard what has arrived of version 0."""
-        for fragment in range(self._ctx.config.fragments) if self._turn is not None else ():
-            self._ctx.act(DropValues(fragment))
-        self._seeder = self._turn = None
+        if self._turn is not None:
+            for fragment in range(self._ctx.config.fragments):
+                self._ctx.act(DropValues(fragment))
+        self._seeder = None
+        self._turn = None
         self._arrived.clear()
         self._ctx.set_problem("stalled seeder", None)
 
-    def _expect(self) -> None:
+    def _expect_values(self) -> None:
         self._turn = self._ctx.next_turn()
         self._parts = [{} for _ in range(self._ctx.config.fragments)]
         for fragment in range(self._ctx.config.fragments):
@@ -166,7 +176,7 @@ class Seeding:
         if self._seeder == member.session and self._turn is not None:
             self._ctx.send(member.stream, SeedRequest(self._turn))
 
-    def moved(self, session: SessionId) -> None:
+    def record_progress(self, session: SessionId) -> None:
         """Record that bytes arrived from this session, and send the progress to the waiting learners."""
         if session != self._seeder:
             return
@@ -177,9 +187,9 @@ class Seeding:
             for member in self._roster.present():
                 self._ctx.send(member.stream, SeedProgress(session.name, len(self._arrived)))
 
-    def reassure(self, member: Member, *, has_model: bool) -> None:
+    def keep_waiting(self, member: Member, *, has_model: bool) -> None:
         """Keep a joining learner from timing out while the model is copied, saved or loaded, which moves no bytes."""
-        in_time = self._ctx.now_ns < member.granted_ns + self._ctx.config.hang_timeout_ns
+        in_time = self._ctx.now_ns < member.liveness.granted_ns + self._ctx.config.hang_timeout_ns
         if not has_model and not member.adopted and in_time:
             self._ctx.send(member.stream, SeedProgress(member.session.name, 0, preparing=True))
 
@@ -187,21 +197,22 @@ class Seeding:
         """Extend the seeder's time after the syncer was suspended."""
         self._moved_ns += gap_ns
 
-    def arrived(self, event: ValuesArrived, shard: int = 0) -> None:
+    def record_arrival(self, event: ValuesArrived, shard: int = 0) -> None:
         """Record that a shard has its whole part of a fragment of version 0."""
         if event.turn != self._turn:
             return
         if not event.sound:
             member = self._roster.by_session(self._seeder) if self._seeder is not None else None
             if member is not None:
-                self._expel(member, "its first parameters are not finite or arrived damaged")
+                self._evict(member, "its first parameters are not finite or arrived damaged")
             return
         self._moved_ns = self._ctx.now_ns
         self._parts[event.fragment][shard] = event.update_hash
-        if (whole := self._shards.whole_hash(event.fragment, self._parts[event.fragment])) is not None:
-            self._arrived[event.fragment] = FragmentVersion(Version(self._roster.term, 0), 0, whole)
+        whole_hash = self._shards.whole_hash(event.fragment, self._parts[event.fragment])
+        if whole_hash is not None:
+            self._arrived[event.fragment] = FragmentVersion(Version(self._roster.term, 0), 0, whole_hash)
 
-    def committed(self) -> bool:
+    def end(self) -> bool:
         """End the seeding. Return whether the shards still hold version 0."""
         held = self._complete
         self._seeder = None
@@ -209,13 +220,13 @@ class Seeding:
         return held
 
     @property
-    def _patience_ns(self) -> int:
+    def _timeout_ns(self) -> int:
         copy_ns = COPY_NS_PER_VALUE * sum(self._ctx.layout.fragment_sizes)
         return max(self._ctx.config.liveness_timeout_ns, copy_ns) << min(self._stalls, STALLS_MAX)
 
     @property
     def _deadline_ns(self) -> int:
-        return self._moved_ns + self._patience_ns
+        return self._moved_ns + self._timeout_ns
 
     def next_deadline_ns(self) -> int | None:
         """Return when the seeder's time ends."""

@@ -17,7 +17,7 @@ from atoll.tensors.bits import PLAIN
 
 @dataclass(slots=True)
 class FragmentState:
-    """State of a fragment's newest version beyond the data in `Committed`."""
+    """State of a fragment that is kept only in memory. Its version is in `Context.committed`."""
 
     settled_slot: int = 0
     """The newest settled slot, including empty ones."""
@@ -39,10 +39,10 @@ class CommittedFragments:
         self.lost: set[int] = set()
         """Fragments whose values await recovery into memory. They are neither merged nor announced."""
 
-    def restore(self, standing: RunState, reached: int) -> None:
-        """Restore the fragments after a restart of the syncer. reached: the newest regular slot."""
+    def restore(self, run_state: RunState, reached: int) -> None:
+        """Restore the fragments after a restart of the syncer, in a run whose newest regular slot is `reached`."""
         self.seeded = True
-        for index, (history, settled) in enumerate(zip(standing.seen, standing.settled, strict=True)):
+        for index, (history, settled) in enumerate(zip(run_state.seen, run_state.settled, strict=True)):
             settled = max(settled, self._ctx.config.newest_slot_of(index, reached))
             self._states[index] = FragmentState(settled, history=NormHistory(*history))
 
@@ -76,7 +76,7 @@ class CommittedFragments:
 
     def versions(self) -> tuple[Version, ...]:
         """Return the newest committed version of every fragment."""
-        return tuple(each.version for each in self._ctx.committed.model())
+        return tuple(row.version for row in self._ctx.committed.model())
 
     def next_version(self, index: int) -> Version:
         """Return the version that the next merge of a fragment will make."""
@@ -108,9 +108,8 @@ class CommittedFragments:
             return
         newest = self._ctx.committed.newest(index)
         state = self._states[index]
-        size_bytes = self._ctx.layout.fragments[index].payload_bytes(
-            "fp32" if newest.exact else self._ctx.config.payload
-        )
+        payload = "fp32" if newest.exact else self._ctx.config.payload
+        size_bytes = self._ctx.layout.fragments[index].payload_bytes(payload)
         self._ctx.send(
             member.stream,
             UpdateReady(

@@ -14,14 +14,14 @@ from atoll.protocol.problems import Problem
 from atoll.storage.tape.records import ShardLine
 from atoll.syncer.machine.context import Context
 from atoll.syncer.machine.events import MergeDone
-from atoll.syncer.machine.learners.contributions import Contribution
+from atoll.syncer.machine.learners.contributions import Contribution, ContributionCause
 
-Join = Callable[[int, Sequence[str]], str]
+JoinHashes = Callable[[int, Sequence[str]], str]
 """Function (fragment, hashes of its parts by shard) -> hash of the whole."""
 
 
-def only(fragment: int, hashes: Sequence[str]) -> str:
-    """Return the only hash: the `Join` of a run with one shard."""
+def only_hash(fragment: int, hashes: Sequence[str]) -> str:
+    """Return the only hash: the `JoinHashes` of a run with one shard."""
     [found] = hashes
     return found
 
@@ -29,7 +29,7 @@ def only(fragment: int, hashes: Sequence[str]) -> str:
 class Shards:
     """The shards of one run."""
 
-    def __init__(self, ctx: Context, count: int, join: Join) -> None:
+    def __init__(self, ctx: Context, count: int, join: JoinHashes) -> None:
         self._ctx = ctx
         self.count = count
         self.join = join
@@ -38,9 +38,11 @@ class Shards:
 
     def whole_hash(self, fragment: int, hashes: Mapping[int, str]) -> str | None:
         """Return the hash of a fragment from those of its parts, by shard; None while a part is missing."""
-        return self.join(fragment, [each for _, each in sorted(hashes.items())]) if len(hashes) == self.count else None
+        if len(hashes) != self.count:
+            return None
+        return self.join(fragment, [hashes[shard] for shard in sorted(hashes)])
 
-    def lost(self, shard: int) -> None:
+    def mark_offline(self, shard: int) -> None:
         """Record that a shard went offline."""
         if not self.away:
             self._since_ns = self._ctx.now_ns
@@ -49,7 +51,7 @@ class Shards:
         remedy = "merging pauses until it is back, learners keep training; restart it with `atoll shard`"
         self._ctx.set_problem(f"shard {shard}", Problem(f"shard {shard} is offline", remedy, is_blocking=True))
 
-    def back(self, shard: int) -> None:
+    def mark_online(self, shard: int) -> None:
         """Record that a shard is online."""
         self.away.discard(shard)
         self._ctx.set_problem(f"shard {shard}", None)
@@ -58,33 +60,34 @@ class Shards:
         self._ctx.notice(f"shard {shard} is back after {gap_ns / 1e9:.1f} s")
 
 
-def arrived(contribution: Contribution, join: Join) -> None:
+def complete_contribution(contribution: Contribution, join: JoinHashes) -> None:
     """Complete a contribution whose parts have all arrived."""
     parts = [part for _, part in sorted(contribution.parts.items())]
     contribution.hash = join(contribution.announce.fragment, [part.hash for part in parts])
     contribution.norm = hypot(*(part.norm for part in parts))
-    contribution.move("arrived")
+    contribution.move(ContributionCause.ARRIVED)
 
 
-def merged(fragment: int, answers: Mapping[int, MergeDone], join: Join) -> MergeDone:
+def combine_merges(fragment: int, answers: Mapping[int, MergeDone], join: JoinHashes) -> MergeDone:
     """Combine the merge results of all shards, including their statistics, into one."""
     if len(answers) == 1:
         return next(iter(answers.values()))
     shards = sorted(answers)
     parts = [answers[shard] for shard in shards]
-    length = hypot(*(part.delta_norm for part in parts))
-    before = hypot(*(part.momentum_norm for part in parts))
-    along = sum((part.follows or 0.0) * part.delta_norm * part.momentum_norm for part in parts)
+    delta_norm = hypot(*(part.delta_norm for part in parts))
+    momentum_norm = hypot(*(part.momentum_norm for part in parts))
+    dot_product = sum((part.follows or 0.0) * part.delta_norm * part.momentum_norm for part in parts)
+    norms_product = delta_norm * momentum_norm
     return MergeDone(
-        parts[0].slot,
-        all(part.finite for part in parts),
-        join(fragment, [part.update_hash for part in parts]),
-        sum(part.update_bytes for part in parts),
-        length,
-        along / (length * before) if length * before else None,
-        hypot(*(part.step_norm for part in parts)),
-        before,
-        sum(part.coded_bytes for part in parts),
-        max(part.bands_ns for part in parts),
-        sum(part.threads for part in parts),
+        slot=parts[0].slot,
+        finite=all(part.finite for part in parts),
+        update_hash=join(fragment, [part.update_hash for part in parts]),
+        update_bytes=sum(part.update_bytes for part in parts),
+        delta_norm=delta_norm,
+        follows=dot_product / norms_product if norms_product else None,
+        step_norm=hypot(*(part.step_norm for part in parts)),
+        momentum_norm=momentum_norm,
+        coded_bytes=sum(part.coded_bytes for part in parts),
+        bands_ns=max(part.bands_ns for part in parts),
+        threads=sum(part.threads for part in parts),
     )

@@ -16,7 +16,7 @@ from atoll.protocol.problems import Problem
 from atoll.protocol.reasons import Reason, ReasonCode
 from atoll.storage.tape.records import Checkpoint, FragmentVersion, OutcomeLine, RecoveredLine
 from atoll.syncer.machine.context import Context
-from atoll.syncer.machine.events import CheckpointFiles, DropValues, ExpectValues, Load, Loaded, RollBack, ValuesArrived
+from atoll.syncer.machine.events import DropValues, ExpectValues, Loaded, RollBack, ValuesArrived
 from atoll.syncer.machine.learners.members import Member, Roster
 from atoll.syncer.machine.learners.outcomes import Outcomes
 from atoll.syncer.machine.lifecycle.checkpoints import Checkpoints
@@ -24,7 +24,8 @@ from atoll.syncer.machine.lifecycle.finish import Finish
 from atoll.syncer.machine.lifecycle.seeding import PROGRESS_NS, STALLS_MAX
 from atoll.syncer.machine.model.fragments import CommittedFragments
 from atoll.syncer.machine.model.shards import Shards
-from atoll.syncer.machine.recovery.holders import ALL_ABSENT_TIMEOUTS, Holder, Holders, quickest
+from atoll.syncer.machine.recovery.holders import ALL_ABSENT_TIMEOUTS, FragmentCopy, Holder, Holders, quickest
+from atoll.syncer.machine.recovery.loading import CheckpointLoader
 from atoll.syncer.machine.slots.engine import SlotEngine
 
 NAMED_MAX = 8
@@ -61,7 +62,6 @@ class Recovery:
         self._ctx = ctx
         self._roster = roster
         self._fragments = fragments
-        self._checkpoints = checkpoints
         self._shards = shards
         self._slots = slots
         self._finish = finish
@@ -69,32 +69,36 @@ class Recovery:
         fragments.lost = set(range(ctx.config.fragments))
         checkpoints.cancel()
         self._holders = Holders(ctx, roster, fragments.lost)
-        self._began_ns = self._finish_from_ns = self._review_ns = self._progress_ns = self._retried_ns = ctx.now_ns
-        self._load_turn: int | None = None
-        self._loaded: set[int] = set()
-        """Shards that have answered the newest Load."""
-        self._base: Checkpoint | None = None
-        self._base_slot = 0
-        """Newest merged slot when the checkpoint was loaded."""
+        self._loader = CheckpointLoader(ctx, checkpoints, shards)
+        self._began_ns = ctx.now_ns
+        self._finish_from_ns = ctx.now_ns
+        """Start of the time by which the run's finish will be extended."""
+        self._review_ns = ctx.now_ns
+        self._progress_ns = ctx.now_ns
         self._transfers: dict[int, _Transfer] = {}
-        self._stolen: dict[int, int] = {}
-        """How often each fragment was taken from a slow learner."""
+        self._reassignments: dict[int, int] = {}
+        """Number of times that each fragment's upload was moved away from a slow learner."""
         self._lines: dict[int, RecoveredLine] = {}
-        self._waits = False
+        """The commit of each fragment whose source is decided."""
+        self._has_reported_wait = False
         self.rolled_back = False
         """Whether the machine has asked for a rollback. It decides nothing after that."""
 
     def advance(self) -> None:
         """Load a checkpoint, or decide where the lost fragments come from, in the order of their slots."""
-        if self._load_turn is None and not (self._shards.away or self._ctx.commits or self._slots.merging.busy):
-            self._load()
+        is_busy = self._shards.away or self._ctx.pending_commits or self._slots.merging.busy
+        if not self._loader.has_begun and not is_busy:
+            self._loader.begin()
         if self._ctx.now_ns < self._review_ns:
             return
         self._review_ns = self._ctx.now_ns + REVIEW_NS
-        self._holders.look(stopping=self._finish.stopping)
-        self._retry_unreadable()
+        self._holders.refresh(stopping=self._finish.stopping)
+        if not self._lines and not self._transfers:
+            self._loader.retry_unreadable()
+        if not self._loader.is_done:
+            return
         config = self._ctx.config
-        for ahead in range(1, config.fragments + 1) if len(self._loaded) == self._shards.count else ():
+        for ahead in range(1, config.fragments + 1):
             fragment = config.fragment_of(self._slots.reached + ahead)
             if fragment not in self._lines and not self.rolled_back:
                 self._review(fragment)
@@ -115,66 +119,34 @@ class Recovery:
 
     # ------------------------------------------------------------ the checkpoint
 
-    def _load(self) -> None:
-        usable = self._checkpoints.usable()
-        self._base = usable[-1] if usable else None
-        self._base_slot = self._newest_slot
-        # A checkpoint with only the published values takes its momentum from the one before.
-        before = [each for each in usable if each.full][-1:] if usable and not usable[-1].full else []
-        files = [
-            CheckpointFiles(each.name, each.hashes, tuple(row.exact for row in each.fragments))
-            for each in (*before, *usable[-1:])
-        ]
-        self._load_turn = self._ctx.next_turn()
-        self._loaded = set()
-        self._ctx.act(Load(self._load_turn, tuple(files)))
-
-    def _retry_unreadable(self) -> None:
-        """Load again now and then while there is no other source, because the missing files may be back."""
-        has_nothing = self._base is None and not self._lines and not self._transfers
-        if has_nothing and self._checkpoints.unreadable and self._holders.has_passed(1, self._retried_ns):
-            self._checkpoints.damaged -= self._checkpoints.unreadable
-            self._load_turn = None
-            self._loaded = set()
-            self._retried_ns = self._ctx.now_ns
-
     @property
-    def _newest_slot(self) -> int:
-        return max(each.slot for each in self._ctx.committed.model())
+    def _base(self) -> Checkpoint | None:
+        return self._loader.checkpoint
 
-    def loaded(self, event: Loaded, shard: int = 0) -> None:
-        """Record that a shard has loaded its files, or skip a checkpoint that is damaged."""
-        if event.turn != self._load_turn:
-            return
-        self._review_ns = self._ctx.now_ns
-        if not event.damaged:
-            self._loaded.add(shard)
-            return
-        self._checkpoints.damaged.add(event.damaged)
-        self._load_turn = None
-        self._loaded = set()
-        if event.unreadable:
-            if event.damaged in self._checkpoints.unreadable:
-                return
-            self._checkpoints.unreadable.add(event.damaged)
-        instead = "the one before is used" if self._checkpoints.usable() else "only learners can bring the model back"
-        self._ctx.notice(f"checkpoint {event.damaged} is skipped ({event.reason}); {instead}")
+    def record_loaded(self, event: Loaded, shard: int) -> None:
+        """Record a shard's answer to a Load, and review the fragments at once."""
+        if self._loader.is_current(event):
+            self._review_ns = self._ctx.now_ns
+            self._loader.record(event, shard)
 
     # ------------------------------------------------------------ choosing a source
 
     def _review(self, fragment: int) -> None:
+        """Take the next step for a lost fragment: wait, fetch it from a learner, use the checkpoint, or roll back."""
         saved = None if self._base is None else self._base.fragments[fragment]
-        offers = [each for each in self._holders.offers(fragment) if saved is None or each[1].merges > saved.merges]
-        best = max((version for _, version in offers), key=lambda each: each.merges, default=saved)
+        copies = self._holders.copies_of(fragment)
+        if saved is not None:
+            copies = [copy for copy in copies if copy.source.merges > saved.merges]
+        best = max((copy.source for copy in copies), key=lambda source: source.merges, default=saved)
         transfer = self._transfers.get(fragment)
-        if transfer is not None and best is not None and self._goes_on(fragment, transfer, offers, best):
+        if transfer is not None and best is not None and self._keep_transfer(fragment, transfer, copies, best):
             return
-        self._drop(fragment)
+        self._drop_transfer(fragment)
         if best is None or self._expects_better(fragment, best):
-            self._tell_of_waiting()
-        elif offers:
-            self._request(fragment, [each for each in offers if each[1].merges == best.merges])
-        elif best.merges < self._ctx.committed.newest(fragment).merges and self._nobody_survived():
+            self._report_wait()
+        elif copies:
+            self._request(fragment, [copy for copy in copies if copy.source.merges == best.merges])
+        elif best.merges < self._ctx.committed.newest(fragment).merges and self._must_roll_back():
             self._roll_back()
         else:
             self._commit(fragment, best)
@@ -182,28 +154,29 @@ class Recovery:
     def _expects_better(self, fragment: int, best: FragmentVersion) -> bool:
         if best.merges == self._ctx.committed.newest(fragment).merges:
             return False
-        return self._holders.expects_more(patient=not self._has_survivor(), stopping=self._finish.stopping)
+        return self._holders.expects_more(is_needed=not self._has_survivor(), stopping=self._finish.stopping)
 
     def _has_survivor(self) -> bool:
         """Return whether a learner holds a fragment that is at least as new as the checkpoint."""
         return any(
             self._base is None or version.merges >= self._base.fragments[fragment].merges
             for fragment in range(self._ctx.config.fragments)
-            for _, version in self._holders.offers(fragment)
+            for _, version in self._holders.copies_of(fragment)
         )
 
-    def _nobody_survived(self) -> bool:
+    def _must_roll_back(self) -> bool:
         """Return whether the run must roll back. It never does if the checkpoint is from the final round."""
         assert self._base is not None
-        continued = self._newest_slot > self._base_slot or any(line.learner for line in self._lines.values())
-        return not (continued or self._has_survivor() or any(row.exact for row in self._base.fragments))
+        has_continued = self._loader.has_merged_since or any(line.learner for line in self._lines.values())
+        is_from_final_round = any(row.exact for row in self._base.fragments)
+        return not (has_continued or is_from_final_round or self._has_survivor())
 
-    def _tell_of_waiting(self) -> None:
+    def _report_wait(self) -> None:
         names = [holder.member.session.name for holder in self._holders.absent()][:NAMED_MAX]
-        if names and self._waits and not self._transfers:
+        if names and self._has_reported_wait and not self._transfers:
             self._send_progress(SeedProgress(names[0], 0, offline=True))
-        if not self._waits and self._holders.has_passed(1, self._began_ns):
-            self._waits = True
+        if not self._has_reported_wait and self._holders.has_passed(1, self._began_ns):
+            self._has_reported_wait = True
             self._ctx.set_problem("recovery", self._describe_wait(names))
 
     def _describe_wait(self, names: list[str]) -> Problem:
@@ -227,74 +200,83 @@ class Recovery:
         ]
         self._ctx.notice(
             f"no learner holds the newest model, so the run returns to the checkpoint of slot {self._base.slot}; "
-            f"{self._weighted(lost):,.0f} merged tokens are lost, and will be trained again"
+            f"{self._mean_by_size(lost):,.0f} merged tokens are lost, and will be trained again"
         )
         self.rolled_back = True
         self._ctx.act(RollBack(self._base))
 
-    def _weighted(self, tokens: list[int]) -> float:
+    def _mean_by_size(self, tokens: list[int]) -> float:
         """Return the mean over the fragments, weighted by their sizes."""
         sizes = [fragment.size for fragment in self._ctx.layout.fragments]
-        return sum(size * each for size, each in zip(sizes, tokens, strict=True)) / sum(sizes)
+        return sum(size * count for size, count in zip(sizes, tokens, strict=True)) / sum(sizes)
 
     # ------------------------------------------------------------ uploads of learners
 
-    def connected(self, member: Member) -> None:
+    def query(self, member: Member) -> None:
         """Ask a learner that has connected what it holds. Its agent has dropped any uploads of values."""
-        for fragment in [each for each, transfer in self._transfers.items() if transfer.holder.member is member]:
-            self._drop(fragment)
+        for fragment, transfer in list(self._transfers.items()):
+            if transfer.holder.member is member:
+                self._drop_transfer(fragment)
         self._holders.ask(member)
 
-    def answered(self, member: Member, message: Anchors) -> None:
+    def record_anchors(self, member: Member, message: Anchors) -> None:
         """Record what a learner holds."""
         holder = self._holders.get(member.session)
         if holder is not None and holder.versions is None:
-            self._holders.answered(member, message)
+            self._holders.record_anchors(member, message)
             self._review_ns = self._ctx.now_ns
 
-    def _request(self, fragment: int, offers: list[tuple[Holder, FragmentVersion]]) -> None:
-        idle = [holder for holder, _ in offers if not holder.uploads and fragment in self._stolen]
-        holder = quickest(idle or [holder for holder, _ in offers])
-        now_ns = self._ctx.now_ns
+    def _request(self, fragment: int, copies: list[FragmentCopy]) -> None:
+        """Ask the quickest of these learners to upload a fragment, unless it has too many uploads already."""
+        holders = [copy.holder for copy in copies]
+        idle = [holder for holder in holders if not holder.uploads]
+        if idle and fragment in self._reassignments:
+            holders = idle
+        holder = quickest(holders)
         if holder is None or self._holders.get(holder.member.session) is None:
             return
-        source = next(version for each, version in offers if each is holder)
+        source = next(copy.source for copy in copies if copy.holder is holder)
+        now_ns = self._ctx.now_ns
         if not holder.uploads:
-            holder.moved_ns = holder.delivered_ns = now_ns
+            holder.moved_ns = now_ns
+            holder.delivered_ns = now_ns
         holder.uploads.add(fragment)
-        transfer = self._transfers[fragment] = _Transfer(holder, source, self._ctx.next_turn(), now_ns)
-        self._ctx.act(ExpectValues(fragment, holder.member.session, transfer.turn, source.exact))
-        self._ctx.send(holder.member.stream, AnchorRequest(fragment, source.version, transfer.turn, source.exact))
+        turn = self._ctx.next_turn()
+        self._transfers[fragment] = _Transfer(holder, source, turn, now_ns)
+        self._ctx.act(ExpectValues(fragment, holder.member.session, turn, source.exact))
+        self._ctx.send(holder.member.stream, AnchorRequest(fragment, source.version, turn, source.exact))
 
-    def _goes_on(
-        self, fragment: int, transfer: _Transfer, offers: list[tuple[Holder, FragmentVersion]], best: FragmentVersion
+    def _keep_transfer(
+        self, fragment: int, transfer: _Transfer, copies: list[FragmentCopy], best: FragmentVersion
     ) -> bool:
         """Return whether an upload should continue. If it is slow, a learner that has nothing to do takes it over."""
         holder = transfer.holder
-        stolen = self._stolen.get(fragment, 0)
-        others = [(each, version) for each, version in offers if each is not holder]
-        if len(others) == len(offers) or transfer.source.merges < best.merges:
+        reassignments = self._reassignments.get(fragment, 0)
+        others = [copy for copy in copies if copy.holder is not holder]
+        is_still_offered = len(others) < len(copies)
+        if not is_still_offered or transfer.source.merges < best.merges:
             return False
-        if self._holders.is_stuck(holder, replaceable=len(self._holders.offers(fragment)) > 1):
+        if self._holders.is_stuck(holder, replaceable=len(self._holders.copies_of(fragment)) > 1):
             self._ctx.notice(
                 f"learner {holder.member.session.name} is not uploading its copy of the model; skipping it"
             )
             self._holders.pass_over(holder)
             return False
         # The timeout doubles, so that equally slow learners do not keep each other from finishing.
-        late = self._holders.has_passed(1 << min(stolen, STALLS_MAX), transfer.asked_ns)
-        idle = [each for each, version in others if not each.uploads and version.merges == best.merges]
-        if any(late or each.is_far_quicker_than(holder) for each in idle):
-            self._stolen[fragment] = stolen + 1
+        late = self._holders.has_passed(1 << min(reassignments, STALLS_MAX), transfer.asked_ns)
+        idle = [copy.holder for copy in others if not copy.holder.uploads and copy.source.merges == best.merges]
+        if any(late or other.is_far_quicker_than(holder) for other in idle):
+            self._reassignments[fragment] = reassignments + 1
             return False
         return True
 
-    def _drop(self, fragment: int) -> None:
-        if (transfer := self._transfers.pop(fragment, None)) is not None:
+    def _drop_transfer(self, fragment: int) -> None:
+        transfer = self._transfers.pop(fragment, None)
+        if transfer is not None:
             transfer.holder.uploads.remove(fragment)
             self._ctx.act(DropValues(fragment))
 
-    def moved(self, session: SessionId) -> None:
+    def record_progress(self, session: SessionId) -> None:
         """Record that bytes arrived from this session, and send the progress to learners that are still joining."""
         holder = self._holders.get(session)
         now_ns = self._ctx.now_ns
@@ -311,7 +293,7 @@ class Recovery:
                 if not member.adopted:
                     self._ctx.send(member.stream, progress)
 
-    def arrived(self, event: ValuesArrived, shard: int = 0) -> None:
+    def record_arrival(self, event: ValuesArrived, shard: int = 0) -> None:
         """Record that a shard has its part of a fragment. Once all have, compare it with the tape."""
         fragment = event.fragment
         transfer = self._transfers.get(event.fragment)
@@ -319,12 +301,14 @@ class Recovery:
             return
         transfer.parts[shard] = event.update_hash
         holder = transfer.holder
-        found = self._shards.whole_hash(fragment, transfer.parts) if event.sound else ""
-        if found is None:
-            return
-        self._review_ns = holder.delivered_ns = holder.moved_ns = self._ctx.now_ns
+        whole_hash = self._shards.whole_hash(fragment, transfer.parts) if event.sound else None
+        if event.sound and whole_hash is None:
+            return  # Other shards have yet to answer.
+        self._review_ns = self._ctx.now_ns
+        holder.delivered_ns = self._ctx.now_ns
+        holder.moved_ns = self._ctx.now_ns
         name = holder.member.session.name
-        if found == transfer.source.update_hash:
+        if whole_hash == transfer.source.update_hash:
             holder.uploads.remove(fragment)
             self._commit(fragment, self._transfers.pop(fragment).source, name)
             return
@@ -333,12 +317,14 @@ class Recovery:
                 f"learner {name} uploaded a damaged copy of the model; check its machine for faulty memory"
             )
         holder.wrong.add(fragment)
-        self._drop(fragment)
+        self._drop_transfer(fragment)
 
     # ------------------------------------------------------------ commits
 
     def _commit(self, fragment: int, source: FragmentVersion, learner: str = "") -> None:
-        newest = continues = self._ctx.committed.newest(fragment)
+        """Continue a fragment from `source`. If that undoes merges, it gets a new version, so that none is reused."""
+        newest = self._ctx.committed.newest(fragment)
+        continues = newest
         if source.merges < newest.merges:
             continues = source._replace(version=self._fragments.next_version(fragment), slot=newest.slot)
         returned = tuple(self._return_work(fragment, source))
@@ -359,7 +345,9 @@ class Recovery:
         """Mark undone contributions as missed if their learners never applied the merge, and so still have the work."""
         for work in sorted(self._ctx.committed.merged(fragment).values()):
             holder = self._holders.get(work.session)
-            if work.merges > source.merges and holder and holder.versions and holder.versions[fragment] < work.version:
+            if work.merges <= source.merges or holder is None:
+                continue
+            if holder.versions and holder.versions[fragment] < work.version:
                 holder.member.account.merged[fragment] -= work.tokens
                 key = ContributionId(work.session, fragment, work.seq)
                 yield OutcomeLine(self._ctx.now_ns, work.slot, key, work.tokens, "missed", Reason(ReasonCode.UNDONE))
@@ -373,15 +361,15 @@ class Recovery:
         self._fragments.lost.remove(line.fragment)
         self._fragments.publish(line.fragment)
         if not self._fragments.lost:
-            self._ctx.notice(self._result())
+            self._ctx.notice(self._describe_result())
 
-    def _result(self) -> str:
+    def _describe_result(self) -> str:
         lines = [line for _, line in sorted(self._lines.items())]
-        fetched = sum(bool(line.learner) for line in lines)
+        fetched = sum(1 for line in lines if line.learner)
         merges = sum(line.undone_merges for line in lines)
         if not (fetched or merges) and self._base is not None:  # this may follow a rollback, which did lose work
             return f"the model is back from the checkpoint of slot {self._base.slot}"
-        tokens = self._weighted([line.undone_tokens for line in lines])
+        tokens = self._mean_by_size([line.undone_tokens for line in lines])
         lost = f"{tokens:,.0f} merged tokens are lost" if tokens else "no work is lost"
         undone = (
             f"{lost} (merges undone because no reachable learner had them: {merges})" if merges else "no merge is lost"

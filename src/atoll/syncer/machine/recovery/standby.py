@@ -9,29 +9,34 @@ from typing import NamedTuple
 
 
 class Sign(NamedTuple):
-    """The newest term in the store. heartbeat: any number that changes with each heartbeat."""
+    """The newest term in the store, which is the sign of life of its syncer."""
 
     term: int = 0
     released: bool = True
+    """Whether the syncer has ended on purpose."""
     offered: bool = False
+    """Whether it was preempted, and so wants a standby to continue the run."""
     heartbeat: float = 0.0
+    """Any number that changes with each heartbeat."""
 
 
 class Standby:
-    """Follows the signs of life of a run's syncer. quiet_s: the silence after which it counts as gone."""
+    """Follows the signs of life of a run's syncer, which counts as gone after `quiet_s` seconds of silence."""
 
     def __init__(self, quiet_s: float) -> None:
         self._quiet_s = quiet_s
         self._since_s = 0.0
         self.sign = Sign()
-        self.is_gone = self._has_waited = False
+        self.is_gone = False
+        self._has_seen_it_running = False
 
-    def see(self, sign: Sign, asked_s: float, answered_s: float, *, has_exited: bool = False) -> None:
+    def record_sign(self, sign: Sign, asked_s: float, answered_s: float, *, has_exited: bool = False) -> None:
         """Record an answer of the store. The time that it took never counts as silence."""
         if sign != self.sign:
             self.sign = sign
             self._since_s = answered_s
-        self._has_waited |= not sign.released
+        if not sign.released:
+            self._has_seen_it_running = True
         self.is_gone = sign.released or has_exited or asked_s >= self._since_s + self._quiet_s
 
     def store_failed(self) -> None:
@@ -41,5 +46,9 @@ class Standby:
 
     @property
     def takes_over(self) -> bool:
-        """Whether the syncer has failed or was preempted. A standby that starts after a preemption finds a pause."""
-        return self.is_gone and (not self.sign.released or (self.sign.offered and self._has_waited))
+        """Whether the syncer has failed, or was preempted while this standby was already waiting."""
+        if not self.is_gone:
+            return False
+        if not self.sign.released:
+            return True
+        return self.sign.offered and self._has_seen_it_running

@@ -13,15 +13,19 @@ from atoll.syncer.machine.context import Context
 from atoll.syncer.machine.learners.members import Roster
 
 LONGER_MIN = 1.3
-"""Least estimated factor on the length that is worth a notice."""
+"""A notice recommends a longer run if it would need at least this many times its length to match one machine."""
 ELECTION_ROUNDS = 2
 """Rounds in which the translation follows the run's batch. The first learners elect their lead in that time."""
 RATIO_TOLERANCE = 0.15
-"""Smaller changes of k are put down to padding, and ignored. They would change the learning rate by about 5%."""
+"""Smaller relative changes of the batch ratio are ignored as padding. They would move the learning rate by 5%."""
 
 
 class Adaptation:
-    """Translates the recipe if the user has stated its batch. Otherwise acts only if learners divide the epochs."""
+    """Adapts the learning rate to the fleet.
+
+    If the user has stated the recipe's batch, the recipe is translated to the learners' batch. Otherwise the rate
+    changes only if several learners divide a fixed number of epochs, because each then takes fewer steps.
+    """
 
     def __init__(self, ctx: Context, roster: Roster) -> None:
         self._ctx = ctx
@@ -34,12 +38,16 @@ class Adaptation:
         config = self._ctx.config
         if not config.epochs or config.locked or config.recipe_batch_tokens or self._ctx.fleet.private:
             return []
-        return [speed for m in self._roster.ready() if (speed := m.passes_per_ns)]
+        speeds = [member.passes_per_ns for member in self._roster.ready()]
+        return [speed for speed in speeds if speed]
 
     def _shortfall(self, speeds: list[float]) -> float:
-        """Return the effective number of learners, which jitter barely affects, divided by the batch divisor."""
+        """Return how many times fewer steps the run takes than the recipe would take on one machine."""
+        if not speeds:
+            return 1.0
         # Unlike the squares in `effective_learners`, hypot cannot underflow if a learner reports a tiny speed.
-        return (sum(speeds) / hypot(*speeds)) ** 2 / self._ctx.config.batch_divisor if speeds else 1.0
+        effective_learners = (sum(speeds) / hypot(*speeds)) ** 2
+        return effective_learners / self._ctx.config.batch_divisor
 
     def with_lr_factor(self, line: TrafficLine, run_steps: float) -> TrafficLine:
         """Return the line with the factor on the learning rate.
@@ -49,19 +57,19 @@ class Adaptation:
         """
         config = self._ctx.config
         speeds = self._speeds()
-        (size, limit) = line.full_fleet
+        full_size, limit = line.full_fleet
         if config.lr_factor_max == 1:
             return line
         interval = config.interval * line.stretch
         factor = round(lr_factor(self._shortfall(speeds), run_steps, interval, config.lr_factor_max), 1)
-        if len(speeds) < size:
+        if len(speeds) < full_size:
             return replace(line, lr_factor=min(factor, limit))
         return replace(line, lr_factor=factor, full_fleet=(len(speeds), factor))
 
     def with_batch_ratio(self, line: TrafficLine, slot: int) -> TrafficLine:
-        """Return the line with the k of the translation, and announce it if it is new (R46).
+        """Return the line with the ratio of the recipe's batch to a learner's, and announce a new ratio (R46).
 
-        After the first rounds, only the operator can change it. A new lead does not.
+        After the first rounds, only the operator can change the ratio. The election of a new lead does not.
         """
         config = self._ctx.tuned
         batch_tokens = self._ctx.batch_tokens
@@ -79,30 +87,38 @@ class Adaptation:
         """Log the recipe's changes when the fleet reaches a new peak size. Warn once if the run is too short."""
         config = self._ctx.tuned
         traffic = self._ctx.traffic
-        sharing = self._speeds()
-        if len(sharing) < max(1, len(self._roster.ready())):
+        speeds = self._speeds()
+        if len(speeds) < max(1, len(self._roster.ready())):
             return
         interval = config.interval * traffic.stretch
-        if len(sharing) > self._explained_learners and not config.keep_recipe:
-            self._explained_learners = len(sharing)
-            changes = [f"divides the gradient accumulation by {config.batch_divisor}"] * (config.batch_divisor > 1)
-            changes += [f"multiplies the learning rate by {traffic.lr_factor:g}"] * (traffic.lr_factor > 1)
-            fleet = f"{len(sharing)} learners" if sharing[1:] else "one learner"
-            self._announce(
-                f"with {fleet}, the run takes about {run_steps:,.0f} steps. To match your "
-                f"recipe's result, Atoll {', '.join(changes)}{' and ' * bool(changes)}merges every {interval} steps "
-                "(--keep-recipe turns this off)"
-            )
-        longer = length_factor(self._shortfall(sharing), run_steps / interval, traffic.lr_factor)
-        if longer >= LONGER_MIN and not self._warned:
-            # More epochs also bring more rounds, whose square root counts too.
+        if len(speeds) > self._explained_learners and not config.keep_recipe:
+            self._explained_learners = len(speeds)
+            self._announce(self._describe_changes(len(speeds), run_steps, interval))
+        length_needed = length_factor(self._shortfall(speeds), run_steps / interval, traffic.lr_factor)
+        if length_needed >= LONGER_MIN and not self._warned:
             self._warned = True
-            epochs = ceil(10 * longer ** (2 / 3) * config.epochs) / 10
+            # The exponent is below 1, because more epochs also bring more rounds, which narrow the gap too.
+            epochs = ceil(10 * length_needed ** (2 / 3) * config.epochs) / 10
             cause = f", and {traffic.stretch_reason}" if traffic.stretch_reason else ""
             self._announce(
-                f"expect a worse model than from one machine: this run is short for {len(sharing)} learners{cause}; "
+                f"expect a worse model than from one machine: this run is short for {len(speeds)} learners{cause}; "
                 f"train for about {epochs:g} epochs to close the gap (atoll set RUN epochs={epochs:g})"
             )
+
+    def _describe_changes(self, learners: int, run_steps: float, interval: int) -> str:
+        changes = []
+        if self._ctx.tuned.batch_divisor > 1:
+            changes.append(f"divides the gradient accumulation by {self._ctx.tuned.batch_divisor}")
+        if self._ctx.traffic.lr_factor > 1:
+            changes.append(f"multiplies the learning rate by {self._ctx.traffic.lr_factor:g}")
+        actions = f"merges every {interval} steps"
+        if changes:
+            actions = f"{', '.join(changes)} and {actions}"
+        fleet = f"{learners} learners" if learners > 1 else "one learner"
+        return (
+            f"with {fleet}, the run takes about {run_steps:,.0f} steps. To match your recipe's result, Atoll {actions} "
+            "(--keep-recipe turns this off)"
+        )
 
     def _announce(self, text: str) -> None:
         self._ctx.notice(text)

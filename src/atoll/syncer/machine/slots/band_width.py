@@ -36,14 +36,17 @@ class BandWidth:
     """Times the merges, and derives the width of bands and the shortest possible round from them."""
 
     def __init__(self, ctx: Context) -> None:
-        config = self._config = ctx.config
+        config = ctx.config
+        self._config = config
         self._ctx = ctx
         enough_rows = rows_enough(ctx.layout)
         # In a narrow model, bands are a small part of the work, so going below the first width would save nothing.
         offered = (rows for rows in BAND_ROWS if rows >= FIRST_ROWS or enough_rows > FIRST_ROWS)
         widths = sorted({min(rows, config.band_rows) for rows in offered})
         self._work = {rows: work_of(ctx.layout, rows) for rows in widths}
-        self._widths = widths[:1] + [wide for low, wide in pairwise(widths) if self._work[wide] != self._work[low]]
+        wider = [wide for narrow, wide in pairwise(widths) if self._work[wide] != self._work[narrow]]
+        self._widths = [widths[0], *wider]
+        """The widths to choose from, narrowest first. Each divides the model differently."""
         self._enough_rows = min(enough_rows, self._widths[-1])
         self._narrower = Hysteresis(config.fragments)
         self._timings: deque[_Timing] = deque(maxlen=max(YOUNG, config.fragments))
@@ -51,27 +54,44 @@ class BandWidth:
         self._threads = 1
         self._reported_rows = self._enough_rows
 
-    def committed(self, slot: Slot) -> None:
+    def record_commit(self, slot: Slot) -> None:
         """Record the times of a merge whose line is stored now. Merges run one at a time."""
         assert slot.merge is not None
-        merged_ns = slot.merge_started_ns + slot.merge_ns
-        merge_ns = max(0, merged_ns - max(slot.merge_started_ns, self._merged_ns))
+        assert slot.plan is not None
+        merged_ns = slot.times.merge_started_ns + slot.times.merge_ns
+        merge_ns = max(0, merged_ns - max(slot.times.merge_started_ns, self._merged_ns))
         self._merged_ns = max(merged_ns, self._merged_ns)
         self._threads = max(self._threads, slot.merge.threads)
         bands_ns = min(slot.merge.bands_ns, merge_ns)
-        span = self._work[slot.band_rows].span(self._threads)
-        self._timings.append(_Timing(bands_ns / span if span else 0, merge_ns - bands_ns, self._ctx.now_ns - merged_ns))
+        span = self._work[slot.plan.band_rows].span(self._threads)
+        bands_ns_per_work = bands_ns / span if span else 0
+        self._timings.append(_Timing(bands_ns_per_work, merge_ns - bands_ns, self._ctx.now_ns - merged_ns))
 
-    def shortest_round_ns(self, band_rows: int = 0, threads: int = 0) -> float:
-        """Return the shortest round that the syncer can keep up with. Default: the narrowest bands, and its threads.
+    def shortest_round_ns(self, band_rows: int | None = None, threads: int | None = None) -> float:
+        """Return the shortest round that the syncer can keep up with.
 
-        Medians ignore an outage of the store.
+        Args:
+            band_rows: The width of the bands. By default, the narrowest.
+            threads: The number of threads. By default, as many as the syncer has.
         """
-        usual = _Timing(*map(median, zip(*self._timings or [(0, 0, 0)], strict=True)))
-        threads = threads or self._threads
-        bands_ns = usual.bands_ns_per_work * self._work[band_rows or self._widths[0]].span(threads)
+        if band_rows is None:
+            band_rows = self._widths[0]
+        if threads is None:
+            threads = self._threads
+        usual = self._median_timing()
+        bands_ns = usual.bands_ns_per_work * self._work[band_rows].span(threads)
         merge_ns = bands_ns + usual.rest_ns * self._threads / threads
         return MERGE_SPARE * (self._config.fragments * merge_ns + usual.commit_ns)
+
+    def _median_timing(self) -> _Timing:
+        """Return the median of each time. Unlike means, medians ignore an outage of the store."""
+        if not self._timings:
+            return _Timing(0, 0, 0)
+        return _Timing(
+            median(timing.bands_ns_per_work for timing in self._timings),
+            median(timing.rest_ns for timing in self._timings),
+            median(timing.commit_ns for timing in self._timings),
+        )
 
     def next_rows(self, slot: int, round_ns: float) -> int:
         """Return the width from `slot` on. The synchronous modes keep theirs, so that timing changes no result."""
@@ -79,23 +99,26 @@ class BandWidth:
         has_bands = MERGE_RULES[self._config.merge].orthogonalizes
         if self._config.locked or not has_bands or len(self._widths) == 1 or not self._timings:
             return rows
-        needed = self._fitting(round_ns)
-        ample = self._fitting(round_ns / SPARE)
+        needed = self._widest_fitting(round_ns)
+        ample = self._widest_fitting(round_ns / SPARE)
         rows = -self._narrower.next(-rows, -needed, -ample)  # negated, because fewer rows mean less load
         is_settled = ample <= rows <= needed and slot > CALM_ROUNDS * self._config.fragments
         if is_settled and rows < self._reported_rows:
-            self._report(rows, round_ns)
+            self._warn_of_narrow_bands(rows, round_ns)
         return rows
 
-    def _fitting(self, round_ns: float) -> int:
+    def _widest_fitting(self, round_ns: float) -> int:
         return max((rows for rows in self._widths if self.shortest_round_ns(rows) <= round_ns), default=self._widths[0])
 
-    def _report(self, rows: int, round_ns: float) -> None:
+    def _warn_of_narrow_bands(self, rows: int, round_ns: float) -> None:
         self._reported_rows = rows
-        wanted = next(each for each in self._widths if each >= self._enough_rows)
-        more = range(self._threads + 1, CORES_MAX)
-        fits_ns = round_ns / SPARE
-        cores = more.start + bisect_left(more, True, key=lambda n: self.shortest_round_ns(wanted, n) <= fits_ns)
+        wanted = next(width for width in self._widths if width >= self._enough_rows)
+        core_counts = range(self._threads + 1, CORES_MAX)
+
+        def is_enough(cores: int) -> bool:
+            return self.shortest_round_ns(wanted, cores) <= round_ns / SPARE
+
+        cores = core_counts.start + bisect_left(core_counts, True, key=is_enough)
         remedy = f"it would need about {cores:,} cores instead of {self._threads}"
         if cores >= CORES_MAX:
             remedy = "more cores would not be enough, but faster ones, a faster store or longer steps would help"

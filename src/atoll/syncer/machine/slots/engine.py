@@ -1,37 +1,69 @@
-"""Opens and closes slots: pace, quorum, grace.
+"""Opens and closes slots.
 
-Later slots proceed while earlier ones collect bytes. slot.py defines a slot and its tape lines; merging.py takes over
-once the bytes have arrived.
+A slot reaches its *quorum* when enough learners have trained the steps that it covers. It then waits for others during
+a *grace window*, and closes. Whatever was announced for it by then takes part.
+
+Later slots proceed while earlier ones wait for their bytes (collecting.py) or are merged (merging.py).
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 
-from atoll.common.state_machine import YOUNG, Average
+from atoll.common.state_machine import YOUNG
 from atoll.method.outer_step import OuterRates
 from atoll.protocol.config import in_force
 from atoll.protocol.messages import Finishing, Pace, Progress, SessionId
-from atoll.protocol.notice_rules import is_power_of_two
 from atoll.protocol.reasons import HANDOVERS, Reason, ReasonCode
 from atoll.storage.tape.records import QuorumLine, RunState
 from atoll.syncer.machine.context import Context
 from atoll.syncer.machine.learners.contributions import Contribution
-from atoll.syncer.machine.learners.members import Member, Roster
+from atoll.syncer.machine.learners.members import Member, MemberState, Roster
 from atoll.syncer.machine.learners.outcomes import Outcomes
 from atoll.syncer.machine.model.fragments import CommittedFragments
 from atoll.syncer.machine.model.shards import Shards
 from atoll.syncer.machine.slots import rules
+from atoll.syncer.machine.slots.collecting import Collecting
 from atoll.syncer.machine.slots.merging import Merging
 from atoll.syncer.machine.slots.progress import COSTLY_ROUNDS, RunProgress
-from atoll.syncer.machine.slots.slot import Slot, closed_line, slot_line
+from atoll.syncer.machine.slots.slot import Slot, SlotCause, SlotState, SlotTimes, closed_line, slot_line
+from atoll.syncer.machine.slots.timing import SlotTiming
 from atoll.syncer.machine.slots.traffic import TrafficControl
 from atoll.syncer.machine.slots.tuning import tuned
 from atoll.syncer.machine.weights.screening import Screening
 
+MERGE_STATES = (SlotState.WAITING, SlotState.MERGING, SlotState.COMMITTING)
 SAME_LEARNER_ROUNDS = 2
 WITHOUT_QUORUM_ROUNDS = 8
 """Rounds that may close without a quorum. Otherwise one contribution to a distant slot could end the run."""
+
+
+class _SoleContributorWatch:
+    """Logs a notice if a single learner fills slot after slot while others are ready."""
+
+    def __init__(self, ctx: Context, roster: Roster) -> None:
+        self._ctx = ctx
+        self._roster = roster
+        self._session: SessionId | None = None
+        self._slots_in_a_row = 0
+
+    def record_close(self, slot: Slot) -> None:
+        """Count the participants of a regular slot."""
+        sessions = {c.session for c in slot.participants}
+        if len(sessions) != 1 or len(self._roster.ready()) < 2:
+            self._slots_in_a_row = 0
+            return
+        [session] = sessions
+        if session != self._session:
+            self._session = session
+            self._slots_in_a_row = 0
+        self._slots_in_a_row += 1
+        config = self._ctx.config
+        if self._slots_in_a_row == SAME_LEARNER_ROUNDS * config.usual_stretch * config.fragments:
+            self._ctx.notice(
+                f"learner {session.name} alone filled the last {self._slots_in_a_row} slots although others are "
+                "ready; check their links and step times in `atoll status`"
+            )
 
 
 class SlotEngine:
@@ -51,54 +83,52 @@ class SlotEngine:
         self._config = config
         self._roster = roster
         self._fragments = fragments
-        self._outcomes = outcomes
-        self._shards = shards
         self.reached = 0
-        """T: the newest slot that reached its quorum."""
+        """The newest slot that reached its quorum."""
         self._trained_slot = 0
         """The newest slot that had a quorum of learners."""
         self.closed = 0
         """The newest slot that has closed."""
         self.last = config.slots
-        """N: the run ends after this slot."""
+        """The last regular slot of the run. The final round follows it."""
         self.progress = RunProgress(ctx, roster)
         self._traffic = TrafficControl(ctx, roster, self.progress)
         self._review_after = 0
+        """The slot after which step times are reliable enough to adjust the traffic."""
         self._closed_progress = 0.0
+        """Progress at the newest closed slot."""
         self.live: dict[int, Slot] = {}
         """Unsettled slots by number."""
         self.merging = Merging(ctx, self.live, roster, fragments, outcomes, shards, screening)
         self.pausing = False
         """Whether no new slot may open, because the syncer is about to exit."""
-        self.final_deadline_ns: int | None = None
-        self._first_clock_ns: int | None = None
         self._without_quorum: list[Member] | None = None
-        """The ready learners that had no quorum at the last check; None once a clock has moved."""
-        self._xi_quorum = Average(config.average_rate)
-        self._xi_sync = Average(config.average_rate)
-        self._interval = Average(config.average_rate)
-        """Time between two closings, without the stretch."""
-        self._closed_at_ns = 0
-        self._sole: tuple[SessionId, int] | None = None
-        self._memory_waits = 0
-        """Number of slots that waited for memory."""
+        """The list of ready learners at the last failed check for a quorum, which need not be repeated for the same
+        list. None once a clock or a setting has changed."""
+        self._timing = SlotTiming(ctx, roster)
+        self.collecting = Collecting(ctx, roster, outcomes, shards, self._timing)
+        self._sole_contributor = _SoleContributorWatch(ctx, roster)
 
-    def restore(self, standing: RunState) -> None:
+    def restore(self, run_state: RunState) -> None:
         """Restore the slots after a restart of the syncer.
 
         Slots that had begun were never committed, so they are recorded as empty. Their numbers are not reused.
         """
-        self._ctx.tuned = in_force(self._config, standing.changes)
-        limit = self._config.slot_limit(standing.reached, standing.progress, self._ctx.tuned.length)
-        self.last = limit if standing.last < 0 else standing.last
-        self.reached = self.closed = self._trained_slot = min(standing.reached, self.last)
-        self.progress.done = self._closed_progress = standing.progress
-        self.progress.steps = standing.steps
-        self.progress.epochs = standing.epochs
-        self.progress.begun |= standing.phase != "waiting"
-        self.merging.backlog.restore(self.reached, standing.adoption)
+        self._ctx.tuned = in_force(self._config, run_state.changes)
+        limit = self._config.slot_limit(run_state.reached, run_state.progress, self._ctx.tuned.length)
+        self.last = limit if run_state.last < 0 else run_state.last
+        self.reached = min(run_state.reached, self.last)
+        self.closed = self.reached
+        self._trained_slot = self.reached
+        self.progress.done = run_state.progress
+        self._closed_progress = run_state.progress
+        self.progress.steps = run_state.steps
+        self.progress.epochs = run_state.epochs
+        if run_state.phase != "waiting":
+            self.progress.begun = True
+        self.merging.backlog.restore(self.reached, run_state.adoption)
         self._review_after = self.reached + YOUNG  # reports that were queued distort the first step times
-        for number in standing.unsettled:
+        for number in run_state.unsettled:
             if number <= self.last:
                 slot = Slot(number, self._config.fragment_of(number))
                 version = self._fragments.version(slot.fragment)
@@ -109,34 +139,27 @@ class SlotEngine:
         old = self._ctx.tuned.length
         self._ctx.tuned = tuned(self._ctx.tuned, changes)
         self._without_quorum = None
-        if (length := self._ctx.tuned.length) != old:
+        length = self._ctx.tuned.length
+        if length != old:
             self.progress.done = old.rescaled(self.progress.done, length)
             self._closed_progress = old.rescaled(self._closed_progress, length)
             self.last = self._config.slot_limit(self.reached, self.progress.done, length)
 
-    # ------------------------------------------------------------ figures
+    # ------------------------------------------------------------ state
 
     @property
     def interval_ns(self) -> int:
         """Expected time between two closings; 0 before the second one."""
-        return int(self._interval.get() * self._ctx.traffic.stretch)
+        return self._timing.interval_ns
 
     @property
     def settled(self) -> bool:
         """Whether no slot is in progress."""
         return not self.live
 
-    def quorum_size(self) -> int:
-        return self._ctx.tuned.quorum_of(len(self._roster.ready()), self._roster.behind())
-
     def _rates(self) -> OuterRates:
-        """Return the outer rates that the user has set; AUTO_RATE otherwise."""
+        """Return the configured outer rates. One that the user has not set is AUTO_RATE."""
         return OuterRates(self._ctx.tuned.outer_lr, self._ctx.tuned.outer_momentum)
-
-    def _step_ns(self) -> int:
-        """Return the stretched step time of the K-th fastest ready learner; the liveness timeout while unknown."""
-        step_ns = self._roster.kth_step_ns(self.quorum_size())
-        return int(step_ns * self._ctx.traffic.stretch) if step_ns is not None else self._config.liveness_timeout_ns
 
     # ------------------------------------------------------------ pace and quorum
 
@@ -145,21 +168,22 @@ class SlotEngine:
         if not self.progress.begun:
             self.progress.begun = True
             for member in self._roster.present():
-                member.reported_at_ns = member.reported_at_ns and self._ctx.now_ns  # the wait is no part of a step
+                member.pace.restart_step(self._ctx.now_ns)
                 self.send_pace(member)
 
-    def tick(self, member: Member, new_steps: int) -> None:
+    def count_steps(self, member: Member, new_steps: int) -> None:
         """Count the steps of a report toward the open slot."""
         self._without_quorum = None
         self.progress.count_steps(member, new_steps)
-        if self._first_clock_ns is None and self.progress.votes([member]):
-            self._first_clock_ns = self._ctx.now_ns
+        if self.progress.votes([member]):
+            self._timing.record_vote()
 
-    def _votes(self, number: int) -> int:
+    def _count_votes(self, number: int) -> int:
         """Return how many ready learners vote for a slot: by clock, or in the synchronous modes by announcement."""
         ready = self._roster.ready()
         if self._config.locked:
-            return sum(any(c.announce.slot >= number for c in member.open.values()) for member in ready)
+            voters = [member for member in ready if any(c.announce.slot >= number for c in member.open.values())]
+            return len(voters)
         return len(self.progress.votes(ready))
 
     def try_quorum(self) -> bool:
@@ -168,16 +192,14 @@ class SlotEngine:
         ready = self._roster.ready()
         if self.pausing or number > self.last or not ready or ready is self._without_quorum:
             return False
-        if self._backed_up(self._config.fragment_of(number)) or self._roster.expects_returns():
+        if self._is_backed_up(self._config.fragment_of(number)) or self._roster.expects_returns():
             return False
-        needed = self.quorum_size()
-        if self._votes(number) < needed and (self._config.locked or not self.progress.all_epochs_read):
+        needed = self._timing.quorum_size()
+        has_no_data_left = not self._config.locked and self.progress.all_epochs_read
+        if self._count_votes(number) < needed and not has_no_data_left:
             self._without_quorum = None if self._config.locked else ready
             return False
-        previous = self.live.get(self.reached)
-        if previous is not None and previous.state == "grace":
-            self._close(previous, ReasonCode.NEXT_QUORUM)
-        self._reach(number, needed, len(ready))
+        self._open_grace(number, needed)
         self._trained_slot = number
         return True
 
@@ -186,7 +208,7 @@ class SlotEngine:
 
         Called during a pause, because that work would otherwise be lost. Returns whether a slot closed.
         """
-        left = [member for member in self._roster.with_open() if member.state == "ended"]
+        left = [member for member in self._roster.with_settling() if member.state is MemberState.ENDED]
         return self._close_next_for(c for member in left for c in member.open.values())
 
     def merge_handed_over(self) -> bool:
@@ -197,92 +219,95 @@ class SlotEngine:
         """
         if self._config.locked or self._roster.ready():
             return False
-        left = [member for member in self._roster.with_open() if member.end_reason.code in HANDOVERS]
-        uploading = any(member.reachable for member in left)
-        return self._close_next_for(
-            c
-            for m in left
-            for c in m.open.values()
-            if not uploading or (m.uploading and c.announce.own_step < m.account.received.steps)
-        )
+        left = [member for member in self._roster.with_settling() if member.end.reason.code in HANDOVERS]
+        is_uploading = any(member.reachable for member in left)
+        contributions = []
+        for member in left:
+            for contribution in member.open.values():
+                # An agent with later steps to upload for this fragment must first receive this outcome.
+                blocks_upload = member.uploading and contribution.announce.own_step < member.account.received.steps
+                if blocks_upload or not is_uploading:
+                    contributions.append(contribution)
+        return self._close_next_for(contributions)
 
     def _close_next_for(self, contributions: Iterable[Contribution]) -> bool:
         """Close the next slot without a quorum if any of these is complete and targets that slot or a later one."""
         number = self.reached + 1
-        previous = self.live.get(self.reached)
         highest = self._trained_slot + WITHOUT_QUORUM_ROUNDS * self._config.fragments
         newest = max((c.announce.slot for c in contributions if c.complete and c.announce.slot <= highest), default=0)
-        if number > min(newest, self.last) or self._backed_up(self._config.fragment_of(number)):
+        if number > min(newest, self.last) or self._is_backed_up(self._config.fragment_of(number)):
             return False
-        if previous is not None and previous.state == "grace":
-            self._close(previous, ReasonCode.NEXT_QUORUM)
-        self._reach(number, 0, len(self._roster.ready()))
+        self._open_grace(number, needed=0)
         self._close(self.live[number], ReasonCode.PAUSING)
         return True
 
-    def _backed_up(self, fragment: int) -> bool:
+    def _is_backed_up(self, fragment: int) -> bool:
         """Return whether this fragment is lost or still being merged, because merges are slow or the store fails.
 
         Its next slot then waits, which limits the number of slots in progress.
         """
-        busy = (slot.fragment for slot in self.live.values() if slot.state in ("waiting", "merging", "committing"))
-        return not self._fragments.is_served(fragment) or fragment in busy
+        is_merging = any(slot.fragment == fragment and slot.state in MERGE_STATES for slot in self.live.values())
+        return is_merging or not self._fragments.is_served(fragment)
 
-    def _reach(self, number: int, needed: int, ready: int) -> None:
-        now_ns = self._ctx.now_ns
-        first_ns = self._first_clock_ns if self._first_clock_ns is not None else now_ns
-        self._xi_quorum.add_steady(now_ns - first_ns, self._step_ns())
-        fragment = self._config.fragment_of(number)
-        rates = self._rates()
-        slot = Slot(number, fragment, first_ns=first_ns, quorum_ns=now_ns, needed=needed, rates=rates)
-        slot.move("quorum")
-        slot.grace_ns = self._grace_ns()
-        slot.bits = self._ctx.traffic.bits
-        slot.stretch = self.progress.stretch if needed else 1  # slots opened by a pause contain no steps
+    def _open_grace(self, number: int, needed: int) -> None:
+        """Start the grace window of the open slot, and end that of the previous one.
+
+        `needed` is the size of the quorum, or 0 if the slot only merges the work of learners that have left.
+        """
+        previous = self.live.get(self.reached)
+        if previous is not None and previous.state is SlotState.GRACE:
+            self._close(previous, ReasonCode.NEXT_QUORUM)
+        first_vote_ns = self._timing.record_quorum()
+        slot = Slot(
+            number,
+            self._config.fragment_of(number),
+            SlotTimes(quorum_ns=self._ctx.now_ns, grace_ns=self._timing.grace_ns()),
+            rates=self._rates(),
+            bits=self._ctx.traffic.bits,
+            stretch=self.progress.stretch if needed else 1,  # A slot without a quorum contains no steps.
+        )
+        slot.move(SlotCause.QUORUM)
         self.live[number] = slot
         self.reached = number
-        self._first_clock_ns = None
-        trained_slots = self.progress.reach(needed, self._step_ns())
-        unmerged_slots = trained_slots - slot.stretch if needed else 0
-        slot.progress = self.progress.done
-        if unmerged_slots >= slot.stretch * self._config.fragments:
-            self.merging.backlog.begin(number, unmerged_slots * self._config.slot_steps)
-        if unmerged_slots >= COSTLY_ROUNDS * slot.stretch * self._config.fragments:
-            self.progress.report_outage(unmerged_slots * self._config.slot_steps, self._closed_progress)
-        if self.progress.done >= 1:
-            self.last = number
-        elif not needed:  # A slot without steps must not use up the run's slots.
-            self.last = max(self.last, self._config.slot_limit(number, self.progress.done, self.progress.length))
-        self._ctx.write(
-            QuorumLine(
-                now_ns,
-                number,
-                needed,
-                ready,
-                first_ns,
-                slot.grace_ns,
-                self._step_ns(),
-                int(self._xi_quorum.get()),
-                int(self._xi_sync.get()),
-                self.progress.done,
-                slot.stretch,
-                self.progress.steps,
-            ),
-            sync=number == self.last,  # learners stop training, so the next syncer must end with this slot too
-        )
-        step_ns = self._roster.kth_step_ns(self.quorum_size())
+        self._advance_progress(slot, needed)
+        self._write_quorum(slot, needed, first_vote_ns)
+        step_ns = self._timing.quorum_step_ns()
         if self._review_after < number < self.last and step_ns is not None:
             self._traffic.review(number + 1, step_ns)
 
-    def _grace_ns(self) -> int:
-        """Return how long a slot with a quorum waits for more learners; see `rules.grace_ns`."""
-        config = self._config
-        step_ns = self._roster.kth_step_ns(self.quorum_size())
-        if config.locked or step_ns is None:
-            return 0
-        step_ns *= self._ctx.traffic.stretch
-        waits_ns = self._xi_quorum.get() + self._xi_sync.get()
-        return int(rules.grace_ns(step_ns, waits_ns, factor=self._ctx.tuned.grace_factor, overlap=config.overlap))
+    def _advance_progress(self, slot: Slot, needed: int) -> None:
+        """Count a slot's steps toward the run's length. Far more steps than one slot has reveal an outage."""
+        trained_slots = self.progress.move_to_quorum(needed, self._timing.step_ns())
+        slot.progress = self.progress.done
+        unmerged_slots = trained_slots - slot.stretch if needed else 0
+        unmerged_steps = unmerged_slots * self._config.slot_steps
+        round_slots = slot.stretch * self._config.fragments
+        if unmerged_slots >= round_slots:
+            self.merging.backlog.begin(slot.number, unmerged_steps)
+        if unmerged_slots >= COSTLY_ROUNDS * round_slots:
+            self.progress.report_outage(unmerged_steps, self._closed_progress)
+        if self.progress.done >= 1:
+            self.last = slot.number
+        elif not needed:  # A slot without steps must not use up the run's slots.
+            self.last = max(self.last, self._config.slot_limit(slot.number, self.progress.done, self.progress.length))
+
+    def _write_quorum(self, slot: Slot, needed: int, first_vote_ns: int) -> None:
+        line = QuorumLine(
+            self._ctx.now_ns,
+            slot.number,
+            needed,
+            len(self._roster.ready()),
+            first_vote_ns,
+            slot.times.grace_ns,
+            self._timing.step_ns(),
+            int(self._timing.quorum_wait_ns.get()),
+            int(self._timing.commit_wait_ns.get()),
+            self.progress.done,
+            slot.stretch,
+            self.progress.steps,
+        )
+        # Learners stop training after the last slot, so the next syncer must end with the same one.
+        self._ctx.write(line, sync=slot.number == self.last)
 
     def _contribution_to(self, member: Member, number: int) -> Contribution | None:
         """Return the member's open contribution to slot `number`, if there is one."""
@@ -297,162 +322,78 @@ class SlotEngine:
         Return whether it closed.
         """
         slot = self.live.get(self.reached)
-        if slot is None or slot.state != "grace":
+        if slot is None or slot.state is not SlotState.GRACE:
             return False
         ready = self._roster.ready()
         if ready and all(self._contribution_to(member, slot.number) is not None for member in ready):
             self._close(slot, ReasonCode.ALL_ANNOUNCED)
             return True
-        if self._ctx.now_ns >= slot.quorum_ns + slot.grace_ns:
-            self._close(slot, ReasonCode.GRACE_OVER if slot.grace_ns else ReasonCode.NO_GRACE)
+        if self._ctx.now_ns >= slot.times.grace_end_ns:
+            self._close(slot, ReasonCode.GRACE_OVER if slot.times.grace_ns else ReasonCode.NO_GRACE)
             return True
         return False
 
     # ------------------------------------------------------------ closing and collecting
 
     def open_final(self) -> None:
-        """Open the P slots of the final round at once, except those that were settled before a restart."""
+        """Open one slot per fragment for the final round, except those that were settled before a restart."""
         for number in range(self.last + 1, self.last + self._config.fragments + 1):
-            if self._fragments[self._config.fragment_of(number)].settled_slot >= number:
-                continue
             fragment = self._config.fragment_of(number)
-            now_ns = self._ctx.now_ns
-            slot = Slot(number, fragment, quorum_ns=now_ns, exact=True, rates=self._rates())
-            slot.move("final round")
+            if self._fragments[fragment].settled_slot >= number:
+                continue
+            slot = Slot(number, fragment, SlotTimes(quorum_ns=self._ctx.now_ns), exact=True, rates=self._rates())
+            slot.move(SlotCause.FINAL_ROUND)
             self.live[number] = slot
 
     def close_final(self, reason: ReasonCode) -> None:
         """Close the slots of the final round."""
         for slot in sorted(self.live.values(), key=lambda s: s.number):
-            if slot.state == "final":
+            if slot.state is SlotState.FINAL:
                 self._close(slot, reason)
 
     def _close(self, slot: Slot, reason: ReasonCode) -> None:
         now_ns = self._ctx.now_ns
-        everyone = [c for c in self._all_open() if rules.takes_part(c.announce.slot, slot.number)]
-        slot.participants = sorted(everyone, key=lambda c: c.id)
-        regular = slot.state == "grace"
-        slot.move("closed")
-        slot.closed_ns = now_ns
+        open_contributions = [c for member in self._roster.with_settling() for c in member.open.values()]
+        participants = [c for c in open_contributions if rules.takes_part(c.announce.slot, slot.number)]
+        slot.participants = sorted(participants, key=lambda c: c.id)
+        is_regular = slot.state is SlotState.GRACE
+        slot.move(SlotCause.CLOSED)
+        slot.times.closed_ns = now_ns
         slot.ready = tuple(self._roster.ready())
         self.closed = max(self.closed, slot.number)
         self._ctx.write(closed_line(slot, Reason(reason), len(self._roster.present())))
-        if regular:
+        if is_regular:
+            self._timing.record_close(slot)
+            self._closed_progress = self.progress.done
             self._announce_pace(slot)
-            self._watch_diversity(slot)
+            self._sole_contributor.record_close(slot)
 
     def _announce_pace(self, slot: Slot) -> None:
-        now_ns = self._ctx.now_ns
-        if self._closed_at_ns:  # a restarted syncer has closed none yet
-            self._interval.add_steady((now_ns - self._closed_at_ns) / slot.stretch, self._step_ns() / slot.stretch)
-        self._closed_at_ns, self._closed_progress = now_ns, self.progress.done
-        slack_ns = max(0, slot.quorum_ns + slot.grace_ns - now_ns)
+        slack_ns = max(0, slot.times.grace_end_ns - self._ctx.now_ns)
         for member in self._roster.reachable():
             self._send_pace(member, slot.number, slack_ns)
             if slot.number == self.last:
                 self._ctx.send(member.stream, Finishing(slot.number))
 
-    def _watch_diversity(self, slot: Slot) -> None:
-        """Notify if a single learner fills slot after slot while others are ready."""
-        sessions = {c.session for c in slot.participants}
-        if len(sessions) != 1 or len(self._roster.ready()) < 2:
-            self._sole = None
-            return
-        session = next(iter(sessions))
-        count = self._sole[1] + 1 if self._sole is not None and self._sole[0] == session else 1
-        self._sole = (session, count)
-        if count == SAME_LEARNER_ROUNDS * self._config.usual_stretch * self._config.fragments:
-            self._ctx.notice(
-                f"learner {session.name} alone filled the last {count} slots although others are ready; check their "
-                "links and step times in `atoll status`"
-            )
-
-    def _all_open(self) -> list[Contribution]:
-        return [c for member in self._roster.with_open() for c in member.open.values()]
-
-    def _still_expected(self, slot: Slot) -> bool:
-        """Return whether a learner can still send announced bytes that are missing."""
-        now_ns = self._ctx.now_ns
-        for contribution in slot.participants:
-            if contribution.state not in ("announced", "held"):
-                continue
-            member = self._roster.by_session(contribution.session)
-            silent_ns = now_ns - contribution.progress_at_ns
-            stuck = contribution.state == "announced" and silent_ns >= self._config.liveness_timeout_ns
-            final = slot.number > self.last
-            reachable = member is not None and (self._roster.within_timeout(member) if final else member.reachable)
-            if reachable and not stuck:
-                return True
-        return False
-
-    def _collect_deadlines(self, slot: Slot) -> tuple[int, int]:
-        """Return (when a quorum of complete contributions suffices, when collecting ends in any case)."""
-        if slot.number > self.last:
-            end_ns = self.final_deadline_ns
-            assert end_ns is not None
-            return end_ns, end_ns
-        step_ns = self._step_ns()
-        start_ns = slot.closed_ns + max((c.kept_back_ns for c in slot.participants), default=0)
-        limit_ns = max(self._config.interval * step_ns // 2, 1)
-        if len(slot.participants) >= len(self._roster.ready()) and not any(c.complete for c in slot.participants):
-            # If everyone is late, the syncer itself may be slow. Only a merge measures that and lengthens the interval.
-            limit_ns = max(limit_ns, self._config.liveness_timeout_ns)
-        return start_ns + self._config.overlap * step_ns, start_ns + limit_ns
-
     def try_collect(self, slot: Slot) -> bool:
-        """Stop collecting if enough has arrived or time is up. Return whether the slot moved on.
-
-        Uploads get `overlap` steps if a quorum of them is complete, and half an interval otherwise, so that one slow
-        link cannot stall the merge (R5). The synchronous modes have no such deadline, and the final round has its own.
-        """
-        if slot.state != "collecting" or self._shards.away:
-            return False
-        if self._still_expected(slot):
-            held = any(c.state == "held" for c in slot.participants)
-            if held or (self._config.locked and slot.number <= self.last):
-                return False
-            enough_ns, end_ns = self._collect_deadlines(slot)
-            counted = [c for c in slot.participants if c.session.name not in self._ctx.fleet.excluded]
-            complete = sum(c.complete for c in counted)
-            # Slow learners count here: they do not delay the pace, but their uploads get the usual time.
-            enough = complete >= min(self._ctx.tuned.quorum_of(len(self._roster.ready())), len(counted))
-            now_ns = self._ctx.now_ns
-            if now_ns < end_ns and not (enough and now_ns >= enough_ns):
-                return False
-        slot.collected_ns = self._ctx.now_ns
-        slot.move("collected")
-        for contribution in slot.participants:
-            if contribution.state in ("announced", "held"):
-                self._outcomes.settle(contribution, Reason(ReasonCode.BYTES_LATE))
-        self._watch_memory(slot)
-        return True
-
-    def _watch_memory(self, slot: Slot) -> None:
-        """Warn if the slot waited for memory, because late slots alone would not reveal the cause."""
-        slot.held_ns = max((c.held_ns for c in slot.participants), default=0)
-        if slot.held_ns > self._step_ns():
-            self._memory_waits += 1
-            if is_power_of_two(self._memory_waits):
-                self._ctx.notice(
-                    f"slot {slot.number} waited {slot.held_ns / 1e9:.1f} s for memory in the syncer, "
-                    f"{self._memory_waits} slots so far; raise --memory"
-                )
+        """Stop waiting for a slot's uploads if enough has arrived or time is up. Return whether the slot moved on."""
+        return self.collecting.try_finish(slot, final=slot.number > self.last)
 
     def commit_done(self, number: int) -> None:
-        """Apply the commit of a slot. Its duration shortens the grace of later slots."""
+        """Apply the commit of a slot, and record how long its merge and commit took."""
         slot = self.merging.commit_done(number)
-        self._traffic.bands.committed(slot)
-        self._xi_sync.add_steady(self._ctx.now_ns - slot.closed_ns, self._step_ns())
+        self._traffic.bands.record_commit(slot)
+        self._timing.record_commit(slot)
 
     def send_pace(self, member: Member) -> None:
         """Send the newest closed slot to a member that may have missed it."""
         self._send_pace(member, self.closed, 0)
 
     def _send_pace(self, member: Member, slot: int, slack_ns: int) -> None:
-        age_ns = self._ctx.now_ns - member.echo_at_ns
+        age_ns = self._ctx.now_ns - member.pace.echo_at_ns
         progress = self.progress_for(member)
         stretch = self._ctx.traffic.stretch
-        pace = Pace(slot, self.interval_ns, slack_ns, member.echo_ns, age_ns, progress, stretch)
+        pace = Pace(slot, self.interval_ns, slack_ns, member.pace.echo_ns, age_ns, progress, stretch)
         self._ctx.send(member.stream, pace)
 
     def progress_for(self, member: Member) -> Progress:
@@ -463,14 +404,8 @@ class SlotEngine:
         """Return when a slot may next change because of time alone."""
         deadlines = []
         for slot in self.live.values():
-            if slot.state == "grace":
-                deadlines.append(slot.quorum_ns + slot.grace_ns)
-            elif slot.state == "collecting":
-                if not (self._config.locked and slot.number <= self.last):
-                    deadlines.extend(self._collect_deadlines(slot))
-                deadlines.extend(
-                    c.progress_at_ns + self._config.liveness_timeout_ns
-                    for c in slot.participants
-                    if c.state == "announced"
-                )
+            if slot.state is SlotState.GRACE:
+                deadlines.append(slot.times.grace_end_ns)
+            elif slot.state is SlotState.COLLECTING:
+                deadlines.extend(self.collecting.deadlines_ns(slot, final=slot.number > self.last))
         return min((d for d in deadlines if d > self._ctx.now_ns), default=None)

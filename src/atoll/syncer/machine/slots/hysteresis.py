@@ -9,7 +9,11 @@ CALM_ROUNDS_MAX = 64
 
 
 class Hysteresis:
-    """Higher values mean less load. The value rises after a round of overload, and falls after calm rounds."""
+    """Smooths a setting for which higher values mean less load.
+
+    The value rises after one round of overload, and falls only after several calm rounds. If it must rise again soon
+    after a fall, the next fall waits twice as long.
+    """
 
     def __init__(self, round_slots: int) -> None:
         self._round_slots = round_slots
@@ -19,14 +23,23 @@ class Hysteresis:
         self._slots_since_fall: int | None = None
 
     def next(self, value: int, needed: int, ample: int, *, at_once: bool = False) -> int:
-        """Return the value for the next slot. needed: the least that works. ample: the least with room to spare."""
+        """Return the value for the next slot.
+
+        Args:
+            value: The current value.
+            needed: The lowest value that works, according to the newest measurement.
+            ample: The lowest value that works with capacity to spare.
+            at_once: Rise without waiting for a whole round of overload.
+        """
         self._above = [*self._above, needed] if needed > value else []
         self._below = [*self._below, ample] if ample < value else []
-        since = self._slots_since_fall = None if self._slots_since_fall is None else self._slots_since_fall + 1
-        if len(self._above) >= (1 if at_once else self._round_slots):
-            if since is not None:
-                soon = since < CALM_ROUNDS_MAX * self._round_slots
-                self._calm_rounds = min(2 * self._calm_rounds, CALM_ROUNDS_MAX) if soon else CALM_ROUNDS
+        if self._slots_since_fall is not None:
+            self._slots_since_fall += 1
+        overloaded_slots_max = 1 if at_once else self._round_slots
+        if len(self._above) >= overloaded_slots_max:
+            if self._slots_since_fall is not None:
+                fell_too_early = self._slots_since_fall < CALM_ROUNDS_MAX * self._round_slots
+                self._calm_rounds = min(2 * self._calm_rounds, CALM_ROUNDS_MAX) if fell_too_early else CALM_ROUNDS
             value = min(self._above)
             self._above = []
             self._slots_since_fall = None

@@ -18,17 +18,18 @@ from atoll.protocol.reasons import Reason, ReasonCode
 from atoll.syncer.machine.context import Context
 from atoll.syncer.machine.events import Input, Merge, MergeDone
 from atoll.syncer.machine.learners.contributions import Contribution
+from atoll.syncer.machine.learners.member_parts import LastWork
 from atoll.syncer.machine.learners.members import Member, Roster
 from atoll.syncer.machine.learners.outcomes import Outcomes
 from atoll.syncer.machine.model.fragments import CommittedFragments
-from atoll.syncer.machine.model.shards import Shards, merged
-from atoll.syncer.machine.slots.slot import Slot, slot_line
+from atoll.syncer.machine.model.shards import Shards, combine_merges
+from atoll.syncer.machine.slots.slot import MergePlan, Slot, SlotCause, SlotState, slot_line
 from atoll.syncer.machine.weights.backlog import Backlog
 from atoll.syncer.machine.weights.screening import Screening
 
 
 class Merging:
-    """Merges slots. live: unsettled slots by number, from which settled ones are removed."""
+    """Merges and commits the slots in `live`, and removes each from that dictionary once it is settled."""
 
     def __init__(
         self,
@@ -55,74 +56,104 @@ class Merging:
     @property
     def busy(self) -> bool:
         """Whether a merge has begun and is not settled."""
-        return any(slot.state in ("merging", "committing") for slot in self._live.values())
+        return any(slot.state in (SlotState.MERGING, SlotState.COMMITTING) for slot in self._live.values())
 
     def try_merge(self, slot: Slot) -> bool:
         """Start the merge of a collected slot when all earlier slots of its fragment are settled."""
-        earlier = any(s.fragment == slot.fragment and s.number < slot.number for s in self._live.values())
-        if slot.state != "waiting" or earlier or self.frozen or not self._fragments.is_served(slot.fragment):
+        has_earlier_slot = any(s.fragment == slot.fragment and s.number < slot.number for s in self._live.values())
+        if (
+            slot.state is not SlotState.WAITING
+            or has_earlier_slot
+            or self.frozen
+            or not self._fragments.is_served(slot.fragment)
+        ):
             return False
-        slot.inputs = self._fresh(slot, slot.inputs) if slot.norms_checked else self._check_norms(slot)
+        if slot.norms_checked:  # This is a second attempt, after the loss of a shard.
+            slot.inputs = self._drop_stale(slot, slot.inputs)
+        else:
+            slot.inputs = self._check_norms(slot)
         slot.norms_checked = True
         if not slot.inputs:
-            slot.move("empty")
+            slot.move(SlotCause.EMPTY)
             self._record_empty(slot)
             return True
-        slot.move("inputs")
-        self._merge(slot)
+        slot.move(SlotCause.INPUTS)
+        self._request_merge(slot)
         return True
 
-    def _merge(self, slot: Slot) -> None:
+    def _request_merge(self, slot: Slot) -> None:
         """Request the merge. Its result does not count until its line is stored."""
-        slot.merge_started_ns = self._ctx.now_ns
-        fragment = slot.fragment
-        base = self._fragments.version(slot.fragment)
+        slot.times.merge_started_ns = self._ctx.now_ns
         for contribution in slot.inputs:
             contribution.merging = True
+        plan = self._plan(slot)
+        slot.plan = plan
+        inputs = tuple(Input(c.id, weight, c.clip) for c, weight in zip(slot.inputs, plan.weights, strict=True))
+        merge = Merge(
+            slot.number,
+            slot.fragment,
+            base=self._fragments.version(slot.fragment),
+            version=self._fragments.next_version(slot.fragment),
+            inputs=inputs,
+            rates=plan.rates,
+            exact=slot.exact,
+            bits=slot.bits,
+            band_rows=plan.band_rows,
+            adopts=plan.adopted is not None,
+        )
+        self._ctx.act(merge)
+
+    def _plan(self, slot: Slot) -> MergePlan:
+        """Choose the weights of a slot's inputs, and the rates of its outer step."""
         assert slot.rates is not None
-        weights, scale = self._weigh(slot)
+        works = [self._size_of(contribution, slot) for contribution in slot.inputs]
+        weights, scale = self._weigh(slot, works)
         rule = MERGE_RULES[self._config.merge]
         rounds = slot.number / self._config.fragments
-        rates = outer_rates(rule, slot.rates, effective_learners(weights), rounds, slot.progress)._replace(scale=scale)
-        slot.backlog_weight = 0.0
-        slot.adopted = None
+        rates = outer_rates(rule, slot.rates, effective_learners(weights), rounds, slot.progress)
+        backlog_weight = 0.0
+        adopted = None
         if any(map(self.backlog.includes, slot.inputs)):
-            weights, slot.backlog_weight = self.backlog.weigh(slot.number, slot.inputs, weights)
-            slot.adopted = self.backlog.adopted
-            rates = (OuterRates(1.0, 0.0) if slot.adopted else rates)._replace(
-                scale=fsum(weights) / slot.backlog_weight
-            )
-        # A delta that is too long is also mostly noise.
+            weights, backlog_weight = self.backlog.weigh(slot.number, slot.inputs, weights)
+            scale = fsum(weights) / backlog_weight
+            adopted = self.backlog.adopted
+            if adopted is not None:
+                rates = OuterRates(lr=1.0, momentum=0.0)
+        # A delta that had to be clipped is mostly noise, so its weight shrinks too.
         weights = [weight * c.clip * c.clip for c, weight in zip(slot.inputs, weights, strict=True)]
-        slot.weighted = weights, rates
-        inputs = tuple(Input(c.id, weight, c.clip) for c, weight in zip(slot.inputs, weights, strict=True))
-        version = self._fragments.next_version(fragment)
-        slot.band_rows = self._ctx.traffic.band_rows
-        how = slot.exact, slot.bits, slot.band_rows, slot.adopted is not None
-        self._ctx.act(Merge(slot.number, fragment, base, version, inputs, rates, *how))
+        return MergePlan(
+            works=works,
+            weights=weights,
+            rates=rates._replace(scale=scale),
+            batch_tokens=self._ctx.batch_tokens,
+            band_rows=self._ctx.traffic.band_rows,
+            backlog_weight=backlog_weight,
+            adopted=adopted,
+        )
 
-    def _weigh(self, slot: Slot) -> Weighted:
+    def _weigh(self, slot: Slot, works: list[Work]) -> Weighted:
         """Weight the inputs, accounting for ready learners that contributed to this fragment before but not now."""
-        slot.works = [self._work(c, slot) for c in slot.inputs]
-        slot.batch_tokens = self._ctx.batch_tokens
         present = {c.session for c in slot.inputs}
-        absent = [
-            Absent(last, member.rounds_since_merge(slot.number, self._config) + 1)
-            for member in slot.ready
-            if member.session not in present and (last := _last_work(member, slot))
-        ]
+        absent = []
+        for member in slot.ready:
+            last_size = member.history.last_size(slot.fragment)
+            if member.session not in present and last_size is not None:
+                absent.append(Absent(last_size, member.history.rounds_since_merge(slot.number, self._config) + 1))
         if self._config.weighting == "paper":
-            return weigh_as_paper(slot.works, absent)
-        return weigh(slot.works, absent, slot.batch_tokens)
+            return weigh_as_paper(works, absent)
+        return weigh(works, absent, self._ctx.batch_tokens)
 
-    def _work(self, contribution: Contribution, slot: Slot) -> Work:
+    def _size_of(self, contribution: Contribution, slot: Slot) -> Work:
         announce = contribution.announce
         member = self._member(contribution)
-        rounds = member.rounds_since_merge(slot.number, self._config)
-        if slot.exact and rounds == 1 and (last := _last_work(member, slot)) and self._config.weighting == "auto":
+        rounds = member.history.rounds_since_merge(slot.number, self._config)
+        last_size = member.history.last_size(slot.fragment)
+        if slot.exact and rounds == 1 and last_size is not None and self._config.weighting == "auto":
             # Final contributions have few steps. Reuse the previous size, or other learners' old work would dominate.
-            return last
-        data_weight = (announce.counters.data_weight or 1.0) if self._ctx.fleet.private else 0.0
+            return last_size
+        data_weight = 0.0
+        if self._ctx.fleet.private:
+            data_weight = announce.counters.data_weight or 1.0
         return Work(announce.c_steps, announce.c_tokens, rounds, data_weight, contribution.norm * contribution.clip)
 
     def _member(self, contribution: Contribution) -> Member:
@@ -130,7 +161,7 @@ class Merging:
         assert member is not None, "a session outlives its open contributions"
         return member
 
-    def _fresh(self, slot: Slot, contributions: Sequence[Contribution]) -> list[Contribution]:
+    def _drop_stale(self, slot: Slot, contributions: Sequence[Contribution]) -> list[Contribution]:
         """Return the complete contributions whose anchors are new enough, and end the stale ones."""
         for contribution in contributions:
             age = self._fragments.version(slot.fragment).n - contribution.announce.anchor.n
@@ -141,7 +172,7 @@ class Merging:
 
     def _check_norms(self, slot: Slot) -> list[Contribution]:
         """Return the contributions that may be merged, in id order, and end the others."""
-        fresh = self._without_excluded(self._fresh(slot, slot.participants))
+        fresh = self._without_excluded(self._drop_stale(slot, slot.participants))
         steps_max = self._config.norm_steps_max
         history = self._fragments[slot.fragment].history
         typical = self._fragments.typical_norm(slot.fragment)
@@ -153,12 +184,12 @@ class Merging:
                 f"fragment {slot.fragment}; none is refused. If the loss rises, lower the inner learning rate"
             )
         for contribution in check.raised:
-            self._outcomes.raised(contribution, contribution.step_norm(steps_max) / check.usual)
+            self._outcomes.report_large_norm(contribution, contribution.step_norm(steps_max) / check.usual)
         for contribution in check.refused:
             times = contribution.step_norm(steps_max) / check.usual
             self._outcomes.settle(contribution, Reason(ReasonCode.NORM_TOO_LARGE, f"{times:.3g} times"))
         inputs = [c for c in fresh if c not in check.refused]
-        self._screening.bound(inputs)
+        self._screening.clip_inputs(inputs)
         return inputs
 
     def _without_excluded(self, contributions: Sequence[Contribution]) -> list[Contribution]:
@@ -169,7 +200,7 @@ class Merging:
                 self._outcomes.settle(contribution, Reason(ReasonCode.DISAGREES))
         return [c for c in contributions if c.complete]
 
-    def answered(self, event: MergeDone, shard: int = 0) -> None:
+    def record_answer(self, event: MergeDone, shard: int = 0) -> None:
         """Handle the answer of one shard. The slot moves on once all shards have answered."""
         slot = self._live[event.slot]
         slot.answers[shard] = event
@@ -178,24 +209,24 @@ class Merging:
     def _check_answers(self, slot: Slot) -> None:
         if len(slot.answers) < self._shards.count:
             return
-        merges = {shard: each for shard, each in slot.answers.items() if each is not None}
+        merges = {shard: answer for shard, answer in slot.answers.items() if answer is not None}
         slot.answers = {}
         if len(merges) < self._shards.count:
             self._collect_again(slot)
         else:
-            self._merged(slot, merged(slot.fragment, merges, self._shards.join))
+            self._commit(slot, combine_merges(slot.fragment, merges, self._shards.join))
 
-    def _merged(self, slot: Slot, event: MergeDone) -> None:
+    def _commit(self, slot: Slot, event: MergeDone) -> None:
         if not event.finite:
-            slot.move("not finite")
+            slot.move(SlotCause.NOT_FINITE)
             self._ctx.notice(f"slot {slot.number}: the merged fragment {slot.fragment} is not finite and was dropped")
             for contribution in slot.inputs:
                 self._outcomes.settle(contribution, Reason(ReasonCode.MERGE_NOT_FINITE))
             self._record_empty(slot)
             return
         slot.merge = event
-        slot.merge_ns = self._ctx.now_ns - slot.merge_started_ns
-        slot.move("merged")
+        slot.times.merge_ns = self._ctx.now_ns - slot.times.merge_started_ns
+        slot.move(SlotCause.MERGED)
         base = self._fragments.version(slot.fragment)
         version = self._fragments.next_version(slot.fragment)
         self._ctx.commit(slot_line(slot, base, version, self._ctx.now_ns))
@@ -204,17 +235,17 @@ class Merging:
         """Collect the inputs again, because a shard lost some of them."""
         for contribution in slot.inputs:
             contribution.merging = False
-        slot.move("bytes lost")
+        slot.move(SlotCause.BYTES_LOST)
 
     def shard_lost(self, shard: int) -> set[ContributionId]:
         """Stop waiting for a lost shard; return the contributions that are merged and no longer need their bytes."""
         kept = set[ContributionId]()
         for slot in list(self._live.values()):
-            if slot.state == "committing":
+            if slot.state is SlotState.COMMITTING:
                 kept |= {c.id for c in slot.inputs}
-            elif slot.state == "waiting":
-                slot.move("bytes lost")
-            elif slot.state == "merging":
+            elif slot.state is SlotState.WAITING:
+                slot.move(SlotCause.BYTES_LOST)
+            elif slot.state is SlotState.MERGING:
                 slot.answers[shard] = None
                 self._check_answers(slot)
         return kept
@@ -223,11 +254,13 @@ class Merging:
         """Apply a commit: the fragment has a new version, which all learners are sent. Return the slot."""
         slot = self._live.pop(number)
         assert slot.merge is not None
-        slot.move("committed")
+        slot.move(SlotCause.COMMITTED)
         self._fragments[slot.fragment].settled_slot = slot.number
-        for contribution, work in zip(slot.inputs, slot.works, strict=True):
-            self._member(contribution).last_work[slot.fragment] = slot.number, None if slot.backlog_weight else work
-            self._outcomes.merged(contribution)
+        assert slot.plan is not None
+        for contribution, work in zip(slot.inputs, slot.plan.works, strict=True):
+            typical_size = None if slot.plan.backlog_weight else work
+            self._member(contribution).history.last_work[slot.fragment] = LastWork(slot.number, typical_size)
+            self._outcomes.settle_merged(contribution)
         self._fragments.publish(slot.fragment, slot.merge.coded_bytes, slot.bits)
         return slot
 
@@ -241,7 +274,3 @@ class Merging:
         self._ctx.write(slot_line(slot, version, version, self._ctx.now_ns))
         self._fragments[slot.fragment].settled_slot = slot.number
         self._fragments.send_everyone(slot.fragment)
-
-
-def _last_work(member: Member, slot: Slot) -> Work | None:
-    return member.last_work.get(slot.fragment, (0, None))[1]

@@ -18,7 +18,7 @@ from atoll.syncer.machine.slots import rules
 
 UNELECTED_PER_STEP = 1 / 300
 UNELECTED_MAX = 0.25
-"""Caps on progress until all initial learners have reported, because the first may count tokens in another unit."""
+"""Caps on progress per step and in total until all initial learners have reported. One may count another unit."""
 UNMERGED_ROUNDS = 2
 """Rounds of a learner's unmerged work that count toward a budget. Uploads of older work may never arrive."""
 COSTLY_ROUNDS = 10
@@ -32,17 +32,18 @@ class RunProgress:
         self._ctx = ctx
         self._roster = roster
         self.begun = ctx.config.learners == 1
-        """Whether learners may train. Steps without merges would leave the others to begin with an outdated model."""
+        """Whether learners may train. They wait for each other, or late ones would begin with an outdated model."""
         self.steps = 0
-        """S: the run's clock. Like slot numbers, it does not go back in a rollback."""
+        """The run's clock. Like slot numbers, it does not go back in a rollback."""
         self.done = 0.0
-        """From 0 to 1. Decreases only when the run is extended."""
+        """Progress from 0 to 1. It decreases only when the run is extended."""
         self.epochs = 0.0
         """Passes of the whole fleet over the data. Counted in every run, because scripts may loop over epochs."""
         self._last_steps = 0
         """Steps that learners made between their last slot and their exit, and that the clock does not include yet."""
         self._first_slot_ns = 0
         self._electing = False
+        """Whether some initial learners have yet to report, so that the run's batch may still change."""
 
     @property
     def length(self) -> Length:
@@ -67,10 +68,12 @@ class RunProgress:
 
     def total_steps(self) -> float:
         """Return the run's length in steps, at the recent speeds of the learners that train; inf while unknown."""
-        timed = [m for m in self._roster.ready() if m.recent_step_ns]
-        step_ns = min((m.recent_step_ns * m.stride for m in timed), default=0.0)
-        reading = [m.passes_per_ns for m in timed] or [0.0]
-        step_epochs = step_ns * (min(reading) if self._ctx.fleet.private else sum(reading))
+        timed = [m for m in self._roster.ready() if m.pace.recent_step_ns]
+        step_ns = min((m.pace.recent_step_ns * m.position.stride for m in timed), default=0.0)
+        reading_speeds = [m.passes_per_ns for m in timed]
+        # With private data, an epoch ends when the slowest learner has read its own. Shared data is read jointly.
+        epochs_per_ns = min(reading_speeds, default=0.0) if self._ctx.fleet.private else sum(reading_speeds)
+        step_epochs = step_ns * epochs_per_ns
         step_tokens = step_ns * sum(map(self._roster.throughput, timed))
         # Learners that join near the end do not make a long run a short one.
         return max(1.0, self.steps, self._config.length.in_steps(step_tokens, step_epochs))
@@ -86,20 +89,25 @@ class RunProgress:
         Quick steps on small batches count as parts of a step, so that they do not shorten the run (R32). With an
         explicit quorum, every step counts.
         """
-        stride = member.stride = 1 if self._config.quorum else stride_of(member.batch_tokens, self._ctx.batch_tokens)
-        new_steps = member.reported_steps // stride - (member.reported_steps - new_steps) // stride
-        if member.clock == 0 < self.steps:
-            new_steps = 0
-        member.catching_up &= self._ctx.now_ns < member.returned_ns + self._config.heartbeat_interval_ns
-        member.clock = rules.clock_after(member.clock, new_steps, run_steps=0 if member.catching_up else self.steps)
+        position = member.position
+        position.stride = 1 if self._config.quorum else stride_of(member.batch_tokens, self._ctx.batch_tokens)
+        own_steps = member.pace.reported_steps
+        new_run_steps = own_steps // position.stride - (own_steps - new_steps) // position.stride
+        was_left_behind = position.clock == 0 and self.steps > 0
+        if was_left_behind:
+            new_run_steps = 0
+        member.pace.end_catching_up(self._ctx.now_ns, after_ns=self._config.heartbeat_interval_ns)
+        # A slow learner's clock is pulled up to the run's, but not while its queued reports are still arriving.
+        run_steps = 0 if member.pace.catching_up else self.steps
+        position.clock = rules.clock_after(position.clock, new_run_steps, run_steps=run_steps)
 
     def keep_last_steps(self, member: Member) -> None:
-        """Note the steps of the last learner that trains, as it hands over its work. They will reach no quorum."""
-        unreported_steps = (member.account.received.steps - member.reported_steps) // member.stride
-        self._last_steps += max(0, member.clock - self.steps) + unreported_steps
+        """Save the uncounted steps of the last learner that trains, as it exits. No quorum will ever count them."""
+        unreported_steps = (member.account.received.steps - member.pace.reported_steps) // member.position.stride
+        self._last_steps += max(0, member.position.clock - self.steps) + unreported_steps
 
     def _count_last_steps(self) -> int:
-        """Return the length of a slot without a quorum, which is mostly 0.
+        """Return how many slots' worth of steps a slot without a quorum adds to the clock, which is usually 0.
 
         A handover takes up to two rounds of such slots. If they counted as training, each job of a chain would shorten
         the run. The last slot is left to the next job, which then saves the final model.
@@ -114,34 +122,38 @@ class RunProgress:
     def votes(self, members: Iterable[Member]) -> list[int]:
         """Return the clocks of those members that have trained enough for the open slot, in ascending order (R3)."""
         due = self.steps + self.stretch * self._config.slot_steps
-        return sorted(m.clock for m in members if m.clock >= due and not m.catching_up)
+        return sorted(m.position.clock for m in members if m.position.clock >= due and not m.pace.catching_up)
 
     def count_passes(self, member: Member, passes: float) -> None:
         """Count a learner's passes over the data. With shared data they add up; otherwise the slowest one counts."""
-        new = max(0.0, passes - member.passes)
-        member.passes = max(passes, member.passes)
-        epochs = self.epochs + (0.0 if self._roster.is_excluded(member) else new)
+        new_passes = member.position.record_passes(passes)
+        epochs = self.epochs
+        if not self._roster.is_excluded(member):
+            epochs += new_passes
         if self._ctx.fleet.private:
-            member.epochs = max(member.epochs, self.epochs) + new
-            epochs = min((m.epochs for m in self._roster.ready()), default=0.0)
+            member.position.epochs = max(member.position.epochs, self.epochs) + new_passes
+            epochs = min((m.position.epochs for m in self._roster.ready()), default=0.0)
         self.epochs = max(self.epochs, min(epochs, EPOCHS_MAX))
 
-    def reach(self, needed: int, step_ns: int) -> int:
-        """Move the clock and the progress to a slot's quorum. Returns the slot's length in unstretched slots.
+    def move_to_quorum(self, needed: int, step_ns: int) -> int:
+        """Move the clock and the progress up to a slot's quorum. Return the slot's length in unstretched slots.
 
-        needed: size of the quorum; 0 in a pause. step_ns: duration of one step of the run, times the stretch.
+        Args:
+            needed: The size of the quorum, or 0 for a slot that closes without one.
+            step_ns: The duration of one step of the run, times the stretch.
         """
         config = self._config
         votes = self.votes(self._roster.ready())
         slots = self.stretch if needed else self._count_last_steps()
         if 0 < needed <= len(votes) and not config.locked:
-            slots = min((votes[-needed] - self.steps) // config.slot_steps, self._slots_left)
+            quorum_clock = votes[-needed]
+            slots = min((quorum_clock - self.steps) // config.slot_steps, self._slots_left)
         self.steps += slots * config.slot_steps
         for member in self._roster:
             if not member.ready:  # the run went on without it, so its offline steps must not move the clock again
-                member.clock = 0
-            elif not member.catching_up:  # a learner that outruns the quorum must not save up steps
-                member.clock = min(member.clock, self.steps)
+                member.position.clock = 0
+            elif not member.pace.catching_up:  # a learner that outruns the quorum must not save up steps
+                member.position.clock = min(member.position.clock, self.steps)
         if config.steps:
             self.done = (config.slots - self._slots_left + slots) / config.slots
         elif config.epochs:
@@ -151,30 +163,36 @@ class RunProgress:
         return slots
 
     def report_outage(self, steps: int, done_before: float) -> None:
-        """Say how to make up for steps without merges. The run does not extend itself: its GPUs may be booked."""
+        """Log how to make up for steps without merges. The run does not extend itself: its GPUs may be booked."""
         length = self._config.length
-        share = steps / self.total_steps()
-        share = share or steps * done_before / max(1, self.steps - steps)  # a restarted syncer knows no speeds yet
-        longer = sum(length) * (1 + share)
-        remedy = f"`atoll set RUN {length.unit}={round(longer, 2 if length.epochs else None)}`"
+        lost_share = steps / self.total_steps()
+        if not lost_share:  # A restarted syncer has measured no speeds yet.
+            lost_share = steps * done_before / max(1, self.steps - steps)
+        remedy = "extend the run"
+        if lost_share:
+            extended_length = sum(length) * (1 + lost_share)  # Only one field of a length is not 0.
+            rounded_length = round(extended_length, 2) if length.epochs else round(extended_length)
+            remedy += f" with `atoll set RUN {length.unit}={rounded_length}`"
         self._ctx.notice(
             f"the learners made {steps:,} steps without merges. These count toward the run's length, but improve the "
-            "model much less than merged steps; to make up for them, extend the run"
-            f"{f' with {remedy}' if share else ''}"
+            f"model much less than merged steps; to make up for them, {remedy}"
         )
 
     def _spend_budget(self, step_ns: int) -> None:
+        """Update the progress of a run whose length is given in tokens."""
         config = self._config
         roster = self._roster
-        self._first_slot_ns = self._first_slot_ns or self._ctx.now_ns
-        missing = any(m.founder and not m.reported_steps for m in roster.present())
-        self._electing = missing and self._ctx.now_ns < self._first_slot_ns + config.start_wait_ns
-        trained = roster.ended_tokens + sum(map(roster.budget_tokens, roster.with_open())) + self._unmerged(step_ns)
+        if not self._first_slot_ns:
+            self._first_slot_ns = self._ctx.now_ns
+        has_silent_founder = any(m.founder and not m.pace.reported_steps for m in roster.present())
+        self._electing = has_silent_founder and self._ctx.now_ns < self._first_slot_ns + config.start_wait_ns
+        settled_tokens = roster.ended_tokens + sum(map(roster.budget_tokens, roster.with_settling()))
+        trained = settled_tokens + self._unmerged_tokens(step_ns)
         limit = min(UNELECTED_MAX, self.steps * UNELECTED_PER_STEP) if self._electing else 1.0
-        spent = round(trained / config.tokens, 12)  # or a spent budget may fall just short of 1, and add a slot
+        spent = round(trained / config.tokens, 12)  # Unrounded, a spent budget may fall just short of 1.
         self.done = max(self.done, min(spent, limit))
 
-    def _unmerged(self, step_ns: int) -> float:
+    def _unmerged_tokens(self, step_ns: int) -> float:
         """Return the unmerged tokens that are expected to arrive. Those of offline learners are trained again."""
         timed = [m for m in self._roster.ready() if m.tokens_per_ns]
         lags_ns = [m.unmerged_ns for m in timed]
@@ -188,16 +206,25 @@ class RunProgress:
 
         It extrapolates a budget by its own tokens alone, because it cannot see whether the others still train.
         """
-        slowest = member.passes > 0 and member.epochs <= self.epochs
-        passes = (self.epochs, member.passes, slowest)
-        factor = self._ctx.traffic.lr_factor
-        progress = Progress(done, self._per_step(member), self._config.length, *passes, factor, self.begun)
-        ctx = self._ctx
-        return progress._replace(batch_ratio=ctx.batch_ratio, lr_scale=ctx.tuned.lr_scale, rollbacks=ctx.rollbacks)
+        position = member.position
+        is_slowest = position.passes > 0 and position.epochs <= self.epochs
+        return Progress(
+            done,
+            self._per_step(member),
+            self._config.length,
+            self.epochs,
+            position.passes,
+            is_slowest,
+            self._ctx.traffic.lr_factor,
+            self.begun,
+            batch_ratio=self._ctx.batch_ratio,
+            lr_scale=self._ctx.tuned.lr_scale,
+            rollbacks=self._ctx.rollbacks,
+        )
 
     def _per_step(self, member: Member) -> float:
         if self._config.steps:
-            return 1 / (self._config.steps * member.stride)
+            return 1 / (self._config.steps * member.position.stride)
         # In a run by epochs this is 0, because the learner adds its own passes.
         per_step = 1 / self._config.length.in_steps(self._roster.token_worth(member) * member.batch_tokens, 0)
         return min(per_step, UNELECTED_PER_STEP) if self._electing else per_step

@@ -16,9 +16,9 @@ Choose = Callable[[Any, Any], Any]
 
 
 def clock_after(clock: Number, new_steps: Number, *, run_steps: Number, most: Choose = max) -> Number:
-    """Return a learner's clock after a report of `new_steps`: max(c + n, S) (R2).
+    """Return a learner's clock after a report of `new_steps`.
 
-    run_steps: S, the run's clock. A slow learner is carried along, so that it can set the pace when faster ones fail.
+    It never stays below `run_steps`, the run's clock. So a slow learner can set the pace when faster ones fail (R2).
     """
     return most(clock + new_steps, run_steps)
 
@@ -28,9 +28,14 @@ def grace_ns(
 ) -> Number:
     """Return how long a slot waits for more learners than its quorum.
 
-    gamma * [tau * xi_step - (xi_quorum + xi_sync)] (Eq. 3), with factor = gamma and overlap = tau. step_ns: xi_step, of
-    the K-th fastest ready learner. waits_ns: xi_quorum + xi_sync. The result is not rounded and never negative. It is
-    always below one step, where the paper says "about one step" (R5).
+    An update has `overlap` steps to return to the learners. The window is a share of the time that the usual waits
+    leave of these (Eq. 3 of the paper). It is never negative, and stays below one step (R5).
+
+    Args:
+        step_ns: The step time of the slowest learner in the quorum (xi_step in the paper).
+        waits_ns: The usual wait for the quorum, plus that from closing to commit (xi_quorum + xi_sync).
+        factor: The share of the remaining time to use (gamma).
+        overlap: The steps for which learners train on before they need the update (tau).
     """
     window_ns = factor * (overlap * step_ns - waits_ns)
     return most(0.0, least(window_ns, step_ns - 1))

@@ -3,13 +3,14 @@ r"""The states of one slot.
     open -> grace -> collecting -> waiting -> merging -> committing -> settled
                                        \---------- empty -------------/
 
-`open` is implicit: it is the one slot above T. A slot of the final round starts in `final` and closes when all
-learners have declared that they sent everything.
+`open` is implicit: it is the slot after the newest one with a quorum. A slot of the final round starts in `final` and
+closes when all learners have declared that they sent everything.
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass, field
+from enum import StrEnum
 
 from atoll.common.state_machine import Table
 from atoll.method.outer_step import OuterRates
@@ -25,25 +26,98 @@ from atoll.tensors.bits import PLAIN
 COSINE_DECIMALS = 4
 """Precision of a cosine on the tape."""
 
+
+class SlotState(StrEnum):
+    """The states of a slot."""
+
+    OPEN = "open"
+    GRACE = "grace"
+    FINAL = "final"
+    COLLECTING = "collecting"
+    WAITING = "waiting"
+    MERGING = "merging"
+    COMMITTING = "committing"
+    SETTLED = "settled"
+
+
+class SlotCause(StrEnum):
+    """Reasons for a slot to change its state."""
+
+    QUORUM = "quorum"
+    FINAL_ROUND = "final round"
+    CLOSED = "closed"
+    COLLECTED = "collected"
+    INPUTS = "inputs"
+    EMPTY = "empty"
+    MERGED = "merged"
+    NOT_FINITE = "not finite"
+    BYTES_LOST = "bytes lost"
+    COMMITTED = "committed"
+
+
 SLOT = Table(
     name="slot",
-    initial="open",
-    final=frozenset({"settled"}),
+    initial=SlotState.OPEN,
+    final=frozenset({SlotState.SETTLED}),
     rows={
-        ("open", "quorum"): "grace",
-        ("open", "final round"): "final",
-        ("grace", "closed"): "collecting",
-        ("final", "closed"): "collecting",
-        ("collecting", "collected"): "waiting",
-        ("waiting", "inputs"): "merging",
-        ("waiting", "empty"): "settled",
-        ("merging", "merged"): "committing",
-        ("merging", "not finite"): "settled",
-        ("waiting", "bytes lost"): "collecting",
-        ("merging", "bytes lost"): "collecting",
-        ("committing", "committed"): "settled",
+        (SlotState.OPEN, SlotCause.QUORUM): SlotState.GRACE,
+        (SlotState.OPEN, SlotCause.FINAL_ROUND): SlotState.FINAL,
+        (SlotState.GRACE, SlotCause.CLOSED): SlotState.COLLECTING,
+        (SlotState.FINAL, SlotCause.CLOSED): SlotState.COLLECTING,
+        (SlotState.COLLECTING, SlotCause.COLLECTED): SlotState.WAITING,
+        (SlotState.WAITING, SlotCause.INPUTS): SlotState.MERGING,
+        (SlotState.WAITING, SlotCause.EMPTY): SlotState.SETTLED,
+        (SlotState.MERGING, SlotCause.MERGED): SlotState.COMMITTING,
+        (SlotState.MERGING, SlotCause.NOT_FINITE): SlotState.SETTLED,
+        (SlotState.WAITING, SlotCause.BYTES_LOST): SlotState.COLLECTING,
+        (SlotState.MERGING, SlotCause.BYTES_LOST): SlotState.COLLECTING,
+        (SlotState.COMMITTING, SlotCause.COMMITTED): SlotState.SETTLED,
     },
 )
+
+
+@dataclass(slots=True)
+class SlotTimes:
+    """The times of a slot's stages, for its deadlines and for the tape."""
+
+    quorum_ns: int = 0
+    """Time at which it reached its quorum."""
+    grace_ns: int = 0
+    """Length of its grace window."""
+    closed_ns: int = 0
+    collected_ns: int = 0
+    """Time at which it stopped waiting for uploads."""
+    held_ns: int = 0
+    """Duration for which its bytes waited for memory."""
+    merge_started_ns: int = 0
+    merge_ns: int = 0
+    """Duration of its merge."""
+
+    @property
+    def grace_end_ns(self) -> int:
+        return self.quorum_ns + self.grace_ns
+
+    @property
+    def collect_ns(self) -> int:
+        """Duration for which it waited for uploads."""
+        return self.collected_ns - self.closed_ns
+
+
+@dataclass(frozen=True, slots=True)
+class MergePlan:
+    """The weights and settings with which a slot's inputs are merged."""
+
+    works: list[Work]
+    """Size of each input."""
+    weights: list[float]
+    rates: OuterRates
+    batch_tokens: float
+    """The run's batch when the inputs were weighted."""
+    band_rows: int
+    backlog_weight: float
+    """The total weight of a whole outer step if the inputs include work from an outage, otherwise 0."""
+    adopted: SessionId | None
+    """The learner whose model the run takes over after a long outage."""
 
 
 @dataclass(slots=True)
@@ -52,26 +126,8 @@ class Slot:
 
     number: int
     fragment: int
-    state: str = SLOT.initial
-    first_ns: int = 0
-    quorum_ns: int = 0
-    grace_ns: int = 0
-    closed_ns: int = 0
-    collected_ns: int = 0
-    merge_started_ns: int = 0
-    merge_ns: int = 0
-    needed: int = 1
-    participants: list[Contribution] = field(default_factory=list)
-    inputs: list[Contribution] = field(default_factory=list)
-    norms_checked: bool = False
-    """Whether the norms of its participants were checked. `inputs` are then those that may be merged."""
-    answers: dict[int, MergeDone | None] = field(default_factory=dict)
-    """Answers to its merge, by shard; None if the shard was lost."""
-    merge: MergeDone | None = None
-    usual_norm: float = 0.0
-    """Median of the fragment's norm history when the participants were checked."""
-    held_ns: int = 0
-    """Time for which its bytes waited for memory."""
+    times: SlotTimes = field(default_factory=SlotTimes)
+    state: SlotState = SLOT.initial
     exact: bool = False
     """Whether it belongs to the final round, whose updates are in fp32."""
     progress: float = 1.0
@@ -79,30 +135,34 @@ class Slot:
     rates: OuterRates | None = None
     """Rates that were set when the slot reached its quorum."""
     bits: int = PLAIN
+    """Bits per parameter of its update."""
     stretch: int = 1
-    """Bits per parameter of its update, and the factor by which slow links lengthen the slot."""
+    """Factor by which slow links lengthen the slot."""
     ready: tuple[Member, ...] = ()
     """Learners that were ready when it closed."""
-    works: list[Work] = field(default_factory=list)
-    """Size of each input."""
-    weighted: tuple[list[float], OuterRates] | None = None
-    """The weights and rates that its merge uses."""
-    batch_tokens: float = 0.0
-    """The run's batch when the inputs were weighted."""
-    backlog_weight: float = 0.0
-    band_rows: int = 0
-    adopted: SessionId | None = None
+    participants: list[Contribution] = field(default_factory=list)
+    """Contributions that were announced when it closed."""
+    inputs: list[Contribution] = field(default_factory=list)
+    """The participants that may be merged. Valid once `norms_checked` is set."""
+    norms_checked: bool = False
+    usual_norm: float = 0.0
+    """Median of the fragment's norm history when the participants were checked."""
+    plan: MergePlan | None = None
+    answers: dict[int, MergeDone | None] = field(default_factory=dict)
+    """Answers to its merge, by shard; None if the shard was lost."""
+    merge: MergeDone | None = None
+    """The combined answer of all shards."""
 
-    def move(self, cause: str) -> None:
+    def move(self, cause: SlotCause) -> None:
         self.state = SLOT.move(self.state, cause)
 
 
 def closed_line(slot: Slot, reason: Reason, present: int) -> ClosedLine:
     """Return the tape line of a slot that has just closed."""
-    waited_ns = slot.closed_ns - slot.quorum_ns
+    waited_ns = slot.times.closed_ns - slot.times.quorum_ns
     participants = tuple(c.id for c in slot.participants)
     return ClosedLine(
-        slot.closed_ns, slot.number, slot.fragment, reason, waited_ns, len(slot.ready), present, participants
+        slot.times.closed_ns, slot.number, slot.fragment, reason, waited_ns, len(slot.ready), present, participants
     )
 
 
@@ -110,39 +170,49 @@ def slot_line(slot: Slot, before: Version, version: Version, now_ns: int) -> Slo
     """Return the tape line of a settled slot. An empty slot, or one whose merge was dropped, keeps the version."""
     done = slot.merge
     if done is None:
-        collect_ns = slot.collected_ns - slot.closed_ns
         return SlotLine(
-            *(now_ns, slot.number, slot.fragment, before, version, (), "", 0.0, collect_ns, 0),
-            held_ns=slot.held_ns,
+            now_ns,
+            slot.number,
+            slot.fragment,
+            before,
+            version,
+            (),
+            "",
+            0.0,
+            slot.times.collect_ns,
+            0,
+            held_ns=slot.times.held_ns,
             usual_norm=slot.usual_norm,
         )
-    assert slot.weighted is not None
-    weights, rates = slot.weighted
+    plan = slot.plan
+    assert plan is not None
+    rates = plan.rates
+    inputs = zip(slot.inputs, plan.works, plan.weights, strict=True)
     return SlotLine(
         now_ns,
         slot.number,
         slot.fragment,
         before,
         version,
-        tuple(_merged(*each) for each in zip(slot.inputs, slot.works, weights, strict=True)),
+        tuple(_merged_contribution(contribution, work, weight) for contribution, work, weight in inputs),
         done.update_hash,
         done.delta_norm,
-        slot.collected_ns - slot.closed_ns,
-        slot.merge_ns,
+        slot.times.collect_ns,
+        slot.times.merge_ns,
         _rounded(done.follows),
         done.step_norm,
-        slot.held_ns,
+        slot.times.held_ns,
         slot.exact,
         slot.usual_norm,
         rates.scale,
         rates.lr,
         rates.momentum,
-        slot.batch_tokens,
+        plan.batch_tokens,
         slot.bits,
         done.coded_bytes or done.update_bytes,
-        slot.backlog_weight,
-        slot.band_rows,
-        slot.adopted,
+        plan.backlog_weight,
+        plan.band_rows,
+        plan.adopted,
     )
 
 
@@ -150,19 +220,23 @@ def _rounded(cosine: float | None) -> float | None:
     return None if cosine is None else round(cosine, COSINE_DECIMALS)
 
 
-def _merged(c: Contribution, work: Work, weight: float) -> MergedContribution:
+def _merged_contribution(contribution: Contribution, work: Work, weight: float) -> MergedContribution:
     return MergedContribution(
-        c.id,
-        c.announce.anchor,
-        c.announce.c_steps,
-        c.announce.c_tokens,
-        c.announce.own_step,
+        contribution.id,
+        contribution.announce.anchor,
+        contribution.announce.c_steps,
+        contribution.announce.c_tokens,
+        contribution.announce.own_step,
         weight,
-        c.hash,
-        c.norm,
-        c.clip,
-        Computed(c.announce.counters.steps, c.announce.counters.tokens, c.announce.counters.loss_sum),
+        contribution.hash,
+        contribution.norm,
+        contribution.clip,
+        Computed(
+            contribution.announce.counters.steps,
+            contribution.announce.counters.tokens,
+            contribution.announce.counters.loss_sum,
+        ),
         work.data_weight,
-        c.upload_ns,
-        sum(part.wire_bytes for part in c.parts.values()),
+        contribution.upload_ns,
+        sum(part.wire_bytes for part in contribution.parts.values()),
     )

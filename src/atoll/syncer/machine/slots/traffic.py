@@ -32,7 +32,8 @@ class TrafficControl:
     """Keeps `Context.traffic` up to date, and records each change with its reason."""
 
     def __init__(self, ctx: Context, roster: Roster, progress: RunProgress) -> None:
-        config = self._config = ctx.config
+        config = ctx.config
+        self._config = config
         self._ctx = ctx
         self._roster = roster
         self._progress = progress
@@ -44,7 +45,7 @@ class TrafficControl:
         self.bands = BandWidth(ctx)
 
     def review(self, slot: int, step_ns: float) -> None:
-        """Decide the traffic from `slot` on. step_ns: the duration of one step of the run."""
+        """Decide the stretch, bits and bands from `slot` on, given the duration of one step of the run."""
         ready = self._roster.ready()
         before = self._ctx.traffic
         round_ns = self._config.interval * max(1.0, step_ns)
@@ -65,13 +66,21 @@ class TrafficControl:
         """Return the stretch and its cause."""
         config = self._config
         current = self._ctx.traffic.stretch
-        most = max(config.usual_stretch, int(min(config.stretch_max, run_steps / config.interval / RUN_ROUNDS_MIN)))
+        run_rounds = run_steps / config.interval
+        stretch_max = max(config.usual_stretch, int(min(config.stretch_max, run_rounds / RUN_ROUNDS_MIN)))
         shortest_ns, cause = self._shortest_round(ready, config.usual_stretch * round_ns)
-        needed, ample = (min(max(1, ceil(spare * shortest_ns / round_ns)), most) for spare in (1, SPARE))
+
+        def stretch_for(duration_ns: float) -> int:
+            return min(max(1, ceil(duration_ns / round_ns)), stretch_max)
+
+        needed = stretch_for(shortest_ns)
+        ample = stretch_for(SPARE * shortest_ns)
         # A shortened interval that fails in the first round is given up at once: the first measurements understate
         # what a round takes, and growing step by step would lose merges.
         at_once = slot <= config.fragments and current < min(needed, config.usual_stretch)
-        stretch = self._stretch.next(current, config.usual_stretch if at_once else needed, ample, at_once=at_once)
+        if at_once:
+            needed = config.usual_stretch
+        stretch = self._stretch.next(current, needed, ample, at_once=at_once)
         return stretch, cause if stretch > 1 else ""
 
     def _shortest_round(self, ready: list[Member], usual_ns: float) -> tuple[float, str]:
@@ -91,19 +100,26 @@ class TrafficControl:
         return max(needs, key=lambda need: need[0])
 
     def _next_bits(self, ready: list[Member], round_ns: float) -> tuple[int, str]:
-        main = self._decisive(ready, _download_s)
+        """Return the bits per parameter of updates, and the link that limits them.
+
+        Harmless quantization is used for the weakest link, but coarser levels only if the decisive link needs them.
+        """
+        deciding = self._decisive(ready, _download_s)
         weakest = max(ready, key=lambda m: _download_s(m.link))
 
-        def fitting(round_ns: float) -> int:
+        def bits_for(round_ns: float) -> int:
             for_weakest = max(self._fit.update_bits(weakest.link, round_ns), UPDATE_BITS_HARMLESS)
-            return min(self._fit.update_bits(main.link, round_ns), for_weakest)
+            return min(self._fit.update_bits(deciding.link, round_ns), for_weakest)
 
-        ample = min(fitting(round_ns / SPARE), max(fitting(round_ns / PLAIN_SPARE), UPDATE_BITS_HARMLESS))
+        ample_unless_plain = max(bits_for(round_ns / PLAIN_SPARE), UPDATE_BITS_HARMLESS)
+        ample = min(bits_for(round_ns / SPARE), ample_unless_plain)
         current = self._ctx.traffic.bits
-        needed = max(fitting(round_ns), UPDATE_BITS_HARMLESS) if current == PLAIN else fitting(round_ns)
+        needed = bits_for(round_ns)
+        if current == PLAIN:  # The first step is taken at once, so it must be a harmless one.
+            needed = max(needed, UPDATE_BITS_HARMLESS)
         # The bits are negated, because fewer of them mean less traffic.
         bits = -self._fewer_bits.next(-current, -needed, -ample, at_once=current == PLAIN)
-        return bits, _cause(main if bits < UPDATE_BITS_HARMLESS else weakest, "downlink")
+        return bits, _cause(deciding if bits < UPDATE_BITS_HARMLESS else weakest, "downlink")
 
     def _decisive(self, ready: list[Member], need: Callable[[LinkSpeed], float]) -> Member:
         """Return the learner whose link sets the traffic: with private data the slowest, so no site falls behind."""

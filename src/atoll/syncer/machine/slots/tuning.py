@@ -23,7 +23,11 @@ RESCALED = "progress is now {:.0%}, so learning rate schedules that follow the r
 
 def described(changes: Iterable[tuple[str, int | float]]) -> str:
     """Return changes as NAME=VALUE."""
-    return ", ".join(f"{name}={SWITCH[bool(value)] if name == 'exclusion' else value}" for name, value in changes)
+    parts = []
+    for name, value in changes:
+        text = SWITCH[bool(value)] if name == "exclusion" else value
+        parts.append(f"{name}={text}")
+    return ", ".join(parts)
 
 
 def tuned(config: RunConfig, changes: Mapping[str, int | float]) -> RunConfig:
@@ -34,7 +38,8 @@ def tuned(config: RunConfig, changes: Mapping[str, int | float]) -> RunConfig:
         if name in DECOUPLED and config.locked:
             raise ConfigError(f"{name}={value} does nothing in mode={config.mode}, which waits for all; omit it")
     check_given_rates(changes)
-    if any(length := length_in(changes)):
+    length = length_in(changes)
+    if any(length):
         _check_longer(config, length)
     changed = RunConfig.from_dict({**config.to_dict(), **changes})
     if changed == config:

@@ -21,13 +21,13 @@ from atoll.syncer.machine.learners.contributions import Contribution
 from atoll.syncer.machine.learners.members import Member, Roster
 
 OPEN_ROUNDS = 2
-"""Rounds in which a further outage of the same learners keeps the shares, because some may not be taken yet."""
+"""Rounds for which the shares stay valid despite a further outage, because some may not be merged yet."""
 APART_STEPS = 1024
 """Shortest outage after which the run adopts one model. benchmarks/trials.md has the trials."""
 NEARLY_AS_MUCH = 0.9
-"""Among learners with this share of the most work, the run adopts one that had the newest model."""
+"""Share of the most work that a learner needs to be adopted. Among those, the newest anchor wins."""
 LEFT_OUT = 2.0**-40
-"""Factor on the other learners' shares then. A merge needs a weight above 0."""
+"""Factor on the weights of learners that are not adopted. It is not 0, because a merge needs positive weights."""
 
 
 class Backlog:
@@ -38,33 +38,34 @@ class Backlog:
         self._roster = roster
         self._slot = 0
         self._steps: dict[SessionId, int] = {}
-        """Steps of each session at that time."""
+        """Steps of each session at the end of the outage."""
         self._shares: dict[int, tuple[int, dict[SessionId, float]]] = {}
-        """By fragment: the slot that divided the step, and each session's weight."""
+        """For each fragment, the slot that divided the outer step, and each session's share of it."""
         self._adopts = False
         self.adopted: SessionId | None = None
         """The session whose model the run is adopting."""
 
     def restore(self, slot: int, adoption: Adoption | None) -> None:
-        """Continue after a restart, which may be an outage too. slot: the newest one."""
+        """Continue at the newest slot after a restart of the syncer, which counts as an outage too."""
         if adoption is not None:
             self._adopts = True
             (self._slot, self.adopted) = adoption
         self.begin(slot)
 
     def begin(self, slot: int, steps: int = 0) -> None:
-        """Record that an outage ends with this slot. steps: its length, if that is known."""
+        """Record that an outage ends with this slot. `steps` is its length, or 0 if that is unknown."""
         config = self._ctx.config
         if config.weighting == "paper" or config.locked:
             return
         is_apart = steps >= APART_STEPS and not self._ctx.fleet.private
         is_open = slot < self._slot + OPEN_ROUNDS * config.fragments
         self._adopts = is_apart or (self._adopts and is_open)
-        self.adopted = self.adopted if self._adopts and not is_apart else None
+        if is_apart or not self._adopts:
+            self.adopted = None
         if is_apart:
             self._shares = {}
         self._slot = slot
-        self._steps = {m.session: m.account.received.steps for m in self._roster.with_open()}
+        self._steps = {m.session: m.account.received.steps for m in self._roster.with_settling()}
         ready = {m.session for m in self._roster.ready()}
         for fragment, (divided_at, shares) in list(self._shares.items()):
             if slot >= divided_at + OPEN_ROUNDS * config.fragments or not ready <= shares.keys():
@@ -74,33 +75,45 @@ class Backlog:
         """Return whether a contribution includes work from an outage that ended at most FRESH_ROUNDS rounds ago."""
         announce = contribution.announce
         is_recent = announce.slot <= self._slot + FRESH_ROUNDS * self._ctx.config.fragments
-        return is_recent and announce.own_step - announce.c_steps <= self._steps.get(contribution.session, -1)
+        first_step = announce.own_step - announce.c_steps
+        outage_end_step = self._steps.get(contribution.session)
+        return is_recent and outage_end_step is not None and first_step <= outage_end_step
 
-    def weigh(self, slot: int, inputs: Sequence[Contribution], usual: Sequence[float]) -> tuple[list[float], float]:
-        """Return the weights of a merge's inputs, and the weight of a whole step. usual: their ordinary weights."""
+    def weigh(
+        self, slot: int, inputs: Sequence[Contribution], usual_weights: Sequence[float]
+    ) -> tuple[list[float], float]:
+        """Return the weights of a merge's inputs, and the total weight that makes a whole outer step."""
         fragment = self._ctx.config.fragment_of(slot)
         if fragment not in self._shares:
-            owed = [m for m in self._roster.with_open() if self._has_share(m, fragment)]
-            shares = {m.session: self._weight(m, slot, fragment) for m in owed}
-            self._shares[fragment] = slot, self._for_one(shares, inputs) if self._adopts else shares
+            members = [m for m in self._roster.with_settling() if self._has_share(m, fragment)]
+            shares = {m.session: self._weight(m, slot, fragment) for m in members}
+            if self._adopts:
+                shares = self._adopt_one(shares, inputs)
+            self._shares[fragment] = slot, shares
         # A learner that comes later has no share, and counts with at most one round of its work.
-        steps = self._ctx.config.interval * self._ctx.traffic.stretch
-        weights = {c.session: w * min(1.0, steps / c.announce.c_steps) for c, w in zip(inputs, usual, strict=True)}
-        weights = {session: weight * LEFT_OUT for session, weight in weights.items()} if self._adopts else weights
-        weights |= self._shares[fragment][1]
+        round_steps = self._ctx.config.interval * self._ctx.traffic.stretch
+        weights = {}
+        for contribution, usual_weight in zip(inputs, usual_weights, strict=True):
+            weight = usual_weight * min(1.0, round_steps / contribution.announce.c_steps)
+            weights[contribution.session] = weight * LEFT_OUT if self._adopts else weight
+        _, shares = self._shares[fragment]
+        weights.update(shares)
         return [weights[c.session] for c in inputs], fsum(weights.values())
 
-    def _for_one(self, shares: dict[SessionId, float], inputs: Sequence[Contribution]) -> dict[SessionId, float]:
-        """Leave only one learner its share: the same for all fragments."""
+    def _adopt_one(self, shares: dict[SessionId, float], inputs: Sequence[Contribution]) -> dict[SessionId, float]:
+        """Return shares in which only the adopted learner counts. It is chosen once, for all fragments."""
         if self.adopted not in shares:
             anchors = {c.session: c.announce.anchor.n for c in inputs}
-            most = [each for each, share in shares.items() if share >= NEARLY_AS_MUCH * max(shares.values())]
-            self.adopted = max(most or anchors, key=lambda each: (anchors.get(each, -1), shares.get(each, 0.0)))
+            share_min = NEARLY_AS_MUCH * max(shares.values(), default=0.0)
+            candidates = [session for session, share in shares.items() if share >= share_min]
+            if not candidates:
+                candidates = list(anchors)
+            self.adopted = max(candidates, key=lambda session: (anchors.get(session, -1), shares.get(session, 0.0)))
             self._ctx.notice(
                 f"the learners' models are too far apart to be merged, so the run continues with that of "
                 f"{self.adopted.name}; if that learner fails within the next round, roll the run back"
             )
-        return {each: share * (1.0 if each == self.adopted else LEFT_OUT) for each, share in shares.items()}
+        return {session: share * (1.0 if session == self.adopted else LEFT_OUT) for session, share in shares.items()}
 
     def _has_share(self, member: Member, fragment: int) -> bool:
         if self._ctx.fleet.private:  # nobody can stand in for such a site, so its share waits for it
@@ -109,7 +122,8 @@ class Backlog:
         return is_expected and not self._roster.is_excluded(member) and member.account.unsettled(fragment) > 0
 
     def _weight(self, member: Member, slot: int, fragment: int) -> float:
-        rounds = member.rounds_since_merge(slot, self._ctx.config)
+        """Return a learner's share: its unmerged tokens per round, or its data weight, discounted for age."""
+        rounds = member.history.rounds_since_merge(slot, self._ctx.config)
         if self._ctx.fleet.private:
             return freshness(rounds) * (member.account.received.data_weight or 1.0)
         return freshness(rounds) * self._roster.token_worth(member) * member.account.unsettled(fragment) / rounds

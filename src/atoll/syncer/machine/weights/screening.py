@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from enum import StrEnum
 from math import sqrt
 from statistics import fmean, median
 
@@ -44,15 +45,23 @@ AGREES_ABOVE = 0.6
 NOISE_FACTOR = 4
 """Similarity counts as evidence only if the other sites agree by this many standard deviations above chance."""
 DECIMALS = 4
+"""Precision of similarities on the tape."""
 OTHER_DATA = ". It may just be reading another kind of data, so it is not excluded"
 
 
+class Fault(StrEnum):
+    """The ways in which a learner's deltas can be faulty."""
+
+    DIRECTION = "direction"
+    LENGTH = "length"
+
+
 @dataclass(slots=True)
-class Verdict:
-    """Whether a learner has a fault of one kind."""
+class FaultState:
+    """Tracks whether a learner has a fault of one kind. It flips only after several contrary rounds in a row."""
 
     faulty: bool = False
-    against: int = 0
+    contrary_rounds: int = 0
     """Rounds in a row whose evidence contradicts `faulty`."""
     weight: float = 0.0
     """Sum of the weights of these rounds."""
@@ -62,16 +71,22 @@ class Verdict:
     @property
     def suspect(self) -> bool:
         """Whether it has the fault, or its newest round suggests so."""
-        return self.faulty or self.against > 0
+        return self.faulty or self.contrary_rounds > 0
 
     def add(self, contradicts: bool, weight: float = EVIDENCE_MIN) -> None:
         """Count the evidence of one round."""
-        self.against, self.weight = (self.against + 1, self.weight + weight) if contradicts else (0, 0.0)
-        rounds = ROUNDS << (min(self.recoveries, DOUBLINGS_MAX) if self.faulty else 0)
-        if self.against >= rounds and self.weight >= EVIDENCE_MIN:
-            self.recoveries += self.faulty
+        if not contradicts:
+            self.contrary_rounds = 0
+            self.weight = 0.0
+            return
+        self.contrary_rounds += 1
+        self.weight += weight
+        doublings = min(self.recoveries, DOUBLINGS_MAX) if self.faulty else 0
+        if self.contrary_rounds >= ROUNDS * 2**doublings and self.weight >= EVIDENCE_MIN:
+            if self.faulty:
+                self.recoveries += 1
             self.faulty = not self.faulty
-            self.against = 0
+            self.contrary_rounds = 0
             self.weight = 0.0
 
 
@@ -79,16 +94,20 @@ class Verdict:
 class Evidence:
     """The comparisons of one learner's current round, and the verdicts so far."""
 
-    direction: Verdict
-    length: Verdict = field(default_factory=Verdict)
+    direction: FaultState
+    length: FaultState = field(default_factory=FaultState)
     comparisons: list[tuple[Similarity, float]] = field(default_factory=list)
     """Similarity and relative length in each slot."""
-    announced: tuple[str, bool] = ("", False)
+    announced: tuple[Fault | None, bool] = (None, False)
     """The fault, and whether the learner was excluded, at the last notice."""
 
     @property
-    def fault(self) -> str:
-        return "direction" if self.direction.faulty else "length" if self.length.faulty else ""
+    def fault(self) -> Fault | None:
+        if self.direction.faulty:
+            return Fault.DIRECTION
+        if self.length.faulty:
+            return Fault.LENGTH
+        return None
 
 
 def _norm_ratios(contributions: Sequence[Contribution]) -> list[float]:
@@ -98,7 +117,7 @@ def _norm_ratios(contributions: Sequence[Contribution]) -> list[float]:
 
 
 class Screening:
-    """Collects evidence by name, so that a learner that keeps restarting is judged too."""
+    """Collects evidence by name, so that a learner that keeps restarting is screened too."""
 
     def __init__(self, ctx: Context, roster: Roster, fleet: Fleet) -> None:
         self._ctx = ctx
@@ -126,9 +145,9 @@ class Screening:
                 evidence = self._evidence_of(member.session.name)
                 evidence.comparisons.append((similarity, ratio))
                 if len(evidence.comparisons) == self._ctx.config.fragments:
-                    self._judge(member, evidence)
+                    self._evaluate_round(member, evidence)
 
-    def bound(self, inputs: Sequence[Contribution]) -> None:
+    def clip_inputs(self, inputs: Sequence[Contribution]) -> None:
         """Shorten the inputs of a merge that are far longer than the others, unless the run uses a paper's method.
 
         With private data, the longest delta comes from the site whose data the model fits worst, and it must count.
@@ -143,53 +162,68 @@ class Screening:
 
     def _evidence_of(self, name: str) -> Evidence:
         if name not in self._evidence:
-            excluded = name in self._ctx.fleet.excluded  # before a restart of the syncer
-            self._evidence[name] = Evidence(Verdict(excluded), announced=("direction" * excluded, excluded))
+            if name in self._ctx.fleet.excluded:  # An earlier syncer has excluded it.
+                self._evidence[name] = Evidence(FaultState(faulty=True), announced=(Fault.DIRECTION, True))
+            else:
+                self._evidence[name] = Evidence(FaultState())
             if len(self._evidence) > NAMES_MAX:
                 self._evidence.popitem(last=False)
         self._evidence.move_to_end(name)
         return self._evidence[name]
 
-    def _judge(self, member: Member, evidence: Evidence) -> None:
-        """Weigh the evidence of a round. Only slots of three or more sites count, if there were any."""
-        found = evidence.comparisons
+    def _evaluate_round(self, member: Member, evidence: Evidence) -> None:
+        """Update a learner's fault states from the comparisons of one round, and act on the result."""
+        comparisons = evidence.comparisons
         evidence.comparisons = []
-        counted = [each for each in found if each[0].expected is not None] or found
-        own = fmean(each.own for each, _ in counted)
+        # An expected similarity needs two other sites. Slots without one count only if there are no others.
+        with_expectation = [(similarity, ratio) for similarity, ratio in comparisons if similarity.expected is not None]
+        counted = with_expectation if with_expectation else comparisons
+        own = fmean(similarity.own for similarity, _ in counted)
         ratio = median(ratio for _, ratio in counted)
-        expected = None if counted[0][0].expected is None else fmean(each.expected or 0.0 for each, _ in counted)
-        clear = NOISE_FACTOR * self._noise * sqrt(len(found) / len(counted))
-        disagrees = expected is not None and expected > clear and own < DISAGREES_BELOW * expected
+        expected = fmean(similarity.expected or 0.0 for similarity, _ in counted) if with_expectation else None
+        noise_floor = NOISE_FACTOR * self._noise * sqrt(len(comparisons) / len(counted))
+        disagrees = expected is not None and expected > noise_floor and own < DISAGREES_BELOW * expected
         if self._ctx.fleet.private:  # another language or topic looks just like a fault
-            evidence.direction = Verdict()
-            evidence.length = Verdict()
+            evidence.direction = FaultState()
+            evidence.length = FaultState()
         elif evidence.direction.faulty:
-            agrees = own > (clear if expected is None else max(clear / 2, AGREES_ABOVE * expected))
-            evidence.direction.add(agrees and ratio <= NORM_RATIO_MAX)
+            own_min = noise_floor if expected is None else max(noise_floor / 2, AGREES_ABOVE * expected)
+            evidence.direction.add(own > own_min and ratio <= NORM_RATIO_MAX)
         elif expected is not None:
             evidence.direction.add(disagrees, expected)
         if expected is not None:
-            evidence.length.add((ratio > NORM_RATIO_MAX) != evidence.length.faulty)
-        self._decide(member, faulty=evidence.direction.faulty, disagrees=disagrees)
-        figures = round(own, DECIMALS), expected and round(expected, DECIMALS), round(ratio, DECIMALS)
-        line = SimilarityLine(self._ctx.now_ns, member.session, *figures, evidence.fault)
+            is_too_long = ratio > NORM_RATIO_MAX
+            evidence.length.add(is_too_long != evidence.length.faulty)
+        self._update_exclusion(member, faulty=evidence.direction.faulty, disagrees=disagrees)
+        line = SimilarityLine(
+            self._ctx.now_ns,
+            member.session,
+            round(own, DECIMALS),
+            None if expected is None else round(expected, DECIMALS),
+            round(ratio, DECIMALS),
+            "" if evidence.fault is None else evidence.fault.value,
+        )
         self._ctx.write(line)
         self._announce(member, evidence, line)
 
-    def _decide(self, member: Member, *, faulty: bool, disagrees: bool) -> None:
-        """Exclude or readmit a learner. faulty: the verdict. disagrees: this round's evidence."""
+    def _update_exclusion(self, member: Member, *, faulty: bool, disagrees: bool) -> None:
+        """Exclude a learner that is `faulty` and also `disagrees` in this round. Readmit one that has recovered."""
         name = member.session.name
         excluded = self._ctx.fleet.excluded
         faulty = faulty and self._reads_a_fair_sample(member)
         if name in excluded and not faulty:
-            self._fleet.exclude([each for each in excluded if each != name])
+            self._fleet.exclude([other for other in excluded if other != name])
         elif faulty and disagrees and name not in excluded and self._may_exclude():
             self._fleet.exclude([*excluded, name])
 
     def _reads_a_fair_sample(self, member: Member) -> bool:
-        """A sound site may read another language for a day, or be the first that has a new mix of files."""
-        has_other_files = member.files and all(m.data != member.data for m in self._roster.ready() if m is not member)
-        return not (member.uneven or has_other_files)
+        """Return whether a learner reads the same mix of data as the others, so that its deltas should agree.
+
+        A sound site may read another language for a day, or be the first that has a new mix of files.
+        """
+        others = [other for other in self._roster.ready() if other is not member]
+        has_other_files = member.data.files and all(other.data.identity != member.data.identity for other in others)
+        return not (member.data.uneven or has_other_files)
 
     def _may_exclude(self) -> bool:
         """Return whether exclusion is on, and the learners that agree have most of the throughput."""
@@ -203,12 +237,13 @@ class Screening:
         """Notify the operator and the learner if its fault or its exclusion has changed."""
         name = member.session.name
         excluded = self._roster.is_excluded(member)
-        if evidence.announced == (line.fault, excluded):
+        if evidence.announced == (evidence.fault, excluded):
             return
-        evidence.announced = line.fault, excluded
+        evidence.announced = evidence.fault, excluded
         text = f"learner {name} is in line with the other sites again"
         if line.fault:
             text = fault_text(name, line.fault, line.similarity, line.expected, line.length, excluded)
-            text += OTHER_DATA * (not self._reads_a_fair_sample(member))
+            if not self._reads_a_fair_sample(member):
+                text += OTHER_DATA
         self._ctx.notice(text)
         self._ctx.send(member.stream, Advice(text))

@@ -1,0 +1,153 @@
+"""Handles a learner's messages about its training: reports, announcements, requests for data, and its Leave."""
+
+from __future__ import annotations
+
+from typing import assert_never
+
+from atoll.protocol.file_messages import FilesRequest
+from atoll.protocol.messages import Announce, Counters, Declare, Leave, Refuse, Report, RowsRequest
+from atoll.protocol.reasons import Reason, ReasonCode
+from atoll.storage.tape.records import MetricsLine, ReportLine
+from atoll.syncer.machine.context import Context
+from atoll.syncer.machine.intake.departures import Departures
+from atoll.syncer.machine.intake.incoming import IncomingContributions
+from atoll.syncer.machine.learners.data import SharedData
+from atoll.syncer.machine.learners.differences import Differences
+from atoll.syncer.machine.learners.files import FileLeases
+from atoll.syncer.machine.learners.fleet import Fleet
+from atoll.syncer.machine.learners.members import Member, Roster
+from atoll.syncer.machine.learners.notices import LearnerNotices
+from atoll.syncer.machine.model.fragments import CommittedFragments
+from atoll.syncer.machine.slots.engine import SlotEngine
+
+PASSES_PER_TOKEN_MAX = 1000
+"""Limit on reported passes over the data per token. A higher claim is false, and would end a run of epochs early."""
+
+TrainingMessage = Report | Announce | Declare | Leave | RowsRequest | FilesRequest
+
+
+class TrainingMessages:
+    """Checks each message and passes it on. The sender of an impossible one is evicted."""
+
+    def __init__(
+        self,
+        ctx: Context,
+        roster: Roster,
+        fleet: Fleet,
+        fragments: CommittedFragments,
+        slots: SlotEngine,
+        incoming: IncomingContributions,
+        departures: Departures,
+    ) -> None:
+        self._ctx = ctx
+        self._roster = roster
+        self._fleet = fleet
+        self._fragments = fragments
+        self._slots = slots
+        self._incoming = incoming
+        self._departures = departures
+        self.rows = SharedData(ctx, roster)
+        self._files = FileLeases(ctx, roster)
+        self._notices = LearnerNotices(ctx, roster)
+        self._differences = Differences(ctx, roster)
+
+    def handle(self, member: Member, message: TrainingMessage) -> None:
+        """Process one message."""
+        match message:
+            case Report():
+                fault = self._on_report(member, message)
+            case Announce():
+                fault = self._on_announce(member, message)
+            case Declare():
+                member.declared = True
+                fault = None
+            case Leave():
+                fault = self._on_leave(member, message)
+            case RowsRequest():
+                fault = self.rows.handle_request(member, message)
+            case FilesRequest():
+                fault = self._files.handle_request(member, message)
+            case _:
+                assert_never(message)
+        if fault is not None:
+            self._departures.evict(member, fault)
+
+    def _on_report(self, member: Member, report: Report) -> str | None:
+        if not self._fragments.seeded:
+            return "it reported before version 0 was committed"
+        if not 0 <= report.passes <= PASSES_PER_TOKEN_MAX * (report.counters.tokens + 1):
+            return f"it reported {report.passes:g} passes in {report.counters.tokens} tokens"
+        fault = member.account.receive(report.counters)
+        if fault is not None:
+            return fault
+        if self._check_data_kind(member, report.counters):
+            self._count_steps(member, report)
+            self._write_report(member, report)
+            self._compare_setup(member, report)
+        return None
+
+    def _count_steps(self, member: Member, report: Report) -> None:
+        """Update the learner's speed and liveness, and the run's progress."""
+        member.timings = report.timings
+        member.link = report.link
+        member.pace.record_send_time(report.sent_ns, self._ctx.now_ns, self._ctx.config.heartbeat_interval_ns)
+        self._roster.record_steps(member, report.counters.steps, waiting=False)
+        self._fragments.follow_lr(report.lr, has_trained=member.setup.lr > 0)
+        new_steps = self._roster.record_report(member, report.counters.steps)
+        self._fleet.record_report(member, new_steps)
+        self._slots.progress.count_passes(member, report.passes)
+        self._slots.count_steps(member, new_steps)
+
+    def _write_report(self, member: Member, report: Report) -> None:
+        received = member.account.received
+        line = ReportLine(
+            self._ctx.now_ns,
+            member.session,
+            received.steps,
+            received.tokens,
+            received.loss_sum,
+            member.position.clock,
+            member.position.stride,
+            member.position.passes,
+            self._slots.progress.epochs,
+            member.pace.catching_up,
+        )
+        self._ctx.write(line)
+        self._ctx.write_rows(member.session, report.counters.rows)
+        if report.metrics:
+            self._ctx.write(MetricsLine(self._ctx.now_ns, member.session, dict(report.metrics)))
+
+    def _compare_setup(self, member: Member, report: Report) -> None:
+        """Warn if the learner's model, data or learning rate does not fit those of the others."""
+        member.setup.update(report)
+        member.data.uneven = report.uneven
+        self._notices.show_notes(member, report.notes)
+        self._notices.warn_of_same_batches(member, report.first_batches)
+        self._notices.warn_of_another_base(member)
+        self._differences.record_report(member, report.lr, self._slots.reached)
+
+    def _on_announce(self, member: Member, announce: Announce) -> str | None:
+        is_new = announce.seq > member.history.newest_seq.get(announce.fragment, 0)
+        fault = self._incoming.handle_announce(member, announce)
+        if fault is None and is_new:
+            self._check_data_kind(member, announce.counters)
+        return fault
+
+    def _on_leave(self, member: Member, leave: Leave) -> str | None:
+        fault = member.account.receive(leave.counters, leaving=True)
+        if fault is not None:
+            return fault
+        member.timings = leave.timings
+        if leave.uploading and self._roster.ready() == [member]:
+            self._slots.progress.keep_last_steps(member)
+        self._departures.leave(member, leave)
+        return None
+
+    def _check_data_kind(self, member: Member, counters: Counters) -> bool:
+        """Refuse a learner for good if its kind of data is not the run's. Return whether it may stay."""
+        refusal = self._fleet.check_data_kind(member.session.name, counters)
+        if refusal is None:
+            return True
+        self._ctx.notice(refusal)
+        self._departures.end_session(member, Reason(ReasonCode.OTHER_DATA), Refuse("data", refusal))
+        return False

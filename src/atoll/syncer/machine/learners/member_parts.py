@@ -1,0 +1,256 @@
+"""The parts of a `Member`. Each tracks one aspect of a learner's session."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Hashable
+from dataclasses import dataclass, field
+from statistics import fmean
+from typing import NamedTuple
+
+from atoll.common.state_machine import Average
+from atoll.method.weighting import Work
+from atoll.protocol.config import RunConfig
+from atoll.protocol.initial_weights import UNKNOWN_WEIGHTS, InitialWeights
+from atoll.protocol.messages import Outcome, Report, RowsRequest
+from atoll.protocol.reasons import NO_REASON, Reason
+from atoll.syncer.machine.learners.file_offers import OwnFiles
+
+MEAN_REPORTS = 100
+"""Number of reports over which step times are averaged to compare learners."""
+RECENT_REPORTS = 16
+
+
+@dataclass(slots=True)
+class StepTimer:
+    """Measures a learner's step time from the times at which its reports arrive."""
+
+    step_ns: Average
+    """Short-term step time, from which deadlines are computed."""
+    mean_step_ns: Average = field(default_factory=lambda: Average(1.0))
+    """Long-term step time, which jitter hardly changes."""
+    recent_steps_ns: deque[float] = field(default_factory=lambda: deque(maxlen=RECENT_REPORTS))
+    reported_steps: int = 0
+    reported_at_ns: int | None = None
+    """Time of the last report, from which the next steps are timed; None before the first one."""
+    catching_up: bool = False
+    """Whether queued reports are arriving together, as after an absence. They must not trigger a slot each."""
+    returned_ns: int = 0
+    """Time at which it last began to catch up."""
+    echo_ns: int = 0
+    """Time at which its newest report was sent, on the learner's clock."""
+    echo_at_ns: int = 0
+    """Time at which that report was read, on the syncer's clock."""
+
+    @property
+    def recent_step_ns(self) -> float:
+        """Mean of the recent step times, except the longest, which may include a pause; 0 while unknown."""
+        steps_ns = sorted(self.recent_steps_ns)
+        if not steps_ns:
+            return 0.0
+        if len(steps_ns) > 1:
+            steps_ns.pop()
+        return max(1.0, fmean(steps_ns))
+
+    def begin_catching_up(self, now_ns: int) -> None:
+        """Expect a burst of queued reports, whose arrival times say nothing about the step time."""
+        self.catching_up = True
+        self.returned_ns = now_ns
+
+    def end_catching_up(self, now_ns: int, after_ns: int) -> None:
+        """Trust the arrival times again if the burst began at least `after_ns` ago."""
+        if now_ns >= self.returned_ns + after_ns:
+            self.catching_up = False
+
+    def record_send_time(self, sent_ns: int, now_ns: int, delay_max_ns: int) -> None:
+        """Record when a report was sent. If it took much longer than the previous one, more are queued behind it."""
+        extra_delay_ns = (now_ns - self.echo_at_ns) - (sent_ns - self.echo_ns)
+        if self.echo_ns and sent_ns and extra_delay_ns > delay_max_ns:
+            self.begin_catching_up(now_ns)
+        self.echo_ns = sent_ns
+        self.echo_at_ns = now_ns
+
+    def record_steps(self, steps: int, now_ns: int) -> int:
+        """Record the cumulative steps of a report, and return how many of them are new."""
+        new_steps = steps - self.reported_steps
+        if new_steps > 0 and self.reported_at_ns is not None and not self.catching_up:
+            self._add_step_time((now_ns - self.reported_at_ns) / new_steps)
+        self.reported_steps = steps
+        self.reported_at_ns = now_ns
+        return new_steps
+
+    def restart_step(self, now_ns: int) -> None:
+        """Time the current step from now, because the learner has been waiting for the run to start."""
+        if self.reported_at_ns:
+            self.reported_at_ns = now_ns
+
+    def _add_step_time(self, step_ns: float) -> None:
+        self.step_ns.add_steady(step_ns)
+        count = self.mean_step_ns.count
+        # The second report replaces the first, which includes compilation and warm-up.
+        self.mean_step_ns.rate = 1 / min(max(1, count), MEAN_REPORTS)
+        self.mean_step_ns.add_steady(step_ns)
+        if count:
+            self.recent_steps_ns.append(step_ns)
+
+
+@dataclass(slots=True)
+class Liveness:
+    """The times at which a learner last showed that it is alive, and that it trains."""
+
+    granted_ns: int
+    """Time at which this syncer granted or restored the session."""
+    last_sign_ns: int
+    last_advance_ns: int
+    """Time at which it last took a step, or was waiting for the syncer."""
+    steps_seen: int = 0
+    """Highest step count in any of its messages."""
+    waiting: bool = False
+    """Whether it is waiting for the syncer, and so cannot take steps."""
+
+    @classmethod
+    def since(cls, now_ns: int, steps: int = 0) -> Liveness:
+        """Return the liveness of a session whose timeouts start now."""
+        return cls(granted_ns=now_ns, last_sign_ns=now_ns, last_advance_ns=now_ns, steps_seen=steps)
+
+    def record_steps(self, steps: int, now_ns: int, *, waiting: bool) -> bool:
+        """Record a step count. Return whether the learner has made progress, or has a good reason not to."""
+        self.waiting = waiting
+        if steps > self.steps_seen or waiting:
+            self.steps_seen = max(self.steps_seen, steps)
+            self.last_advance_ns = now_ns
+            return True
+        return False
+
+    def extend_timeouts(self, gap_ns: int) -> None:
+        """Discount a time in which the syncer could not read messages."""
+        self.last_sign_ns += gap_ns
+        self.last_advance_ns += gap_ns
+
+
+@dataclass(slots=True)
+class RunPosition:
+    """A learner's progress in the run's units. `RunProgress` moves it together with the run's own."""
+
+    clock: int = 0
+    """Position on the run's clock, in steps of the run; 0 if the run has left the learner behind."""
+    stride: int = 1
+    """Number of its steps that count as one step of the run; above 1 if its batch is much smaller than the run's."""
+    passes: float = 0.0
+    """Its passes over the data that the run has counted."""
+    epochs: float = 0.0
+    """The run's epochs when it joined or returned, plus its passes since then. Used only with private data."""
+
+    def record_passes(self, passes: float) -> float:
+        """Record the cumulative passes of a report, and return the increase."""
+        new_passes = max(0.0, passes - self.passes)
+        self.passes = max(passes, self.passes)
+        return new_passes
+
+
+@dataclass(slots=True)
+class MemberData:
+    """The training data that a learner reads."""
+
+    rows_request: RowsRequest | None = None
+    """Its newest request for rows, with which those of other learners are compared."""
+    files: dict[int, OwnFiles] = field(default_factory=dict)
+    """The sources of its streams, by the learner's own keys."""
+    identity: Hashable = None
+    """A value that is equal for learners that read the same shared data; None while unknown."""
+    uneven: bool = False
+    """Whether it may read another kind of data than the others do, according to its newest report."""
+
+
+@dataclass(slots=True)
+class ModelSetup:
+    """A learner's description of its model and optimizer, which is compared with those of the others."""
+
+    weights: InitialWeights = UNKNOWN_WEIGHTS
+    """Origin of the weights with which it joined."""
+    model_settings: str | None = None
+    """Model settings from its Hello; None until it has connected to this syncer."""
+    frozen: tuple[float, ...] = ()
+    """Checksums of its frozen parameters."""
+    lr: float = 0.0
+    """Its newest learning rate above 0."""
+
+    def update(self, report: Report) -> None:
+        """Copy the values of a report."""
+        self.frozen = report.frozen
+        if report.lr:
+            self.lr = report.lr
+
+
+class LastWork(NamedTuple):
+    """A learner's newest merged contribution to one fragment."""
+
+    slot: int
+    size: Work | None
+    """Steps and tokens of the contribution; None after an outage, when they are not typical."""
+
+
+@dataclass(slots=True)
+class WorkHistory:
+    """A learner's past contributions. The dictionaries are keyed by fragment."""
+
+    first_slot: int
+    """Newest slot with a quorum when the learner joined, or when the syncer restarted."""
+    last_work: dict[int, LastWork] = field(default_factory=dict)
+    newest_seq: dict[int, int] = field(default_factory=dict)
+    """Sequence number of its newest announcement."""
+    last_outcome: dict[int, Outcome] = field(default_factory=dict)
+    """Outcome of its newest contribution that was not merged."""
+
+    def last_size(self, fragment: int) -> Work | None:
+        """Return the size of its newest merged contribution to a fragment, if that is known and typical."""
+        last = self.last_work.get(fragment)
+        return None if last is None else last.size
+
+    def rounds_since_merge(self, slot: int, config: RunConfig) -> float:
+        """Return the rounds since it was merged into this slot's fragment, or since `first_slot`; at least 1."""
+        last = self.last_work.get(config.fragment_of(slot))
+        since_slot = self.first_slot if last is None else last.slot
+        return max(1.0, (slot - since_slot) / config.fragments)
+
+
+@dataclass(slots=True)
+class WarningCounts:
+    """Flags and counts that keep the notices about a learner from repeating."""
+
+    base_warned: bool = False
+    """Whether it was warned that its frozen parameters differ from another learner's."""
+    batches_compared: bool = False
+    units_warned: bool = False
+    notes: int = 0
+    """Number of its notes that were handled."""
+    refusals: int = 0
+    raised: int = 0
+    """Number of merged contributions whose norms were far above the usual."""
+    _first_miss_ns: int | None = None
+    _missed_fragments: set[int] = field(default_factory=set)
+
+    def record_miss(self, fragment: int, now_ns: int, config: RunConfig) -> bool:
+        """Count a missed contribution. Return whether it completes a whole round of misses since the last merge."""
+        if not self._first_miss_ns:
+            self._first_miss_ns = now_ns
+        # With quick steps, any pause of a busy machine outlasts a round, and the next merge includes that work.
+        if now_ns < self._first_miss_ns + config.liveness_timeout_ns or fragment in self._missed_fragments:
+            return False
+        self._missed_fragments.add(fragment)
+        return config.fragments > 1 and len(self._missed_fragments) == config.fragments
+
+    def record_merge(self) -> None:
+        """Start counting misses again."""
+        self._first_miss_ns = None
+        self._missed_fragments.clear()
+
+
+@dataclass(slots=True)
+class SessionEnd:
+    """The reason and the time of a session's end."""
+
+    reason: Reason = NO_REASON
+    at_ns: int = 0
+    ledger_closed: bool = False
+    """Whether its final token counts are on the tape."""

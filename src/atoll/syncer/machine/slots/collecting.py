@@ -1,0 +1,113 @@
+"""Decides how long a closed slot waits for the bytes of its contributions.
+
+Uploads get `overlap` steps if a quorum of them is complete, and half an interval otherwise, so that one slow link
+cannot stall the merge (R5). The synchronous modes have no such deadline, and the final round has its own.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from atoll.protocol.notice_rules import is_power_of_two
+from atoll.protocol.reasons import Reason, ReasonCode
+from atoll.syncer.machine.context import Context
+from atoll.syncer.machine.learners.contributions import Contribution, ContributionState
+from atoll.syncer.machine.learners.members import Roster
+from atoll.syncer.machine.learners.outcomes import Outcomes
+from atoll.syncer.machine.model.shards import Shards
+from atoll.syncer.machine.slots.slot import Slot, SlotCause, SlotState
+from atoll.syncer.machine.slots.timing import SlotTiming
+
+INCOMPLETE = (ContributionState.ANNOUNCED, ContributionState.HELD)
+
+
+class _Deadlines(NamedTuple):
+    with_quorum_ns: int
+    """Time at which collecting ends if a quorum of the uploads is complete."""
+    latest_ns: int
+
+
+class Collecting:
+    """Moves closed slots on to their merge. The argument `final` says whether a slot belongs to the final round."""
+
+    def __init__(self, ctx: Context, roster: Roster, outcomes: Outcomes, shards: Shards, timing: SlotTiming) -> None:
+        self._ctx = ctx
+        self._config = ctx.config
+        self._roster = roster
+        self._outcomes = outcomes
+        self._shards = shards
+        self._timing = timing
+        self.final_deadline_ns: int | None = None
+        """Time at which the slots of the final round stop collecting."""
+        self._memory_waits = 0
+        """Number of slots that waited for memory."""
+
+    def try_finish(self, slot: Slot, *, final: bool) -> bool:
+        """Stop collecting if enough has arrived or time is up. Return whether the slot moved on."""
+        if slot.state is not SlotState.COLLECTING or self._shards.away:
+            return False
+        expects_bytes = any(self._is_on_its_way(c, final=final) for c in slot.participants)
+        if expects_bytes and not self._is_time_up(slot, final=final):
+            return False
+        slot.times.collected_ns = self._ctx.now_ns
+        slot.move(SlotCause.COLLECTED)
+        for contribution in slot.participants:
+            if contribution.state in INCOMPLETE:
+                self._outcomes.settle(contribution, Reason(ReasonCode.BYTES_LATE))
+        self._warn_of_memory_wait(slot)
+        return True
+
+    def deadlines_ns(self, slot: Slot, *, final: bool) -> list[int]:
+        """Return the times at which a slot may stop collecting without any further event."""
+        uploading = [c for c in slot.participants if c.state is ContributionState.ANNOUNCED]
+        deadlines_ns = [c.progress_at_ns + self._config.liveness_timeout_ns for c in uploading]
+        if final or not self._config.locked:
+            deadlines_ns.extend(self._deadlines(slot, final=final))
+        return deadlines_ns
+
+    def _is_on_its_way(self, contribution: Contribution, *, final: bool) -> bool:
+        """Return whether bytes of a contribution are missing, and its learner can still send them."""
+        if contribution.state not in INCOMPLETE:
+            return False
+        silent_ns = self._ctx.now_ns - contribution.progress_at_ns
+        if contribution.state is ContributionState.ANNOUNCED and silent_ns >= self._config.liveness_timeout_ns:
+            return False
+        member = self._roster.by_session(contribution.session)
+        if member is None:
+            return False
+        return self._roster.within_timeout(member) if final else member.reachable
+
+    def _is_time_up(self, slot: Slot, *, final: bool) -> bool:
+        waits_for_memory = any(c.state is ContributionState.HELD for c in slot.participants)
+        if waits_for_memory or (self._config.locked and not final):
+            return False
+        deadlines = self._deadlines(slot, final=final)
+        counted = [c for c in slot.participants if c.session.name not in self._ctx.fleet.excluded]
+        complete = sum(1 for c in counted if c.complete)
+        # Slow learners count here: they do not delay the pace, but their uploads get the usual time.
+        has_quorum = complete >= min(self._ctx.tuned.quorum_of(len(self._roster.ready())), len(counted))
+        now_ns = self._ctx.now_ns
+        return now_ns >= deadlines.latest_ns or (has_quorum and now_ns >= deadlines.with_quorum_ns)
+
+    def _deadlines(self, slot: Slot, *, final: bool) -> _Deadlines:
+        if final:
+            assert self.final_deadline_ns is not None
+            return _Deadlines(self.final_deadline_ns, self.final_deadline_ns)
+        step_ns = self._timing.step_ns()
+        start_ns = slot.times.closed_ns + max((c.deferred_ns for c in slot.participants), default=0)
+        limit_ns = max(self._config.interval * step_ns // 2, 1)
+        if len(slot.participants) >= len(self._roster.ready()) and not any(c.complete for c in slot.participants):
+            # If everyone is late, the syncer itself may be slow. Only a merge measures that and lengthens the interval.
+            limit_ns = max(limit_ns, self._config.liveness_timeout_ns)
+        return _Deadlines(start_ns + self._config.overlap * step_ns, start_ns + limit_ns)
+
+    def _warn_of_memory_wait(self, slot: Slot) -> None:
+        """Warn if the slot waited for memory, because late slots alone would not reveal the cause."""
+        slot.times.held_ns = max((c.held_ns for c in slot.participants), default=0)
+        if slot.times.held_ns > self._timing.step_ns():
+            self._memory_waits += 1
+            if is_power_of_two(self._memory_waits):
+                self._ctx.notice(
+                    f"slot {slot.number} waited {slot.times.held_ns / 1e9:.1f} s for memory in the syncer, "
+                    f"{self._memory_waits} slots so far; raise --memory"
+                )
