@@ -56,7 +56,7 @@ def test_a_first_batch_that_is_not_typical__is_corrected__unless_it_is_close(tok
 def test_a_new_lead__changes_nothing() -> None:
     world = world_of(LearnerSpec(name="late", tokens=4000, joins_at_ns=3 * S), expected=1)
     world.at(8 * S, lambda: world.crash("a"))
-    world.at(9 * S, lambda: world.syncer.core._departures._fleet.evicted(world.syncer.core.roster.by_name("a")))
+    world.at(9 * S, lambda: world.syncer.core._departures._fleet.distrust(world.syncer.core.roster.by_name("a")))
     assert ratios(world) == {8}
     assert world.records(FleetLine)[-1].batch_tokens == 4000
 
