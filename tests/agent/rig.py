@@ -22,7 +22,8 @@ from atoll.protocol.config import RunConfig
 from atoll.protocol.messages import ContributionId, SessionId, Version
 from atoll.protocol.ticket import Access
 from atoll.syncer.shard.arrivals import Arrival, InspectedRange
-from atoll.syncer.shard.bulk_service import BulkService, Published
+from atoll.syncer.shard.bulk_service import BulkService
+from atoll.syncer.shard.versions import Published
 from atoll.tensors.hashing import identity, range_digests
 from atoll.tensors.layout import BUFFER, TensorSpec, make_layout
 from atoll.tensors.ranges import Grid
@@ -74,14 +75,14 @@ class Rig:
 
     def accept(self, seq: int) -> ContributionId:
         key = ContributionId(SESSION, 0, seq)
-        self.service.accept(Arrival(key, None, GRID, "bf16"))
+        self.service.uploads.accept(Arrival(key, None, GRID, "bf16"))
         return key
 
     def publish(self, n: int) -> None:
         """Publish version n, which differs a little from the one before."""
         data = (VALUES + np.uint16(n)).data.cast("B")
         digests = range_digests(data, GRID.cuts)
-        self.service.publish(0, Published(Version(1, n), n, data, identity(digests), b"".join(digests), {}))
+        self.service.updates.publish(0, Published(Version(1, n), n, data, identity(digests), b"".join(digests), {}))
 
     async def download(self, n: int) -> DownloadEnded:
         return await self.downloads.download(StartDownload(0, Version(1, n), 0, SIZE), lambda: None)

@@ -8,8 +8,7 @@ import pytest
 
 from atoll.agent.machine.events import StartDownload
 from atoll.protocol.messages import Version
-from atoll.syncer.shard.bulk_service import Published
-from atoll.syncer.shard.versions import Update
+from atoll.syncer.shard.versions import Published, Update
 from atoll.tensors.hashing import identity, range_digests
 from tests.agent.rig import GRID, SIZE, VALUES, Rig, served
 from tests.protocol.test_quantized import NOISE, bf16, encoded
@@ -31,7 +30,9 @@ class Quantized:
             digests = range_digests(data, GRID.cuts)
             chain = self.update.chain_with(memoryview(spoil(code)))
             new = self.update = Update(memoryview(data), identity(digests), b"".join(digests), chain[self._n == 1 :])
-        self._rig.service.publish(0, Published(Version(1, self._n), 1, new.data, new.hash, new.digests, {}, new.chain))
+        self._rig.service.updates.publish(
+            0, Published(Version(1, self._n), 1, new.data, new.hash, new.digests, {}, new.chain)
+        )
 
     async def fetch(self, expected_bytes: int = SIZE // 7) -> float | None:
         """Return the bits per value that the download took; None if it failed."""

@@ -67,7 +67,7 @@ def test_values_that_are_not_finite__reach_the_syncer__which_refuses_them() -> N
 def test_upload__that_the_syncer_drops_midway__ends_with_its_answer(result: str) -> None:
     async def scenario(rig: Rig) -> None:
         key = rig.accept(1)
-        rig.midway = lambda: rig.service.hold(key) if result == "held" else rig.service.discard(key)
+        rig.midway = lambda: rig.service.uploads.hold(key) if result == "held" else rig.service.uploads.discard(key)
         assert (await rig.uploads.upload(StartUpload(0, 1, SIZE))).result == result
         assert not rig.complete
 

@@ -42,7 +42,7 @@ from atoll.storage.tape.files import read_tape
 from atoll.syncer.persistence.bootstrap import Opened
 from atoll.syncer.serving import observer_service
 from atoll.syncer.serving.observer_service import OBSERVERS_MAX
-from atoll.syncer.shard.bulk_service import Published
+from atoll.syncer.shard.versions import Published
 from atoll.tensors.layout import TensorSpec, make_layout
 from tests.end_to_end.test_real_run import FAST, address_of
 from tests.tls import TLS_FOLDER, credentials

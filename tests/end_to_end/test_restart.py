@@ -80,13 +80,19 @@ DRIVER = "atoll.syncer.driver"
 SHARD = "atoll.syncer.shard.merger"
 SAVER = "atoll.syncer.shard.checkpointer"
 FAIL_POINTS = [
-    ("before", DRIVER, "SyncerServer", "_send", 1),  # a session is granted, and was not told
+    (
+        "before",
+        "atoll.syncer.serving.learner_streams",
+        "LearnerStreams",
+        "send",
+        1,
+    ),  # a session is granted, and was not told
     ("after", SAVER, "Checkpointer", "_write", 2),  # half of version 0 is saved
     ("after", SAVER, "Checkpointer", "_write", 4),  # no line names its files yet
     ("after", SHARD, "Merger", "merge", 3),  # the merge has no line
     ("after", "atoll.syncer.persistence.tape_writer", "TapeWriter", "commit", 7),  # the line is not stored
-    ("before", "atoll.syncer.shard.driver", "Shard", "_publish", 2),  # half of the fragments are recovered
-    ("before", "atoll.syncer.shard.driver", "Shard", "_publish", 7),  # a merge is committed, and nobody has it
+    ("before", "atoll.syncer.shard.driver", "ShardDriver", "_publish", 2),  # half of the fragments are recovered
+    ("before", "atoll.syncer.shard.driver", "ShardDriver", "_publish", 7),  # a merge is committed, and nobody has it
     ("after", SHARD, "Merger", "restore", 2),  # a checkpoint is being loaded
     ("after", SAVER, "Checkpointer", "_write", 3),
     ("after", DRIVER, "SyncerServer", "_write", 40),

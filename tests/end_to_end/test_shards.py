@@ -52,11 +52,17 @@ def test_two_shards__have_a_part_of_every_fragment__and_the_syncer_has_none(star
 SHARD = "atoll.syncer.shard.merger"
 SAVER = "atoll.syncer.shard.checkpointer"
 FAIL_POINTS = [
-    ("after", "atoll.syncer.shard.process", "_Stay", "_begin", 1),  # the shard was welcomed, and has no files
+    (
+        "after",
+        "atoll.syncer.shard.process",
+        "_SyncerConnection",
+        "_begin",
+        1,
+    ),  # the shard was welcomed, and has no files
     ("after", SAVER, "Checkpointer", "_write", 1),  # a part of version 0 is saved
     ("after", SHARD, "Merger", "merge", 3),
-    ("before", "atoll.syncer.shard.driver", "Shard", "_publish", 2),  # half of the fragments are recovered
-    ("before", "atoll.syncer.shard.driver", "Shard", "_publish", 7),  # only the other shard has this merge
+    ("before", "atoll.syncer.shard.driver", "ShardDriver", "_publish", 2),  # half of the fragments are recovered
+    ("before", "atoll.syncer.shard.driver", "ShardDriver", "_publish", 7),  # only the other shard has this merge
     ("after", SHARD, "Merger", "restore", 1),  # the process is recovering from the previous kill
 ]
 """Where a shard dies, one after the other (R11, R21)."""

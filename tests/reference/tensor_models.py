@@ -20,7 +20,7 @@ from atoll.storage.checkpoints.files import Tensors
 from atoll.syncer.machine.events import ContributionArrived, Merge
 from atoll.syncer.shard.arrivals import inspect_range, sketch_of, tensor_norms
 from atoll.syncer.shard.merger import Merger, Sent
-from atoll.syncer.shard.versions import State
+from atoll.syncer.shard.versions import FragmentValues
 from atoll.tensors.bits import PLAIN
 from atoll.tensors.codec import encode_fragment, refill
 from atoll.tensors.hashing import digest_text
@@ -137,7 +137,7 @@ class TensorMerger:
         self.wire = Wire(layout)
         """Counts the quantized updates."""
 
-    def state_of(self, fragment: int, payload: Tensor, loaded: State | None = None) -> State:
+    def state_of(self, fragment: int, payload: Tensor, loaded: FragmentValues | None = None) -> FragmentValues:
         """Return version 0 of a fragment, or one that was recovered."""
         state = self._merger.restore(
             fragment, Tensors(None, None if loaded is None else loaded.momentum, payload.numpy())
@@ -155,7 +155,9 @@ class TensorMerger:
         norms, sketch = self._inspect(found.id.fragment, payload)
         return replace(found, norm=hypot(*norms), sketch=sketch)
 
-    def merge(self, action: Merge, state: State, payloads: list[Tensor], announces: list[Announce]) -> State:
+    def merge(
+        self, action: Merge, state: FragmentValues, payloads: list[Tensor], announces: list[Announce]
+    ) -> FragmentValues:
         """Return the next version. In the simulator, the last one has the usual format too."""
         sent = [
             Sent(payload.numpy(), self._inspect(action.fragment, payload)[0], each.weight, each.clip, announce.decay)
@@ -168,10 +170,10 @@ class TensorMerger:
             self.wire.sent_values += self._layout.fragment_sizes[action.fragment]
         return made
 
-    def payload(self, state: State) -> Tensor:
+    def payload(self, state: FragmentValues) -> Tensor:
         """Return the values that learners receive."""
         return torch.frombuffer(state.update.data, dtype=torch.uint8)
 
-    def hash(self, state: State) -> str:
+    def hash(self, state: FragmentValues) -> str:
         """Return the hash of the payload."""
         return digest_text(state.update.data)

@@ -33,7 +33,7 @@ async def send(arrival: Arrival, data: bytes, chance: random.Random, pool: Threa
     while gaps := list(arrival.cover.gaps(0, len(data))):
         start, stop = chance.choice(gaps)
         stop = min(stop, start + chance.choice((1, 1000, 200_001, 1_500_000)))
-        await arrival.place(start, memoryview(data)[start:stop], pool)
+        await arrival.store(start, memoryview(data)[start:stop], pool)
 
 
 @given(st.integers(0, 2**32))
@@ -45,7 +45,7 @@ def test_in_any_cut_and_interrupted__it_is_the_same_contribution(seed: int) -> N
         arrival = Arrival(KEY, None, GRID, "bf16")
         pool = ThreadPool(2)
         start = chance.randrange(len(DATA))
-        await arrival.place(start, memoryview(DATA)[start : chance.randrange(len(DATA))], pool)
+        await arrival.store(start, memoryview(DATA)[start : chance.randrange(len(DATA))], pool)
         await send(arrival, DATA, chance, pool)
         looked = await arrival.check(pool)
         assert looked is not None
@@ -94,7 +94,7 @@ def test_a_late_piece__changes_no_byte_that_has_arrived() -> None:
         arrival = Arrival(KEY, None, GRID, "bf16")
         pool = ThreadPool(2)
         await send(arrival, DATA, random.Random(0), pool)
-        await arrival.place(0, memoryview(bytes(len(DATA))), pool)
+        await arrival.store(0, memoryview(bytes(len(DATA))), pool)
         assert [bool(each) for each in await asyncio.gather(arrival.check(pool), arrival.check(pool))] == [True, False]
         assert bytes(arrival.payload) == DATA
         pool.close()
@@ -113,9 +113,9 @@ def test_a_connection_that_breaks_while_digests_are_compared__takes_nothing_with
     async def run() -> None:
         arrival = Arrival(KEY, None, GRID, "bf16", seal=b"".join(DIGESTS))
         pool = ThreadPool(1)
-        await arrival.place(0, memoryview(DATA)[:-2], pool)
+        await arrival.store(0, memoryview(DATA)[:-2], pool)
         free = held(pool)
-        await arrival.place(len(DATA) - 2, memoryview(DATA)[-2:], pool)
+        await arrival.store(len(DATA) - 2, memoryview(DATA)[-2:], pool)
         checked = asyncio.create_task(arrival.check(pool))
         await asyncio.sleep(0)
         checked.cancel()
@@ -132,10 +132,10 @@ def test_a_call_that_is_cancelled_while_its_bytes_are_copied__changes_none_of_th
         arrival = Arrival(KEY, None, GRID, "bf16", seal=b"".join(DIGESTS))
         pool = ThreadPool(1)
         free = held(pool)
-        first = asyncio.create_task(arrival.place(0, memoryview(bytes(len(DATA))), pool))
+        first = asyncio.create_task(arrival.store(0, memoryview(bytes(len(DATA))), pool))
         await asyncio.sleep(0.01)
         first.cancel()
-        second = asyncio.create_task(arrival.place(0, memoryview(DATA), pool))
+        second = asyncio.create_task(arrival.store(0, memoryview(DATA), pool))
         await asyncio.sleep(0.01)
         assert not first.done(), "its thread may still write"
         free.set()

@@ -17,7 +17,7 @@ from atoll.protocol.bulk_messages import ANSWER, Chunk, DownloadPiece, OpenTrans
 from atoll.protocol.channel import BULK_BYTES_MAX
 from atoll.protocol.codec import encode
 from atoll.protocol.messages import SessionId, Version
-from atoll.syncer.shard import bulk_service
+from atoll.syncer.shard import bulk_service, waits
 from atoll.tensors.hashing import payload_identity, range_digests
 from tests.agent.rig import GRID, SESSION, SIZE, VALUES, Rig, served
 from tests.protocol.test_quantized import encoded
@@ -135,10 +135,10 @@ def test_crumbs__are_refused_before_they_take_memory(monkeypatch: pytest.MonkeyP
 def test_transfer_that_was_never_announced__blocks_its_connection_only_once(monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario(rig: Rig) -> None:
         for wait_s in (0.01, 3600.0):
-            monkeypatch.setattr(bulk_service, "ACCEPT_WAIT_S", wait_s)
+            monkeypatch.setattr(waits, "ACCEPT_WAIT_S", wait_s)
             assert (await send(rig, 0, 10)).unwanted
         for wait_s in (0.01, 3600.0):
-            monkeypatch.setattr(bulk_service, "ACCEPT_WAIT_S", wait_s)
+            monkeypatch.setattr(waits, "ACCEPT_WAIT_S", wait_s)
             assert (await rig.pool.ask(download(0, 2))).download is None
 
     served(scenario)

@@ -27,8 +27,8 @@ def a_service() -> BulkService:
 
 
 def held(service: BulkService) -> list[int]:
-    tables = (service._discarded, service._progress_ns, service._arrivals, service._pinned, service._incoming)
-    tables += (service.sessions._streams,)
+    tables = (service.uploads._discarded, service.uploads._incoming, service.updates._pinned)
+    tables += (service._progress_ns, service._waits._events, service.sessions._streams)
     return [len(table) for table in tables]
 
 
@@ -36,10 +36,10 @@ def a_session(service: BulkService, number: int) -> None:
     session = SessionId(f"l{number}", number)
     service.sessions.opened(session)
     for fragment in range(4):
-        service.accept(Arrival(ContributionId(session, fragment, 1), None, GRID, "bf16"))
-        service._progress(session)
+        service.uploads.accept(Arrival(ContributionId(session, fragment, 1), None, GRID, "bf16"))
+        service._report_progress(session)
 
-        service.discard(ContributionId(session, fragment, 1))
+        service.uploads.discard(ContributionId(session, fragment, 1))
     service.forget(session)
     service.sessions.closed(session)
 
@@ -58,7 +58,7 @@ def test_bulk__a_dead_session_that_goes_on_downloading_is_bounded(monkeypatch: p
     monkeypatch.setattr(bulk, "SESSIONS_MAX", 10)
     service = a_service()
     for number in range(100):
-        service._progress(SessionId("x", number))
+        service._report_progress(SessionId("x", number))
     assert len(service._progress_ns) == 10
 
 
@@ -66,14 +66,14 @@ def test_bulk__an_upload_that_is_cut_off_while_it_waits_leaves_nothing(monkeypat
     service = a_service()
 
     async def cut() -> None:
-        waiting = asyncio.ensure_future(service._expected(ContributionId(SessionId("a", 1), 0, 1), 0))
-        while not service._arrivals:
+        waiting = asyncio.ensure_future(service.uploads.wait_for(ContributionId(SessionId("a", 1), 0, 1), 0))
+        while not service._waits._events:
             await asyncio.sleep(0)
         waiting.cancel()
         await asyncio.gather(waiting, return_exceptions=True)
 
     asyncio.run(cut())
-    assert not service._arrivals
+    assert not service._waits._events
 
 
 def test_strangers__are_spoken_of_once_per_source_and_minute() -> None:

@@ -19,7 +19,7 @@ from atoll.storage.checkpoints.files import Tensors, read_tensors, write_tensors
 from atoll.syncer.machine.events import Input, Merge
 from atoll.syncer.shard.arrivals import inspect_range, tensor_norms
 from atoll.syncer.shard.merger import Merger, Sent
-from atoll.syncer.shard.versions import State
+from atoll.syncer.shard.versions import FragmentValues
 from atoll.tensors.hashing import payload_identity
 from atoll.tensors.layout import BUFFER, Layout, TensorSpec, make_layout
 from atoll.tensors.ranges import RANGE_VALUES
@@ -70,7 +70,7 @@ class Bench:
         done, self.made = self.merger.merge(action, self.state, sent)
         return done
 
-    def adopt(self) -> State:
+    def adopt(self) -> FragmentValues:
         self.state = self.made
         return self.state
 

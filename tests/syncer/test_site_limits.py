@@ -122,7 +122,7 @@ class Served:
             async with grpc.aio.insecure_channel(f"127.0.0.1:{self._server.port}") as self._channel:
                 yield
         finally:
-            self._server._finish(0)
+            self._server.lifetime.finish(0)
             await task
 
     async def visit(self, site: str, messages: list[Any]) -> None:

@@ -119,7 +119,7 @@ def listing(found: Sequence[Checkpoint], evals: Sequence[EvalLine]) -> str:
 def roll_back(options: Rollback, opened: Opened, target: Checkpoint) -> float:
     """Roll the run back and return its progress. Raises RunError if it is running or its disk fails."""
     run = options.run
-    if not TermWatch(run).look() and is_running(run):
+    if not TermWatch(run).poll() and is_running(run):
         raise RunError(f"the run in {run} is in progress; pause it first: atoll pause {run}")
     claim = claim_run(run)
     try:

@@ -30,7 +30,7 @@ SHARE = 4
 def memory_for_contributions(memory_bytes: int | None, config: RunConfig, layout: Layout) -> int:
     """Return the memory in bytes that contributions may use.
 
-    memory_bytes: the user's setting, or None for a quarter of the free memory, but at least the required minimum.
+    `memory_bytes` is the user's setting. Without one, it is a quarter of the free memory, or the required minimum.
     Raises ConfigError if the setting is below that minimum.
     """
     sizes = layout.payload_sizes(config.payload)
@@ -49,10 +49,11 @@ def memory_for_contributions(memory_bytes: int | None, config: RunConfig, layout
 def check_memory(config: RunConfig, layout: Layout, *, shard: int | None = None) -> None:
     """Raise RunError if this process cannot hold its values and the contributions to one slot.
 
-    shard: this shard's index, or None for the syncer. A syncer with several shards holds no parameters itself.
+    `shard` is this shard's index, or None for the syncer. A syncer with several shards holds no parameters itself.
     """
-    drop_spares()  # they would count twice, as free and as resident
-    if (memory := free_memory()) is None or (shard is None and config.shards > 1):
+    drop_spares()  # They would count twice, as free and as resident.
+    memory = free_memory()
+    if memory is None or (shard is None and config.shards > 1):
         return
     own = layout if shard is None else layout_of(layout, parts_of(layout, config.shards)[shard])
     values = sum(fragment.size for fragment in own.fragments)
@@ -61,8 +62,9 @@ def check_memory(config: RunConfig, layout: Layout, *, shard: int | None = None)
     available_bytes = memory.free_bytes + psutil.Process().memory_info().rss
     if available_bytes < needed_bytes:
         shards = min(SHARDS_MAX, ceil(config.shards * needed_bytes / available_bytes))
+        process = "the syncer" if shard is None else f"shard {shard}"
         raise RunError(
-            f"{'the syncer' if shard is None else f'shard {shard}'} needs {gib(needed_bytes)} of memory, but "
+            f"{process} needs {gib(needed_bytes)} of memory, but "
             f"{memory.where} leaves only {gib(available_bytes)}; give it more, or start a new run with `atoll syncer "
             f"--shards {shards}` and run `atoll shard` on {shards} machines like this one"
         )
@@ -83,13 +85,16 @@ def check_disk(run: Location, layout: Layout) -> None:
 
 
 def _disk_bytes_per_value(run: Location) -> int:
-    return MODEL_BYTES + CHECKPOINTS_BYTES * isinstance(run, Path)
+    if isinstance(run, Path):
+        return MODEL_BYTES + CHECKPOINTS_BYTES
+    return MODEL_BYTES  # Checkpoints go to the bucket.
 
 
 def describe_capacity(run: Location) -> str:
     """Return how large a model this machine can merge, so that users see it before their model has loaded."""
     limits = {"disk space": shutil.disk_usage(local_folder(run)).free / _disk_bytes_per_value(run)}
-    if (memory := free_memory()) is not None:
+    memory = free_memory()
+    if memory is not None:
         limits["memory"] = memory.free_bytes / SYNCER_BYTES
     scarce = min(limits, key=limits.__getitem__)
     return f"this machine has the {scarce} to merge up to {limits[scarce] / 1e9:.1f}B trained parameters"

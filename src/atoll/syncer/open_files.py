@@ -24,7 +24,9 @@ def reason_of(error: OSError) -> str:
         own = error.errno == errno.EMFILE
         reason = f"this process may have {limit} open files" if own else "the whole system has reached its limit"
         return f"too many open files, the disk is not full: {reason}; raise `ulimit -n`, or close unused connections"
-    return f"{error}; free some disk space" if error.errno in (errno.ENOSPC, errno.EDQUOT) else str(error)
+    if error.errno in (errno.ENOSPC, errno.EDQUOT):
+        return f"{error}; free some disk space"
+    return str(error)
 
 
 class DescriptorReserve:

@@ -55,13 +55,13 @@ class SyncerOptions:
     config: RunConfig = field(init=False)
     """The checked `settings`, with one fragment and one step if the first learner is to decide these."""
     after_term: int | None = None
-    """The term known to have ended. Only its successor is claimed, so that just one standby wins. None: the newest."""
+    """A term that has ended, by default the newest. Only its successor is claimed, so that just one standby wins."""
     has_standby: bool = False
     """Whether learners have another address to try, if this syncer cannot reach its store."""
     host: str = "127.0.0.1"
     """Address to listen on. One that other machines can reach requires a token."""
     credentials: Credentials | None = None
-    """Token and certificate. None: those of the environment."""
+    """Token and certificate; by default, those of the environment."""
     port: int = DEFAULT_PORT
     """Port for learners, observers and shards; 0 for any free one."""
     websocket: bool = False
@@ -71,9 +71,9 @@ class SyncerOptions:
     memory_bytes: int | None = None
     """Memory for contributions in bytes; None for a quarter of the free memory."""
     shard_threads: int | None = None
-    """Threads for checking and merging; None: one per core. Results do not depend on it."""
+    """Threads for checking and merging; by default, one per core. Results do not depend on it."""
     bytes_s: float | None = None
-    """Bandwidth limit in bytes per second of its own shard for both directions together, or None."""
+    """Bandwidth limit of the shard in this process, in bytes per second for both directions together."""
     keep_contributions: bool = True
     """Write every merged contribution to the run directory, so that merges can be audited."""
     streams_max: int = 2 * LEARNERS_MAX
@@ -100,7 +100,8 @@ class SyncerOptions:
 
     def __post_init__(self) -> None:
         settings = {"run_id": new_run_id(), "fragments": 1, **self.settings}
-        settings |= (self.length if any(self.length) else Length(steps=1))._asdict()
+        length = self.length if any(self.length) else Length(steps=1)
+        settings |= length._asdict()
         object.__setattr__(self, "config", RunConfig.from_dict(settings))
         if self.shard_threads is not None:
             between("shard_threads", self.shard_threads, 1, THREADS_MAX)

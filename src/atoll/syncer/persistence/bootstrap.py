@@ -91,7 +91,8 @@ class Bootstrap:
         self.run_id = str(read_settings(options.run_dir)["run_id"]) if options.resume else options.config.run_id
         if options.init is not None:
             check_model_file(options.init)
-        if self.resumed is not None:  # before the term is taken, so that a syncer that cannot serve deposes nobody
+        # Check before the term is taken, so that a syncer that cannot serve the run does not fence off one that can.
+        if self.resumed is not None:
             check_memory(self.resumed.config, self.resumed.layout)
             memory_for_contributions(options.memory_bytes, self.resumed.config, self.resumed.layout)
 
@@ -112,7 +113,8 @@ class Bootstrap:
         term = self.rundir.take_term(self._options.after_term)
         with beating(path, term):
             self.resumed = resumed_run(path) if self._options.resume else None
-            self.past = past_of(self.rundir.tape, (self.resumed or self._options).config.norm_steps_max)
+            config = self._options.config if self.resumed is None else self.resumed.config
+            self.past = past_of(self.rundir.tape, config.norm_steps_max)
         if not self.past.lines and self.resumed is not None:
             self._begin_again(path)
         if self.resumed is None and self.past.standing.committed.model():
@@ -131,7 +133,7 @@ class Bootstrap:
         self.resumed = None
 
     def open_run(self, hello: Hello) -> Opened | Refuse:
-        """Return the run that fits this learner's model, or a refusal. Raises BlockingIOError if the store is away."""
+        """Return the run that fits this learner's model, or a refusal. Raises BlockingIOError if the store is down."""
         refusal = wrong_syncer(hello, self.run_id)
         if refusal is not None:
             return refusal
@@ -139,23 +141,7 @@ class Bootstrap:
         if not any(length):
             return Refuse("length", NO_LENGTH_GIVEN)
         try:
-            check_tensors(hello.tensors)
-            config = self._options.config
-            is_given = config.stretch_max != STRETCH_MAX or "fragments" in self._options.settings
-            config = adapted(config, length, hello.recipe, hello.tensors, keeps_interval=is_given)
-            if "fragments" not in self._options.settings:
-                config = replace(config, fragments=fragments_of(hello.tensors, config.interval, config.shards))
-            config = config.with_length(length)
-            layout = make_layout(hello.tensors, config.fragments, hello.extra)
-            check_memory(config, layout)
-            check_disk(self._options.run_dir, layout)
-            check_layout_fits(layout, config.shards)  # last, because it takes minutes for an absurdly large model
-            if "downloads_max" not in self._options.settings:
-                config = replace(config, downloads_max=downloads_max_of(layout))
-            if self._options.init is not None:
-                layout = with_constants_of(self._options.init, layout)
-                check_fits(self._options.init, layout)
-            memory_for_contributions(self._options.memory_bytes, config, layout)
+            config, layout = self._plan_run(hello, length)
             self.rundir.write_settings(config.to_dict())
             self.rundir.write_layout(layout)
         except BlockingIOError:
@@ -163,6 +149,27 @@ class Bootstrap:
         except (AtollError, OSError) as error:
             return Refuse("start", f"the run cannot start: {error}")
         return Opened(config, layout, self._warnings(config, layout, length))
+
+    def _plan_run(self, hello: Hello, length: Length) -> tuple[RunConfig, Layout]:
+        """Choose the settings that depend on the model. Raises AtollError if this machine cannot serve that run."""
+        options = self._options
+        check_tensors(hello.tensors)
+        keeps_interval = options.config.stretch_max != STRETCH_MAX or "fragments" in options.settings
+        config = adapted(options.config, length, hello.recipe, hello.tensors, keeps_interval=keeps_interval)
+        if "fragments" not in options.settings:
+            config = replace(config, fragments=fragments_of(hello.tensors, config.interval, config.shards))
+        config = config.with_length(length)
+        layout = make_layout(hello.tensors, config.fragments, hello.extra)
+        check_memory(config, layout)
+        check_disk(options.run_dir, layout)
+        check_layout_fits(layout, config.shards)  # This comes last, because it takes minutes for an absurd model.
+        if "downloads_max" not in options.settings:
+            config = replace(config, downloads_max=downloads_max_of(layout))
+        if options.init is not None:
+            layout = with_constants_of(options.init, layout)
+            check_fits(options.init, layout)
+        memory_for_contributions(options.memory_bytes, config, layout)
+        return config, layout
 
     def _warnings(self, config: RunConfig, layout: Layout, asked: Length) -> tuple[str, ...]:
         lines = [balance_warning(layout)]

@@ -14,7 +14,7 @@ from atoll.common.bucket import Location, local_folder
 from atoll.errors import RunError
 from atoll.protocol.config import RunConfig, rest_of
 from atoll.storage.models.model_writer import writing_model
-from atoll.syncer.shard.bulk_service import Published
+from atoll.syncer.shard.versions import Published
 from atoll.tensors.codec import decode_fragment
 from atoll.tensors.layout import Layout
 

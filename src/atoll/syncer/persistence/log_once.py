@@ -8,7 +8,7 @@ from atoll.syncer.open_files import reason_of
 
 
 class LogOnce:
-    """Logs each kind of error once, until it is over. notice: logs a user message."""
+    """Logs each kind of error once, until it is over."""
 
     def __init__(self, notice: Callable[[str], None]) -> None:
         self._notice = notice

@@ -35,9 +35,11 @@ BEAT_S = 2.5
 """Time between two heartbeats of a syncer."""
 POLL_S = 0.1
 LAST_SYNCER_S = 20.0
+"""Seconds for which a new syncer waits for the previous one to end."""
 OFFERED = "if a standby is waiting, it takes the run over"
 RACES = 3
 RACERS = 4
+"""A bucket is tested with RACES attempts, in each of which this many threads create the same object."""
 
 
 class TermWatch:
@@ -48,39 +50,43 @@ class TermWatch:
         self.term = Term(0, released=True)
         self.standby = Standby(QUIET_S)
 
-    def look(self) -> bool:
+    def poll(self) -> bool:
         """Read the newest term, and return whether its syncer is gone. Raises OSError."""
         asked_s = time.monotonic()
         try:
-            self.term, beat_s = newest_term(self._run, self.term.number) or (Term(0, released=True), 0.0)
+            newest = newest_term(self._run, self.term.number)
         except OSError:
             self.standby.store_failed()
             raise
+        self.term, beat_s = (Term(0, released=True), 0.0) if newest is None else newest
         sign = Sign(self.term.number, self.term.released, self.term.offered, beat_s)
         self.standby.record_sign(sign, asked_s, time.monotonic(), has_exited=self._has_ended_here())
         return self.standby.is_gone
 
     def _has_ended_here(self) -> bool:
         """Return whether the syncer ran on this machine, and no longer holds its lock."""
-        lock = lock_of(local_folder(self._run) / TAPE_FOLDER) if self.term.host == socket.gethostname() else None
+        if self.term.host != socket.gethostname():
+            return False
+        lock = lock_of(local_folder(self._run) / TAPE_FOLDER)
         return lock is not None and lock.name.startswith(f"{self.term.number:010d}") and not is_claimed(lock)
 
     def sleep(self) -> None:
-        """Wait for the next look."""
+        """Wait until the next poll is due."""
         time.sleep(poll_s(self._run, POLL_S))
 
 
 @contextlib.contextmanager
 def beating(run: Location, term: Term) -> Iterator[None]:
-    """Write heartbeats during a slow start. Otherwise two standbys could depose each other in turn."""
+    """Write heartbeats during a slow start. Otherwise two standbys could take over from each other in turn."""
     done = threading.Event()
 
     def follow() -> None:
         while not done.wait(BEAT_S):
-            with contextlib.suppress(OSError, FencedError):  # the first commit finds out too
+            with contextlib.suppress(OSError, FencedError):  # The first commit will raise the same error.
                 heartbeat(run, term)
 
-    (thread := threading.Thread(target=follow, name="atoll-heartbeat", daemon=True)).start()
+    thread = threading.Thread(target=follow, name="atoll-heartbeat", daemon=True)
+    thread.start()
     try:
         yield
     finally:
@@ -92,9 +98,10 @@ def ended_term(run: Location) -> Term | None:
     """Return the newest term once its syncer is gone, or None at its first sign of life. Takes up to QUIET_S."""
     watch = TermWatch(run)
     first = None
-    while not watch.look():
-        first = first or watch.standby.sign
-        if first != watch.standby.sign:
+    while not watch.poll():
+        if first is None:
+            first = watch.standby.sign
+        elif first != watch.standby.sign:
             return None
         watch.sleep()
     return watch.term
@@ -121,7 +128,7 @@ def wait_for_last_syncer(run: Location, warn: Callable[[str], None]) -> int:
     watch = TermWatch(run)
     give_up_s = time.monotonic() + LAST_SYNCER_S
     warned = False
-    while not watch.look():
+    while not watch.poll():
         if time.monotonic() >= give_up_s:
             raise RunError(
                 f"the run in {run} is alive: its syncer is on {watch.term.host}; stop that syncer first, or use "
@@ -140,7 +147,7 @@ def stand_by(
     """Wait until the run's syncer has failed, and return its term; None once the run is over.
 
     A run that is paused or has no model yet is not taken over, because only its start command has its options.
-    watch: that of an earlier call, if a takeover has failed.
+    After a failed takeover, pass the earlier call's `watch`, which has already timed the silence.
     Raises RunError for a store on which two syncers could take the same term.
     """
     try:
@@ -157,12 +164,13 @@ def _stand_by(run: Location, is_over: Callable[[], bool], show: Callable[[str], 
     announce_s = 0.0
     while True:
         try:
-            failed = watch.look() and watch.standby.takes_over
+            failed = watch.poll() and watch.standby.takes_over
             term = watch.term
-            if term.number and (shown is None or not shown.number) and isinstance(run, BucketPath):
+            is_first_term_seen = term.number and (shown is None or not shown.number)
+            if is_first_term_seen and isinstance(run, BucketPath):
                 check_races(run)
             if failed and past_of(run / TAPE_FOLDER, COUNT_MAX).standing.committed.model():
-                if not watch.look() or watch.term != term:  # the syncer has recovered while the tape was read
+                if not watch.poll() or watch.term != term:  # the syncer has recovered while the tape was read
                     continue
                 show(f"syncer {term.number} on {term.host} is gone; this one takes over")
                 return term.number

@@ -18,7 +18,7 @@ from atoll.protocol.problems import Problem
 from atoll.storage.tape.files import Tape, encode_line
 from atoll.storage.tape.records import Record
 from atoll.syncer.open_files import reason_of
-from atoll.syncer.shard.merge_thread import MergeThread
+from atoll.syncer.shard.worker_thread import WorkerThread
 
 WAITING_MAX = 1_000_000
 FLUSH_INTERVAL_S = 1.0
@@ -29,30 +29,41 @@ GIVE_UP_SLOW_S = 60.0
 
 
 class TapeWriter:
-    """Writes lines in order, and stores them in a thread. show: warns of the store, without using it."""
+    """Writes lines in order, and stores them in a thread.
+
+    Args:
+        tape: The tape to append to.
+        thread: Runs the slow writes to the store.
+        show: Reports that the store fails or works again. It must not use the store itself.
+        interval_s: The longest time for which a line that nobody waits for stays unstored.
+    """
 
     def __init__(
-        self, tape: Tape, thread: MergeThread, show: Callable[[Advice], None], interval_s: float = FLUSH_INTERVAL_S
+        self, tape: Tape, thread: WorkerThread, show: Callable[[Advice], None], interval_s: float = FLUSH_INTERVAL_S
     ) -> None:
-        """interval_s: longest time for which a line that nobody waits for stays unstored."""
         self._interval_s = interval_s
         self.tape = tape
         self._thread = thread
         self._show = show
         self._unwritten: deque[Record] = deque()
-        self._count = self._stored = self._needed = 0
-        """Line counts: written so far, stored, and required by `when_safe`."""
+        self._count = 0
+        """Number of lines written so far."""
+        self._stored = 0
+        """Number of those lines that are stored."""
+        self._needed = 0
+        """Number of lines that must be stored before `when_safe` acts."""
         self._held: deque[tuple[int, Callable[[], object]]] = deque()
+        """The calls of `when_safe` that wait, each with the number of lines that it needs."""
         self._commits: deque[tuple[int, Callable[[], object]]] = deque()
         self.written_bytes = 0
         self._has_error = False
-        self._wanted = asyncio.Event()
+        self._flush_wanted = asyncio.Event()
         self._failing_since_s: float | None = None
         self.problem: Problem | None = None
         """The failure of the store, while it lasts. Unlike other problems, it cannot go on the tape."""
 
     def write(self, record: Record, *, sync: bool = False) -> None:
-        """Append a line. sync: let `when_safe` wait for it."""
+        """Append a line. With `sync`, later calls of `when_safe` wait until it is stored."""
         if self._count - self._stored + len(self._held) > WAITING_MAX:
             raise RunError(
                 f"{WAITING_MAX:,} tape lines could not be stored; repair the store, and start the syncer again"
@@ -64,13 +75,13 @@ class TapeWriter:
             self._append()
         if sync:
             self._needed = self._count
-            self._wanted.set()
+            self._flush_wanted.set()
 
     def commit(self, record: Record, then: Callable[[], object]) -> None:
         """Append a line, and call `then` once it is stored."""
         self.write(record)
         self._commits.append((self._count, then))
-        self._wanted.set()
+        self._flush_wanted.set()
 
     def when_safe(self, act: Callable[[], object]) -> None:
         """Call `act` once all lines with `sync` so far are stored. Calls keep their order."""
@@ -83,7 +94,7 @@ class TapeWriter:
         """Wait until all lines so far are stored."""
         done = asyncio.Event()
         self._needed = self._count
-        self._wanted.set()
+        self._flush_wanted.set()
         self.when_safe(done.set)
         await done.wait()
 
@@ -91,13 +102,13 @@ class TapeWriter:
         """Store lines when they are needed, and regularly, until canceled. Raises FencedError."""
         loop = asyncio.get_running_loop()
         while True:
-            timer = loop.call_later(self._interval_s, self._wanted.set)
-            await self._wanted.wait()
+            timer = loop.call_later(self._interval_s, self._flush_wanted.set)
+            await self._flush_wanted.wait()
             timer.cancel()
-            self._wanted.clear()
+            self._flush_wanted.clear()
             if self._stored < self._count and not await self._flush():
                 await asyncio.sleep(FLUSH_INTERVAL_S)
-                self._wanted.set()
+                self._flush_wanted.set()
 
     def _append(self) -> None:
         while self._unwritten:
@@ -116,9 +127,9 @@ class TapeWriter:
 
     def store_soon(self) -> None:
         """Store any waiting lines now."""
-        self._wanted.set()
+        self._flush_wanted.set()
 
-    def _fail(self, reason: str) -> None:
+    def _report_failure(self, reason: str) -> None:
         if self._failing_since_s is None:
             self._failing_since_s = time.monotonic()
             cause = f"the run's store fails ({reason}); learners keep training, but nothing is merged or saved"
@@ -129,14 +140,15 @@ class TapeWriter:
             self._show(Advice(str(self.problem), AdviceKind.STORE_FAILS))
 
     async def _flush(self) -> bool:
-        stall = asyncio.get_running_loop().call_later(STALL_S, self._fail, f"no answer for {STALL_S:.0f} s")
+        """Store all lines so far, and run the callbacks that waited for them. Return whether that succeeded."""
+        stall = asyncio.get_running_loop().call_later(STALL_S, self._report_failure, f"no answer for {STALL_S:.0f} s")
         try:
             self._append()
             count = self._count
             await self._thread.wait(self.tape.flush)
         except OSError as error:
             self._has_error = True
-            self._fail(str(error.strerror) if isinstance(error, BlockingIOError) else reason_of(error))
+            self._report_failure(str(error.strerror) if isinstance(error, BlockingIOError) else reason_of(error))
             return False
         finally:
             stall.cancel()
@@ -148,7 +160,8 @@ class TapeWriter:
         self._has_error = False
         for waiting in (self._held, self._commits):
             while waiting and waiting[0][0] <= count:
-                waiting.popleft()[1]()
+                _, callback = waiting.popleft()
+                callback()
         return True
 
     def close(self) -> None:

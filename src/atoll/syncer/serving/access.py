@@ -31,11 +31,13 @@ OBSERVER_CALLS_MAX = 256
 caller_site: ContextVar[str] = ContextVar("caller_site", default=OWNER)
 
 
-def name_fault(name: str) -> str:
-    """Return why the current call's ticket may not act under this learner name; empty if it may."""
+def name_fault(name: str) -> str | None:
+    """Return why the current call's ticket may not act under this learner name, or None if it may."""
     site = caller_site.get()
     allowed = name_at(name.partition("@")[0], site)
-    return "" if name == allowed else f"the name {name} does not belong to site {site}; join as {allowed}"
+    if name == allowed:
+        return None
+    return f"the name {name} does not belong to site {site}; join as {allowed}"
 
 
 class OpenCall:
@@ -68,8 +70,11 @@ async def open_call(context: Any) -> AsyncIterator[OpenCall]:
 class AccessControl(grpc.aio.ServerInterceptor):  # type: ignore[misc]
     """Refuses calls without a valid ticket, before any handler of a server sees them.
 
-    token: the owner's; empty: anybody may call. on_stranger(peer, text): called for each refused call.
-    on_unknown(site): called before a site's token is refused, in case its ticket is brand new; it may call `update`.
+    Args:
+        token: The owner's token. If it is empty, anybody may call.
+        on_stranger: Called with the peer and a message for each refused call.
+        on_unknown: Awaited with a site's name before its token is refused, in case its ticket is brand new. It may call
+            `update`.
     """
 
     def __init__(
@@ -110,19 +115,24 @@ class AccessControl(grpc.aio.ServerInterceptor):  # type: ignore[misc]
 
     def _ticket_of(self, token: str) -> SiteTicket | None:
         ticket = self.tickets.get(site_of_token(token))
-        return ticket if ticket and hmac.compare_digest(digest_of(token).encode(), ticket.digest.encode()) else None
+        if ticket is not None and hmac.compare_digest(digest_of(token).encode(), ticket.digest.encode()):
+            return ticket
+        return None
 
-    def _fault(self, token: str, method: str) -> str:
+    def _fault(self, token: str, method: str) -> str | None:
+        """Return why a site's token does not allow this method, or None if it does."""
         ticket = self._ticket_of(token)
         if ticket is None or ticket.state != VALID:
-            return invalid_text(site_of_token(token), "" if ticket is None else ticket.state)
+            return invalid_text(site_of_token(token), None if ticket is None else ticket.state)
         if method == "Shard":
             return f"the ticket of site {ticket.site} cannot run a shard; use the owner's ticket"
         if ticket.read_only and method not in OBSERVERS_CALLS:
             return f"the ticket of site {ticket.site} is read-only; ask the run's owner for one that allows training"
-        return ""
+        return None
 
     def _revocable(self, handler: Any, token: str, method: str) -> Any:
+        """Wrap a handler, so that `update` can end the call while it runs."""
+
         async def serve(requests: Any, context: Any) -> None:
             if fault := self._fault(token, method):  # the ticket was revoked since the call arrived
                 await context.abort(grpc.StatusCode.PERMISSION_DENIED, fault)
@@ -154,16 +164,25 @@ async def _run_as_stream(handler: Any, requests: Any, context: Any) -> None:
     """Run a handler of any kind. If gRPC itself waited for a single request, nothing could end the call meanwhile."""
     if handler.stream_stream is not None:
         await handler.stream_stream(requests, context)
-    elif (request := await context.read()) is not grpc.aio.EOF:
-        if handler.unary_stream is not None:
-            await handler.unary_stream(request, context)
-        else:
-            await context.write(await handler.unary_unary(request, context))
+        return
+    request = await context.read()
+    if request is grpc.aio.EOF:
+        return
+    if handler.unary_stream is not None:
+        await handler.unary_stream(request, context)
+    else:
+        response = await handler.unary_unary(request, context)
+        await context.write(response)
 
 
-def invalid_text(site: str, state: str) -> str:
-    """Return the message for a site whose ticket is in this state; empty: the syncer does not have that ticket."""
-    what = {REVOKED: "was revoked", EXPIRED: "has expired"}.get(state, "is unknown or was replaced")
+def invalid_text(site: str, state: str | None) -> str:
+    """Return the message for a site whose ticket is in this state, which is None for an unknown ticket."""
+    if state == REVOKED:
+        what = "was revoked"
+    elif state == EXPIRED:
+        what = "has expired"
+    else:
+        what = "is unknown or was replaced"
     return f"the ticket of site {site} {what}; ask the run's owner for a new one"
 
 
@@ -209,8 +228,11 @@ class Sessions:
             return
         del self._streams[session]
         self._lingering_s[session] = self._clock_s()
-        while len(self._lingering_s) > LINGERING_MAX or not self._lingers(next(iter(self._lingering_s))):
-            del self._lingering_s[next(iter(self._lingering_s))]
+        while True:  # This stops at the session that was just added, if not before.
+            oldest = next(iter(self._lingering_s))
+            if len(self._lingering_s) <= LINGERING_MAX and self._lingers(oldest):
+                return
+            del self._lingering_s[oldest]
 
     def _lingers(self, session: SessionId) -> bool:
         closed_s = self._lingering_s.get(session)

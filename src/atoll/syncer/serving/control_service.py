@@ -47,7 +47,7 @@ def _read_hello(data: bytes) -> Hello:
     return hello
 
 
-class Stream(Outbox):
+class ControlStream(Outbox):
     """A control stream after its Hello."""
 
     def __init__(self, number: int, hello: Hello, peer: str = "") -> None:
@@ -58,11 +58,16 @@ class Stream(Outbox):
 
 
 class ControlService:
-    """Handles the control streams of learners.
+    """Handles the control streams of learners. All callbacks run in the event loop.
 
-    The callbacks run in the event loop: on_open(stream), on_message(number, message), on_close(number), and
-    on_fault(text) for a learner that broke the protocol. fragments: returns the number of fragments, or 0 while it is
-    unknown.
+    Args:
+        streams_max: The number of streams beyond which new ones are refused.
+        quota: Slows down sites that make the tape grow too fast.
+        on_open: Awaited with each new stream, before its messages are read.
+        on_message: Called with the stream's number and each message.
+        on_close: Called with the stream's number when it has ended.
+        fragments: Returns the number of fragments, or 0 while that is unknown.
+        on_fault: Called with a notice when a learner has broken the protocol.
     """
 
     def __init__(
@@ -70,7 +75,7 @@ class ControlService:
         streams_max: int,
         quota: TapeQuota,
         *,
-        on_open: Callable[[Stream], Awaitable[None]],
+        on_open: Callable[[ControlStream], Awaitable[None]],
         on_message: Callable[[int, LearnerMessage], None],
         on_close: Callable[[int], None],
         fragments: Callable[[], int],
@@ -83,9 +88,9 @@ class ControlService:
         self._on_close = on_close
         self._fragments = fragments
         self._on_fault = on_fault
-        self._next = 1
-        self._open = 0
-        self.streams: dict[int, Stream] = {}
+        self._next_number = 1
+        self._open_calls = 0
+        self.streams: dict[int, ControlStream] = {}
 
     def handlers(self) -> grpc.GenericRpcHandler:
         """Return the handlers for `grpc.aio.Server.add_generic_rpc_handlers`."""
@@ -94,19 +99,19 @@ class ControlService:
 
     async def session(self, _: Any, context: Any) -> None:
         """Serve one stream from its Hello to its end."""
-        if self._open >= self._streams_max:
-            await self._refuse(context, "settings", f"the syncer already has {self._open} streams, its limit")
+        if self._open_calls >= self._streams_max:
+            await self._refuse(context, "settings", f"the syncer already has {self._open_calls} streams, its limit")
             return
-        self._open += 1
+        self._open_calls += 1
         try:
-            await self._greet(context)
+            await self._serve(context)
         finally:
-            self._open -= 1
+            self._open_calls -= 1
 
     async def _refuse(self, context: Any, kind: str, message: str) -> None:
         await context.write(codec.seal([Refuse(kind, message)]))
 
-    async def _greet(self, context: Any) -> None:
+    async def _serve(self, context: Any) -> None:
         try:
             data = await asyncio.wait_for(context.read(), HELLO_WAIT_S)
             if data is grpc.aio.EOF:
@@ -122,8 +127,8 @@ class ControlService:
             await self._refuse(context, "ticket", f"ticket: {fault}")
             return
         await self._quota.wait()
-        stream = Stream(self._next, hello, context.peer())
-        self._next += 1
+        stream = ControlStream(self._next_number, hello, context.peer())
+        self._next_number += 1
         self.streams[stream.number] = stream
         try:
             with self._quota.charged():
@@ -138,7 +143,7 @@ class ControlService:
             with self._quota.charged():
                 self._on_close(stream.number)
 
-    async def _read(self, stream: Stream, context: Any) -> None:
+    async def _read(self, stream: ControlStream, context: Any) -> None:
         try:
             while not stream.closing:
                 data = await context.read()

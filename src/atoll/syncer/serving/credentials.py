@@ -103,24 +103,25 @@ def write_ticket(run_dir: Location, run_id: str, address: str, credentials: Cred
 def store_ticket(run_dir: Location, line: str) -> None:
     """Write the run's ticket file, and for a bucket also a copy for the learners of this machine."""
     local_folder(run_dir).mkdir(parents=True, exist_ok=True)
-    for place in dict.fromkeys([run_dir, local_folder(run_dir)]):
-        write_atomic(place / TICKET_FILE, f"{line}\n".encode(), private=True)
+    for folder in dict.fromkeys([run_dir, local_folder(run_dir)]):
+        write_atomic(folder / TICKET_FILE, f"{line}\n".encode(), private=True)
 
 
 def reachable_address(host: str, port: int, given: str | None = None) -> str:
     """Return the address that other machines can use for a syncer that listens at `host`.
 
-    given: the option `--address`, HOST, HOST:PORT or a URL, or several with commas. Raises ConfigError otherwise.
+    `given` is the option `--address`: HOST, HOST:PORT, a URL, or several with commas. Raises ConfigError otherwise.
     """
-    if given is not None and "," in given:
-        return ",".join(reachable_address(host, port, each) for each in addresses_in(given))
-    if given is not None and "/" in given:
+    if given is None:
+        return format_address(_outward_address() if host in ANYWHERE else host, port)
+    if "," in given:
+        return ",".join(reachable_address(host, port, address) for address in addresses_in(given))
+    if "/" in given:
         parse_url(given)
         return given
-    if given is not None:
-        whole = f"{given}:{port}" if ":" not in given or given.endswith("]") else given
-        return format_address(*parse_address(whole))
-    return format_address(_outward_address() if host in ANYWHERE else host, port)
+    has_port = ":" in given and not given.endswith("]")  # An IPv6 host has colons, but is in brackets.
+    address = given if has_port else f"{given}:{port}"
+    return format_address(*parse_address(address))
 
 
 def local_host(host: str) -> str:

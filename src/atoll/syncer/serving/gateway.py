@@ -33,9 +33,9 @@ class Gateway:
     def __init__(self, host: str, port: int) -> None:
         self._host = host
         self._port = port
-        self.strangers: dict[_Connection, None] = {}
-        """Connections in the order of their arrival."""
-        self.answered: set[_Connection] = set()
+        self.strangers: dict[_LimitedConnection, None] = {}
+        """Connections that the syncer has not answered yet, in the order of their arrival."""
+        self.answered: set[_LimitedConnection] = set()
         try:
             self._server = in_background(self._listen()).result()
         except (OSError, OverflowError):
@@ -49,7 +49,7 @@ class Gateway:
         self._server.get_loop().call_soon_threadsafe(self._server.close)
 
     async def _listen(self) -> Server:
-        connection: Any = lambda *args, **options: _Connection(self, *args, **options)  # noqa: E731
+        connection: Any = lambda *args, **options: _LimitedConnection(self, *args, **options)  # noqa: E731
         return await serve(
             lambda websocket: splice(WebStream(websocket), lambda: open_tcp(local_host(self._host), self._port)),
             None if self._host == "::" else self._host,  # gRPC accepts IPv4 there too
@@ -69,7 +69,7 @@ class Gateway:
         return None
 
 
-class _Connection(ServerConnection):
+class _LimitedConnection(ServerConnection):
     """A connection that counts toward the gateway's limits."""
 
     def __init__(self, gateway: Gateway, *args: Any, **options: Any) -> None:

@@ -39,7 +39,7 @@ from atoll.protocol.messages import protocol_fault
 from atoll.syncer.persistence.bootstrap import Opened
 from atoll.syncer.serving.access import CallLimit, caller_site, reporting_faults
 from atoll.syncer.serving.link_meter import LinkMeter
-from atoll.syncer.shard.bulk_service import Published
+from atoll.syncer.shard.versions import Published
 
 OBSERVERS_MAX = 8
 WATCHERS_MAX = 1024
@@ -61,7 +61,7 @@ LEARNERS_BUSY_NS = 300_000_000
 FREE_NS = 5_000_000
 """A write that is faster than this did not have to wait for the link."""
 YIELD_TIMES = 9
-"""Pause after a chunk, in multiples of its duration, while learners need the link."""
+"""Pause after a chunk, as a multiple of the time to send it, while learners need the link."""
 
 
 class Observers:
@@ -85,18 +85,18 @@ class Observers:
         self._learners_ns = learners_ns
         self._observers = CallLimit(OBSERVERS_MAX, "observers")
         self._watchers = CallLimit(WATCHERS_MAX, "waiting machines")
-        self._empty = asyncio.Event()
-        self._empty.set()
+        self._all_served = asyncio.Event()
+        self._all_served.set()
         self._returning: list[asyncio.TimerHandle] = []
         """Observers that are saving a model and will ask for the next one."""
         self._turn = asyncio.Semaphore(FETCHES_MAX)
         self._site_turns: dict[str, asyncio.Semaphore] = defaultdict(lambda: asyncio.Semaphore(FETCHES_MAX - 1))
-        self._moving = 0
+        self._sending_fetches = 0
         self._ended = asyncio.Event()
         self._over = False
-        self.slot_interval_ns: Callable[[], int] = int
+        self.slot_interval_ns: Callable[[], int] = lambda: 0
         """Returns the time between two slots; 0 while unknown."""
-        self.progress: Callable[[], float] = float
+        self.progress: Callable[[], float] = lambda: 0.0
         self.length: Callable[[], Length] = Length
         self.restored: Callable[[], RestoredModel | None] = lambda: None
         self._checkpoint: asyncio.Future[Mapping[int, Published] | None] | None = None
@@ -117,7 +117,7 @@ class Observers:
         return grpc.method_handlers_generic_handler(BULK, {"Fetch": fetch, "Measure": measure})
 
     def end(self, *, over: bool) -> None:
-        """End all waits. over: the versions that are published now are the last."""
+        """End all waits. If the run is `over`, the versions that are published now are the last."""
         self._over |= over
         self._ended.set()
         self._wake(None)
@@ -134,7 +134,8 @@ class Observers:
     async def _next_checkpoint(self) -> Mapping[int, Published] | None:
         if self._ended.is_set():
             return None
-        self._checkpoint = self._checkpoint or asyncio.get_running_loop().create_future()
+        if self._checkpoint is None:
+            self._checkpoint = asyncio.get_running_loop().create_future()
         return await asyncio.shield(self._checkpoint)
 
     async def last_fetches(self, notice: Callable[[str], None]) -> None:
@@ -142,38 +143,40 @@ class Observers:
 
         It lasts at most LAST_FETCH_S, or until `give_up` is called.
         """
-        if self._over and not self._empty.is_set():
+        if self._over and not self._all_served.is_set():
             count = self._observers.open.total() + len(self._returning)
             notice(
                 f"waiting up to {LAST_FETCH_S:.0f} s for {count} "
                 f"download{'' if count == 1 else 's'} of the last model; Ctrl-C ends that"
             )
             with suppress(TimeoutError):
-                await asyncio.wait_for(self._empty.wait(), LAST_FETCH_S)
+                await asyncio.wait_for(self._all_served.wait(), LAST_FETCH_S)
 
     def give_up(self) -> None:
         """Make `last_fetches` return now."""
-        self._empty.set()
+        self._all_served.set()
 
     # ------------------------------------------------------------ calls
 
     @asynccontextmanager
     async def _admitted(self, context: Any) -> AsyncIterator[None]:
-        self._empty.clear()
+        self._all_served.clear()
         try:
             async with self._observers.admitted(context):
                 yield
         finally:
-            self._check_empty()
+            self._check_all_served()
 
-    def _check_empty(self) -> None:
+    def _check_all_served(self) -> None:
         if not self._observers.open.total() and not self._returning:
-            self._empty.set()
+            self._all_served.set()
 
     def _expect_return(self) -> None:
+        """Keep the syncer from exiting for RETURN_S, in which an observer that follows the run asks again."""
+
         def forget() -> None:
             self._returning.remove(timer)
-            self._check_empty()
+            self._check_all_served()
 
         timer = asyncio.get_running_loop().call_later(RETURN_S, forget)
         self._returning.append(timer)
@@ -241,8 +244,10 @@ class Observers:
                 model = None
             async with own_turn, self._turn:
                 over = self._over and model is None
+                if model is None:
+                    model = self._published()
                 try:
-                    await self._send(self._published() if model is None else model, query.have, context, over=over)
+                    await self._send(model, query.have, context, over=over)
                 finally:  # an observer hangs up as soon as it has what it wants
                     if query.wait_ns and not over:
                         self._expect_return()
@@ -252,21 +257,26 @@ class Observers:
         fragments = [published for _, published in sorted(model.items())]
         rows = tuple(PublishedFragment(p.version, p.slot, len(p.data), p.hash) for p in fragments)
         await context.write(encode(FetchPart(FetchHeader(rows, over))))
-        wanted = [p for i, p in enumerate(fragments) if i >= len(have) or have[i] != p.hash]
-        self._moving += 1
+        known_hashes = dict(enumerate(have))
+        wanted = [published for index, published in enumerate(fragments) if known_hashes.get(index) != published.hash]
+        self._sending_fetches += 1
         try:
             for published in wanted:
                 for start in range(0, len(published.data), CHUNK_BYTES):
                     chunk = published.data[start : start + CHUNK_BYTES]
                     before_ns = time.monotonic_ns()
-                    await asyncio.wait_for(context.write(encode(FetchPart(chunk=Chunk(chunk)))), STALL_S)
+                    part = encode(FetchPart(chunk=Chunk(chunk)))
+                    await asyncio.wait_for(context.write(part), STALL_S)
                     await asyncio.sleep(self._pause_s(len(chunk), time.monotonic_ns() - before_ns))
         except TimeoutError:
             await context.abort(grpc.StatusCode.DEADLINE_EXCEEDED, f"the receiver read nothing for {STALL_S:.0f} s")
         finally:
-            self._moving -= 1
+            self._sending_fetches -= 1
 
     def _pause_s(self, size_bytes: int, duration_ns: int) -> float:
-        least_s = self._moving * size_bytes / BYTES_PER_S
-        contested = duration_ns >= FREE_NS and time.monotonic_ns() - self._learners_ns() < LEARNERS_BUSY_NS
-        return max(least_s, YIELD_TIMES * duration_ns / 1e9 if contested else 0.0)
+        """Return the pause after a chunk, which limits the total rate and leaves a shared link to the learners."""
+        pause_s = self._sending_fetches * size_bytes / BYTES_PER_S
+        was_link_busy = duration_ns >= FREE_NS
+        if was_link_busy and time.monotonic_ns() - self._learners_ns() < LEARNERS_BUSY_NS:
+            return max(pause_s, YIELD_TIMES * duration_ns / 1e9)
+        return pause_s

@@ -37,7 +37,7 @@ class Outbox:
         self._wake.set()
 
     async def deliver(self, call: Any) -> None:
-        """Write queued messages until `close`. call: a gRPC context or call that writes bytes."""
+        """Write queued messages to a gRPC call or context, until `close`."""
         while True:
             while self._messages:
                 count = min(len(self._messages), codec.BATCH_MAX)

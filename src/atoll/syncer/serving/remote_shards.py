@@ -28,7 +28,6 @@ from atoll.syncer.machine.events import BulkProgress, FromShard, RunOver, ShardA
 from atoll.syncer.machine.model.shards import JoinHashes, only_hash
 from atoll.syncer.persistence.bootstrap import Opened
 from atoll.syncer.serving.outbox import Outbox
-from atoll.syncer.shard.bulk_service import Published
 from atoll.syncer.shard.stream_messages import (
     FROM_SHARD,
     SessionClosed,
@@ -40,6 +39,7 @@ from atoll.syncer.shard.stream_messages import (
     ShardWelcome,
     SiteTickets,
 )
+from atoll.syncer.shard.versions import Published
 from atoll.tensors.hashing import DIGEST_BYTES, identity
 from atoll.tensors.layout import Layout
 from atoll.tensors.shard_parts import parts_of
@@ -47,13 +47,14 @@ from atoll.tensors.shard_parts import parts_of
 HELLO_WAIT_S = 20.0
 
 
-class _Link(Outbox):
-    """The stream of one shard. begun: whether it has received ShardWelcome."""
+class _ShardStream(Outbox):
+    """The stream of one shard."""
 
     def __init__(self, address: str) -> None:
         super().__init__()
         self.address = address
         self.begun = False
+        """Whether ShardWelcome has been sent."""
 
 
 def _address_for_learners(peer: str, address: str) -> str:
@@ -76,21 +77,25 @@ def joined_by(layout: Layout, shards: int) -> JoinHashes:
     parts = parts_of(layout, shards)
 
     def join(fragment: int, hashes: Sequence[str]) -> str:
-        found: dict[int, bytes] = {}
-        for row, text in zip(parts, hashes, strict=True):
+        digest_by_range: dict[int, bytes] = {}
+        for shard_parts, text in zip(parts, hashes, strict=True):
             digests = bytes.fromhex(text)
-            for index, place in enumerate(row[fragment].places):
-                found[place] = digests[index * DIGEST_BYTES : (index + 1) * DIGEST_BYTES]
-        return identity(each for _, each in sorted(found.items()))
+            for index, range_index in enumerate(shard_parts[fragment].places):
+                digest_by_range[range_index] = digests[index * DIGEST_BYTES : (index + 1) * DIGEST_BYTES]
+        return identity(digest for _, digest in sorted(digest_by_range.items()))
 
     return join
 
 
 class RemoteShards:
-    """The `count` shards of one run.
+    """The shards of a run that has several.
 
-    dispatch: receives the events for the state machine. notice: logs a user message. moved: called when `addresses`
-    has changed.
+    Args:
+        run_id: The run that they must belong to.
+        count: The number of shards.
+        dispatch: Receives the events for the state machine.
+        notice: Logs a message for the user.
+        moved: Called when `addresses` has changed.
     """
 
     def __init__(
@@ -107,9 +112,9 @@ class RemoteShards:
         self._dispatch = dispatch
         self._notice = notice
         self._moved = moved
-        self._links: dict[int, _Link] = {}
+        self._shard_streams: dict[int, _ShardStream] = {}
         self._sessions: dict[SessionId, SessionOpened] = {}
-        self._streams: Counter[SessionId] = Counter()
+        self._session_streams: Counter[SessionId] = Counter()
         self._welcome: ShardWelcome | None = None
         """Set once the run has a model."""
         self._tickets = SiteTickets(())
@@ -125,12 +130,14 @@ class RemoteShards:
     @property
     def addresses(self) -> tuple[str, ...]:
         """The address of each shard (protocol.messages.ShardsAt); empty if it is offline."""
-        return tuple(self._links[shard].address if shard in self._links else "" for shard in range(self._count))
+        return tuple(
+            self._shard_streams[shard].address if shard in self._shard_streams else "" for shard in range(self._count)
+        )
 
     @property
     def missing(self) -> tuple[int, ...]:
         """The shards that are offline."""
-        return tuple(shard for shard in range(self._count) if shard not in self._links)
+        return tuple(shard for shard in range(self._count) if shard not in self._shard_streams)
 
     def begin(self, opened: Opened, term: int, rundir: RunDir, *, init: Path | None, keep: bool) -> None:
         """Start the run on all connected shards once it has a model."""
@@ -141,8 +148,8 @@ class RemoteShards:
         self._welcome = ShardWelcome(
             self._run_id, term, 0, settings, layout.tensors(), layout.extra, file, keep_contributions=keep
         )
-        for shard, link in self._links.items():
-            self._greet(shard, link, self._welcome)
+        for shard, stream in self._shard_streams.items():
+            self._send_welcome(shard, stream, self._welcome)
 
     def perform(self, action: ShardAction) -> None:
         """Send an action of the state machine to all shards."""
@@ -154,8 +161,8 @@ class RemoteShards:
 
     def leave(self) -> None:
         """End all streams."""
-        for link in self._links.values():
-            link.close()
+        for stream in self._shard_streams.values():
+            stream.close()
 
     def close(self) -> None:
         """Do nothing: the shards have their own processes."""
@@ -164,15 +171,15 @@ class RemoteShards:
 
     def session_opened(self, session: SessionId, site: str = "", bytes_s: float = 0.0) -> None:
         """Let a session transfer bytes after its Welcome. Each shard gets its part of a bandwidth limit."""
-        self._streams[session] += 1
+        self._session_streams[session] += 1
         self._sessions[session] = SessionOpened(session, site, bytes_s / self._count)
         self._send(self._sessions[session])
 
     def session_closed(self, session: SessionId) -> None:
         """Record that a stream of this session ended."""
-        self._streams[session] -= 1
-        if not self._streams[session]:
-            del self._streams[session], self._sessions[session]
+        self._session_streams[session] -= 1
+        if not self._session_streams[session]:
+            del self._session_streams[session], self._sessions[session]
         self._send(SessionClosed(session))
 
     def session_over(self, session: SessionId) -> None:
@@ -185,19 +192,19 @@ class RemoteShards:
         self._send(self._tickets)
 
     def _send(self, message: Any) -> None:
-        for link in self._links.values():
-            if link.begun:
-                link.send(message)
+        for stream in self._shard_streams.values():
+            if stream.begun:
+                stream.send(message)
 
     # ------------------------------------------------------------ streams
 
-    def _greet(self, shard: int, link: _Link, welcome: ShardWelcome) -> None:
-        link.begun = True
-        link.send(self._tickets)
-        link.send(replace(welcome, shard=shard))
-        for session, streams in self._streams.items():
-            for _ in range(streams):
-                link.send(self._sessions[session])
+    def _send_welcome(self, shard: int, stream: _ShardStream, welcome: ShardWelcome) -> None:
+        stream.begun = True
+        stream.send(self._tickets)
+        stream.send(replace(welcome, shard=shard))
+        for session, stream_count in self._session_streams.items():
+            for _ in range(stream_count):
+                stream.send(self._sessions[session])
 
     async def session(self, _: Any, context: Any) -> None:
         """Serve one stream of a shard from its first message to its end."""
@@ -218,7 +225,7 @@ class RemoteShards:
             await context.write(codec.seal([refusal]))
             return
         shard = self.missing[0] if hello.shard is None else hello.shard
-        await self._serve(shard, _Link(address), context)
+        await self._serve(shard, _ShardStream(address), context)
 
     def _refusal(self, hello: ShardHello) -> ShardRefused | None:
         if hello.version != __version__:
@@ -229,29 +236,29 @@ class RemoteShards:
             return ShardRefused(f"its files belong to run {hello.run_id!r}, the syncer serves {self._run_id!r}")
         if hello.shard is not None and hello.shard >= self._count:
             return ShardRefused(f"shard {hello.shard} does not exist; the run has {self._count}, counted from 0")
-        if not self.missing or hello.shard in self._links:
+        if not self.missing or hello.shard in self._shard_streams:
             which = "all shards are" if hello.shard is None else f"shard {hello.shard} is"
             return ShardRefused(f"{which} already connected", for_now=True)
         return None
 
-    async def _serve(self, shard: int, link: _Link, context: Any) -> None:
-        self._links[shard] = link
-        reader = asyncio.ensure_future(self._read(shard, link, context))
+    async def _serve(self, shard: int, stream: _ShardStream, context: Any) -> None:
+        self._shard_streams[shard] = stream
+        reader = asyncio.ensure_future(self._read(shard, stream, context))
         try:
             if self._welcome is not None:
-                self._greet(shard, link, self._welcome)
+                self._send_welcome(shard, stream, self._welcome)
                 self._dispatch(ShardBack(shard))
             self._moved()
-            await link.deliver(context)
+            await stream.deliver(context)
         finally:
             reader.cancel()
-            del self._links[shard]
+            del self._shard_streams[shard]
             self._dispatch(ShardLost(shard))
             self._moved()
 
-    async def _read(self, shard: int, link: _Link, context: Any) -> None:
+    async def _read(self, shard: int, stream: _ShardStream, context: Any) -> None:
         try:
-            while not link.closing:
+            while not stream.closing:
                 data = await context.read()
                 if data is grpc.aio.EOF:
                     break
@@ -261,7 +268,7 @@ class RemoteShards:
             self._notice(f"shard {shard} was disconnected: {error}")
         except (grpc.aio.AioRpcError, grpc.aio.UsageError, asyncio.InvalidStateError):
             pass
-        link.close()
+        stream.close()
 
     def _receive(self, shard: int, message: Any) -> None:
         if isinstance(message, ShardNotice):

@@ -20,13 +20,20 @@ from atoll.syncer.serving.access import CallLimit
 
 CALLS_MAX = 8
 SLOT_LINES_MAX = 16
-"""Bounds what a hostile site can write to the store."""
+"""Results that are stored for one model. This limits how much a hostile site can write to the store."""
 CALL_S = 0.5
 """Least time between two calls of one kind, so that no site can keep the syncer busy or fill its store."""
 
 
 class Reports:
-    """Handles their calls. status: returns the status as JSON. reached: returns the newest slot."""
+    """Serves the run's status, and stores the results of evaluations.
+
+    Args:
+        run: The run's store.
+        run_id: The run that results must belong to.
+        status: Returns the status as JSON.
+        reached: Returns the slot of the newest model.
+    """
 
     def __init__(
         self, run: Location, run_id: str, status: Callable[[], Awaitable[bytes]] | None, reached: Callable[[], int]
@@ -39,8 +46,8 @@ class Reports:
         self._evals = EvalLog(run)
         self._reading = asyncio.Lock()
         self._writing = asyncio.Lock()
-        self._newest = b""
-        self._newest_until_s = 0.0
+        self._cached_status = b""
+        self._cached_until_s = 0.0
         self._lines_by_slot = Counter[int]()
 
     def handlers(self) -> grpc.GenericRpcHandler:
@@ -56,11 +63,12 @@ class Reports:
             if fault := protocol_fault(OBSERVE_QUERY.read(data).protocol, "observer"):
                 await context.abort(grpc.StatusCode.FAILED_PRECONDITION, fault)
             async with self._reading:
-                if self._status is not None and (loop := asyncio.get_running_loop()).time() >= self._newest_until_s:
-                    self._newest = await self._status()
-                    self._newest_until_s = loop.time() + CALL_S
+                loop = asyncio.get_running_loop()
+                if self._status is not None and loop.time() >= self._cached_until_s:
+                    self._cached_status = await self._status()
+                    self._cached_until_s = loop.time() + CALL_S
             await asyncio.sleep(CALL_S)
-        return self._newest
+        return self._cached_status
 
     async def evaluated(self, data: bytes, context: Any) -> bytes:
         """Store the result of an evaluation."""

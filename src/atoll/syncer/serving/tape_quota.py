@@ -20,7 +20,12 @@ BURST_NS = 300 * 10**9
 
 
 class TapeQuota:
-    """The quotas of all sites. tape_bytes(): the size of all lines so far. warn(site, text): a throttled log."""
+    """The quotas of all sites.
+
+    Args:
+        tape_bytes: Returns the size of all lines so far.
+        warn: Logs a message about a site, at most once a minute.
+    """
 
     def __init__(self, tape_bytes: Callable[[], int], warn: Callable[[str, str], None]) -> None:
         self._tape_bytes = tape_bytes
@@ -30,7 +35,9 @@ class TapeQuota:
     async def wait(self) -> None:
         """Wait until the current call's site is within its quota."""
         site = caller_site.get()
-        while site != OWNER and (pause_ns := self._limits[site].pause_ns(0, time.monotonic_ns())):
+        if site == OWNER:
+            return
+        while pause_ns := self._limits[site].pause_ns(0, time.monotonic_ns()):
             text = f"site {site} is throttled, because it adds over {BYTES_PER_S // 1000} kB/s to the tape"
             self._warn(f"{site}:", f"{text}; revoke its ticket, or divide its learners among several tickets")
             await asyncio.sleep(pause_ns / 1e9)
@@ -40,4 +47,5 @@ class TapeQuota:
         """Charge the current call's site for the lines that this block writes."""
         before = self._tape_bytes()
         yield
-        self._limits[caller_site.get()].pause_ns(self._tape_bytes() - before + extra_bytes, time.monotonic_ns())
+        written_bytes = self._tape_bytes() - before + extra_bytes
+        self._limits[caller_site.get()].pause_ns(written_bytes, time.monotonic_ns())  # `wait` takes the pause.

@@ -26,10 +26,9 @@ class ThrottledLog:
     def write(self, peer: str, text: str, name: str = "") -> None:
         """Show the line, or only count it if this source had one less than a minute ago.
 
-        name: the learner, if it has the token and is refused for another reason. Each name of a source then has its own
-        minute.
+        With a `name`, each learner at the same address counts as a source of its own.
         """
-        source = " ".join(filter(None, (name, source_of(peer))))
+        source = " ".join(part for part in (name, source_of(peer)) if part)
         now_s = self._clock_s()
         shown_s = self._shown_s.get(source)
         if shown_s is not None and now_s < shown_s + INTERVAL_S:
@@ -40,8 +39,10 @@ class ThrottledLog:
             if len(self._shown_s) >= SOURCES_MAX:
                 return
         self._shown_s[source] = now_s
-        more = self._suppressed.pop(source, 0)
-        self._show(text + (f" ({more} more from {source} since the last line)" if more else ""))
+        suppressed = self._suppressed.pop(source, 0)
+        if suppressed:
+            text += f" ({suppressed} more from {source} since the last line)"
+        self._show(text)
 
     def _forget(self, now_s: float) -> None:
         old = [source for source, at_s in self._shown_s.items() if now_s >= at_s + INTERVAL_S]

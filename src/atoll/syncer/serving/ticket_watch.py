@@ -35,7 +35,7 @@ class TicketWatch:
 
     def load(self) -> None:
         """Read the tickets before the first call arrives. Raises OSError."""
-        self._apply({each.site: each for each in read_site_tickets(self._run_dir, time.time())})
+        self._apply({ticket.site: ticket for ticket in read_site_tickets(self._run_dir, time.time())})
 
     async def follow(self, reserve: DescriptorReserve, on_error: Callable[[OSError | None], None]) -> None:
         """Poll forever. While the directory cannot be read, the known tickets stay valid until they expire."""
@@ -52,10 +52,10 @@ class TicketWatch:
                 found = await asyncio.to_thread(read)
                 on_error(None)
             except OSError as error:
-                found = tuple(each.at(time.time()) for each in known.values())
+                found = tuple(ticket.at(time.time()) for ticket in known.values())
                 on_error(error if known else None)
             if self._tickets is known:  # otherwise a lookup has read something newer
-                self._apply({each.site: each for each in found})
+                self._apply({ticket.site: ticket for ticket in found})
 
     async def look_up(self, site: str) -> None:
         """Read one site's ticket now, because it may have been added since the last poll."""
@@ -78,7 +78,11 @@ class TicketWatch:
         for site in sorted(before | tickets):
             old = before.get(site)
             new = tickets.get(site)
-            replaced = new is None or (old is not None and old.digest != new.digest)
-            if replaced or (new is not None and new != old and new.state != VALID):
-                self._on_locked_out(site, invalid_text(site, "" if new is None else new.state))
+            if new is None:
+                self._on_locked_out(site, invalid_text(site, None))
+                continue
+            is_replaced = old is not None and old.digest != new.digest
+            has_become_invalid = new != old and new.state != VALID
+            if is_replaced or has_become_invalid:
+                self._on_locked_out(site, invalid_text(site, new.state))
         self._on_change(tuple(tickets.values()))

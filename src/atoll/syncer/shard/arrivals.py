@@ -34,16 +34,20 @@ COPY_BYTES = 128 * 1024
 
 
 def values_of(payload: np.ndarray, grid: Grid, index: int, kind: str) -> np.ndarray:
-    """Return the values of one range in the dtype that the kernels expect.
+    """Return the values of one range, in the dtype that the kernels expect.
 
-    payload: the bytes of the fragment. kind: bf16 | fp32, the format of its parameters.
+    Args:
+        payload: The bytes of the whole fragment.
+        grid: The division of those bytes into ranges.
+        index: The range.
+        kind: The format of the parameters, "bf16" or "fp32". Buffers are always in fp32.
     """
     part = payload[grid.bytes_of(index)]
     narrow = kind == "bf16" and grid.ranges[index].trained
     return np.require(part.view(np.uint16 if narrow else np.float32), requirements="A")
 
 
-async def _finish(job: asyncio.Future[None]) -> None:
+async def _await_uncancelable(job: asyncio.Future[None]) -> None:
     """Wait for a job, even if the call is cancelled.
 
     A thread that is still writing would change bytes of the next call after they were checked.
@@ -64,21 +68,29 @@ class InspectedRange(NamedTuple):
     sketch: np.ndarray | None
     """Random projection of parameters; None for buffers."""
 
+    @property
+    def is_finite(self) -> bool:
+        return all(math.isfinite(block_sum) for block_sums in self.sums for block_sum in block_sums)
+
 
 def inspect_range(payload: np.ndarray, grid: Grid, index: int, kind: str) -> InspectedRange:
     """Compute the digest, the sums of squares and the sketch of a range."""
-    found = grid.ranges[index]
+    span = grid.ranges[index]
     values = values_of(payload, grid, index, kind)
-    sums = [kernels.squares(values[s.start - found.start : s.stop - found.start]) for s in found.segments]
-    hashed = digest(payload[grid.bytes_of(index)].data)
-    sketch = kernels.sketch(values) if found.trained else None
-    return InspectedRange(hashed, tuple(tuple(each.tolist()) for each in sums), sketch)
+    sums = []
+    for segment in span.segments:
+        block_sums = kernels.squares(values[segment.start - span.start : segment.stop - span.start])
+        sums.append(tuple(block_sums.tolist()))
+    range_digest = digest(payload[grid.bytes_of(index)].data)
+    sketch = kernels.sketch(values) if span.trained else None
+    return InspectedRange(range_digest, tuple(sums), sketch)
 
 
 def sketch_of(inspected: Sequence[InspectedRange], shard: int = 0) -> bytes:
     """Return the sketch of a whole upload, by which the state machine compares its direction with others."""
-    sketches = (each.sketch for each in inspected if each.sketch is not None)
-    return combined(each * range_signs(shard, index) for index, each in enumerate(sketches)).tobytes()
+    sketches = [result.sketch for result in inspected if result.sketch is not None]
+    signed = (sketch * range_signs(shard, index) for index, sketch in enumerate(sketches))
+    return combined(signed).tobytes()
 
 
 def norm(sums: Iterable[float]) -> float:
@@ -87,19 +99,19 @@ def norm(sums: Iterable[float]) -> float:
     `sum` is not used, because newer versions of Python round differently.
     """
     total = 0.0
-    for each in sums:
-        total = total + each
+    for block_sum in sums:
+        total = total + block_sum
     return math.sqrt(total)
 
 
 def tensor_norms(ranges: Sequence[Range], inspected: Sequence[InspectedRange]) -> tuple[float, ...]:
     """Return the norm of every parameter of a fragment, in order."""
     sums: dict[int, list[float]] = {}
-    for found, seen in zip(ranges, inspected, strict=True):
-        for segment, each in zip(found.segments, seen.sums, strict=True):
-            if found.trained:
-                sums.setdefault(segment.tensor, []).extend(each)
-    return tuple(norm(each) for _, each in sorted(sums.items()))
+    for span, result in zip(ranges, inspected, strict=True):
+        for segment, block_sums in zip(span.segments, result.sums, strict=True):
+            if span.trained:
+                sums.setdefault(segment.tensor, []).extend(block_sums)
+    return tuple(norm(block_sums) for _, block_sums in sorted(sums.items()))
 
 
 @dataclass(slots=True, eq=False)
@@ -110,13 +122,13 @@ class Arrival:
     announce: Announce | None
     grid: Grid
     kind: str
-    """Payload format: bf16 | fp32."""
+    """The payload format, "bf16" or "fp32"."""
     admission: int = 0
-    """Copied from its Accept, or the turn of its ExpectValues."""
+    """The `admission` of its Accept, or the `turn` of its ExpectValues."""
     payload: np.ndarray | None = None
     """The bytes, allocated when the first ones arrive."""
     coded_bytes: int = 0
-    """Size of the code of a quantized upload, which `payload` holds until it is complete; 0: not quantized."""
+    """Size of the code of a quantized upload, which `payload` holds until it is complete; 0 for a plain one."""
     cover: ByteIntervals = field(default_factory=ByteIntervals)
     """The intervals that have arrived."""
     seal: bytes = b""
@@ -124,10 +136,12 @@ class Arrival:
     complete: bool = False
     hash: str = ""
     norms: tuple[float, ...] = ()
+    """Norm of each parameter, once the upload is complete."""
     _checks: dict[int, asyncio.Future[InspectedRange]] = field(default_factory=dict)
     """Digests and norms of complete ranges, by index."""
     _decoding: asyncio.Future[tuple[np.ndarray, tuple[InspectedRange, ...]]] | None = None
     _damaged: int = 0
+    """Number of checks that have failed."""
     _copying: asyncio.Lock = field(default_factory=asyncio.Lock)
 
     @property
@@ -142,7 +156,7 @@ class Arrival:
         self._checks = {}
         self._decoding = None
 
-    async def place(self, start: int, data: memoryview, pool: ThreadPool, coded_bytes: int = 0) -> None:
+    async def store(self, start: int, data: memoryview, pool: ThreadPool, coded_bytes: int = 0) -> None:
         """Store a piece, which must fit. Bytes that have arrived before stay, because they may be checked already.
 
         A different `coded_bytes` restarts the upload, because a restarted agent lacks its predecessor's quantized data.
@@ -157,7 +171,7 @@ class Arrival:
             gaps = list(self.cover.gaps(start, start + len(data)))
             if not (data and gaps):
                 return
-            payload = self._memory()
+            payload = self._ensure_payload()
             source = np.frombuffer(data, dtype=np.uint8)
 
             def copy() -> None:
@@ -165,12 +179,12 @@ class Arrival:
                     payload[first:last] = source[first - start : last - start]
 
             if len(data) > COPY_BYTES:
-                await _finish(pool.begin(copy))
+                await _await_uncancelable(pool.begin(copy))
             else:
                 copy()
             self._mark_received(start, start + len(data), pool)
 
-    def _memory(self) -> np.ndarray:
+    def _ensure_payload(self) -> np.ndarray:
         if self.payload is None:
             self.payload = allocate(self.size_bytes)
         return self.payload
@@ -198,16 +212,20 @@ class Arrival:
 
         try:
             frames, rest = frames_of(code.data, grid)
-            jobs = [] if rest else [pool.begin(partial(decode, *each)) for each in enumerate(frames)]
-            await asyncio.gather(*jobs, return_exceptions=True)  # none may outlast this call
+            if rest:
+                return payload, ()
+            jobs = [pool.begin(partial(decode, index, frame)) for index, frame in enumerate(frames)]
+            await asyncio.gather(*jobs, return_exceptions=True)  # No job may outlast this call, even if one fails.
             return payload, tuple(job.result() for job in jobs)
         except WireError:
             return payload, ()
 
     async def check(self, pool: ThreadPool) -> tuple[InspectedRange, ...] | None:
-        """Complete the upload if all bytes have arrived and match the seal; return digests and norms, only once.
+        """Check the upload against the sender's digests once all bytes have arrived.
 
-        Otherwise return None. After DAMAGED_MAX attempts the seal counts as wrong, and the result is empty.
+        Returns:
+            The digests and norms of its ranges, from the one call that completes the upload. An empty tuple if it has
+                arrived damaged DAMAGED_MAX times. Otherwise None.
         """
         if not self.seal or self.cover.prefix < self.size_bytes:
             return None
@@ -216,14 +234,16 @@ class Arrival:
                 return None
             # A connection that breaks now must not cancel the checks: the next call needs their results.
             payload, inspected = await asyncio.shield(self._inspection(pool))
-            wrong = [i for i, each in enumerate(inspected) if not self.seal.startswith(each.digest, i * DIGEST_BYTES)]
+            digests = [result.digest for result in inspected]
+            wrong = [i for i, found in enumerate(digests) if not self.seal.startswith(found, i * DIGEST_BYTES)]
             sound = bool(inspected) and not wrong
-            self._damaged += not sound
+            if not sound:
+                self._damaged += 1
             self.complete = sound or self._damaged >= DAMAGED_MAX
             if self.complete:
                 self.payload = payload
                 self._decoding = None
-                self.hash = identity([each.digest for each in inspected])
+                self.hash = identity(digests)
                 return inspected if sound else ()
             self._forget(wrong)
             return None
@@ -231,8 +251,10 @@ class Arrival:
     async def _inspection(self, pool: ThreadPool) -> tuple[np.ndarray, tuple[InspectedRange, ...]]:
         assert self.payload is not None
         if not self.coded_bytes:
-            return self.payload, tuple(await asyncio.gather(*(self._checks[i] for i in range(len(self.grid)))))
-        self._decoding = self._decoding or asyncio.ensure_future(self._decode(self.payload, pool))
+            results = await asyncio.gather(*(self._checks[index] for index in range(len(self.grid))))
+            return self.payload, tuple(results)
+        if self._decoding is None:
+            self._decoding = asyncio.ensure_future(self._decode(self.payload, pool))
         try:
             return await self._decoding
         except (OSError, MemoryError):

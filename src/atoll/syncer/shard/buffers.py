@@ -1,7 +1,7 @@
 """Memory for uploads and versions.
 
 The system zeroes each new page, which took a fifth of a syncer's CPU time at 1B parameters. So the pages of a freed
-buffer are reused. Meanwhile the system may take them back (MADV_FREE), so that they need no room in the memory budget.
+buffer are reused. Meanwhile the system may take them back (MADV_FREE), so they do not count toward the memory budget.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ OWN_PAGES_BYTES = 1024 * 1024
 SIZE_BITS = 5
 """Sizes are rounded up to this many leading bits, so that fragments of nearly equal size can share pages."""
 SPARES_MAX = 12
-"""Enough for what one merge of eight learners frees."""
+"""Number of freed buffers to keep: enough for those that one merge of eight learners frees."""
 
 _spares: deque[mmap.mmap] = deque(maxlen=SPARES_MAX)
 
@@ -27,9 +27,10 @@ def allocate(size_bytes: int) -> np.ndarray:
     """Return an uninitialized buffer, uint8 [size_bytes]. Raises OSError if the system refuses the memory."""
     if size_bytes < OWN_PAGES_BYTES:
         return np.empty(size_bytes, dtype=np.uint8)
-    unit_bytes = 1 << size_bytes.bit_length() - SIZE_BITS
-    rounded_bytes = -(-size_bytes // unit_bytes) * unit_bytes
-    pages = _take_spare(rounded_bytes) or _map(rounded_bytes)
+    rounded_bytes = _round_up(size_bytes)
+    pages = _take_spare(rounded_bytes)
+    if pages is None:
+        pages = _map(rounded_bytes)
     buffer = np.frombuffer(pages, dtype=np.uint8, count=size_bytes)
     # Every view keeps `buffer` alive. At exit it may still be in use, by a thread that writes a checkpoint.
     weakref.finalize(buffer, _release, pages).atexit = False
@@ -39,6 +40,12 @@ def allocate(size_bytes: int) -> np.ndarray:
 def drop_spares() -> None:
     """Unmap the pages that wait to be reused."""
     _spares.clear()
+
+
+def _round_up(size_bytes: int) -> int:
+    unit_bytes = 1 << (size_bytes.bit_length() - SIZE_BITS)
+    units = (size_bytes + unit_bytes - 1) // unit_bytes
+    return units * unit_bytes
 
 
 def _take_spare(size_bytes: int) -> mmap.mmap | None:

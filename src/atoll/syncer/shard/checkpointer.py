@@ -19,13 +19,13 @@ from atoll.storage.checkpoints.files import Tensors, file_of, prune, read_tensor
 from atoll.syncer.machine.events import CheckpointFiles, Load, Loaded, Prune, Save, Saved, SaveFailed
 from atoll.syncer.open_files import reason_of
 from atoll.syncer.shard.buffers import allocate
-from atoll.syncer.shard.merge_thread import MergeThread
 from atoll.syncer.shard.merger import Merger
-from atoll.syncer.shard.versions import State, Update
+from atoll.syncer.shard.versions import FragmentValues, Update
+from atoll.syncer.shard.worker_thread import WorkerThread
 
 HELD_BYTES_MIN = 256 * 1024 * 1024
 HELD_SHARE = 1 / 2
-"""Memory for parameters and momentum that merges have replaced before they were written: a share of what is free."""
+"""Share of the free memory in which a checkpoint may keep values that merges replaced before they were written."""
 SPARE_BYTES = 16 * 1024 * 1024
 """Disk space that a checkpoint leaves for the tape."""
 LOADS_AT_ONCE = 4
@@ -34,7 +34,7 @@ STATE_BYTES = 8
 
 
 def _size_bytes(tensors: Tensors) -> int:
-    return sum(each.nbytes for each in tensors if each is not None)
+    return sum(array.nbytes for array in tensors if array is not None)
 
 
 @dataclass(slots=True)
@@ -42,8 +42,8 @@ class _Saving:
     """A checkpoint in progress."""
 
     action: Save
-    unwritten: dict[int, State | Update]
-    """The fragments that are left, in the order of their next merges. An Update has lost the rest of its State."""
+    unwritten: dict[int, FragmentValues | Update]
+    """The fragments that are left, in the order of their next merges. An Update has only the published values."""
     hashes: list[str]
     held_bytes: dict[int, int] = field(default_factory=dict)
     """Size of the unwritten versions that only this checkpoint keeps in memory."""
@@ -51,14 +51,14 @@ class _Saving:
 
 
 class Checkpointer:
-    """Saves and loads the checkpoint files of one shard. answer: receives the result of each Save. notice: logs."""
+    """Saves and loads the checkpoint files of one shard. `answer` receives the result of each Save."""
 
     def __init__(
         self,
         run: Location,
         shard: int,
         merger: Merger,
-        thread: MergeThread,
+        thread: WorkerThread,
         answer: Callable[[Saved | SaveFailed], None],
         notice: Callable[[str], None],
     ) -> None:
@@ -71,26 +71,26 @@ class Checkpointer:
         self._answer = answer
         self._saving: _Saving | None = None
 
-    def save(self, action: Save, states: Mapping[int, State]) -> None:
+    def save(self, action: Save, states: Mapping[int, FragmentValues]) -> None:
         """Start saving these versions, and abandon any save in progress."""
         count = len(self._merger.grids)
         ordered = sorted(states.items(), key=lambda item: (item[0] - action.first) % count)
-        saving = self._saving = _Saving(action, dict(ordered), [""] * count)
-        size_bytes = sum(_size_bytes(each.tensors(full=action.full)) for each in states.values())
-        self._thread.write(partial(self._check_space, size_bytes), partial(self._write_next, saving))
+        saving = _Saving(action, dict(ordered), [""] * count)
+        self._saving = saving
+        size_bytes = sum(_size_bytes(state.tensors(full=action.full)) for state in states.values())
+        self._thread.try_run(partial(self._check_space, size_bytes), partial(self._write_next, saving))
 
-    def replaced(self, fragment: int) -> None:
+    def limit_memory(self, fragment: int) -> None:
         """Limit the memory that a slow checkpoint holds when a merge replaces a fragment that it has not written yet.
 
         Without memory, it saves only the old published weights (usually bf16). Newer momentum could bring
         back the very spike that a rollback undoes.
         """
         saving = self._saving
-        if (
-            saving is None
-            or not isinstance(old := saving.unwritten.get(fragment), State)
-            or saving.held_bytes.get(fragment)
-        ):
+        if saving is None or saving.held_bytes.get(fragment):
+            return
+        old = saving.unwritten.get(fragment)
+        if not isinstance(old, FragmentValues):
             return
         size_bytes = old.theta.nbytes + old.momentum.nbytes
         held_bytes = sum(saving.held_bytes.values())
@@ -114,57 +114,61 @@ class Checkpointer:
             raise OSError(errno.ENOSPC, f"the disk has less than {size_bytes + SPARE_BYTES:,} bytes free")
 
     def _write_next(self, saving: _Saving, error: OSError | None) -> None:
+        """Continue after the previous job of a checkpoint: write the next fragment, or report the result."""
         name = saving.action.name
         if saving is not self._saving:
             return
         if error is not None:
             failed = SaveFailed(name, one_line(reason_of(error)), error.errno in (errno.ENOSPC, errno.EDQUOT))
             self._saving = None
-            self._thread.write(partial(remove_files, self._run, name, self._shard), lambda _: self._answer(failed))
+            self._thread.try_run(partial(remove_files, self._run, name, self._shard), lambda _: self._answer(failed))
         elif saving.unwritten:
             fragment = next(iter(saving.unwritten))
             saving.held_bytes.pop(fragment, None)
             tensors = saving.unwritten.pop(fragment).tensors(full=saving.action.full)
-            self._thread.write(partial(self._write, saving, fragment, tensors), partial(self._write_next, saving))
+            self._thread.try_run(partial(self._write, saving, fragment, tensors), partial(self._write_next, saving))
         else:
             self._saving = None
             self._answer(Saved(name, tuple(saving.hashes), saving.size_bytes, time.time()))
 
     def _write(self, saving: _Saving, fragment: int, tensors: Tensors) -> None:
-        if tensors.momentum is not None and not (tensors.momentum[0] or tensors.momentum.any()):
+        momentum = tensors.momentum
+        # A momentum of zeros is omitted. Its first value usually saves the scan.
+        if momentum is not None and momentum[0] == 0 and not momentum.any():
             tensors = tensors._replace(momentum=None)
         saving.hashes[fragment] = write_tensors(file_of(self._run, saving.action.name, fragment, self._shard), tensors)
         saving.size_bytes += _size_bytes(tensors)
 
     def prune(self, action: Prune) -> None:
         """Remove the files that the tape no longer names. After a failure, the next call removes them."""
-        self._thread.write(partial(prune, self._run, self._shard, action.newest, action.kept), lambda _: None)
+        self._thread.try_run(partial(prune, self._run, self._shard, action.newest, action.kept), lambda _: None)
 
-    def load(self, action: Load, then: Callable[[tuple[Loaded, dict[int, State]] | OSError], None]) -> None:
+    def load(self, action: Load, then: Callable[[tuple[Loaded, dict[int, FragmentValues]] | OSError], None]) -> None:
         """Give up a checkpoint in progress, and read these. `then` receives the answer with the versions."""
         self._saving = None
-        self._thread.write(partial(self._load, action), then)
+        self._thread.try_run(partial(self._load, action), then)
 
-    def _load(self, action: Load) -> tuple[Loaded, dict[int, State]]:
-        states: dict[int, State] = {}
+    def _load(self, action: Load) -> tuple[Loaded, dict[int, FragmentValues]]:
+        states: dict[int, FragmentValues] = {}
         stored = [index for index, grid in enumerate(self._merger.grids) if grid.ranges]
         with ThreadPoolExecutor(LOADS_AT_ONCE) as pool:
             for checkpoint in action.checkpoints:
                 try:
                     list(pool.map(partial(self._read, checkpoint, states), stored))
                 except DamagedError as error:
-                    return Loaded(
-                        action.turn, checkpoint.name, one_line(error.damage), isinstance(error.__cause__, OSError)
-                    ), {}
+                    is_unreadable = isinstance(error.__cause__, OSError)
+                    return Loaded(action.turn, checkpoint.name, one_line(error.damage), is_unreadable), {}
         return Loaded(action.turn), states
 
-    def _read(self, checkpoint: CheckpointFiles, states: dict[int, State], fragment: int) -> None:
+    def _read(self, checkpoint: CheckpointFiles, states: dict[int, FragmentValues], fragment: int) -> None:
         """Replace a fragment in `states`, except for the momentum of an earlier checkpoint."""
         momentum = states.pop(fragment).momentum if fragment in states else None
         path = file_of(self._run, checkpoint.name, fragment, self._shard)
         size = self._merger.grids[fragment].ranges[-1].stop
         tensors = read_tensors(path, checkpoint.hashes[self._shard][fragment], size, allocate)
-        tensors = tensors if momentum is None else tensors._replace(momentum=momentum)
-        if (state := self._merger.restore(fragment, tensors, exact=checkpoint.exact[fragment])) is None:
+        if momentum is not None:
+            tensors = tensors._replace(momentum=momentum)
+        state = self._merger.restore(fragment, tensors, exact=checkpoint.exact[fragment])
+        if state is None:
             raise DamagedError(f"{path} has values that are not finite")
         states[fragment] = state

@@ -7,9 +7,7 @@ thread each, so that neither delays the other.
 from __future__ import annotations
 
 import asyncio
-import math
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import replace
 from functools import partial
 from typing import assert_never
 
@@ -43,11 +41,11 @@ from atoll.syncer.machine.events import (
 from atoll.syncer.open_files import DescriptorReserve
 from atoll.syncer.persistence.log_once import LogOnce
 from atoll.syncer.shard.arrivals import Arrival, InspectedRange, norm, sketch_of, tensor_norms
-from atoll.syncer.shard.bulk_service import BulkService, Published
+from atoll.syncer.shard.bulk_service import BulkService
 from atoll.syncer.shard.checkpointer import Checkpointer
-from atoll.syncer.shard.merge_thread import MergeThread
 from atoll.syncer.shard.merger import Merger, Sent
-from atoll.syncer.shard.versions import NOTHING, State
+from atoll.syncer.shard.versions import NOTHING, FragmentValues, Published
+from atoll.syncer.shard.worker_thread import WorkerThread
 from atoll.tensors.hashing import digest_text
 from atoll.tensors.layout import Layout
 from atoll.tensors.ranges import values_of
@@ -58,12 +56,23 @@ ReadInit = Callable[[int], np.ndarray]
 """Reads a fragment of the initial model file, fp32."""
 
 
-class Shard:
+class ShardDriver:
     """Stores all bytes of a run, or one part of every fragment.
 
-    part: the shard's number if the run has several; `layout` then describes only its part. Such a shard reports the
-    digests of its ranges instead of a single hash. dispatch: receives the events. notice: logs a user message.
-    keep: keep contributions for an audit.
+    Args:
+        config: The run's settings.
+        layout: The fragments, or only this shard's parts of them.
+        rundir: The store for checkpoints and audit files.
+        service: Receives uploads and serves updates.
+        pool: The threads that merge.
+        reserve: Spare file descriptors.
+        init: Reads version 0, unless a learner uploads it.
+        dispatch: Receives the events for the state machine.
+        fail: Receives exceptions that only a bug can cause.
+        notice: Logs a message for the user.
+        keep: Whether to keep contributions for an audit.
+        part: The shard's number if the run has several. Such a shard reports the digests of its ranges instead of a
+            single hash.
     """
 
     def __init__(
@@ -88,19 +97,23 @@ class Shard:
         self._service = service
         self._init = init
         self._dispatch = dispatch
-        self._keeps = keep
+        self._keeps_contributions = keep
         self._part = part
         self._log_once = LogOnce(notice)
         self._merger = Merger(config, layout, pool, digest_text if part is None else bytes.hex)
-        self._threads = self._merging, self._keeping, saving = [MergeThread(reserve, fail) for _ in range(3)]
-        self._checkpointer = Checkpointer(rundir.path, part or 0, self._merger, saving, dispatch, notice)
-        self._states: dict[int, State] = {}
+        self._merge_thread = WorkerThread(reserve, fail)
+        self._audit_thread = WorkerThread(reserve, fail)
+        self._checkpoint_thread = WorkerThread(reserve, fail)
+        self._checkpointer = Checkpointer(
+            rundir.path, part or 0, self._merger, self._checkpoint_thread, dispatch, notice
+        )
+        self._committed: dict[int, FragmentValues] = {}
         """The committed versions."""
-        self._made: dict[int, State] = {}
+        self._uncommitted: dict[int, FragmentValues] = {}
         """Versions from a merge or an upload that are not committed."""
-        self._loaded: dict[int, State] = {}
+        self._loaded: dict[int, FragmentValues] = {}
         """Versions from a checkpoint, while their fragments are not recovered."""
-        self._wanted: dict[int, ExpectValues] = {}
+        self._value_requests: dict[int, ExpectValues] = {}
         self._load: Load | None = None
         self._closed = False
 
@@ -110,9 +123,9 @@ class Shard:
             case Accept():
                 self._accept(action)
             case Hold():
-                self._service.hold(action.id, action.admission)
+                self._service.uploads.hold(action.id, action.admission)
             case Discard():
-                self._service.discard(action.id)
+                self._service.uploads.discard(action.id)
             case Merge():
                 self._merge(action)
             case Publish():
@@ -121,8 +134,14 @@ class Shard:
                 self._expect_values(action)
             case DropValues():
                 self._drop_values(action.fragment)
+            case _:
+                self._perform_on_checkpoints(action)
+
+    def _perform_on_checkpoints(self, action: Save | Load | Prune) -> None:
+        match action:
             case Save():
-                self._checkpointer.save(action, self._states or self._made)  # version 0 is saved before its commit
+                is_version_0 = not self._committed  # It is saved before its commit.
+                self._checkpointer.save(action, self._uncommitted if is_version_0 else self._committed)
             case Load():
                 self._begin_load(action)
             case Prune():
@@ -138,77 +157,88 @@ class Shard:
         grid = self._merger.grids[action.id.fragment]
         kind = self._config.payload
         if not self._stores(action.id.fragment):
-            self._dispatch(ContributionArrived(action.id, "", True, True, 0.0, action.admission))
+            self._dispatch(
+                ContributionArrived(action.id, "", hash_ok=True, finite=True, norm=0.0, admission=action.admission)
+            )
             return
-        self._service.accept(Arrival(action.id, action.announce, grid, kind, admission=action.admission))
+        self._service.uploads.accept(Arrival(action.id, action.announce, grid, kind, admission=action.admission))
 
-    def _failed(self, what: str, result: object, retry: Callable[[], None]) -> bool:
-        """Return whether a job has failed with an OSError. If so, it is reported once, and repeated later."""
-        self._log_once.report(f"{what}, and the syncer keeps trying", result if isinstance(result, OSError) else None)
-        if isinstance(result, OSError):
-            asyncio.get_running_loop().call_later(RETRY_S, lambda: None if self._closed else retry())
-        return isinstance(result, OSError)
+    def _retry_if_failed(self, what: str, result: object, retry: Callable[[], None]) -> bool:
+        """Return whether a job's result is an OSError. If so, log `what` once, and call `retry` later."""
+        error = result if isinstance(result, OSError) else None
+        self._log_once.report(f"{what}, and the syncer keeps trying", error)
+        if error is None:
+            return False
+
+        def retry_unless_closed() -> None:
+            if not self._closed:
+                retry()
+
+        asyncio.get_running_loop().call_later(RETRY_S, retry_unless_closed)
+        return True
 
     # ------------------------------------------------------------ values from a file, a learner or a checkpoint
 
     def _expect_values(self, action: ExpectValues) -> None:
         fragment = action.fragment
         self._drop_values(fragment)
-        self._wanted[fragment] = action
+        self._value_requests[fragment] = action
         if not self._stores(fragment):
-            self._dispatch(ValuesArrived(fragment, action.turn, True))
+            self._dispatch(ValuesArrived(fragment, action.turn, sound=True))
         elif action.session is None:
             self._restore(action, None)
         else:
             key = ContributionId(action.session, fragment, 0)
-            (grid, kind) = self._merger.format_of(fragment, exact=action.exact)
-            self._service.accept(Arrival(key, None, grid, kind, admission=action.turn))
+            grid, kind = self._merger.format_of(fragment, exact=action.exact)
+            self._service.uploads.accept(Arrival(key, None, grid, kind, admission=action.turn))
 
-    def _drop_values(self, fragment: int) -> State | None:
+    def _drop_values(self, fragment: int) -> FragmentValues | None:
         """End a request for values; return the version that is waiting for its commit, if any."""
-        wanted = self._wanted.pop(fragment, None)
+        wanted = self._value_requests.pop(fragment, None)
         if wanted is not None and wanted.session is not None:
-            self._service.discard(ContributionId(wanted.session, fragment, 0))
-        return self._made.pop(fragment, None)
+            self._service.uploads.discard(ContributionId(wanted.session, fragment, 0))
+        return self._uncommitted.pop(fragment, None)
 
     def _restore(self, action: ExpectValues, payload: np.ndarray | None) -> None:
         """Build a version from an uploaded payload or, if that is None, from the initial model file."""
         fragment = action.fragment
 
-        def work() -> State | None:
+        def work() -> FragmentValues | None:
             theta = self._init(fragment) if payload is None and self._init is not None else None
             return self._merger.restore(fragment, Tensors(theta, None, payload), exact=action.exact)
 
-        def done(made: State | OSError | None) -> None:
-            wanted = self._wanted.get(fragment) is action
-            if not wanted or self._failed("values cannot be loaded", made, lambda: self._restore(action, payload)):
+        def done(new_values: FragmentValues | OSError | None) -> None:
+            if self._value_requests.get(fragment) is not action:
                 return
-            if isinstance(made, State):
-                self._made[fragment] = made
-                self._dispatch(ValuesArrived(fragment, action.turn, True, self._merger.hash_text(made.update.digests)))
+            if self._retry_if_failed("values cannot be loaded", new_values, partial(self._restore, action, payload)):
+                return
+            if isinstance(new_values, FragmentValues):
+                self._uncommitted[fragment] = new_values
+                update_hash = self._merger.hash_text(new_values.update.digests)
+                self._dispatch(ValuesArrived(fragment, action.turn, sound=True, update_hash=update_hash))
             else:
-                self._dispatch(ValuesArrived(fragment, action.turn, False))
+                self._dispatch(ValuesArrived(fragment, action.turn, sound=False))
 
-        self._merging.write(work, done)
+        self._merge_thread.try_run(work, done)
 
     def _begin_load(self, action: Load) -> None:
-        def done(result: tuple[Loaded, dict[int, State]] | OSError) -> None:
-            if self._load is action and not self._failed("a checkpoint cannot be read", result, retry):
+        def done(result: tuple[Loaded, dict[int, FragmentValues]] | OSError) -> None:
+            if self._load is action and not self._retry_if_failed("a checkpoint cannot be read", result, attempt):
                 assert not isinstance(result, OSError)
                 answer, self._loaded = result
                 self._dispatch(answer)
 
-        def retry() -> None:
+        def attempt() -> None:
             if self._load is action:
                 self._checkpointer.load(action, done)
 
         for fragment in range(len(self._merger.grids)):
             self._drop_values(fragment)
         self._load = action
-        self._states = {}
+        self._committed = {}
         self._loaded = {}
-        self._service.withdraw()
-        retry()
+        self._service.updates.withdraw()
+        attempt()
 
     # ------------------------------------------------------------ uploads
 
@@ -216,50 +246,59 @@ class Shard:
         """Report an upload whose bytes have all arrived. `inspected` is empty if they never matched their digests."""
         key = arrival.id
         sound = bool(inspected)
-        finite = all(math.isfinite(each) for row in inspected for sums in row.sums for each in sums)
+        finite = all(result.is_finite for result in inspected)
         if arrival.announce is not None:
             arrival.norms = tensor_norms(arrival.grid.ranges, inspected) if sound and finite else ()
-            length = norm(each * each for each in arrival.norms)
-            hashed = self._merger.hash_text(b"".join(each.digest for each in inspected))
-            found = ContributionArrived(key, hashed, sound, finite, length, arrival.admission, arrival.size_bytes)
-            self._dispatch(replace(found, sketch=sketch_of(inspected, self._part or 0)))
+            event = ContributionArrived(
+                key,
+                self._merger.hash_text(b"".join(result.digest for result in inspected)),
+                hash_ok=sound,
+                finite=finite,
+                norm=norm(tensor_norm * tensor_norm for tensor_norm in arrival.norms),
+                admission=arrival.admission,
+                wire_bytes=arrival.size_bytes,
+                sketch=sketch_of(inspected, self._part or 0),
+            )
+            self._dispatch(event)
         elif sound and finite:
-            self._restore(self._wanted[key.fragment], arrival.payload)
+            self._restore(self._value_requests[key.fragment], arrival.payload)
         else:
-            self._dispatch(ValuesArrived(key.fragment, arrival.admission, False))
+            self._dispatch(ValuesArrived(key.fragment, arrival.admission, sound=False))
 
     # ------------------------------------------------------------ merge and serve
 
     def _merge(self, action: Merge) -> None:
         if not self._stores(action.fragment):
-            self._dispatch(MergeDone(action.slot, True, "", 0, 0.0))
+            self._dispatch(MergeDone(action.slot, finite=True, update_hash="", update_bytes=0, delta_norm=0.0))
             return
-        state = self._states[action.fragment]
-        arrivals = [self._service.arrived(each.id) for each in action.inputs]
+        state = self._committed[action.fragment]
+        arrivals = [self._service.uploads.arrived(weighted.id) for weighted in action.inputs]
         sent = []
-        for arrival, each in zip(arrivals, action.inputs, strict=True):
+        for arrival, weighted in zip(arrivals, action.inputs, strict=True):
             assert arrival.payload is not None
             assert arrival.announce is not None
-            sent.append(Sent(arrival.payload, arrival.norms, each.weight, each.clip, arrival.announce.decay))
+            sent.append(Sent(arrival.payload, arrival.norms, weighted.weight, weighted.clip, arrival.announce.decay))
         # BLAS is not bit-stable, so an audit can only continue from the very delta that was applied.
-        keeps_delta = self._keeps and MERGE_RULES[self._config.merge].orthogonalizes
+        keeps_delta = self._keeps_contributions and MERGE_RULES[self._config.merge].orthogonalizes
         delta = np.empty(self._layout.fragments[action.fragment].parameters.size, np.float32) if keeps_delta else None
 
-        def merged(result: tuple[MergeDone, State | None] | OSError) -> None:
-            if self._failed("a merge gets no memory", result, lambda: self._merge(action)):
+        def on_merged(result: tuple[MergeDone, FragmentValues | None] | OSError) -> None:
+            if self._retry_if_failed("a merge gets no memory", result, lambda: self._merge(action)):
                 return
             assert not isinstance(result, OSError)
-            done, made = result
-            if made is not None:
-                self._made[action.fragment] = made
-            if self._keeps:  # the commit waits for this, so that a crash leaves no merge that cannot be audited
+            done, new_values = result
+            if new_values is not None:
+                self._uncommitted[action.fragment] = new_values
+            if (
+                self._keeps_contributions
+            ):  # the commit waits for this, so that a crash leaves no merge that cannot be audited
                 self._keep_then_answer(partial(self._keep, action, state, arrivals, delta), done)
             else:
                 self._dispatch(done)
 
-        self._merging.write(lambda: self._merger.merge(action, state, sent, delta), merged)
+        self._merge_thread.try_run(lambda: self._merger.merge(action, state, sent, delta), on_merged)
 
-    def _keep(self, action: Merge, base: State, arrivals: Sequence[Arrival], delta: np.ndarray | None) -> None:
+    def _keep(self, action: Merge, base: FragmentValues, arrivals: Sequence[Arrival], delta: np.ndarray | None) -> None:
         """Keep the inputs of a merge for an audit."""
         folder = self._rundir.contributions
         fragment = self._layout.fragments[action.fragment]
@@ -268,12 +307,19 @@ class Shard:
             keep_base(folder, action.slot, action.version.term, base.theta, base.momentum, kept_part)
         if delta is not None:
             keep_delta(folder, action.slot, action.version.term, delta, kept_part)
-        for each in arrivals:
-            assert each.announce is not None
-            assert each.payload is not None
-            trained = fragment.parameters.payload_bytes(each.kind)
+        for arrival in arrivals:
+            assert arrival.announce is not None
+            assert arrival.payload is not None
+            parameter_bytes = fragment.parameters.payload_bytes(arrival.kind)
             keep_contribution(
-                folder, each.id, each.announce, each.payload.data, each.kind, each.hash, trained, kept_part
+                folder,
+                arrival.id,
+                arrival.announce,
+                arrival.payload.data,
+                arrival.kind,
+                arrival.hash,
+                parameter_bytes,
+                kept_part,
             )
 
     def _keep_then_answer(self, keep: Callable[[], None], done: MergeDone) -> None:
@@ -282,35 +328,37 @@ class Shard:
         def kept(error: OSError | None) -> None:
             what = "a contribution cannot be kept for the audit"
             if isinstance(error, BlockingIOError | FileNotFoundError):
-                self._failed(what, error, partial(self._keep_then_answer, keep, done))
+                self._retry_if_failed(what, error, partial(self._keep_then_answer, keep, done))
             else:
                 self._log_once.report(what, error)
                 self._dispatch(done)
 
-        self._keeping.write(keep, kept)
+        self._audit_thread.try_run(keep, kept)
 
     def _publish(self, action: Publish) -> None:
         fragment = action.fragment
         update = NOTHING
-        made = self._drop_values(fragment)
+        new_values = self._drop_values(fragment)
         loaded = self._loaded.pop(fragment, None)
         if self._stores(fragment):
-            state = made or loaded
+            state = loaded if new_values is None else new_values
             assert state is not None, "only values that this shard has reported are committed"
-            self._states[fragment] = state
+            self._committed[fragment] = state
             update = state.update
-            self._checkpointer.replaced(fragment)
+            self._checkpointer.limit_memory(fragment)
         merged = dict(action.merged)
         served = Published(action.version, action.slot, update.data, update.hash, update.digests, merged, update.chain)
-        self._service.publish(fragment, served)
+        self._service.updates.publish(fragment, served)
 
     @property
     def published(self) -> Mapping[int, Published]:
         """The updates of all fragments; empty while one is missing."""
-        return self._service.published if len(self._service.published) == len(self._merger.grids) else {}
+        return (
+            self._service.updates.published if len(self._service.updates.published) == len(self._merger.grids) else {}
+        )
 
     def close(self) -> None:
         """Wait for the work in progress and drop its results."""
         self._closed = True
-        for thread in self._threads:
+        for thread in (self._merge_thread, self._audit_thread, self._checkpoint_thread):
             thread.close()

@@ -20,19 +20,26 @@ from atoll.syncer.machine.events import BulkProgress, ShardAction, SyncerEvent
 from atoll.syncer.open_files import DescriptorReserve
 from atoll.syncer.persistence.bootstrap import Opened
 from atoll.syncer.shard.arrivals import Arrival, InspectedRange
-from atoll.syncer.shard.bulk_service import BulkService, Published
-from atoll.syncer.shard.driver import Shard
+from atoll.syncer.shard.bulk_service import BulkService
+from atoll.syncer.shard.driver import ShardDriver
 from atoll.syncer.shard.rate_limits import RateLimit
+from atoll.syncer.shard.versions import Published
 from atoll.tensors import kernels
 from atoll.tensors.ranges import values_of
 from atoll.tensors.shard_parts import layout_of, parts_of
 
 
 class ShardHost:
-    """Owns the threads, the bulk service and the `Shard` of one process.
+    """Owns the threads, the bulk service and the `ShardDriver` of one process.
 
-    dispatch: receives the events for the state machine. fail: receives exceptions that only a bug can cause. notice:
-    logs a user message. bytes_s: the bandwidth limit for both directions together, or None.
+    Args:
+        run_id: The run that it serves.
+        threads: The threads for checking and merging; by default, one per core.
+        reserve: Spare file descriptors.
+        dispatch: Receives the events for the state machine.
+        fail: Receives exceptions that only a bug can cause.
+        notice: Logs a message for the user.
+        bytes_s: The bandwidth limit for both directions together.
     """
 
     def __init__(
@@ -52,11 +59,11 @@ class ShardHost:
         self._notice = notice
         threadpool_limits(1, "blas")  # the pool uses all cores, and threads of BLAS would change its rounding
         self._pool = ThreadPool(threads or default_threads())
-        # A band can take a second, and uploads that waited for it would look like a slow link.
+        # Merges have their own pool. One job can take a second, and uploads queued behind it would look slow.
         self._merge_pool = ThreadPool(self._pool.threads)
         self._bulk = BulkService(run_id, self._pool, self._uploaded, lambda session: dispatch(BulkProgress(session)))
         self._bulk.caps.whole = None if bytes_s is None else RateLimit(bytes_s)
-        self._shard: Shard | None = None
+        self._shard: ShardDriver | None = None
 
     def handlers(self) -> grpc.GenericRpcHandler:
         """Return the handlers of the bulk service."""
@@ -78,7 +85,7 @@ class ShardHost:
     def begin(
         self, opened: Opened, term: int, rundir: RunDir, *, init: Path | None, keep: bool, part: int | None = None
     ) -> None:
-        """Start the shard once the run has a model. keep: keep contributions for the audit. part: see `Shard`."""
+        """Start the shard once the run has a model. `ShardDriver` describes the keyword arguments."""
         config = opened.config
         whole = opened.layout
         layout = whole if part is None else layout_of(whole, parts_of(whole, config.shards)[part])
@@ -86,10 +93,10 @@ class ShardHost:
         def read(fragment: int) -> np.ndarray:
             assert init is not None
             values = load_fragment(init, whole.fragments[fragment])
-            own = values_of(layout.fragments[fragment])
-            return np.concatenate([values[start:stop] for start, stop in own]) if own else values
+            own_ranges = values_of(layout.fragments[fragment])
+            return np.concatenate([values[start:stop] for start, stop in own_ranges]) if own_ranges else values
 
-        self._shard = Shard(
+        self._shard = ShardDriver(
             config,
             layout,
             rundir,
@@ -118,7 +125,7 @@ class ShardHost:
     # ------------------------------------------------------------ sessions
 
     def session_opened(self, session: SessionId, site: str = "", bytes_s: float = 0.0) -> None:
-        """Let a session move bytes after its Welcome. bytes_s: the limit that it shares with its site; 0 means none."""
+        """Let a session move bytes after its Welcome. Its whole site shares the limit `bytes_s`, unless that is 0."""
         self._bulk.sessions.opened(session)
         self._bulk.caps.add(session, site, bytes_s)
 

@@ -1,8 +1,13 @@
-"""Merges contributions and takes the outer optimizer step, range by range and band by band.
+"""Merges contributions and takes the outer optimizer step.
 
-A merge begins when all its contributions are complete and checked. The RDA rule needs the norm of a tensor's merged
-direction before it can scale any of its values. `method/` decides, and `tensors/kernels.py` does the sums.
-The number of threads changes no bit (R17).
+A fragment is processed in *ranges* of fixed size, one per job of a thread pool. A merge has these phases:
+
+1. Plan one `Mix` per tensor: the coefficient of each contribution, and a scale. Some rules need an extra pass here,
+because the scale depends on the norm of the whole sum.
+2. If the rule orthogonalizes, compute the whole delta, and orthogonalize it band by band.
+3. For each range, take the outer step, and encode and hash the update.
+
+`method/` defines the rules, and `tensors/kernels.py` does the sums. The number of threads changes no bit (R17).
 """
 
 from __future__ import annotations
@@ -11,7 +16,8 @@ import math
 import threading
 import time
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
+from functools import partial
 from operator import mul
 from typing import NamedTuple
 
@@ -29,7 +35,7 @@ from atoll.storage.checkpoints.files import Tensors
 from atoll.syncer.machine.events import Merge, MergeDone
 from atoll.syncer.shard.arrivals import norm, values_of
 from atoll.syncer.shard.buffers import allocate
-from atoll.syncer.shard.versions import State, Update
+from atoll.syncer.shard.versions import Derived, FragmentValues, Update
 from atoll.tensors import kernels, kernels_numpy
 from atoll.tensors.bits import PLAIN
 from atoll.tensors.hashing import digest, digest_text, identity
@@ -48,11 +54,11 @@ class Sent(NamedTuple):
     clip: float = 1.0
     """Factor applied to the delta; below 1 if its norm is far larger than the others'."""
     decay: bytes = b""
-    """As in its `Announce`."""
+    """The share of each parameter that the learner's weight decay removed, encoded as in its `Announce`."""
 
 
 class Mix(NamedTuple):
-    """The merge of one tensor: scale * sum_l coefficient_l * Delta_l."""
+    """The merge of one tensor: the sum of the deltas, each times its coefficient, all times `scale`."""
 
     coefficients: tuple[float, ...]
     """One per contribution. With weight decay, a last one subtracts a share of the published values."""
@@ -61,15 +67,37 @@ class Mix(NamedTuple):
     """Share of the tensor that weight decay leaves."""
 
 
-class _Row(NamedTuple):
-    """The result of merging one range."""
+class _RangeResult(NamedTuple):
+    """The result of merging or restoring one range."""
 
     digest: bytes
     finite: bool
-    figures: np.ndarray | None = None
+    stats: np.ndarray | None = None
     """Statistics of the outer step (tensors/kernels_numpy.py: Stepped)."""
     code: bytes = b""
     """The quantized difference that leads to its update."""
+
+
+@dataclass(frozen=True, slots=True)
+class _MergeJob:
+    """The inputs and the output buffers of one merge, which all threads share."""
+
+    action: Merge
+    rule: MergeRule
+    base: FragmentValues
+    sent: Sequence[Sent]
+    shares: Sequence[float]
+    """The weights of the contributions, normalized to a sum of 1."""
+    sources: Sequence[np.ndarray]
+    """The payloads that the mixes combine."""
+    mixes: Sequence[Mix]
+    theta: np.ndarray
+    """Receives the new parameters."""
+    momentum: np.ndarray
+    """Receives the new momentum."""
+    payload: np.ndarray
+    """Receives the bytes that learners download."""
+    audit_delta: np.ndarray | None
 
 
 class _Scratch(threading.local):
@@ -84,7 +112,7 @@ class _Scratch(threading.local):
 class Merger:
     """Computes the versions of one run. Methods may run in any thread.
 
-    hash_text: turns the digests of an update's ranges into its hash for the state machine.
+    `hash_text` turns the digests of an update's ranges into its hash for the state machine.
     """
 
     def __init__(
@@ -107,103 +135,144 @@ class Merger:
 
     # ------------------------------------------------------------ values from a file, a learner or a checkpoint
 
-    def restore(self, fragment: int, tensors: Tensors, *, exact: bool = False) -> State | None:
+    def restore(self, fragment: int, tensors: Tensors, *, exact: bool = False) -> FragmentValues | None:
         """Build a version from these tensors, deriving any missing ones; return None if its update is not finite."""
         theta, momentum, update = tensors
         grid, kind = self.format_of(fragment, exact=exact)
         if update is not None and len(update) != grid.cuts[-1]:  # the run was reopened after its last update in fp32
             theta = update.view(np.float32)
             update = None
-        derived = "theta" if theta is None else "update" if update is None else ""
+        derived = None
+        if theta is None:
+            derived = Derived.THETA
+        elif update is None:
+            derived = Derived.UPDATE
         values = self._allocate_values(fragment) if theta is None else theta
         payload = allocate(grid.cuts[-1]) if update is None else update
-        zeros = self._allocate_values(fragment) if momentum is None else momentum
+        new_momentum = self._allocate_values(fragment) if momentum is None else momentum
 
-        def complete(index: int) -> _Row:
-            found = grid.ranges[index]
-            at = grid.bytes_of(index)
-            here = slice(found.start, found.stop)
+        def fill_range(index: int) -> _RangeResult:
+            span = grid.ranges[index]
+            byte_slice = grid.bytes_of(index)
+            here = slice(span.start, span.stop)
             if update is None:
-                dtype = np.dtype(np.uint16 if kind == "bf16" and found.trained else np.float32)
-                payload[at] = kernels_numpy.narrowed(values[here], dtype).view(np.uint8)
+                dtype = np.dtype(np.uint16 if kind == "bf16" and span.trained else np.float32)
+                payload[byte_slice] = kernels_numpy.narrowed(values[here], dtype).view(np.uint8)
             published = kernels_numpy.widened(values_of(payload, grid, index, kind))
             if theta is None:
                 values[here] = published
             if momentum is None:
-                zeros[here] = 0.0
-            return _Row(digest(payload[at].data), bool(np.isfinite(published).all()))
+                new_momentum[here] = 0.0
+            return _RangeResult(digest(payload[byte_slice].data), bool(np.isfinite(published).all()))
 
-        rows = self._pool.map(complete, range(len(grid)))
-        return State(values, zeros, _update_of(payload, rows), derived) if all(row.finite for row in rows) else None
+        results = self._pool.map(fill_range, range(len(grid)))
+        if not all(result.finite for result in results):
+            return None
+        return FragmentValues(values, new_momentum, _update_of(payload, results), derived)
 
     # ------------------------------------------------------------ merging
 
     def merge(
-        self, action: Merge, state: State, sent: Sequence[Sent], kept: np.ndarray | None = None
-    ) -> tuple[MergeDone, State | None]:
-        """Merge into `state` and take the outer step. Return the answer, and the new version if it is finite.
+        self, action: Merge, base: FragmentValues, sent: Sequence[Sent], audit_delta: np.ndarray | None = None
+    ) -> tuple[MergeDone, FragmentValues | None]:
+        """Merge contributions into a version, and take the outer step.
 
-        Buffers are not trained by gradients, so they are averaged with the same weights and get no outer step (R29).
-        kept: receives the merged delta of the parameters, for an audit.
+        Args:
+            action: The state machine's request.
+            base: The version to start from, which stays unchanged.
+            sent: The contributions, in the order of the action's inputs.
+            audit_delta: An array that receives the merged delta of the parameters.
+
+        Returns:
+            The answer for the state machine, and the new version if it is finite.
         """
-        fragment = action.fragment
-        grid = self.grids[action.fragment]
-        kind = self._config.payload
-        shares = normalized([each.weight for each in sent])
-        rule = MERGE_RULES["average" if action.adopts else self._config.merge]
-        sources = [each.payload for each in sent]
-        has_same_format = len(state.update.data) == grid.cuts[-1]  # a run's last update is in fp32
-        if rule.decays_once and has_same_format and any(each.decay for each in sent):
-            sources.append(np.frombuffer(state.update.data, dtype=np.uint8))
-        mixes = self._mixes(action, rule, sent, sources, shares)
-        theta = self._allocate_values(fragment)
-        momentum = self._allocate_values(fragment)
-        payload = theta.view(np.uint8) if action.exact else allocate(grid.cuts[-1])
-        # A band spans many ranges. The whole delta waits in the new momentum's buffer, so it needs no memory.
-        bands_ns = self._orthogonalize(action, state, sources, mixes, momentum) if rule.orthogonalizes else 0
-
-        def step(index: int) -> _Row:
-            found = grid.ranges[index]
-            here = slice(found.start, found.stop)
-            if found.trained:
-                delta = self._scratch.delta[: found.stop - found.start]
-                update = self._scratch_update(found)
-                if rule.orthogonalizes:
-                    delta[:] = momentum[here]
-                else:
-                    self._sum(grid, index, sources, mixes, delta)
-                if kept is not None:
-                    kept[here] = delta
-                arrays = self._decayed(found, mixes, state), state.momentum[here], theta[here], momentum[here], update
-                finite, figures = kernels.outer(delta, kernels_numpy.State(*arrays, *action.rates[:2]))
-                if action.adopts:
-                    momentum[here] = 0.0
-            else:
-                payloads = [values_of(each.payload, grid, index, kind) for each in sent]
-                theta[here] = kernels_numpy.mean(payloads, shares)
-                momentum[here] = 0.0
-                update = theta[here]
-                finite = bool(np.isfinite(theta[here]).all())
-                figures = None
-            if action.exact:
-                return _Row(digest(theta[here].data.cast("B")), finite, figures)
-            at = grid.bytes_of(index)
-            code = _encode(update, state.update.data[at], payload[at], found, action.bits)
-            return _Row(digest(payload[at].data), finite and code is not None, figures, code or b"")
-
-        rows = self._pool.map(step, range(len(grid)))
-        update = _update_of(payload, rows)
-        finite = all(row.finite for row in rows)
-        done = MergeDone(action.slot, finite, self.hash_text(update.digests), len(payload), 0.0)
-        done = replace(done, bands_ns=bands_ns, threads=self._pool.threads)
-        if not finite:
+        job = self._prepare(action, base, sent, audit_delta)
+        bands_ns = self._orthogonalize(job) if job.rule.orthogonalizes else 0
+        results = self._pool.map(partial(self._merge_range, job), range(len(self.grids[action.fragment])))
+        update = _update_of(job.payload, results)
+        done = MergeDone(
+            action.slot,
+            finite=all(result.finite for result in results),
+            update_hash=self.hash_text(update.digests),
+            update_bytes=len(job.payload),
+            delta_norm=0.0,
+            bands_ns=bands_ns,
+            threads=self._pool.threads,
+        )
+        if not done.finite:
             return done, None
-        if code := b"".join(row.code for row in rows):
-            update = replace(update, chain=state.update.chain_with(memoryview(code)))
-        made = State(theta, momentum, update, "" if code else "update", merged=True)
-        return _figures(replace(done, coded_bytes=min(len(code), len(payload))), rows), made
+        code = b"".join(result.code for result in results)
+        if code:
+            update = replace(update, chain=base.update.chain_with(memoryview(code)))
+            done = replace(done, coded_bytes=min(len(code), len(job.payload)))
+        derived = None if code else Derived.UPDATE  # A quantized update also depends on its predecessors.
+        return _with_statistics(done, results), FragmentValues(job.theta, job.momentum, update, derived, merged=True)
 
-    def _mixes(
+    def _prepare(
+        self, action: Merge, base: FragmentValues, sent: Sequence[Sent], audit_delta: np.ndarray | None
+    ) -> _MergeJob:
+        """Plan the mix of each tensor, and allocate the new version."""
+        payload_bytes = self.grids[action.fragment].cuts[-1]
+        shares = normalized([contribution.weight for contribution in sent])
+        rule = MERGE_RULES["average" if action.adopts else self._config.merge]
+        sources = [contribution.payload for contribution in sent]
+        has_same_format = len(base.update.data) == payload_bytes  # A run's last update is in fp32.
+        if rule.decays_once and has_same_format and any(contribution.decay for contribution in sent):
+            # The published values are one more source, with which the learners' weight decay is taken out.
+            sources.append(np.frombuffer(base.update.data, dtype=np.uint8))
+        mixes = self._plan_mixes(action, rule, sent, sources, shares)
+        theta = self._allocate_values(action.fragment)
+        momentum = self._allocate_values(action.fragment)
+        payload = theta.view(np.uint8) if action.exact else allocate(payload_bytes)
+        return _MergeJob(action, rule, base, sent, shares, sources, mixes, theta, momentum, payload, audit_delta)
+
+    def _merge_range(self, job: _MergeJob, index: int) -> _RangeResult:
+        """Compute the new values of one range, and encode them for download."""
+        grid = self.grids[job.action.fragment]
+        span = grid.ranges[index]
+        theta = job.theta[span.start : span.stop]
+        if span.trained:
+            update = self._scratch_update(span)
+            finite, stats = self._step_parameters(job, index, update)
+        else:
+            # Gradients do not train buffers, so they are averaged and get no outer step (R29).
+            values = [values_of(sent.payload, grid, index, self._config.payload) for sent in job.sent]
+            theta[:] = kernels_numpy.mean(values, job.shares)
+            job.momentum[span.start : span.stop] = 0.0
+            update = theta
+            finite = bool(np.isfinite(theta).all())
+            stats = None
+        if job.action.exact:
+            return _RangeResult(digest(theta.data.cast("B")), finite, stats)
+        byte_slice = grid.bytes_of(index)
+        published = job.payload[byte_slice]
+        code = _encode(update, job.base.update.data[byte_slice], published, span, job.action.bits)
+        if code is None:
+            return _RangeResult(digest(published.data), False, stats)
+        return _RangeResult(digest(published.data), finite, stats, code)
+
+    def _step_parameters(self, job: _MergeJob, index: int, update: np.ndarray) -> kernels_numpy.Stepped:
+        """Take the outer step on one range of parameters. `update` receives them in the payload format."""
+        span = self.grids[job.action.fragment].ranges[index]
+        here = slice(span.start, span.stop)
+        delta = self._scratch.delta[: span.stop - span.start]
+        if job.rule.orthogonalizes:
+            delta[:] = job.momentum[here]  # `_orthogonalize` has left it there.
+        else:
+            self._sum_deltas(job, index, delta)
+        if job.audit_delta is not None:
+            job.audit_delta[here] = delta
+        old_theta = self._decayed(span, job.mixes, job.base)
+        rates = job.action.rates
+        arrays = kernels_numpy.State(
+            old_theta, job.base.momentum[here], job.theta[here], job.momentum[here], update, rates.lr, rates.momentum
+        )
+        stepped = kernels.outer(delta, arrays)
+        if job.action.adopts:
+            job.momentum[here] = 0.0
+        return stepped
+
+    def _plan_mixes(
         self,
         action: Merge,
         rule: MergeRule,
@@ -215,103 +284,129 @@ class Merger:
         fragment = action.fragment
         scale = action.rates.scale
         tensors = self._layout.fragments[fragment].parameters.tensors
-        clips = [each.clip for each in sent]
-        norms = [[each.norms[index] * each.clip for each in sent] for index in range(len(tensors))]
-        rules = [MERGE_RULES["average"] if t.embedding and rule.averages_embeddings else rule for t in tensors]
-        decays = self._decays(fragment, sent, sources[-1]) if len(sources) > len(sent) else {}
-        mixes = [
-            _mix(own.coefficients(shares, norms[index]), clips, decays.get(index), shares, scale)
-            for index, own in enumerate(rules)
-        ]
-        gains = {index: own.gain for index, own in enumerate(rules) if own.gain is not None}
-        for index, sum_norm in self._norms(fragment, sources, {i: mixes[i].coefficients for i in gains}).items():
-            mixes[index] = mixes[index]._replace(scale=gains[index](shares, norms[index], sum_norm) * scale)
+        clips = [contribution.clip for contribution in sent]
+        has_decay = len(sources) > len(sent)
+        decays = self._decays(fragment, sent, sources[-1]) if has_decay else {}
+        norms = []
+        mixes = []
+        gains = {}
+        for index, tensor in enumerate(tensors):
+            tensor_rule = MERGE_RULES["average"] if tensor.embedding and rule.averages_embeddings else rule
+            norms.append([contribution.norms[index] * contribution.clip for contribution in sent])
+            coefficients = tensor_rule.coefficients(shares, norms[index])
+            mixes.append(_mix(coefficients, clips, decays.get(index), shares, scale))
+            if tensor_rule.gain is not None:
+                gains[index] = tensor_rule.gain
+        # A gain rescales the sum, and depends on its norm. That takes an extra pass over these tensors.
+        sum_norms = self._norms_of_sums(fragment, sources, {index: mixes[index].coefficients for index in gains})
+        for index, sum_norm in sum_norms.items():
+            gain = gains[index](shares, norms[index], sum_norm)
+            mixes[index] = mixes[index]._replace(scale=gain * scale)
         return mixes
 
     def _decays(self, fragment: int, sent: Sequence[Sent], anchor: np.ndarray) -> dict[int, list[float]]:
         """Return the decay of each contribution, for the tensors that have any."""
         part = self._layout.fragments[fragment]
         count = len(part.parameters.tensors)
-        places = list(part.tensor_places[:count] if isinstance(part, Part) else range(count))
-        claims = [weight_decay.decode(each.decay)[places].tolist() if each.decay else [0.0] * count for each in sent]
-        decayed = (index for index in range(count) if any(each[index] for each in claims))
-        return {
-            index: [
-                weight_decay.plausible(own[index], each.norms[index], anchor_norm)
-                for own, each in zip(claims, sent, strict=True)
-            ]
-            for index, anchor_norm in self._norms(fragment, [anchor], dict.fromkeys(decayed, (1.0,))).items()
-        }
-
-    def _norms(
-        self, fragment: int, sources: Sequence[np.ndarray], factors: dict[int, tuple[float, ...]]
-    ) -> dict[int, float]:
-        """Return the norm of the weighted sum of each tensor in `factors`, which holds its coefficients."""
-        grid = self.grids[fragment]
-        kind = self._config.payload
-        work = [
-            i for i, each in enumerate(grid.ranges) if each.trained and any(s.tensor in factors for s in each.segments)
+        # Learners describe the whole fragment, of which a shard may have only some tensors.
+        positions = list(part.tensor_places[:count] if isinstance(part, Part) else range(count))
+        claims = [
+            weight_decay.decode(contribution.decay)[positions].tolist() if contribution.decay else [0.0] * count
+            for contribution in sent
         ]
+        decayed = [index for index in range(count) if any(claim[index] for claim in claims)]
+        anchor_norms = self._norms_of_sums(fragment, [anchor], dict.fromkeys(decayed, (1.0,)))
+        decays = {}
+        for index, anchor_norm in anchor_norms.items():
+            decays[index] = [
+                weight_decay.plausible(claim[index], contribution.norms[index], anchor_norm)
+                for claim, contribution in zip(claims, sent, strict=True)
+            ]
+        return decays
 
-        def sum_range(index: int) -> list[tuple[int, list[float]]]:
-            found = grid.ranges[index]
-            payloads = [values_of(each, grid, index, kind) for each in sources]
-            wanted = [(segment, factors[segment.tensor]) for segment in found.segments if segment.tensor in factors]
-            return [(s.tensor, kernels.directions(_cut(payloads[: len(c)], found, s), c).tolist()) for s, c in wanted]
+    def _norms_of_sums(
+        self, fragment: int, sources: Sequence[np.ndarray], coefficients: dict[int, tuple[float, ...]]
+    ) -> dict[int, float]:
+        """Return the norm of the weighted sum of the sources, for each tensor that has `coefficients`."""
+        grid = self.grids[fragment]
 
-        sums: dict[int, list[float]] = {index: [] for index in factors}
-        for rows in self._pool.map(sum_range, work):
-            for tensor, each in rows:
-                sums[tensor] += each
-        return {index: norm(each) for index, each in sums.items()}
+        def is_needed(span: Range) -> bool:
+            return span.trained and any(segment.tensor in coefficients for segment in span.segments)
 
-    def _decayed(self, found: Range, mixes: Sequence[Mix], state: State) -> np.ndarray:
+        def sum_squares(index: int) -> list[tuple[int, list[float]]]:
+            span = grid.ranges[index]
+            values = [values_of(source, grid, index, self._config.payload) for source in sources]
+            sums_by_tensor = []
+            for segment in span.segments:
+                if segment.tensor in coefficients:
+                    factors = coefficients[segment.tensor]
+                    block_sums = kernels.directions(_segment_of(values[: len(factors)], span, segment), factors)
+                    sums_by_tensor.append((segment.tensor, block_sums.tolist()))
+            return sums_by_tensor
+
+        needed = [index for index, span in enumerate(grid.ranges) if is_needed(span)]
+        sums: dict[int, list[float]] = {tensor: [] for tensor in coefficients}
+        for sums_by_tensor in self._pool.map(sum_squares, needed):
+            for tensor, block_sums in sums_by_tensor:
+                sums[tensor] += block_sums
+        return {tensor: norm(block_sums) for tensor, block_sums in sums.items()}
+
+    def _decayed(self, span: Range, mixes: Sequence[Mix], state: FragmentValues) -> np.ndarray:
         """Return a range of parameters after their weight decay, in memory that the thread may reuse."""
-        theta = state.theta[found.start : found.stop]
-        decayed = self._scratch.theta[: found.stop - found.start]
-        if all(mixes[segment.tensor].kept == 1 for segment in found.segments):
+        theta = state.theta[span.start : span.stop]
+        decayed = self._scratch.theta[: span.stop - span.start]
+        if all(mixes[segment.tensor].kept == 1 for segment in span.segments):
             return theta
-        for segment in found.segments:
-            before, after = _cut([theta, decayed], found, segment)
+        for segment in span.segments:
+            before, after = _segment_of([theta, decayed], span, segment)
             np.multiply(before, np.float32(mixes[segment.tensor].kept), out=after)
         return decayed
 
-    def _scratch_update(self, found: Range) -> np.ndarray:
+    def _scratch_update(self, span: Range) -> np.ndarray:
         update = self._scratch.update
-        return (update.view(np.uint16) if self._config.payload == "bf16" else update)[: found.stop - found.start]
+        if self._config.payload == "bf16":
+            update = update.view(np.uint16)
+        return update[: span.stop - span.start]
 
-    def _sum(
-        self, grid: Grid, index: int, sources: Sequence[np.ndarray], mixes: Sequence[Mix], out: np.ndarray
-    ) -> None:
+    def _sum_deltas(self, job: _MergeJob, index: int, out: np.ndarray) -> None:
         """Write the merged delta for a range of parameters to `out`."""
-        found = grid.ranges[index]
-        payloads = [values_of(each, grid, index, self._config.payload) for each in sources]
-        for segment in found.segments:
-            mix = mixes[segment.tensor]
-            values, *inputs = _cut([out, *payloads[: len(mix.coefficients)]], found, segment)
-            kernels.delta(inputs, mix.coefficients if mix.scale else (), mix.scale, values)
+        grid = self.grids[job.action.fragment]
+        span = grid.ranges[index]
+        values = [values_of(source, grid, index, self._config.payload) for source in job.sources]
+        for segment in span.segments:
+            mix = job.mixes[segment.tensor]
+            result, *inputs = _segment_of([out, *values[: len(mix.coefficients)]], span, segment)
+            kernels.delta(inputs, mix.coefficients if mix.scale else (), mix.scale, result)
 
-    def _orthogonalize(
-        self, action: Merge, state: State, sources: Sequence[np.ndarray], mixes: Sequence[Mix], delta: np.ndarray
-    ) -> int:
-        """Write a fragment's orthogonalized delta to `delta`. Return the wall time of its bands in nanoseconds."""
+    def _orthogonalize(self, job: _MergeJob) -> int:
+        """Compute a fragment's orthogonalized delta. Return the wall time of its bands in nanoseconds.
+
+        A band spans many ranges, so the whole delta is needed at once. To save memory, it is written to the buffer of
+        the new momentum, where the outer step replaces it range by range.
+        """
         config = self._config
-        grid = self.grids[action.fragment]
+        grid = self.grids[job.action.fragment]
+        delta = job.momentum
 
         def sum_range(index: int) -> None:
-            self._sum(grid, index, sources, mixes, delta[grid.ranges[index].start : grid.ranges[index].stop])
+            span = grid.ranges[index]
+            self._sum_deltas(job, index, delta[span.start : span.stop])
 
-        def orthogonalize_all(bands: Sequence[Band]) -> None:
+        def orthogonalize_bands(bands: Sequence[Band]) -> None:
             for band in bands:
-                values = _gathered(view := band.of(delta))
-                before = _gathered(band.of(state.momentum))
-                if share := strength(values, before, band.of(state.theta) if config.update_ratio_gate else None):
-                    orthogonalize(values, before, share * config.spectral_power)
-                    view[:] = values  # numpy skips this if they are the same
+                view = band.of(delta)
+                values = _gathered(view)
+                momentum = _gathered(band.of(job.base.momentum))
+                theta = band.of(job.base.theta) if config.update_ratio_gate else None
+                share = strength(values, momentum, theta)
+                if share:
+                    orthogonalize(values, momentum, share * config.spectral_power)
+                    view[:] = values  # numpy skips this if they are the same.
 
-        self._pool.map(sum_range, [index for index, found in enumerate(grid.ranges) if found.trained])
+        self._pool.map(sum_range, [index for index, span in enumerate(grid.ranges) if span.trained])
         started_ns = time.perf_counter_ns()
-        self._pool.map(orthogonalize_all, _jobs(bands_of(self._layout.fragments[action.fragment], action.band_rows)))
+        bands = bands_of(self._layout.fragments[job.action.fragment], job.action.band_rows)
+        self._pool.map(orthogonalize_bands, _group_into_jobs(bands))
         return time.perf_counter_ns() - started_ns
 
 
@@ -321,21 +416,21 @@ def _gathered(band: np.ndarray) -> np.ndarray:
     return band.copy("K") if is_scattered and band.size <= 2 * RANGE_VALUES else band
 
 
-def _jobs(bands: Iterable[Band]) -> list[list[Band]]:
+def _group_into_jobs(bands: Iterable[Band]) -> list[list[Band]]:
     """Group small bands. The largest come first, so that all threads end at about the same time."""
     jobs = list[list[Band]]()
-    room = 0
-    for band in sorted(bands, key=lambda each: -each.size):
-        if band.size > room:
+    free_values = 0
+    for band in sorted(bands, key=lambda band: -band.size):
+        if band.size > free_values:
             jobs.append([])
-            room = RANGE_VALUES
+            free_values = RANGE_VALUES
         jobs[-1].append(band)
-        room -= band.size
+        free_values -= band.size
     return jobs
 
 
-def _update_of(payload: np.ndarray, rows: Sequence[_Row]) -> Update:
-    digests = [row.digest for row in rows]
+def _update_of(payload: np.ndarray, results: Sequence[_RangeResult]) -> Update:
+    digests = [result.digest for result in results]
     return Update(payload.data, identity(digests), b"".join(digests))
 
 
@@ -354,27 +449,40 @@ def _mix(
     return Mix((*clipped, math.fsum(map(mul, clipped, decays))), scale, kept)
 
 
-def _encode(update: np.ndarray, shadow: memoryview, out: np.ndarray, found: Range, bits: int) -> bytes | None:
+def _encode(update: np.ndarray, previous: memoryview, out: np.ndarray, span: Range, bits: int) -> bytes | None:
     """Write the published values of a range to `out`, and return their code; None if they cannot be quantized.
 
-    With quantization, they are the previously published values (`shadow`) plus a quantized step toward `update`. The
+    With quantization, they are the previously published values (`previous`) plus a quantized step toward `update`. The
     rounding error is not lost: later steps make up for it (R19).
     """
     data = update.data.cast("B")
-    coded = (b"", data) if bits == PLAIN else encode_range(data, shadow, found, bits)
-    if coded is None:
+    if bits == PLAIN:
+        out.data[:] = data
+        return b""
+    encoded = encode_range(data, previous, span, bits)
+    if encoded is None:
         return None
-    out.data[:] = coded[1]
-    return coded[0]
+    code, published = encoded
+    out.data[:] = published
+    return code
 
 
-def _cut(payloads: Sequence[np.ndarray], found: Range, segment: Segment) -> list[np.ndarray]:
-    return [each[segment.start - found.start : segment.stop - found.start] for each in payloads]
+def _segment_of(arrays: Sequence[np.ndarray], span: Range, segment: Segment) -> list[np.ndarray]:
+    """Return the part of each array that belongs to one tensor. The arrays hold the values of a whole range."""
+    return [array[segment.start - span.start : segment.stop - span.start] for array in arrays]
 
 
-def _figures(done: MergeDone, rows: Sequence[_Row]) -> MergeDone:
+def _with_statistics(done: MergeDone, results: Sequence[_RangeResult]) -> MergeDone:
     """Return the answer with the statistics of the outer step filled in."""
-    total = sum((row.figures for row in rows if row.figures is not None), np.zeros(4))
-    length, before, step = (math.sqrt(total[index]) for index in (0, 2, 3))
-    along = float(total[1]) / (length * before) if length * before else None
-    return replace(done, delta_norm=length, follows=along, step_norm=step, momentum_norm=before)
+    total = sum((result.stats for result in results if result.stats is not None), np.zeros(4))
+    delta_squared, delta_dot_momentum, momentum_squared, step_squared = total.tolist()
+    delta_norm = math.sqrt(delta_squared)
+    momentum_norm = math.sqrt(momentum_squared)
+    norms_product = delta_norm * momentum_norm
+    return replace(
+        done,
+        delta_norm=delta_norm,
+        follows=delta_dot_momentum / norms_product if norms_product else None,
+        step_norm=math.sqrt(step_squared),
+        momentum_norm=momentum_norm,
+    )

@@ -36,7 +36,7 @@ from atoll.protocol.ticket import Access
 from atoll.protocol.tls import Tls
 from atoll.protocol.validation import WireError
 from atoll.storage.directory.shard_files import ShardFiles
-from atoll.syncer.machine.events import Publish, RunOver, Save
+from atoll.syncer.machine.events import Publish, RunOver, Save, ShardAction
 from atoll.syncer.memory_budget import check_memory
 from atoll.syncer.open_files import DescriptorReserve
 from atoll.syncer.persistence.bootstrap import Opened
@@ -82,7 +82,7 @@ class ShardOptions:
     """Number of the shard; None for the one whose files are in the directory, or for any missing one."""
     host: str = "127.0.0.1"
     credentials: Credentials | None = None
-    """Token and certificate. None: those of the environment."""
+    """Token and certificate; by default, those of the environment."""
     port: int = 0
     """Port for learners; 0 for any free one."""
     advertise: str = ""
@@ -90,7 +90,7 @@ class ShardOptions:
     syncer_wait_s: float = SYNCER_WAIT_NS / 1e9
     """Seconds for which it waits for a syncer that is offline."""
     threads: int | None = None
-    """Threads for checking and merging; None: one per core."""
+    """Threads for checking and merging; by default, one per core."""
     bytes_s: float | None = None
     """Bandwidth limit in bytes per second for both directions together, or None."""
     handle_signals: bool = True
@@ -111,7 +111,7 @@ def serve_shard(options: ShardOptions) -> int:
 
 
 class ShardServer:
-    """Owns the port and the files, and opens one `_Stay` after the other."""
+    """Owns the port and the files, and opens one `_SyncerConnection` after the other."""
 
     def __init__(self, options: ShardOptions) -> None:
         self._options = options
@@ -123,7 +123,7 @@ class ShardServer:
         self._port_published = False
         """Whether learners may have received the port, which then has to stay the same."""
         self._last_reason = ""
-        self._stay: _Stay | None = None
+        self._connection: _SyncerConnection | None = None
         self._leaving = False
 
     def _show(self, text: str) -> None:
@@ -145,48 +145,51 @@ class ShardServer:
 
     def _on_signal(self, serving: asyncio.Future[None]) -> None:
         """Exit soon. If the syncer received the same signal, it still needs this shard for its last checkpoint."""
-        lingers = not self._leaving and self._stay is not None and self._stay.begun
+        lingers = not self._leaving and self._connection is not None and self._connection.begun
         self._leaving = True
         asyncio.get_running_loop().call_later(LINGER_S if lingers else 0, serving.cancel)
 
-    async def _open_stay(self) -> _Stay:
+    async def _open_connection(self) -> _SyncerConnection:
         """Open the port that learners have received, or another one if it stays taken."""
-        for _ in range(PORT_TRIES if self._port_published else 0):
+        tries = PORT_TRIES if self._port_published else 0
+        for _ in range(tries):
             try:
-                return _Stay(self._options, self._files, self._token, self._tls, self._port, self._show)
+                return _SyncerConnection(self._options, self._files, self._token, self._tls, self._port, self._show)
             except _PortTakenError:
                 await asyncio.sleep(RETRY_FIRST_S)
         # Any port works, because the syncer sends the new one to the learners.
-        return _Stay(self._options, self._files, self._token, self._tls, self._options.port, self._show)
+        return _SyncerConnection(self._options, self._files, self._token, self._tls, self._options.port, self._show)
 
     async def _serve(self) -> None:
         wait_s = RETRY_FIRST_S
         away_since_s = time.monotonic()
         while True:
-            stay = self._stay = await self._open_stay()
+            connection = await self._open_connection()
+            self._connection = connection
             try:
-                self._port = stay.port
+                self._port = connection.port
                 self._port_published = True
                 if self._options.on_listening is not None and wait_s == RETRY_FIRST_S:
                     where = wire_channel.format_address(self._options.host, self._port)
                     self._callbacks(self._options.on_listening, where)
-                reason = await stay.run()
+                reason = await connection.run()
             finally:
-                await stay.close()
-                self._stay = None
-            if stay.over:
+                await connection.close()
+                self._connection = None
+            if connection.over:
                 return
             if self._leaving:
                 raise asyncio.CancelledError
-            wait_s = RETRY_FIRST_S if stay.begun else min(2 * wait_s, RETRY_LAST_S)
-            if stay.begun or reason != self._last_reason:
+            wait_s = RETRY_FIRST_S if connection.begun else min(2 * wait_s, RETRY_LAST_S)
+            if connection.begun or reason != self._last_reason:
                 self._show(f"the syncer at {self._options.syncer} is offline ({reason}); this shard keeps retrying")
-            away_since_s = time.monotonic() if stay.begun else away_since_s
+            if connection.begun:
+                away_since_s = time.monotonic()
             self._last_reason = reason
-            self._check_patience(time.monotonic() - away_since_s, reason)
+            self._check_may_wait(time.monotonic() - away_since_s, reason)
             await asyncio.sleep(wait_s * random.uniform(0.5, 1.0))
 
-    def _check_patience(self, away_s: float, reason: str) -> None:
+    def _check_may_wait(self, away_s: float, reason: str) -> None:
         """Raise if the run's directory is gone or the syncer was offline for too long.
 
         Otherwise a shard whose run is gone would wait for ever, with nobody left to stop it.
@@ -214,11 +217,15 @@ class _Handlers(grpc.GenericRpcHandler):  # type: ignore[misc]
 
     def service(self, details: Any) -> Any:
         """Return the handler of a call, or None."""
-        return next((found for each in self.handlers if (found := each.service(details)) is not None), None)
+        for table in self.handlers:
+            handler = table.service(details)
+            if handler is not None:
+                return handler
+        return None
 
 
-class _Stay:
-    """One connection with a syncer, from its start to its end. over: whether the run is over."""
+class _SyncerConnection:
+    """One connection with a syncer, from its start to its end."""
 
     def __init__(
         self, options: ShardOptions, files: ShardFiles, token: str, tls: Tls, port: int, show: Callable[[str], None]
@@ -228,10 +235,13 @@ class _Stay:
         self._show = show
         self._syncer = Endpoint(Access(options.syncer, token, tls))
         self._gate = AccessControl(token, ThrottledLog(show).write)
-        self.begun = self.over = False
+        self.begun = False
+        """Whether the syncer has accepted this shard."""
+        self.over = False
+        """Whether the run is over."""
         self._outbox = Outbox()
         self._reserve = DescriptorReserve()
-        self._served: ShardHost | None = None
+        self._host: ShardHost | None = None
         self._observers: Observers | None = None
         self._fault: BaseException | None = None
         self._call: Any = None
@@ -261,7 +271,10 @@ class _Stay:
             self._call = call
             writer = asyncio.ensure_future(self._write(call))
             try:
-                return await self._read(call) or await self._end_of(call)
+                refusal = await self._read(call)
+                if refusal:
+                    return refusal
+                return await self._end_of(call)
             except (grpc.aio.AioRpcError, asyncio.InvalidStateError):
                 return await self._end_of(call)
             except WireError as error:
@@ -292,6 +305,7 @@ class _Stay:
         return None
 
     async def _end_of(self, call: Any) -> str:
+        """Return why a call has ended. Raises RunError if another attempt cannot help."""
         code = await call.code()
         details = await call.details()
         if code is grpc.StatusCode.UNAUTHENTICATED:
@@ -321,21 +335,26 @@ class _Stay:
             self._gate.update(message.tickets)
         elif isinstance(message, RunOver):
             await self._leave()
-        elif self._served is None:
-            raise WireError(f"{type(message).__name__} arrived before ShardWelcome")
-        elif isinstance(message, SessionOpened):
-            self._served.session_opened(message.session, message.site, message.bytes_s)
-        elif isinstance(message, SessionClosed):
-            self._served.session_closed(message.session)
-        elif isinstance(message, SessionOver):
-            self._served.session_over(message.session)
         else:
-            self._served.perform(message)
-            if isinstance(message, Save) and self._observers is not None:
-                self._observers.checkpoint_begins()
-            if isinstance(message, Publish) and self._options.on_commit is not None:
-                self._options.on_commit()
+            self._perform(message)
         return None
+
+    def _perform(self, message: SessionOpened | SessionClosed | SessionOver | ShardAction) -> None:
+        if self._host is None:
+            raise WireError(f"{type(message).__name__} arrived before ShardWelcome")
+        match message:
+            case SessionOpened():
+                self._host.session_opened(message.session, message.site, message.bytes_s)
+            case SessionClosed():
+                self._host.session_closed(message.session)
+            case SessionOver():
+                self._host.session_over(message.session)
+            case _:
+                self._host.perform(message)
+        if isinstance(message, Save) and self._observers is not None:
+            self._observers.checkpoint_begins()
+        if isinstance(message, Publish) and self._options.on_commit is not None:
+            self._options.on_commit()
 
     async def _begin(self, welcome: ShardWelcome) -> None:
         config = RunConfig.from_dict(dict(welcome.settings))
@@ -347,16 +366,17 @@ class _Stay:
             report_end(Ending.CANNOT_START, refusal)
             raise refusal from None
         rundir = self._files.lock(welcome.run_id, welcome.shard, welcome.term)
-        served = self._served = ShardHost(
+        host = ShardHost(
             welcome.run_id,
             self._options.threads,
             self._reserve,
             dispatch=self._outbox.send,
-            fail=self._failed,
+            fail=self._on_bug,
             notice=self._notice,
             bytes_s=self._options.bytes_s,
         )
-        served.begin(
+        self._host = host
+        host.begin(
             Opened(config, layout, ()),
             welcome.term,
             rundir,
@@ -367,10 +387,10 @@ class _Stay:
         self._observers = Observers(
             welcome.run_id,
             opened=lambda: None,
-            published=lambda: served.published,
-            learners_ns=lambda: served.learners_ns,
+            published=lambda: host.published,
+            learners_ns=lambda: host.learners_ns,
         )
-        self._handlers.handlers = served.handlers(), self._observers.bulk_handlers()
+        self._handlers.handlers = host.handlers(), self._observers.bulk_handlers()
         self.begun = True
         self._show(f"shard {welcome.shard} of run {welcome.run_id} is listening on port {self.port}")
 
@@ -378,7 +398,7 @@ class _Stay:
         self._show(text)
         self._outbox.send(ShardNotice(text))
 
-    def _failed(self, error: BaseException) -> None:
+    def _on_bug(self, error: BaseException) -> None:
         """End the stream and this process after a bug."""
         self._fault = error
         self._call.cancel()
@@ -395,8 +415,8 @@ class _Stay:
         if self._observers is not None:
             self._observers.end(over=self.over)
         await close_port(self._server, GOODBYE_S if self.over else 0)
-        if self._served is not None:
-            await asyncio.to_thread(self._served.close)
+        if self._host is not None:
+            await asyncio.to_thread(self._host.close)
         with contextlib.suppress(OSError):
             self._reserve.close()
 

@@ -24,6 +24,7 @@ class RateLimit:
     bytes_s: float
     ahead_ns: int = AHEAD_NS
     _free_ns: float = -inf
+    """Time at which all bytes so far would have passed at exactly the limit."""
 
     def pause_ns(self, size_bytes: int, now_ns: int) -> int:
         """Count bytes that have moved; return how long the next ones must wait."""
@@ -33,9 +34,10 @@ class RateLimit:
 
 @dataclass(slots=True)
 class RateLimits:
-    """The limits of one shard. whole: the limit for all its traffic, or None."""
+    """The limits of one shard."""
 
     whole: RateLimit | None = None
+    """The limit for all its traffic."""
     _sites: WeakValueDictionary[tuple[str, str], RateLimit] = field(default_factory=WeakValueDictionary)
     _sessions: dict[SessionId, RateLimit] = field(default_factory=dict)
 
@@ -60,8 +62,6 @@ class RateLimits:
 
     def pause_s(self, session: SessionId, size_bytes: int, now_ns: int) -> float:
         """Count bytes of this session that have moved; return how long the next ones must wait."""
-        own = self._sessions.get(session)
-        return (
-            max((limit.pause_ns(size_bytes, now_ns) for limit in (self.whole, own) if limit is not None), default=0)
-            / 1e9
-        )
+        limits = [limit for limit in (self.whole, self._sessions.get(session)) if limit is not None]
+        pauses_ns = [limit.pause_ns(size_bytes, now_ns) for limit in limits]
+        return max(pauses_ns, default=0) / 1e9

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass
+from enum import Enum, auto
 from typing import NamedTuple
 
 import numpy as np
 
+from atoll.protocol.messages import SessionId, Version
 from atoll.storage.checkpoints.files import Tensors
 from atoll.tensors.bits import CHAIN_MAX
 from atoll.tensors.hashing import identity
@@ -38,7 +41,7 @@ class Update:
     def chain_with(self, code: memoryview) -> tuple[Difference, ...]:
         """Return the next version's chain, without its oldest differences if it would be as large as the fragment."""
         chain = (*self.chain, Difference(self.hash, code))[-CHAIN_MAX:]
-        while sum(len(each.code) for each in chain) >= len(self.data):
+        while sum(len(difference.code) for difference in chain) >= len(self.data):
             chain = chain[1:]
         return chain
 
@@ -48,21 +51,58 @@ NOTHING = Update(memoryview(b""), identity([]), b"")
 
 
 @dataclass(frozen=True, slots=True)
-class State:
+class Published:
+    """An update that is served, and the contributions that it contains."""
+
+    version: Version
+    slot: int
+    data: memoryview
+    """The payload. It stays in memory until its last download ends."""
+    hash: str
+    digests: bytes
+    """Digests of all ranges, one after the other."""
+    newest_merged: Mapping[SessionId, int]
+    chain: tuple[Difference, ...] = ()
+
+    def download(self, base: str) -> list[memoryview]:
+        """Return the data for a receiver whose values have the hash `base`: nothing, differences, or the payload."""
+        if base == self.hash:
+            return []
+        index_by_base = {difference.base: index for index, difference in enumerate(self.chain)}
+        if base not in index_by_base:
+            return [self.data]
+        return [difference.code for difference in self.chain[index_by_base[base] :]]
+
+
+class Derived(Enum):
+    """The array of a version that can be computed from the other one."""
+
+    THETA = auto()
+    """The parameters are the update, widened to fp32."""
+    UPDATE = auto()
+    """The update is the parameters, rounded to the payload format."""
+
+
+@dataclass(frozen=True, slots=True)
+class FragmentValues:
     """One version of a fragment."""
 
     theta: np.ndarray
-    """fp32 [P], like the momentum."""
+    """The parameters as one flat fp32 array. The momentum has the same shape."""
     momentum: np.ndarray
     update: Update
-    derived: str = ""
-    """The field that a checkpoint omits and derives from the other: theta, update, or empty if it needs both."""
+    derived: Derived | None = None
+    """The array that a checkpoint can omit, because it follows from the other; None if it needs both."""
     merged: bool = False
     """Whether a merge of this process has made it."""
 
     def tensors(self, *, full: bool) -> Tensors:
-        """Return what a checkpoint must store. full: False for only the published values."""
+        """Return the arrays that a checkpoint must store. Unless it is `full`, those are the published values."""
         update = np.frombuffer(self.update.data, dtype=np.uint8)
         if not full:
             return Tensors(update=update)
-        return Tensors(self.theta, self.momentum, update)._replace(**{self.derived: None} if self.derived else {})
+        return Tensors(
+            None if self.derived is Derived.THETA else self.theta,
+            self.momentum,
+            None if self.derived is Derived.UPDATE else update,
+        )

@@ -12,8 +12,8 @@ from atoll.syncer.open_files import DescriptorReserve
 Result = TypeVar("Result")
 
 
-class MergeThread:
-    """Runs jobs one after the other in a single thread. fail: receives exceptions that only a bug can cause."""
+class WorkerThread:
+    """Runs jobs one after the other in a single thread. `fail` receives the exceptions that only a bug can cause."""
 
     def __init__(self, reserve: DescriptorReserve, fail: Callable[[BaseException], None]) -> None:
         self._reserve = reserve
@@ -26,21 +26,22 @@ class MergeThread:
         future = asyncio.get_running_loop().run_in_executor(self._thread, work)
         future.add_done_callback(lambda done: self._on_done(done, then))
 
-    def write(self, work: Callable[[], Result], then: Callable[[Result | OSError], None]) -> None:
-        """Run a job that writes files, with a spare file descriptor. `then` also receives an OSError."""
+    def try_run(self, work: Callable[[], Result], then: Callable[[Result | OSError], None]) -> None:
+        """Like `run`, but with spare file descriptors, and `then` receives an OSError instead of the result."""
 
-        def written() -> Result | OSError:
+        def guarded() -> Result | OSError:
             try:
                 with self._reserve.lent():
                     return work()
             except OSError as error:
                 return error
 
-        self.run(written, then)
+        self.run(guarded, then)
 
     async def wait(self, work: Callable[[], Result]) -> Result:
         """Run `work` in the thread, with a spare file descriptor, and return its result."""
-        return await asyncio.get_running_loop().run_in_executor(self._thread, self._reserve.lent()(work))
+        work_with_descriptors = self._reserve.lent()(work)
+        return await asyncio.get_running_loop().run_in_executor(self._thread, work_with_descriptors)
 
     def _on_done(self, done: asyncio.Future[Result], then: Callable[[Result], None]) -> None:
         if done.cancelled() or self._closed:

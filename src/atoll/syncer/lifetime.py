@@ -1,0 +1,59 @@
+"""The background tasks of a syncer, and the exit status or error with which it ends."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Coroutine
+from functools import cached_property
+from typing import Any
+
+
+class Lifetime:
+    """Ends at the first call of `finish` or `fail`, or when one of its tasks raises. Use it only in the event loop."""
+
+    def __init__(self) -> None:
+        self._tasks: set[asyncio.Task[None]] = set()
+
+    @cached_property
+    def _outcome(self) -> asyncio.Future[int]:
+        return asyncio.get_running_loop().create_future()
+
+    @property
+    def has_ended(self) -> bool:
+        return self._outcome.done()
+
+    @property
+    def exit_status(self) -> int | None:
+        """The status that was passed to `finish`; None before the end, and after a failure."""
+        if not self._outcome.done() or self._outcome.cancelled() or self._outcome.exception() is not None:
+            return None
+        return self._outcome.result()
+
+    async def wait(self) -> int:
+        """Wait for the end, and return the exit status or raise the error."""
+        return await self._outcome
+
+    def finish(self, exit_status: int) -> None:
+        if not self.has_ended:
+            self._outcome.set_result(exit_status)
+
+    def fail(self, error: BaseException) -> None:
+        if not self.has_ended:
+            self._outcome.set_exception(error)
+
+    def spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        """Run a coroutine in the background. If it raises, the syncer fails."""
+        task = asyncio.create_task(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._on_task_done)
+        return task
+
+    def cancel_tasks(self) -> None:
+        for task in self._tasks:
+            task.cancel()
+
+    def _on_task_done(self, task: asyncio.Task[None]) -> None:
+        self._tasks.discard(task)
+        error = None if task.cancelled() else task.exception()
+        if error is not None:
+            self.fail(error)
