@@ -5,8 +5,8 @@ from __future__ import annotations
 import random
 from collections import deque
 from collections.abc import Callable
-from functools import partial
-from typing import Any, assert_never
+from dataclasses import dataclass
+from typing import assert_never
 
 from atoll.agent.machine.agent import Agent
 from atoll.agent.machine.events import (
@@ -17,7 +17,6 @@ from atoll.agent.machine.events import (
     Connected,
     ConnectionLost,
     DownloadEnded,
-    DownloadRequested,
     FromSyncer,
     HeartbeatDue,
     Refill,
@@ -28,7 +27,6 @@ from atoll.agent.machine.events import (
     ToLearner,
     ToSyncer,
     UploadEnded,
-    UploadSent,
 )
 from atoll.common.state_machine import SetTimer, Wake
 from atoll.learner.machine.events import LearnerEvent
@@ -37,26 +35,37 @@ from atoll.protocol.messages import (
     PROTOCOL_VERSION,
     Admitted,
     AnchorQuery,
-    ContributionId,
     Hello,
-    Merged,
     Refuse,
     SessionId,
     SyncerMessage,
     UpdateReady,
-    Version,
     Welcome,
 )
 from atoll.syncer.machine.events import BulkProgress
 from simulator.clock import Timer
 from simulator.environment import Environment
-from simulator.learner import SimLearner
-from simulator.links import Bulk, Line, Rate, Transfer
-from simulator.shard import Published
+from simulator.learner import SharedBuffers, SimLearner
+from simulator.links import Bulk, Line
 from simulator.specs import MS, LearnerSpec
+from simulator.suspension import Suspension
 from simulator.syncer import SimSyncer
+from simulator.transfers import SimTransfers
 
 NAME_WAIT_NS = 60_000 * MS
+
+
+@dataclass(slots=True)
+class _ControlHealth:
+    """The impairments of a control connection, from which the checkers know whether messages were delayed."""
+
+    cuts: int = 0
+    """Number of faults that currently block the connection."""
+    is_welcomed: bool = False
+    impaired_until_ns: int = -1
+
+    def is_sound_since(self, at_ns: int) -> bool:
+        return self.is_welcomed and not self.cuts and self.impaired_until_ns < at_ns
 
 
 class SimAgent:
@@ -77,30 +86,13 @@ class SimAgent:
         self.up = Line(world.clock, spec.latency_ns)
         self.down = Line(world.clock, spec.latency_ns)
         self.bulk = Bulk(world.clock, self._bulk_moved)
-        self.up_rate = Rate(spec.up_bytes_per_s)
-        self.down_rate = Rate(spec.down_bytes_per_s)
-        self.uploads: dict[int, Any] = {}
-        """Upload buffers: the captured contribution of each fragment."""
-        self.spares: dict[int, Any] = {}
-        self.copies: dict[int, Any] = {}
-        self.inboxes: dict[int, Any] = {}
-        """Inboxes with downloaded payloads."""
+        self.buffers = SharedBuffers()
+        self.transfers = SimTransfers(world, self, syncer.shards)
         self.refusals: list[str] = []
-        self._control_cuts = 0
-        self._suspensions = 0
-        self._queue: deque[Callable[[], None]] = deque()
+        self._control = _ControlHealth()
+        self._suspension = Suspension()
         self._actions: deque[AgentAction] = deque()
-        self._sending: dict[tuple[int, int, int], Transfer] = {}
-        """Unanswered uploads by shard, fragment and seq."""
-        self._fetching: list[Transfer] = []
-        """Active downloads."""
-        self._held = dict.fromkeys(range(world.config.fragments), Version(1, 0)) if spec.holds_version_0 else {}
-        """Bases of differences."""
-        self.downloaded_bytes: dict[int, int] = {}
-        """Size of each fragment's newest download."""
         self._timer = Timer(world.clock, lambda: self.feed(Wake()))
-        self._bad_until_ns = -1
-        self._welcomed = False
 
     @property
     def name(self) -> str:
@@ -137,15 +129,15 @@ class SimAgent:
             case ToLearner():
                 self._to_learner(action.event)
             case StartUpload():
-                self._start_upload(action)
+                self.transfers.start_upload(action)
             case StopUpload():
-                self._stop_upload(action)
+                self.transfers.stop_upload(action)
             case Refill():
                 self._refill(action)
             case StartDownload():
-                self._start_download(action)
+                self.transfers.start_download(action)
             case SetTimer():
-                self._set_timer(action)
+                self._timer.set(action.at_ns)
             case Connect():
                 self._plan_connect(action)
             case AgentDone():
@@ -169,7 +161,7 @@ class SimAgent:
         """Kill the process; the syncer sees the stream close."""
         self.alive = False
         self.bulk.drop()
-        self._queue.clear()
+        self._suspension.drop_backlog()
         if self.stream is not None:
             self._close_at_syncer(self.stream)
 
@@ -178,9 +170,7 @@ class SimAgent:
         self._world.clock.call_after(delay_ns, lambda: self._syncer.stream_closed(stream))
 
     def die_alone(self) -> None:
-        """Simulate kill -9 of the agent only; its learner keeps training and starts a new one at its next boundary
-        (R28).
-        """
+        """Simulate kill -9 of only the agent. Its learner trains on, and starts a new one at its next step (R28)."""
         self.die()
         if self.learner is not None:
             self.learner.agent_died()
@@ -190,66 +180,58 @@ class SimAgent:
         agent = SimAgent(self._world, self._syncer, self.spec, past)
         agent.session = self.session
         agent.learner = self.learner
-        agent.uploads = self.uploads
-        agent.spares = self.spares
-        agent.inboxes = self.inboxes
-        agent.copies = self.copies
-        agent.up_rate = self.up_rate
-        agent.down_rate = self.down_rate
+        agent.buffers = self.buffers
+        agent.transfers.up_rate = self.transfers.up_rate
+        agent.transfers.down_rate = self.transfers.down_rate
         self._world.replace_agent(self, agent, past)
         agent.start()
         return agent
 
-    def note_line(self) -> None:
+    def record_impairment(self) -> None:
         """Record that the connection to the syncer was impaired until now."""
-        self._bad_until_ns = self._world.clock.now_ns
+        self._control.impaired_until_ns = self._world.clock.now_ns
 
-    def line_held_since(self, at_ns: int) -> bool:
+    def was_undelayed_since(self, at_ns: int) -> bool:
         """Whether every message since `at_ns` has reached the syncer without delay."""
-        broken = self._suspensions or self._control_cuts or self.up.held
-        return self._welcomed and not broken and self._bad_until_ns < at_ns
+        return self._control.is_sound_since(at_ns) and not self.asleep and not self.up.held
 
     @property
     def asleep(self) -> bool:
-        return bool(self._suspensions)
+        return self._suspension.is_active
 
     @property
     def unread(self) -> bool:
         """Whether messages that arrived during a suspension are still unread."""
-        return bool(self._queue)
+        return self._suspension.has_backlog
 
     def awake(self, act: Callable[[], None]) -> None:
         """Call `act` now, or when the process resumes."""
-        if self._suspensions:
-            self._queue.append(act)
-        else:
-            act()
+        self._suspension.run(act)
 
     def sleep(self) -> None:
         """Suspend agent and training thread."""
-        self._suspensions += 1
+        self._suspension.begin(self._world.clock.now_ns)
         self.bulk.hold()
 
     def wake(self) -> None:
-        self._suspensions -= 1
-        self.note_line()
-        while self._queue and not self._suspensions:
-            self._queue.popleft()()
+        self._suspension.end()
+        self.record_impairment()
+        self._suspension.run_backlog()
         self.bulk.release()
 
     # ------------------------------------------------------------ control
 
     def cut_control(self) -> None:
         """Break the control connection and block new ones until `mend_control`."""
-        self._control_cuts += 1
+        self._control.cuts += 1
         if self.stream is not None:
             self._close_at_syncer(self.stream)
             self.stream = None
             self.feed(ConnectionLost("cut"))
 
     def mend_control(self) -> None:
-        self._control_cuts -= 1
-        self.note_line()
+        self._control.cuts -= 1
+        self.record_impairment()
 
     def _to_syncer(self, action: ToSyncer) -> None:
         stream = self.stream
@@ -275,12 +257,12 @@ class SimAgent:
     def _connect(self, generation: int) -> None:
         if not self.alive:
             return
-        if self._control_cuts or not self._syncer.alive:
+        if self._control.cuts or not self._syncer.alive:
             self._feed(ConnectionLost("cut"))
             return
         stream = self._world.new_stream()
         self.stream = stream
-        self._welcomed = False
+        self._control.is_welcomed = False
         hello = self._hello(generation)
         self.up.send(lambda: self._syncer.stream_opened(stream, self, hello))
 
@@ -298,8 +280,8 @@ class SimAgent:
         if stream != self.stream or not self.alive:
             return
         if isinstance(message, Welcome):
-            self.note_line()
-            self._welcomed = True
+            self.record_impairment()
+            self._control.is_welcomed = True
             self._world.checkers.transfers.connected(self)
             if message.term > self.core._term:
                 self._world.checkers.transfers.new_syncer(self)
@@ -342,163 +324,20 @@ class SimAgent:
         if self.learner is not None:
             self.learner.push(event)
 
-    def _set_timer(self, action: SetTimer) -> None:
-        self._timer.set(action.at_ns)
-
     # ------------------------------------------------------------ bulk
 
     def _bulk_moved(self) -> None:
         if self.session is not None:
             self._syncer.feed(BulkProgress(self.session))
 
-    def _start_upload(self, action: StartUpload) -> None:
-        session = self.session
-        clock = self._world.clock
-        latency_ns = self.spec.latency_ns
-        assert session is not None
-        self._world.checkers.transfers.upload_begins(self, action)
-        began_ns = clock.now_ns
-        fragment = action.fragment
-        seq = action.seq
-        shard = self._syncer.shards[action.shard]
-        key = ContributionId(session, fragment, seq)
-
-        def answer(result: str) -> None:
-            if self._sending.get((action.shard, fragment, seq)) is not transfer:
-                return
-            del self._sending[action.shard, fragment, seq]
-            size_bytes = transfer.total_bytes if transfer.begun_bytes else 0
-            takes_ns = int(transfer.busy_ns * size_bytes / max(1, transfer.begun_bytes))
-            ended = UploadEnded(fragment, seq, result, size_bytes, takes_ns, action.shard)
-            clock.call_after(latency_ns, lambda: self.feed(ended))
-
-        def ended(transfer: Transfer) -> None:
-            if transfer.broken:
-                answer("broken")
-            elif transfer.stopped:
-                answer("unwanted")
-            else:
-                payload = (self.copies if action.anchor else self.uploads).get(fragment)
-
-                def arrive() -> None:
-                    if self._sending.get((action.shard, fragment, seq)) is transfer:
-                        shard.upload_arrived(key, payload, action.admission, answer)
-
-                clock.call_after(latency_ns, lambda: shard.awake(arrive))
-                sent_ns = max(clock.now_ns - began_ns, 1)
-                self.feed(UploadSent(fragment, seq, transfer.moved_bytes, sent_ns, action.shard))
-
-        rates = [self.up_rate, *self._world.site_rates(self.spec, up=True)]
-        already_sent = action.again and shard.has(key)
-        size_bytes = self._world.wire_bytes(fragment, action.bits)
-        transfer = Transfer(0 if already_sent else shard.part_bytes(size_bytes), rates, ended)
-        self._sending[action.shard, fragment, seq] = transfer
-        if shard.alive:
-            self.bulk.start(transfer)
-        else:
-            self._break(transfer)
-
     def _refill(self, action: Refill) -> None:
         assert self.learner is not None
         fragment = action.fragment
-        spare = self.spares.pop(action.fragment)
-        subtract = self.learner.body.subtract
-        self.uploads[fragment] = subtract(fragment, spare, self.uploads[fragment]) if action.subtract_sent else spare
+        payload = self.buffers.spares.pop(fragment)
+        if action.subtract_sent:
+            payload = self.learner.body.subtract(fragment, payload, self.buffers.uploads[fragment])
+        self.buffers.uploads[fragment] = payload
         self._world.clock.call_after(MS, lambda: self.feed(Refilled(fragment)))
 
-    def _break(self, transfer: Transfer) -> None:
-        """Fail a transfer because the shard is not running."""
-        transfer.broken = True
-        self._world.clock.call_after(0, lambda: self.bulk.stop(transfer))
-
     def shard_died(self, shard: int) -> None:
-        """Break unanswered uploads to this shard, and all downloads."""
-        for key, transfer in list(self._sending.items()):
-            if key[0] == shard:
-                self._break(transfer)
-        for transfer in self._fetching:
-            self._break(transfer)
-
-    def _stop_upload(self, action: StopUpload) -> None:
-        """Cancel an upload immediately, wherever its bytes are."""
-        transfer = self._sending.get((action.shard, action.fragment, action.seq))
-        if transfer is not None:
-            self.bulk.stop(transfer)
-
-    def _start_download(self, action: StartDownload) -> None:
-        """Request a fragment from all shards, and again from those that returned an older version than others."""
-        clock = self._world.clock
-        latency_ns = self.spec.latency_ns
-        session = self.session
-        assert session is not None
-        fragment = action.fragment
-        inbox = action.inbox
-        shards = self._syncer.shards
-        self._world.checkers.transfers.download_begins(self, fragment)
-        found: dict[int, Published | None] = {}
-
-        rates = [self.down_rate, *self._world.site_rates(self.spec, up=False)]
-        over = False
-
-        def requested() -> None:
-            if not over:
-                self.feed(DownloadRequested(fragment))
-
-        def end(event: DownloadEnded) -> None:
-            nonlocal over
-            over = True
-            self.feed(event)
-
-        def failed() -> None:
-            broken = DownloadEnded(fragment, inbox, None, 0, Merged(), True)
-            clock.call_after(latency_ns, lambda: end(broken))
-
-        def ended(transfer: Transfer) -> None:
-            if transfer not in self._fetching:
-                return
-            self._fetching.remove(transfer)
-            if transfer.broken:
-                failed()
-                return
-            hash_ok = self._world.download_is_whole()
-            newest = found[0]
-            assert newest is not None
-            self.inboxes[inbox] = newest.payload
-            merged = newest.merged_for(session)
-            done = DownloadEnded(fragment, inbox, newest.version, newest.slot, merged, hash_ok, transfer.bytes_per_s)
-            self.downloaded_bytes[fragment] = transfer.total_bytes
-            self._held[fragment] = newest.version if hash_ok else Version(0, 0)
-            clock.call_after(latency_ns, lambda: end(done))
-            requested()
-
-        def answered(shard: int, published: Published | None) -> None:
-            found[shard] = published
-            if len(found) < len(shards):
-                return
-            served = [each for each in found.values() if each is not None]
-            newest = max((each.version for each in served), default=action.version)
-            older = [number for number, each in found.items() if each is not None and each.version < newest]
-            if len(served) < len(shards):
-                failed()
-            elif older:
-                request(older, newest)
-            elif self.alive:
-                assert len({each.payload for each in served}) == 1, f"parts of fragment {fragment} do not fit"
-                size_bytes = max(each.download_bytes(self._held.get(fragment), action.size_bytes) for each in served)
-                transfer = Transfer(size_bytes, rates, ended)
-                self._fetching.append(transfer)
-                self.bulk.start(transfer)
-
-        def request(numbers: list[int], version: Version) -> None:
-            for number in numbers:
-                found.pop(number, None)
-            for number in numbers:
-                serve = partial(shards[number].serve, fragment, version, partial(answered, number))
-                clock.call_after(latency_ns, partial(shards[number].awake, serve))
-
-        # Short downloads follow each other without a gap. A long one must end first, or the two would share the link.
-        current = self._held.get(fragment, action.version).n + 1 == action.version.n
-        expected_bytes = action.coded_bytes if current and action.coded_bytes else action.size_bytes
-        if (takes_ns := max(rate.chunk_ns(expected_bytes) for rate in rates)) < latency_ns:
-            clock.call_after(takes_ns, requested)
-        request(list(range(len(shards))), action.version)
+        self.transfers.shard_died(shard)

@@ -24,7 +24,7 @@ class _File:
 
 
 class Disk:
-    """Files by name. write_ns: duration of a sync."""
+    """Files by name. Each sync takes `write_ns`."""
 
     def __init__(self, clock: Clock, write_ns: int) -> None:
         self._clock = clock
@@ -49,7 +49,7 @@ class Disk:
     def drop_torn(self, name: str) -> None:
         """Cut a file off before a torn block, as the next writer of a tape does."""
         file = self._files.setdefault(name, _File())
-        file.blocks = [each for each in file.blocks if each is not TORN]
+        file.blocks = [block for block in file.blocks if block is not TORN]
         file.synced = len(file.blocks)
 
     def sync_now(self, name: str) -> None:

@@ -137,7 +137,7 @@ class FakeMerger:
         return replace(found, sketch=self._world.sketch_of(found.id))
 
     def merge(self, action: Merge, state: int, payloads: list[int], announces: list[Announce]) -> int:
-        assert all(each.weight > 0 and 0 < each.clip <= 1 for each in action.inputs)
+        assert all(weighted.weight > 0 and 0 < weighted.clip <= 1 for weighted in action.inputs)
         return state + sum(payloads)
 
     def payload(self, state: int) -> int:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 from collections import deque
 from collections.abc import Callable, Iterable
+from dataclasses import dataclass, field
 from typing import Any, NamedTuple, Protocol, assert_never
 
 from atoll.common.state_machine import Wake
@@ -43,15 +44,53 @@ WAKE_NS = 250 * MS
 """Interval at which a waiting thread checks for events, as in the real driver."""
 
 
+@dataclass(slots=True)
+class SharedBuffers:
+    """The memory that a learner shares with its agent. It survives the agent."""
+
+    uploads: dict[int, Any] = field(default_factory=dict)
+    """The captured contribution of each fragment."""
+    spares: dict[int, Any] = field(default_factory=dict)
+    """Captures that wait because their fragment's upload buffer is still in use."""
+    copies: dict[int, Any] = field(default_factory=dict)
+    """Anchors that the syncer has requested for a recovery, by fragment."""
+    inboxes: dict[int, Any] = field(default_factory=dict)
+    """Downloaded updates, by inbox."""
+
+
+class WaitLog:
+    """Tracks why the training thread waits, and for how long in total."""
+
+    def __init__(self, now_ns: int) -> None:
+        self.cause = "parameters"
+        """Cause of the newest wait."""
+        self.total_ns: dict[str, int] = {}
+        self._since_ns: int | None = now_ns
+
+    @property
+    def is_waiting(self) -> bool:
+        return self._since_ns is not None
+
+    def wait_for(self, cause: str, now_ns: int) -> None:
+        """Begin a wait, or continue the current one if it has the same cause."""
+        if self._since_ns is None or cause != self.cause:
+            self.end(now_ns)
+            self._since_ns = now_ns
+            self.cause = cause
+
+    def end(self, now_ns: int) -> None:
+        """End the current wait, if there is one."""
+        if self._since_ns is not None:
+            self.total_ns[self.cause] = self.total_ns.get(self.cause, 0) + now_ns - self._since_ns
+            self._since_ns = None
+
+
 class Agent(Protocol):
     """The simulated agent, as its learner uses it."""
 
     spec: LearnerSpec
     learner: SimLearner | None
-    uploads: dict[int, Any]
-    spares: dict[int, Any]
-    copies: dict[int, Any]
-    inboxes: dict[int, Any]
+    buffers: SharedBuffers
 
     def feed(self, event: ToAgent, /) -> None: ...
     def awake(self, action: Callable[[], None], /) -> None: ...
@@ -76,7 +115,7 @@ class SimLearner:
     """One session of a learner, and the `Host` of its core during that session."""
 
     def __init__(self, world: Environment, agent: Agent, session: SessionId, before: SimLearner | None = None) -> None:
-        """before: the previous session, which the syncer no longer accepts; this one takes over its core (R28)."""
+        """Start a session. It takes over the core of the one `before`, which the syncer no longer accepts (R28)."""
         self._world = world
         self.agent = agent
         self.session = session
@@ -99,17 +138,14 @@ class SimLearner:
         self.machine = self._core.machine
         self._heir: SimLearner | None = None
         self.held: list[tuple[int, int]] = [(-1, -1)] * len(world.fragment_bytes)
-        self.blocked_ns: dict[str, int] = {}
         self.hung_until_ns = 0
         self.slow = 1.0
         self.alive = True
         self._chance = random.Random(f"{world.seed}/{session.name}/{session.generation}")
         self._queue: deque[LearnerEvent] = deque()
-        self._blocked_since_ns: int | None = world.clock.now_ns
-        self._cause = "parameters"
-        self._terminated_ns: int | None = None
-        """Time at which the process is killed, after SIGTERM."""
-        self._yielding = False
+        self._waits = WaitLog(world.clock.now_ns)
+        self._shutdown: ShutdownRequested | None = None
+        """Set after SIGTERM."""
         self._diverted: set[int] = set()
         self._busy = False
         self._agent_died = False
@@ -117,12 +153,12 @@ class SimLearner:
     @property
     def blocked(self) -> bool:
         """Whether the training thread is waiting (R9)."""
-        return self._blocked_since_ns is not None
+        return self._waits.is_waiting
 
     @property
     def terminated(self) -> bool:
         """Whether it has received SIGTERM."""
-        return self._terminated_ns is not None
+        return self._shutdown is not None
 
     @property
     def queued(self) -> Iterable[LearnerEvent]:
@@ -132,7 +168,12 @@ class SimLearner:
     @property
     def cause(self) -> str:
         """Cause of the newest wait."""
-        return self._cause
+        return self._waits.cause
+
+    @property
+    def blocked_ns(self) -> dict[str, int]:
+        """Total time of the waits that have ended, by cause."""
+        return self._waits.total_ns
 
     def push(self, event: LearnerEvent) -> None:
         """Add an event from the agent. It is handled at the next step boundary, or now if the thread is waiting."""
@@ -148,14 +189,13 @@ class SimLearner:
 
     def terminate(self, *, yielding: bool = False) -> None:
         """Simulate SIGTERM: the learner hands over its work at its next step boundary, or now if it is waiting."""
-        self._yielding = yielding
-        self._terminated_ns = self._world.clock.now_ns + SHUTDOWN_TIMEOUT_NS
+        self._shutdown = ShutdownRequested(self._world.clock.now_ns + SHUTDOWN_TIMEOUT_NS, yielding)
         if self.blocked:
             self.agent.awake(self._shut_down)
 
     def _shut_down(self) -> None:
-        if self._terminated_ns is not None and self.alive and not self.machine.over:
-            self._handle(ShutdownRequested(self._terminated_ns, self._yielding))
+        if self._shutdown is not None and self.alive and not self.machine.over:
+            self._handle(self._shutdown)
 
     def _handle(self, event: LearnerEvent) -> None:
         self._world.checkers.sessions.receives(self, event)
@@ -204,14 +244,15 @@ class SimLearner:
     def session_replaced(self, old: LearnerMachine) -> None:
         self.alive = False
         self._world.checkers.sessions.succeeded(self.session)
-        heir = self._heir = self.agent.learner = SimLearner(self._world, self.agent, self._core.session, self)
+        heir = SimLearner(self._world, self.agent, self._core.session, self)
+        self._heir = heir
+        self.agent.learner = heir
         self._world.sessions.append(heir)
         heir.hung_until_ns = self.hung_until_ns
         heir.slow = self.slow
-        heir._terminated_ns = self._terminated_ns
+        heir._shutdown = self._shutdown
         heir._queue = self._queue
         heir._busy = True
-        heir._yielding = self._yielding
 
     def _begin(self, action: ModelAction) -> PendingCopy:
         match action:
@@ -222,9 +263,9 @@ class SimLearner:
             case Revert():
                 self.body.revert(action.fragment)
             case CaptureSeed():
-                self.agent.uploads.update(enumerate(self.body.capture_seed()))
+                self.agent.buffers.uploads.update(enumerate(self.body.capture_seed()))
             case CopyOut():
-                self.agent.copies[action.fragment] = self.body.copy_anchor(action.fragment)
+                self.agent.buffers.copies[action.fragment] = self.body.copy_anchor(action.fragment)
             case _:
                 assert_never(action)
         return DONE
@@ -234,7 +275,7 @@ class SimLearner:
     def _capture(self, announce: Announce) -> PendingCopy:
         self._world.checkers.captured(self, announce)
         payload = self.body.capture(announce)
-        buffers = self.agent.spares if announce.fragment in self._diverted else self.agent.uploads
+        buffers = self.agent.buffers.spares if announce.fragment in self._diverted else self.agent.buffers.uploads
         return self._copy(lambda: buffers.update({announce.fragment: payload}))
 
     def _copy(self, end: Callable[[], None]) -> PendingCopy:
@@ -259,7 +300,7 @@ class SimLearner:
 
     def _apply(self, action: ApplyUpdate) -> PendingCopy:
         assert tuple(action.version) > self.held[action.fragment], "updates are applied once, and versions only grow"
-        payload = self.agent.inboxes[action.inbox]
+        payload = self.agent.buffers.inboxes[action.inbox]
 
         def applied() -> None:
             self.held[action.fragment] = (action.version.term, action.version.n)
@@ -283,17 +324,11 @@ class SimLearner:
         cause = self.machine.waiting
         if cause is not None:
             self._world.checkers.waits_for(self, cause)
-            if self._blocked_since_ns is None:
+            if not self.blocked:
                 self._world.clock.call_after(WAKE_NS, self._wake)
-            elif cause != self._cause:
-                self._record_wait(self._blocked_since_ns)
-            if self._blocked_since_ns is None or cause != self._cause:
-                self._blocked_since_ns = now_ns
-                self._cause = cause
+            self._waits.wait_for(cause, now_ns)
             return
-        if self._blocked_since_ns is not None:
-            self._record_wait(self._blocked_since_ns)
-            self._blocked_since_ns = None
+        self._waits.end(now_ns)
         self._world.checkers.waits.begins(self)
         self._world.clock.call_after(self._step_ns(), self._stepped)
 
@@ -302,10 +337,6 @@ class SimLearner:
         request = self.reader.stepped(self._world.clock.now_ns)
         if request is not None:
             self.agent.feed(FromLearner(request))
-
-    def _record_wait(self, since_ns: int) -> None:
-        spent_ns = self._world.clock.now_ns - since_ns
-        self.blocked_ns[self._cause] = self.blocked_ns.get(self._cause, 0) + spent_ns
 
     def _step_ns(self) -> float:
         spec = self.agent.spec

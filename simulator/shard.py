@@ -9,8 +9,8 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable
-from dataclasses import dataclass, replace
-from math import hypot, sqrt
+from dataclasses import dataclass, field, replace
+from math import ceil, hypot, sqrt
 from typing import Any, Protocol, assert_never
 
 from atoll.protocol.messages import Announce, ContributionId, Merged, SessionId, Version
@@ -88,39 +88,95 @@ class Coordinator(Protocol):
     def truth(self, key: Any, announce: Any, /) -> tuple[bool, bool, float]: ...
 
 
+@dataclass(slots=True)
+class _Contributions:
+    """The contributions that a shard expects or has received."""
+
+    expected: dict[ContributionId, Accept] = field(default_factory=dict)
+    held: dict[ContributionId, int] = field(default_factory=dict)
+    """The withdrawn admission of each held contribution."""
+    payloads: dict[ContributionId, Any] = field(default_factory=dict)
+    checks: dict[ContributionId, object] = field(default_factory=dict)
+    """A token for the current check of each payload, so that the result of an earlier check is ignored."""
+    results: dict[ContributionId, ContributionArrived] = field(default_factory=dict)
+    discarded: dict[tuple[SessionId, int], int] = field(default_factory=dict)
+    """Newest discarded seq, by session and fragment."""
+
+    def accept(self, action: Accept) -> None:
+        self.held.pop(action.id, None)
+        self.expected[action.id] = action
+
+    def hold(self, action: Hold) -> None:
+        self._forget(action.id)
+        self.held[action.id] = action.admission
+
+    def discard(self, key: ContributionId) -> None:
+        self._forget(key)
+        self.held.pop(key, None)
+        newest = self.discarded.get((key.session, key.fragment), 0)
+        self.discarded[key.session, key.fragment] = max(newest, key.seq)
+
+    def refusal(self, key: ContributionId, admission: int) -> str | None:
+        """Return the answer to an upload that is held or discarded; None for any other."""
+        if admission <= self.held.get(key, -1):
+            return "held"
+        if key.seq <= self.discarded.get((key.session, key.fragment), 0):
+            return "unwanted"
+        return None
+
+    def _forget(self, key: ContributionId) -> None:
+        for table in (self.expected, self.payloads, self.checks, self.results):
+            table.pop(key, None)
+
+
+class _MergeTimes:
+    """Draws the durations of a shard's merges, which run one at a time."""
+
+    def __init__(self, world: Environment, number: int, usual_ns: int, *, varies: bool) -> None:
+        self._world = world
+        self.usual_ns = usual_ns
+        self._varies = varies
+        self._chance = random.Random(f"shard/{world.seed}/{number}")
+        self._busy_until_ns = 0
+
+    def draw_ns(self) -> int:
+        """Return the duration of one merge."""
+        if not self._varies:
+            return self.usual_ns
+        return int(self.usual_ns * self._chance.uniform(*self._world.merge_spread))
+
+    def enqueue(self, extra_ns: int) -> int:
+        """Queue a merge behind the others, and return the time from now until it ends."""
+        now_ns = self._world.clock.now_ns
+        self._busy_until_ns = max(self._busy_until_ns, now_ns) + self.draw_ns() + extra_ns
+        return self._busy_until_ns - now_ns
+
+
 class SimShard:
     """One shard of a world."""
 
     def __init__(
         self, world: Environment, syncer: Coordinator, number: int, *, merge_ns: int, link_ns: int | None
     ) -> None:
-        """link_ns: latency to the syncer; None: same process."""
+        """Start a shard with a latency of `link_ns` to the syncer, or in the syncer's process if that is None."""
         self._world = world
         self._syncer = syncer
         self.number = number
         self.alive = True
-        self._merge_ns = merge_ns
-        self._merged_ns = 0
-        self._chance = random.Random(f"shard/{world.seed}/{number}")
         self._apart = link_ns is not None
+        self._merge_times = _MergeTimes(world, number, merge_ns, varies=self._apart)
         self._down = Line(world.clock, link_ns or 0)
         self._up = Line(world.clock, link_ns or 0)
-        self._session = self._session_at_syncer = 0
-        """Its own session, and the one that the syncer addresses."""
+        self._session = 0
+        """Number of its deaths. Callbacks from before the last one are ignored."""
+        self._session_at_syncer = 0
+        """The value of `_session` that the syncer's messages are meant for."""
         self._merger = world.make_merger(world)
         self._begin()
 
     def _begin(self) -> None:
         """Start with empty memory."""
-        self._expected: dict[ContributionId, Accept] = {}
-        self._held: dict[ContributionId, int] = {}
-        """Contributions on hold, with the admission that was withdrawn."""
-        self._arrived: dict[ContributionId, Any] = {}
-        self._checks: dict[ContributionId, object] = {}
-        """Token of the current check of each arrived contribution."""
-        self._found: dict[ContributionId, ContributionArrived] = {}
-        """Results of the checks."""
-        self._discarded: dict[tuple[SessionId, int], int] = {}
+        self._contributions = _Contributions()
         self._early: dict[Callable[[], bool], Callable[[], None]] = {}
         """Uploads and downloads that arrived before the syncer's message about them: a function that returns True once
         it could handle them, and a callback for a broken connection."""
@@ -150,13 +206,20 @@ class SimShard:
             case Accept():
                 self._accept(action)
             case Hold():
-                self._hold(action)
+                self._contributions.hold(action)
             case Discard():
-                self._discard(action)
+                self._contributions.discard(action.id)
             case Merge():
                 self._merge(action)
             case Publish():
                 self._publish(action)
+            case _:
+                self._do_with_values(action)
+        if self._early:
+            self._later(0, lambda: self.awake(self._retry_early))
+
+    def _do_with_values(self, action: ExpectValues | DropValues | Save | Load | Prune) -> None:
+        match action:
             case ExpectValues():
                 self._made.pop(action.fragment, None)
                 self._wanted[action.fragment] = action
@@ -172,8 +235,6 @@ class SimShard:
                 self._prune(action)
             case _:
                 assert_never(action)
-        if self._early:
-            self._later(0, lambda: self.awake(self._retry_early))
 
     def _retry_early(self) -> None:
         self._early = {check: broken for check, broken in self._early.items() if not check()}
@@ -191,9 +252,7 @@ class SimShard:
         self._world.clock.call_after(delay_ns, lambda: act() if session == self._session else None)
 
     def awake(self, act: Callable[[], None]) -> None:
-        """Call `act` now, or when the syncer's process resumes if the shard is part of it. A dead shard responds at
-        once.
-        """
+        """Call `act` now, or when the syncer resumes if this shard is alive and part of its process."""
         if self._apart or not self.alive:
             act()
         else:
@@ -242,11 +301,12 @@ class SimShard:
 
     def _merge(self, action: Merge) -> None:
         world = self._world
-        payloads = [self._arrived[each.id] for each in action.inputs]
+        payloads = [self._contributions.payloads[weighted.id] for weighted in action.inputs]
         assert self.published[action.fragment].version == action.base
         state = self.states[action.fragment]
-        announces = [self._expected[each.id].announce for each in action.inputs]
-        made = self._made[action.fragment] = self._merger.merge(action, state, payloads, announces)
+        announces = [self._contributions.expected[weighted.id].announce for weighted in action.inputs]
+        made = self._merger.merge(action, state, payloads, announces)
+        self._made[action.fragment] = made
         coded_bytes = 0 if action.bits == PLAIN else world.wire_bytes(action.fragment, action.bits)
         chain = (*self.published[action.fragment].chain, (action.base, coded_bytes)) if coded_bytes else ()
         self._chains[action.fragment] = action.version, chain[-CHAIN_MAX:]
@@ -261,22 +321,17 @@ class SimShard:
             bands_ns=world.bands_ns(action.band_rows),
             threads=world.cores,
         )
-        duration_ns = self._merge_duration_ns() + done.bands_ns
-        self._merged_ns = max(self._merged_ns, world.clock.now_ns) + duration_ns  # one merge at a time
-        self._later(self._merged_ns - world.clock.now_ns, lambda: self._answer(done))
-
-    def _merge_duration_ns(self) -> int:
-        """Return the duration of a merge. Separate shards vary in speed."""
-        return int(self._merge_ns * self._chance.uniform(*self._world.merge_spread)) if self._apart else self._merge_ns
+        self._later(self._merge_times.enqueue(done.bands_ns), lambda: self._answer(done))
 
     def part_bytes(self, size_bytes: int) -> int:
         """Return the size of one shard's part, rounded up."""
-        return -(-size_bytes // len(self._syncer.shards))
+        return ceil(size_bytes / len(self._syncer.shards))
 
     def _publish(self, action: Publish) -> None:
         fragment = action.fragment
         loaded = self._loaded.pop(action.fragment, None)
-        state = self.states[fragment] = self._made.pop(fragment, loaded)
+        state = self._made.pop(fragment, loaded)
+        self.states[fragment] = state
         made, chain = self._chains.pop(fragment, (None, ()))
         payload = self._merger.payload(state)
         chain = chain if made == action.version else ()
@@ -323,7 +378,9 @@ class SimShard:
 
         file = f"{action.name}/{self.number}"
         disk = self._syncer.disk
-        self._later(SAVE_MERGES * self._merge_duration_ns(), lambda: disk.replace(file, (action.full, states), stored))
+        self._later(
+            SAVE_MERGES * self._merge_times.draw_ns(), lambda: disk.replace(file, (action.full, states), stored)
+        )
 
     def _load(self, action: Load) -> None:
         self.states = {}
@@ -343,7 +400,7 @@ class SimShard:
             for index, state in states.items():
                 before = self._loaded.get(index)
                 self._loaded[index] = state if full else merger.state_of(index, merger.payload(state), before)
-        self._later(self._merge_duration_ns(), lambda: self._answer(answer))
+        self._later(self._merge_times.draw_ns(), lambda: self._answer(answer))
 
     def _prune(self, action: Prune) -> None:
         for file in self._syncer.disk.names():
@@ -360,7 +417,8 @@ class SimShard:
         if wanted is None or (wanted.session, wanted.turn) != (key.session, admission):
             answer("unwanted")
             return True
-        made = self._made[fragment] = self._merger.state_of(fragment, payload)
+        made = self._merger.state_of(fragment, payload)
+        self._made[fragment] = made
         del self._wanted[fragment]
         self._answer(ValuesArrived(fragment, admission, True, self._merger.hash(made)))
         answer("ok")
@@ -369,29 +427,14 @@ class SimShard:
     # ------------------------------------------------------------ what learners send (R6, R27)
 
     def _accept(self, action: Accept) -> None:
-        self._held.pop(action.id, None)
-        self._expected[action.id] = action
-        found = self._found.get(action.id)
+        self._contributions.accept(action)
+        found = self._contributions.results.get(action.id)
         if found is not None and found.admission < action.admission:
             self._send(found)
 
-    def _hold(self, action: Hold) -> None:
-        self._forget(action.id)
-        self._held[action.id] = action.admission
-
-    def _discard(self, action: Discard) -> None:
-        self._forget(action.id)
-        self._held.pop(action.id, None)
-        newest = self._discarded.get((action.id.session, action.id.fragment), 0)
-        self._discarded[action.id.session, action.id.fragment] = max(newest, action.id.seq)
-
-    def _forget(self, key: ContributionId) -> None:
-        for each in (self._expected, self._arrived, self._checks, self._found):
-            each.pop(key, None)
-
     def has(self, key: ContributionId) -> bool:
         """Whether all bytes of its part have arrived."""
-        return key in self._arrived
+        return key in self._contributions.payloads
 
     def upload_arrived(self, key: ContributionId, payload: Any, admission: int, answer: Answer) -> None:
         """Handle a complete upload. The answer is ok, unwanted, held, or broken if the shard has died."""
@@ -407,33 +450,33 @@ class SimShard:
             self._wait(check, lambda: answer("unwanted"), lambda: answer("broken"))
 
     def _upload_arrived(self, key: ContributionId, payload: Any, admission: int, answer: Answer) -> bool:
-        if admission <= self._held.get(key, -1):
-            answer("held")
+        refusal = self._contributions.refusal(key, admission)
+        if refusal is not None:
+            answer(refusal)
             return True
-        if key.seq <= self._discarded.get((key.session, key.fragment), 0):
-            answer("unwanted")
-            return True
-        expected = self._expected.get(key)
+        expected = self._contributions.expected.get(key)
         if expected is None:
             return False
-        if key not in self._arrived:  # a new agent may repeat an upload of the previous one
-            self._arrived[key] = payload
+        if key not in self._contributions.payloads:  # a new agent may repeat an upload of the previous one
+            self._contributions.payloads[key] = payload
             hash_ok, finite, norm = self._part_of(key, expected.announce)
             wire_bytes = self.part_bytes(self._world.wire_bytes(key.fragment, expected.announce.bits))
             found = ContributionArrived(key, str(key), hash_ok, finite, norm, wire_bytes=wire_bytes)
             found = self._merger.measured(found, payload)
-            check = self._checks[key] = object()
-            self._later(self._merge_ns // 2, lambda: self.awake(lambda: self._checked(found, check)))
+            check = object()
+            self._contributions.checks[key] = check
+            self._later(self._merge_times.usual_ns // 2, lambda: self.awake(lambda: self._checked(found, check)))
         answer("ok")
         return True
 
     def _checked(self, found: ContributionArrived, check: object) -> None:
         """Report the result of a check, unless the bytes were dropped meanwhile."""
-        if self._checks.get(found.id) is check:
+        if self._contributions.checks.get(found.id) is check:
             self._send(found)
 
     def _send(self, found: ContributionArrived) -> None:
-        found = self._found[found.id] = replace(found, admission=self._expected[found.id].admission)
+        found = replace(found, admission=self._contributions.expected[found.id].admission)
+        self._contributions.results[found.id] = found
         self._answer(found)
 
     def _part_of(self, key: ContributionId, announce: Announce) -> tuple[bool, bool, float]:

@@ -1,4 +1,4 @@
-"""A syncer that has lost the run to another one, and does not know it yet (R13)."""
+"""A syncer that has lost the run to another one, but has not noticed yet (R13)."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ class Superseded:
     """Keeps its learners, and sends them what needs no stored line. Nothing that it writes counts."""
 
     def __init__(self, clock: Clock, core: Syncer, streams: dict[int, Any], *, blocked: bool) -> None:
-        """blocked: its messages already wait for a line."""
+        """Take over a dying syncer's machine. If it is `blocked`, its messages already wait for a line."""
         self._clock = clock
         self._core = core
         self.streams = streams
@@ -23,7 +23,9 @@ class Superseded:
 
     def feed(self, event: SyncerEvent) -> None:
         """Handle an event."""
-        for action in () if self._blocked else self._core.handle(event, now_ns=self._clock.now_ns):
+        if self._blocked:
+            return
+        for action in self._core.handle(event, now_ns=self._clock.now_ns):
             if isinstance(action, Commit) or (isinstance(action, Write) and action.sync):
                 self._blocked = True
             elif isinstance(action, SetTimer):

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import random
-from collections import deque
 from collections.abc import Callable
 from functools import partial
 from typing import Any, Protocol
@@ -42,10 +40,11 @@ from simulator.environment import Environment
 from simulator.shard import Published, SimShard, whole_norm
 from simulator.standbys import OPERATOR_NS, SimStandbys
 from simulator.superseded import Superseded
+from simulator.suspension import Suspension
+from simulator.tape_store import SimTapeStore
 
 PAUSED_NS = 1_000_000_000
 """Time until a paused run is resumed."""
-RETRY_NS = 1_000_000_000
 
 
 class Peer(Protocol):
@@ -81,7 +80,7 @@ class SimSyncer:
     ) -> None:
         self._world = world
         self._limits = {"learners_max": learners_max} if learners_max else {}
-        self.memory_bytes = memory * max(world.fragment_bytes) or None
+        self.memory_bytes = memory * max(world.fragment_bytes) if memory else None
         self._term = 1
         self.alive = True
         self.core = self._machine(shards)
@@ -97,14 +96,9 @@ class SimSyncer:
         self.published: dict[int, Published] = {}
         """Newest published version of each fragment."""
         self._truths: dict[ContributionId, tuple[bool, bool, float]] = {}
-        self._commits: deque[Record] = deque()
-        self._held: deque[Callable[[], None]] | None = None
-        """What waits for a line with `sync`, while the store fails; None: nothing has to wait."""
-        self._flushing = False
+        self._store = SimTapeStore(world, self)
         self._superseded: list[Superseded] = []
-        self._chance = random.Random(f"syncer/{world.seed}")
-        self._asleep_since_ns: int | None = None
-        self._queue: deque[Callable[[], None]] = deque()
+        self._suspension = Suspension()
         self._timer = Timer(world.clock, self.living(lambda: self.feed(Wake())))
 
     def _machine(self, shards: int) -> Syncer:
@@ -123,14 +117,16 @@ class SimSyncer:
     # ------------------------------------------------------------ death and return (R11, R13)
 
     def die(self, for_ns: int, *, machine: bool = False, lingers_ns: int = 0) -> bool:
-        """Simulate kill -9 of the syncer and its shards, followed by a restart from the store after a time.
+        """Simulate kill -9 of the syncer and its shards, and a later restart. Return False if it cannot die now.
 
-        machine: lines that were not stored may be lost. lingers_ns: it is only cut off from the store, and keeps its
-        learners for so long.
+        Args:
+            for_ns: The time until the restart.
+            machine: Whether its machine fails too, so that lines that were not stored may be lost.
+            lingers_ns: The time for which it keeps its learners, because it is only cut off from the store.
         """
         if not self.alive or self.asleep or self.over:
             return False
-        old = Superseded(self._world.clock, self.core, self.streams | self._closing, blocked=self._held is not None)
+        old = Superseded(self._world.clock, self.core, self.streams | self._closing, blocked=self._store.is_blocked)
         if lingers_ns:
             self._superseded.append(old)
             self._world.clock.call_after(lingers_ns, old.exit)
@@ -139,15 +135,12 @@ class SimSyncer:
         self.alive = False
         self.streams = {}
         self._closing = {}
-        self._held = None
-        self._flushing = False
         self._term += 1
-        self._commits.clear()
+        self._store.abandon()
         for shard in self.shards:
             shard.halt()
         if machine:
-            self.disk.crash(self._chance)
-            self.disk.drop_torn("tape")
+            self._store.lose_power()
         self._world.clock.call_after(OPERATOR_NS if self.standbys else for_ns, self.living(self._restart))
         return True
 
@@ -190,8 +183,9 @@ class SimSyncer:
             return
         stored = set(map(id, records))
         known = set(map(id, self.tape))
-        # The commit of a new line was in progress, and now counts.
-        self.tape[:] = [each for each in self.tape if id(each) in stored] + [r for r in records if id(r) not in known]
+        surviving = [record for record in self.tape if id(record) in stored]
+        committing = [record for record in records if id(record) not in known]  # These commits now count.
+        self.tape[:] = surviving + committing
         if self.standbys:
             self.standbys.started()
         self.alive = True
@@ -213,8 +207,8 @@ class SimSyncer:
         """Handle an event and execute its actions in order, or queue it while the syncer is suspended."""
         if not self.alive:
             return
-        if self._asleep_since_ns is not None:
-            self._queue.append(lambda: self.feed(event))
+        if self.asleep:
+            self._suspension.run(lambda: self.feed(event))
             return
         self._world.checkers.before(event)
         for action in self.core.handle(event, now_ns=self._world.clock.now_ns):
@@ -228,7 +222,7 @@ class SimSyncer:
             case Write():
                 self._write(action)
             case SetTimer():
-                self._set_timer(action)
+                self._timer.set(action.at_ns)
             case Commit():
                 self._commit(action)
             case Publish():
@@ -237,46 +231,48 @@ class SimSyncer:
                 self.notices.append(action.text)
             case CloseStream():
                 self._close_stream(action)
-            case RunOver():
-                self._outward(self._run_over)
-            case Paused():
-                self._outward(lambda: self._soon(self._paused))
-            case RollBack():
-                self._world.checkers.rolls_back(action.checkpoint)
-                self._when_stored(lambda: self._soon(lambda: self.roll_back(action.checkpoint, ReasonCode.ALL_LOST)))
+            case RunOver() | Paused() | RollBack():
+                self._end(action)
             case _:
                 self._send_shards(action)
+
+    def _end(self, action: RunOver | Paused | RollBack) -> None:
+        """End this syncer, once the lines that it must leave behind are stored."""
+        match action:
+            case RunOver():
+                self._store.when_safe(self._run_over)
+            case Paused():
+                self._store.when_safe(lambda: self._soon(self._paused))
+            case RollBack():
+                self._world.checkers.rolls_back(action.checkpoint)
+                roll_back = partial(self.roll_back, action.checkpoint, ReasonCode.ALL_LOST)
+                self._store.when_stored(lambda: self._soon(roll_back))
 
     # ------------------------------------------------------------ suspension
 
     @property
     def asleep(self) -> bool:
-        return self._asleep_since_ns is not None
+        return self._suspension.is_active
 
     def sleep(self) -> None:
         """Suspend the syncer: it neither reads nor sends."""
-        if self._asleep_since_ns is None and self.alive:
-            self._asleep_since_ns = self._world.clock.now_ns
+        if self.alive and not self.asleep:
+            self._suspension.begin(self._world.clock.now_ns)
 
     def wake(self) -> None:
         """Resume, and handle queued events first."""
-        if self._asleep_since_ns is None:
+        if not self.asleep:
             return
-        gap_ns = self._world.clock.now_ns - self._asleep_since_ns
-        self._asleep_since_ns = None
+        gap_ns = self._world.clock.now_ns - self._suspension.since_ns
+        self._suspension.end()
         if gap_ns > self._world.config.clock_jump_min_ns:
             self.feed(ClockJumped(gap_ns))
-        while self._queue and self._asleep_since_ns is None:
-            self._queue.popleft()()
+        self._suspension.run_backlog()
 
     def awake(self, act: Callable[[], None]) -> None:
         """Call `act` now, or when the syncer resumes. Calls to a dead syncer are lost."""
-        if not self.alive:
-            return
-        if self._asleep_since_ns is not None:
-            self._queue.append(act)
-        else:
-            act()
+        if self.alive:
+            self._suspension.run(act)
 
     # ------------------------------------------------------------ actions
 
@@ -284,32 +280,17 @@ class SimSyncer:
         agent = self.streams.get(action.stream)
         if agent is not None:
             self._world.checkers.sent(action.stream, agent.name, action.message)
-            self._outward(partial(agent.receive, action.stream, action.message))
+            self._store.when_safe(partial(agent.receive, action.stream, action.message))
 
     def _close_stream(self, action: CloseStream) -> None:
         agent = self.streams.pop(action.stream, None)
         if agent is not None:
             self._closing[action.stream] = agent
-            self._outward(lambda: self._closing.pop(action.stream).stream_closed_by_syncer(action.stream))
+            self._store.when_safe(lambda: self._closing.pop(action.stream).stream_closed_by_syncer(action.stream))
 
     def _write(self, action: Write) -> None:
         self.tape.append(action.record)
-        self.disk.append("tape", action.record)
-        if action.sync and (self.disk.full or self._held is not None):
-            self._when_stored(lambda: None)
-        elif action.sync:
-            self.disk.sync_now("tape")
-
-    def _outward(self, act: Callable[[], None]) -> None:
-        if self._held is None:
-            act()
-        else:
-            self._held.append(act)
-
-    def _when_stored(self, act: Callable[[], None]) -> None:
-        self._held = self._held or deque()
-        self._held.append(act)
-        self._flush()
+        self._store.write(action.record, sync=action.sync)
 
     def _soon(self, act: Callable[[], object]) -> None:
         """Call `act` after the present event."""
@@ -326,51 +307,26 @@ class SimSyncer:
 
     def _publish(self, action: Publish) -> None:
         self._send_shards(action)
-        found = self.published[action.fragment] = Published(action.version, action.slot, dict(action.merged))
-        self._world.checkers.published(action.fragment, found)
+        published = Published(action.version, action.slot, dict(action.merged))
+        self.published[action.fragment] = published
+        self._world.checkers.published(action.fragment, published)
 
     def truth(self, key: ContributionId, announce: Announce) -> tuple[bool, bool, float]:
         """Return (hash ok, finite, norm) of a contribution, equal for all its parts and repetitions."""
         if key not in self._truths:
-            hash_ok, finite, norm = self._truths[key] = self._world.fault_of(announce)
+            self._truths[key] = self._world.fault_of(announce)
+            hash_ok, finite, norm = self._truths[key]
             self._world.checkers.arrived(key, ok=hash_ok and finite, norm=whole_norm(norm, len(self.shards)))
         return self._truths[key]
 
     def _commit(self, action: Commit) -> None:
         self._world.checkers.committing(action.record)
-        self.disk.append("tape", action.record)
-        self._commits.append(action.record)
-        self._flush()
+        self._store.commit(action.record)
 
-    def _flush(self) -> None:
-        """Store the lines so far, retrying while that fails. Then finish the commits, and release what waits."""
-        if self._flushing or not (self._commits or self._held):
-            return
-        self._flushing = True
-        commits = len(self._commits)
-        held = len(self._held or ())
-
-        def stored(ok: bool) -> None:
-            if not ok:
-                self._world.clock.call_after(RETRY_NS, self.living(again))
-                return
-            for _ in range(held):
-                assert self._held is not None
-                self._held.popleft()()
-            self._held = self._held or None
-            for _ in range(commits):
-                self.tape.append(record := self._commits.popleft())
-                self.feed(CommitDone(record))
-            again()
-
-        def again() -> None:
-            self._flushing = False
-            self._flush()
-
-        self.disk.sync("tape", self.living(lambda ok: self.awake(self.living(partial(stored, ok)))))
-
-    def _set_timer(self, action: SetTimer) -> None:
-        self._timer.set(action.at_ns)
+    def commit_done(self, record: Record) -> None:
+        """Add a stored commit to `tape`, and report it to the machine."""
+        self.tape.append(record)
+        self.feed(CommitDone(record))
 
     def _run_over(self) -> None:
         self.over = True

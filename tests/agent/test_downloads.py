@@ -99,7 +99,7 @@ def test_download__keeps_its_version_while_a_newer_one_is_published() -> None:
         rig.publish(1)
         rig.midway = lambda: rig.publish(2)
         assert await rig.fetch(1) == SIZE
-        assert not rig.service._pinned
+        assert not rig.service.updates._pinned
 
     served(scenario, connections=1)
 
@@ -114,7 +114,7 @@ def test_broken_download__completes_its_version__unless_the_syncer_has_dropped_i
         assert (await rig.download(1)).version is None
         rig.publish(2)
         if forgotten:
-            rig.service._pinned.clear()
+            rig.service.updates._pinned.clear()
         assert (await rig.download(2)).version == Version(1, 1 + forgotten)
         assert rig.data == (VALUES + 1 + forgotten).tobytes()
         assert (rig.moved_bytes == SIZE) is not forgotten

@@ -226,7 +226,7 @@ def fetch_all(monkeypatch, *, bytes_per_s: float, learners_move: bool, size: int
     published = one_fragment(size)
     learners_ns = (lambda: clock.ns) if learners_move else (lambda: -(10**12))
     served = observer_service.Observers("r", opened=lambda: None, published=lambda: published, learners_ns=learners_ns)
-    served._moving = moving
+    served._sending_fetches = moving
     link = RatedContext(clock, bytes_per_s)
     served.end(over=True)
     asyncio.run(served.fetch(query(), link))
@@ -313,7 +313,7 @@ def test_fetch__that_nobody_takes__is_ended(monkeypatch) -> None:
         served.end(over=True)
         with pytest.raises(Context.Aborted, match="the receiver read nothing"):
             await served.fetch(query(), Stuck())
-        assert (served._observers.open.total(), served._moving) == (0, 0)
+        assert (served._observers.open.total(), served._sending_fetches) == (0, 0)
 
     asyncio.run(work())
 

@@ -288,7 +288,7 @@ class FaultWorld(World):
         if isinstance(message, AnchorQuery) and agent.session is not None:
             self._connected_ns[agent.session] = self.clock.now_ns
         if isinstance(message, AnchorRequest) and self._lying.get(agent.name) == 2:
-            agent.copies[message.fragment] = -1
+            agent.buffers.copies[message.fragment] = -1
             agent.feed(AnchorOffered(message, self.fragment_bytes[message.fragment]))
 
     def _lie(self, agent: SimAgent, fault: Fault) -> None:
@@ -370,7 +370,7 @@ class FaultWorld(World):
             part.hold()
 
         def undo() -> None:
-            agent.note_line()
+            agent.record_impairment()
             for part in parts:
                 part.release()
 
@@ -391,7 +391,7 @@ class FaultWorld(World):
             self._for(fault, lambda: setattr(learner, "slow", learner.slow / fault.factor))
 
     def _thin(self, agent: SimAgent, fault: Fault) -> None:
-        rates = (agent.up_rate, agent.down_rate)
+        rates = (agent.transfers.up_rate, agent.transfers.down_rate)
         before = [rate.bytes_per_s for rate in rates]
         for rate in rates:
             rate.bytes_per_s = (rate.bytes_per_s or FRAGMENTS_PER_S * self.fragment_bytes[0]) / fault.factor

@@ -116,7 +116,7 @@ def test_link_that_drops_to_a_tenth_and_recovers__is_followed_both_ways__also_by
     world = world_of(line("a", 8, 150), steps=1440)
 
     def slow_down(factor: float) -> None:
-        world.agents["a"].up_rate.factor = world.agents["a"].down_rate.factor = factor
+        world.agents["a"].transfers.up_rate.factor = world.agents["a"].transfers.down_rate.factor = factor
 
     world.at(20 * S, lambda: slow_down(10))
     world.at(55 * S, lambda: world.syncer.die(S))

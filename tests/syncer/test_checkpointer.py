@@ -23,7 +23,7 @@ class SlowThread:
     def __init__(self) -> None:
         self._jobs = deque()
 
-    def write(self, work, then) -> None:
+    def try_run(self, work, then) -> None:
         self._jobs.append((work, then))
 
     def finish(self) -> None:
@@ -55,7 +55,7 @@ def test_checkpoint__that_merges_overtake__has_the_update_of_its_instant(tmp_pat
     for n in (1, 2):
         bench.merge([bench.sent(n, 1.0)], n)
         bench.adopt()
-        saver.replaced(0)
+        saver.limit_memory(0)
     thread.finish()
     loaded = bench.merger.restore(0, read_tensors(file_of(tmp_path, NAME, 0, 0), answers[0].hashes[0], 15))
     assert loaded.update.hash == before.update.hash

@@ -457,7 +457,7 @@ class Shadow:
         """R10: an agent that sessions, on a line that holds, is heard, also while its training thread hangs."""
         for agent in self._world.processes:
             if agent.session == member.session and agent.alive and agent.stream == member.stream:
-                held = agent.line_held_since(since_ns - agent.spec.latency_ns)
+                held = agent.was_undelayed_since(since_ns - agent.spec.latency_ns)
                 assert not held, f"{member.session} is called silent, its agent lives and its line holds"
 
     def _time_report(self, member: ShadowMember, report: Report, now_ns: int) -> None:

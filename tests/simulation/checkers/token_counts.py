@@ -80,6 +80,6 @@ class Books:
         for member in core.roster.with_settling():
             assert len(member.open) <= config.fragments, "one contribution per fragment"
         for agent in self._world.processes:
-            assert len(agent.inboxes) <= config.inboxes, "inboxes are bounded"
+            assert len(agent.buffers.inboxes) <= config.inboxes, "inboxes are bounded"
             waiting = agent.core.uploads.waiting + len(agent.core._downloads)
             assert waiting <= 2 * config.fragments + WINDOW, f"{agent.name}: {waiting} transfers wait for their turn"
