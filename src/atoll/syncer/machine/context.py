@@ -24,7 +24,9 @@ class Context:
         self.tuned = config
         """The settings including operators' changes. They apply to slots that have not reached their quorum yet."""
         self.fleet = NO_FLEET
+        """The lead learner, the run's batch, its kind of data, and the excluded learners."""
         self.traffic = TrafficLine(0, 1, config.update_bits[0], band_rows=config.first_band_rows)
+        """The settings that adapt to the fleet, such as the stretch of the interval and the bits of updates."""
         self.layout = layout
         self.now_ns = 0
         self.data = DataLedger()
@@ -42,7 +44,9 @@ class Context:
     @property
     def batch_tokens(self) -> float:
         """Tokens in one step of the run: the user's setting, or else the lead learner's batch; 0 while unknown."""
-        return self.tuned.batch_tokens or self.fleet.batch_tokens
+        if self.tuned.batch_tokens:
+            return self.tuned.batch_tokens
+        return self.fleet.batch_tokens
 
     @property
     def batch_ratio(self) -> float:
@@ -53,8 +57,12 @@ class Context:
         config = self.tuned
         if not config.recipe_batch_tokens:
             return 1.0
-        expected_tokens = config.batch_tokens or config.recipe_batch_tokens / config.learners
-        return self.traffic.batch_ratio or batch_ratio_of(config.recipe_batch_tokens, expected_tokens)
+        if self.traffic.batch_ratio:
+            return self.traffic.batch_ratio
+        expected_tokens: float = config.batch_tokens
+        if not expected_tokens:
+            expected_tokens = config.recipe_batch_tokens / config.learners
+        return batch_ratio_of(config.recipe_batch_tokens, expected_tokens)
 
     def begin(self, now_ns: int) -> None:
         assert now_ns >= self.now_ns, "the driver's clock is monotonic"
@@ -89,7 +97,7 @@ class Context:
         return next(self._turns)
 
     def write_rows(self, session: SessionId, rows: RowsRead) -> None:
-        """Record how much of the shared data a session has read."""
+        """Record on the tape how much of the shared data a session has read, if that has changed."""
         if rows != self.data.seen(session):
             self.write(DataReadLine(self.now_ns, session, rows))
 

@@ -433,7 +433,7 @@ class Syncer:
         self._incoming.record_progress(member)
         if member.present:
             self.roster.record_sign(member)
-        if member.state is not MemberState.ENDED:  # bytes may be the first sign of a learner that was suspended
+        if member.state is not MemberState.ENDED:  # Bytes may be the first sign of a learner that was suspended.
             self.finish.extend_for_transfer()
 
     def _record_sign(self, member: Member) -> None:

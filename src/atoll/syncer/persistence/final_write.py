@@ -48,7 +48,7 @@ def save_locally(
         f"the pause could not be completed in {run}. Once the store works, repeat the command or start a standby: the "
         "run continues from learners that still run, or else from its last checkpoint"
     )
-    if not published:  # shards hold the model
+    if not published:  # The model is in the shards' processes, not in this one.
         return text
     try:
         with writing_model(local_folder(run) / "merged.safetensors", layout, {}, fp32=True) as writer:

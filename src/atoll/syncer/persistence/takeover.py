@@ -1,6 +1,6 @@
 """Waits until the syncer of a run is gone.
 
-There is no election. A new term makes the next commit of the old syncer fail, so a false takeover is safe.
+There is no election. Even a takeover from a live syncer is safe, because the new term makes its next commit fail.
 """
 
 from __future__ import annotations
@@ -170,13 +170,13 @@ def _stand_by(run: Location, is_over: Callable[[], bool], show: Callable[[str], 
             if is_first_term_seen and isinstance(run, BucketPath):
                 check_races(run)
             if failed and past_of(run / TAPE_FOLDER, COUNT_MAX).standing.committed.model():
-                if not watch.poll() or watch.term != term:  # the syncer has recovered while the tape was read
+                if not watch.poll() or watch.term != term:  # The syncer has recovered while the tape was read.
                     continue
                 show(f"syncer {term.number} on {term.host} is gone; this one takes over")
                 return term.number
             if term != shown and term.number and term.released and is_over():
                 return None
-            if (term, failed) != (shown, had_failed):
+            if term != shown or failed != had_failed:
                 show(f"standing by: {_state_of(term, failed=failed)}")
             shown = term
             had_failed = failed

@@ -71,7 +71,7 @@ class TapeWriter:
         self._unwritten.append(record)
         self._count += 1
         self.written_bytes += len(encode_line(self._count, record))
-        with contextlib.suppress(OSError):  # the next flush reports it
+        with contextlib.suppress(OSError):  # The next flush reports it.
             self._append()
         if sync:
             self._needed = self._count

@@ -134,7 +134,7 @@ class AccessControl(grpc.aio.ServerInterceptor):  # type: ignore[misc]
         """Wrap a handler, so that `update` can end the call while it runs."""
 
         async def serve(requests: Any, context: Any) -> None:
-            if fault := self._fault(token, method):  # the ticket was revoked since the call arrived
+            if fault := self._fault(token, method):  # The ticket was revoked since the call arrived.
                 await context.abort(grpc.StatusCode.PERMISSION_DENIED, fault)
             if method in LIMITED_CALLS and countOf(self._calls.values(), (token, method)) >= OBSERVER_CALLS_MAX:
                 await context.abort(grpc.StatusCode.RESOURCE_EXHAUSTED, "this site has too many calls open")

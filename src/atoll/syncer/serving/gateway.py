@@ -62,7 +62,7 @@ class Gateway:
         )
 
     def _check(self, connection: ServerConnection, request: Request) -> Response | None:
-        if "Upgrade" not in request.headers:  # the caller is a load balancer's health check, or a browser
+        if "Upgrade" not in request.headers:  # The caller is a load balancer's health check, or a browser.
             return connection.respond(HTTPStatus.OK, GREETING)
         if len(self.answered) >= ANSWERED_MAX:
             return connection.respond(HTTPStatus.SERVICE_UNAVAILABLE, "Too many connections.\n")

@@ -46,7 +46,7 @@ WATCHERS_MAX = 1024
 WATCH_EVERY_S = 30.0
 """Seconds between two answers of Watch, so that proxies keep the connection open."""
 FETCHES_MAX = 3
-"""Number of fetches that transfer bytes at the same time; the others wait. One ticket never gets all of them."""
+"""Number of fetches that transfer bytes at the same time; the others wait. One site may use all but one."""
 BYTES_PER_S = 64 * MIB
 OBSERVE_S = 0.2
 """Minimum duration of an Observe, which together with OBSERVERS_MAX limits their rate."""
@@ -240,7 +240,7 @@ class Observers:
                 await asyncio.wait_for(self._ended.wait(), query.wait_ns / 1e9)
             model = await self._next_checkpoint() if query.at_checkpoint else None
             own_turn = self._site_turns[caller_site.get()]
-            if own_turn.locked() or self._turn.locked():  # each fetch that waits would pin a model of its own
+            if own_turn.locked() or self._turn.locked():  # Queued fetches must not each keep an old model in memory.
                 model = None
             async with own_turn, self._turn:
                 over = self._over and model is None
@@ -248,7 +248,7 @@ class Observers:
                     model = self._published()
                 try:
                     await self._send(model, query.have, context, over=over)
-                finally:  # an observer hangs up as soon as it has what it wants
+                finally:  # An observer hangs up as soon as it has what it wants.
                     if query.wait_ns and not over:
                         self._expect_return()
 

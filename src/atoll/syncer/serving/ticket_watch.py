@@ -41,7 +41,7 @@ class TicketWatch:
         """Poll forever. While the directory cannot be read, the known tickets stay valid until they expire."""
 
         def read() -> tuple[SiteTicket, ...]:
-            with reserve.lent():  # a site must not prevent its revocation by using up all descriptors
+            with reserve.lent():  # A site must not prevent its revocation by using up all descriptors.
                 return read_site_tickets(self._run_dir, time.time(), self._tickets)
 
         while True:
@@ -54,7 +54,7 @@ class TicketWatch:
             except OSError as error:
                 found = tuple(ticket.at(time.time()) for ticket in known.values())
                 on_error(error if known else None)
-            if self._tickets is known:  # otherwise a lookup has read something newer
+            if self._tickets is known:  # If not, a lookup has read something newer meanwhile.
                 self._apply({ticket.site: ticket for ticket in found})
 
     async def look_up(self, site: str) -> None:
@@ -67,7 +67,7 @@ class TicketWatch:
             ticket = await asyncio.to_thread(read_site_ticket, self._run_dir, site, time.time(), known)
         except BlockingIOError:
             return
-        if ticket is not None and self._tickets.get(site) == known:  # otherwise a poll has read something newer
+        if ticket is not None and self._tickets.get(site) == known:  # If not, a poll has read a newer one.
             self._apply(self._tickets | {site: ticket})
 
     def _apply(self, tickets: dict[str, SiteTicket]) -> None:

@@ -64,7 +64,7 @@ class InspectedRange(NamedTuple):
 
     digest: bytes
     sums: tuple[tuple[float, ...], ...]
-    """Sums of squares per segment and block. All of them are finite exactly if all values are."""
+    """Sums of squares per segment and block. They are all finite if and only if all values are."""
     sketch: np.ndarray | None
     """Random projection of parameters; None for buffers."""
 
@@ -157,15 +157,15 @@ class Arrival:
         self._decoding = None
 
     async def store(self, start: int, data: memoryview, pool: ThreadPool, coded_bytes: int = 0) -> None:
-        """Store a piece, which must fit. Bytes that have arrived before stay, because they may be checked already.
+        """Store a piece, which must fit. Earlier bytes are never overwritten, because they may be checked already.
 
-        A different `coded_bytes` restarts the upload, because a restarted agent lacks its predecessor's quantized data.
+        A different `coded_bytes` restarts the upload: a new agent has taken over, and encodes it differently.
         """
         async with self._copying:
             if self.complete:
                 return
             if coded_bytes != self.coded_bytes:
-                if self._decoding is not None:  # a sender must not start any number of decodings at once
+                if self._decoding is not None:  # Only one decoding may run, however often the sender restarts.
                     await asyncio.wait({self._decoding})
                 self._restart(coded_bytes)
             gaps = list(self.cover.gaps(start, start + len(data)))

@@ -51,7 +51,7 @@ def _round_up(size_bytes: int) -> int:
 def _take_spare(size_bytes: int) -> mmap.mmap | None:
     for pages in _spares.copy():
         if len(pages) == size_bytes:
-            with contextlib.suppress(ValueError):  # another thread took it first
+            with contextlib.suppress(ValueError):  # Another thread took it first.
                 _spares.remove(pages)
                 return pages
     return None
@@ -61,7 +61,7 @@ def _map(size_bytes: int) -> mmap.mmap:
     try:
         pages = mmap.mmap(-1, size_bytes, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
     except OSError:
-        drop_spares()  # they still count against `ulimit -v`
+        drop_spares()  # They still count against `ulimit -v`.
         pages = mmap.mmap(-1, size_bytes, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
     # Small pages work too, although their first use takes five times as long.
     with contextlib.suppress(OSError, AttributeError):
@@ -70,6 +70,6 @@ def _map(size_bytes: int) -> mmap.mmap:
 
 
 def _release(pages: mmap.mmap) -> None:
-    with contextlib.suppress(OSError, AttributeError):  # without MADV_FREE, the pages are unmapped
+    with contextlib.suppress(OSError, AttributeError):  # Without MADV_FREE, the pages are unmapped.
         pages.madvise(mmap.MADV_FREE)
         _spares.append(pages)

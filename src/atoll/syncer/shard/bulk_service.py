@@ -51,7 +51,7 @@ PROGRESS_NS = 100_000_000
 """Least time between two reports to the state machine that a session's bytes are moving."""
 SESSIONS_MAX = 8192
 CONNECTIONS_TOTAL = 2048
-"""Number of connections that all learners share evenly. Each may always have one per direction."""
+"""Number of connections that all learners share evenly. Each learner gets at least one per direction."""
 REQUESTS_PER_TURN = 4
 """Number of requests that may begin in one turn of the event loop. gRPC accepts only one new call per turn, so long
 turns would keep new learners out, and delay heartbeats."""
@@ -132,7 +132,7 @@ class BulkService:
                     await context.write(self._answer())
                     while (data := await context.read()) is not grpc.aio.EOF and session in self.sessions:
                         await context.write(await self._handle(session, data))
-                        del data  # an idle stream must not keep its last piece in memory
+                        del data  # An idle stream must not keep its last piece in memory.
 
     def end_streams(self) -> None:
         """End all streams. gRPC prints a traceback for each handler that is still waiting when the process exits."""
@@ -265,7 +265,7 @@ class BulkService:
         self.learners_ns = now_ns
         if now_ns - self._progress_ns.get(session, 0) >= PROGRESS_NS:
             if session not in self._progress_ns and len(self._progress_ns) >= SESSIONS_MAX:
-                self._progress_ns.pop(next(iter(self._progress_ns)))  # a session that has ended may still download
+                self._progress_ns.pop(next(iter(self._progress_ns)))  # Ended sessions can reappear here by downloading.
             self._progress_ns[session] = now_ns
             self._on_progress(session)
 

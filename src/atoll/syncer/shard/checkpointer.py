@@ -81,10 +81,11 @@ class Checkpointer:
         self._thread.try_run(partial(self._check_space, size_bytes), partial(self._write_next, saving))
 
     def limit_memory(self, fragment: int) -> None:
-        """Limit the memory that a slow checkpoint holds when a merge replaces a fragment that it has not written yet.
+        """Limit the memory that a slow checkpoint holds, when a merge replaces a fragment that is not written yet.
 
-        Without memory, it saves only the old published weights (usually bf16). Newer momentum could bring
-        back the very spike that a rollback undoes.
+        If there is no memory for the fragment's old parameters and momentum, the checkpoint keeps only its old
+        published values. It must not use the new momentum, which could bring back the very spike that a rollback is
+        meant to undo.
         """
         saving = self._saving
         if saving is None or saving.held_bytes.get(fragment):

@@ -278,7 +278,7 @@ class ShardDriver:
             assert arrival.payload is not None
             assert arrival.announce is not None
             sent.append(Sent(arrival.payload, arrival.norms, weighted.weight, weighted.clip, arrival.announce.decay))
-        # BLAS is not bit-stable, so an audit can only continue from the very delta that was applied.
+        # An audit cannot repeat the orthogonalization bit for bit on other hardware, so its result is kept too.
         keeps_delta = self._keeps_contributions and MERGE_RULES[self._config.merge].orthogonalizes
         delta = np.empty(self._layout.fragments[action.fragment].parameters.size, np.float32) if keeps_delta else None
 
@@ -291,7 +291,7 @@ class ShardDriver:
                 self._uncommitted[action.fragment] = new_values
             if (
                 self._keeps_contributions
-            ):  # the commit waits for this, so that a crash leaves no merge that cannot be audited
+            ):  # The commit waits for this, so that a crash leaves no merge that cannot be audited.
                 self._keep_then_answer(partial(self._keep, action, state, arrivals, delta), done)
             else:
                 self._dispatch(done)

@@ -57,7 +57,7 @@ class ShardHost:
         self._dispatch = dispatch
         self._fail = fail
         self._notice = notice
-        threadpool_limits(1, "blas")  # the pool uses all cores, and threads of BLAS would change its rounding
+        threadpool_limits(1, "blas")  # The pool uses all cores, and threads of BLAS would change its rounding.
         self._pool = ThreadPool(threads or default_threads())
         # Merges have their own pool. One job can take a second, and uploads queued behind it would look slow.
         self._merge_pool = ThreadPool(self._pool.threads)

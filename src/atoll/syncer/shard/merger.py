@@ -139,7 +139,7 @@ class Merger:
         """Build a version from these tensors, deriving any missing ones; return None if its update is not finite."""
         theta, momentum, update = tensors
         grid, kind = self.format_of(fragment, exact=exact)
-        if update is not None and len(update) != grid.cuts[-1]:  # the run was reopened after its last update in fp32
+        if update is not None and len(update) != grid.cuts[-1]:  # The run was reopened after its last update in fp32.
             theta = update.view(np.float32)
             update = None
         derived = None
@@ -411,7 +411,7 @@ class Merger:
 
 
 def _gathered(band: np.ndarray) -> np.ndarray:
-    """Return a band, or a copy if it is a few columns of a wide tensor. Each pass over those misses the cache."""
+    """Return a band, or a contiguous copy if it is a few columns of a wide tensor, which would miss the cache."""
     is_scattered = band.strides[1] > band.itemsize and len(band) <= FIRST_ROWS
     return band.copy("K") if is_scattered and band.size <= 2 * RANGE_VALUES else band
 

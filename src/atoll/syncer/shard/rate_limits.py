@@ -49,7 +49,7 @@ class RateLimits:
         """
         if bytes_s <= 0:
             return
-        bytes_s = max(1.0, bytes_s)  # a tiny rate would overflow the pause
+        bytes_s = max(1.0, bytes_s)  # A tiny rate would overflow the pause.
         if site:
             self._sessions[session] = self._sites.setdefault((site_of_name(session.name), site), RateLimit(bytes_s))
         else:

@@ -56,15 +56,16 @@ class Admission:
         if self._has_memory and not self._held:
             return False
         assert self._memory_bytes is not None
-        # Within a slot, contributions stay in order of arrival, so the latest ones are held.
+        # Those that a merge is reading come first. The sort is stable, so within a slot the latest ones are held.
         ordered = sorted(self._open.values(), key=lambda c: (not c.merging, c.announce.slot))
-        lowest = ordered[0].announce.slot
+        lowest_slot = ordered[0].announce.slot
         total_bytes = 0
         changed = False
         admitted = list[Contribution]()
         for contribution in ordered:
             total_bytes += contribution.announce.size_bytes
-            fits = total_bytes <= self._memory_bytes or contribution.merging or contribution.announce.slot == lowest
+            is_indispensable = contribution.merging or contribution.announce.slot == lowest_slot
+            fits = is_indispensable or total_bytes <= self._memory_bytes
             if fits and contribution.state is ContributionState.HELD:
                 admitted.append(contribution)
             elif not fits and contribution.state is not ContributionState.HELD:
@@ -88,7 +89,7 @@ class Admission:
         self.request(contribution)
 
     def request(self, contribution: Contribution) -> None:
-        """Request the bytes again: memory has space for them, or a shard lost them."""
+        """Request a contribution's bytes again, because there is now memory for them, or a shard has lost them."""
         contribution.parts.clear()
         contribution.admission += 1
         contribution.admitted_at_ns = self._ctx.now_ns

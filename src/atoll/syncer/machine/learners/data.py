@@ -38,6 +38,7 @@ ROW_SOURCES_MAX = 16
 """Number of data sets whose positions the run keeps, besides those that learners are reading."""
 COMPARED_MIN = 2
 """Number of sampled rows that two data sets must have in common to show that one begins with the other."""
+BEYOND_ALL_ROWS = 2**62
 SAME_DATA = (
     "give all learners the same data set, tokenizer and num_proc, with a fixed seed for any random split, or start a "
     "new run with --private-data (or shared=False) on all of them"
@@ -45,8 +46,8 @@ SAME_DATA = (
 INDEPENDENT = "so some rows will repeat, and an epoch may cover only 75% of them, or 63% with many such learners"
 
 
-def free_rows(ctx: Context, member: Member, before: int = 2**62) -> None:
-    """Free a learner's unread rows for the others, or only those below a position. It may still read them too."""
+def free_rows(ctx: Context, member: Member, before: int = BEYOND_ALL_ROWS) -> None:
+    """Let others lease a learner's unread rows below the position `before`. The learner is not told to stop."""
     if ctx.data.has_unread(member.session, before):
         ctx.write(DataReturnLine(ctx.now_ns, member.session, before), sync=True)
 
@@ -76,7 +77,7 @@ class SharedData:
 
     @property
     def ledger(self) -> DataLedger:
-        """The outcome of every row."""
+        """The record of which rows are free, leased or read."""
         return self._ctx.data
 
     def handle_request(self, member: Member, message: RowsRequest) -> str | None:
@@ -126,18 +127,18 @@ class SharedData:
         self._ctx.send(member.stream, RowsGranted(share.number, share.granted, "", share.loader, growth))
 
     def _choose_ranges(self, number: int, wanted: int, least: int) -> tuple[RowRange, ...]:
-        """Choose a lease. Before anybody reads past the end of an epoch, offline learners give up their part of it."""
+        """Choose a lease. Offline learners first lose their unread rows of any epoch that is about to end."""
         ledger = self.ledger
         rows = ledger.sources[number].rows
-        reached = ledger.sources[number].next + least
-        end = int(self._ctx.tuned.epochs * rows)
-        is_last_epoch_over = 0 < end <= reached
-        free_before = reached if is_last_epoch_over else reached // rows * rows
+        lease_end = ledger.sources[number].next + least
+        run_end = int(self._ctx.tuned.epochs * rows)
+        is_last_epoch_over = 0 < run_end <= lease_end
+        free_before = lease_end if is_last_epoch_over else lease_end // rows * rows
         for member in self._roster:
             share = ledger.shares.get(member.session)
             if not member.ready and share is not None and share.source == number:
                 free_rows(self._ctx, member, free_before)
-        return offer(ledger.sources[number], wanted, least, len(self._roster.ready()), end)
+        return offer(ledger.sources[number], wanted, least, len(self._roster.ready()), run_end)
 
     # ------------------------------------------------------------ identity
 
@@ -179,24 +180,24 @@ class SharedData:
             return None
         ours = f"learner {member.session.name}"
         theirs = f"learner {other.session.name}"
-        known = other.data.rows_request
-        if known is None:  # The other learner's request went to an earlier syncer.
+        other_request = other.data.rows_request
+        if other_request is None:  # The other learner's request went to an earlier syncer.
             source = self.ledger.sources[self.ledger.shares[other.session].source]
-            known = replace(message, dataset_rows=source.rows, fingerprint=source.fingerprint)
-        lengths = f"{ours} has {message.dataset_rows:,} rows of data, but {theirs} has {known.dataset_rows:,}"
-        if not _is_near(message.dataset_rows, known.dataset_rows):
-            return f"{lengths}; {SAME_DATA}" if member.founder and not known.loader else None
-        if known.dataset_rows != message.dataset_rows:
+            other_request = replace(message, dataset_rows=source.rows, fingerprint=source.fingerprint)
+        lengths = f"{ours} has {message.dataset_rows:,} rows of data, but {theirs} has {other_request.dataset_rows:,}"
+        if not _is_near(message.dataset_rows, other_request.dataset_rows):
+            return f"{lengths}; {SAME_DATA}" if member.founder and not other_request.loader else None
+        if other_request.dataset_rows != message.dataset_rows:
             self._ctx.notice(f"{lengths}, {INDEPENDENT}; prepare the same files with the same num_proc everywhere")
-        elif difference := _difference(message.fingerprint, known.fingerprint):
+        elif difference := _difference(message.fingerprint, other_request.fingerprint):
             fault = f"{ours} has other data than {theirs} in {difference}; {SAME_DATA}"
-            integers_differ = _difference(_without_floats(message.fingerprint), known.fingerprint) is not None
+            integers_differ = _difference(_without_floats(message.fingerprint), other_request.fingerprint) is not None
             if message.strict and member.founder and integers_differ:
                 return fault
             self._ctx.notice(fault, WASTED, (member.session.name, other.session.name))
             for learner in (member, other):  # Either may have the wrong data.
                 self._ctx.send(learner.stream, Advice(fault))
-        elif known.order != message.order:
+        elif other_request.order != message.order:
             self._ctx.notice(
                 f"{ours} and {theirs} order their data differently, {INDEPENDENT}; give all the same batch size, "
                 "accumulation, number of GPUs and seed"
@@ -204,7 +205,7 @@ class SharedData:
         return None
 
     def _find_reader(self) -> Member | None:
-        """Return a learner that reads a data set: a connected one, or else one that this syncer has seen."""
+        """Return a learner to compare data with: a connected one, or else one that has reported to this syncer."""
         readers = [member for member in self._roster if member.session in self.ledger.shares]
         seen = [member for member in readers if member.stream is not None or member.pace.echo_at_ns]
         return min(seen, key=lambda member: member.stream is None, default=None)
@@ -230,7 +231,7 @@ def _has_grown(old: RowSource, new: RowSource) -> bool:
     """Return whether a data set begins with the rows of another."""
     if not old.rows < new.rows < ROWS_MAX or len(old.growth) >= GROWTHS_MAX:
         return False
-    if old.next // old.rows * new.rows > COUNT_MAX:  # positions must stay within 64 bits
+    if old.next // old.rows * new.rows > COUNT_MAX:  # Positions must stay within 64 bits.
         return False
     shared_samples = [index for index, row in enumerate(fingerprint_rows(new.rows)) if row < old.rows]
     ours = _only_samples(new.fingerprint, shared_samples)

@@ -77,10 +77,10 @@ class Differences:
         is_catching_up = low_lr > self._last_low_lr and LR_FACTOR < ratio < self._last_ratio
         self._last_low_lr = low_lr
         self._last_ratio = ratio
-        if is_catching_up:  # many scripts warm up again when they restart
+        if is_catching_up:  # Many scripts warm up again when they restart.
             return
         self._lr_windows = self._lr_windows + 1 if ratio > LR_FACTOR else 0
-        if self._lr_windows == 2:  # in a single window, a learner that joins may have reported only once
+        if self._lr_windows == 2:  # In a single window, a learner that joins may have reported only once.
             self._ctx.notice(
                 f"learner {high} has a learning rate of {lowest[high]:.3g}, but learner {low} has {low_lr:.3g}; "
                 "give all scripts the run's original rate (a resumed checkpoint overrides the script's), and lower it "

@@ -79,7 +79,7 @@ class OwnFiles:
         return name in self.bits and name not in self.unreadable
 
     def is_stuck(self, position: Position) -> bool:
-        """Return whether only unreadable files are left for it, which the epoch may not omit."""
+        """Return whether the learner must wait, because the epoch has only files left that it cannot read or skip."""
         if may_skip(self.unreadable.values(), len(self.names)):
             return False
         if self.readable_mask and not self._has_unreadable_left(position):
@@ -192,8 +192,8 @@ class LeasePlanner:
 
     def _cut(self, piece: Piece, parts: int) -> Piece:
         """Return the first `parts` of a piece, or all of it if little would be left or its file cannot be divided."""
-        is_small = parts >= COMPLETE_SHARE * (piece.stop - piece.start)
-        if is_small or self._own.source.access is Access.WHOLE:
+        leaves_little = parts >= COMPLETE_SHARE * (piece.stop - piece.start)
+        if leaves_little or self._own.source.access is Access.WHOLE:
             return piece
         return piece._replace(stop=piece.start + parts)
 
@@ -211,10 +211,16 @@ def _piece_parts_max(source: Source, want: Want) -> int:
     """Return the largest size of one piece. Even the short leases of a run by epochs need files to interleave."""
     if not want.epochs or want.is_trial or source.width <= 1:
         return PARTS
-    return round(PARTS * preferred_files(source, want) / min(PIECES_MIXED, source.files)) + 1
+    files_to_mix = min(PIECES_MIXED, source.files)
+    return round(PARTS * preferred_files(source, want) / files_to_mix) + 1
 
 
 def unread_files(pieces: Iterable[Piece], file_samples: int) -> float:
-    """Estimate the size of some pieces in files, without the share before their offsets."""
-    length = file_samples or math.inf
-    return sum((piece.stop - piece.start) / PARTS * max(0.0, 1 - piece.offset / length) for piece in pieces)
+    """Estimate how many files' worth of samples are still unread in these pieces."""
+    length = file_samples if file_samples else math.inf  # While it is unknown, offsets count for nothing.
+
+    def unread(piece: Piece) -> float:
+        share_of_file = (piece.stop - piece.start) / PARTS
+        return share_of_file * max(0.0, 1 - piece.offset / length)
+
+    return sum(map(unread, pieces))

@@ -14,7 +14,7 @@ from atoll.syncer.machine.learners.file_offers import OwnFiles, may_skip, unread
 
 NAMED_FILES_MAX = 3
 UNREAD_SHARE_MIN = 0.1
-"""Repeats count as early while this share of the first epoch is unread. The last leases never end at the same time."""
+"""Share of the first epoch that must be unread for repeats to be reported. A little overlap is unavoidable."""
 UNLEASED_SHARE_MIN = 0.01
 UNLEASED_SAMPLES_MIN = 1000
 REPAIR = "repair the data, which the sites keep trying, or remove it from their lists of files and restart them"
@@ -25,10 +25,10 @@ def unreadable_everywhere(holders: Sequence[OwnFiles]) -> list[UnreadableFile]:
     """Return the files of a source that have failed twice at each site that has them."""
     found = []
     for name in sorted({name for own in holders for name in own.unreadable}):
-        having = [own for own in holders if name in own.bits]
-        reports = [own.unreadable[name] for own in having if name in own.unreadable]
-        if len(reports) == len(having) and all(report.is_confirmed for report in reports):
-            # A copy that one site cannot reach may be intact.
+        owners = [own for own in holders if name in own.bits]
+        reports = [own.unreadable[name] for own in owners if name in own.unreadable]
+        if len(reports) == len(owners) and all(report.is_confirmed for report in reports):
+            # The file counts as damaged only if all sites say so. A copy that one cannot reach may be intact.
             found.append(min(reports, key=lambda report: report.is_damaged))
     return found
 

@@ -41,7 +41,7 @@ class FileWatch:
         for source, readers in self._sources().items():
             everywhere = unreadable_everywhere(list(readers))
             common = source_problem(everywhere, max(own.source.files for own in readers))
-            if common is not None:  # The console shows each key once, and must show a wait that follows a skip.
+            if common is not None:  # A skip that turns into a wait needs a new key, or it would not be logged.
                 problems[f"unreadable {source} {common.is_blocking}"] = common
             for own, reader in readers.items():
                 local = self._site_problem(reader, own, everywhere)

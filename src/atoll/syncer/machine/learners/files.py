@@ -33,7 +33,7 @@ WEIGHT_DECIMALS = 3
 
 
 def free_files(ctx: Context, member: Member, source: int | None = None) -> None:
-    """Free a learner's unread pieces for the others, or only those of one source. It may still read them too."""
+    """Let others lease a learner's unread pieces, of all sources or of one. The learner is not told to stop."""
     pieces = tuple(ctx.data.files.pieces_of(member.session))
     if source is not None:
         pieces = tuple(piece for piece in pieces if piece.source == source)
@@ -141,13 +141,16 @@ class FileLeases:
 
     def _register_sources(self, member: Member, message: FilesRequest) -> str | None:
         """Find or add each of a learner's sources. Return the reason if the learner must be refused."""
-        if message.number == 1 and (fault := self._compare_with_founders(member, message.sources)):
-            return fault
+        if message.number == 1:
+            refusal = self._compare_with_founders(member, message.sources)
+            if refusal is not None:
+                return refusal
         member.data.files = {}
         has_data = bool(self._ctx.data.files.catalog)
         matches = [(source, self._match_scores(source)) for source in message.sources]
-        # Sources of one mix may overlap, as a subset with more weight does. Each needs a position of its own.
-        for source, scores in sorted(matches, key=lambda match: -max(match[1].values(), default=0)):
+        # Sources of one mix may share files, but each needs its own position. So the best matches choose first.
+        matches.sort(key=lambda match: max(match[1].values(), default=0), reverse=True)
+        for source, scores in matches:
             number = self._register(member, source, scores, should_report=has_data)
             if number is None:
                 return (
@@ -210,17 +213,17 @@ class FileLeases:
         """Return the known sources that this may be, each with the share of files that the two have in common."""
         ledger = self._ctx.data.files
         names = set(names_in(source.names))
-        found = {}
-        for number, known in ledger.catalog.items():
+        scores = {}
+        for number, entry in ledger.catalog.items():
             bits = ledger.bits(number)
-            probes = dict(known.probes)
+            probes = dict(entry.probes)
             probes_equal = [probes[name] == checksum for name, checksum in source.probes if name in probes]
             share = len(bits.keys() & names) / max(len(names), len(bits))
             # Checksums of the same files decide. Without any, the names alone must do.
             is_match = any(probes_equal) if probes_equal else share >= 1 / 2
             if is_match:
-                found[number] = share
-        return found
+                scores[number] = share
+        return scores
 
     def _sources_to_forget(self, new_files: int, kept: int) -> tuple[int, ...] | None:
         """Return the unused sources to drop so that source `kept` can grow by `new_files`; None if it cannot."""
@@ -250,7 +253,7 @@ class FileLeases:
 
 
 def _request_fault(message: FilesRequest, number: int) -> str | None:
-    if message.number < max(1, number):  # a gap is fine: a crash can lose the lines of requests without leases
+    if message.number < max(1, number):  # Numbers may be skipped, because a crash can lose tape lines.
         return f"it asked for files with number {message.number} after {number}"
     if sum(len(source.names) for source in message.sources) > FILES_MAX * NAME_BYTES:
         return f"it listed more than {FILES_MAX} files"

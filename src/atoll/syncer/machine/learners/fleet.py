@@ -77,8 +77,9 @@ class Fleet:
             return
         lead = self._ctx.fleet.lead
         earlier_steps = member.pace.reported_steps - new_steps
-        # First steps include compilation and warm-up, so each founder is compared once more after an interval.
-        is_due = earlier_steps == 0 or earlier_steps < self._ctx.config.interval <= member.pace.reported_steps
+        # Each initial learner is compared at its first report, and again after an interval, when it has warmed up.
+        ends_first_interval = earlier_steps < self._ctx.config.interval <= member.pace.reported_steps
+        is_due = earlier_steps == 0 or ends_first_interval
         if not lead or (member.founder and is_due):
             timed = [m for m in self._roster if m.tokens_per_ns and not self._roster.is_excluded(m)]
             candidates = [m for m in timed if m.founder] if lead else timed
@@ -102,7 +103,7 @@ class Fleet:
                 free_files(self._ctx, member)
 
     def _elect(self, candidates: Sequence[Member]) -> None:
-        """Elect the lead, unless the present one is away and so cannot be compared."""
+        """Elect the lead among these candidates. A current lead that is not among them stays."""
         fleet = self._ctx.fleet
         if not fleet.lead or any(m.session.name == fleet.lead for m in candidates):
             lead = elect(candidates)

@@ -66,7 +66,7 @@ def preferred_files(source: Source, want: Want) -> float:
     usual = USUAL_LEARNER_SHARE * own_files
     if want.is_trial:
         return min(1, TRIAL_LEARNER_SHARE * own_files)
-    if want.epochs:  # Progress depends on finished leases, so they stay short even if that divides files.
+    if want.epochs:  # Progress is counted by finished leases, so they stay short even if that divides files.
         if 1 / 2 <= usual < 1:
             usual = 1
         return max(usual, LEADS_MIN * lead_files)

@@ -5,8 +5,8 @@
     any of them --closed/silent--> away --returned--> idle (or joining)
     any --left/replaced/over--> ended
 
-Liveness belongs to a session (name, generation), never to a name. A closed stream counts as a disconnect at
-once; silence counts only after the liveness timeout.
+A *session* lasts from a learner's join to its end, and is identified by its name and a *generation*. A restarted
+learner gets a new session. A closed stream makes a session away at once, but silence only after the liveness timeout.
 """
 
 from __future__ import annotations
@@ -166,7 +166,7 @@ class Member:
 
     @property
     def founder(self) -> bool:
-        """Whether it joined before the first slot, and so may become the lead, which sets the run's batch."""
+        """Whether it joined before the first slot. Only such a learner may set the run's batch."""
         return self.history.first_slot == 0
 
     @property
@@ -217,7 +217,7 @@ class Roster:
         self._ready: list[Member] | None = None
         """Cached result of `ready`; None after any state has changed."""
         self._earliest_deadline_ns: int | None = None
-        """Earliest time at which a member can be silent or stalled. With many learners, most events come before it."""
+        """Earliest time at which a member can be silent or stalled. Until then, `expire` need not check them all."""
         self.term = 0
         self.ended_tokens = 0.0
         """Tokens of ended sessions that count toward a token budget."""
@@ -253,12 +253,12 @@ class Roster:
         return [m for m in self.uploaders() if self._ctx.now_ns >= m.upload_deadline_ns]
 
     def within_timeout(self, member: Member) -> bool:
-        """Return whether it is connected, or its stream closed and it may still return within the liveness timeout."""
+        """Return whether a member is connected, or has lost its stream so recently that it may still return."""
         alive_until_ns = member.liveness.last_sign_ns + self._config.liveness_timeout_ns
         return member.present or (member.state is MemberState.AWAY and self._ctx.now_ns < alive_until_ns)
 
     def returning(self) -> list[Member]:
-        """Return members that are connected or not timed out yet: a broken connection is not a dead learner."""
+        """Return the members that are connected, or may still return after a broken connection."""
         return [m for m in self._ordered if self.within_timeout(m)]
 
     def ready(self) -> list[Member]:
@@ -299,7 +299,10 @@ class Roster:
         return not self._current and bool(self._ended) and set(self._ended.values()) == {ReasonCode.LEFT}
 
     def confirm_stop(self, session: SessionId) -> None:
-        """Stop expecting a learner back, if this is its newest session, and that has ended without an error."""
+        """Record a launcher's confirmation that its script stopped on purpose, so that it is not expected back.
+
+        Only a learner's newest session counts, and only if it ended without an error.
+        """
         is_newest = self.newest_generation(session.name) == session.generation
         if is_newest and self._ended.get(session.name) is ReasonCode.STOPPING:
             self._ended[session.name] = ReasonCode.LEFT
@@ -367,10 +370,14 @@ class Roster:
         return member
 
     def _stop_expecting(self, name: str) -> None:
-        """Record that a learner is back. The next job of a chain may have a new name, because it is on another host."""
-        jobs = [other for other, reason in self._ended.items() if reason is ReasonCode.JOB_ENDED]
-        if name not in self._newest and jobs:
-            name = jobs[0]
+        """Record that a learner whose session had ended is back.
+
+        In a chain of batch jobs, the next job may run on another host and so have a new name. An unknown name therefore
+        counts as the return of a job that has ended.
+        """
+        ended_jobs = [other for other, reason in self._ended.items() if reason is ReasonCode.JOB_ENDED]
+        if name not in self._newest and ended_jobs:
+            name = ended_jobs[0]
         self._ended.pop(name, None)
 
     def restore(
@@ -439,7 +446,8 @@ class Roster:
     def end(self, member: Member, reason: Reason, *, uploading: bool = False) -> None:
         """End a session. Its complete contributions stay, and its ledger closes when the last one has an outcome.
 
-        uploading: keep the stream open until the next call, so that the agent can upload the learner's last work (R41).
+        With `uploading`, its stream stays open until this is called again, so that the agent can upload the learner's
+        last work (R41).
         """
         if member.state is not MemberState.ENDED:
             self.move(member, MemberCause.GONE, reason)
@@ -559,20 +567,20 @@ class Roster:
                 contribution.progress_at_ns += gap_ns
 
     def _deadline_ns(self, member: Member) -> int:
-        """Return when it becomes silent or stalled if nothing more arrives from it."""
+        """Return the time at which a member counts as silent or stalled, if nothing more arrives from it."""
         deadline_ns = member.liveness.last_sign_ns + self._config.liveness_timeout_ns
         if member.training and not member.liveness.waiting:
             return min(deadline_ns, member.liveness.last_advance_ns + self.idle_after_ns(member))
         return deadline_ns
 
     def _track_deadline(self, member: Member) -> None:
-        """Lower `_earliest_deadline_ns` if this member's deadline comes earlier."""
+        """Make sure that `expire` runs no later than this member's deadline."""
         deadline_ns = self._deadline_ns(member)
         if self._earliest_deadline_ns is None or deadline_ns < self._earliest_deadline_ns:
             self._earliest_deadline_ns = deadline_ns
 
     def expire(self) -> None:
-        """Move members that are silent or stalled."""
+        """Mark the members that have been silent for too long as away, and those that take no steps as idle."""
         now_ns = self._ctx.now_ns
         if self._earliest_deadline_ns is None or now_ns < self._earliest_deadline_ns:
             return

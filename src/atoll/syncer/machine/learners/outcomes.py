@@ -17,7 +17,7 @@ from atoll.syncer.machine.learners.contributions import Contribution, Contributi
 from atoll.syncer.machine.learners.members import Member, MemberState, Roster
 
 EXPECTED = (ReasonCode.RUN_ENDING, ReasonCode.LOCKED_OUT)
-"""Reasons that no learner can avoid, so they cause no notice."""
+"""Reasons for a miss that are not the learner's fault, and so cause no notice."""
 
 
 def outcome_of(line: OutcomeLine) -> Outcome:
@@ -77,10 +77,10 @@ class Outcomes:
             self._ctx.send(member.stream, outcome_of(line))
 
     def _notify(self, member: Member, announce: Announce, reason: Reason) -> None:
-        """Log a notice when a session's refusals have doubled, and when it has missed a whole round."""
+        """Log a notice at a session's 1st, 2nd, 4th... refusal, and when it has missed a whole round."""
         name = member.session.name
         fragments = self._ctx.config.fragments
-        if self._roster.is_excluded(member):  # the exclusion has a notice of its own
+        if self._roster.is_excluded(member):  # The exclusion has a notice of its own.
             return
         if reason.outcome == "refused":
             member.warnings.refusals += 1

@@ -38,8 +38,9 @@ def wait_ns(size_bytes: int, uptime_ns: int) -> int:
 def least_useful(slots: Sequence[int]) -> int:
     """Return the index of the checkpoint to remove, given the checkpoints' slots in ascending order.
 
-    One checkpoint from the first half of the run is always kept, and so is its successor, which is at least twice as
-    far into the run. Of the rest, remove the one whose neighbors are closest in age, so that gaps grow with age.
+    The aim is many recent checkpoints and a few old ones, so the one whose neighbors are closest in age goes. Two are
+    protected: the oldest, from the first half of the run, and the first that is at least twice as far into the run.
+    That one replaces the oldest when it falls into the first half itself.
     """
     is_second_in_first_half = len(slots) > 1 and 2 * slots[1] <= slots[-1]
     if len(slots) < 4 or is_second_in_first_half:
@@ -151,7 +152,7 @@ class Checkpoints:
             self._begin(fragments, full=True)
 
     def cancel(self) -> None:
-        """Abandon the checkpoint in progress, because its values are lost. A commit that has begun still completes."""
+        """Abandon the checkpoint in progress, because the shards have lost its values. A pending commit completes."""
         self._saving = None
         self._due_ns = None
 

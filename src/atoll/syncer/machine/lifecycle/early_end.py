@@ -13,7 +13,7 @@ from atoll.syncer.machine.slots.engine import SlotEngine
 PAUSE_MAX_NS = 5_000_000_000
 """Longest wait for uploads in progress. A container is killed 10 s after SIGTERM, and the model must be written."""
 JOIN_WAIT_NS = 5_000_000_000
-"""Time for the last script to join again, if it has only closed one learner to begin another."""
+"""Time for which the run stays open after all scripts have stopped, in case one of them joins again."""
 
 
 class EarlyEnd:
@@ -37,7 +37,7 @@ class EarlyEnd:
         self._pause_by_ns: int | None = None
         self._end_at_ns: int | None = None
         self.paused = False
-        """Whether the syncer is about to exit. Nothing is decided any more."""
+        """Whether the syncer is about to exit. The machine ignores all further events."""
 
     def pause(self) -> None:
         """Pause once the slots in progress and the work of learners that have left are merged."""

@@ -31,14 +31,14 @@ from atoll.syncer.machine.slots.slot import SlotState
 from atoll.syncer.machine.slots.tuning import ENDED, ENDING, described, length_in
 
 LOADING_WAITS = 4
-"""Factor on the wait at the start while all learners are connected. On a slow link, catching up takes many rounds."""
+"""Factor on the wait at the start if all learners are connected but some are still downloading the model."""
 FINISH_TRANSFERS = 4
 DOWNLOAD_MAX_NS = 3600 * SECOND_NS
 BUSY_NOTICE_NS = 300 * SECOND_NS
 EXTENSION_FACTOR_MAX = 10
 """Transfers in progress can extend a final phase to at most this multiple of its regular timeout."""
 STRAGGLER_ROUND_TRIPS = 24
-"""Round trips for the last download and upload, with TCP's slow start. Matters behind a full queue in a router."""
+"""Round trips that a straggler gets for its last download and upload, including TCP's slow start."""
 
 
 class Phase(StrEnum):
@@ -275,8 +275,9 @@ class Finish:
     def _wait_for_busy(self) -> None:
         """Extend the phase for live learners that have not reached a step boundary, as during an evaluation or a save.
 
-        The final round is extended only until the first learner has declared its work, because that one then waits.
-        Those that are still busy then get as much time again, since sites of unequal speed evaluate together.
+        In the final round, extensions stop once one learner has announced its last work, because that learner is now
+        waiting. The others then have as long again as the round has lasted, since all sites tend to evaluate at the
+        same step, but at different speeds.
         """
         assert self._deadline_ns is not None
         present = self._roster.present()
@@ -295,7 +296,7 @@ class Finish:
             self._ctx.notice(f"the end of the run waits for {', '.join(busy)}, which may be evaluating, saving or hung")
 
     def _find_strongest(self) -> list[Member]:
-        """Return the learners whose last upload shortens the final timeout; none if the run needs everyone's work."""
+        """Return the fastest learners. Once one has delivered, the others get less time, unless the run needs them."""
         if self._config.locked or self._ctx.fleet.private:
             return []
         speeds = [(m, self._roster.throughput(m)) for m in self._roster.ready()]
@@ -347,6 +348,7 @@ class Finish:
         return True
 
     def _close_or_settle_final(self) -> bool:
+        """Close the final round once all work is announced or time is up, and finish once it is merged."""
         if self._slots.settled:
             return self._try_finish()
         if any(map(_has_delivered, self._strongest)):
@@ -365,6 +367,7 @@ class Finish:
         return True
 
     def _try_end(self) -> bool:
+        """End the run once all learners have left, or their time is up. Return whether it has ended."""
         assert self._deadline_ns is not None
         if not self._checkpoints.demand():  # The final checkpoint may have turned out to be damaged.
             return False
@@ -381,7 +384,7 @@ class Finish:
 
     def send_phase(self, member: Member) -> None:
         """Repeat the messages of the current phase to a learner that connects."""
-        # A run that was stopped while its values were lost drains only once they are back.
+        # A run that was stopped during a recovery stays in the running phase until the recovery ends.
         stopped = self.phase is Phase.RUNNING and self._slots.closed >= self._slots.last
         if stopped or self.phase in (Phase.DRAINING, Phase.FINAL, Phase.FINISHED):
             self._ctx.send(member.stream, Finishing(self._slots.last))

@@ -1,10 +1,9 @@
 """Commits version 0, which comes from a file or from one learner.
 
-The learner that is asked, the *seeder*, must move bytes within the liveness timeout, or the time to copy its model.
-This limit doubles after each failed attempt, or two slow learners that are asked in turn could keep each other from
-finishing.
+The learner that is asked for it, the *seeder*, is replaced if it sends nothing for a while. That timeout doubles each
+time, or two slow learners that are asked in turn could keep each other from finishing.
 
-A learner that has loaded a checkpoint is asked first. One that should have, but has not, is never asked.
+A learner that has loaded a checkpoint is preferred. One that was meant to load a checkpoint but did not is never asked.
 """
 
 from __future__ import annotations

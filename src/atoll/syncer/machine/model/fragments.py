@@ -22,6 +22,7 @@ class FragmentState:
     settled_slot: int = 0
     """The newest settled slot, including empty ones."""
     coded_bytes: int = 0
+    """Size of the newest version's quantized difference, or 0 if it has none."""
     bits: int = PLAIN
     history: NormHistory = field(default_factory=NormHistory)
 
@@ -47,11 +48,13 @@ class CommittedFragments:
             self._states[index] = FragmentState(settled, history=NormHistory(*history))
 
     def follow_lr(self, lr: float, *, has_trained: bool) -> None:
-        """Forget the usual norms when a schedule jumps to a new peak, as after a warm-up by epochs (R25).
+        """Forget the usual norms when a learning rate jumps far above its earlier peak, because norms jump too (R25).
 
-        A learner that *starts* with such a learning rate is misconfigured, so the history must still refuse its work.
+        This does not apply to a learner's first report. One that starts with such a rate is misconfigured, and its work
+        must still be refused.
         """
-        if has_trained and 0 < LR_JUMP_MIN * self._peak_lr < lr:
+        has_jumped = self._peak_lr > 0 and lr > LR_JUMP_MIN * self._peak_lr
+        if has_trained and has_jumped:
             for state in self._states:
                 state.history = NormHistory()
         self._peak_lr = max(self._peak_lr, lr)
@@ -59,9 +62,10 @@ class CommittedFragments:
     def typical_norm(self, index: int) -> float:
         """Return the median of all fragments' usual norms, each scaled to the size of this one."""
         sizes = [max(1, size) for size in self._ctx.layout.fragment_sizes]
-        return median_high(
-            state.history.usual * sqrt(sizes[index] / size) for state, size in zip(self._states, sizes, strict=True)
-        )
+        scaled_norms = []
+        for state, size in zip(self._states, sizes, strict=True):
+            scaled_norms.append(state.history.usual * sqrt(sizes[index] / size))
+        return median_high(scaled_norms)
 
     def __getitem__(self, index: int) -> FragmentState:
         return self._states[index]

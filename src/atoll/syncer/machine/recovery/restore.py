@@ -165,7 +165,10 @@ class Recovery:
         )
 
     def _must_roll_back(self) -> bool:
-        """Return whether the run must roll back. It never does if the checkpoint is from the final round."""
+        """Return whether no learner has any newer values, so that the whole run must return to the checkpoint.
+
+        It does not once merging has resumed, or if the checkpoint is from the final round.
+        """
         assert self._base is not None
         has_continued = self._loader.has_merged_since or any(line.learner for line in self._lines.values())
         is_from_final_round = any(row.exact for row in self._base.fragments)
@@ -286,7 +289,7 @@ class Recovery:
         self._send_progress(SeedProgress(session.name, len(self._lines)))
 
     def _send_progress(self, progress: SeedProgress) -> None:
-        """Keep the learners that are joining from giving up."""
+        """Send progress to joining learners now and then, so that they do not time out."""
         if self._ctx.now_ns >= self._progress_ns + PROGRESS_NS:
             self._progress_ns = self._ctx.now_ns
             for member in self._roster.present():
@@ -342,7 +345,10 @@ class Recovery:
         self._ctx.commit(self._lines[fragment])
 
     def _return_work(self, fragment: int, source: FragmentVersion) -> Iterator[OutcomeLine]:
-        """Mark undone contributions as missed if their learners never applied the merge, and so still have the work."""
+        """Yield a `missed` outcome for each undone contribution whose learner still has the work.
+
+        That is so if the learner never applied the merge. It then uploads the work again.
+        """
         for work in sorted(self._ctx.committed.merged(fragment).values()):
             holder = self._holders.get(work.session)
             if work.merges <= source.merges or holder is None:
@@ -367,7 +373,7 @@ class Recovery:
         lines = [line for _, line in sorted(self._lines.items())]
         fetched = sum(1 for line in lines if line.learner)
         merges = sum(line.undone_merges for line in lines)
-        if not (fetched or merges) and self._base is not None:  # this may follow a rollback, which did lose work
+        if not (fetched or merges) and self._base is not None:  # Make no claim about lost work: this may be a rollback.
             return f"the model is back from the checkpoint of slot {self._base.slot}"
         tokens = self._mean_by_size([line.undone_tokens for line in lines])
         lost = f"{tokens:,.0f} merged tokens are lost" if tokens else "no work is lost"

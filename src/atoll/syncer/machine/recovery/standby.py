@@ -31,7 +31,7 @@ class Standby:
         self._has_seen_it_running = False
 
     def record_sign(self, sign: Sign, asked_s: float, answered_s: float, *, has_exited: bool = False) -> None:
-        """Record an answer of the store. The time that it took never counts as silence."""
+        """Record the sign that the store has returned. The duration of the request never counts as silence."""
         if sign != self.sign:
             self.sign = sign
             self._since_s = answered_s
@@ -40,7 +40,7 @@ class Standby:
         self.is_gone = sign.released or has_exited or asked_s >= self._since_s + self._quiet_s
 
     def store_failed(self) -> None:
-        """Give the syncer its full time once the store is back, because it may be cut off too."""
+        """Restart the timeout once the store is back, because the syncer may have been cut off too."""
         self.sign = self.sign._replace(heartbeat=-1.0)
         self.is_gone = False
 

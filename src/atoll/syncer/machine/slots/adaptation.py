@@ -50,10 +50,10 @@ class Adaptation:
         return effective_learners / self._ctx.config.batch_divisor
 
     def with_lr_factor(self, line: TrafficLine, run_steps: float) -> TrafficLine:
-        """Return the line with the factor on the learning rate.
+        """Return the line with the current factor on the learning rate.
 
-        Without its fastest learner, a fleet looks more even, and so larger. Losing a learner must not raise the rate,
-        so the full fleet's factor is the limit while any learner is missing.
+        Losing a learner must not raise the rate, although a fleet without its fastest learner counts as larger, because
+        its speeds are more even. So while any learner is missing, the full fleet's factor is the limit.
         """
         config = self._ctx.config
         speeds = self._speeds()
@@ -73,11 +73,13 @@ class Adaptation:
         """
         config = self._ctx.tuned
         batch_tokens = self._ctx.batch_tokens
-        is_fixed = line.batch_ratio and slot > ELECTION_ROUNDS * config.fragments and not config.batch_tokens
-        if is_fixed or not (config.recipe_batch_tokens and batch_tokens):
+        is_election_over = slot > ELECTION_ROUNDS * config.fragments
+        is_fixed = line.batch_ratio and is_election_over and not config.batch_tokens
+        if is_fixed or not config.recipe_batch_tokens or not batch_tokens:
             return line
         ratio = batch_ratio_of(config.recipe_batch_tokens, batch_tokens)
-        if isclose(ratio, line.batch_ratio, rel_tol=0 if config.batch_tokens else RATIO_TOLERANCE):
+        tolerance = 0 if config.batch_tokens else RATIO_TOLERANCE  # The operator's own value applies exactly.
+        if isclose(ratio, line.batch_ratio, rel_tol=tolerance):
             return line
         batches = f"the recipe's batch is {config.recipe_batch_tokens:,} tokens and a learner's {batch_tokens:,.0f}"
         self._announce(f"{batches}, so {Translation(ratio).describe()}")

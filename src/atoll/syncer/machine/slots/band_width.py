@@ -40,7 +40,7 @@ class BandWidth:
         self._config = config
         self._ctx = ctx
         enough_rows = rows_enough(ctx.layout)
-        # In a narrow model, bands are a small part of the work, so going below the first width would save nothing.
+        # Only wide models may go below the starting width. In a narrow model, that would hardly save any time.
         offered = (rows for rows in BAND_ROWS if rows >= FIRST_ROWS or enough_rows > FIRST_ROWS)
         widths = sorted({min(rows, config.band_rows) for rows in offered})
         self._work = {rows: work_of(ctx.layout, rows) for rows in widths}
@@ -101,7 +101,7 @@ class BandWidth:
             return rows
         needed = self._widest_fitting(round_ns)
         ample = self._widest_fitting(round_ns / SPARE)
-        rows = -self._narrower.next(-rows, -needed, -ample)  # negated, because fewer rows mean less load
+        rows = -self._narrower.next(-rows, -needed, -ample)  # Hysteresis expects higher values to mean less load.
         is_settled = ample <= rows <= needed and slot > CALM_ROUNDS * self._config.fragments
         if is_settled and rows < self._reported_rows:
             self._warn_of_narrow_bands(rows, round_ns)

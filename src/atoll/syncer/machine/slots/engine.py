@@ -35,7 +35,7 @@ from atoll.syncer.machine.weights.screening import Screening
 MERGE_STATES = (SlotState.WAITING, SlotState.MERGING, SlotState.COMMITTING)
 SAME_LEARNER_ROUNDS = 2
 WITHOUT_QUORUM_ROUNDS = 8
-"""Rounds that may close without a quorum. Otherwise one contribution to a distant slot could end the run."""
+"""Number of rounds that may close without a quorum. Without a limit, one contribution could use up all slots."""
 
 
 class _SoleContributorWatch:
@@ -86,7 +86,7 @@ class SlotEngine:
         self.reached = 0
         """The newest slot that reached its quorum."""
         self._trained_slot = 0
-        """The newest slot that had a quorum of learners."""
+        """The newest slot that learners trained for. Later ones only merge the work of learners that have left."""
         self.closed = 0
         """The newest slot that has closed."""
         self.last = config.slots
@@ -127,7 +127,7 @@ class SlotEngine:
         if run_state.phase != "waiting":
             self.progress.begun = True
         self.merging.backlog.restore(self.reached, run_state.adoption)
-        self._review_after = self.reached + YOUNG  # reports that were queued distort the first step times
+        self._review_after = self.reached + YOUNG  # Reports that were queued distort the first step times.
         for number in run_state.unsettled:
             if number <= self.last:
                 slot = Slot(number, self._config.fragment_of(number))
@@ -164,7 +164,7 @@ class SlotEngine:
     # ------------------------------------------------------------ pace and quorum
 
     def begin(self) -> None:
-        """Let the learners train."""
+        """Tell the learners that they may start training."""
         if not self.progress.begun:
             self.progress.begun = True
             for member in self._roster.present():
@@ -214,8 +214,8 @@ class SlotEngine:
     def merge_handed_over(self) -> bool:
         """If nobody trains, open and close the next slot for the last work of learners that have exited.
 
-        While agents still upload, only slots whose outcome they wait for are closed; closing more would make their
-        remaining uploads late. Returns whether a slot closed.
+        While an agent is still uploading, a slot closes only if that agent needs its outcome to go on. Closing more
+        would make its remaining uploads late. Returns whether a slot closed.
         """
         if self._config.locked or self._roster.ready():
             return False
@@ -233,9 +233,10 @@ class SlotEngine:
     def _close_next_for(self, contributions: Iterable[Contribution]) -> bool:
         """Close the next slot without a quorum if any of these is complete and targets that slot or a later one."""
         number = self.reached + 1
-        highest = self._trained_slot + WITHOUT_QUORUM_ROUNDS * self._config.fragments
-        newest = max((c.announce.slot for c in contributions if c.complete and c.announce.slot <= highest), default=0)
-        if number > min(newest, self.last) or self._is_backed_up(self._config.fragment_of(number)):
+        slot_max = self._trained_slot + WITHOUT_QUORUM_ROUNDS * self._config.fragments
+        wanted_slots = [c.announce.slot for c in contributions if c.complete and c.announce.slot <= slot_max]
+        is_wanted = any(wanted >= number for wanted in wanted_slots)
+        if not is_wanted or number > self.last or self._is_backed_up(self._config.fragment_of(number)):
             return False
         self._open_grace(number, needed=0)
         self._close(self.live[number], ReasonCode.PAUSING)

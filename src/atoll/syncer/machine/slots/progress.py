@@ -20,9 +20,9 @@ UNELECTED_PER_STEP = 1 / 300
 UNELECTED_MAX = 0.25
 """Caps on progress per step and in total until all initial learners have reported. One may count another unit."""
 UNMERGED_ROUNDS = 2
-"""Rounds of a learner's unmerged work that count toward a budget. Uploads of older work may never arrive."""
+"""Rounds of a learner's unmerged work that count toward a token budget. Older work may never be uploaded."""
 COSTLY_ROUNDS = 10
-"""Shortest outage that is reported. Its steps lower the loss far less than others do (docs/reference/quality.md)."""
+"""Length of the shortest outage that is reported. Steps without merges lower the loss far less than others do."""
 
 
 class RunProgress:
@@ -61,7 +61,7 @@ class RunProgress:
 
     @property
     def stretch(self) -> int:
-        """Factor on the open slot's length. The last one includes the remainder: learners would miss a short slot."""
+        """Factor on the open slot's length. The last slot takes the remainder, as learners would miss a short one."""
         usual = self._ctx.traffic.stretch
         left = self._slots_left
         return left if left < 2 * usual else usual
@@ -109,8 +109,9 @@ class RunProgress:
     def _count_last_steps(self) -> int:
         """Return how many slots' worth of steps a slot without a quorum adds to the clock, which is usually 0.
 
-        A handover takes up to two rounds of such slots. If they counted as training, each job of a chain would shorten
-        the run. The last slot is left to the next job, which then saves the final model.
+        When a job ends, up to two rounds of such slots merge its last work. They must not count as training, or each
+        job of a chain would shorten the run. Only the steps from `keep_last_steps` count. They never complete the run,
+        so that the next job ends it and saves the final model.
         """
         if self._config.locked:
             return 1
@@ -150,12 +151,13 @@ class RunProgress:
             slots = min((quorum_clock - self.steps) // config.slot_steps, self._slots_left)
         self.steps += slots * config.slot_steps
         for member in self._roster:
-            if not member.ready:  # the run went on without it, so its offline steps must not move the clock again
+            if not member.ready:  # Others have covered this time, so the steps that it took offline must not count.
                 member.position.clock = 0
-            elif not member.pace.catching_up:  # a learner that outruns the quorum must not save up steps
+            elif not member.pace.catching_up:  # A learner that outruns the quorum must not save up steps.
                 member.position.clock = min(member.position.clock, self.steps)
         if config.steps:
-            self.done = (config.slots - self._slots_left + slots) / config.slots
+            slots_done = config.slots - self._slots_left + slots
+            self.done = slots_done / config.slots
         elif config.epochs:
             self.done = 1.0 if self.all_epochs_read else self.epochs / config.epochs
         else:
@@ -202,9 +204,9 @@ class RunProgress:
         return sum(speed * min(lag_ns, lag_max_ns) for speed, lag_ns in zip(speeds, lags_ns, strict=True))
 
     def message(self, member: Member, done: float) -> Progress:
-        """Return the progress of a closed slot, with the rate at which this learner extrapolates it.
+        """Return the progress message for one learner: the progress `done`, and how much each of its steps adds.
 
-        It extrapolates a budget by its own tokens alone, because it cannot see whether the others still train.
+        Between two messages, a learner counts only its own tokens, because it cannot see whether the others train.
         """
         position = member.position
         is_slowest = position.passes > 0 and position.epochs <= self.epochs
@@ -225,6 +227,7 @@ class RunProgress:
     def _per_step(self, member: Member) -> float:
         if self._config.steps:
             return 1 / (self._config.steps * member.position.stride)
-        # In a run by epochs this is 0, because the learner adds its own passes.
-        per_step = 1 / self._config.length.in_steps(self._roster.token_worth(member) * member.batch_tokens, 0)
+        step_tokens = self._roster.token_worth(member) * member.batch_tokens
+        # In a run by epochs, the length in steps is infinite here. The learner adds its own passes instead.
+        per_step = 1 / self._config.length.in_steps(step_tokens, 0)
         return min(per_step, UNELECTED_PER_STEP) if self._electing else per_step

@@ -22,8 +22,8 @@ from atoll.syncer.machine.slots.progress import RunProgress
 from atoll.tensors.bits import PLAIN, UPDATE_BITS_HARMLESS
 
 PLAIN_SPARE = 3.0
-"""Factor by which the links must be faster than necessary before the quantization ends. That gains little, and TCP may
-move large updates at a far lower rate than small ones."""
+"""Factor by which the links must be faster than necessary before updates are sent unquantized. It is high because that
+gains little, and TCP may move large updates at a far lower rate than small ones."""
 RUN_ROUNDS_MIN = 8
 """The interval never grows so long that the run has fewer rounds."""
 
@@ -59,7 +59,7 @@ class TrafficControl:
             line = replace(line, now_ns=self._ctx.now_ns, slot=slot, stretch_reason=stretch_cause)
             self._ctx.traffic = replace(line, bits_reason=bits_cause if bits < self._config.update_bits[0] else "")
             self._ctx.write(self._ctx.traffic)
-        if slot > self._config.fragments:  # the interval needs a round to settle
+        if slot > self._config.fragments:  # The interval needs a round to settle.
             self._adaptation.explain(run_steps)
 
     def _next_stretch(self, slot: int, ready: list[Member], round_ns: float, run_steps: float) -> tuple[int, str]:
@@ -86,7 +86,7 @@ class TrafficControl:
     def _shortest_round(self, ready: list[Member], usual_ns: float) -> tuple[float, str]:
         """Return the shortest round that the links and the syncer allow, and what limits it.
 
-        A round is shorter than the usual one only as far as every link carries it without lossy quantization.
+        If the run tries rounds shorter than `usual_ns`, every link must carry them without lossy quantization.
         """
         member = self._decisive(ready, lambda link: self._fit.shortest_round(link)[0])
         link_ns, limit = self._fit.shortest_round(member.link)

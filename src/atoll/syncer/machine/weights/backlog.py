@@ -42,6 +42,7 @@ class Backlog:
         self._shares: dict[int, tuple[int, dict[SessionId, float]]] = {}
         """For each fragment, the slot that divided the outer step, and each session's share of it."""
         self._adopts = False
+        """Whether the outage was so long that the run takes over one learner's model."""
         self.adopted: SessionId | None = None
         """The session whose model the run is adopting."""
 
@@ -57,18 +58,23 @@ class Backlog:
         config = self._ctx.config
         if config.weighting == "paper" or config.locked:
             return
-        is_apart = steps >= APART_STEPS and not self._ctx.fleet.private
-        is_open = slot < self._slot + OPEN_ROUNDS * config.fragments
-        self._adopts = is_apart or (self._adopts and is_open)
-        if is_apart or not self._adopts:
+        are_models_apart = steps >= APART_STEPS and not self._ctx.fleet.private
+        continues_last_outage = slot < self._slot + OPEN_ROUNDS * config.fragments
+        self._adopts = are_models_apart or (self._adopts and continues_last_outage)
+        if are_models_apart or not self._adopts:
             self.adopted = None
-        if is_apart:
+        if are_models_apart:
             self._shares = {}
         self._slot = slot
         self._steps = {m.session: m.account.received.steps for m in self._roster.with_settling()}
+        self._drop_outdated_shares(slot)
+
+    def _drop_outdated_shares(self, slot: int) -> None:
+        """Forget the shares that are too old, or that omit a learner that is ready now."""
         ready = {m.session for m in self._roster.ready()}
         for fragment, (divided_at, shares) in list(self._shares.items()):
-            if slot >= divided_at + OPEN_ROUNDS * config.fragments or not ready <= shares.keys():
+            is_old = slot >= divided_at + OPEN_ROUNDS * self._ctx.config.fragments
+            if is_old or not ready.issubset(shares):
                 del self._shares[fragment]
 
     def includes(self, contribution: Contribution) -> bool:
@@ -116,7 +122,7 @@ class Backlog:
         return {session: share * (1.0 if session == self.adopted else LEFT_OUT) for session, share in shares.items()}
 
     def _has_share(self, member: Member, fragment: int) -> bool:
-        if self._ctx.fleet.private:  # nobody can stand in for such a site, so its share waits for it
+        if self._ctx.fleet.private:  # No other site has its data, so its share is kept even while it is offline.
             return member.adopted
         is_expected = member.reachable or fragment in member.open or member.session == self.adopted
         return is_expected and not self._roster.is_excluded(member) and member.account.unsettled(fragment) > 0

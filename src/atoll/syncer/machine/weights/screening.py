@@ -1,7 +1,7 @@
 """Finds learners that upload faulty work, and keeps that work from harming the model (R42).
 
-similarity.py compares the contributions to each slot. Once per round, a learner's mean results go to the tape and count
-as evidence. A fault begins and ends only after several such rounds in a row.
+In each slot, a learner's delta is compared with those of the other sites, by direction and by length. Its mean results
+over one round count as one piece of evidence. A fault begins and ends only after several such rounds in a row.
 """
 
 from __future__ import annotations
@@ -36,12 +36,13 @@ from atoll.tensors.sketches import direction
 ROUNDS = 3
 """Rounds of evidence in a row that begin or end a fault."""
 EVIDENCE_MIN = 0.6
-"""Expected similarity, summed over rounds, needed to declare a fault. Weak similarity is noisy, so it takes longer."""
+"""Sum of the expected similarities that those rounds must reach. Weak similarity is noisy, so it needs more rounds."""
 DOUBLINGS_MAX = 4
 """Limit on how often the rounds needed to clear a fault can double: from 3 up to 48."""
 DISAGREES_BELOW = 0.25
+"""A learner disagrees if its similarity is below this share of the expected one."""
 AGREES_ABOVE = 0.6
-"""Thresholds for disagreeing and for agreeing again, as fractions of the expected similarity."""
+"""A faulty learner agrees again if its similarity is above this share of the expected one."""
 NOISE_FACTOR = 4
 """Similarity counts as evidence only if the other sites agree by this many standard deviations above chance."""
 DECIMALS = 4
@@ -124,8 +125,8 @@ class Screening:
         self._roster = roster
         self._fleet = fleet
         self._evidence: OrderedDict[str, Evidence] = OrderedDict()
-        self._noise = sqrt(sum(1 / min(max(1, size), SKETCH_VALUES) for size in ctx.layout.fragment_sizes))
-        self._noise /= ctx.config.fragments
+        sketch_sizes = [min(max(1, size), SKETCH_VALUES) for size in ctx.layout.fragment_sizes]
+        self._noise = sqrt(sum(1 / size for size in sketch_sizes)) / ctx.config.fragments
         """Standard deviation of the mean cosine of random deltas over one round."""
 
     def compare(self, contributions: Sequence[Contribution]) -> None:
@@ -183,7 +184,7 @@ class Screening:
         expected = fmean(similarity.expected or 0.0 for similarity, _ in counted) if with_expectation else None
         noise_floor = NOISE_FACTOR * self._noise * sqrt(len(comparisons) / len(counted))
         disagrees = expected is not None and expected > noise_floor and own < DISAGREES_BELOW * expected
-        if self._ctx.fleet.private:  # another language or topic looks just like a fault
+        if self._ctx.fleet.private:  # Private data in another language or on another topic looks just like a fault.
             evidence.direction = FaultState()
             evidence.length = FaultState()
         elif evidence.direction.faulty:
