@@ -375,6 +375,7 @@ class Syncer:
         self._welcome(member, event.hello, resumed=True)
 
     def _welcome(self, member: Member, hello: Hello, *, resumed: bool) -> None:
+        """Send a learner that has connected the run's settings, and all state that it may have missed."""
         member.setup.weights = hello.weights
         member.setup.model_settings = hello.extra
         self._seeding.check_for_unused_checkpoint(member)

@@ -159,34 +159,41 @@ def stand_by(
 
 def _stand_by(run: Location, is_over: Callable[[], bool], show: Callable[[str], None], watch: TermWatch) -> int | None:
     log = LogOnce(show)
-    shown = None
-    had_failed = False
-    announce_s = 0.0
+    shown_term: Term | None = None
+    shown_failed = False
+    next_announcement_s = 0.0
     while True:
         try:
             failed = watch.poll() and watch.standby.takes_over
             term = watch.term
-            is_first_term_seen = term.number and (shown is None or not shown.number)
-            if is_first_term_seen and isinstance(run, BucketPath):
+            has_begun = term.number > 0
+            was_begun = shown_term is not None and shown_term.number > 0
+            if has_begun and not was_begun and isinstance(run, BucketPath):
                 check_races(run)
-            if failed and past_of(run / TAPE_FOLDER, COUNT_MAX).standing.committed.model():
-                if not watch.poll() or watch.term != term:  # The syncer has recovered while the tape was read.
+            if failed and _has_model(run):
+                has_recovered = not watch.poll() or watch.term != term  # Reading the tape may have taken long.
+                if has_recovered:
                     continue
                 show(f"syncer {term.number} on {term.host} is gone; this one takes over")
                 return term.number
-            if term != shown and term.number and term.released and is_over():
+            if term != shown_term and has_begun and term.released and is_over():
                 return None
-            if term != shown or failed != had_failed:
+            if term != shown_term or failed != shown_failed:
                 show(f"standing by: {_state_of(term, failed=failed)}")
-            shown = term
-            had_failed = failed
-            if term.number and time.monotonic() >= announce_s:
-                announce_s = time.monotonic() + STANDBY_BEAT_S
+            shown_term = term
+            shown_failed = failed
+            if has_begun and time.monotonic() >= next_announcement_s:
+                next_announcement_s = time.monotonic() + STANDBY_BEAT_S
                 announce_standby(run, is_waiting=True)
             log.report("the run cannot be read", None)
         except OSError as error:
             log.report("the run cannot be read", error)
         watch.sleep()
+
+
+def _has_model(run: Location) -> bool:
+    past = past_of(run / TAPE_FOLDER, COUNT_MAX)
+    return bool(past.standing.committed.model())
 
 
 def _state_of(term: Term, *, failed: bool) -> str:

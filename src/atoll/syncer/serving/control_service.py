@@ -112,6 +112,7 @@ class ControlService:
         await context.write(codec.seal([Refuse(kind, message)]))
 
     async def _serve(self, context: Any) -> None:
+        """Read the Hello, then read and write messages until either side ends the stream."""
         try:
             data = await asyncio.wait_for(context.read(), HELLO_WAIT_S)
             if data is grpc.aio.EOF:

@@ -253,6 +253,7 @@ class Observers:
                         self._expect_return()
 
     async def _send(self, model: Mapping[int, Published], have: tuple[str, ...], context: Any, *, over: bool) -> None:
+        """Send a header that lists all fragments, and then those whose hashes the observer does not `have`."""
         # These payloads are immutable, so later versions do not change the set.
         fragments = [published for _, published in sorted(model.items())]
         rows = tuple(PublishedFragment(p.version, p.slot, len(p.data), p.hash) for p in fragments)

@@ -71,6 +71,7 @@ class TicketWatch:
             self._apply(self._tickets | {site: ticket})
 
     def _apply(self, tickets: dict[str, SiteTicket]) -> None:
+        """Switch to these tickets, and lock out the sites whose old ticket is no longer valid."""
         if tickets == self._tickets:
             return
         before = self._tickets

@@ -234,6 +234,7 @@ class BulkService:
         return UploadState(arrival.complete, missing=tuple(Interval(*gap) for gap in islice(gaps, INTERVALS_MAX)))
 
     async def _store(self, arrival: Arrival, piece: UploadPiece) -> None:
+        """Check a piece against the layout, and store it. Raises WireError if it does not fit."""
         data = piece.chunk.data
         grid = arrival.grid
         if piece.seal and len(piece.seal) != DIGEST_BYTES * len(grid):

@@ -222,6 +222,8 @@ class ShardDriver:
         self._merge_thread.try_run(work, done)
 
     def _begin_load(self, action: Load) -> None:
+        """Drop all values in memory, and load a checkpoint. A later Load cancels this one."""
+
         def done(result: tuple[Loaded, dict[int, FragmentValues]] | OSError) -> None:
             if self._load is action and not self._retry_if_failed("a checkpoint cannot be read", result, attempt):
                 assert not isinstance(result, OSError)
@@ -268,6 +270,7 @@ class ShardDriver:
     # ------------------------------------------------------------ merge and serve
 
     def _merge(self, action: Merge) -> None:
+        """Merge in the background, and answer with MergeDone. The result waits in `_uncommitted` for its Publish."""
         if not self._stores(action.fragment):
             self._dispatch(MergeDone(action.slot, finite=True, update_hash="", update_bytes=0, delta_norm=0.0))
             return
@@ -289,9 +292,8 @@ class ShardDriver:
             done, new_values = result
             if new_values is not None:
                 self._uncommitted[action.fragment] = new_values
-            if (
-                self._keeps_contributions
-            ):  # The commit waits for this, so that a crash leaves no merge that cannot be audited.
+            # The answer waits for the audit files, so that no committed merge lacks them after a crash.
+            if self._keeps_contributions:
                 self._keep_then_answer(partial(self._keep, action, state, arrivals, delta), done)
             else:
                 self._dispatch(done)
@@ -336,6 +338,7 @@ class ShardDriver:
         self._audit_thread.try_run(keep, kept)
 
     def _publish(self, action: Publish) -> None:
+        """Make a committed version current, and serve it. It comes from a merge, an upload or a checkpoint."""
         fragment = action.fragment
         update = NOTHING
         new_values = self._drop_values(fragment)

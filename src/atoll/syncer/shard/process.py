@@ -161,6 +161,7 @@ class ShardServer:
         return _SyncerConnection(self._options, self._files, self._token, self._tls, self._options.port, self._show)
 
     async def _serve(self) -> None:
+        """Connect to the syncer again and again, with growing delays, until the run is over."""
         wait_s = RETRY_FIRST_S
         away_since_s = time.monotonic()
         while True:
@@ -357,6 +358,7 @@ class _SyncerConnection:
             self._options.on_commit()
 
     async def _begin(self, welcome: ShardWelcome) -> None:
+        """Check the memory, lock the shard's files, and start serving learners."""
         config = RunConfig.from_dict(dict(welcome.settings))
         layout = make_layout(welcome.tensors, config.fragments, welcome.extra)
         try:

@@ -77,6 +77,7 @@ class FileLeases:
         return None
 
     def _grant(self, member: Member, message: FilesRequest) -> None:
+        """Record what the learner has read, choose its new leases, and send them once they are on the tape."""
         ctx = self._ctx
         if message.read or message.returned:
             ctx.write(FilesReadLine(ctx.now_ns, member.session, message.read, message.returned))

@@ -68,6 +68,7 @@ class EarlyEnd:
         return self._checkpoints.demand(hurry=True)
 
     def _end_without_learners(self) -> bool:
+        """Stop the run JOIN_WAIT_NS after all scripts have stopped on purpose. Return whether it was stopped now."""
         if self._finish.phase is not Phase.RUNNING or self._finish.stopping or not self._roster.scripts_ended:
             self._end_at_ns = None
             return False

@@ -353,6 +353,7 @@ class SlotEngine:
                 self._close(slot, reason)
 
     def _close(self, slot: Slot, reason: ReasonCode) -> None:
+        """Close a slot: the contributions announced so far take part, and no later one does."""
         now_ns = self._ctx.now_ns
         open_contributions = [c for member in self._roster.with_settling() for c in member.open.values()]
         participants = [c for c in open_contributions if rules.takes_part(c.announce.slot, slot.number)]

@@ -217,6 +217,7 @@ class Merging:
             self._commit(slot, combine_merges(slot.fragment, merges, self._shards.join))
 
     def _commit(self, slot: Slot, event: MergeDone) -> None:
+        """Commit a finished merge, or drop it if it is not finite."""
         if not event.finite:
             slot.move(SlotCause.NOT_FINITE)
             self._ctx.notice(f"slot {slot.number}: the merged fragment {slot.fragment} is not finite and was dropped")
