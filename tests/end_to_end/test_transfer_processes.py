@@ -13,6 +13,7 @@ from atoll.agent.transfer.client import PROCESS_VALUES_MIN, shards_by_process
 from atoll.common.cores import usable_cores
 from atoll.learner.machine.events import KEEP
 from atoll.learner.process.agent_client import HangDetector
+from atoll.protocol.shared_memory import _PROGRESS
 from atoll.storage.directory.operator_requests import ask_to_stop
 from tests.end_to_end.test_real_run import address_of
 from tests.tapes import tape_lines
@@ -80,7 +81,7 @@ def test_transfer_processes__share_the_bytes__and_their_death_loses_nothing(
         if all_faults:
             after(lambda _, child: child.suspend())
             after(lambda agent, _: agent.kill())
-        own, first, second = client.memory._numbers[3:6]
+        own, first, second = client.memory._numbers[_PROGRESS : _PROGRESS + 3]
         assert (own, min(first, second) > 0) == (0, True)
         if all_faults:  # A short run moves too few fragments for equal shares.
             assert first == pytest.approx(second, rel=0.2)
