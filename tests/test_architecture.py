@@ -34,12 +34,13 @@ ALLOWED = {
 """Besides, every folder may import `atoll.errors`."""
 LAYERS = {
     "storage": ("directory", "tape", "models", "logs", "checkpoints"),
+    "monitor": ("view", "analysis", "display", "remote"),
     "syncer/machine": (
         "events.py", "context.py", "learners", "model", "weights", "slots", "lifecycle", "intake", "recovery",
         "syncer.py",
     ),
 }  # fmt: skip
-"""The groups inside the two largest folders. Each may import only those before it."""
+"""The groups inside the largest folders. Each may import only those before it."""
 PURE = {
     "__future__", "abc", "bisect", "collections", "dataclasses", "enum", "functools", "hashlib", "heapq", "itertools",
     "math", "msgspec", "numpy", "operator", "re", "statistics", "types", "typing", "zlib",

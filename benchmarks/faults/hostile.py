@@ -30,8 +30,8 @@ import grpc
 import psutil
 
 from atoll.launcher.process_registry import read_listening
-from atoll.monitor.reader import fold_run
-from atoll.monitor.recent import window
+from atoll.monitor.analysis.recent import window
+from atoll.monitor.view.reader import fold_run
 from atoll.network.endpoint import Endpoint
 from atoll.network.route import HTTP2_PREFACE, HopError
 from atoll.protocol.bulk_messages import (
@@ -217,7 +217,7 @@ def figures(run: Path, syncer: psutil.Process) -> dict[str, Any]:
     recent = window(fold_run(run), SLOTS)
     return {
         "participation": round(recent.participation or 0, 3),
-        "merged": round(recent.kept or 0, 3),
+        "merged": round(recent.merged_share or 0, 3),
         "slot_ms": round((recent.slot_ns or 0) / 1e6, 1),
         "syncer_rss_mib": syncer.memory_info().rss // 2**20,
         "syncer_descriptors": syncer.num_fds(),

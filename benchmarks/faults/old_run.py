@@ -19,7 +19,7 @@ from typing import Any
 
 from atoll.common.bucket import BucketPath
 from atoll.common.limits import COUNT_MAX
-from atoll.monitor.overview import update_overview
+from atoll.monitor.view.overview import update_overview
 from atoll.storage.directory.terms import newest_number
 from atoll.storage.tape import records
 from atoll.storage.tape.files import FILE_BYTES_MAX, TapeReader, encode_line, past_of, tape_file

@@ -22,7 +22,7 @@ from pathlib import Path
 import psutil
 
 from atoll.method.bands import work_of
-from atoll.monitor.reader import fold_run
+from atoll.monitor.view.reader import fold_run
 from atoll.protocol.config import RunConfig
 from atoll.protocol.shared_memory import plan_of
 from atoll.storage.directory.run_directory import read_layout, read_settings

@@ -32,7 +32,7 @@ import torch
 from atoll.common.options import option
 from atoll.launcher import keeper
 from atoll.launcher.environment import hooked_path
-from atoll.monitor.reader import fold_run
+from atoll.monitor.view.reader import fold_run
 from benchmarks.cli import run_module
 from benchmarks.common import ROOT, circumstances, write
 from tests.launcher.looking import merges, pid_of, sessions
@@ -113,7 +113,7 @@ def at_two_sites(options: Tools, command: tuple[str, ...], folder: Path, log: An
         wait_for((run / "ticket").exists, "the ticket", of=first)
         joins = {"ATOLL_JOIN": (run / "ticket").read_text(), "ATOLL_NAME": "home"}
         home.start(*ATOLL, "--run", "home", "--", *command, env=environment() | joins, **more)
-        while first.poll() is None and not (merges(run) and fold_run(run).progress > KILLED_AT):
+        while first.poll() is None and not (merges(run) and fold_run(run).progress.share > KILLED_AT):
             time.sleep(3)
         for pid in (tool := pid_of(folder / "home", "home"), *keeper.descendants(tool)):
             os.kill(pid, signal.SIGKILL)

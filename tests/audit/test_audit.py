@@ -20,8 +20,8 @@ from typing import Any
 
 import pytest
 
-from atoll.monitor.run_view import RunView
-from atoll.monitor.summary import participation
+from atoll.monitor.analysis.summary import participation
+from atoll.monitor.view.run_view import RunView
 from atoll.storage.checkpoints.merged_model import MergedReader
 from atoll.syncer.machine.weights.backlog import APART_STEPS
 from tests.audit.conftest import SCRIPT

@@ -10,8 +10,8 @@ import pytest
 
 from atoll.cli.console import Console, JsonConsole, LiveConsole, Shown, console_for
 from atoll.cli.run_end import closing_lines
-from atoll.monitor.status import status
-from atoll.monitor.summary import fold, summarise
+from atoll.monitor.analysis.status import status
+from atoll.monitor.analysis.summary import fold, summarise
 from atoll.storage.tape.records import NoticeLine, Record
 from tests.monitor.worlds import equal, tape_of, world
 

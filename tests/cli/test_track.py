@@ -17,7 +17,7 @@ import pytest
 from atoll.cli.main import main
 from atoll.cli.track import follow
 from atoll.integrations.trackers import TensorBoardTracker
-from atoll.monitor.reader import Follower, fold_run
+from atoll.monitor.view.reader import TapeFollower, fold_run
 from atoll.storage.logs.evaluations import EvalLine, append_eval
 from atoll.storage.tape.records import MetricsLine, Record, ReportLine
 from tests.monitor.test_page import crashed
@@ -40,7 +40,7 @@ class Rows(defaultdict[str, dict[int, dict[str, float]]]):
 
 def tracked(run: Path) -> Rows:
     rows = Rows(dict)
-    follow(run, Follower(run), rows, Event())
+    follow(run, TapeFollower(run), rows, Event())
     return rows
 
 
@@ -58,18 +58,18 @@ def test_figures__are_those_of_the_run_once_per_round(run: Path) -> None:
     rows = tracked(run)
     view = fold_run(run)
     assert rows.keys() == NAMES
-    assert len(rows["merged"]) == view.settled_slots // view.fragments + 1
+    assert len(rows["merged"]) == view.participation.settled_slots // view.fragments + 1
     assert [row["evaluated_loss"] for row in rows["merged"].values() if "evaluated_loss" in row] == [3.0, 2.0, 1.5]
     assert [row["evaluated_slot"] for row in rows["merged"].values() if "evaluated_loss" in row] == list(EVALS)
-    assert list(rows["merged"].values())[-1]["participation"] == view.participation.mean
+    assert list(rows["merged"].values())[-1]["participation"] == view.participation.overall.mean
     loss_sum = 0.0
     for name in NAMES - {"merged"}:
         before = 0.0
         for row in rows[name].values():
             loss_sum += row.get("loss", 0.0) * (row["tokens"] - before)
             before = row["tokens"]
-        assert (before, row["steps"]) == (view.totals["tokens", name], view.totals["steps", name])
-    assert loss_sum == pytest.approx(view.loss_sum)
+        assert (before, row["steps"]) == (view.work.tokens_by_learner[name], view.work.steps_by_learner[name])
+    assert loss_sum == pytest.approx(view.work.loss_sum)
 
 
 def test_metrics_of_a_script__are_figures_of_its_learner__beside_those_of_the_run(tmp_path: Path) -> None:

@@ -17,7 +17,7 @@ from safetensors.torch import load_file
 
 from atoll.cli import export
 from atoll.cli.main import main
-from atoll.monitor.remote_model import check_sizes, layout_of
+from atoll.monitor.remote.remote_model import check_sizes, layout_of
 from atoll.protocol.bulk_messages import (
     FETCH_PART,
     OBSERVED,

@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 from safetensors.numpy import load_file
 
-from atoll.monitor.remote_model import NetworkReader
+from atoll.monitor.remote.remote_model import NetworkReader
 from atoll.protocol.config import SECOND_NS
 from atoll.storage.checkpoints.merged_model import MergedReader
 from tests.end_to_end.test_access import join_error

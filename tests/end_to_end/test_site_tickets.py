@@ -12,7 +12,7 @@ import pytest
 
 from atoll.cli.main import main
 from atoll.errors import JoinError
-from atoll.monitor.remote_model import NetworkReader
+from atoll.monitor.remote.remote_model import NetworkReader
 from atoll.network.endpoint import Endpoint
 from atoll.protocol import codec
 from atoll.protocol.bulk_messages import OpenTransfer

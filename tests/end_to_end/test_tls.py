@@ -8,7 +8,7 @@ import grpc
 import pytest
 
 from atoll.errors import JoinError
-from atoll.monitor.remote_model import NetworkReader
+from atoll.monitor.remote.remote_model import NetworkReader
 from atoll.protocol.tls import CREDENTIALS
 from atoll.storage.directory.operator_requests import ask_to_stop
 from tests.end_to_end.test_access import join_error

@@ -22,7 +22,7 @@ from atoll.common.script_state import ATTACH
 from atoll.errors import ConfigError
 from atoll.integrations import attach as attaching
 from atoll.integrations.transformers import AtollCallback, attach
-from atoll.monitor.reader import fold_run
+from atoll.monitor.view.reader import fold_run
 from tests.integrations.test_libraries import assert_is_merged
 from tests.integrations.test_lightning import BATCH, DATA, IGNORE_TIPS, QUIET, Module
 from tests.scripts.tiny_gpt2 import trainer_of

@@ -7,7 +7,7 @@ from statistics import fmean
 
 import pytest
 
-from atoll.monitor.reader import fold_run
+from atoll.monitor.view.reader import fold_run
 from tests.integrations.programs import PROGRAMS, Lab
 from tests.tapes import tape_lines
 
@@ -55,7 +55,7 @@ def test_maxtext__at_its_target_loss__ends_the_run(tmp_path: Path) -> None:
     with Lab("maxtext", tmp_path, 1000) as lab:
         syncer = lab.syncer(*SYNCER)
         lab.finish(*lab.site("a", "target_eval_loss=100", "eval_interval=9"), syncer)
-        assert fold_run(tmp_path / "run").stopped
+        assert fold_run(tmp_path / "run").lifecycle.was_stopped
 
 
 def test_megatron__starts_the_run_at_the_loss_of_its_checkpoint__whoever_comes_first(tmp_path: Path) -> None:
@@ -82,4 +82,4 @@ def test_a_job_that_would_resume_without_atoll__does_not_start_from_random_weigh
         syncer = lab.syncer(*SYNCER)
         [site] = lab.site("a")
         lab.wait_for(lambda: "has not loaded the checkpoint" in lab.output_of(site), "the warning", site, syncer)
-        assert not fold_run(tmp_path / "run").seeded
+        assert not fold_run(tmp_path / "run").lifecycle.has_model

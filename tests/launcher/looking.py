@@ -9,7 +9,7 @@ from typing import Any
 
 from atoll.common.bucket import Location
 from atoll.errors import OvertakenError
-from atoll.monitor.remote_model import NetworkReader
+from atoll.monitor.remote.remote_model import NetworkReader
 from atoll.storage.tape.files import read_tape
 from atoll.storage.tape.records import GrantLine, SlotLine
 from tests.waiting import wait_for

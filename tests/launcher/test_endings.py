@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from atoll.monitor.reader import fold_run
+from atoll.monitor.view.reader import fold_run
 from atoll.protocol.reasons import ReasonCode
 from atoll.storage.tape.files import read_tape
 from atoll.storage.tape.records import SessionEndLine
@@ -32,7 +32,7 @@ def test_an_error__restarts_the_script__even_if_it_is_swallowed(start_atoll, tmp
     assert process.returncode == 0, out
     assert "restarting it" in out
     assert session_ends(tmp_path / "run")[0].reason.code != ReasonCode.LEFT, "a slow restart would come too late"
-    assert fold_run(tmp_path / "run").progress == 1
+    assert fold_run(tmp_path / "run").progress.share == 1
 
 
 @pytest.mark.parametrize("way", ["break", "return 0"])
@@ -41,7 +41,7 @@ def test_early_stopping__ends_the_run(start_atoll, tmp_path: Path, way: str) -> 
     out = process.communicate()[0]
     assert process.returncode == 0, out
     view = fold_run(tmp_path / "run")
-    assert (view.phase, view.stopped) == ("over", True)
+    assert (view.phase, view.lifecycle.was_stopped) == ("over", True)
 
 
 def test_a_chain_of_jobs__loses_no_work__and_trains_the_whole_length(start_atoll, tmp_path: Path) -> None:
@@ -54,7 +54,7 @@ def test_a_chain_of_jobs__loses_no_work__and_trains_the_whole_length(start_atoll
         assert fold_run(run).phase == ("over" if way == "complete" else "paused"), out
         assert "SIGTERM" not in out, "nobody has sent one"
     assert [sum(end.lost) for end in session_ends(run)] == [0, 0, 0, 0]
-    assert fold_run(run).steps >= 60
+    assert fold_run(run).work.steps >= 60
     audit(run)
 
 
@@ -79,5 +79,7 @@ def test_without_a_launcher__only_a_certain_stop_counts(start_atoll, start_pytho
         history = fold_run(run).history
         return {way: history.reason_of(way.replace(" ", "-")).code for way in expected}
 
-    wait_for(lambda: len(fold_run(run).sessions) == len(expected) and not fold_run(run).ready(), "all ends", of=syncer)
+    wait_for(
+        lambda: len(fold_run(run).sessions) == len(expected) and not fold_run(run).ready_names(), "all ends", of=syncer
+    )
     assert reasons() == expected

@@ -16,8 +16,8 @@ from atoll.cli.rollback import checkpoints_of, choose
 from atoll.errors import ConfigError
 from atoll.launcher.evaluation import StoreEvaluation, evaluate_checkpoint
 from atoll.launcher.evaluator import Evaluator, TimeLimit
-from atoll.monitor.headline import headline
-from atoll.monitor.run_view import RunView
+from atoll.monitor.analysis.headline import headline
+from atoll.monitor.view.run_view import RunView
 from atoll.protocol.bulk_messages import Evaluated
 from atoll.protocol.codec import encode
 from atoll.storage.checkpoints.merged_model import MergedReader, write_merged
@@ -42,7 +42,7 @@ def evaluate(store: Path, evaluator: Evaluator, script: str, *, index: int = -1,
 
 def headline_of(store: Path) -> str:
     view = RunView()
-    view.read_evals(EvalLog(store))
+    view.evaluations.read(EvalLog(store))
     return headline(view, [])[1]
 
 

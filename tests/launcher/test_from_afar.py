@@ -15,8 +15,8 @@ import pytest
 from atoll.cli.main import main
 from atoll.cli.rollback import checkpoints_of, choose
 from atoll.errors import JoinError
-from atoll.monitor import remote_model
-from atoll.monitor.remote_model import NetworkReader
+from atoll.monitor.remote import remote_model
+from atoll.monitor.remote.remote_model import NetworkReader
 from atoll.network.endpoint import Endpoint
 from atoll.protocol.ticket import access_to
 from atoll.storage.directory.run_directory import EVALUATED_FOLDER
@@ -84,9 +84,9 @@ def test_a_site__evaluates_checkpoints__and_sees_the_status(start_atoll, tmp_pat
         download(*arguments)
         progress_at_start.append(began)
 
-    download = remote_model._Source.download
+    download = remote_model.ShardDownloader.download
     progress_at_start = []
-    with patch.object(remote_model._Source, "download", download_slowly):
+    with patch.object(remote_model.ShardDownloader, "download", download_slowly):
         pulled(reader)
     assert 0 < reader.at_download.progress <= min(progress_at_start)
 

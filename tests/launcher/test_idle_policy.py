@@ -24,6 +24,7 @@ from atoll.launcher.idle.policy import WAIT_MAX_S, IdlePolicy, LoadJudge, Seen, 
 from atoll.launcher.idle.probes import CommandProbe, GpuProbe, ProbeError
 from atoll.launcher.idle.reclaim import RECLAIM_FILE, borrowing_processes, reclaim_file
 from atoll.launcher.script import Script
+from atoll.monitor.remote.run_watch import SyncerOutage
 from tests.waiting import wait_for
 
 GB = 10**9
@@ -182,8 +183,8 @@ def lend(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[.
     monkeypatch.setenv("HOME", str(tmp_path))
     child = Child(name="a", command=["true"], log=tmp_path / "a.log", environ=os.environ)
 
-    def make(test: str, problem: tuple[str, float] = ("", 0.0), **options: object) -> tuple[Lender, list[str]]:
-        watch = SimpleNamespace(online=not problem[0], over=False, problem=lambda: problem)
+    def make(test: str, outage: SyncerOutage | None = None, **options: object) -> tuple[Lender, list[str]]:
+        watch = SimpleNamespace(is_online=outage is None, is_over=False, outage=lambda: outage)
         lines = []
         scripts = [Script(child=child)]
         return Lender(
@@ -215,11 +216,11 @@ def test_command__that_does_not_succeed__means_busy(lend, monkeypatch, test: str
 def test_waiting_machine__gives_up_after_a_day_without_a_syncer(lend, monkeypatch) -> None:
     monkeypatch.setattr(CommandProbe, "busy", lambda self: [""])
     now_s = lender.time.monotonic()
-    machine, lines = lend("", ("no syncer answers", now_s))
+    machine, lines = lend("", SyncerOutage("no syncer answers", now_s))
     assert machine.look() == machine.look() == []
     assert lines == ["waiting up to 24 hours for the run: no syncer answers"]
     with pytest.raises(SyncerGoneError, match="giving up after 24 hours"):
-        lend("", ("no syncer answers", now_s - lender.GIVE_UP_S))[0].look()
+        lend("", SyncerOutage("no syncer answers", now_s - lender.GIVE_UP_S))[0].look()
 
 
 def test_outside_the_hours__the_machine_is_busy(lend, monkeypatch) -> None:
@@ -237,7 +238,7 @@ def test_yield_after_training__ends_a_series_of_crashes(tmp_path: Path, monkeypa
     child = Child(name="a", command=["sleep", "100"], log=tmp_path / "a.log", environ=os.environ)
     busy = [""]
     script = Script(child=child)
-    watch = SimpleNamespace(online=True, over=False, problem=lambda: ("", 0.0))
+    watch = SimpleNamespace(is_online=True, is_over=False, outage=lambda: None)
     machine = Lender(IdleOptions(idle_after=0), [script], SimpleNamespace(busy=lambda: busy), watch, 1, print)
     machine.look()
     append_event(child.events.path, event)

@@ -18,7 +18,7 @@ from atoll.cli.main import main
 from atoll.launcher.child import Child
 from atoll.launcher.local_run import LocalRun
 from atoll.launcher.script import JOIN_SLOW_S, Script
-from atoll.monitor.reader import fold_run
+from atoll.monitor.view.reader import fold_run
 from atoll.protocol.ticket import read_ticket
 from tests.launcher.looking import FAST, SCRIPT, merges, pid_of, sessions
 from tests.tapes import audit
@@ -89,7 +89,7 @@ def test_a_run_survives_its_learner_and_its_syncer__pauses__and_ends(start_atoll
     assert re.search(r"run continues at \d+% of 400 steps", out)
     audit(run)
     *_, last, end = figures(run)
-    assert (last["tokens"], end) == (fold_run(run).tokens, "finished")
+    assert (last["tokens"], end) == (fold_run(run).work.tokens, "finished")
     assert "metrics/step" in (run / "l1.figures").read_text()
     over = start_atoll(*words)
     out = over.communicate(timeout=60)[0]

@@ -15,7 +15,7 @@ from atoll.launcher import local_run
 from atoll.launcher.child import Child
 from atoll.launcher.local_run import LocalRun
 from atoll.launcher.processes import Processes
-from atoll.monitor.reader import fold_run
+from atoll.monitor.view.reader import fold_run
 from tests.launcher.looking import FAST, SCRIPT
 
 
@@ -28,7 +28,7 @@ def test_tensorboard__has_the_figures_of_a_run(start_atoll, tmp_path: Path) -> N
     out = process.communicate(timeout=120)[0]
     assert process.returncode == 0, out
     events = EventAccumulator(str(tmp_path / "run/tensorboard/merged")).Reload()
-    assert events.Scalars("tokens")[-1].value == fold_run(tmp_path / "run").tokens
+    assert events.Scalars("tokens")[-1].value == fold_run(tmp_path / "run").work.tokens
     assert EventAccumulator(str(tmp_path / "run/tensorboard/l1")).Reload().Scalars("metrics/step")
 
 

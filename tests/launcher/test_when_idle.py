@@ -14,8 +14,8 @@ import pytest
 
 from atoll.cli.main import main
 from atoll.launcher import keeper
-from atoll.monitor.page_data import page_data
-from atoll.monitor.reader import fold_run
+from atoll.monitor.display.page_data import page_data
+from atoll.monitor.view.reader import fold_run
 from atoll.protocol.ticket import read_ticket
 from tests.launcher.looking import FAST, SCRIPT, merges, pid_of
 from tests.launcher.test_ways_to_die import MARK, processes

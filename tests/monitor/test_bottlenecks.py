@@ -8,10 +8,10 @@ from typing import Any
 import pytest
 
 from atoll.cli.run_end import closing_lines
-from atoll.monitor.bottlenecks import bottlenecks
-from atoll.monitor.page_data import page_data
-from atoll.monitor.status import status
-from atoll.monitor.summary import fold, summarise
+from atoll.monitor.analysis.bottlenecks import bottlenecks
+from atoll.monitor.analysis.status import status
+from atoll.monitor.analysis.summary import fold, summarise
+from atoll.monitor.display.page_data import page_data
 from simulator.specs import MS, LearnerSpec, S
 from tests.monitor.worlds import equal, tape_of, world
 
@@ -53,5 +53,5 @@ def test_a_slow_learner_on_a_fast_link__is_no_problem__but_counts_less() -> None
 def test_an_earlier_refusal__does_not_hide_a_slow_link() -> None:
     view = fold(tape_of(world([*equal(1), LearnerSpec(name="weak", up_bytes_per_s=NEED / 50)], interval=24, steps=480)))
     for session in view.sessions.values():
-        session.refused = 1
+        session.outcomes.refused_count = 1
     assert [each.cause for each in bottlenecks(view)] == ["a slow link"]

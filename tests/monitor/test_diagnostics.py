@@ -9,11 +9,11 @@ from pathlib import Path
 import pytest
 
 from atoll.errors import ConfigError
-from atoll.monitor import diagnostics
-from atoll.monitor.diagnostics import advice, findings
-from atoll.monitor.page_data import page_data
-from atoll.monitor.status import status
-from atoll.monitor.summary import fold
+from atoll.monitor.analysis import diagnostics
+from atoll.monitor.analysis.diagnostics import advice, findings
+from atoll.monitor.analysis.status import status
+from atoll.monitor.analysis.summary import fold
+from atoll.monitor.display.page_data import page_data
 from atoll.protocol.config import Method, RunConfig, settings_of
 from atoll.protocol.messages import PROTOCOL_VERSION, Heartbeat, Hello, SessionId
 from atoll.protocol.reasons import Reason, ReasonCode
@@ -246,11 +246,11 @@ def test_status__of_a_seeder_that_hands_nothing_in_says_what_the_syncer_says(tap
 def test_a_tape_that_does_not_grow__is_told_while_learners_are_ready(tape: list[Record], tmp_path: Path) -> None:
     cut = next(i for i, line in enumerate(tape) if isinstance(line, SlotLine) and line.slot == 2)
     running = fold(tape[:cut])
-    assert running.ready()
+    assert running.ready_names()
     for silent_s, told in ((1.0, False), (60.0, True)):
         running.silent_s = silent_s
         assert any("has not grown for 60 s" in text for text in status(running).warnings) == told
-    running.break_off()
+    running.lifecycle.suspend(is_tape_closed=False)
     assert not any("has not grown" in text for text in status(running).warnings)
     assert {row.state for row in status(running).learners} & {"ready", "idle", "joining"} == set()
 

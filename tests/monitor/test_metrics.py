@@ -17,9 +17,9 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from atoll.cli.main import main
 from atoll.errors import RunError
-from atoll.monitor import run_view
-from atoll.monitor.metrics import MetricsPages, RunCollector
-from atoll.monitor.run_view import RunView
+from atoll.monitor.display.metrics import MetricsPages, RunCollector
+from atoll.monitor.view import run_view
+from atoll.monitor.view.run_view import RunView
 from atoll.storage.logs.evaluations import EvalLine
 from atoll.storage.tape.records import Record
 from simulator.specs import S
@@ -85,7 +85,7 @@ def test_counters__never_fall__though_a_learner_crashes_and_sessions_are_forgott
 def test_a_learner_that_is_gone__takes_no_part() -> None:
     view = RunView(live=True)
     for line in tape_of(crashed(back_after_ns=None)):
-        if view.slots_closed < 60:
+        if view.progress.closed_slot < 60:
             view.feed(line)
     now = samples_of(generate_latest(RunCollector(view)))
     assert [now["atoll_learner_takes_part", name] for name in ("l0", "l1", "l2")] == [1, 0, 1]
@@ -94,7 +94,7 @@ def test_a_learner_that_is_gone__takes_no_part() -> None:
 
 def test_examples__name_only_metrics_that_exist() -> None:
     view = RunView()
-    view.evals = [EvalLine(slot=1, loss=2.0, cpu_s=0.0)]
+    view.evaluations.results = [EvalLine(slot=1, loss=2.0, cpu_s=0.0)]
     for line in tape_of(world(equal(2), steps=48)):
         view.feed(line)
     known = {name for name, _ in samples_of(generate_latest(RunCollector(view)))} | OF_PROMETHEUS

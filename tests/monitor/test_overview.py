@@ -6,11 +6,11 @@ from pathlib import Path
 
 import pytest
 
-from atoll.monitor import overview, run_view
-from atoll.monitor.overview import OVERVIEW_FILE, update_overview
-from atoll.monitor.page_data import page_data
-from atoll.monitor.reader import fold_run
-from atoll.monitor.summary import fold, summarise
+from atoll.monitor.analysis.summary import fold, summarise
+from atoll.monitor.display.page_data import page_data
+from atoll.monitor.view import overview, run_view
+from atoll.monitor.view.overview import OVERVIEW_FILE, update_overview
+from atoll.monitor.view.reader import fold_run
 from atoll.storage.tape.files import Tape
 from atoll.storage.tape.records import Record
 from simulator.specs import S
@@ -46,7 +46,7 @@ def test_old_files__are_not_read_again__and_the_figures_stay(run: Path, lines: l
     view = fold_run(run)
     whole = fold(lines)
     assert len(view.history.slots) < 0.7 * len(whole.history.slots)
-    assert summarise(view) == summarise(whole) | {"train_loss": pytest.approx(whole.recent.mean, rel=1e-3)}
+    assert summarise(view) == summarise(whole) | {"train_loss": pytest.approx(whole.work.recent_loss.mean, rel=1e-3)}
     for key in ("verdict", "events", "tokens"):
         assert page_data(view)[key] == page_data(whole)[key]
 

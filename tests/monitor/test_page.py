@@ -21,16 +21,16 @@ from rich.console import Console
 
 from atoll.cli.main import main
 from atoll.cli.run_end import close_run, closing_lines
-from atoll.monitor.counters import POINTS_MAX, LossCurve
-from atoll.monitor.dashboard import Dashboard, page
-from atoll.monitor.live_view import draw
-from atoll.monitor.page_data import ABSENT, BINS_MAX, OFFLINE, page_data
-from atoll.monitor.reader import fold_run
-from atoll.monitor.remote_status import public_status
-from atoll.monitor.run_view import RunView
-from atoll.monitor.status import status as status_of
-from atoll.monitor.summary import fold
-from atoll.monitor.web import Answer, WebServer
+from atoll.monitor.analysis.status import status as status_of
+from atoll.monitor.analysis.summary import fold
+from atoll.monitor.display.dashboard import Dashboard, page
+from atoll.monitor.display.live_view import draw
+from atoll.monitor.display.page_data import ABSENT, BINS_MAX, OFFLINE, page_data
+from atoll.monitor.display.web import Response, WebServer
+from atoll.monitor.remote.remote_status import public_status
+from atoll.monitor.view.counters import POINTS_MAX, LossCurve
+from atoll.monitor.view.reader import fold_run
+from atoll.monitor.view.run_view import RunView
 from atoll.protocol.messages import WASTED, Announce, SessionId
 from atoll.protocol.reasons import Reason, ReasonCode
 from atoll.storage.logs.evaluations import EvalLine, append_eval, read_evals
@@ -197,7 +197,7 @@ def test_served__as_the_run_grows__and_nothing_else(tmp_path: Path) -> None:
 def test_served__beside_a_thousand_connections() -> None:
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
-    server = WebServer("localhost:0", {"/": lambda: Answer(b"fine")})
+    server = WebServer("localhost:0", {"/": lambda: Response(b"fine")})
     others = [os.dup(0) for _ in range(1100)]
     try:
         with urllib.request.urlopen(f"http://localhost:{server.port}/", timeout=20) as answer:

@@ -9,8 +9,8 @@ import pytest
 
 from atoll.cli.stop import request_stop
 from atoll.learner.process.log_lines import REMINDER_EVERY_S, ProblemLog
-from atoll.monitor.run_view import RunView
-from atoll.monitor.status import status
+from atoll.monitor.analysis.status import status
+from atoll.monitor.view.run_view import RunView
 from atoll.protocol.messages import Heartbeat, Leave, Timings
 from atoll.protocol.problems import Problem, Problems
 from atoll.protocol.reasons import Reason, ReasonCode

@@ -9,15 +9,15 @@ from collections import Counter
 import pytest
 from rich.console import Console
 
-from atoll.monitor import run_view as view_module
-from atoll.monitor.diagnostics import advice, findings, reason_of
-from atoll.monitor.learner_problems import LISTED_MAX
-from atoll.monitor.live_view import LiveView
-from atoll.monitor.live_view import draw as draw_picture
-from atoll.monitor.recent import window
-from atoll.monitor.run_view import RunView
-from atoll.monitor.status import status
-from atoll.monitor.summary import fold, summarise
+from atoll.monitor.analysis.diagnostics import advice, explain_unmerged, findings
+from atoll.monitor.analysis.learner_problems import LISTED_MAX
+from atoll.monitor.analysis.recent import window
+from atoll.monitor.analysis.status import status
+from atoll.monitor.analysis.summary import fold, summarise
+from atoll.monitor.display.live_view import LiveView
+from atoll.monitor.display.live_view import draw as draw_picture
+from atoll.monitor.view import run_view as view_module
+from atoll.monitor.view.run_view import RunView
 from atoll.protocol.messages import SessionId
 from atoll.protocol.reasons import Reason, ReasonCode
 from atoll.storage.tape.records import ClosedLine, MemberLine, OutcomeLine, SessionEndLine, SlotLine
@@ -75,11 +75,11 @@ def test_history__adds_up_to_the_tape() -> None:
     found = world([*equal(2), LearnerSpec(name="slow", step_ns=400 * MS)])
     view = fold(tape_of(found))
     slots = [line for line in found.records(SlotLine) if line.slot <= found.config.slots]
-    rows = [row for row in view.history.slots.values() if view.regular(row.slot)]
+    rows = [row for row in view.history.slots.values() if view.is_regular(row.slot)]
     assert len(rows) == len(slots)
     assert sum(len(row.merged) for row in rows) == sum(len(line.merged) for line in slots)
     for name in ("l0", "l1", "slow"):
-        share = view.by_learner[name]
+        share = view.participation.by_learner[name]
         assert share.total == sum(name in [part.name for part in row.merged] for row in rows) <= share.slots
 
 
@@ -92,7 +92,7 @@ def test_losses__are_means_between_points() -> None:
 
 def view_tokens(view: RunView) -> float:
     """Stand-ins have a loss of 1.0 per step."""
-    return view.tokens / view.loss_sum
+    return view.work.tokens / view.work.loss_sum
 
 
 # ------------------------------------------------------------ warnings
@@ -145,7 +145,7 @@ def test_finding__work_that_is_on_its_way_is_no_waste(who: str, fragments: int) 
         view.feed(line)
         if isinstance(line, SlotLine):
             wasted = [finding.text for finding in findings(view) if finding.kind == "yield"]
-            assert not wasted, (view.slots_closed, wasted)
+            assert not wasted, (view.progress.closed_slot, wasted)
 
 
 def test_finding__first_rounds_of_many_fragments__are_no_waste() -> None:
@@ -185,12 +185,14 @@ def test_reason__that_a_run_ends_is_none_that_a_setting_could_change() -> None:
         OutcomeLine(outcome.now_ns, 9, work("l0", 1, 1, seq), 100, "missed", Reason(ReasonCode.RUN_ENDING))
         for seq in range(9)
     ]
-    assert reason_of(fold([*lines, *ends]), "l0").startswith("l0 announced no contribution: merging was interrupted")
+    assert explain_unmerged(fold([*lines, *ends]), ["l0"]).startswith(
+        "l0 announced no contribution: merging was interrupted"
+    )
     closed = OutcomeLine(
         outcome.now_ns, 9, work("l0", 1, 1, 9), 100, "missed", Reason(ReasonCode.SLOT_CLOSED, "slot 9")
     )
     assert (
-        reason_of(fold([*lines, *ends, closed]), "l0")
+        explain_unmerged(fold([*lines, *ends, closed]), ["l0"])
         == f"mostly because {Reason(ReasonCode.SLOT_CLOSED).with_remedy()}"
     )
 
@@ -271,8 +273,11 @@ def test_live__keeps_a_window_and_shows_the_same(monkeypatch: pytest.MonkeyPatch
     assert len(live.sessions) < 20
     assert len(live.history.spans) < 80
     assert window(live) == window(whole)
-    assert live.participation.mean == whole.participation.mean
-    assert (live.tokens, live.settled_slots) == (whole.tokens, whole.settled_slots)
-    assert live.recent.mean == pytest.approx(whole.recent.mean, rel=0.05)
+    assert live.participation.overall.mean == whole.participation.overall.mean
+    assert (live.work.tokens, live.participation.settled_slots) == (
+        whole.work.tokens,
+        whole.participation.settled_slots,
+    )
+    assert live.work.recent_loss.mean == pytest.approx(whole.work.recent_loss.mean, rel=0.05)
     there = [[row for row in status(view).learners if row.state != "ended"] for view in (live, whole)]
     assert there[0] == there[1]

@@ -9,10 +9,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from atoll.monitor.console_lines import ConsoleLines
-from atoll.monitor.counters import IntervalUnion, RecentLoss
-from atoll.monitor.run_view import RunView
-from atoll.monitor.summary import fold, summarise
+from atoll.monitor.analysis.summary import fold, summarise
+from atoll.monitor.display.console_lines import ConsoleLines
+from atoll.monitor.view.counters import IntervalUnion, RecentLoss
+from atoll.monitor.view.run_view import RunView
 from atoll.protocol.config import RunConfig
 from atoll.protocol.messages import SessionId, Version
 from atoll.protocol.reasons import Reason, ReasonCode
@@ -106,7 +106,8 @@ def tape():
 
 
 def test_summary__equals_what_was_counted_by_hand():
-    (view := fold(tape())).evals = [EvalLine(slot=4, loss=2.5, cpu_s=1.0)]
+    view = fold(tape())
+    view.evaluations.results = [EvalLine(slot=4, loss=2.5, cpu_s=1.0)]
     summary = summarise(view, extra={"model": "tiny", "yield": "no"})
     assert (summary["mode"], summary["learners"], summary["seed"]) == ("decoupled", 2, 9)
     assert (summary["slots"], summary["steps"], summary["learner_steps"], summary["wall_s"]) == (4, 4, 4, 7.0)
@@ -167,7 +168,7 @@ def test_training_uptime__a_long_pause_is_not_stepping():
     lines += [report(111, "a", A, 11, 1100, 0.0)]
     for line in lines:
         view.feed(line)
-    assert view.stepping.length == (10 + 5) * SECOND  # the liveness timeout is 5 s, and 4 steps take 4 s
+    assert view.work.training_time.length == (10 + 5) * SECOND  # the liveness timeout is 5 s, and 4 steps take 4 s
     assert summarise(view)["training_uptime"] == 15 / 110
 
 

@@ -6,12 +6,12 @@ import socket
 
 import pytest
 
-from atoll.monitor.web import Answer, WebServer
+from atoll.monitor.display.web import Response, WebServer
 
 
 @pytest.fixture(scope="module")
 def port() -> int:
-    return WebServer("127.0.0.1:0", {"/": lambda: Answer(b"fine")}).port
+    return WebServer("127.0.0.1:0", {"/": lambda: Response(b"fine")}).port
 
 
 def status_of(port: int, request: str) -> int:

@@ -8,9 +8,9 @@ from typing import Any
 import numpy as np
 import pytest
 
-from atoll.monitor.page_data import page_data
-from atoll.monitor.status import status
-from atoll.monitor.summary import fold
+from atoll.monitor.analysis.status import status
+from atoll.monitor.analysis.summary import fold
+from atoll.monitor.display.page_data import page_data
 from atoll.storage.tape.records import (
     FleetLine,
     MemberLine,

@@ -6,9 +6,9 @@ from itertools import pairwise
 
 import pytest
 
-from atoll.monitor.diagnostics import findings
-from atoll.monitor.status import status
-from atoll.monitor.summary import fold
+from atoll.monitor.analysis.diagnostics import findings
+from atoll.monitor.analysis.status import status
+from atoll.monitor.analysis.summary import fold
 from atoll.storage.tape.records import CheckpointLine, RecoveredLine, ReopenedLine, SessionEndLine, SlotLine
 from atoll.syncer.machine.events import PauseRequested
 from atoll.syncer.machine.lifecycle.checkpoints import KEPT, wait_ns

@@ -9,8 +9,8 @@ import pytest
 
 from atoll.learner.machine.events import ShutdownRequested
 from atoll.learner.machine.link import LinkEstimate
-from atoll.monitor.console_lines import ConsoleLines
-from atoll.monitor.status import status
+from atoll.monitor.analysis.status import status
+from atoll.monitor.display.console_lines import ConsoleLines
 from atoll.protocol.link_fit import LinkFit
 from atoll.storage.tape.records import PhaseLine, QuorumLine, RunLine, SlotLine, TrafficLine
 from atoll.storage.tape.run_snapshot import RunSnapshot
@@ -146,7 +146,7 @@ def test_final_round__waits_for_a_weak_learner_no_longer_than_its_work_is_worth(
 
 def test_console_and_status__explain_the_traffic() -> None:
     world = ran(line("a", 0, 1.8), steps=480)
-    console = ConsoleLines(intervals=False)
+    console = ConsoleLines(with_progress=False)
     run = RunLine(0, "", world.config.to_dict(), "", world.layout.fragment_sizes, {}, ())
     lines = [text for record in (run, *world.syncer.tape) for text in console.feed(record)]
     assert any(

@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from atoll.monitor.status import status
-from atoll.monitor.summary import fold
+from atoll.monitor.analysis.status import status
+from atoll.monitor.analysis.summary import fold
 from atoll.storage.tape.records import FleetLine, QuorumLine, SessionEndLine, SlotLine
 from atoll.syncer.machine.events import SettingsRequested
 from simulator.specs import MS, LearnerSpec, S
@@ -78,7 +78,7 @@ def test_equal_learners__wait_for_half_of_them() -> None:
     world = world_of(*equal(4, jitter=0.2))
     world.run()
     assert {line.needed for line in world.records(QuorumLine)[20:]} == {2}
-    assert fold(tape_of(world)).participation.mean > 0.99
+    assert fold(tape_of(world)).participation.overall.mean > 0.99
 
 
 @pytest.mark.parametrize("mode", ["decoupled", "streaming"])
@@ -149,7 +149,7 @@ def test_budget__a_syncer_that_dies_in_the_last_slot__ends_with_that_slot() -> N
     world.syncer.die(300 * MS)
     world.run()
     view = fold(tape_of(world))
-    assert (view.slots_last, view.stopped, view.progress) == (last, False, 1)
+    assert (view.progress.last_regular_slot, view.lifecycle.was_stopped, view.progress.share) == (last, False, 1)
 
 
 @pytest.mark.parametrize("joins_at_s", [0, 2])

@@ -14,8 +14,9 @@ from safetensors.numpy import load_file
 from atoll.cli.main import main
 from atoll.cli.rollback import checkpoints_of
 from atoll.launcher import evaluation
-from atoll.monitor.diagnostics import evaluation_rise
-from atoll.monitor.run_view import RunView
+from atoll.monitor.analysis.diagnostics import evaluation_rise
+from atoll.monitor.view.evaluations import EvaluationView
+from atoll.monitor.view.run_view import RunView
 from atoll.protocol.config import Length
 from atoll.protocol.messages import RowRange, RowsRead, SessionId
 from atoll.protocol.reasons import NO_REASON
@@ -178,9 +179,10 @@ def test_best_model__is_kept_as_a_file_and_as_a_checkpoint(tmp_path) -> None:
 )
 def test_evaluation__a_clear_rise_is_reported(losses, rolled_back_at, warns) -> None:
     view = RunView()
-    view.rollbacks = [(rolled_back_at, 0)] if rolled_back_at else []
-    view.evals = [EvalLine(slot=slot, loss=loss, cpu_s=0) for slot, loss in enumerate(losses, 1)]
-    assert ["atoll rollback RUN --to best" in text for text in evaluation_rise(view)] == [True] * warns
+    view.evaluations.rollbacks = [(rolled_back_at, 0)] if rolled_back_at else []
+    view.evaluations.results = [EvalLine(slot=slot, loss=loss, cpu_s=0) for slot, loss in enumerate(losses, 1)]
+    warning = evaluation_rise(view)
+    assert "atoll rollback RUN --to best" in warning if warns else warning is None
 
 
 @pytest.mark.parametrize(
@@ -188,7 +190,8 @@ def test_evaluation__a_clear_rise_is_reported(losses, rolled_back_at, warns) -> 
     [([(35, 15)], 10), ([(35, 5)], None), ([(25, 15)], 30), ([(35, 15), (35, 35)], 30), ([(25, 15), (40, 28)], 10)],
 )
 def test_evaluation__of_a_discarded_model__is_not_the_newest(rollbacks, slot) -> None:
-    view = RunView(rollbacks=rollbacks, evals=[EvalLine(slot=each, loss=1, cpu_s=0) for each in (10, 20, 30)])
+    view = RunView(evaluations=EvaluationView([EvalLine(slot=each, loss=1, cpu_s=0) for each in (10, 20, 30)]))
+    view.evaluations.rollbacks = rollbacks
     assert (view.evaluated and view.evaluated.slot) == slot
 
 
@@ -197,8 +200,8 @@ def test_evaluation__keeps_its_point__when_the_run_is_extended(run) -> None:
     reader = MergedReader(run.path)
     evaluator = evaluation.Evaluator(["sh", "-c", "echo 1"])
     evaluation.evaluate_checkpoint(run.path, reader, reader.checkpoints()[-1], evaluator, final=False)
-    view = RunView(evals=read_evals(run.path), config=run.config.with_length(Length(steps=60)))
-    assert str(view.evals[0]) == "1 at 50% of 30 steps (slot 15)"
+    view = RunView(evaluations=EvaluationView(read_evals(run.path)), config=run.config.with_length(Length(steps=60)))
+    assert str(view.evaluations.results[0]) == "1 at 50% of 30 steps (slot 15)"
     assert str(view.evaluated) == "1 at 25% of 60 steps (slot 15)"
 
 

@@ -9,8 +9,8 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from atoll.monitor.status import status
-from atoll.monitor.summary import fold, summarise
+from atoll.monitor.analysis.status import status
+from atoll.monitor.analysis.summary import fold, summarise
 from atoll.protocol import codec
 from atoll.protocol.messages import Announce, Declare, Heartbeat, Outcome, Refuse, RowsRequest, Version
 from atoll.protocol.validation import WireError

@@ -12,8 +12,8 @@ import pytest
 
 from atoll.cli import syncer
 from atoll.errors import FencedError, RunError
-from atoll.monitor import reader
-from atoll.monitor.run_view import RunView
+from atoll.monitor.view import reader
+from atoll.monitor.view.run_view import RunView
 from atoll.storage.directory import terms
 from atoll.storage.directory.run_directory import open_rundir
 from atoll.storage.directory.site_tickets import SiteTicket, write_site_ticket
@@ -130,7 +130,7 @@ def test_store_fails_at_the_start__no_site_is_locked_out(run, monkeypatch) -> No
 
 
 def test_open_view__follows_the_run_through_a_takeover(run, monkeypatch) -> None:
-    follower = reader.Follower(run.path)
+    follower = reader.TapeFollower(run.path)
     view = RunView(live=True)
     phases = []
     for written in (True, False, False, True):

@@ -16,9 +16,9 @@ from atoll.common.units import interval_s
 from atoll.errors import ConfigError, RunError
 from atoll.launcher.faults import Faults
 from atoll.launcher.process_registry import LAUNCHER, registered
-from atoll.monitor.reader import Follower, fold_run
-from atoll.monitor.run_view import RunView
-from atoll.monitor.summary import summarise
+from atoll.monitor.analysis.summary import summarise
+from atoll.monitor.view.reader import TapeFollower, fold_run
+from atoll.monitor.view.run_view import RunView
 from atoll.storage.directory.operator_requests import ask_to_note
 
 RATE = re.compile(r"([0-9]{1,4}(?:\.[0-9]{1,3})?)/(h|min)")
@@ -46,7 +46,7 @@ def main(options: Chaos) -> int:
     per_hour = rate_of(options.rate)
     last_s = interval_s("last", options.last)
     launcher = registered(options.run).get(LAUNCHER)
-    follower = Follower(options.run, view := RunView(live=True))
+    follower = TapeFollower(options.run, view := RunView(live=True))
     if launcher is None or not launcher.alive:
         raise RunError(f"run {options.run} has no `atoll run` on this machine that would restart what fails; start it")
     faults = Faults(local_folder(options.run))
@@ -57,7 +57,7 @@ def main(options: Chaos) -> int:
         while time.monotonic() < begun_s + last_s and view.phase != "over" and launcher.alive:
             faults.wait(3600 / per_hour)
             follower.follow_into(view.feed, view)
-            if done := faults.strike(view.ready()):
+            if done := faults.strike(view.ready_names()):
                 count += 1
                 print(f"{time.strftime('%H:%M:%S')}  {done}", flush=True)
                 ask_to_note(options.run, f"chaos: {done}")

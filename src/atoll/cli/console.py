@@ -13,9 +13,9 @@ import msgspec
 
 from atoll.common.bucket import Location
 from atoll.common.options import advanced, option
-from atoll.monitor.console_lines import ConsoleLines
-from atoll.monitor.overview import load_overview
-from atoll.monitor.run_view import RunView
+from atoll.monitor.display.console_lines import ConsoleLines
+from atoll.monitor.view.overview import load_overview
+from atoll.monitor.view.run_view import RunView
 from atoll.storage.directory.run_directory import TAPE_FOLDER, read_settings
 from atoll.storage.tape.files import printable, read_past
 from atoll.storage.tape.records import HeadLine, NoticeLine, Record
@@ -94,11 +94,11 @@ class JsonConsole(Console):
     announce = show
 
     def record(self, record: Record) -> None:
-        from atoll.monitor.status import status
+        from atoll.monitor.analysis.status import status
 
         super().record(record)
-        if self.view.fragments and self.view.settled_slots >= self._printed_slots + self.view.fragments:
-            self._printed_slots = self.view.settled_slots
+        if self.view.fragments and self.view.participation.settled_slots >= self._printed_slots + self.view.fragments:
+            self._printed_slots = self.view.participation.settled_slots
             self._print({"kind": "status", **asdict(status(self.view))})
 
     def closing(self, lines: Sequence[str], summary: dict[str, Any]) -> None:
@@ -112,7 +112,7 @@ class LiveConsole(Console):
     """Shows a live view (monitor.live_view) with events printed above it."""
 
     def __init__(self, shown_notices: Sequence[str] = ()) -> None:
-        from atoll.monitor.live_view import LiveView
+        from atoll.monitor.display.live_view import LiveView
 
         super().__init__(shown_notices=shown_notices)
         self._live = LiveView()
@@ -156,6 +156,6 @@ def remember(run_dir: Location, console: Console, init: Path | None) -> int:
         lines = entry.i + (not isinstance(entry.record, HeadLine))
         if entry.record is not None:
             console.view.feed(entry.record)
-    if init is not None and console.view.seeded:
+    if init is not None and console.view.lifecycle.has_model:
         warn(f"the run continues with its own model; --init {init} is only for its start")
     return lines

@@ -31,13 +31,13 @@ def main(options: Dashboard) -> int:
     """Serve the page until Ctrl-C, or save it to a file."""
     if not options.runs:
         raise ConfigError("the run is missing; give its directory, such as runs/first")
-    from atoll.monitor import dashboard
+    from atoll.monitor.display import dashboard
 
     shown = dashboard.Dashboard(names_of(options.runs))
     if options.save is not None:
         print(write(options.save, shown.saved()))
         return 0
-    from atoll.monitor.web import WebServer
+    from atoll.monitor.display.web import WebServer
     from atoll.protocol.channel import format_address
 
     shown.data()  # this call reports a damaged run before the server starts

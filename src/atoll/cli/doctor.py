@@ -25,7 +25,7 @@ from atoll.common.options import argument, option
 from atoll.common.version import __version__
 from atoll.errors import EXIT_NO_GPU, AtollError, JoinError, is_installed
 from atoll.launcher.environment import NO_PREALLOCATION, THREADS, gpus_of
-from atoll.monitor.remote_model import NetworkReader, layout_of
+from atoll.monitor.remote.remote_model import NetworkReader, layout_of
 from atoll.network.speed_test import measure_speed
 from atoll.protocol.bulk_messages import Observed
 from atoll.protocol.config import RunConfig

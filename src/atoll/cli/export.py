@@ -28,7 +28,7 @@ from atoll.common.stdio import interrupted_by_signals
 from atoll.common.units import interval_s, quantity
 from atoll.common.wait_notice import WaitNotice
 from atoll.errors import ConfigError, NothingMergedError, OvertakenError, RunError, SyncerGoneError
-from atoll.monitor.model_waits import explain_wait
+from atoll.launcher.model_waits import explain_wait
 from atoll.storage.checkpoints.merged_model import MergedModel, MergedReader, newest_written, unused_name, write_merged
 from atoll.storage.directory.run_directory import TAPE_FOLDER
 from atoll.storage.models.final_model import final_model_of, saved_versions
@@ -126,11 +126,11 @@ class NetworkSource:
     """Reads from a syncer. scratch: the folder for downloads."""
 
     def __init__(self, source: str, scratch: Path) -> None:
-        from atoll.monitor.remote_model import NetworkReader
+        from atoll.monitor.remote.remote_model import NetworkReader
 
         self._reader = NetworkReader(source, scratch)
         self._address = self._reader.syncer.address
-        self._run_id = ""
+        self._run_id: str | None = None
 
     def next(self, saved_id: ModelId | None, wait_s: float) -> Reading:
         """Return the next model, see Source. Retries for GONE_S if the syncer has become unreachable."""
@@ -160,7 +160,7 @@ class NetworkSource:
 
     def _check_run(self) -> None:
         """Raise RunError if the address now serves another run."""
-        if self._run_id not in ("", self._reader.run_id):
+        if self._run_id not in (None, self._reader.run_id):
             raise RunError(
                 f"{self._address} now serves run {self._reader.run_id!r} instead of {self._run_id!r}; if that is over, "
                 "its model is in model/ of its directory; export the new run to another --to"

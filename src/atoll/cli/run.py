@@ -34,7 +34,7 @@ from atoll.launcher.processes import Processes, forwarded
 from atoll.learner.data.leases import data_choice_of
 from atoll.learner.options import JoinOptions
 from atoll.learner.process.default_name import hold_default_name
-from atoll.monitor.diagnostics import evaluation_rise
+from atoll.monitor.analysis.diagnostics import evaluation_rise
 from atoll.protocol.channel import ADDRESSES_MAX, addresses_in, format_address, parse_address
 from atoll.protocol.config import LEARNERS_MAX, SHARDS_MAX, between, settings_of
 from atoll.protocol.ticket import JOIN, Ticket, is_path, is_ticket, read_ticket, source_of
@@ -252,7 +252,7 @@ def join_run(options: Run, learners: int, run_dir: Location, command: Sequence[s
     plan = "will join once the command has loaded its model and data"
     if options.when_idle:
         os.environ.setdefault("GRPC_VERBOSITY", "NONE")
-        from atoll.monitor.run_watch import RunWatch
+        from atoll.monitor.remote.run_watch import RunWatch
 
         probe, condition = probe_for(options, environ, learners)
         run.lender = Lender(options, scripts, probe, RunWatch(source), options.pause_timeout_s, console.show)
@@ -399,13 +399,13 @@ def local_run(
     joined = {JOIN: str(ticket), "ATOLL_STEP_LOGS": os.path.abspath(local_folder(run_dir) / "steps")}
 
     evals = EvalLog(run_dir)
-    console.view.read_evals(evals)
+    console.view.evaluations.read(evals)
 
     def follow() -> None:
         for entry in tape.entries():
             if entry.record is not None:
                 console.record(entry.record)
-        if evaluation or console.view.eval_fault is not None:
+        if evaluation or console.view.evaluations.fault is not None:
             show_evaluations(run_dir, console, evals)
 
     return LocalRun(
@@ -417,7 +417,7 @@ def local_run(
         **options.time_limits(),
         show=console.show,
         follow=follow,
-        has_model=lambda: console.view.seeded,
+        has_model=lambda: console.view.lifecycle.has_model,
         follow_every_s=poll_s(run_dir, 0.0),
     )
 
@@ -425,18 +425,19 @@ def local_run(
 def show_evaluations(run_dir: Location, console: Console, log: EvalLog) -> None:
     """Print the new results and faults of `--eval`, and warn of the first result that has clearly risen."""
     view = console.view
-    shown_results = view.evals
-    shown_fault = view.eval_fault
+    shown_results = view.evaluations.results
+    shown_fault = view.evaluations.fault
     warned = evaluation_rise(view)
-    view.read_evals(log)
-    if view.eval_fault is not None and (shown_fault is None or shown_fault.kind != view.eval_fault.kind):
-        console.warn(str(view.eval_fault.as_problem()))
-    if view.evals == shown_results:
+    view.evaluations.read(log)
+    if view.evaluations.fault is not None and (shown_fault is None or shown_fault.kind != view.evaluations.fault.kind):
+        console.warn(str(view.evaluations.fault.as_problem()))
+    if view.evaluations.results == shown_results:
         return
-    for line in sorted(set(view.evals) - set(shown_results), key=lambda line: line.slot):
+    for line in sorted(set(view.evaluations.results) - set(shown_results), key=lambda line: line.slot):
         console.show(f"evaluation: {line}")
-    for text in () if warned else evaluation_rise(view, str(run_dir)):
-        console.warn(text)
+    rise = evaluation_rise(view, str(run_dir))
+    if rise is not None and not warned:
+        console.warn(rise)
 
 
 def report(run_dir: Location, console: Console, code: int, run: LocalRun) -> int:
@@ -459,6 +460,6 @@ def report(run_dir: Location, console: Console, code: int, run: LocalRun) -> int
         console.show(f"the run is paused; the same command with --run {run_dir} continues it")
         if term is not None and term.offered:
             console.show(OFFERED)
-        if alone := ", ".join(name for name in console.view.ready() if name not in ended):
+        if alone := ", ".join(name for name in console.view.ready_names() if name not in ended):
             console.show(f"still training elsewhere: {alone}; their work is merged when the run continues")
     return code

@@ -9,13 +9,13 @@ from typing import Any
 from atoll.cli.console import warn
 from atoll.common.bucket import Location
 from atoll.common.units import count
-from atoll.monitor.bottlenecks import bottlenecks
-from atoll.monitor.diagnostics import evaluation_rise
-from atoll.monitor.learner_problems import first_ones, other_data
-from atoll.monitor.overview import load_overview
-from atoll.monitor.run_view import RunView
-from atoll.monitor.summary import summarise
-from atoll.monitor.summary_file import write_summary
+from atoll.monitor.analysis.bottlenecks import bottlenecks
+from atoll.monitor.analysis.diagnostics import evaluation_rise
+from atoll.monitor.analysis.learner_problems import abridge, describe_other_data
+from atoll.monitor.analysis.summary import summarise
+from atoll.monitor.analysis.summary_file import write_summary
+from atoll.monitor.view.overview import load_overview
+from atoll.monitor.view.run_view import RunView
 from atoll.protocol.model_settings import HINT, RECIPE, parse_settings
 from atoll.storage.directory.run_directory import TAPE_FOLDER, read_layout
 from atoll.storage.logs.evaluations import EvalLog
@@ -32,8 +32,8 @@ def close_run(run_dir: Location, view: RunView, *, end: str) -> dict[str, Any]:
     """Write and return summary.json. The view need not hold all slots. `end` is "finished" or "paused"."""
     whole = view if view.run is None else _whole_view(run_dir)
     evals = EvalLog(run_dir)
-    view.read_evals(evals)
-    whole.read_evals(evals)
+    view.evaluations.read(evals)
+    whole.evaluations.read(evals)
     summary = summarise(whole, extra={"exit": end})
     write_summary(run_dir, summary, warn)
     return summary
@@ -50,7 +50,7 @@ def _whole_view(run_dir: Location) -> RunView:
 def refresh_summary(run_dir: Location) -> None:
     """Write summary.json after a change to a run without a syncer."""
     whole = _whole_view(run_dir)
-    whole.read_evals(EvalLog(run_dir))
+    whole.evaluations.read(EvalLog(run_dir))
     write_summary(run_dir, summarise(whole, extra={"exit": "paused"}), warn)
 
 
@@ -62,7 +62,9 @@ def closing_lines(run_dir: Location, summary: Mapping[str, Any], view: RunView) 
     again = f", with {count(returns, 'restart')}" if returns else ""
     rate = summary["tokens_per_s"] if summary["training_uptime"] else None  # the first reports give no rate yet
     loss = summary["train_loss"]
-    problems = [*evaluation_rise(view, str(run_dir)), *other_data(view), *view.wasted]
+    rise = evaluation_rise(view, str(run_dir))
+    problems = [] if rise is None else [rise]
+    problems += [*describe_other_data(view), *view.alerts.wasted]
     problems += [each.text for each in bottlenecks(view)]
     model = final_model_of(run_dir)
     best = find_model(run_dir / "model" / BEST_FILE)
@@ -71,9 +73,9 @@ def closing_lines(run_dir: Location, summary: Mapping[str, Any], view: RunView) 
         f"run        {run_dir}: {_state(summary, view)} after {summary['wall_s']:.0f} s",
         f"learners   {len(summary['sessions'])}{again}",
         f"tokens     {summary['tokens']['computed']:,}{'' if rate is None else f' at {rate:,.0f}/s'}{_shares(summary)}",
-        *(f"problem    {text}" for text in first_ones(problems)),
+        *(f"problem    {text}" for text in abridge(problems)),
         f"loss       {'-' if loss is None else f'{loss:.4f} training'}{_evaluated(view)}",
-        *([f"note       {view.local_state}"] if view.local_state else []),
+        *([f"note       {view.alerts.local_state}"] if view.alerts.local_state else []),
         *([f"best       {best}"] if best else []),
         f"model      {model or 'none'}",
         *(_how_to_use(run_dir) if model else []),
@@ -81,9 +83,9 @@ def closing_lines(run_dir: Location, summary: Mapping[str, Any], view: RunView) 
 
 
 def _state(summary: Mapping[str, Any], view: RunView) -> str:
-    if summary["phase"] == "over" and not view.stopped:
+    if summary["phase"] == "over" and not view.lifecycle.was_stopped:
         return "over"
-    return f"{'stopped' if view.stopped else 'paused'} at {view.position}"
+    return f"{'stopped' if view.lifecycle.was_stopped else 'paused'} at {view.position}"
 
 
 def _shares(summary: Mapping[str, Any]) -> str:

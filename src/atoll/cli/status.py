@@ -28,15 +28,15 @@ class Status:
 def main(options: Status) -> int:
     from rich.console import Console
 
-    from atoll.monitor.live_view import draw
-    from atoll.monitor.reader import fold_run
-    from atoll.monitor.status import status
+    from atoll.monitor.analysis.status import status
+    from atoll.monitor.display.live_view import draw
+    from atoll.monitor.view.reader import fold_run
 
     source = run_source(options.run)
     if options.follow and not options.json:
         return follow_syncer(source) if isinstance(source, str) else follow_store(source)
     if isinstance(source, str):
-        from atoll.monitor.remote_status import RemoteStatus
+        from atoll.monitor.remote.remote_status import RemoteStatus
 
         now = RemoteStatus(source).read()
     else:
@@ -51,13 +51,12 @@ def main(options: Status) -> int:
 
 def follow_store(run: Location) -> int:
     """Show the live view until the run is over or has no syncer."""
-    from atoll.monitor.live_view import LiveView
-    from atoll.monitor.reader import Follower
-    from atoll.monitor.run_view import ENDED
+    from atoll.monitor.display.live_view import LiveView
+    from atoll.monitor.view.reader import TapeFollower
 
-    follower = Follower(run, (live := LiveView()).view)
+    follower = TapeFollower(run, (live := LiveView()).view)
     with live:
-        while live.view.phase not in ENDED:
+        while live.view.phase.has_syncer:
             time.sleep(poll_s(run, POLL_S))
             follower.follow_into(live.feed, live.view)
     return 0
@@ -67,8 +66,8 @@ def follow_syncer(source: str) -> int:
     """Show the status until the run is over."""
     from rich.live import Live
 
-    from atoll.monitor.live_view import draw
-    from atoll.monitor.remote_status import RemoteStatus
+    from atoll.monitor.display.live_view import draw
+    from atoll.monitor.remote.remote_status import RemoteStatus
 
     with Live(auto_refresh=False) as live:
         for now in RemoteStatus(source).follow():

@@ -19,8 +19,8 @@ from atoll.common.thread_pool import in_background
 from atoll.errors import RunError
 from atoll.launcher.preflight import is_over
 from atoll.launcher.process_registry import LAUNCHER, registered
-from atoll.monitor.reader import fold_run
-from atoll.monitor.status import status
+from atoll.monitor.analysis.status import status
+from atoll.monitor.view.reader import fold_run
 from atoll.storage.directory.operator_requests import answered, ask_to_stop
 from atoll.storage.directory.run_directory import TAPE_FOLDER, layout_file, read_settings
 from atoll.storage.directory.terms import PauseCause, announce_pause

@@ -24,8 +24,8 @@ from atoll.launcher.first_options import store_options, with_stored_options
 from atoll.launcher.options import EXPECTED_LEARNERS_HELP, RENAMED_OPTIONS, USUAL, RunOptions
 from atoll.launcher.preflight import check_port, check_run_dir, is_over, where_to_listen
 from atoll.launcher.process_registry import read_listening, register_syncer, report_listening, unregister_syncer
-from atoll.monitor.overview import keep_overview
-from atoll.monitor.reader import fold_run
+from atoll.monitor.view.overview import keep_overview
+from atoll.monitor.view.reader import fold_run
 from atoll.protocol.channel import addresses_in, format_address, is_loopback, is_url, parse_address, websocket_port
 from atoll.protocol.config import Length, Method, in_force, settings_of
 from atoll.protocol.problems import Problem
@@ -138,7 +138,9 @@ def serve_term(
     run = options.run
     if after_term is not None:
         remember(run, console, options.init)
-    options = replace(options, init=None) if console.view.seeded else options  # another machine may lack the file
+    options = (
+        replace(options, init=None) if console.view.lifecycle.has_model else options
+    )  # another machine may lack the file
     syncer_options = syncer_options_of(options, console, after_term, set_ready)
     with console.shown():
         code = serve(syncer_options)
@@ -225,7 +227,7 @@ def syncer_options_of(
     options: SyncerCommand, console: Console, after_term: int | None, set_ready: Callable[[bool], None]
 ) -> SyncerOptions:
     """Convert the command line to options of the syncer. Raises ConfigError if no model could work with them."""
-    from atoll.monitor.remote_status import public_status
+    from atoll.monitor.remote.remote_status import public_status
 
     settings = (
         settings_of(options, learners=options.expected_learners or 1, counted_as="--expected-learners")
@@ -250,7 +252,7 @@ def syncer_options_of(
             console.announce(f"waiting for {options.shards} shards; start each in another terminal:  {how}")
 
     def on_store_problem(problem: Problem | None) -> None:
-        console.view.store_problem = problem
+        console.view.alerts.store_problem = problem
 
     def on_record(record: Record) -> None:
         if isinstance(record, NoticeLine):  # on_notice prints it
@@ -263,10 +265,10 @@ def syncer_options_of(
     async def status() -> bytes:
         with suppress(OSError):  # the status then has older evaluations
             view = console.view
-            await asyncio.to_thread(view.read_evals, evals)
+            await asyncio.to_thread(view.evaluations.read, evals)
             view.has_standby = await asyncio.to_thread(has_standby, options.run)
         answer = public_status(console.view)
-        console.view.eval_fault = None  # Only these calls refresh it, so the console would show a stale one.
+        console.view.evaluations.fault = None  # Only these calls refresh it, so the console would show a stale one.
         return answer
 
     run_id = owner_of(options.run)
@@ -299,8 +301,8 @@ def serve_metrics(options: SyncerCommand, console: Console) -> Callable[[bool], 
     """Serve `--metrics` from now on. Return a function that sets whether learners can join."""
     if options.metrics is None:
         return lambda ready: None
-    from atoll.monitor.metrics import MetricsPages
-    from atoll.monitor.web import WebServer
+    from atoll.monitor.display.metrics import MetricsPages
+    from atoll.monitor.display.web import WebServer
 
     check_port("metrics port", *parse_address(options.metrics, "metrics"))
     pages = MetricsPages(options.run)

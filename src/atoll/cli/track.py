@@ -14,14 +14,13 @@ from atoll.common.bucket import Location, local_folder
 from atoll.common.options import argument, required
 from atoll.common.priority import yield_to_training
 from atoll.common.wait_notice import WaitNotice
-from atoll.errors import RunError
 from atoll.integrations.trackers import TRACKERS, Tracker, check_tracker
+from atoll.launcher.model_waits import NO_MODEL_YET
 from atoll.launcher.process_registry import LAUNCHER, TRACKER, registered
-from atoll.monitor.model_waits import NO_MODEL_YET
-from atoll.monitor.reader import Follower, not_begun
-from atoll.monitor.run_view import ENDED, RunView
-from atoll.monitor.status import status
-from atoll.storage.directory.run_directory import TAPE_FOLDER, read_settings
+from atoll.monitor.analysis.status import status
+from atoll.monitor.view.reader import TapeFollower, not_begun_error
+from atoll.monitor.view.run_view import RunView
+from atoll.storage.directory.run_directory import read_settings
 from atoll.storage.logs.evaluations import EvalLine
 from atoll.storage.tape.records import MetricsLine, Record
 
@@ -46,7 +45,7 @@ def main(options: Track) -> int:
     """
     check_tracker("to", options.to)
     yield_to_training()
-    follower = Follower(options.run)
+    follower = TapeFollower(options.run)
     stop = threading.Event()
     local_folder(options.run).mkdir(parents=True, exist_ok=True)
     before = signal.signal(signal.SIGTERM, lambda number, frame: stop.set())
@@ -60,7 +59,7 @@ def main(options: Track) -> int:
     return 0
 
 
-def follow(run_dir: Location, follower: Follower, tracker: Tracker, stop: threading.Event) -> None:
+def follow(run_dir: Location, follower: TapeFollower, tracker: Tracker, stop: threading.Event) -> None:
     """Send the metrics of a run until it and all its processes on this machine have ended, or until `stop` is set."""
     figures = Figures(tracker)
     ended = False
@@ -71,20 +70,20 @@ def follow(run_dir: Location, follower: Follower, tracker: Tracker, stop: thread
         figures.evals = follower.evals.read()
         follower.follow_into(figures.feed, figures.view)
         # The syncer may be restarted, and the evaluation outlives it. The launcher waits for this process.
-        ended |= figures.view.phase in ENDED and running <= {LAUNCHER, TRACKER}
+        ended |= not figures.view.phase.has_syncer and running <= {LAUNCHER, TRACKER}
         if not ended:
             _explain_wait(notice, figures.view, running - {LAUNCHER, TRACKER})
             stop.wait(POLL_S)
     if figures.view.run is None:
-        raise RunError(f"run {run_dir} {not_begun(run_dir / TAPE_FOLDER)}")
+        raise not_begun_error(run_dir)
     figures.evals = follower.evals.read()
     figures.send(last=True)
 
 
 def _explain_wait(notice: WaitNotice, view: RunView, running: set[str]) -> None:
-    if view.phase in ENDED:
+    if not view.phase.has_syncer:
         notice.show(f"the syncer has ended; waiting for {', '.join(sorted(running))} (Ctrl-C ends the tracking)", "end")
-    elif not view.seeded:
+    elif not view.lifecycle.has_model:
         notice.show(NO_MODEL_YET)
     else:
         notice.clear()
@@ -111,14 +110,14 @@ class Figures:
             self._metrics[record.session.name].update(
                 {f"metrics/{name}": value for name, value in record.values.items()}  # Atoll's own names have no slash
             )
-        if self.view.fragments and self.view.settled_slots >= self._sent_slots + self.view.fragments:
-            self._sent_slots = self.view.settled_slots
+        if self.view.fragments and self.view.participation.settled_slots >= self._sent_slots + self.view.fragments:
+            self._sent_slots = self.view.participation.settled_slots
             self.send()
 
     def send(self, *, last: bool = False) -> None:
         """Send the metrics of the run, and of each learner that has trained since the last call."""
         now = status(self.view)
-        slots = self.view.settled_slots + last
+        slots = self.view.participation.settled_slots + last
         for learner in now.learners:
             curve = self.view.history.curves[learner.name]
             steps, tokens, loss_sum = self._sent.get(learner.name, (0, 0, 0.0))

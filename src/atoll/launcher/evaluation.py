@@ -18,7 +18,7 @@ from atoll.common.bucket import Location, local_folder, poll_s
 from atoll.common.wait_notice import WaitNotice
 from atoll.errors import DamagedError, JoinError, NothingMergedError, OvertakenError, RunError, SyncerGoneError
 from atoll.launcher.evaluator import Evaluator, RecordFault, Score
-from atoll.monitor.model_waits import NO_MODEL_YET, NO_SYNCER, explain_wait
+from atoll.launcher.model_waits import NO_MODEL_YET, NO_SYNCER, explain_wait
 from atoll.protocol.bulk_messages import Observed
 from atoll.protocol.eval_faults import EvalFault, FaultKind
 from atoll.protocol.messages import Version
@@ -208,12 +208,12 @@ class RemoteEvaluation:
     """Downloads each model when the syncer saves it as a checkpoint, so that a rollback can choose that one."""
 
     def __init__(self, source: str, evaluator: Evaluator) -> None:
-        from atoll.monitor.remote_model import NetworkReader
-        from atoll.monitor.run_watch import RunWatch
+        from atoll.monitor.remote.remote_model import NetworkReader
+        from atoll.monitor.remote.run_watch import RunWatch
 
         self._evaluator = evaluator
         self._reader = NetworkReader(source, Path.cwd())
-        self._watch = RunWatch(source, joins=False)
+        self._watch = RunWatch(source, will_train=False)
         self._unsent: list[EvalLine | EvalFault] = []
         self._versions: list[Version] = []
         self._slot = 0
@@ -231,7 +231,7 @@ class RemoteEvaluation:
             except (NothingMergedError, OvertakenError, SyncerGoneError) as error:
                 if not self._reader.run_id:
                     raise
-                if self._watch.over:
+                if self._watch.is_over:
                     break
                 notice.show(explain_wait(error), type(error))
                 time.sleep(POLL_S)

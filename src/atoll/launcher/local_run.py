@@ -382,7 +382,7 @@ class LocalRun:
 
     def _confirm_stop(self, script: Script) -> None:
         """Report to the syncer that a script has stopped early on purpose. Only its exit status could prove that."""
-        from atoll.monitor.remote_model import NetworkReader  # gRPC is slow to import, and rarely needed here.
+        from atoll.monitor.remote.remote_model import NetworkReader  # gRPC is slow to import, and rarely needed here.
 
         ended = script.record.ended
         if ended is None or ended.session is None:

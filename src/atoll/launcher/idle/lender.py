@@ -21,7 +21,7 @@ from atoll.launcher.script import Script
 from atoll.protocol.config import SECOND_NS, SYNCER_WAIT_NS
 
 if TYPE_CHECKING:  # the module imports gRPC, which `atoll run --help` does not need
-    from atoll.monitor.run_watch import RunWatch
+    from atoll.monitor.remote.run_watch import RunWatch
 
 IDLE_AFTER_S = 60.0
 PROBE_EVERY_S = 0.5
@@ -107,7 +107,8 @@ class Lender:
         self._reclaim_file = reclaim_file()
         self._busy: Sequence[str] = []
         self._probed_s = -PROBE_EVERY_S
-        self._fault = self._offline = ""
+        self._fault = ""
+        self._was_syncer_offline = False
 
     @property
     def probe_pid(self) -> int:
@@ -117,7 +118,7 @@ class Lender:
     @property
     def run_is_over(self) -> bool:
         """Whether the syncer or a script has reported the end of the run."""
-        return self._watch.over or any(script.record.is_run_over for script in self._scripts if script.done)
+        return self._watch.is_over or any(script.record.is_run_over for script in self._scripts if script.done)
 
     def look(self) -> list[Script]:
         """Start and stop scripts. Returns those to restart if they fail. Raises JoinError if waiting is pointless."""
@@ -138,10 +139,10 @@ class Lender:
         if not child.running and self.run_is_over:
             script.done = True
             return False
-        if self._watch.over and not record.has_trained and not record.is_run_over:
+        if self._watch.is_over and not record.has_trained and not record.is_run_over:
             busy = "the run is over"  # The script would try to join for a minute.
         trained = record.has_trained and not record.is_run_over
-        online = self._watch.online
+        online = self._watch.is_online
         seen = Seen(now_s=time.monotonic(), busy=busy, running=child.running, trained=trained, online=online)
         action, text = policy.decide(seen)
         if text:
@@ -175,11 +176,11 @@ class Lender:
         """Report a syncer that does not answer, and give up after a long time. Running scripts do that themselves."""
         if any(script.child.running for script in self._scripts) or self.run_is_over:
             return
-        offline, since_s = self._watch.problem()
-        if offline and time.monotonic() >= since_s + GIVE_UP_S:
-            raise SyncerGoneError(f"giving up after {GIVE_UP_S / 3600:.0f} hours: {offline}")
-        if offline and not self._offline:
-            self._show(f"waiting up to {GIVE_UP_S / 3600:.0f} hours for the run: {offline}")
-        elif self._offline and not offline:
+        outage = self._watch.outage()
+        if outage is not None and time.monotonic() >= outage.since_s + GIVE_UP_S:
+            raise SyncerGoneError(f"giving up after {GIVE_UP_S / 3600:.0f} hours: {outage.cause}")
+        if outage is not None and not self._was_syncer_offline:
+            self._show(f"waiting up to {GIVE_UP_S / 3600:.0f} hours for the run: {outage.cause}")
+        elif outage is None and self._was_syncer_offline:
             self._show("the syncer answers now")
-        self._offline = offline
+        self._was_syncer_offline = outage is not None

@@ -1,4 +1,4 @@
-"""A small web server for the figures of a run. It only reads, and limits connections and waits."""
+"""A small web server for the metrics of a run. It only reads, and limits connections and waits."""
 
 from __future__ import annotations
 
@@ -21,28 +21,28 @@ PRIVATE_HOST = re.compile(r"[^.]*|[\d.]+|\[.*\]|.*\.(localhost|local|internal|sv
 """IP addresses, and names that nobody can register in the public DNS."""
 
 
-class Answer(NamedTuple):
-    """What a route returns."""
+class Response(NamedTuple):
+    """An HTTP response."""
 
     body: bytes
-    kind: str = "text/plain; charset=utf-8"
+    content_type: str = "text/plain; charset=utf-8"
     status: str = "200 OK"
 
 
-Route = Callable[[], Answer]
-NOT_FOUND = Answer(b"not found\n", status="404 Not Found")
-WRONG_METHOD = Answer(b"only GET works here\n", status="405 Method Not Allowed")
-WRONG_HOST = Answer(b"unknown host name; use the IP address, or listen at this name\n", status="403 Forbidden")
+Route = Callable[[], Response]
+NOT_FOUND = Response(b"not found\n", status="404 Not Found")
+WRONG_METHOD = Response(b"only GET works here\n", status="405 Method Not Allowed")
+WRONG_HOST = Response(b"unknown host name; use the IP address, or listen at this name\n", status="403 Forbidden")
 
 
-def _called(route: Route) -> Answer:
+def _call_route(route: Route) -> Response:
     try:
         return route()
     except AtollError as error:
-        return Answer(f"{error}\n".encode(errors="backslashreplace"), status="500 Internal Server Error")
+        return Response(f"{error}\n".encode(errors="backslashreplace"), status="500 Internal Server Error")
 
 
-def _opened(listen: str, host: str, port: int) -> socket.socket:
+def _open_socket(listen: str, host: str, port: int) -> socket.socket:
     try:
         family, _, _, _, target = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0]
         return socket.create_server(target, family=family)
@@ -51,15 +51,19 @@ def _opened(listen: str, host: str, port: int) -> socket.socket:
 
 
 class WebServer:
-    """Serves routes in threads of its own until the process ends."""
+    """Serves routes in threads of its own until the process ends.
+
+    Args:
+        listen: HOST:PORT, where port 0 means any free one. Raises ConfigError if it cannot be used.
+        routes: The function that answers each path.
+    """
 
     def __init__(self, listen: str, routes: Mapping[str, Route]) -> None:
-        """listen: HOST:PORT; port 0 takes any free one. Raises ConfigError if it cannot be used."""
         host, port = parse_address(listen)
         self._routes = routes
         server = create_server(
-            self._answer,
-            sockets=[_opened(listen, host, port)],
+            self._handle_request,
+            sockets=[_open_socket(listen, host, port)],
             threads=THREADS,
             connection_limit=CONNECTIONS_MAX,
             channel_timeout=IDLE_S,
@@ -69,23 +73,23 @@ class WebServer:
         )
         self.host = host
         self.port = int(server.effective_port)
-        logging.getLogger("waitress.queue").setLevel(logging.ERROR)  # several browsers at once are no problem
+        logging.getLogger("waitress.queue").setLevel(logging.ERROR)  # It would warn of concurrent requests.
         threading.Thread(target=server.run, name="web", daemon=True).start()
 
-    def _is_own(self, header: str) -> bool:
+    def _is_own_host(self, header: str) -> bool:
         """Check the Host header, because any website can point its own name at this server (DNS rebinding)."""
         name = re.sub(r":\d+$", "", header).lower()
         return bool(PRIVATE_HOST.fullmatch(name)) or name == self.host.lower() or name == socket.getfqdn().lower()
 
-    def _answer(
+    def _handle_request(
         self, environ: dict[str, Any], start: Callable[[str, list[tuple[str, str]]], object]
     ) -> Iterable[bytes]:
         route = self._routes.get(environ["PATH_INFO"])
-        if not self._is_own(environ.get("HTTP_HOST", "")):
-            answer = WRONG_HOST
+        if not self._is_own_host(environ.get("HTTP_HOST", "")):
+            response = WRONG_HOST
         elif environ["REQUEST_METHOD"] not in ("GET", "HEAD"):
-            answer = WRONG_METHOD
+            response = WRONG_METHOD
         else:
-            answer = NOT_FOUND if route is None else _called(route)
-        start(answer.status, [("Content-Type", answer.kind), ("Cache-Control", "no-store")])
-        return [answer.body]
+            response = NOT_FOUND if route is None else _call_route(route)
+        start(response.status, [("Content-Type", response.content_type), ("Cache-Control", "no-store")])
+        return [response.body]

@@ -42,7 +42,7 @@ from atoll.protocol.bulk_messages import (
 from atoll.protocol.codec import encode
 from atoll.protocol.config import PAYLOADS
 from atoll.protocol.eval_faults import EvalFault
-from atoll.protocol.messages import PROTOCOL_VERSION, SessionId
+from atoll.protocol.messages import PROTOCOL_VERSION, SessionId, Version
 from atoll.protocol.ticket import access_to
 from atoll.protocol.validation import WireError
 from atoll.storage.checkpoints.merged_model import MergedModel
@@ -54,10 +54,10 @@ from atoll.tensors.ranges import Grid, Part
 from atoll.tensors.scattered_bytes import Scattered
 from atoll.tensors.shard_parts import parts_of
 
-ANSWER_S = 20.0
-TRIES = 20
-NOTHING = encode(FetchPart())
-"""Default at the end of a stream."""
+RESPONSE_TIMEOUT_S = 20.0
+FETCH_TRIES = 20
+END_OF_STREAM = encode(FetchPart())
+"""An empty message, which stands in for a missing one."""
 
 
 def layout_of(observed: Observed) -> Layout:
@@ -74,75 +74,84 @@ def layout_of(observed: Observed) -> Layout:
 
 
 def check_sizes(header: FetchHeader, sizes: Sequence[tuple[int, ...]]) -> None:
-    """Raise WireError if published fragments do not match the layout. sizes: allowed bytes for each fragment."""
-    found = [fragment.size_bytes for fragment in header.fragments]
-    if found and (
-        len(found) != len(sizes) or any(size not in allowed for size, allowed in zip(found, sizes, strict=True))
-    ):
+    """Raise WireError unless each published fragment has one of its allowed sizes in bytes."""
+    published = [fragment.size_bytes for fragment in header.fragments]
+    if not published:
+        return
+    if len(published) != len(sizes) or any(size not in allowed for size, allowed in zip(published, sizes, strict=True)):
         raise WireError(f"the {len(header.fragments)} fragments that are published do not have the sizes of the layout")
 
 
 class NetworkReader:
     """Reads the merged model of a run from its syncer, repeatedly.
 
-    source: as for `access_to`. scratch: the folder for downloads; by default, that for temporary files.
+    Args:
+        source: A ticket, the syncer's address, or the run's directory.
+        scratch: The folder for downloads. Default: the system's folder for temporary files.
     """
 
     def __init__(self, source: str, scratch: Path | None = None) -> None:
         self._scratch = scratch
         self.syncer = Endpoint(access_to(source))
         self._address = self.syncer.address
-        self.run_id = ""
+        self.run_id: str | None = None
+        """None until the syncer has answered."""
         self.at_download: Observed | None = None
-        """The run when the newest download began. None at its end, when only the shards may still answer."""
+        """State of the run when the newest download began. None for the final model: the syncer may be gone."""
         self._layout: Layout | None = None
         self._restored: RestoredModel | None = None
         self._payload = ""
-        self._shards: list[_Source] = []
+        self._shards: list[ShardDownloader] = []
 
     def read(
         self,
         wait_s: float = 0.0,
-        is_current: Callable[[str, list[Any]], bool] | None = None,
+        is_current: Callable[[str, list[Version]], bool] | None = None,
         *,
         at_checkpoint: bool = False,
     ) -> tuple[MergedModel | None, bool]:
-        """Return (model, whether the run has ended), as published in `wait_s` seconds or at the end of the run.
+        """Return the model, and whether the run is over. The model's values are valid until the next call.
 
-        at_checkpoint: then wait for the next checkpoint, and take its model.
+        Args:
+            wait_s: Time to wait before the download. The end of the run cuts it short.
+            is_current: Gets the run's id and the published versions. If it returns True, the model is None.
+            at_checkpoint: Whether to wait further, for the model of the next checkpoint.
 
-        The model is None if `is_current(run id, versions)`, and its values are valid until the next call. Raises
-        NothingMergedError before version 0, SyncerGoneError if the syncer does not respond, JoinError if it refuses or
-        violates the protocol, and OSError if the disk is full.
+        Raises:
+            NothingMergedError: The run has no model yet.
+            SyncerGoneError: The syncer does not respond.
+            JoinError: The syncer refuses, or violates the protocol.
+            OSError: The disk is full.
         """
-        with self._explained():
+        with self._translating_errors():
             if self._layout is None:
                 self._open_shards(self._observe())
             return self._fetch(wait_s, is_current, at_checkpoint=at_checkpoint)
 
     def observe(self) -> Observed:
-        """Return what is trained, with the settings of the run. Raises the same errors as `read`."""
-        with self._explained():
+        """Return the run's layout, settings and progress. Raises the same errors as `read`."""
+        with self._translating_errors():
             return self._observe()
 
     def confirm_stop(self, session: SessionId) -> None:
         """Report that a script has stopped early on purpose. Raises the same errors as `read`."""
-        with self._explained():
-            self._ask("ConfirmStop", ConfirmStop(session))
+        with self._translating_errors():
+            self._call_syncer("ConfirmStop", ConfirmStop(session))
 
     def status(self) -> bytes:
         """Return the run's status as JSON. Raises the same errors as `read`."""
-        with self._explained():
-            return self._ask("Status", ObserveQuery(PROTOCOL_VERSION))
+        with self._translating_errors():
+            return self._call_syncer("Status", ObserveQuery(PROTOCOL_VERSION))
 
     def report(self, outcome: EvalLine | EvalFault) -> bool:
         """Store an evaluation in the run; return False if the ticket is read-only. Raises the same errors as `read`."""
-        with self._explained():
+        assert self.run_id is not None
+        with self._translating_errors():
             try:
                 if isinstance(outcome, EvalFault):
-                    self._ask("EvaluationFailed", EvaluationFailed(self.run_id, outcome))
+                    self._call_syncer("EvaluationFailed", EvaluationFailed(self.run_id, outcome))
                 else:
-                    self._ask("Evaluated", Evaluated(self.run_id, **msgspec.structs.asdict(outcome)))
+                    self._call_syncer("Evaluated", Evaluated(self.run_id, **msgspec.structs.asdict(outcome)))
             except grpc.RpcError as error:
                 if error.code() is not grpc.StatusCode.PERMISSION_DENIED:
                     raise
@@ -151,17 +160,17 @@ class NetworkReader:
         return True
 
     @contextlib.contextmanager
-    def _explained(self) -> Iterator[None]:
+    def _translating_errors(self) -> Iterator[None]:
         try:
             yield
         except grpc.RpcError as error:
-            raise self._explain(self.syncer.failure(error.code(), error.details())) from None
+            raise self._as_join_error(self.syncer.failure(error.code(), error.details())) from None
         except HopError as error:
-            raise self._explain(error) from None
+            raise self._as_join_error(error) from None
         except WireError as error:
             raise JoinError(f"the syncer at {self._address} broke the protocol: {error}; is it a syncer?") from error
 
-    def _explain(self, error: HopError) -> JoinError:
+    def _as_join_error(self, error: HopError) -> JoinError:
         if error.hop == "syncer":
             return JoinError(f"the syncer at {self._address} refused: {error.text}; use the run's directory")
         if error.final:
@@ -169,13 +178,13 @@ class NetworkReader:
         self._layout = None  # restarted shards may use other ports
         return SyncerGoneError(f"no syncer answers at {self._address}. {error}")
 
-    def _ask(self, method: str, question: Any) -> bytes:
+    def _call_syncer(self, method: str, request: Any) -> bytes:
         with self.syncer.blocking_channel(wire_channel.CONTROL_OPTIONS) as channel:
             call = channel.unary_unary(f"/{wire_channel.CONTROL}/{method}")
-            return bytes(call(encode(question), metadata=self.syncer.metadata, timeout=ANSWER_S))
+            return bytes(call(encode(request), metadata=self.syncer.metadata, timeout=RESPONSE_TIMEOUT_S))
 
     def _observe(self) -> Observed:
-        observed = OBSERVED.read(self._ask("Observe", ObserveQuery(PROTOCOL_VERSION)))
+        observed = OBSERVED.read(self._call_syncer("Observe", ObserveQuery(PROTOCOL_VERSION)))
         self.run_id = observed.run_id
         self._restored = observed.restored
         return observed
@@ -189,12 +198,17 @@ class NetworkReader:
         self._payload = observed.payload
         endpoints = self.shards_of(observed)
         parts = parts_of(self._layout, len(endpoints))
-        if [(each.parts, each.payload) for each in self._shards] != [(row, self._payload) for row in parts]:
+        is_same_split = [(shard.parts, shard.payload) for shard in self._shards] == [
+            (shard_parts, self._payload) for shard_parts in parts
+        ]
+        if is_same_split:  # After a restart, earlier downloads are still valid, but the ports may differ.
+            for shard, endpoint in zip(self._shards, endpoints, strict=True):
+                shard.endpoint = endpoint
+        else:
             self._shards = [
-                _Source(each, row, self._payload, self._scratch) for each, row in zip(endpoints, parts, strict=True)
+                ShardDownloader(endpoint, shard_parts, self._payload, self._scratch)
+                for endpoint, shard_parts in zip(endpoints, parts, strict=True)
             ]
-        for shard, endpoint in zip(self._shards, endpoints, strict=True):  # its downloads survive a restart
-            shard.endpoint = endpoint
 
     def shards_of(self, observed: Observed) -> list[Endpoint]:
         """Return the servers that hold the model's bytes. Raises SyncerGoneError if one is offline."""
@@ -203,51 +217,59 @@ class NetworkReader:
             raise SyncerGoneError(
                 f"shard {observed.shards.index('')} of the run at {self._address} is offline; try again later"
             )
-        return [self.syncer.shard_at(address) for address in observed.shards] or [self.syncer]
+        if not observed.shards:
+            return [self.syncer]
+        return [self.syncer.shard_at(address) for address in observed.shards]
 
     def _fetch(
-        self, wait_s: float, is_current: Callable[[str, list[Any]], bool] | None, *, at_checkpoint: bool
+        self, wait_s: float, is_current: Callable[[str, list[Version]], bool] | None, *, at_checkpoint: bool
     ) -> tuple[MergedModel | None, bool]:
-        assert self._layout is not None
-        for _ in range(TRIES):
+        """Download the model. If the shards publish different versions, a merge is under way, so try again."""
+        assert self.run_id is not None
+        for _ in range(FETCH_TRIES):
             with ThreadPoolExecutor(len(self._shards)) as pool, contextlib.ExitStack() as open_calls:
                 # All calls open at once, because at the end of a run a shard waits only for open calls.
                 calls = [
                     open_calls.enter_context(shard.call(self.run_id, wait_s, at_checkpoint=at_checkpoint))
                     for shard in self._shards
                 ]
-                heads = [shard.head(call) for shard, call in zip(self._shards, calls, strict=True)]
-                ended = all(head.over for head in heads)
-                self._check(heads, ended)
-                versions = [row.version for row in heads[0].fragments]
+                headers = [shard.read_header(call) for shard, call in zip(self._shards, calls, strict=True)]
+                is_over = all(header.over for header in headers)
+                self._check_has_model(headers, is_over)
+                versions = _versions_of(headers[0])
                 if is_current is not None and is_current(self.run_id, versions):
-                    return None, ended
-                if all([row.version for row in head.fragments] == versions for head in heads):
-                    self.at_download = None if ended else self._observe()
+                    return None, is_over
+                if all(_versions_of(header) == versions for header in headers):
+                    self.at_download = None if is_over else self._observe()
                     # A shard ends a call that nobody reads, so all are read at once.
-                    list(pool.map(_Source.download, self._shards, calls, [head.fragments for head in heads]))
-                    slot = self._slot_of(heads[0].fragments)
-                    read = partial(_joined, self._layout, self._payload, self._shards)
-                    return MergedModel(self.run_id, slot, tuple(versions), self._layout, self._payload, read), ended
+                    published = [header.fragments for header in headers]
+                    list(pool.map(ShardDownloader.download, self._shards, calls, published))
+                    return self._downloaded_model(headers[0]), is_over
             wait_s = 0.0
             at_checkpoint = False
         raise OvertakenError(f"the run at {self._address} merges faster than its shards can be read; try again")
 
-    def _slot_of(self, fragments: Sequence[PublishedFragment]) -> int:
-        if self._restored is not None and self._restored.versions == tuple(row.version for row in fragments):
-            return self._restored.slot
-        return max(row.slot for row in fragments)
+    def _downloaded_model(self, header: FetchHeader) -> MergedModel:
+        assert self._layout is not None
+        assert self.run_id is not None
+        versions = tuple(_versions_of(header))
+        if self._restored is not None and self._restored.versions == versions:
+            slot = self._restored.slot  # After a rollback, the fragments have the slots of the discarded model.
+        else:
+            slot = max(fragment.slot for fragment in header.fragments)
+        read_fragment = partial(_join_parts, self._layout, self._payload, self._shards)
+        return MergedModel(self.run_id, slot, versions, self._layout, self._payload, read_fragment)
 
-    def _check(self, heads: Sequence[FetchHeader], ended: bool) -> None:
-        """Raise an error if a shard has no version 0: NothingMergedError, or JoinError at the end of the run."""
-        if all(head.fragments for head in heads):
+    def _check_has_model(self, headers: Sequence[FetchHeader], is_over: bool) -> None:
+        """Raise an error if a shard has no model yet: NothingMergedError, or JoinError at the end of the run."""
+        if all(header.fragments for header in headers):
             return
-        if ended:
+        if is_over:
             raise JoinError(f"the run at {self._address} ended before anything was merged")
         raise NothingMergedError(f"nothing is merged yet at {self._address}: it has no model; try again later")
 
 
-class _Source:
+class ShardDownloader:
     """One shard, and the parts that were downloaded from it."""
 
     def __init__(self, endpoint: Endpoint, parts: Sequence[Part], payload: str, scratch: Path | None) -> None:
@@ -257,6 +279,7 @@ class _Source:
         self._scratch = scratch
         self._hashes = [""] * len(parts)
         self._lengths = [0] * len(parts)
+        # A part arrives in the run's payload format, or in fp32 at the end of the run.
         self._sizes = [(part.payload_bytes(payload), part.payload_bytes("fp32")) for part in parts]
         self._offsets = [0, *accumulate(max(sizes) for sizes in self._sizes)]
 
@@ -277,9 +300,10 @@ class _Source:
             finally:
                 call.cancel()
 
-    def head(self, call: Iterator[bytes]) -> FetchHeader:
+    def read_header(self, call: Iterator[bytes]) -> FetchHeader:
         """Read and check the header of a download."""
-        header = FETCH_PART.read(next(call, NOTHING), len(self._sizes)).header or FetchHeader()
+        message = FETCH_PART.read(next(call, END_OF_STREAM), len(self._sizes))
+        header = FetchHeader() if message.header is None else message.header
         check_sizes(header, self._sizes)
         return header
 
@@ -287,28 +311,33 @@ class _Source:
         """Store the parts that have changed."""
         for index, row in enumerate(published):
             if not row.hash or row.hash != self._hashes[index]:
-                self._download(call, index, row)
+                self._download_part(call, index, row)
 
-    def _download(self, call: Iterator[bytes], index: int, published: PublishedFragment) -> None:
+    def _download_part(self, call: Iterator[bytes], index: int, published: PublishedFragment) -> None:
         data = _read_payload(call, index, published.size_bytes)
         part = self.parts[index]
-        if payload_identity(data, Grid(part, part.payload_of(len(data), self.payload)).cuts) != published.hash:
+        grid = Grid(part, part.payload_of(len(data), self.payload))
+        if payload_identity(data, grid.cuts) != published.hash:
             raise WireError(f"the bytes of fragment {index} do not match their hash")
-        self._hashes[index] = ""  # a failed write leaves neither version
+        self._hashes[index] = ""  # If the write fails, the file holds neither the old part nor the new one.
         write_at(self._file.fileno(), data, self._offsets[index])
         self._hashes[index] = published.hash
         self._lengths[index] = len(data)
 
-    def stored(self, index: int) -> memoryview:
+    def read_part(self, index: int) -> memoryview:
         """Return the downloaded part of a fragment."""
         self._file.seek(self._offsets[index])
         return np.fromfile(self._file, np.uint8, self._lengths[index]).data
 
 
-def _joined(layout: Layout, payload: str, shards: Sequence[_Source], index: int) -> memoryview:
+def _versions_of(header: FetchHeader) -> list[Version]:
+    return [fragment.version for fragment in header.fragments]
+
+
+def _join_parts(layout: Layout, payload: str, shards: Sequence[ShardDownloader], index: int) -> memoryview:
     """Combine the parts of all shards to a whole fragment."""
     fragment = layout.fragments[index]
-    pieces = [shard.stored(index) for shard in shards]
+    pieces = [shard.read_part(index) for shard in shards]
     if len(pieces) == 1:
         return pieces[0]
     kind = fragment.payload_of(sum(map(len, pieces)), payload)
@@ -324,7 +353,7 @@ def _read_payload(call: Iterator[bytes], index: int, size_bytes: int) -> memoryv
     """Read one fragment. Chunks never span two fragments."""
     buffer = bytearray()
     while len(buffer) < size_bytes:
-        data = FETCH_PART.read(next(call, NOTHING)).chunk.data
+        data = FETCH_PART.read(next(call, END_OF_STREAM)).chunk.data
         if not data or len(buffer) + len(data) > size_bytes:
             raise WireError(f"fragment {index} does not have the announced {size_bytes} bytes")
         buffer += data

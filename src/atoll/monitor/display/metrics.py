@@ -11,14 +11,15 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metri
 from prometheus_client.registry import Collector
 
 from atoll.common.bucket import Location
-from atoll.monitor.learner_status import takes_part
-from atoll.monitor.reader import Follower
-from atoll.monitor.run_view import RunView
-from atoll.monitor.status import Status, status
-from atoll.monitor.summary import seconds
-from atoll.monitor.web import Answer, Route
+from atoll.monitor.analysis.learner_status import takes_part
+from atoll.monitor.analysis.status import RunStatus, status
+from atoll.monitor.analysis.summary import seconds_between
+from atoll.monitor.display.web import Response, Route
+from atoll.monitor.view.reader import TapeFollower
+from atoll.monitor.view.run_view import RunView
+from atoll.monitor.view.states import ObservedState
 
-INTERVAL_S = 1.0
+UPDATE_INTERVAL_S = 1.0
 """Shortest time between two updates."""
 READING_S = 0.05
 """A long tape is read in parts of this length with breaks in between, since the syncer needs the same interpreter."""
@@ -34,14 +35,15 @@ class RunCollector(Collector):
     def collect(self) -> Iterator[Metric]:
         """Yield all metrics."""
         now = status(self._view)
-        yield from _of_run(self._view, now)
-        yield from _of_learners(self._view, now)
-        yield from _totals(self._view)
+        yield from _run_metrics(self._view, now)
+        yield from _learner_metrics(self._view, now)
+        yield from _counters(self._view)
 
 
-def _of_run(view: RunView, now: Status) -> Iterator[Metric]:
-    merged_ns = view.merges.last_ns if view.merges.count else view.start_ns
-    merged_s = None if merged_ns is None else seconds(merged_ns, view.last_ns) + view.silent_s
+def _run_metrics(view: RunView, now: RunStatus) -> Iterator[Metric]:
+    merge_times = view.merges.times
+    merged_ns = merge_times.last_ns if merge_times.count else view.lifecycle.start_ns
+    merged_s = None if merged_ns is None else seconds_between(merged_ns, view.last_ns) + view.silent_s
     yield CounterMetricFamily("atoll_slots_closed", "Closed slots", now.slot)
     for name, text, value in (
         ("atoll_slots", "Slots of the whole run", now.slots),
@@ -58,9 +60,10 @@ def _of_run(view: RunView, now: Status) -> Iterator[Metric]:
             yield GaugeMetricFamily(name, text, value)
 
 
-def _of_learners(view: RunView, now: Status) -> Iterator[Metric]:
+def _learner_metrics(view: RunView, now: RunStatus) -> Iterator[Metric]:
+    is_ready = [row.state is ObservedState.READY for row in now.learners]
     for name, text, values in (
-        ("ready", "Whether the learner is online and training", [row.state == "ready" for row in now.learners]),
+        ("ready", "Whether the learner is online and training", is_ready),
         ("takes_part", "Whether the learner's work reaches the model", [takes_part(view, row) for row in now.learners]),
         ("unmerged_slots", "Slots since the last merge of a ready learner", [row.lag_slots for row in now.learners]),
         ("merged_ratio", "Share of merges that included the ready learner", [row.merged for row in now.learners]),
@@ -73,21 +76,20 @@ def _of_learners(view: RunView, now: Status) -> Iterator[Metric]:
         yield metric
 
 
-def _totals(view: RunView) -> Iterator[Metric]:
-    learners = sorted({str(who) for what, who in view.totals if what == "steps"})
-    for what, name, text in (
-        ("steps", "atoll_learner_steps", "Training steps"),
-        ("tokens", "atoll_learner_tokens", "Tokens used for training"),
-        ("missed", "atoll_missed_contributions", "Contributions that were too late for their merge"),
-        ("refused", "atoll_refused_contributions", "Contributions that were refused as faulty"),
+def _counters(view: RunView) -> Iterator[Metric]:
+    learners = sorted(view.work.steps_by_learner)
+    merges = view.merges
+    for name, text, counts in (
+        ("atoll_learner_steps", "Training steps", view.work.steps_by_learner),
+        ("atoll_learner_tokens", "Tokens used for training", view.work.tokens_by_learner),
+        ("atoll_missed_contributions", "Contributions that were too late for their merge", merges.missed_by_learner),
+        ("atoll_refused_contributions", "Contributions that were refused as faulty", merges.refused_by_learner),
     ):
-        yield _counter(name, text, "learner", {who: view.totals[what, who] for who in learners})
-    merges = {str(fragment): view.totals["merges", fragment] for fragment in range(view.fragments)}
-    yield _counter("atoll_merges", "Merges", "fragment", merges)
-    received = view.totals["bytes", "received"]
-    sent = view.totals["bytes", "sent"]
-    yield CounterMetricFamily("atoll_received_bytes", "Size of all merged contributions", received)
-    yield CounterMetricFamily("atoll_sent_bytes", "Size of all updates for ready learners", sent)
+        yield _counter(name, text, "learner", {learner: counts[learner] for learner in learners})
+    merge_counts = {str(fragment): merges.count_by_fragment[fragment] for fragment in range(view.fragments)}
+    yield _counter("atoll_merges", "Merges", "fragment", merge_counts)
+    yield CounterMetricFamily("atoll_received_bytes", "Size of all merged contributions", merges.received_bytes)
+    yield CounterMetricFamily("atoll_sent_bytes", "Size of all updates for ready learners", merges.sent_bytes)
 
 
 def _counter(name: str, text: str, label: str, values: Mapping[str, int]) -> Metric:
@@ -98,40 +100,41 @@ def _counter(name: str, text: str, label: str, values: Mapping[str, int]) -> Met
 
 
 class MetricsPages:
-    """Follows the tape of a run while its metrics are requested."""
+    """Serves /metrics, /healthz and /readyz. It reads the tape only when metrics are requested."""
 
     def __init__(self, run_dir: Location) -> None:
         self.ready = False
         """Whether learners can join."""
         self._run_dir = run_dir
-        self._follower: Follower | None = None
+        self._follower: TapeFollower | None = None
         self._view = RunView(live=True)
         self._lock = threading.Lock()
-        self._newest = Answer(b"the tape is being read; try again later\n", status=UNAVAILABLE)
-        self._next_s = 0.0
+        self._newest = Response(b"the tape is being read; try again later\n", status=UNAVAILABLE)
+        self._next_update_s = 0.0
 
     @property
     def routes(self) -> dict[str, Route]:
         """Routes for a WebServer."""
         return {
             "/metrics": self.metrics,
-            "/healthz": lambda: Answer(b"ok\n"),
-            "/readyz": lambda: Answer(b"ok\n") if self.ready else Answer(b"starting\n", status=UNAVAILABLE),
+            "/healthz": lambda: Response(b"ok\n"),
+            "/readyz": lambda: Response(b"ok\n") if self.ready else Response(b"starting\n", status=UNAVAILABLE),
         }
 
-    def metrics(self) -> Answer:
+    def metrics(self) -> Response:
         """Return the newest metrics. During an update, other requests get the previous ones, so that none waits."""
         if self._lock.acquire(blocking=False):
             try:
-                if time.monotonic() >= self._next_s:
+                if time.monotonic() >= self._next_update_s:
                     self._newest = self._update()
-                    self._next_s = time.monotonic() + INTERVAL_S
+                    self._next_update_s = time.monotonic() + UPDATE_INTERVAL_S
             finally:
                 self._lock.release()
         return self._newest
 
-    def _update(self) -> Answer:
-        self._follower = self._follower or Follower(self._run_dir, self._view)
+    def _update(self) -> Response:
+        if self._follower is None:
+            self._follower = TapeFollower(self._run_dir, self._view)
         while not self._follower.follow_into(self._view.feed, self._view, READING_S):
             time.sleep(READING_S)
-        return Answer(generate_latest(RunCollector(self._view)), CONTENT_TYPE_LATEST)
+        return Response(generate_latest(RunCollector(self._view)), CONTENT_TYPE_LATEST)

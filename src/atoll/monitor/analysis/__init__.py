@@ -1,0 +1,1 @@
+"""The status, the summary and the diagnostics, computed from a `RunView`."""

@@ -1,0 +1,112 @@
+"""Finds learners that miss many merges, and what limits them.
+
+Even if all their tokens are merged in the end, work that arrives rarely improves the model less.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from statistics import fmean, median
+from typing import NamedTuple
+
+from atoll.common.units import format_quantity
+from atoll.monitor.analysis.recent import SlotWindow, window
+from atoll.monitor.view.history import Contributor, SlotRow
+from atoll.monitor.view.run_view import RunView
+from atoll.monitor.view.sessions import SessionView
+from atoll.monitor.view.states import ObservedState
+from atoll.protocol.config import RunConfig
+from atoll.protocol.reasons import ReasonCode
+from atoll.tensors.bits import BITS
+
+WINDOW_ROUNDS = 8
+WINDOW_SLOTS_MIN = 32
+MERGED_SHARE_MIN = 0.6
+"""Share of the merges below which a learner counts as limited."""
+SHORT_ROUND_NS = 100_000_000
+"""In shorter rounds, even a local upload is late."""
+
+
+class Bottleneck(NamedTuple):
+    """The factor that limits one learner."""
+
+    name: str
+    cause: str
+    """A noun phrase, such as "a slow link"."""
+    text: str
+    """Observation, evidence and remedy."""
+
+
+def bottlenecks(view: RunView) -> list[Bottleneck]:
+    """Return the learners that were left out of many recent merges while they trained, sorted by name."""
+    window_slots = max(WINDOW_SLOTS_MIN, WINDOW_ROUNDS * view.fragments)
+    recent = window(view, window_slots)
+    merges_by_name = _merges_by_name(recent)
+    found = []
+    for (name, _), session in sorted(view.sessions.items()):
+        since_ns = _training_since_ns(view, name, session)
+        if since_ns is None or session.outcomes.was_last_refused:  # A refusal is reported with its own reason.
+            continue
+        slots = sum(row.closed_ns > since_ns for row in recent.rows)
+        merged = [contributor for row, contributor in merges_by_name[name] if row.closed_ns > since_ns]
+        has_enough_slots = 2 * slots >= window_slots
+        if has_enough_slots and len(merged) < MERGED_SHARE_MIN * slots:
+            cause, evidence = _find_cause(view, name, session, merged, recent)
+            observation = f"{name} took part in only {len(merged) / slots:.0%} of the last {slots} merges"
+            effect = ". The model may not learn its private data" if view.fleet.private else ""
+            found.append(Bottleneck(name, cause, f"{observation}, because of {cause}: {evidence}{effect}"))
+    return found
+
+
+def _merges_by_name(recent: SlotWindow) -> defaultdict[str, list[tuple[SlotRow, Contributor]]]:
+    merges: defaultdict[str, list[tuple[SlotRow, Contributor]]] = defaultdict(list)
+    for row in recent.rows:
+        for contributor in row.merged:
+            merges[contributor.name].append((row, contributor))
+    return merges
+
+
+def _training_since_ns(view: RunView, name: str, session: SessionView) -> int | None:
+    """Return since when a session has been ready, now or at the end of training. None if it is not ready."""
+    if not session.is_ready and not session.has_ended_well:
+        return None
+    spans = view.history.spans.get(name, [])
+    drain_ns = view.lifecycle.drain_ns
+    if drain_ns is not None:
+        spans = [span for span in spans if span.start_ns <= drain_ns]
+    if spans and spans[-1].state is ObservedState.READY:
+        return spans[-1].start_ns
+    return None
+
+
+def _find_cause(
+    view: RunView, name: str, session: SessionView, merged: list[Contributor], recent: SlotWindow
+) -> tuple[str, str]:
+    """Return the cause, and the evidence with a remedy if there is one."""
+    assert view.config is not None
+    slot_ns = 0.0 if recent.slot_ns is None else recent.slot_ns
+    round_ns = slot_ns * view.fragments
+    round_text = f"the whole model is merged every {_format_time(round_ns)}"
+    if 2 * session.speed.step_ns > round_ns:
+        return "slow steps", f"a step takes {_format_time(session.speed.step_ns)}, and {round_text}"
+    merge_ns = fmean(row.settled_ns - row.closed_ns - row.collect_ns for row in recent.rows)
+    if 2 * merge_ns > round_ns or round_ns < SHORT_ROUND_NS:
+        return "very short steps", f"{round_text}, and the syncer needs {_format_time(merge_ns)} for each merge"
+    due_text = f"one is due every {_format_time(slot_ns)}; {_link_remedy(view.config)}"
+    if merged:
+        upload_ns = median(contributor.upload_ns for contributor in merged)
+        if upload_ns > slot_ns:
+            return "a slow link", f"an upload takes {_format_time(upload_ns)}, but {due_text}"
+    elif any(key.name == name and key.reason == ReasonCode.BYTES_LATE for key in view.history.unmerged):
+        return "a slow link", f"no upload arrives in time, and {due_text}"
+    return "late updates", f"{round_text}, which is too often for its downlink, its round trip or its pauses"
+
+
+def _link_remedy(config: RunConfig) -> str:
+    if config.bits > min(BITS):
+        return "start the next run without --set bits, so that uploads fit the link"
+    return "it needs a faster link to take part more often"
+
+
+def _format_time(duration_ns: float) -> str:
+    return format_quantity(duration_ns / 1e9, "time")

@@ -1,0 +1,143 @@
+"""Describes the problems of single learners, such as refused, late or lost work.
+
+The syncer logs each of these once, when it happens. Here they remain visible for the status and the dashboard.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+
+from atoll.method.token_units import SIMILAR_FACTOR, batch_remedy, stride_of, units_problem
+from atoll.monitor.analysis.summary import mean_over_fragments
+from atoll.monitor.view.run_view import RunView
+from atoll.monitor.view.sessions import SessionView
+from atoll.protocol.notice_rules import LOST_SHARE_MIN, fault_text
+from atoll.protocol.reasons import Reason, ReasonCode
+
+LISTED_MAX = 3
+"""Number of learners that are listed individually for each kind of problem."""
+
+
+def describe_refusals(view: RunView) -> Iterator[str]:
+    """Report refused contributions, over all sessions of a learner."""
+    for name, sessions in _matching_sessions(view, lambda session: session.outcomes.refused_count > 0).items():
+        count = sum(session.outcomes.refused_count for session in sessions)
+        refused_tokens = sum(session.outcomes.refused_tokens for session in sessions)
+        computed_tokens = view.fragments * sum(session.tokens for session in sessions)
+        share = min(1.0, refused_tokens / max(1, computed_tokens))
+        noun = "contribution" if count == 1 else "contributions"
+        why = _with_remedy(sessions[-1].outcomes.last_refusal)
+        yield f"{count} {noun} of {name} refused, {share:.1%} of its computed tokens in these sessions; the last: {why}"
+
+
+def describe_other_data(view: RunView) -> Iterator[str]:
+    """Report learners that were refused because of their kind of data, and have not come back."""
+    for name, spans in sorted(view.history.spans.items()):
+        if spans[-1].reason.code == ReasonCode.OTHER_DATA:
+            yield f"{name} was {spans[-1].reason.with_remedy()}"
+
+
+def describe_missed_rounds(view: RunView) -> Iterator[str]:
+    """Report whole rounds without a merged contribution."""
+    for name, sessions in _matching_sessions(view, lambda session: session.outcomes.missed_rounds > 0).items():
+        count = sum(session.outcomes.missed_rounds for session in sessions)
+        rounds = "a whole round" if count == 1 else f"{count} whole rounds"
+        why = _with_remedy(sessions[-1].outcomes.last_miss)
+        yield f"{name} missed {rounds}, with no fragment merged in between; the last: {why}"
+
+
+def describe_other_units(view: RunView) -> Iterator[str]:
+    """Report learners whose tokens per step differ strongly from the run's batch. Only the newest session counts."""
+    newest_sessions = {name: session for (name, _), session in sorted(view.sessions.items()) if session.steps}
+    for name, session in newest_sessions.items():
+        problem = units_problem(name, session.tokens_per_step, view.batch_tokens)
+        if problem:
+            yield problem
+
+
+def describe_wrong_pace(view: RunView) -> Iterator[str]:
+    """Report if the run's batch makes the strongest learner train far more or far fewer steps than `--steps`."""
+    config = view.config
+    if config is None or not config.steps or config.quorum or config.locked:
+        return
+    timed_sessions = {
+        name: session
+        for (name, _), session in view.sessions.items()
+        if session.is_ready and session.steps and session.speed.step_ns
+    }
+    if not timed_sessions:
+        return
+    name = max(timed_sessions, key=lambda name: timed_sessions[name].speed.tokens_per_s)
+    strongest = timed_sessions[name]
+    own_batch = strongest.tokens_per_step
+    run_batch = view.batch_tokens
+    run_step_ns = min(
+        session.speed.step_ns * stride_of(session.tokens_per_step, run_batch) for session in timed_sessions.values()
+    )
+    steps_per_run_step = run_step_ns / strongest.speed.step_ns
+    has_too_many_steps = steps_per_run_step > SIMILAR_FACTOR
+    is_outpaced = (
+        SIMILAR_FACTOR * steps_per_run_step < 1 and own_batch * steps_per_run_step > SIMILAR_FACTOR * run_batch
+    )
+    if (has_too_many_steps or is_outpaced) and not units_problem(name, own_batch, run_batch):
+        yield (
+            f"{name} is the strongest learner, but makes {steps_per_run_step:.2g} steps per step of the run, because "
+            f"its batch is {own_batch:,.0f} tokens and the run's is {run_batch:,.0f}. {batch_remedy(own_batch)}"
+        )
+
+
+def describe_disagreements(view: RunView) -> Iterator[str]:
+    """Report learners whose work persistently differs from the other sites'."""
+    for name, line in sorted(view.similarities.items()):
+        if line.fault:
+            yield fault_text(name, line.fault, line.similarity, line.expected, line.length, name in view.fleet.excluded)
+
+
+def describe_lost_work(view: RunView) -> Iterator[str]:
+    """Report learners that ended before the run and lost unmerged work."""
+
+    def has_lost_much(session: SessionView) -> bool:
+        return _lost_tokens(view, session) > LOST_SHARE_MIN * session.tokens
+
+    for name, sessions in _matching_sessions(view, has_lost_much).items():
+        lost = sum(_lost_tokens(view, session) for session in sessions)
+        all_sessions = view.sessions_of(name)
+        came_back = all_sessions[-1] is not sessions[-1]
+        if came_back and lost <= LOST_SHARE_MIN * sum(session.tokens for session in all_sessions):
+            continue  # Its later work has made the loss negligible.
+        end = sessions[-1].end
+        assert end is not None
+        tokens = sum(session.tokens for session in sessions)
+        subject = f"an earlier session of {name}" if came_back else name
+        remedy = "; it came back, no action needed" if came_back else ""
+        yield (
+            f"{subject} ended early ({end.reason}) with {lost / tokens:.1%} of its work not merged: {lost:,.0f} of "
+            f"{tokens:,} tokens are lost{remedy}"
+        )
+
+
+def abridge(problems: Iterable[str]) -> list[str]:
+    """Return the first LISTED_MAX problems, and a line with the number of omitted ones."""
+    texts = list(problems)
+    if len(texts) <= LISTED_MAX:
+        return texts
+    return [*texts[:LISTED_MAX], f"{len(texts) - LISTED_MAX} more: see the dashboard"]
+
+
+def _with_remedy(reason: Reason | None) -> str:
+    return reason.with_remedy() if reason is not None else ""
+
+
+def _lost_tokens(view: RunView, session: SessionView) -> float:
+    if session.end is None or session.has_ended_well:
+        return 0.0
+    return mean_over_fragments(view, session.end.lost)
+
+
+def _matching_sessions(view: RunView, matches: Callable[[SessionView], bool]) -> dict[str, list[SessionView]]:
+    """Return the matching sessions by learner, oldest first."""
+    by_name: dict[str, list[SessionView]] = {}
+    for (name, _), session in sorted(view.sessions.items()):
+        if matches(session):
+            by_name.setdefault(name, []).append(session)
+    return by_name

@@ -1,0 +1,179 @@
+"""The status of a run at one moment, as `atoll status` shows it."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from atoll.monitor.analysis.diagnostics import findings
+from atoll.monitor.analysis.headline import Health, headline
+from atoll.monitor.analysis.learner_status import LearnerStatus, learner_status
+from atoll.monitor.analysis.recent import newest_rows, window
+from atoll.monitor.analysis.summary import ratio, report_span_s, seconds_between
+from atoll.monitor.view.run_view import RunView
+from atoll.monitor.view.states import ObservedPhase, ObservedState
+
+HOW_TO_CONTINUE = {
+    ObservedPhase.PAUSED: "to continue the run, repeat the command that started it, with --run RUN",
+    ObservedPhase.INTERRUPTED: (
+        "the syncer was killed, or its machine failed; `atoll export RUN --to DIR` saves the merged model, and the "
+        "command that started it, with --run RUN, continues the run"
+    ),
+}
+
+
+@dataclass(frozen=True, slots=True)
+class ShardStatus:
+    """One of several shards."""
+
+    shard: int
+    share: float
+    """Share of the model's bytes."""
+    away_s: float | None
+    """Seconds since it disconnected; None if it is connected."""
+
+
+@dataclass(frozen=True, slots=True)
+class RunStatus:
+    """The state of the whole run. This is the format of `atoll status --json`."""
+
+    headline: str
+    """Whether the run is healthy, in one sentence."""
+    level: Health
+    run_id: str
+    mode: str
+    data: str
+    """The kind of data: shared, private or weighted. Empty until a learner has trained."""
+    phase: ObservedPhase
+    slot: int
+    slots: int | None
+    """None if a token budget sets the length."""
+    progress: float
+    position: str
+    """The progress in words."""
+    elapsed_s: float
+    left_s: float | None
+    tokens: int
+    tokens_per_s: float | None
+    """Total speed of the ready learners; after the run, the mean speed."""
+    loss: float | None
+    """Training loss over the newest tenth of all tokens."""
+    evaluated: float | None
+    """Newest result of `atoll eval`."""
+    evaluated_at: float | None
+    """Progress of the run at the evaluated model."""
+    kept: float | None
+    """Share of all computed tokens that was merged."""
+    participation: float | None
+    received_gb_per_hour: float | None
+    sent_gb_per_hour: float | None
+    """Both directions count recent contributions and updates, but no retries or downloads of the whole model."""
+    upload_bits: float | None
+    """Mean bits per parameter of recent contributions."""
+    exchange: str
+    """The interval and the bits of updates in words."""
+    checkpoint_age_s: float | None
+    """None before the first checkpoint, and while the run has no syncer."""
+    syncer_restarts: int
+    """Number of syncer restarts, including takeovers and resumes after a pause."""
+    learners: list[LearnerStatus]
+    shards: list[ShardStatus]
+    """Empty if the syncer itself stores the model."""
+    standby: bool | None
+    """Whether a standby is waiting; None if that is unknown, or the run is over."""
+    warnings: list[str]
+
+
+def status(view: RunView) -> RunStatus:
+    """Return the status after the newest line of the view."""
+    total_weight = sum(view.merges.weight_by_learner.values())
+    learners = [learner_status(view, name, total_weight) for name in view.learner_names]
+    level, text = headline(view, learners)
+    evaluated = view.evaluated
+    received_gb_per_hour, sent_gb_per_hour = _gb_per_hour(view)
+    return RunStatus(
+        headline=text,
+        level=level,
+        run_id="" if view.config is None else view.config.run_id,
+        mode="" if view.config is None else view.config.mode,
+        data=view.fleet.data,
+        phase=view.phase,
+        slot=view.progress.closed_slot,
+        slots=view.total_slots,
+        progress=view.progress.share,
+        position=view.position,
+        elapsed_s=seconds_between(view.first_ns, view.last_ns),
+        left_s=remaining_s(view),
+        tokens=view.work.tokens,
+        tokens_per_s=_tokens_per_s(view, learners),
+        loss=view.work.recent_loss.mean,
+        evaluated=None if evaluated is None else evaluated.loss,
+        evaluated_at=None if evaluated is None else evaluated.progress,
+        kept=_merged_share(view),
+        participation=view.participation.overall.mean,
+        received_gb_per_hour=received_gb_per_hour,
+        sent_gb_per_hour=sent_gb_per_hour,
+        upload_bits=_upload_bits(view),
+        exchange=view.exchange,
+        checkpoint_age_s=view.checkpoint_age_s,
+        syncer_restarts=view.lifecycle.syncer_restarts,
+        learners=learners,
+        shards=_shards(view),
+        standby=None if view.phase is ObservedPhase.OVER else view.has_standby,
+        warnings=_warnings(view),
+    )
+
+
+def remaining_s(view: RunView) -> float | None:
+    """Estimate the remaining time from the pace of the newest slots."""
+    rows = [row for row in window(view).rows if row.closed_ns]
+    if view.phase is not ObservedPhase.RUNNING or not rows or rows[-1].progress <= rows[0].progress:
+        return None
+    recent_progress = rows[-1].progress - rows[0].progress
+    recent_s = seconds_between(rows[0].closed_ns, rows[-1].closed_ns)
+    return (1 - view.progress.share) / recent_progress * recent_s
+
+
+def _warnings(view: RunView) -> list[str]:
+    texts = [finding.text for finding in findings(view)]
+    return [HOW_TO_CONTINUE[view.phase], *texts] if view.phase.is_suspended else texts
+
+
+def _merged_share(view: RunView) -> float | None:
+    computed = view.work.tokens * view.fragments
+    return min(1.0, view.merges.fragment_tokens / computed) if computed else None
+
+
+def _gb_per_hour(view: RunView) -> tuple[float | None, float | None]:
+    """Return the rates at which the syncer has recently received and sent payloads."""
+    rows = [row for row in window(view).rows if row.closed_ns]
+    hours = seconds_between(rows[0].closed_ns, rows[-1].closed_ns) / 3600 if rows else 0.0
+    received_bytes = sum(row.received_bytes for row in rows[1:])
+    sent_bytes = sum(row.sent_bytes for row in rows[1:])
+    return ratio(received_bytes / 1e9, hours), ratio(sent_bytes / 1e9, hours)
+
+
+def _upload_bits(view: RunView) -> float | None:
+    rows = newest_rows(view, view.fragments)
+    sizes = view.run.fragment_sizes if view.run is not None else ()
+    uploaded_values = sum(len(row.merged) * sizes[row.fragment] for row in rows)
+    uploaded_bits = 8 * sum(row.received_bytes for row in rows)
+    return ratio(uploaded_bits, uploaded_values)
+
+
+def _shards(view: RunView) -> list[ShardStatus]:
+    if view.run is None:
+        return []
+    shards = []
+    for shard, share in enumerate(view.run.shard_shares):
+        since_ns = view.alerts.shard_offline_since_ns.get(shard)
+        away_s = None if since_ns is None else seconds_between(since_ns, view.last_ns)
+        shards.append(ShardStatus(shard, share, away_s))
+    return shards
+
+
+def _tokens_per_s(view: RunView, learners: list[LearnerStatus]) -> float | None:
+    if not view.phase.has_syncer:
+        return ratio(view.work.tokens, report_span_s(view))
+    ready = [learner for learner in learners if learner.state is ObservedState.READY]
+    rates = [learner.tokens_per_s for learner in ready if learner.tokens_per_s]
+    return sum(rates) if rates else None

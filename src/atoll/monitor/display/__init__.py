@@ -1,0 +1,1 @@
+"""Renders a run for the terminal, the browser and Prometheus."""

@@ -1,0 +1,111 @@
+"""Follows whether a run is online or over, without joining it."""
+
+from __future__ import annotations
+
+import threading
+import time
+from typing import NamedTuple
+
+import grpc
+
+from atoll.errors import AtollError, ConfigError, JoinError
+from atoll.network.endpoint import Endpoint
+from atoll.network.route import HopError
+from atoll.protocol import channel as wire_channel
+from atoll.protocol.bulk_messages import WATCHED, WatchQuery
+from atoll.protocol.codec import encode
+from atoll.protocol.messages import PROTOCOL_VERSION
+from atoll.protocol.ticket import OVER, access_to, is_over, is_path
+
+RETRY_FIRST_S = 0.5
+RETRY_MAX_S = 30.0
+
+
+class SyncerOutage(NamedTuple):
+    """Why the syncer does not answer, and since when by time.monotonic()."""
+
+    cause: str
+    since_s: float
+
+
+class RunWatch:
+    """Keeps one call to the syncer open, in a thread.
+
+    Args:
+        source: A ticket, the syncer's address, or the run's directory.
+        will_train: Whether this machine is going to join, which a read-only ticket does not allow.
+    """
+
+    def __init__(self, source: str, *, will_train: bool = True) -> None:
+        self._source = source
+        self._method = "Watch" if will_train else "Follow"
+        self.is_online = False
+        self.is_over = False
+        self._outage: SyncerOutage | None = None
+        self._refusal: AtollError | None = None
+        threading.Thread(target=self._watch_until_over, name="atoll-watch", daemon=True).start()
+
+    def outage(self) -> SyncerOutage | None:
+        """Return the current outage, if any. Raises JoinError or ConfigError if this machine can never join."""
+        if self._refusal is not None:
+            raise self._refusal
+        return self._outage
+
+    def _watch_until_over(self) -> None:
+        delay_s = RETRY_FIRST_S
+        while self._refusal is None:
+            cause = self._watch_once()
+            if self.is_over:
+                return
+            has_just_gone = self.is_online and cause is not None
+            delay_s = RETRY_FIRST_S if has_just_gone else min(2 * delay_s, RETRY_MAX_S)
+            if cause is None:
+                self._mark_online()
+            else:
+                self._mark_offline(cause)
+            time.sleep(delay_s)
+
+    def _mark_online(self) -> None:
+        self.is_online = True
+        self._outage = None
+
+    def _mark_offline(self, cause: str) -> None:
+        self.is_online = False
+        since_s = time.monotonic() if self._outage is None else self._outage.since_s
+        self._outage = SyncerOutage(cause, since_s)
+
+    def _watch_once(self) -> str | None:
+        """Watch until the call ends, and return why. Return None if the syncer only has too many watchers."""
+        if self._source == OVER or (is_path(self._source) and is_over(self._source)):
+            self.is_over = True
+            return None
+        try:
+            access = access_to(self._source)
+            failure = self._stream_from(Endpoint(access), access.run_id)
+        except ConfigError as error:
+            self._refusal = error
+            return str(error)
+        except AtollError as error:
+            return str(error)
+        if failure is None:
+            return None
+        if failure.final:
+            self._refusal = JoinError(f"cannot join the run at {access.address}. {failure}")
+        return f"no syncer answers at {access.address}. {failure}"
+
+    def _stream_from(self, syncer: Endpoint, run_id: str) -> HopError | None:
+        try:
+            with syncer.blocking_channel(wire_channel.CONTROL_OPTIONS) as channel:
+                call = channel.unary_stream(f"/{wire_channel.CONTROL}/{self._method}")
+                for data in call(encode(WatchQuery(PROTOCOL_VERSION, run_id)), metadata=syncer.metadata):
+                    self.is_over = WATCHED.read(data).over
+                    self._mark_online()
+        except grpc.RpcError as error:
+            if error.code() is grpc.StatusCode.RESOURCE_EXHAUSTED:
+                return None
+            if error.code() is grpc.StatusCode.FAILED_PRECONDITION:
+                return HopError("syncer", syncer.failure(error.code(), error.details()).text, final=True)
+            return syncer.failure(error.code(), error.details())
+        except HopError as error:
+            return error
+        return syncer.failure(grpc.StatusCode.OK, None)

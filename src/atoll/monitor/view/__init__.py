@@ -1,0 +1,1 @@
+"""The read model of a run, `RunView`, which is built from the lines of its tape."""

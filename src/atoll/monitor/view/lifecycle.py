@@ -1,0 +1,113 @@
+"""The phase of a run, and how far its slots have come."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from atoll.monitor.view.states import ObservedPhase
+from atoll.protocol.messages import SessionId
+from atoll.protocol.reasons import ReasonCode
+from atoll.storage.tape.records import CheckpointLine, PhaseLine, QuorumLine, ReopenedLine, SeedLine
+
+
+class CheckpointTime(NamedTuple):
+    """When a checkpoint was taken, and the planned time from it to the next one."""
+
+    now_ns: int
+    slot: int
+    wait_ns: int
+
+
+@dataclass(slots=True)
+class LifecycleView:
+    """The phase of a run, and the times at which it has changed."""
+
+    tape_phase: ObservedPhase = ObservedPhase.WAITING
+    suspension: ObservedPhase | None = None
+    """PAUSED or INTERRUPTED while no process writes the tape."""
+    was_stopped: bool = False
+    """Whether the run was stopped before its last slot."""
+    has_model: bool = False
+    admitted_early: set[SessionId] = field(default_factory=set)
+    """Sessions that were admitted while the run has no model yet."""
+    start_ns: int | None = None
+    drain_ns: int | None = None
+    """Time at which the last regular slot closed."""
+    checkpoint: CheckpointTime | None = None
+    syncer_restarts: int = 0
+
+    @property
+    def phase(self) -> ObservedPhase:
+        return self.tape_phase if self.suspension is None else self.suspension
+
+    def suspend(self, *, is_tape_closed: bool) -> None:
+        """Mark the run as paused or interrupted, unless it is over."""
+        if self.tape_phase is not ObservedPhase.OVER:
+            self.suspension = ObservedPhase.PAUSED if is_tape_closed else ObservedPhase.INTERRUPTED
+
+    def resume(self) -> None:
+        """Undo `suspend`, because a syncer has continued the run."""
+        self.suspension = None
+
+    def on_grant(self, session: SessionId) -> None:
+        if not self.has_model:
+            self.admitted_early.add(session)
+
+    def on_seed(self, line: SeedLine) -> None:
+        self.has_model = True
+        self.admitted_early.clear()
+        self.on_checkpoint(line)
+
+    def on_checkpoint(self, line: CheckpointLine | SeedLine) -> None:
+        if line.checkpoint is not None:
+            self.checkpoint = CheckpointTime(line.checkpoint.now_ns, line.checkpoint.slot, line.wait_ns)
+
+    def on_phase(self, line: PhaseLine) -> None:
+        self._enter(ObservedPhase(line.phase))
+        if line.reason.code == ReasonCode.STOPPED:
+            self.was_stopped = True
+        if self.tape_phase is ObservedPhase.DRAINING:
+            self.drain_ns = line.now_ns
+
+    def on_reopened(self, line: ReopenedLine) -> None:
+        self._enter(ObservedPhase(line.phase))
+        self.was_stopped = False
+        self.drain_ns = None
+        if self.checkpoint is not None:
+            self.checkpoint = self.checkpoint._replace(now_ns=line.now_ns, slot=line.slot)
+
+    def _enter(self, phase: ObservedPhase) -> None:
+        self.tape_phase = phase
+        self.suspension = None
+
+
+@dataclass(slots=True)
+class ProgressView:
+    """How far the slots of a run have come."""
+
+    share: float = 0.0
+    """Progress at the newest quorum, from 0 to 1."""
+    steps: int = 0
+    """The run's clock at the newest quorum."""
+    reached_slot: int = 0
+    """Newest slot that has reached its quorum."""
+    closed_slot: int = 0
+    """Newest regular slot that has closed."""
+    last_regular_slot: int | None = None
+    """None until training has ended. Later slots only merge the remaining work."""
+
+    def on_quorum(self, line: QuorumLine) -> None:
+        self.reached_slot = line.slot
+        self.share = line.progress
+        self.steps = line.steps
+
+    def on_phase(self, line: PhaseLine) -> None:
+        if ObservedPhase(line.phase) is ObservedPhase.DRAINING:
+            self.last_regular_slot = line.slot
+
+    def on_reopened(self, line: ReopenedLine) -> None:
+        self.reached_slot = line.slot
+        self.closed_slot = line.slot
+        self.share = line.progress
+        self.last_regular_slot = None

@@ -1,0 +1,363 @@
+"""The read model of a run, which is updated with every line of the tape.
+
+`RunView` passes each line to the parts that it concerns. They store sums and a history instead of the lines, so memory
+grows with sessions and slots, but not with reports. To show a new figure, add it to the part for its topic.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import Any
+
+import msgspec
+
+from atoll.common.units import format_quantity
+from atoll.monitor.view.alerts import Alerts
+from atoll.monitor.view.evaluations import EvaluationView
+from atoll.monitor.view.history import History
+from atoll.monitor.view.lifecycle import LifecycleView, ProgressView
+from atoll.monitor.view.sessions import SessionOutcomes, SessionView
+from atoll.monitor.view.states import ObservedPhase, ObservedState
+from atoll.monitor.view.totals import MergeTotals, ParticipationTotals, WorkTotals
+from atoll.protocol.config import RunConfig, in_force
+from atoll.protocol.messages import SessionId
+from atoll.storage.logs.evaluations import EvalLine
+from atoll.storage.tape.records import (
+    NO_FLEET,
+    CheckpointLine,
+    ClosedLine,
+    FleetLine,
+    GrantLine,
+    HeadLine,
+    MemberLine,
+    NoticeLine,
+    OutcomeLine,
+    PhaseLine,
+    ProblemsLine,
+    QuorumLine,
+    Record,
+    RecoveredLine,
+    ReopenedLine,
+    ReportLine,
+    ResumedLine,
+    RunLine,
+    SeedLine,
+    SessionEndLine,
+    SettingsLine,
+    ShardLine,
+    SimilarityLine,
+    SlotLine,
+    StartLine,
+    TrafficLine,
+)
+from atoll.tensors.bits import PLAIN
+
+LIVE_SLOTS = 1024
+"""Number of slots that a live view keeps; temporarily up to twice as many."""
+LIVE_ROUNDS = 8
+"""Smallest number of rounds that a live view keeps."""
+LIVE_SESSIONS = 256
+"""Number of ended sessions that a live view keeps."""
+
+
+@dataclass(kw_only=True, eq=False)
+class RunView:
+    """The read model. Feed it the lines of the tape in order."""
+
+    live: bool = False
+    """Whether to keep only the newest sessions and a sample of the older slots, since the run may take weeks."""
+    all_sessions: bool = False
+    """Whether a live view keeps all sessions, so that the summary can add them up."""
+    run: RunLine | None = None
+    config: RunConfig | None = None
+    first_ns: int | None = None
+    last_ns: int | None = None
+    silent_s: float = 0.0
+    """Age of the tape's newest line when it was read."""
+    has_standby: bool | None = None
+    """Whether a standby is waiting. This is not on the tape, so it is None until a reader of the store sets it."""
+    fleet: FleetLine = NO_FLEET
+    traffic: TrafficLine | None = None
+    similarities: dict[str, SimilarityLine] = field(default_factory=dict)
+    """Newest comparison of each learner with the other sites."""
+    sessions: dict[SessionId, SessionView] = field(default_factory=dict)
+    lifecycle: LifecycleView = field(default_factory=LifecycleView)
+    progress: ProgressView = field(default_factory=ProgressView)
+    work: WorkTotals = field(default_factory=WorkTotals)
+    merges: MergeTotals = field(default_factory=MergeTotals)
+    participation: ParticipationTotals = field(default_factory=ParticipationTotals)
+    alerts: Alerts = field(default_factory=Alerts)
+    evaluations: EvaluationView = field(default_factory=EvaluationView)
+    history: History = field(default_factory=History)
+
+    def feed(self, record: Record) -> None:
+        """Process one line."""
+        if isinstance(record, HeadLine):
+            return
+        if self.first_ns is None:
+            self.first_ns = record.now_ns
+        self.last_ns = record.now_ns
+        handler = HANDLERS.get(type(record))
+        if handler is not None:
+            handler(self, record)
+
+    # ------------------------------------------------------------ queries
+
+    @property
+    def phase(self) -> ObservedPhase:
+        return self.lifecycle.phase
+
+    @property
+    def fragments(self) -> int:
+        return len(self.run.fragment_sizes) if self.run is not None else 0
+
+    @property
+    def expected_learners(self) -> int:
+        return self.config.learners if self.config is not None else 0
+
+    @property
+    def learner_names(self) -> list[str]:
+        return sorted({session.name for session in self.sessions})
+
+    @property
+    def batch_tokens(self) -> float:
+        """Tokens in one step of the run; 0 while unknown."""
+        if self.config is not None and self.config.batch_tokens:
+            return self.config.batch_tokens
+        return self.fleet.batch_tokens
+
+    @property
+    def evaluated(self) -> EvalLine | None:
+        """The newest valid result of `atoll eval`, with its progress toward the present length of the run."""
+        result = self.evaluations.newest_valid()
+        if result is None or self.config is None or not any(result.length):
+            return result
+        progress = result.length.rescaled(result.progress, self.config.length)
+        return msgspec.structs.replace(result, progress=progress, length=self.config.length)
+
+    @property
+    def checkpoint_age_s(self) -> float | None:
+        """Age of the newest checkpoint; None without one, or if the run has no syncer."""
+        checkpoint = self.lifecycle.checkpoint
+        if checkpoint is None or self.last_ns is None or not self.phase.has_syncer:
+            return None
+        return (self.last_ns - checkpoint.now_ns) / 1e9 + self.silent_s
+
+    @property
+    def total_slots(self) -> int | None:
+        """Number of slots of the whole run at the current interval; None unless steps set its length."""
+        if self.config is None or not self.config.steps:
+            return None
+        slots_left = round((1 - self.progress.share) * self.config.slots)
+        if slots_left > 0 and self.traffic is not None:
+            slots_left = max(1, slots_left // self.traffic.stretch)  # A longer interval needs fewer slots.
+        return self.progress.reached_slot + slots_left
+
+    @property
+    def exchange(self) -> str:
+        """The interval and the bits of updates in words, with their reasons."""
+        if self.config is None:
+            return ""
+        line = self.traffic if self.traffic is not None else TrafficLine(0, 0, self.config.update_bits[0])
+        downloads = f"downloads in {self.config.payload}" if line.bits == PLAIN else f"{line.bits}-bit downloads"
+        interval = f"interval {line.stretch * self.config.interval}"
+        parts = [_with_reason(downloads, line.bits_reason), _with_reason(interval, line.stretch_reason)]
+        if line.lr_factor > 1:
+            parts.append(f"learning rate times {line.lr_factor:g}")
+        return ", ".join(parts)
+
+    @property
+    def position(self) -> str:
+        """The progress as `34% of 600 steps`, `34% of 2B tokens` or `34% of 6 epochs`."""
+        percent = int(100 * self.progress.share)
+        if self.config is None:
+            return f"{percent}% of the run"
+        if self.config.tokens:
+            return f"{percent}% of {format_quantity(self.config.tokens, 'count')} tokens"
+        return f"{percent}% of {self.config.length}"
+
+    def ready_names(self) -> list[str]:
+        return sorted(key.name for key, session in self.sessions.items() if session.is_ready)
+
+    def sessions_of(self, name: str) -> list[SessionView]:
+        """Return the sessions of a learner, oldest first."""
+        return [self.sessions[key] for key in sorted(key for key in self.sessions if key.name == name)]
+
+    def is_regular(self, slot: int) -> bool:
+        """Return False for the slots after the end of training, which only merge the remaining work."""
+        last_slot = self.progress.last_regular_slot
+        return self.config is not None and slot >= 1 and (last_slot is None or slot <= last_slot)
+
+    # ------------------------------------------------------------ lines about the run
+
+    def _on_run(self, line: RunLine) -> None:
+        self.run = line
+        settings = {name: value for name, value in line.settings.items() if name in RunConfig.__dataclass_fields__}
+        self.config = RunConfig.from_dict(settings)
+
+    def _on_settings(self, line: SettingsLine) -> None:
+        if self.config is not None and not line.refused:
+            self.config = in_force(self.config, line.changes)
+        if line.progress is not None:
+            self.progress.share = line.progress
+
+    def _on_start(self, line: StartLine) -> None:
+        self.lifecycle.start_ns = line.now_ns
+
+    def _on_phase(self, line: PhaseLine) -> None:
+        self.lifecycle.on_phase(line)
+        self.progress.on_phase(line)
+
+    def _on_resumed(self, line: ResumedLine) -> None:
+        self.lifecycle.syncer_restarts += 1
+        self.alerts.problems = ()
+
+    def _on_reopened(self, line: ReopenedLine) -> None:
+        self.lifecycle.on_reopened(line)
+        self.progress.on_reopened(line)
+        self.merges.on_reopened(line)
+        self.evaluations.on_reopened(line)
+
+    def _on_fleet(self, line: FleetLine) -> None:
+        self.fleet = line
+
+    def _on_traffic(self, line: TrafficLine) -> None:
+        self.traffic = line
+
+    def _on_problems(self, line: ProblemsLine) -> None:
+        self.alerts.problems = line.problems
+
+    def _on_notice(self, line: NoticeLine) -> None:
+        self.alerts.on_notice(line)
+        self.history.on_notice(line)
+
+    # ------------------------------------------------------------ lines about a learner
+
+    def _session(self, key: SessionId) -> SessionView:
+        if key not in self.sessions:
+            self.sessions[key] = SessionView(SessionOutcomes(merged_tokens=[0] * self.fragments))
+        return self.sessions[key]
+
+    def _on_grant(self, line: GrantLine) -> None:
+        self.alerts.on_grant(line.session.name)
+        self.lifecycle.on_grant(line.session)
+
+    def _on_member(self, line: MemberLine) -> None:
+        session = self._session(line.session)
+        state = ObservedState(line.state)
+        if state is ObservedState.READY and session.state is ObservedState.JOINING:
+            session.ready_since_slot = self.progress.closed_slot
+        session.state = state
+        self.history.on_member(line)
+
+    def _on_report(self, line: ReportLine) -> None:
+        session = self._session(line.session)
+        timeout_ns = self.config.liveness_timeout_ns if self.config is not None else 0
+        new_steps = line.steps - session.steps
+        new_tokens = line.tokens - session.tokens
+        trained_ns = session.speed.add_report(line.now_ns, new_steps, new_tokens, timeout_ns)
+        self.work.add_report(line.now_ns, trained_ns)
+        self._count_work(session, line)
+
+    def _on_session_end(self, line: SessionEndLine) -> None:
+        session = self._session(line.session)
+        self._count_work(session, line)
+        session.end = line
+
+    def _count_work(self, session: SessionView, line: ReportLine | SessionEndLine) -> None:
+        """Count what a session has computed since its previous report. The line has its totals."""
+        name = line.session.name
+        new_tokens = line.tokens - session.tokens
+        new_loss_sum = line.loss_sum - session.loss_sum
+        self.history.curves[name].add(line.now_ns, new_tokens, new_loss_sum)
+        self.work.add_steps(name, line.steps - session.steps, new_tokens)
+        # A script that passes no loss reports 0. The loss of an excluded learner would make a good run look diverged.
+        if line.loss_sum and name not in self.fleet.excluded:
+            self.work.add_loss(new_tokens, new_loss_sum)
+        session.steps = line.steps
+        session.tokens = line.tokens
+        session.loss_sum = line.loss_sum
+
+    def _on_similarity(self, line: SimilarityLine) -> None:
+        self.similarities[line.session.name] = line
+
+    def _on_outcome(self, line: OutcomeLine) -> None:
+        self.history.on_outcome(line)
+        self.merges.on_outcome(line)
+        if line.id.session.name not in self.fleet.excluded:  # The exclusion is reported by itself.
+            self._session(line.id.session).outcomes.add_unmerged(line)
+
+    # ------------------------------------------------------------ lines about a slot
+
+    def _on_quorum(self, line: QuorumLine) -> None:
+        assert self.config is not None
+        self.progress.on_quorum(line)
+        self.history.on_quorum(line, self.config.fragment_of(line.slot))
+        if self.work.loss_tokens:
+            self.history.add_loss(line.now_ns, self.work.tokens, self.work.loss_sum)
+
+    def _on_closed(self, line: ClosedLine) -> None:
+        self.history.on_closed(line)
+        self.participation.on_closed(line.slot, line.ready, frozenset(self.ready_names()))
+        if self.is_regular(line.slot):
+            self.progress.closed_slot = max(self.progress.closed_slot, line.slot)
+
+    def _on_slot(self, line: SlotLine) -> None:
+        is_regular = self.is_regular(line.slot)
+        self.history.on_slot(line)
+        self.merges.on_slot(line, self.history.slots[line.slot], is_regular=is_regular)
+        for contribution in line.merged:
+            self._session(contribution.id.session).outcomes.add_merged(line.slot, line.fragment, contribution.c_tokens)
+        was_counted = self.participation.on_slot(line, is_regular=is_regular)
+        if self.live and was_counted and self.participation.settled_slots % LIVE_SLOTS == 0:
+            self._forget_old_entries()
+
+    def _on_recovered(self, line: RecoveredLine) -> None:
+        self.merges.on_recovered(line)
+        for outcome in line.returned:
+            self._session(outcome.id.session).outcomes.merged_tokens[line.fragment] -= outcome.c_tokens
+            self._on_outcome(outcome)
+
+    def _forget_old_entries(self) -> None:
+        """Thin old slots out, and drop sessions that ended long ago."""
+        kept_count = max(LIVE_SLOTS, LIVE_ROUNDS * self.fragments)
+        self.history.forget(kept_count)
+        self.work.forget(kept_count)
+        if not self.all_sessions:
+            ended = [key for key, session in self.sessions.items() if session.end is not None]
+            for key in ended[:-LIVE_SESSIONS]:
+                del self.sessions[key]
+        self.similarities = {name: line for name, line in self.similarities.items() if name in self.history.spans}
+
+
+HANDLERS: dict[type, Callable[[RunView, Any], None]] = {
+    RunLine: RunView._on_run,
+    SettingsLine: RunView._on_settings,
+    SeedLine: lambda view, line: view.lifecycle.on_seed(line),
+    CheckpointLine: lambda view, line: view.lifecycle.on_checkpoint(line),
+    StartLine: RunView._on_start,
+    PhaseLine: RunView._on_phase,
+    ResumedLine: RunView._on_resumed,
+    ReopenedLine: RunView._on_reopened,
+    FleetLine: RunView._on_fleet,
+    TrafficLine: RunView._on_traffic,
+    ProblemsLine: RunView._on_problems,
+    NoticeLine: RunView._on_notice,
+    ShardLine: lambda view, line: view.alerts.on_shard(line),
+    GrantLine: RunView._on_grant,
+    MemberLine: RunView._on_member,
+    ReportLine: RunView._on_report,
+    SessionEndLine: RunView._on_session_end,
+    SimilarityLine: RunView._on_similarity,
+    OutcomeLine: RunView._on_outcome,
+    QuorumLine: RunView._on_quorum,
+    ClosedLine: RunView._on_closed,
+    SlotLine: RunView._on_slot,
+    RecoveredLine: RunView._on_recovered,
+}
+"""The handler of each kind of line. Other kinds only advance the time."""
+
+
+def _with_reason(text: str, reason: object) -> str:
+    return f"{text} ({reason})" if reason else text
