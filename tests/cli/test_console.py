@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from atoll.cli.console import Console, JsonConsole, LiveConsole, Shown, console_for
+from atoll.cli.console import Console, JsonConsole, LiveConsole, OutputOptions, console_for
 from atoll.cli.run_end import closing_lines
 from atoll.monitor.analysis.status import status
 from atoll.monitor.analysis.summary import fold, summarise
@@ -26,10 +26,10 @@ def lines() -> list[Record]:
 
 
 def shown(console: Console, lines: list[Record], summary: dict[str, Any]) -> Console:
-    with console.shown():
+    with console.displaying():
         for line in lines:
             console.record(line)
-    console.closing(["the end"], summary)
+    console.show_end(["the end"], summary)
     return console
 
 
@@ -72,12 +72,12 @@ def test_console__live_says_new_notices_above_the_picture(lines, capsys) -> None
 
 
 def test_console__live_only_in_a_terminal(monkeypatch) -> None:
-    assert type(console_for(Shown())) is Console
+    assert type(console_for(OutputOptions())) is Console
     monkeypatch.setattr("sys.stdout.isatty", lambda: True, raising=False)
-    assert type(console_for(Shown())) is LiveConsole
-    assert type(console_for(Shown(plain=True))) is Console
-    assert type(console_for(Shown(quiet=True))) is Console
-    assert type(console_for(Shown(json=True))) is JsonConsole
+    assert type(console_for(OutputOptions())) is LiveConsole
+    assert type(console_for(OutputOptions(plain=True))) is Console
+    assert type(console_for(OutputOptions(quiet=True))) is Console
+    assert type(console_for(OutputOptions(json=True))) is JsonConsole
 
 
 def closing(lines: list[Record]) -> dict[str, str]:

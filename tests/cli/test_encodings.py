@@ -89,7 +89,7 @@ def test_options__keep_the_bytes_of_a_name(tmp_path: Path) -> None:
 
 
 def test_json__takes_a_summary_with_any_name(capsys: pytest.CaptureFixture[str]) -> None:
-    JsonConsole().closing([], {"data": [ODD], "eval_loss": float("nan")})
+    JsonConsole().show_end([], {"data": [ODD], "eval_loss": float("nan")})
     assert json.loads(capsys.readouterr().out) == {"kind": "summary", "data": ["caf\\udce9-\\udcff"], "eval_loss": None}
 
 

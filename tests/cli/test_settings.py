@@ -9,7 +9,7 @@ import pytest
 
 from atoll.cli.arguments import parse
 from atoll.cli.main import main
-from atoll.cli.run import Run
+from atoll.cli.run_options import Run
 from atoll.cli.set import changes_of
 from atoll.cli.settings import respell
 from atoll.cli.syncer import SyncerCommand

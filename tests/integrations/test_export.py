@@ -16,9 +16,9 @@ from transformers import (
     ViTForImageClassification,
 )
 
-from atoll.cli.export import Reading
 from atoll.cli.main import main
 from atoll.errors import RunError
+from atoll.launcher.handles.following import Reading, RunActivity
 from atoll.learner.pytorch.flat import gather
 from atoll.learner.pytorch.names import ModelTensors, specs_of
 from atoll.protocol.messages import Version
@@ -119,10 +119,13 @@ def test_a_run_in_progress(tmp_path: Path, monkeypatch, options: list[str], fold
         model = tiny_gpt2(slot)
         layout = make_layout(specs_of(model), 1)
         data = gather(ModelTensors(model), layout.fragments[0]).numpy().data.cast("B")
-        return Reading.of(MergedModel("r", slot, (Version(1, slot),), layout, "fp32", lambda _: data), over=slot == 2)
+        activity = RunActivity.OVER if slot == 2 else RunActivity.RUNNING
+        return Reading.of(MergedModel("r", slot, (Version(1, slot),), layout, "fp32", lambda _: data), activity)
 
     readings = [reading(1), reading(2)] if options else [reading(2)]
-    monkeypatch.setattr("atoll.cli.export.source_of", lambda where, scratch: Mock(next=Mock(side_effect=readings)))
+    monkeypatch.setattr(
+        "atoll.cli.export.open_feed", lambda source, scratch: Mock(next_model=Mock(side_effect=readings))
+    )
     monkeypatch.chdir(tmp_path)
     tiny_gpt2(0).save_pretrained("like")
     assert main(["export", "--like", "like", "--to", "out", *options]) == 0

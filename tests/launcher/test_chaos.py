@@ -13,7 +13,7 @@ import pytest
 from atoll.cli import chaos
 from atoll.cli.main import main
 from atoll.launcher import faults
-from atoll.launcher.faults import KINDS, Faults
+from atoll.launcher.faults import KINDS, FaultInjector, FaultTarget
 from atoll.launcher.process_registry import register
 from atoll.storage.tape.files import read_tape
 from atoll.storage.tape.records import NoticeLine
@@ -53,16 +53,16 @@ def learner(tmp_path: Path) -> Iterator[tuple[int, int]]:
 def test_fault__strikes_what_it_names__and_a_stop_ends(learner, tmp_path, monkeypatch, kind) -> None:
     pid, agent = learner
     monkeypatch.setattr(faults, "KINDS", (kind,))
-    struck = Faults(tmp_path, seed=1)
-    done = struck.strike(["a"])
+    struck = FaultInjector(tmp_path, seed=1)
+    done = struck.inject(["a"])
     assert done is not None
     assert done.split()[0] == kind.text.split()[0]
-    hit, spared = (agent, pid) if kind.target == "agent" else (pid, None)
-    wait_for(lambda: state_of(hit) in ("T" if kind.most_s else "Z", "gone"), "the process is hit")
-    if kind.most_s:
+    hit, spared = (agent, pid) if kind.target is FaultTarget.AGENT else (pid, None)
+    wait_for(lambda: state_of(hit) in ("T" if kind.stop_max_s else "Z", "gone"), "the process is hit")
+    if kind.stop_max_s:
         if spared is not None:
             wait_for(lambda: state_of(spared) == "S", "the script is not stopped")
-        struck.mend()
+        struck.resume_stopped()
         wait_for(lambda: state_of(hit) == "S", "it continues")
 
 

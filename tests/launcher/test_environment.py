@@ -56,8 +56,8 @@ def test_learners__that_share_gpus_are_warned() -> None:
 
 def test_backoff__grows_and_gives_up_after_three_failures_in_a_row() -> None:
     backoff = Backoff()
-    assert [backoff.after(worked=each) for each in (0, 0, 1, 0, 0, 0)] == [0.5, 1.0, 0.5, 0.5, 1.0, None]
-    assert [Backoff(failures=n, failures_max=None).after(worked=False) for n in (3, 2000)] == [4.0, 60.0]
+    assert [backoff.count_exit(has_worked=each) for each in (0, 0, 1, 0, 0, 0)] == [0.5, 1.0, 0.5, 0.5, 1.0, None]
+    assert [Backoff(failures=n, failures_max=None).count_exit(has_worked=False) for n in (3, 2000)] == [4.0, 60.0]
 
 
 def test_error_of_several_ranks__is_that_of_the_first_to_fail(tmp_path) -> None:

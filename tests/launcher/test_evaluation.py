@@ -16,6 +16,7 @@ from atoll.cli.rollback import checkpoints_of, choose
 from atoll.errors import ConfigError
 from atoll.launcher.evaluation import StoreEvaluation, evaluate_checkpoint
 from atoll.launcher.evaluator import Evaluator, TimeLimit
+from atoll.launcher.handles.stored_run import StoredRun
 from atoll.monitor.analysis.headline import headline
 from atoll.monitor.view.run_view import RunView
 from atoll.protocol.bulk_messages import Evaluated
@@ -37,7 +38,7 @@ def store(run: Run) -> Path:  # noqa: F811
 def evaluate(store: Path, evaluator: Evaluator, script: str, *, index: int = -1, final: bool = False) -> None:
     reader = MergedReader(store)
     evaluator.command = ["sh", "-c", script]
-    evaluate_checkpoint(store, reader, reader.checkpoints()[index], evaluator, final=final)
+    evaluate_checkpoint(store, reader, reader.checkpoints()[index], evaluator, is_final=final)
 
 
 def headline_of(store: Path) -> str:
@@ -109,12 +110,14 @@ def test_evaluation__explains_each_wait_once(run: Run, monkeypatch) -> None:  # 
     warnings = []
     run.file(15).unlink()
     monkeypatch.setattr(MergedReader, "over", True)
-    evaluation = StoreEvaluation(run.path, Evaluator(["true"], warn=warnings.append))
-    evaluation._poll()
-    evaluation._poll()
-    monkeypatch.setattr(MergedReader, "checkpoints", Mock(side_effect=BlockingIOError(11, "no route")))
-    evaluation._poll()
-    evaluation._poll()
+    found = MergedReader(run.path).checkpoints()
+    outage = BlockingIOError(11, "no route")
+    # Two polls find the checkpoint, and the first of them lists the checkpoints again. Then two polls fail.
+    answers = [found, found, found, outage, outage, KeyboardInterrupt]
+    monkeypatch.setattr(MergedReader, "checkpoints", Mock(side_effect=answers))
+    monkeypatch.setattr("atoll.launcher.evaluation.POLL_S", 0.0)
+    with pytest.raises(KeyboardInterrupt):
+        StoreEvaluation(StoredRun(run.path), Evaluator(["true"], warn=warnings.append)).follow()
     for warning, words in zip(warnings, ("damaged or incomplete", "paused", "no route"), strict=True):
         assert words in warning
     assert "damaged or incomplete" in headline_of(run.path)

@@ -20,7 +20,16 @@ from atoll.errors import ConfigError, SyncerGoneError
 from atoll.launcher.child import Child
 from atoll.launcher.idle import lender, probes
 from atoll.launcher.idle.lender import IdleOptions, Lender, probe_for
-from atoll.launcher.idle.policy import WAIT_MAX_S, IdlePolicy, LoadJudge, Seen, Usage, hours_of
+from atoll.launcher.idle.policy import (
+    WAIT_MAX_S,
+    IdleAction,
+    IdleObservation,
+    IdlePolicy,
+    LendingState,
+    LoadMonitor,
+    Usage,
+    hours_of,
+)
 from atoll.launcher.idle.probes import CommandProbe, GpuProbe, ProbeError
 from atoll.launcher.idle.reclaim import RECLAIM_FILE, borrowing_processes, reclaim_file
 from atoll.launcher.script import Script
@@ -42,19 +51,23 @@ class Machine:
         self._exit_s = exit_s
         self._started_s = self._ends_s = 0.0
 
-    def spend(self, seconds: int, busy: str = "", *, online: bool = True) -> None:
+    def spend(self, seconds: int, busy: str | None = None, *, online: bool = True) -> None:
         for _ in range(seconds):
             running = self.now_s < self._ends_s
             trained = self.now_s >= self._started_s + self._join_s
-            seen = Seen(now_s=self.now_s, busy=busy, running=running, trained=trained, online=online)
-            action, text = self.policy.decide(seen)
-            if action == "start":
+            observed = IdleObservation(
+                now_s=self.now_s, busy_reason=busy, is_running=running, has_trained=trained, is_syncer_online=online
+            )
+            action, text = self.policy.decide(observed)
+            if action is IdleAction.START:
                 self._started_s = self.now_s
                 self._ends_s = float("inf")
-            elif action in ("stop", "kill"):
-                self._ends_s = self.now_s + (self._exit_s if action == "stop" else 0)
-            self.actions += [(self.now_s, action)] * (action not in ("", "supervise"))
-            self.texts += [text] * bool(text)
+            elif action in (IdleAction.STOP, IdleAction.KILL):
+                self._ends_s = self.now_s + (self._exit_s if action is IdleAction.STOP else 0)
+            if action not in (None, IdleAction.SUPERVISE):
+                self.actions.append((self.now_s, action.name.lower()))
+            if text is not None:
+                self.texts.append(text)
             self.now_s += 1
 
 
@@ -81,7 +94,7 @@ def test_learner_that_hangs__is_killed() -> None:
     machine.spend(100)
     machine.spend(20, "a job")
     assert machine.actions[1:] == [(100, "stop"), (108, "kill")]
-    assert machine.policy.state == "waiting"
+    assert machine.policy.state is LendingState.WAITING
 
 
 def test_short_idle_periods__lengthen_the_wait__until_one_repays_joining() -> None:
@@ -123,11 +136,13 @@ def verdicts(
     loads: Sequence[tuple[float, float]], available_gb: int = 50, own_gb: int = 0, cores: int = 8
 ) -> list[bool]:
     """loads: (all, own) cores in each second."""
-    judge = LoadJudge(cores)
+    monitor = LoadMonitor(cores)
     found = []
     for second in range(len(loads) + 1):
         cpu_s, own_cpu_s = (sum(load[index] for load in loads[:second]) for index in (0, 1))
-        found.append(bool(judge.busy(Usage(second, cpu_s, own_cpu_s, 100 * GB, available_gb * GB, own_gb * GB))))
+        found.append(
+            bool(monitor.busy_reason(Usage(second, cpu_s, own_cpu_s, 100 * GB, available_gb * GB, own_gb * GB)))
+        )
     return found[1:]
 
 
@@ -163,16 +178,18 @@ def test_gpus__are_judged_one_by_one__without_our_own_processes(gpus: dict[objec
     with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as ours:
         gpus[0].append(ours.pid)
         gpus["GPU-a"].append(os.getppid())
-        expected = ["", "", f"process {os.getppid()} uses GPU GPU-a"]
-        assert probe.busy() == expected
-    assert probe.busy() == probe.busy() == expected, "the driver still lists a process of ours that has exited"
-    assert GpuProbe([["1", "GPU-a"]]).busy() == expected[2:]
+        expected = [None, None, f"process {os.getppid()} uses GPU GPU-a"]
+        assert probe.busy_reasons() == expected
+    assert probe.busy_reasons() == probe.busy_reasons() == expected, (
+        "the driver still lists a process of ours that has exited"
+    )
+    assert GpuProbe([["1", "GPU-a"]]).busy_reasons() == expected[2:]
 
 
 @pytest.mark.skipif(shutil.which("nvidia-smi") is not None, reason="needs a machine without a driver")
 def test_gpus__that_cannot_be_watched() -> None:
     with pytest.raises(ProbeError, match="check nvidia-smi"):
-        GpuProbe([["0"]]).busy()
+        GpuProbe([["0"]]).busy_reasons()
     with pytest.raises(ConfigError, match="--idle-test"):
         probe_for(IdleOptions(), {"HIP_VISIBLE_DEVICES": "0"}, 1)
 
@@ -209,25 +226,25 @@ def test_command__that_does_not_succeed__means_busy(lend, monkeypatch, test: str
     monkeypatch.setattr(probes, "TEST_EVERY_S", 1000)
     monkeypatch.setattr(lender, "PROBE_EVERY_S", 0)
     machine, lines = lend(test)
-    wait_for(lambda: machine.look() or lines, "its answer")
+    wait_for(lambda: machine.poll() or lines, "its answer")
     assert lines[0].startswith(expected)
 
 
 def test_waiting_machine__gives_up_after_a_day_without_a_syncer(lend, monkeypatch) -> None:
-    monkeypatch.setattr(CommandProbe, "busy", lambda self: [""])
+    monkeypatch.setattr(CommandProbe, "busy_reasons", lambda self: [None])
     now_s = lender.time.monotonic()
     machine, lines = lend("", SyncerOutage("no syncer answers", now_s))
-    assert machine.look() == machine.look() == []
+    assert machine.poll() == machine.poll() == []
     assert lines == ["waiting up to 24 hours for the run: no syncer answers"]
     with pytest.raises(SyncerGoneError, match="giving up after 24 hours"):
-        lend("", SyncerOutage("no syncer answers", now_s - lender.GIVE_UP_S))[0].look()
+        lend("", SyncerOutage("no syncer answers", now_s - lender.GIVE_UP_S))[0].poll()
 
 
 def test_outside_the_hours__the_machine_is_busy(lend, monkeypatch) -> None:
-    monkeypatch.setattr(CommandProbe, "busy", lambda self: [""])
+    monkeypatch.setattr(CommandProbe, "busy_reasons", lambda self: [None])
     hour = lender.time.localtime().tm_hour
     machine, lines = lend("", idle_hours=f"{(hour + 3) % 24}-{(hour + 4) % 24}")
-    machine.look()
+    machine.poll()
     assert "lent only from" in lines[0]
 
 
@@ -236,16 +253,16 @@ def test_yield_after_training__ends_a_series_of_crashes(tmp_path: Path, monkeypa
     monkeypatch.setenv("HOME", str(tmp_path))
     monkeypatch.setattr(lender, "PROBE_EVERY_S", 0)
     child = Child(name="a", command=["sleep", "100"], log=tmp_path / "a.log", environ=os.environ)
-    busy = [""]
+    busy = [None]
     script = Script(child=child)
     watch = SimpleNamespace(is_online=True, is_over=False, outage=lambda: None)
-    machine = Lender(IdleOptions(idle_after=0), [script], SimpleNamespace(busy=lambda: busy), watch, 1, print)
-    machine.look()
+    machine = Lender(IdleOptions(idle_after=0), [script], SimpleNamespace(busy_reasons=lambda: busy), watch, 1, print)
+    machine.poll()
     append_event(child.events.path, event)
     script.failures = 4
     busy[0] = "the owner is back"
-    machine.look()
-    wait_for(lambda: not child.running, "its exit")
+    machine.poll()
+    wait_for(lambda: not child.is_running, "its exit")
     assert script.failures == crashes
 
 

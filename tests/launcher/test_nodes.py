@@ -14,8 +14,8 @@ from atoll.cli.main import main
 from atoll.common.script_events import Ending, StartRecord
 from atoll.errors import ConfigError
 from atoll.launcher.nodes import node
-from atoll.launcher.nodes.attempts import Attempts, NodeState, Verdict
-from atoll.launcher.nodes.links import Head, Member, meet
+from atoll.launcher.nodes.attempts import AttemptEnd, Attempts, NodePhase, NodeState, Verdict
+from atoll.launcher.nodes.links import Head, HeadClient, open_endpoint
 from atoll.launcher.nodes.site import Site, site_of
 from atoll.protocol.site_link import handshake
 from tests.ports import free_port
@@ -106,27 +106,27 @@ def decided(attempts: Attempts, states: dict[int, NodeState]) -> Verdict:
 @pytest.fixture
 def running() -> Attempts:
     attempts = Attempts(3, map(str, itertools.count(1)))
-    assert decided(attempts, idle(0, 2)) == Verdict(waiting="node 1 (2 of 3 are here)")
+    assert decided(attempts, idle(0, 2)) == Verdict(waiting_for="node 1 (2 of 3 are here)")
     assert decided(attempts, idle(0, 1, 2)) == Verdict("1")
     return attempts
 
 
 def test_replacement__starts_only_after_the_others_have_ended_their_start(running: Attempts) -> None:
-    states = {rank: NodeState(f"node {rank}", "1", "running") for rank in range(3)} | {7: NodeState("node 1")}
-    assert (decided(running, states).attempt, running.verdict_for(7).attempt) == ("1", "")
+    states = {rank: NodeState(f"node {rank}", "1", NodePhase.RUNNING) for rank in range(3)} | {7: NodeState("node 1")}
+    assert (decided(running, states).attempt, running.verdict_for(7).attempt) == ("1", None)
     del states[1]
-    assert decided(running, states) == Verdict(end="lost", cause="node 1 is lost")
-    assert decided(running, states | idle(0)).waiting == "the old processes on node 2 to exit"
+    assert decided(running, states) == Verdict(end=AttemptEnd.NODE_LOST, cause="node 1 is lost")
+    assert decided(running, states | idle(0)).waiting_for == "the old processes on node 2 to exit"
     assert decided(running, states | idle(0, 2)) == running.verdict_for(7) == Verdict("2")
 
 
 def test_failure__ends_only_its_own_attempt(running: Attempts) -> None:
-    states = idle(0, 1) | {2: NodeState("node 2", "1", "idle", "out of memory")}
+    states = idle(0, 1) | {2: NodeState("node 2", "1", NodePhase.IDLE, "out of memory")}
     assert decided(running, states).cause == "node 2 has failed: out of memory"
     assert decided(running, states) == decided(running, states) == Verdict("2")
 
 
-@pytest.mark.parametrize("phase", ["done", "gave up"])
+@pytest.mark.parametrize("phase", [NodePhase.DONE, NodePhase.GAVE_UP])
 def test_nothing_starts_after(running: Attempts, phase) -> None:
     decided(running, idle(0, 1) | {2: NodeState("node 2", "1", phase)})
     assert decided(running, idle(0, 1, 2)).end == phase
@@ -134,22 +134,25 @@ def test_nothing_starts_after(running: Attempts, phase) -> None:
 
 def test_new_node_that_cannot_train__does_not_end_those_that_could(running: Attempts) -> None:
     veterans = {rank: NodeState(f"node {rank}", "1", has_trained=True) for rank in (0, 1)}
-    assert decided(running, veterans | {2: NodeState("node 2", "1", "gave up", "no driver")}).end == "failed"
+    assert (
+        decided(running, veterans | {2: NodeState("node 2", "1", NodePhase.GAVE_UP, "no driver")}).end
+        == AttemptEnd.NODE_FAILED
+    )
     assert decided(running, veterans | {7: NodeState("node 2")}).attempt == "2"
 
 
 def test_two_nodes_of_one_rank__start_nothing() -> None:
     verdict = decided(Attempts(3, iter("1")), idle(0, 1) | {7: NodeState("node 1")})
-    assert verdict == Verdict(waiting="a duplicate of node 1 to exit (check --node-rank)")
+    assert verdict == Verdict(waiting_for="a duplicate of node 1 to exit (check --node-rank)")
 
 
 @pytest.mark.parametrize(
     ("verdict", "grace_s"),
     [
-        (Verdict(end="lost"), 3),
-        (Verdict(end="failed", ending=Ending.FAILED), 10),
-        (Verdict(end="failed", ending=Ending.SYNCER_ABSENT), 70),
-        (Verdict(end="leaving"), 70),
+        (Verdict(end=AttemptEnd.NODE_LOST), 3),
+        (Verdict(end=AttemptEnd.NODE_FAILED, ending=Ending.FAILED), 10),
+        (Verdict(end=AttemptEnd.NODE_FAILED, ending=Ending.SYNCER_ABSENT), 70),
+        (Verdict(end=AttemptEnd.NODE_LEAVING), 70),
     ],
 )
 def test_script__is_killed_after_its_grace__and_a_node_that_cannot_kill_it_leaves(
@@ -158,31 +161,31 @@ def test_script__is_killed_after_its_grace__and_a_node_that_cannot_kill_it_leave
     clock = Mock(return_value=0.0)
     link = Mock(**{"exchange.return_value": Verdict("1")})
     monkeypatch.setattr(node, "time", Mock(monotonic=clock))
-    monkeypatch.setattr(node, "meet", lambda _: link)
-    child = Mock(environ={"ATOLL_JOIN": "a:1"}, code=None, running=True, grace_s=60)
+    monkeypatch.setattr(node, "open_endpoint", lambda _: link)
+    child = Mock(environ={"ATOLL_JOIN": "a:1"}, exit_status=None, is_running=True, grace_s=60)
     own = node.Node(
         Site(2, "a", 1, 1),
-        Mock(child=child, done=False, record=StartRecord(), decision=None, has_succeeded=False),
+        Mock(child=child, is_done=False, record=StartRecord(), decision=None, has_succeeded=False),
         print,
     )
-    own.look()
-    assert own.begin()
+    own.poll()
+    assert own.begin_attempt()
     link.exchange.return_value = verdict
     child.kill.reset_mock()
     for clock.return_value, kills, is_stuck in ((grace_s - 1, 0, False), (grace_s + 1, 1, False), (200, 2, True)):
-        assert (bool(own.look()), child.kill.call_count) == (is_stuck, kills)
+        assert (bool(own.poll()), child.kill.call_count) == (is_stuck, kills)
 
 
 @pytest.fixture
-def pair() -> Iterator[tuple[Head, Member, Site]]:
+def pair() -> Iterator[tuple[Head, HeadClient, Site]]:
     site = Site(2, "127.0.0.1", free_port(), None)
-    with contextlib.closing(meet(site)) as head, contextlib.closing(meet(site)) as member:
+    with contextlib.closing(open_endpoint(site)) as head, contextlib.closing(open_endpoint(site)) as member:
         assert isinstance(head, Head)
-        assert isinstance(member, Member)
+        assert isinstance(member, HeadClient)
         yield head, member, site
 
 
-def exchange(head: Head, member: Member, secret: bytes = b"s") -> tuple[Verdict, Verdict]:
+def exchange(head: Head, member: HeadClient, secret: bytes = b"s") -> tuple[Verdict, Verdict]:
     return head.exchange(NodeState("a"), b"s"), member.exchange(NodeState("b"), secret)
 
 
@@ -190,12 +193,12 @@ def test_member__learns_of_the_attempt__and_of_the_loss_of_the_head(pair) -> Non
     head, member, _ = pair
     wait_for(lambda: exchange(head, member)[1].attempt, "the start")
     head.close()
-    wait_for(lambda: member.exchange(NodeState("b"), b"s").end == "lost", "the loss")
+    wait_for(lambda: member.exchange(NodeState("b"), b"s").end == AttemptEnd.NODE_LOST, "the loss")
 
 
 def test_member_with_another_ticket__starts_nothing__and_says_so(pair) -> None:
     head, member, _ = pair
-    wait_for(lambda: "another ticket" in exchange(head, member, b"other")[1].waiting, "the refusal")
+    wait_for(lambda: "another ticket" in exchange(head, member, b"other")[1].waiting_for, "the refusal")
     assert not exchange(head, member, b"other")[0].attempt
 
 
@@ -213,4 +216,4 @@ def test_stranger__changes_nothing__and_is_dropped(pair, monkeypatch, junk: byte
 
 def test_first_node__whose_port_is_taken__says_what_to_change(pair) -> None:
     with pytest.raises(ConfigError, match="choose another --master-port"):
-        meet(pair[2]._replace(node_rank=0))
+        open_endpoint(pair[2]._replace(node_rank=0))

@@ -75,14 +75,14 @@ def test_success__needs_both_status_0_and_a_good_report(facts: ScriptExit) -> No
 
 def crashed_script(folder: Path, output: str, *, has_trained: bool = False) -> Script:
     child = Child(name="l1", command=["sh", "-c", f"echo '{output}'; exit 1"], log=folder / "log", environ=os.environ)
-    script = Script(child=child, trained=has_trained)
+    script = Script(child=child, has_trained=has_trained)
     script.start()
     assert child.wait(time.monotonic() + 10)
     return script
 
 
 def restarts_of_ten(script: Script) -> int:
-    return sum(script.judge_exit(has_local_syncer=False).action is Action.RESTART for _ in range(10))
+    return sum(script.decide_after_exit(has_local_syncer=False).action is Action.RESTART for _ in range(10))
 
 
 @pytest.mark.parametrize(

@@ -119,9 +119,9 @@ def test_a_script_that_ends_without_joining__leaves_the_others_alone(tmp_path: P
     for script in scripts:
         script.child.start()
     assert scripts[0].child.wait(time.monotonic() + 10)
-    assert run._look() is None
+    assert run._poll() is None
     assert said == ["the script of l1 ended without joining the run"]
-    assert scripts[1].child.running
+    assert scripts[1].child.is_running
     scripts[1].child.kill()
     assert scripts[1].child.wait(time.monotonic() + 10)
 
@@ -145,12 +145,12 @@ def test_a_script_that_has_not_joined_after_ten_minutes__is_named(tmp_path: Path
     )
     sleeping.start()
     sleeping.started_s = time.monotonic() - JOIN_SLOW_S - 1
-    assert run._look() is None
+    assert run._poll() is None
     assert "was removed" in said.pop(), "what it did is unknown without the directory"
     run.run_dir.mkdir()
     for started_s in (0.0, JOIN_SLOW_S + 1, JOIN_SLOW_S + 1):
         sleeping.started_s = time.monotonic() - started_s
-        run._warn_of_unjoined()
+        run._supervisor.warn_of_unjoined()
     sleeping.signal(signal.SIGTERM)
     assert sleeping.wait(time.monotonic() + 10)
     [line] = said

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from atoll.cli import run as run_command
+from atoll.cli import run_start
 from atoll.cli.main import main
 from atoll.errors import RunError
 from atoll.launcher import local_run
@@ -33,17 +33,17 @@ def test_tensorboard__has_the_figures_of_a_run(start_atoll, tmp_path: Path) -> N
 
 
 def test_tracker_that_is_not_installed__is_one_warning(tmp_path: Path, monkeypatch, capsys) -> None:
-    def local_run(options, *rest):
-        raise RunError(f"it would start, with track={options.track}")
+    def create_processes(prepared, *rest):
+        raise RunError(f"it would start, with track={prepared.options.track}")
 
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(run_command, "local_run", local_run)
-    monkeypatch.setattr(run_command, "is_installed", lambda tracker: False)
+    monkeypatch.setattr(run_start, "_create_processes", create_processes)
+    monkeypatch.setattr(run_start, "is_installed", lambda tracker: False)
     assert main(["run", "--run", "new", "--track", "wandb", str(SCRIPT)]) == 2
     warning, error = capsys.readouterr().err.splitlines()
     assert "wandb is not installed, so the run goes on without it" in warning
     assert warning.endswith("pip install wandb && atoll track new --to wandb")
-    assert error == "atoll: it would start, with track=None"
+    assert error == "atoll: it would start, with --track=None"
 
 
 def test_learners_of_a_run_elsewhere__are_not_tracked_here(monkeypatch, capsys) -> None:
@@ -69,14 +69,14 @@ def test_tracker_that_fails__is_told_once(tmp_path: Path) -> None:
     run, tracker, said = tracked(tmp_path, "echo 'atoll: wandb failed: no such project'; exit 2")
     assert tracker.wait(time.monotonic() + 60)
     for _ in range(3):
-        run._look()
+        run._poll()
     assert said[0].startswith("track failed (exit status 2: wandb failed: no such project) and is not restarted")
     assert sum("track" in line for line in said) == 1
 
 
 def test_tracker_that_does_not_end__is_killed(tmp_path: Path, monkeypatch) -> None:
-    monkeypatch.setattr(local_run, "LAST_FIGURES_S", 0.2)
+    monkeypatch.setattr(local_run, "TRACKER_GRACE_S", 0.2)
     run, tracker, said = tracked(tmp_path, "trap '' TERM; while true; do sleep 0.1; done")
     run._end_all()
-    assert not tracker.running
+    assert not tracker.is_running
     assert "the last figures of --track" in said[0]

@@ -85,7 +85,7 @@ def test_saved__one_file_that_fetches_nothing__with_all_runs(tmp_path: Path) -> 
     assert [run["name"] for run in runs] == ["first", "second"]
     assert runs[0]["evals"]["loss"] == [2.5]
     assert (runs[0]["evaluated"], runs[0]["evaluated_at"]) == (2.5, 0.25)
-    summary = close_run(first, fold_run(first), end="finished")
+    summary = close_run(first, fold_run(first), is_paused=False)
     assert "2.5000 held-out at 25% of the run" in "\n".join(closing_lines(first, summary, fold_run(first)))
 
 

@@ -7,7 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from atoll.cli.stop import request_stop
+from atoll.launcher.handles.control import request_stop
+from atoll.launcher.handles.stored_run import StoredRun
 from atoll.learner.process.log_lines import REMINDER_EVERY_S, ProblemLog
 from atoll.monitor.analysis.status import status
 from atoll.monitor.view.run_view import RunView
@@ -115,5 +116,5 @@ def test_a_site__logs_a_problem_at_once__and_repeats_it_until_it_is_over(caplog:
 
 def test_stop__does_not_wait_for_a_request_that_no_syncer_will_answer(tmp_path: Path) -> None:
     ask_to_note(tmp_path, "left behind")
-    request_stop(tmp_path)
+    request_stop(StoredRun(tmp_path), print)
     assert asked(tmp_path).stop

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from atoll.cli.main import main
-from atoll.cli.syncer import access_of
+from atoll.cli.run_access import access_of
 from atoll.errors import ConfigError
 from atoll.launcher.options import RunOptions
 from atoll.protocol.channel import load_token

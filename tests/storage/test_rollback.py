@@ -156,7 +156,7 @@ def test_best_model__is_kept_as_a_file_and_as_a_checkpoint(tmp_path) -> None:
         run.save()
         reader = MergedReader(run.path)
         evaluator = evaluation.Evaluator(["sh", "-c", f"echo {loss}"])
-        evaluation.evaluate_checkpoint(run.path, reader, reader.checkpoints()[-1], evaluator, final=False)
+        evaluation.evaluate_checkpoint(run.path, reader, reader.checkpoints()[-1], evaluator, is_final=False)
     run.tape.close()
     assert int(load_file(run.path / "model/best.safetensors")["a"][0, 0]) == 12
     shutil.rmtree(run.file(12).parent)
@@ -199,7 +199,7 @@ def test_evaluation__keeps_its_point__when_the_run_is_extended(run) -> None:
     (run.path / "evals.jsonl").write_text('{"slot":3')  # this torn line must not swallow the next
     reader = MergedReader(run.path)
     evaluator = evaluation.Evaluator(["sh", "-c", "echo 1"])
-    evaluation.evaluate_checkpoint(run.path, reader, reader.checkpoints()[-1], evaluator, final=False)
+    evaluation.evaluate_checkpoint(run.path, reader, reader.checkpoints()[-1], evaluator, is_final=False)
     view = RunView(evaluations=EvaluationView(read_evals(run.path)), config=run.config.with_length(Length(steps=60)))
     assert str(view.evaluations.results[0]) == "1 at 50% of 30 steps (slot 15)"
     assert str(view.evaluated) == "1 at 25% of 60 steps (slot 15)"

@@ -133,7 +133,7 @@ def test_eval__gets_a_folder_and_keeps_one_best_model(tmp_path, monkeypatch) -> 
         monkeypatch.setattr(model_writer, "FILE_BYTES_MAX", limit_bytes)
         run.commit(slot)
         command = ["sh", "-c", f'test {test} "$0" && echo -{slot}']
-        evaluate_checkpoint(run.path, reader, reader.checkpoints()[-1], Evaluator(command), final=False)
+        evaluate_checkpoint(run.path, reader, reader.checkpoints()[-1], Evaluator(command), is_final=False)
         assert os.listdir(run.path / "model") == [best]
         assert max(values_in(run.path / "model" / best).values()) == slot
 

@@ -1,4 +1,4 @@
-"""Live view, plain lines or JSON during a run."""
+"""The output of `atoll run` and `atoll syncer` during a run: a live view, plain lines or JSON."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from atoll.storage.tape.records import HeadLine, NoticeLine, Record
 
 
 @dataclass(frozen=True, kw_only=True)
-class Shown:
+class OutputOptions:
     """Output options of commands that show a run. The default in a terminal is a live view."""
 
     plain: bool = advanced("Print lines instead of a live view.", False)
@@ -36,7 +36,12 @@ def warn(text: str) -> None:
 
 
 class Console:
-    """Prints plain lines. quiet: only warnings. shown_notices: notices that were already shown before the start."""
+    """Prints plain lines.
+
+    Args:
+        quiet: Whether to print only warnings, and the lines that users need.
+        shown_notices: Notices that were printed before the start, and are not repeated.
+    """
 
     def __init__(self, *, quiet: bool = False, shown_notices: Sequence[str] = ()) -> None:
         self._lines = ConsoleLines()
@@ -47,7 +52,7 @@ class Console:
     def view(self) -> RunView:
         return self._lines.view
 
-    def shown(self) -> AbstractContextManager[Any]:
+    def displaying(self) -> AbstractContextManager[Any]:
         """Return a context manager for the duration of the run."""
         return nullcontext()
 
@@ -68,20 +73,22 @@ class Console:
 
     def record(self, record: Record) -> None:
         """Process one tape line."""
-        for line in self._lines.feed(record):
-            if not isinstance(record, NoticeLine):
-                if not self._quiet:
-                    print(line, flush=True)
-            elif record.text not in self._shown_notices:
-                warn(line)
+        lines = self._lines.feed(record)
+        if isinstance(record, NoticeLine):
+            if record.text not in self._shown_notices:
+                for line in lines:
+                    warn(line)
+        elif not self._quiet:
+            for line in lines:
+                print(line, flush=True)
 
-    def closing(self, lines: Sequence[str], summary: dict[str, Any]) -> None:
+    def show_end(self, lines: Sequence[str], summary: dict[str, Any]) -> None:
         """Print the end of the run."""
         print("\n".join(lines), flush=True)
 
 
 class JsonConsole(Console):
-    """Prints one JSON object per round of slots (monitor.status), and the summary as the last line."""
+    """Prints one JSON object per round of slots, and the summary as the last line."""
 
     def __init__(self, shown_notices: Sequence[str] = ()) -> None:
         super().__init__(quiet=True, shown_notices=shown_notices)
@@ -97,11 +104,12 @@ class JsonConsole(Console):
         from atoll.monitor.analysis.status import status
 
         super().record(record)
-        if self.view.fragments and self.view.participation.settled_slots >= self._printed_slots + self.view.fragments:
-            self._printed_slots = self.view.participation.settled_slots
+        settled_slots = self.view.participation.settled_slots
+        if self.view.fragments and settled_slots >= self._printed_slots + self.view.fragments:
+            self._printed_slots = settled_slots
             self._print({"kind": "status", **asdict(status(self.view))})
 
-    def closing(self, lines: Sequence[str], summary: dict[str, Any]) -> None:
+    def show_end(self, lines: Sequence[str], summary: dict[str, Any]) -> None:
         self._print({"kind": "summary", **summary})
 
     def _print(self, fields: dict[str, Any]) -> None:
@@ -109,7 +117,7 @@ class JsonConsole(Console):
 
 
 class LiveConsole(Console):
-    """Shows a live view (monitor.live_view) with events printed above it."""
+    """Shows a live view with events printed above it."""
 
     def __init__(self, shown_notices: Sequence[str] = ()) -> None:
         from atoll.monitor.display.live_view import LiveView
@@ -121,7 +129,7 @@ class LiveConsole(Console):
     def view(self) -> RunView:
         return self._live.view
 
-    def shown(self) -> AbstractContextManager[Any]:
+    def displaying(self) -> AbstractContextManager[Any]:
         return self._live
 
     def show(self, text: str) -> None:
@@ -139,7 +147,7 @@ class LiveConsole(Console):
             self._live.feed(record)
 
 
-def console_for(options: Shown, shown_notices: Sequence[str] = ()) -> Console:
+def console_for(options: OutputOptions, shown_notices: Sequence[str] = ()) -> Console:
     """Return the console for these options."""
     if options.json:
         return JsonConsole(shown_notices)
@@ -148,12 +156,14 @@ def console_for(options: Shown, shown_notices: Sequence[str] = ()) -> Console:
     return LiveConsole(shown_notices)
 
 
-def remember(run_dir: Location, console: Console, init: Path | None) -> int:
-    """Load a resumed run's past into the console's view; return the number of tape lines. init: see `--init`."""
-    read_settings(run_dir)
+def replay_tape(run_dir: Location, console: Console, init: Path | None) -> int:
+    """Load a resumed run's tape into the console's view, and return its number of lines. Warn if `init` is unused."""
+    read_settings(run_dir)  # This raises an error unless it is a run of this version.
     lines = 0
-    for entry in read_past(run_dir / TAPE_FOLDER, warn, load_overview(run_dir, console.view)):
-        lines = entry.i + (not isinstance(entry.record, HeadLine))
+    covered_files = load_overview(run_dir, console.view)
+    for entry in read_past(run_dir / TAPE_FOLDER, warn, covered_files):
+        # The head of a file carries the number of the line after it.
+        lines = entry.i if isinstance(entry.record, HeadLine) else entry.i + 1
         if entry.record is not None:
             console.view.feed(entry.record)
     if init is not None and console.view.lifecycle.has_model:

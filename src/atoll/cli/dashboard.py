@@ -16,7 +16,7 @@ LISTEN = "127.0.0.1:7780"
 
 
 @dataclass(frozen=True, kw_only=True)
-class Dashboard:
+class DashboardCommand:
     """Show runs in a browser, live or afterwards: whether every learner takes part, the loss, and what to change."""
 
     runs: tuple[Location, ...] = argument("Directories or buckets of runs. Their losses are drawn in one chart.", ())
@@ -26,22 +26,23 @@ class Dashboard:
     save: Path | None = option("Save the page as a file that works offline, and serve nothing.")
 
 
-@command(Dashboard)
-def main(options: Dashboard) -> int:
+@command(DashboardCommand)
+def main(options: DashboardCommand) -> int:
     """Serve the page until Ctrl-C, or save it to a file."""
     if not options.runs:
         raise ConfigError("the run is missing; give its directory, such as runs/first")
-    from atoll.monitor.display import dashboard
+    from atoll.monitor.display.dashboard import Dashboard
 
-    shown = dashboard.Dashboard(names_of(options.runs))
+    dashboard = Dashboard(names_of(options.runs))
     if options.save is not None:
-        print(write(options.save, shown.saved()))
+        save_page(options.save, dashboard.saved())
+        print(options.save)
         return 0
     from atoll.monitor.display.web import WebServer
     from atoll.protocol.channel import format_address
 
-    shown.data()  # this call reports a damaged run before the server starts
-    server = WebServer(options.listen, shown.routes)
+    dashboard.data()  # this call reports a damaged run before the server starts
+    server = WebServer(options.listen, dashboard.routes)
     print(f"http://{format_address(server.host, server.port)}  (Ctrl-C ends the page, not the run)", flush=True)
     signal.sigwait({signal.SIGINT, signal.SIGTERM})
     return 0
@@ -54,10 +55,12 @@ def names_of(runs: Sequence[Location]) -> dict[str, Location]:
     if duplicates:
         raise ConfigError(f"run {duplicates[-1]!r} is given twice; give each run once")
     names = [path.name for path in paths]
-    return dict(zip(names if len(set(names)) == len(names) else map(str, runs), runs, strict=True))
+    if len(set(names)) < len(names):
+        names = [str(run) for run in runs]
+    return dict(zip(names, runs, strict=True))
 
 
-def write(path: Path, page: bytes) -> Path:
+def save_page(path: Path, page: bytes) -> None:
     """Write the page atomically."""
     from atoll.common.atomic_files import write_atomic
 
@@ -66,4 +69,3 @@ def write(path: Path, page: bytes) -> Path:
     except (OSError, ValueError) as error:  # an empty name, or a NUL in it, raises ValueError
         reason = error.strerror if isinstance(error, OSError) else str(error)
         raise RunError(f"{str(path)!r} cannot be written: {reason}; give another file with --save") from error
-    return path

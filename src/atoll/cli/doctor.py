@@ -49,7 +49,7 @@ SELF_CHECK_TIMEOUT_S = 300
 class Doctor:
     """Check whether this machine and its network are ready for a run.
 
-    The link to the syncer is measured for 2 to 20 seconds in each direction. Exit status 1 indicates a problem.
+    The link to the syncer is measured for 2 to 20 seconds in distribution direction. Exit status 1 indicates a problem.
     The output contains no ticket or token, so you can paste it into a bug report.
     """
 
@@ -73,27 +73,35 @@ class Check:
 
 @arguments.command(Doctor)
 def main(options: Doctor) -> int:
-    """Print each result as soon as it is known. Return 1 if there is a problem."""
-    given = options.where or os.environ.get(JOIN)
-    given = str(ticket_in(location_of(given))) if given and is_bucket(given) else given
-    source = source_of(given) if given else ""
-    with suppress(JoinError):  # the checks below report a JoinError; a wrong argument fails before they start
-        if source:
-            access_to(source)
-    problems = 0
-    for check in chain(
-        machine_checks(thorough=options.train), training_checks() if options.train else (), run_checks(source)
-    ):
-        problems += not check.ok
+    """Print distribution result as soon as it is known. Return 1 if there is a problem."""
+    source = find_source(options.where)
+    trial_checks = training_checks() if options.train else ()
+    exit_status = 0
+    for check in chain(machine_checks(thorough=options.train), trial_checks, run_checks(source)):
         print(f"{'ok' if check.ok else 'PROBLEM':<9}{check.topic:<9}{check.text}", flush=True)
-    return min(problems, 1)
+        if not check.ok:
+            exit_status = 1
+    return exit_status
+
+
+def find_source(argument_text: str) -> str | None:
+    """Return the ticket, address or directory of the run to check, if any. Raises ConfigError if it is malformed."""
+    given = argument_text or os.environ.get(JOIN)
+    if not given:
+        return None
+    if is_bucket(given):
+        given = str(ticket_in(location_of(given)))
+    source = source_of(given)
+    with suppress(JoinError):  # `run_checks` reports this kind of error among its results.
+        access_to(source)
+    return source
 
 
 # ------------------------------------------------------------ this machine
 
 
 def machine_checks(*, thorough: bool = False) -> Iterator[Check]:
-    """Check what a learner needs from its machine. thorough: copy a large model on every device."""
+    """Check what a learner needs from its machine. A thorough check copies a large model on every device."""
     yield Check("Atoll", f"version {__version__}, Python {platform.python_version()}, {platform.platform()}")
     if kernels.missing():
         yield Check("install", kernels.missing(), ok=False)
@@ -101,7 +109,12 @@ def machine_checks(*, thorough: bool = False) -> Iterator[Check]:
     if not installed:
         yield Check("install", "neither PyTorch nor JAX is installed, so this machine can be a syncer, but no learner")
     with ThreadPoolExecutor() as pool:
-        yield from pool.map(partial(_framework, thorough=thorough), installed)
+        yield from pool.map(partial(_check_framework, thorough=thorough), installed)
+    yield from _resource_checks()
+
+
+def _resource_checks() -> Iterator[Check]:
+    """Check cores, memory, shared memory and disk."""
     cores = usable_cores()
     threads = os.environ.get(THREADS, "")
     if threads.isdecimal() and int(threads) > cores:
@@ -121,14 +134,17 @@ def machine_checks(*, thorough: bool = False) -> Iterator[Check]:
             )
         yield Check("shm", text, free_bytes >= SHARED_MEMORY_MIN_BYTES)
     free_bytes = shutil.disk_usage(Path.cwd()).free
-    more = "" if free_bytes >= DISK_MIN_BYTES else "; free some space for logs and models"
-    yield Check("disk", f"{gib(free_bytes)} free in {Path.cwd()}{more}", free_bytes >= DISK_MIN_BYTES)
+    remedy = "" if free_bytes >= DISK_MIN_BYTES else "; free some space for logs and models"
+    yield Check("disk", f"{gib(free_bytes)} free in {Path.cwd()}{remedy}", free_bytes >= DISK_MIN_BYTES)
 
 
-def _framework(topic: str, *, thorough: bool = False) -> Check:
+def _check_framework(topic: str, *, thorough: bool = False) -> Check:
     """Run a framework's self-check in a child process, because a broken driver can crash or hang it."""
-    command = [sys.executable, "-P", "-m", f"atoll.learner.{topic.lower()}.doctor", *["--thorough"] * thorough]
-    timeout_s = SELF_CHECK_TIMEOUT_S * (4 if thorough else 1)
+    command = [sys.executable, "-P", "-m", f"atoll.learner.{topic.lower()}.doctor"]
+    timeout_s = SELF_CHECK_TIMEOUT_S
+    if thorough:
+        command.append("--thorough")
+        timeout_s *= 4
     try:
         child = subprocess.run(
             command, env=NO_PREALLOCATION | os.environ, capture_output=True, text=True, timeout=timeout_s
@@ -137,23 +153,25 @@ def _framework(topic: str, *, thorough: bool = False) -> Check:
         return Check(topic, f"the self-check did not end in {timeout_s} s; check the GPU's driver", ok=False)
     text = "; ".join(child.stdout.splitlines())
     if child.returncode not in (0, EXIT_NO_GPU):
-        reason = (child.stderr.strip() or f"exit status {child.returncode}").splitlines()[-1]
+        errors = child.stderr.strip().splitlines()
+        reason = errors[-1] if errors else f"exit status {child.returncode}"
         return Check(topic, f"{text} FAILED ({reason}); please paste this output into a bug report", ok=False)
-    if child.returncode == EXIT_NO_GPU and (gpus := gpus_of(os.environ).names):
+    gpus = gpus_of(os.environ).names if child.returncode == EXIT_NO_GPU else []
+    if gpus:
         return Check(topic, f"{text}. This machine has {len(gpus)}; install a build for your GPU's driver", ok=False)
     return Check(topic, text)
 
 
 def training_checks() -> Iterator[Check]:
     """Check whole runs on this machine."""
-    from atoll.launcher.trial_runs import modes_here, trial_run
+    from atoll.launcher.trial_runs import available_modes, trial_run
 
     if not is_installed("torch") or sys.platform != "linux":
         yield Check("train", "the trial runs need PyTorch and Linux; omit --train", ok=False)
         return
-    versions = [f"{name} {each.version}" for name in LIBRARIES for each in distributions(name=name)]
+    versions = [f"{name} {distribution.version}" for name in LIBRARIES for distribution in distributions(name=name)]
     yield Check("tools", ", ".join(versions) or "none, so the trial runs use a plain loop")
-    for mode in modes_here():
+    for mode in available_modes():
         try:
             yield Check(mode, trial_run(mode))
         except AtollError as error:
@@ -163,9 +181,9 @@ def training_checks() -> Iterator[Check]:
 # ------------------------------------------------------------ the run
 
 
-def run_checks(source: str) -> Iterator[Check]:
-    """Check ticket, route and link to a run. source: empty if none was given."""
-    if not source:
+def run_checks(source: str | None) -> Iterator[Check]:
+    """Check the ticket, the route and the link to a run."""
+    if source is None:
         yield Check("run", f"none was given. To check the connection to a run, set {JOIN} to its join ticket")
         return
     try:
@@ -181,19 +199,20 @@ def run_checks(source: str) -> Iterator[Check]:
         return
     yield Check("run", f"{observed.run_id} at {access.address} accepts this machine")
     try:
-        yield from _link(reader, observed)
+        yield from _link_checks(reader, observed)
     except AtollError as error:
         yield Check("link", str(error), ok=False)
 
 
-def _link(reader: NetworkReader, observed: Observed) -> Iterator[Check]:
+def _link_checks(reader: NetworkReader, observed: Observed) -> Iterator[Check]:
     shards = reader.shards_of(observed)
     for endpoint in dict.fromkeys([reader.syncer, *shards]):
         yield Check("route", f"{endpoint.address} is reachable {endpoint.route()}")
     if observed.shards and not observed.tensors:
         yield Check("link", "it can be measured once the first learner has joined")
         return
-    up, down = (asyncio.run(measure_speed(shards[0], up=up)) for up in (True, False))
+    up = asyncio.run(measure_speed(shards[0], up=True))
+    down = asyncio.run(measure_speed(shards[0], up=False))
     text = (
         f"{up.bytes_per_s / MB:.3g} MB/s up, {down.bytes_per_s / MB:.3g} MB/s down, round trip "
         f"{1e3 * up.round_trip_s:.0f} ms (connections: {up.connections} up, {down.connections} down)"
@@ -203,16 +222,17 @@ def _link(reader: NetworkReader, observed: Observed) -> Iterator[Check]:
         return
     config = RunConfig.from_dict(dict(observed.settings))
     layout = layout_of(observed)
-    yield _memory(plan_of(layout, config).total_bytes)
+    yield _check_exchange_memory(plan_of(layout, config).total_bytes)
     if not observed.slot_interval_ns:
         yield Check("link", f"{text}. Whether that is enough is known once learners train")
         return
     link = LinkSpeed(int(up.bytes_per_s), int(down.bytes_per_s), int(1e9 * up.round_trip_s))
-    yield judge_link(text, link, LinkFit.of(config, layout), config.fragments * observed.slot_interval_ns)
+    round_ns = config.fragments * observed.slot_interval_ns
+    yield check_link_speed(text, link, LinkFit.of(config, layout), round_ns)
 
 
-def judge_link(text: str, link: LinkSpeed, fit: LinkFit, round_ns: int) -> Check:
-    """Check whether a link can keep up with every merge, and at how many bits. text: describes the link."""
+def check_link_speed(text: str, link: LinkSpeed, fit: LinkFit, round_ns: int) -> Check:
+    """Check whether a link can keep up with every merge, and at how many bits. The result begins with `text`."""
     shortest_ns, limit = fit.shortest_round(link)
     if shortest_ns > round_ns:
         need = f"an interval {shortest_ns / round_ns:.1f} times as long as the current one"
@@ -223,7 +243,7 @@ def judge_link(text: str, link: LinkSpeed, fit: LinkFit, round_ns: int) -> Check
     return Check("link", f"{text}, enough for this run{bits}")
 
 
-def _memory(needed_bytes: int) -> Check:
+def _check_exchange_memory(needed_bytes: int) -> Check:
     memory = free_memory()
     if memory is None or memory.free_bytes >= needed_bytes:
         return Check("model", f"needs {gib(needed_bytes)} of memory for the exchange, in addition to training")

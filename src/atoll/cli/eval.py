@@ -8,14 +8,15 @@ from dataclasses import dataclass
 
 from atoll.cli.arguments import command
 from atoll.cli.console import warn
-from atoll.cli.run_source import run_source
 from atoll.common.bucket import is_bucket
 from atoll.common.options import argument, option
 from atoll.common.stdio import interrupted_by_signals
 from atoll.common.units import interval_s
 from atoll.errors import ConfigError, RunError
-from atoll.launcher.evaluation import RemoteEvaluation, StoreEvaluation, reset_evaluations
+from atoll.launcher.evaluation import evaluate_run, reset_evaluations
 from atoll.launcher.evaluator import Evaluator, TimeLimit
+from atoll.launcher.handles.open_run import open_run
+from atoll.launcher.handles.stored_run import StoredRun
 from atoll.protocol.ticket import is_ticket
 from atoll.storage.directory.run_directory import read_settings
 
@@ -56,22 +57,14 @@ def main(options: Eval) -> int:
     """Return 0 when the run is over."""
     if options.reset:
         return reset(options.words)
-    first = next(iter(options.words), "")
-    has_run = os.path.isfile(os.path.join(first, "run.toml")) or is_bucket(first) or is_ticket(first)
-    if not (words := options.words[has_run:]):
-        raise ConfigError(f"the command is missing; give it last, such as: {EXAMPLE}")
-    if shutil.which(words[0]) is None:
-        raise ConfigError(f"{words[0]!r} is {'not' if has_run else 'neither a run nor'} a command; use: {EXAMPLE}")
+    source, words = split_run_and_command(options.words)
     every_s = None if options.every is None else interval_s("every", options.every)
     timeout_s = None if options.timeout is None else interval_s("timeout", options.timeout)
     evaluator = Evaluator(words, every_s, warn, TimeLimit(timeout_s), options.keep_going)
-    source = run_source(first * has_run)
+    run = open_run(source)
     os.nice(NICE)
     try:
-        if isinstance(source, str):
-            RemoteEvaluation(source, evaluator).follow()
-        else:
-            StoreEvaluation(source, evaluator).follow()
+        evaluate_run(run, evaluator)
     except OSError as error:
         raise RunError(
             f"the model or its result cannot be stored ({error}); fix that, and repeat the command"
@@ -80,14 +73,31 @@ def main(options: Eval) -> int:
     return 0
 
 
+def split_run_and_command(words: tuple[str, ...]) -> tuple[str | None, tuple[str, ...]]:
+    """Return the run, if the first word is one, and the user's command. Raises ConfigError if that cannot start."""
+    has_run = bool(words) and _is_run(words[0])
+    source = words[0] if has_run else None
+    command_words = words[1:] if has_run else words
+    if not command_words:
+        raise ConfigError(f"the command is missing; give it last, such as: {EXAMPLE}")
+    if shutil.which(command_words[0]) is None:
+        problem = "is not a command" if has_run else "is neither a run nor a command"
+        raise ConfigError(f"{command_words[0]!r} {problem}; use: {EXAMPLE}")
+    return source, command_words
+
+
+def _is_run(word: str) -> bool:
+    return os.path.isfile(os.path.join(word, "run.toml")) or is_bucket(word) or is_ticket(word)
+
+
 def reset(words: tuple[str, ...]) -> int:
     """Discard a run's evaluations. A ticket does not allow that."""
-    run = run_source(words[0]) if len(words) == 1 else None
-    if run is None or isinstance(run, str):
+    run = open_run(words[0]) if len(words) == 1 else None
+    if not isinstance(run, StoredRun):
         raise ConfigError("--reset takes the run's directory or bucket, and no command: atoll eval runs/first --reset")
-    read_settings(run)  # This raises an error unless it is a run.
+    read_settings(run.location)  # This raises an error unless it is a run.
     try:
-        reset_evaluations(run)
+        reset_evaluations(run.location)
     except OSError as error:
         raise RunError(f"the results cannot be discarded ({error}); fix that, and repeat the command") from error
     print("all results and the best model are discarded; the next result starts a new curve")

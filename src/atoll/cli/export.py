@@ -12,31 +12,37 @@ import json
 import os
 import shutil
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Protocol
+from typing import NamedTuple
 
 from atoll.cli.arguments import command
 from atoll.cli.console import warn
 from atoll.cli.pretrained import Pretrained
-from atoll.cli.run_source import run_source
 from atoll.common.atomic_files import remove_asides
-from atoll.common.bucket import Location, poll_s
 from atoll.common.options import argument, option, required
 from atoll.common.stdio import interrupted_by_signals
 from atoll.common.units import interval_s, quantity
-from atoll.common.wait_notice import WaitNotice
 from atoll.errors import ConfigError, NothingMergedError, OvertakenError, RunError, SyncerGoneError
-from atoll.launcher.model_waits import explain_wait
+from atoll.launcher.handles.following import (
+    ModelFeed,
+    ModelRequest,
+    ReadError,
+    Reading,
+    RunActivity,
+    follow_models,
+    usual_explanation,
+)
+from atoll.launcher.handles.open_run import open_run
+from atoll.protocol.messages import Version
 from atoll.storage.checkpoints.merged_model import MergedModel, MergedReader, newest_written, unused_name, write_merged
 from atoll.storage.directory.run_directory import TAPE_FOLDER
 from atoll.storage.models.final_model import final_model_of, saved_versions
 
-POLL_S = 0.5
 GONE_S = 30.0
-SOON_S = 5.0
-"""Delay before retrying while there is no model."""
+"""Time for which a syncer that has become unreachable is retried."""
+NO_MODEL_RETRY_S = 5.0
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -68,110 +74,10 @@ class Export:
     shard_size: str = option("With --like: largest size of a weight file.", "5GB")
 
 
-@dataclass(frozen=True, slots=True)
-class Reading:
-    """Result of one read."""
-
-    read: Callable[[Callable[[MergedModel], None]], None] | None
-    """Passes the model to a function, as `MergedReader.read` does. None if the model has not changed."""
-    over: bool
-    """Whether there will be no newer model."""
-    broken_off: bool = False
-    """Whether the syncer has stopped without ending the run."""
-
-    @classmethod
-    def of(cls, model: MergedModel, *, over: bool) -> Reading:
-        """Return the reading of a model whose values were checked already."""
-        return cls(lambda use: use(model), over)
-
-
-ModelId = tuple[str, str]
-"""Identity of the newest saved model: (run id, versions as JSON)."""
-
-
-class Source(Protocol):
-    """Provides the merged models of a run."""
-
-    def next(self, saved_id: ModelId | None, wait_s: float) -> Reading:
-        """Return the model after `wait_s` seconds, or as soon as the run is over."""
-
-
-class DirectorySource:
-    """Reads from the directory or bucket of a run."""
-
-    def __init__(self, path: Location) -> None:
-        self._path = path
-        self._reader = MergedReader(path)
-
-    def next(self, saved_id: ModelId | None, wait_s: float) -> Reading:
-        """Return the next model, see Source."""
-        deadline = time.monotonic() + wait_s
-        while not self._reader.over and (remaining_s := deadline - time.monotonic()) > 0:
-            time.sleep(min(poll_s(self._path, POLL_S), remaining_s))
-        # This check comes before the read, so that the last model is not missed.
-        over = self._reader.over
-        broken_off = over and not self._reader.ended
-        try:
-            versions = json.dumps(self._reader.versions())
-        except NothingMergedError:
-            if over:
-                raise RunError(f"the run in {self._path} ended before anything was merged; there is no model") from None
-            raise
-        if saved_id == (self._reader.run_id, versions):
-            return Reading(None, over, broken_off)
-        return Reading(self._reader.read, over, broken_off)
-
-
-class NetworkSource:
-    """Reads from a syncer. scratch: the folder for downloads."""
-
-    def __init__(self, source: str, scratch: Path) -> None:
-        from atoll.monitor.remote.remote_model import NetworkReader
-
-        self._reader = NetworkReader(source, scratch)
-        self._address = self._reader.syncer.address
-        self._run_id: str | None = None
-
-    def next(self, saved_id: ModelId | None, wait_s: float) -> Reading:
-        """Return the next model, see Source. Retries for GONE_S if the syncer has become unreachable."""
-        deadline = time.monotonic() + wait_s + GONE_S
-        warned = False
-        while True:
-            try:
-                model, over = self._reader.read(wait_s, lambda run, versions: saved_id == (run, json.dumps(versions)))
-            except NothingMergedError:
-                self._check_run()
-                raise
-            except SyncerGoneError as error:
-                if not self._run_id:
-                    raise
-                if not warned:
-                    warn(f"{error}. Retrying for {GONE_S:g} s")
-                warned = True
-                if time.monotonic() > deadline:
-                    raise SyncerGoneError(
-                        f"{error}. It was reachable before: if the run is over, its model is in model/ of its directory"
-                    ) from error
-                wait_s = 0.0
-                time.sleep(POLL_S)
-                continue
-            self._check_run()
-            return Reading(None, over) if model is None else Reading.of(model, over=over)
-
-    def _check_run(self) -> None:
-        """Raise RunError if the address now serves another run."""
-        if self._run_id not in (None, self._reader.run_id):
-            raise RunError(
-                f"{self._address} now serves run {self._reader.run_id!r} instead of {self._run_id!r}; if that is over, "
-                "its model is in model/ of its directory; export the new run to another --to"
-            )
-        self._run_id = self._reader.run_id
-
-
 @command(Export)
 @interrupted_by_signals()
 def main(options: Export) -> int:
-    """Return 0 for a model, or at the end of the run. Raises SyncerGoneError if the run was interrupted."""
+    """Return 0 for a model, or at the end of the run. With --every, raises RunError if the run is interrupted."""
     every_s = None if options.every is None else interval_s("every", options.every)
     if options.keep is not None and (options.keep < 1 or every_s is None):
         raise ConfigError(f"keep={options.keep} must be at least 1, and needs --every")
@@ -179,21 +85,24 @@ def main(options: Export) -> int:
         return export_pretrained(options, options.like, every_s)
     if options.shard_size != Export.shard_size:
         raise ConfigError("--shard-size does nothing without --like; add that option")
-    return follow(options, every_s, lambda model: write_merged(options.to, model).path)
+    export_models(options, every_s, lambda model: write_merged(options.to, model).path)
+    return 0
 
 
 def export_pretrained(options: Export, like: str, every_s: float | None) -> int:
     """Write `--to` as a folder for `from_pretrained`, or with --every one subfolder per model."""
-    pretrained = Pretrained(like, options.to, int(quantity(options.shard_size, "size", "shard_size")))
+    file_bytes_max = int(quantity(options.shard_size, "size", "shard_size"))
+    pretrained = Pretrained(like, options.to, file_bytes_max)
 
     def write(model: MergedModel) -> Path:
         folder = options.to if every_s is None else options.to / unused_name(options.to, model)
         return pretrained.write(model, folder)
 
-    if every_s is None and options.source and (file := saved_model(options.source)):
+    file = saved_model(options.source) if every_s is None and options.source else None
+    if file is not None:
         pretrained.write(file, options.to)
     else:
-        follow(options, every_s, write)
+        export_models(options, every_s, write)
     if every_s is None:
         needs = ", which needs peft and the base model" if (options.to / "adapter_config.json").exists() else ""
         print(f"the model is in {options.to}; load it with from_pretrained({str(options.to)!r}){needs}")
@@ -207,117 +116,185 @@ def saved_model(source: str) -> Path | None:
         return path
     if not os.path.isdir(path):
         return None
-    if not isinstance(model := final_model_of(path), Path):
-        return path if not (path / "run.toml").exists() and any(path.glob("*.safetensors")) else None
+    model = final_model_of(path)
+    if not isinstance(model, Path):
+        is_model_folder = not (path / "run.toml").exists() and any(path.glob("*.safetensors"))
+        return path if is_model_folder else None
     is_stale = (path / TAPE_FOLDER).exists() and saved_versions(path / "model") != MergedReader(path).versions()
     return None if is_stale else model
 
 
-def follow(options: Export, every_s: float | None, write: Callable[[MergedModel], Path]) -> int:
+def export_models(options: Export, every_s: float | None, write: Callable[[MergedModel], Path]) -> None:
     """Read models from the run and pass them to `write`. Leaves no empty directory if there is none."""
-    is_replaced = options.like is not None and every_s is None  # then --to must stay empty
-    source = source_of(options.source, scratch=options.to.parent if is_replaced else options.to)
+    must_stay_empty = options.like is not None and every_s is None  # The finished folder is renamed to `--to`.
+    feed = open_feed(options.source, scratch=options.to.parent if must_stay_empty else options.to)
     existed = options.to.exists()
     try:
         options.to.mkdir(parents=True, exist_ok=True)
     except OSError as error:
         raise RunError(f"to={str(options.to)!r} cannot be a directory ({error.strerror}); choose another") from error
     try:
-        return Follower(source, options.to, options.keep, write).run(every_s)
+        exporter = Exporter(feed, ExportFolder(options.to, options.keep, write), every_s)
+        follow_models(feed, exporter, warn)
     finally:
         if not existed:
             with contextlib.suppress(OSError):
-                options.to.rmdir()  # this fails if the directory has any files
+                options.to.rmdir()  # This fails if the directory has any files.
 
 
-def source_of(where: str, scratch: Path) -> Source:
-    """Return a source for a ticket, a syncer's address or a directory."""
-    if os.path.isfile(where):
-        raise ConfigError(f"{where!r} is a file; give a run's directory, or convert it with --like and no --every")
-    source = run_source(where)
-    return NetworkSource(source, scratch) if isinstance(source, str) else DirectorySource(source)
+def open_feed(source: str, scratch: Path) -> ModelFeed:
+    """Return the models of a directory, a bucket, a ticket or a syncer's address."""
+    if os.path.isfile(source):
+        raise ConfigError(f"{source!r} is a file; give a run's directory, or convert it with --like and no --every")
+    return open_run(source).models(scratch)
 
 
-class Follower:
-    """Saves models from a source to a directory. write: saves one model and returns its path."""
+class ModelId(NamedTuple):
+    """The identity of a model, as it is stored in the metadata of an exported file."""
 
-    def __init__(self, source: Source, to: Path, keep: int | None, write: Callable[[MergedModel], Path]) -> None:
-        self._source = source
-        self._to = to
-        self._write = write
+    run_id: str
+    versions_json: str
+
+
+class ExportFolder:
+    """The folder of `--to`.
+
+    Args:
+        path: The folder, which may hold models of earlier exports.
+        keep: How many of the models that this command saves are kept. None keeps all.
+        write: Saves one model, and returns its path.
+    """
+
+    def __init__(self, path: Path, keep: int | None, write: Callable[[MergedModel], Path]) -> None:
+        self.path = path
         self._keep = keep
+        self._write = write
         self._written: list[Path] = []
-        self._saved_id: ModelId | None = None
-        found = newest_written(to)
+        self.newest: ModelId | None = None
+        found = newest_written(path)
         if found is not None:
-            self._saved_id = found[1]["run_id"], found[1]["versions"]
+            _, metadata = found
+            self.newest = ModelId(metadata["run_id"], metadata["versions"])
 
-    def run(self, every_s: float | None) -> int:
-        """Save one model, or continue until the run is over."""
-        wait_s = 0.0
-        notice = WaitNotice(warn)
-        while True:
-            remove_asides(self._to)
-            over = broken_off = False
-            try:
-                reading = self._source.next(self._saved_id, wait_s)
-                over = reading.over
-                broken_off = reading.broken_off
-                self._save_newer(reading, quiet=every_s is not None)
-                wait_s = every_s or 0.0
-                notice.clear()
-            except (NothingMergedError, OvertakenError) as error:
-                if every_s is None:
-                    raise RunError(f"{error}, or use --every") from error
-                wait_s = min(every_s, SOON_S)
-                notice.show(explain_wait(error))
-            except OSError as error:
-                reason, remedy = self._explain(error)
-                if every_s is None or over:
-                    raise RunError(reason + remedy) from error
-                wait_s = every_s
-                if isinstance(error, BlockingIOError):
-                    reason += "; check your access to its store"
-                warn(f"{reason}; trying again in {every_s:g} s")
-            if over and not broken_off:
-                print("the run is over", flush=True)
-                return 0
-            if every_s is None:
-                return 0
-            if broken_off:
-                raise SyncerGoneError(f"the run was paused or its syncer stopped; {self._to} has its newest model")
+    def has_model(self, run_id: str, versions: Sequence[Version]) -> bool:
+        return self.newest == ModelId(run_id, json.dumps(versions))
 
-    def _explain(self, error: OSError) -> tuple[str, str]:
-        """Return what has failed, and the remedy to append if the command ends."""
-        if isinstance(error, BlockingIOError):
-            return f"the run cannot be read: {error.strerror}", "; repeat the command once the store works"
-        reason = f"the model cannot be written to {self._to}: {error.strerror or error}; free some disk space"
-        return reason, ", or give another --to"
-
-    def _save_newer(self, reading: Reading, *, quiet: bool) -> None:
-        before = self._saved_id
-        if reading.read is not None:
-            reading.read(self._save)
-        if self._saved_id == before and not quiet:
-            print(f"no change: {self._to} already has the newest model", flush=True)
-
-    def _save(self, model: MergedModel) -> None:
-        if self._saved_id is not None and model.run_id != self._saved_id[0]:
+    def save(self, model: MergedModel) -> None:
+        """Save a model unless it is there already. Raises RunError if the folder belongs to another run."""
+        if self.newest is not None and model.run_id != self.newest.run_id:
             raise RunError(
-                f"{self._to} holds models of run {self._saved_id[0]!r}, not {model.run_id!r}; choose another --to"
+                f"{self.path} holds models of run {self.newest.run_id!r}, not {model.run_id!r}; choose another --to"
             )
-        model_id = model.run_id, json.dumps(model.versions)
-        if model_id == self._saved_id:  # all newer checkpoints are damaged
+        if self.has_model(model.run_id, model.versions):  # All newer checkpoints are damaged.
             return
         path = self._write(model)
-        self._saved_id = model_id
+        self.newest = ModelId(model.run_id, json.dumps(model.versions))
         for text in model.damage:
             warn(text)
         print(f"saved the model of slot {model.slot} to {path}", flush=True)
         if path not in self._written:
             self._written.append(path)
+        self._delete_old_models()
+
+    def _delete_old_models(self) -> None:
         while self._keep is not None and len(self._written) > self._keep:
             oldest = self._written.pop(0)
             if oldest.is_dir():
                 shutil.rmtree(oldest)
             oldest.unlink(missing_ok=True)
+
+
+class Exporter:
+    """A `ModelConsumer` that saves one model, or with `every_s` one at that interval until the run is over."""
+
+    def __init__(self, feed: ModelFeed, folder: ExportFolder, every_s: float | None) -> None:
+        self._feed = feed
+        self._folder = folder
+        self._every_s = every_s
+        self._wait_s = 0.0
+        self._run_id: str | None = None
+        """The run that the feed has served so far."""
+        self._due_s = 0.0
+        self._is_syncer_gone = False
+
+    def next_request(self) -> ModelRequest:
+        remove_asides(self._folder.path)
+        if not self._is_syncer_gone:
+            self._due_s = time.monotonic() + self._wait_s
+        return ModelRequest(wait_s=self._wait_s, is_current=self._folder.has_model)
+
+    def consume(self, reading: Reading) -> bool:
+        self._on_answer()
+        newest_before = self._folder.newest
+        if reading.read is not None:
+            reading.read(self._folder.save)
+        if self._every_s is None and self._folder.newest == newest_before:
+            print(f"no change: {self._folder.path} already has the newest model", flush=True)
+        if reading.activity is RunActivity.OVER:
+            print("the run is over", flush=True)
+        if self._every_s is None:
+            return False
+        if reading.activity is RunActivity.SUSPENDED:
+            raise RunError(f"the run was paused or its syncer stopped; {self._folder.path} has its newest model")
+        self._wait_s = self._every_s
+        return True
+
+    def recover(self, error: ReadError) -> bool:
+        if isinstance(error, SyncerGoneError):
+            self._recover_from_lost_syncer(error)
+        elif isinstance(error, OSError):
+            self._recover_from_storage_error(error)
+        else:
+            self._recover_without_model(error)
+        return True
+
+    def explain_wait(self, error: ReadError) -> str | None:
+        """Explain the wait for a model. The other errors are printed with their own time limits."""
+        return usual_explanation(error) if isinstance(error, NothingMergedError | OvertakenError) else None
+
+    def _on_answer(self) -> None:
+        """Record that the feed has answered. Raises RunError if its address now serves another run."""
+        self._is_syncer_gone = False
+        if self._run_id is not None and self._feed.run_id != self._run_id:
+            raise RunError(
+                f"{self._feed.name} now serves run {self._feed.run_id!r} instead of {self._run_id!r}; if that is over, "
+                "its model is in model/ of its directory; export the new run to another --to"
+            )
+        self._run_id = self._feed.run_id
+
+    def _recover_without_model(self, error: NothingMergedError | OvertakenError) -> None:
+        self._on_answer()
+        if isinstance(error, NothingMergedError) and self._feed.activity is not RunActivity.RUNNING:
+            raise RunError(
+                f"the run in {self._feed.name} ended before anything was merged; there is no model"
+            ) from None
+        if self._every_s is None:
+            raise RunError(f"{error}, or use --every") from error
+        self._wait_s = min(self._every_s, NO_MODEL_RETRY_S)
+
+    def _recover_from_lost_syncer(self, error: SyncerGoneError) -> None:
+        if self._run_id is None:  # It has never answered, so the address is probably wrong.
+            raise error
+        if not self._is_syncer_gone:
+            warn(f"{error}. Retrying for {GONE_S:g} s")
+        self._is_syncer_gone = True
+        if time.monotonic() > self._due_s + GONE_S:
+            raise SyncerGoneError(
+                f"{error}. It was reachable before: if the run is over, its model is in model/ of its directory"
+            ) from error
+        self._wait_s = 0.0
+
+    def _recover_from_storage_error(self, error: OSError) -> None:
+        if isinstance(error, BlockingIOError):
+            problem = f"the run cannot be read: {error.strerror}"
+            fatal_text = f"{problem}; repeat the command once the store works"
+            warning = f"{problem}; check your access to its store"
+        else:
+            warning = (
+                f"the model cannot be written to {self._folder.path}: {error.strerror or error}; free some disk space"
+            )
+            fatal_text = f"{warning}, or give another --to"
+        if self._every_s is None or self._feed.activity is not RunActivity.RUNNING:
+            raise RunError(fatal_text) from error
+        warn(f"{warning}; trying again in {self._every_s:g} s")
+        self._wait_s = self._every_s

@@ -17,7 +17,7 @@ from atoll.common.stdio import settle, silence
 from atoll.common.version import __version__
 from atoll.errors import AtollError, ConfigError, DivergedError, RunError, check_assertions
 
-EVERYDAY = {
+EVERYDAY_COMMANDS = {
     "run": "Train a script with learners on this machine, and let others join.",
     "status": "Show whether a run is healthy, here or at any site.",
     "dashboard": "Show runs in a browser, or save the page as a file.",
@@ -29,7 +29,7 @@ EVERYDAY = {
     "reclaim": "Take this machine back from `atoll run --when-idle`.",
     "doctor": "Check whether this machine and its network are ready.",
 }
-OTHERS = {
+OTHER_COMMANDS = {
     "syncer": "Start only a syncer, for learners that you start elsewhere.",
     "set": "Change the length or other settings of a run in progress.",
     "rollback": "List the checkpoints of a run, or return to one.",
@@ -37,13 +37,13 @@ OTHERS = {
     "chaos": "Inject faults into your own run, and show what they cost.",
     "shard": "Store and merge a part of a large model for a syncer.",
 }
-COMMANDS = EVERYDAY | OTHERS
+COMMANDS = EVERYDAY_COMMANDS | OTHER_COMMANDS
 """Summary of each command. The command NAME is `main` in cli/NAME.py."""
 REMOVED = {
     "pull": "`atoll pull` is now `atoll export`, with the same options",
     "backup": "`atoll backup` was removed; keep the run in a bucket instead, with --run s3://BUCKET/PATH",
 }
-LASTING = frozenset({"run", "syncer", "shard", "eval", "export", "track"})
+LONG_RUNNING = frozenset({"run", "syncer", "shard", "eval", "export", "track"})
 """Commands that continue even if their output can no longer be written."""
 CONTEXT_SETTINGS = {"help_option_names": ["-h", "--help"], "max_content_width": 120}
 EXIT_BAD_INPUT = 2
@@ -60,12 +60,14 @@ class LazyGroup(click.Group):
         if args[0] in REMOVED and not ctx.resilient_parsing:
             raise ConfigError(REMOVED[args[0]])
         name, _, rest = super().resolve_command(ctx, args)
-        if name != "run":  # the scripts of `atoll run` may want gRPC's log
-            os.environ.setdefault("GRPC_VERBOSITY", "NONE")  # strangers could fill the disk with it
-        return name, importlib.import_module(f"atoll.cli.{name}").main if name else None, rest
+        # Strangers could fill the disk with gRPC's log. `atoll run` leaves it on, because its scripts inherit this.
+        if name != "run":
+            os.environ.setdefault("GRPC_VERBOSITY", "NONE")
+        command = None if name is None else importlib.import_module(f"atoll.cli.{name}").main
+        return name, command, rest
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        for title, commands in (("Everyday commands", EVERYDAY), ("Other commands", OTHERS)):
+        for title, commands in (("Everyday commands", EVERYDAY_COMMANDS), ("Other commands", OTHER_COMMANDS)):
             with formatter.section(title):
                 formatter.write_dl(list(commands.items()))
 
@@ -86,16 +88,22 @@ def main(argv: Sequence[str] | None = None) -> int:
         atoll.main(prog_name="atoll")  # click answers the shell and exits
     words = list(sys.argv[1:] if argv is None else argv)
     if argv is None:
-        settle(lasting=bool(words) and words[0] in LASTING)
-    # `atoll.main` would exit with status 1 for a closed pipe, which here means that the run failed.
-    return run_command(lambda words: atoll.invoke(atoll.make_context("atoll", list(words))), words)
+        settle(lasting=bool(words) and words[0] in LONG_RUNNING)
+    return run_command(_invoke, words)
+
+
+def _invoke(words: Sequence[str]) -> int:
+    """Bypass click's `main`. It would exit with status 1 for a closed pipe, which here means that the run failed."""
+    context = atoll.make_context("atoll", list(words))
+    exit_status: int = atoll.invoke(context)
+    return exit_status
 
 
 def run_command(command: Callable[[Sequence[str]], int], words: Sequence[str]) -> int:
     """Return the exit status of `command(words)`. Errors that users can fix are printed in one line."""
     try:
         check_assertions()
-        code = command(words)
+        exit_status = command(words)
         sys.stdout.flush()
     except click.exceptions.Exit as end:  # --help and --version end here
         return end.exit_code
@@ -121,14 +129,15 @@ def run_command(command: Callable[[Sequence[str]], int], words: Sequence[str]) -
         remedy = "repeat the command once the store works" if is_store else "fix the path, or give another one"
         _print_error(RunError(f"{error.filename}: {error.strerror}; {remedy}"))
         return EXIT_BAD_INPUT
-    return code
+    return exit_status
 
 
 def _print_error(error: AtollError) -> None:
     """Print an error in one line, even if it quotes a value with several. A misplaced ticket stays secret."""
     from atoll.protocol.ticket import WITH_TICKET  # a late import keeps the help fast
 
-    print("atoll:", WITH_TICKET.sub("TICKET", " ".join(str(error).splitlines())), file=sys.stderr)
+    line = " ".join(str(error).splitlines())
+    print("atoll:", WITH_TICKET.sub("TICKET", line), file=sys.stderr)
 
 
 def _print_usage_error(error: click.UsageError) -> None:

@@ -5,14 +5,12 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from atoll.cli.arguments import command
-from atoll.cli.stop import pause, runs_here
+from atoll.cli.console import warn
 from atoll.common.bucket import Location
 from atoll.common.options import argument
 from atoll.errors import RunError
-from atoll.launcher.preflight import is_over
-from atoll.storage.directory.run_directory import read_settings
-from atoll.storage.models.final_model import final_model_of
-from atoll.syncer.persistence.takeover import is_running
+from atoll.launcher.handles.control import pause_run
+from atoll.launcher.handles.stored_run import StoredRun
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -28,12 +26,10 @@ class Pause:
 @command(Pause)
 def main(options: Pause) -> int:
     """Return 0 once the run is paused."""
-    run = options.run
-    read_settings(run)
-    if is_over(run):
-        raise RunError(f"the run in {run} is over; its model is in {final_model_of(run) or run / 'model'}")
-    if not (runs_here(run) or is_running(run)):
-        raise RunError(f"the run in {run} is not running; the command that started it continues it")
-    pause(run)
-    print(f"the run in {run} is paused; the command that started it continues it, with --run {run}")
+    run = StoredRun(options.run)
+    run.check_not_over()
+    if not run.is_active():
+        raise RunError(f"the run in {options.run} is not running; the command that started it continues it")
+    pause_run(run, warn)
+    print(f"the run in {options.run} is paused; the command that started it continues it, with --run {options.run}")
     return 0

@@ -20,9 +20,9 @@ from atoll.errors import ConfigError, LayoutError, require
 from atoll.protocol.model_settings import RECIPE
 from atoll.storage.checkpoints.merged_model import MergedModel, write_merged
 
-WEIGHTS = ("*.safetensors", "*.bin", "*.pt", "*.pth", "*.h5", "*.msgpack", "*.onnx", "*.index.json", ".*")
+SKIPPED_FILES = ("*.safetensors", "*.bin", "*.pt", "*.pth", "*.h5", "*.msgpack", "*.onnx", "*.index.json", ".*")
 """Files of a model folder that are not copied."""
-OTHERS = ("*.json", "*.txt", "*.model", "*.jinja")
+DOWNLOADED_FILES = ("*.json", "*.txt", "*.model", "*.jinja")
 """Files of a model on the hub that are copied."""
 REMEDY = (
     "export a FILE without --like, build the model as your script does, then call atoll.load(model, FILE) and "
@@ -52,7 +52,8 @@ class Pretrained:
             self._save: Callable[[Path, Path, int], None] = Recipe(like).save
             return
         require("transformers", "atoll export --like")
-        self._save = partial(_save_like, like, template := folder_of(like))
+        template = folder_of(like)
+        self._save = partial(_save_like, like, template)
         if to.resolve().is_relative_to(template.resolve()):
             raise ConfigError(f"to={str(to)!r} is inside like={like!r}; give a folder outside it")
 
@@ -61,18 +62,22 @@ class Pretrained:
         folder.parent.mkdir(parents=True, exist_ok=True)
         with TemporaryDirectory(prefix=".export-", dir=folder.parent) as scratch:
             file = values if isinstance(values, Path) else write_merged(Path(scratch), values).path
-            self._save(file, aside := Path(scratch) / "folder", self._file_bytes_max)
-            (ordinary := Path(scratch) / "ordinary").touch()
-            for weights in aside.rglob("*.safetensors"):  # safetensors ignores the umask, and locks out other users
-                shutil.copymode(ordinary, weights)
-            return aside.rename(folder)
+            unfinished = Path(scratch) / "folder"
+            self._save(file, unfinished, self._file_bytes_max)
+            # safetensors ignores the umask and locks out other users, so copy the mode of an ordinary file.
+            ordinary_file = Path(scratch) / "ordinary"
+            ordinary_file.touch()
+            for weights in unfinished.rglob("*.safetensors"):
+                shutil.copymode(ordinary_file, weights)
+            return unfinished.rename(folder)
 
 
 def _save_like(like: str, template: Path, file: Path, folder: Path, file_bytes_max: int) -> None:
-    model = merged_model(file, like, template)
-    shutil.copytree(template, folder, ignore=shutil.ignore_patterns(*WEIGHTS, "checkpoint-*"))
-    sizes = {"max_shard_size": file_bytes_max} if hasattr(type(model), "config_class") else {}
-    model.save_pretrained(str(folder), **sizes)
+    model = load_merged_model(file, like, template)
+    shutil.copytree(template, folder, ignore=shutil.ignore_patterns(*SKIPPED_FILES, "checkpoint-*"))
+    is_transformers_model = hasattr(type(model), "config_class")  # Adapters and Sentence Transformers are not split.
+    size_option = {"max_shard_size": file_bytes_max} if is_transformers_model else {}
+    model.save_pretrained(str(folder), **size_option)
 
 
 def folder_of(like: str) -> Path:
@@ -82,38 +87,63 @@ def folder_of(like: str) -> Path:
     if Path(like).is_dir():
         return Path(like)
     try:
-        return Path(snapshot_download(like, allow_patterns=OTHERS))
+        return Path(snapshot_download(like, allow_patterns=DOWNLOADED_FILES))
     except (OSError, ValueError) as error:
-        raise ConfigError(f"like={like!r} is neither a folder nor a model on the hub ({_reason(error)})") from error
+        raise ConfigError(
+            f"like={like!r} is neither a folder nor a model on the hub ({_first_clause(error)})"
+        ) from error
 
 
-def merged_model(file: Path, like: str, template: Path) -> Any:
+def load_merged_model(file: Path, like: str, template: Path) -> Any:
     """Return the model `like` with the values of `file`. Tensors that the file lacks keep theirs."""
     from atoll.learner.pytorch.load import load_tensors, reading
 
     with reading(file) as weights:
         names = weights.names()
         try:
-            model = _build(like, template, names)
-            # The run may have trained the model without its head.
-            part = max(model, getattr(model, "base_model", model), key=lambda each: _prefixes(names, each)[0][1])
-            left = load_tensors(part, weights, _inner_names(names, part), file)
+            model = _build_model(like, template, names)
+            trained = _trained_part(model, names)
+            untrained = load_tensors(trained, weights, _inner_names(names, trained), file)
         except (AttributeError, ImportError, LayoutError, OSError, RuntimeError, ValueError, SafetensorError) as error:
-            remedy = next((text for part, text in REMEDIES.items() if any(part in name for name in names)), REMEDY)
+            remedy = _remedy_for(names)
             raise ConfigError(
-                f"like={like!r} is not the model that the run trained ({_reason(error)}); {remedy}"
+                f"like={like!r} is not the model that the run trained ({_first_clause(error)}); {remedy}"
             ) from error
-    if left and not hasattr(model, "peft_config"):  # an adapter's folder omits the base model anyway
-        warn(f"the run did not train {count(len(left), 'tensor')} such as {left[0]!r}, which come from {like}")
+    if untrained and not hasattr(model, "peft_config"):  # an adapter's folder omits the base model anyway
+        warn(
+            f"the run did not train {count(len(untrained), 'tensor')} such as {untrained[0]!r}, which come from {like}"
+        )
     return model
 
 
-def _build(like: str, template: Path, names: Sequence[str]) -> Any:
+def _trained_part(model: Any, names: Sequence[str]) -> Any:
+    """Return the model, or its base if that matches more tensors. The run may have trained it without its head."""
+
+    def match_count(candidate: Any) -> int:
+        _, matches = _rank_prefixes(names, candidate)[0]
+        return matches
+
+    return max(model, getattr(model, "base_model", model), key=match_count)
+
+
+def _remedy_for(names: Sequence[str]) -> str:
+    for name_part, remedy in REMEDIES.items():
+        if any(name_part in name for name in names):
+            return remedy
+    return REMEDY
+
+
+def _build_model(like: str, template: Path, names: Sequence[str]) -> Any:
     """Return the model `like` in fp32. Only its own `save_pretrained` can rename tensors as its loader expects."""
     # Sentence Transformers number their modules.
     is_numbered = (template / "modules.json").exists() and all(name[0].isdigit() for name in names)
-    build = _with_adapter if (template / "adapter_config.json").exists() else _transformer
-    return (_sentence_transformer if is_numbered else build)(like).float()
+    if is_numbered:
+        model = _sentence_transformer(like)
+    elif (template / "adapter_config.json").exists():
+        model = _with_adapter(like)
+    else:
+        model = _transformer(like)
+    return model.float()
 
 
 def _transformer(like: str) -> Any:
@@ -133,26 +163,33 @@ def _sentence_transformer(like: str) -> Any:
     return import_module("sentence_transformers").SentenceTransformer(like, device="cpu")
 
 
-def _prefixes(names: Sequence[str], model: Any) -> list[tuple[str, int]]:
+def _rank_prefixes(names: Sequence[str], model: Any) -> list[tuple[str, int]]:
     """Return each prefix that maps tensor names to the model's, with its match count, most common first."""
-    known = model.state_dict().keys()
-    cuts = ((name[: dot.end()], name[dot.end() :]) for name in names for dot in re.finditer(r"^|\.", name))
-    return Counter(prefix for prefix, rest in cuts if rest in known).most_common() or [("", 0)]
+    model_names = model.state_dict().keys()
+    counts: Counter[str] = Counter()
+    for name in names:
+        for boundary in re.finditer(r"^|\.", name):
+            if name[boundary.end() :] in model_names:
+                counts[name[: boundary.end()]] += 1
+    return counts.most_common() if counts else [("", 0)]
 
 
 def _inner_names(names: Sequence[str], model: Any) -> dict[str, str]:
     """Map the names of a model to the stored ones, which have a prefix if it was inside a wrapper."""
-    found = _prefixes(names, model)
-    if not (prefix := found[0][0]):
+    (prefix, matches), *others = _rank_prefixes(names, model)
+    if not prefix:
         return {name: name for name in names}
-    if len(found) > 1 and found[1][1] == found[0][1]:
-        raise LayoutError(f"two submodules match it, {prefix[:-1]!r} and {found[1][0][:-1]!r}")
-    if outer := sorted(name for name in names if not name.startswith(prefix)):
-        omitted = f"{count(len(outer), 'tensor')} such as {outer[0]!r}"
-        warn(f"exporting only the submodule {prefix[:-1]!r}; skipping {omitted}")
+    submodule = prefix.removesuffix(".")
+    for other_prefix, other_matches in others:
+        if other_matches == matches:
+            raise LayoutError(f"two submodules match it, {submodule!r} and {other_prefix.removesuffix('.')!r}")
+    outside = sorted(name for name in names if not name.startswith(prefix))
+    if outside:
+        omitted = f"{count(len(outside), 'tensor')} such as {outside[0]!r}"
+        warn(f"exporting only the submodule {submodule!r}; skipping {omitted}")
     return {name.removeprefix(prefix): name for name in names if name.startswith(prefix)}
 
 
-def _reason(error: Exception) -> str:
+def _first_clause(error: Exception) -> str:
     """Return the first line of an error, without a remedy."""
     return re.split("\n|; ", str(error).strip())[0]

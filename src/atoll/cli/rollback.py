@@ -6,6 +6,7 @@ import os
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
+from operator import attrgetter
 
 from atoll.cli.arguments import command
 from atoll.cli.run_end import refresh_summary
@@ -49,19 +50,26 @@ def main(options: Rollback) -> int:
     """Return 0 once the list is printed or the rollback is stored."""
     run = options.run
     opened = resumed_run(run)
-    found = checkpoints_of(run)
-    if opened is None or not found:
+    checkpoints = checkpoints_of(run)
+    if opened is None or not checkpoints:
         raise RunError(f"the run in {run} has no checkpoint, because no learner has brought its first model")
     if options.lr_scale is not None:
-        replace(opened.config, lr_scale=options.lr_scale)  # this checks the value
+        replace(opened.config, lr_scale=options.lr_scale)  # This raises ConfigError for a bad value.
     if options.to is None and (options.skip_data or options.lr_scale is not None):
-        raise ConfigError(f"--skip-data and --lr-scale need --to; choose one of {', '.join(map(name_of, found))}")
+        raise ConfigError(f"--skip-data and --lr-scale need --to; choose one of {', '.join(map(name_of, checkpoints))}")
     if options.to is None:
-        print(listing(found, read_evals(run)))
+        print(format_table(checkpoints, read_evals(run)))
         print(f"to go back, pause the run and use: atoll rollback {run} --to NAME")
         return 0
-    target = choose(found, options.to)
+    target = choose(checkpoints, options.to)
     progress = roll_back(options, opened, target)
+    report(options, target, progress)
+    return 0
+
+
+def report(options: Rollback, target: Checkpoint, progress: float) -> None:
+    """Print what a rollback has done, and how to continue or undo it."""
+    run = options.run
     print(f"the run is back at the model of slot {target.slot}, at {progress:.0%} of its length")
     if target.loss is not None:
         lowest = min(read_evals(run), key=lambda line: line.loss, default=None)
@@ -71,49 +79,63 @@ def main(options: Rollback) -> int:
         print("the data that it has read since then is skipped")
     if options.lr_scale is not None:
         print(f"all learners multiply their learning rate by {options.lr_scale:g}; `atoll set` can change that")
-    more = " and a greater length" * (progress >= 1)
+    more = " and a greater length" if progress >= 1 else ""
     print(f"to continue, give --run {run}{more} to the command that started it")
     if target.kind != UNDO:
         print(f"to undo this: atoll rollback {run} --to undo")
-    return 0
 
 
 def checkpoints_of(run: Location) -> list[Checkpoint]:
-    """Return the checkpoints of the tape and the best one, by slot, each with its own evaluation."""
+    """Return the checkpoints of the tape and the best one, by slot, checkpoint with its own evaluation."""
     on_tape = past_of(run / TAPE_FOLDER, COUNT_MAX).standing.committed.checkpoints
-    losses = {line.hash: line.loss for line in read_evals(run)}
-    found = [replace(each, loss=losses.get(whole_hash(row.update_hash for row in each.fragments))) for each in on_tape]
-    return sorted([*found, *filter(None, [read_best(run)])], key=lambda each: each.slot)
+    loss_by_hash = {result.hash: result.loss for result in read_evals(run)}
+    checkpoints = []
+    for checkpoint in on_tape:
+        model_hash = whole_hash(fragment.update_hash for fragment in checkpoint.fragments)
+        checkpoints.append(replace(checkpoint, loss=loss_by_hash.get(model_hash)))
+    best = read_best(run)
+    if best is not None:
+        checkpoints.append(best)
+    return sorted(checkpoints, key=lambda checkpoint: checkpoint.slot)
 
 
-def name_of(saved: Checkpoint) -> str:
+def name_of(checkpoint: Checkpoint) -> str:
     """Return the value of `--to` for a checkpoint."""
-    return saved.kind if saved.kind in (BEST, UNDO) else str(saved.slot)
+    return checkpoint.kind if checkpoint.kind in (BEST, UNDO) else str(checkpoint.slot)
 
 
-def choose(found: Sequence[Checkpoint], to: str) -> Checkpoint:
+def choose(checkpoints: Sequence[Checkpoint], to: str) -> Checkpoint:
     """Return the checkpoint with this name, or else with this slot. Raises ConfigError if there is none."""
-    by_name = {str(each.slot): each for each in found} | {name_of(each): each for each in found}
+    names = ", ".join(map(name_of, checkpoints))
     if to == BEST:
-        if not (evaluated := [each for each in reversed(found) if each.loss is not None]):
-            names = ", ".join(map(name_of, found))
+        evaluated = [checkpoint for checkpoint in reversed(checkpoints) if checkpoint.loss is not None]
+        if not evaluated:
             raise ConfigError(f"no stored checkpoint was evaluated (`atoll eval`); choose one of {names}")
-        return min(evaluated, key=lambda each: each.loss or 0.0)
+        return min(evaluated, key=attrgetter("loss"))
+    by_name = {str(checkpoint.slot): checkpoint for checkpoint in checkpoints}
+    by_name |= {name_of(checkpoint): checkpoint for checkpoint in checkpoints}
     if to not in by_name:
-        raise ConfigError(f"to={to!r:.60} is not a checkpoint; choose one of {', '.join(map(name_of, found))}")
+        raise ConfigError(f"to={to!r:.60} is not a checkpoint; choose one of {names}")
     return by_name[to]
 
 
-def listing(found: Sequence[Checkpoint], evals: Sequence[EvalLine]) -> str:
+def format_table(checkpoints: Sequence[Checkpoint], evals: Sequence[EvalLine]) -> str:
     """Return a table of the checkpoints."""
     rows = [("name", "slot", "saved", "progress", "evaluation")]
-    by_slot = sorted(evals, key=lambda line: line.slot)
-    for each in found:
-        earlier = [f"{line.loss:g} at slot {line.slot}" for line in by_slot if line.slot <= each.slot]
-        evaluation = f"{each.loss:g}" if each.loss is not None else earlier[-1] if earlier else "-"
-        when = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(each.time_s))
-        rows.append((name_of(each), str(each.slot), when, f"{each.progress:.0%} of {each.length}", evaluation))
+    by_slot = sorted(evals, key=lambda result: result.slot)
+    for checkpoint in checkpoints:
+        when = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(checkpoint.time_s))
+        progress = f"{checkpoint.progress:.0%} of {checkpoint.length}"
+        rows.append((name_of(checkpoint), str(checkpoint.slot), when, progress, _evaluation_of(checkpoint, by_slot)))
     return table(rows)
+
+
+def _evaluation_of(checkpoint: Checkpoint, results_by_slot: Sequence[EvalLine]) -> str:
+    """Return a checkpoint's own result, or else the newest one before it."""
+    if checkpoint.loss is not None:
+        return f"{checkpoint.loss:g}"
+    earlier = [result for result in results_by_slot if result.slot <= checkpoint.slot]
+    return f"{earlier[-1].loss:g} at slot {earlier[-1].slot}" if earlier else "-"
 
 
 def roll_back(options: Rollback, opened: Opened, target: Checkpoint) -> float:

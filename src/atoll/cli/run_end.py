@@ -1,7 +1,8 @@
-"""summary.json and the closing lines of a run."""
+"""Writes summary.json, and composes the lines that are printed at the end of a run."""
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
@@ -9,6 +10,7 @@ from typing import Any
 from atoll.cli.console import warn
 from atoll.common.bucket import Location
 from atoll.common.units import count
+from atoll.launcher.local_run import EXIT_FAILED
 from atoll.monitor.analysis.bottlenecks import bottlenecks
 from atoll.monitor.analysis.diagnostics import evaluation_rise
 from atoll.monitor.analysis.learner_problems import abridge, describe_other_data
@@ -16,6 +18,7 @@ from atoll.monitor.analysis.summary import summarise
 from atoll.monitor.analysis.summary_file import write_summary
 from atoll.monitor.view.overview import load_overview
 from atoll.monitor.view.run_view import RunView
+from atoll.monitor.view.states import ObservedPhase
 from atoll.protocol.model_settings import HINT, RECIPE, parse_settings
 from atoll.storage.directory.run_directory import TAPE_FOLDER, read_layout
 from atoll.storage.logs.evaluations import EvalLog
@@ -28,20 +31,21 @@ UNMERGED = "not merged"
 """Label of unmerged work. It is lost if its learner has left; other learners can still upload it."""
 
 
-def close_run(run_dir: Location, view: RunView, *, end: str) -> dict[str, Any]:
-    """Write and return summary.json. The view need not hold all slots. `end` is "finished" or "paused"."""
+def close_run(run_dir: Location, view: RunView, *, is_paused: bool) -> dict[str, Any]:
+    """Write and return summary.json. The tape is read again, because a live view has dropped old sessions."""
     whole = view if view.run is None else _whole_view(run_dir)
-    evals = EvalLog(run_dir)
-    view.evaluations.read(evals)
-    whole.evaluations.read(evals)
-    summary = summarise(whole, extra={"exit": end})
+    eval_log = EvalLog(run_dir)
+    view.evaluations.read(eval_log)
+    whole.evaluations.read(eval_log)
+    summary = summarise(whole, extra={"exit": "paused" if is_paused else "finished"})
     write_summary(run_dir, summary, warn)
     return summary
 
 
 def _whole_view(run_dir: Location) -> RunView:
     view = RunView()
-    for entry in read_past(run_dir / TAPE_FOLDER, warn, load_overview(run_dir, view)):
+    covered_files = load_overview(run_dir, view)
+    for entry in read_past(run_dir / TAPE_FOLDER, warn, covered_files):
         if entry.record is not None:
             view.feed(entry.record)
     return view
@@ -58,61 +62,90 @@ def closing_lines(run_dir: Location, summary: Mapping[str, Any], view: RunView) 
     """Return what is printed at the end of a run. summary.json and `atoll dashboard` have the rest."""
     if view.config is None:
         return ["no learner joined; nothing was trained"]
-    returns = sum(summary["sessions"].values()) - len(summary["sessions"])
-    again = f", with {count(returns, 'restart')}" if returns else ""
-    rate = summary["tokens_per_s"] if summary["training_uptime"] else None  # the first reports give no rate yet
-    loss = summary["train_loss"]
+    lines = [
+        "",
+        f"run        {run_dir}: {_describe_state(view, summary['phase'])} after {summary['wall_s']:.0f} s",
+        f"learners   {_describe_learners(summary['sessions'])}",
+        f"tokens     {_describe_tokens(summary)}",
+        *(f"problem    {text}" for text in abridge(_problems(run_dir, view))),
+        f"loss       {_describe_loss(summary['train_loss'], view)}",
+    ]
+    if view.alerts.local_state:
+        lines.append(f"note       {view.alerts.local_state}")
+    best = find_model(run_dir / "model" / BEST_FILE)
+    if best is not None:
+        lines.append(f"best       {best}")
+    model = final_model_of(run_dir)
+    if model is None:
+        return [*lines, "model      none"]
+    return [*lines, f"model      {model}", *_how_to_use(run_dir)]
+
+
+def report_failures(failures: Mapping[str, str], exit_status: int, whereabouts: str) -> int:
+    """Print the failed processes as the last line, with the whereabouts of the model. Return the final exit status."""
+    if not failures:
+        return exit_status
+    first, *others = failures
+    clauses = [failures[first], *(f"{name} failed too" for name in others), whereabouts]
+    sys.stdout.flush()
+    warn("; ".join(clauses))
+    return EXIT_FAILED if exit_status == 0 else exit_status
+
+
+def _problems(run_dir: Location, view: RunView) -> list[str]:
     rise = evaluation_rise(view, str(run_dir))
     problems = [] if rise is None else [rise]
-    problems += [*describe_other_data(view), *view.alerts.wasted]
-    problems += [each.text for each in bottlenecks(view)]
-    model = final_model_of(run_dir)
-    best = find_model(run_dir / "model" / BEST_FILE)
-    return [
-        "",
-        f"run        {run_dir}: {_state(summary, view)} after {summary['wall_s']:.0f} s",
-        f"learners   {len(summary['sessions'])}{again}",
-        f"tokens     {summary['tokens']['computed']:,}{'' if rate is None else f' at {rate:,.0f}/s'}{_shares(summary)}",
-        *(f"problem    {text}" for text in abridge(problems)),
-        f"loss       {'-' if loss is None else f'{loss:.4f} training'}{_evaluated(view)}",
-        *([f"note       {view.alerts.local_state}"] if view.alerts.local_state else []),
-        *([f"best       {best}"] if best else []),
-        f"model      {model or 'none'}",
-        *(_how_to_use(run_dir) if model else []),
-    ]
+    problems += describe_other_data(view)
+    problems += view.alerts.wasted
+    problems += [bottleneck.text for bottleneck in bottlenecks(view)]
+    return problems
 
 
-def _state(summary: Mapping[str, Any], view: RunView) -> str:
-    if summary["phase"] == "over" and not view.lifecycle.was_stopped:
-        return "over"
-    return f"{'stopped' if view.lifecycle.was_stopped else 'paused'} at {view.position}"
+def _describe_state(view: RunView, phase: str) -> str:
+    if view.lifecycle.was_stopped:
+        return f"stopped at {view.position}"
+    return "over" if phase == ObservedPhase.OVER else f"paused at {view.position}"
 
 
-def _shares(summary: Mapping[str, Any]) -> str:
-    """Describe the outcomes of the computed tokens, where they are worth reporting."""
+def _describe_learners(session_counts: Mapping[str, int]) -> str:
+    learners = len(session_counts)
+    restarts = sum(session_counts.values()) - learners
+    return f"{learners}, with {count(restarts, 'restart')}" if restarts else str(learners)
+
+
+def _describe_tokens(summary: Mapping[str, Any]) -> str:
+    """Describe the computed tokens, their rate, and those of their outcomes that have occurred."""
     tokens = summary["tokens"]
-    refused = summary["contributions"]["refused"]
-    found = [
-        f"{100 * tokens[name] / tokens['computed']:.1f}% {UNMERGED if name == 'pending' else name}"
-        for name in ("merged", "overwritten", "lost", "pending")
-        if tokens["computed"] and tokens[name]
+    text = f"{tokens['computed']:,}"
+    if summary["training_uptime"] and summary["tokens_per_s"] is not None:  # The first reports give no rate yet.
+        text += f" at {summary['tokens_per_s']:,.0f}/s"
+    outcomes = [
+        f"{100 * tokens[outcome] / tokens['computed']:.1f}% {UNMERGED if outcome == 'pending' else outcome}"
+        for outcome in ("merged", "overwritten", "lost", "pending")
+        if tokens["computed"] and tokens[outcome]
     ]
+    refused = summary["contributions"]["refused"]
     if refused:
-        found.append(f"{count(refused, 'contribution')} refused (`atoll dashboard` says why)")
-    return "; " + ", ".join(found) if found else ""
+        outcomes.append(f"{count(refused, 'contribution')} refused (`atoll dashboard` says why)")
+    return f"{text}; {', '.join(outcomes)}" if outcomes else text
 
 
-def _evaluated(view: RunView) -> str:
-    return f", {view.evaluated.loss:.4f} held-out at {view.evaluated.progress:.0%} of the run" if view.evaluated else ""
+def _describe_loss(train_loss: float | None, view: RunView) -> str:
+    text = "-" if train_loss is None else f"{train_loss:.4f} training"
+    evaluated = view.evaluated
+    if evaluated is not None:
+        text += f", {evaluated.loss:.4f} held-out at {evaluated.progress:.0%} of the run"
+    return text
 
 
 def _how_to_use(run_dir: Location) -> list[str]:
-    """Return the way from the model's file to the program that has trained it, if that way is known."""
+    """Return a line that says how to load the model in the program that has trained it, if that is known."""
     layout = read_layout(run_dir)
     settings = parse_settings(layout.extra) if layout is not None else {}
-    if recipe := RECIPE.fullmatch(settings.get(HINT, "").strip("'")):
-        return [f"export     atoll export {run_dir} --to DIR --like {recipe[0]}"]
-    if settings.get(HINT, "").strip("'") in ("Megatron", "MaxText"):
+    program_hint = settings.get(HINT, "").strip("'")
+    if RECIPE.fullmatch(program_hint):
+        return [f"export     atoll export {run_dir} --to DIR --like {program_hint}"]
+    if program_hint in ("Megatron", "MaxText"):
         return ["load       see docs/guide/programs.md#use-the-model"]
     if any(name.endswith("config.model_type") for name in settings):
         return [f"export     atoll export {run_dir} --to DIR --like FOLDER   (a model that a learner has saved)"]

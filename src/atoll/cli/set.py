@@ -2,26 +2,21 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Sequence
 from dataclasses import dataclass, fields
 
 from atoll.cli.arguments import command
 from atoll.cli.settings import Setting, parse_settings, respell, spelling_of
-from atoll.common.bucket import Location, poll_s
+from atoll.common.bucket import Location
 from atoll.common.options import argument
 from atoll.errors import ConfigError, RunError
+from atoll.launcher.handles.control import request_changes
+from atoll.launcher.handles.stored_run import StoredRun
 from atoll.protocol.config import RunConfig, in_force
-from atoll.storage.directory.operator_requests import answered, ask
-from atoll.storage.directory.run_directory import TAPE_FOLDER
-from atoll.storage.tape.files import TapeReader, past_of
-from atoll.storage.tape.records import SettingsLine
+from atoll.storage.tape.files import past_of
 from atoll.syncer.machine.slots.tuning import RESCALED, SWITCH, TUNABLE, described, length_in, tuned
 from atoll.syncer.persistence.bootstrap import resumed_run
-from atoll.syncer.persistence.takeover import is_running
 
-POLL_S = 0.1
-ANSWER_S = 30.0
 SPELLINGS = {name: spelling_of(name) for name in TUNABLE}
 WHOLE_NUMBERS = ("quorum", "batch_tokens", "steps", "tokens")
 
@@ -47,37 +42,37 @@ def main(options: Set) -> int:
     """Return 0 once the change is in effect."""
     changes = changes_of(options.changes)
     try:
-        return change_settings(options.run, changes)
+        change_settings(StoredRun(options.run), changes)
     except ConfigError as error:
         raise ConfigError(respell(str(error), SPELLINGS)) from error
+    return 0
 
 
-def change_settings(run: Location, changes: dict[str, int | float]) -> int:
-    """Send the changes to the run's syncer, and wait for its answer."""
-    tape = run / TAPE_FOLDER
-    opened = resumed_run(run)
+def change_settings(run: StoredRun, changes: dict[str, int | float]) -> None:
+    """Send the changes to the run's syncer, and print its answer. Raises ConfigError if they are refused."""
+    opened = resumed_run(run.location)
     if opened is None:
         raise RunError(
-            f"the run in {run} has not begun, because no learner has joined; set its options when you start it"
+            f"the run in {run.location} has not begun, because no learner has joined; set its options when you start it"
         )
-    standing = past_of(tape, opened.config.norm_steps_max).standing.record()
-    if standing.phase == "over" or not is_running(tape.parent):
-        remedy = "settings can only change while it is running"
-        if any(length := length_in(changes)):
-            given = " ".join(f"--{unit} {value}" for unit, value in length._asdict().items() if value)
-            remedy = f"to continue it for {length} in total, use `atoll run --run {run} {given} SCRIPT`"
-        raise RunError(f"the run in {run} has no running syncer; {remedy}")
-    tuned(in_force(opened.config, standing.changes), changes)
-    reader = TapeReader(tape, first=-1)
-    request = ask(run, changes)
-    deadline = time.monotonic() + ANSWER_S
-    while time.monotonic() < deadline:
-        for entry in reader.entries():
-            if isinstance(entry.record, SettingsLine) and entry.record.request == request.name:
-                return report(entry.record)
-        time.sleep(poll_s(run, POLL_S))
-    answered(run)
-    raise RunError(f"the syncer of run {run} did not respond in {ANSWER_S:.0f} s; nothing changed; is it suspended?")
+    if run.is_over() or not run.has_syncer():
+        raise RunError(f"the run in {run.location} has no running syncer; {_remedy_without_syncer(run, changes)}")
+    earlier_changes = past_of(run.tape, opened.config.norm_steps_max).standing.record().changes
+    tuned(in_force(opened.config, earlier_changes), changes)  # This raises an error before anything is sent.
+    answer = request_changes(run, changes)
+    if answer.refused:
+        raise ConfigError(answer.refused)
+    print(f"from slot {answer.slot} on: {respell(described(answer.changes), SPELLINGS)}")
+    if answer.progress is not None:
+        print(RESCALED.format(answer.progress))
+
+
+def _remedy_without_syncer(run: StoredRun, changes: dict[str, int | float]) -> str:
+    length = length_in(changes)
+    if not any(length):
+        return "settings can only change while it is running"
+    option = f"--{length.unit} {max(length)}"
+    return f"to continue it for {length} in total, use `atoll run --run {run.location} {option} SCRIPT`"
 
 
 def changes_of(words: Sequence[str]) -> dict[str, int | float]:
@@ -94,13 +89,3 @@ def _setting(name: str) -> Setting:
     if name == "exclusion":
         return Setting(name, str, choices=SWITCH)
     return Setting(name, int if name in WHOLE_NUMBERS else float)
-
-
-def report(line: SettingsLine) -> int:
-    """Print the syncer's answer. Raises ConfigError if it refused the change."""
-    if line.refused:
-        raise ConfigError(line.refused)
-    print(f"from slot {line.slot} on: {respell(described(line.changes), SPELLINGS)}")
-    if line.progress is not None:
-        print(RESCALED.format(line.progress))
-    return 0

@@ -48,7 +48,8 @@ def main(options: ShardCommand) -> int:
     if options.number is not None and options.number < 0:
         raise ConfigError(f"number={options.number} must be at least 0")
     syncer = read_listening(options.run)
-    host, port = ("127.0.0.1", 0) if syncer is None else (syncer.host, 0)
+    host = "127.0.0.1" if syncer is None else syncer.host
+    port = 0
     if options.listen is not None:
         host, port = parse_address(options.listen, "listen")
     address = options.address
@@ -56,8 +57,8 @@ def main(options: ShardCommand) -> int:
         if syncer is None:
             raise ConfigError(f"no syncer has started in {options.run} yet; start it first, or give its --address")
         address = format_address(local_host(syncer.host), syncer.port)
-    for each in addresses_in(address):
-        parse_address(each, "address")
+    for candidate in addresses_in(address):
+        parse_address(candidate, "address")
     if options.advertise:
         parse_address(options.advertise, "advertise")
     tune_allocator()

@@ -6,17 +6,23 @@ import time
 from dataclasses import dataclass
 
 import msgspec
+from rich.console import Console
+from rich.live import Live
 
 from atoll.cli.arguments import command
-from atoll.cli.run_source import run_source
 from atoll.common.bucket import Location, poll_s
 from atoll.common.options import argument, option
+from atoll.launcher.handles.open_run import open_run
+from atoll.launcher.handles.remote_run import RemoteRun
+from atoll.launcher.handles.stored_run import StoredRun
+from atoll.monitor.display.live_view import LiveView, draw
+from atoll.monitor.view.reader import TapeFollower
 
 POLL_S = 0.5
 
 
 @dataclass(frozen=True, kw_only=True)
-class Status:
+class StatusCommand:
     """Show whether a run is healthy, with its progress, its learners and any warnings."""
 
     run: str = argument("Directory or bucket of the run. Default: the ticket in ATOLL_JOIN.", "")
@@ -24,52 +30,33 @@ class Status:
     json: bool = option("Print all figures as one JSON object.", False)
 
 
-@command(Status)
-def main(options: Status) -> int:
-    from rich.console import Console
-
-    from atoll.monitor.analysis.status import status
-    from atoll.monitor.display.live_view import draw
-    from atoll.monitor.view.reader import fold_run
-
-    source = run_source(options.run)
-    if options.follow and not options.json:
-        return follow_syncer(source) if isinstance(source, str) else follow_store(source)
-    if isinstance(source, str):
-        from atoll.monitor.remote.remote_status import RemoteStatus
-
-        now = RemoteStatus(source).read()
-    else:
-        now = status(fold_run(source))
+@command(StatusCommand)
+def main(options: StatusCommand) -> int:
+    run = open_run(options.run)
     if options.json:
-        print(msgspec.json.encode(now).decode())
-    else:
+        print(msgspec.json.encode(run.status()).decode())
+    elif not options.follow:
         console = Console()
-        console.print(draw(now, console.width))
+        console.print(draw(run.status(), console.width))
+    elif isinstance(run, StoredRun):
+        follow_tape(run.location)
+    else:
+        follow_syncer(run)
     return 0
 
 
-def follow_store(run: Location) -> int:
-    """Show the live view until the run is over or has no syncer."""
-    from atoll.monitor.display.live_view import LiveView
-    from atoll.monitor.view.reader import TapeFollower
-
-    follower = TapeFollower(run, (live := LiveView()).view)
+def follow_tape(run: Location) -> None:
+    """Show the live view, with the events above it, until the run is over or has no syncer."""
+    live = LiveView()
+    follower = TapeFollower(run, live.view)
     with live:
         while live.view.phase.has_syncer:
             time.sleep(poll_s(run, POLL_S))
             follower.follow_into(live.feed, live.view)
-    return 0
 
 
-def follow_syncer(source: str) -> int:
+def follow_syncer(run: RemoteRun) -> None:
     """Show the status until the run is over."""
-    from rich.live import Live
-
-    from atoll.monitor.display.live_view import draw
-    from atoll.monitor.remote.remote_status import RemoteStatus
-
     with Live(auto_refresh=False) as live:
-        for now in RemoteStatus(source).follow():
-            live.update(draw(now, live.console.width), refresh=True)
-    return 0
+        for status in run.follow_status():
+            live.update(draw(status, live.console.width), refresh=True)

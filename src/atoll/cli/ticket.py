@@ -82,7 +82,7 @@ def add(options: Add) -> int:
     if not re.fullmatch(SITE_PATTERN, site) or site == OWNER:
         raise ConfigError(f"site={site[:40]!r} must be {SITE_RULE}, and not {OWNER!r}")
     expires_s = 0.0 if options.expires is None else time.time() + interval_s("expires", options.expires)
-    first = ticket_in(run)
+    owner_ticket = ticket_in(run)
     if site in tickets and tickets[site].state == VALID:
         raise RunError(f"site {site} already has a ticket; to replace it, first run: atoll ticket revoke {run} {site}")
     if len(tickets.keys() - {site}) >= SITES_MAX:
@@ -90,9 +90,9 @@ def add(options: Add) -> int:
     token = site_token(site, new_token())
     write_site_ticket(run, SiteTicket(site, digest_of(token), options.read_only, expires_s, VALID))
     print(
-        f"send this ticket to {site} privately; on each machine there, set {JOIN} to it:", file=sys.stderr, flush=True
+        f"send this ticket to {site} privately; on ticket machine there, set {JOIN} to it:", file=sys.stderr, flush=True
     )
-    print(replace(first, token=token))
+    print(replace(owner_ticket, token=token))
     return 0
 
 
@@ -100,9 +100,9 @@ def add(options: Add) -> int:
 def show(options: List) -> int:
     """Print one line per site."""
     rows = [("site", "access", "state", "expires"), (OWNER, "full", VALID, "never")]
-    for each in tickets_of(options.run).values():
-        expires = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(each.expires_s)) if each.expires_s else "never"
-        rows.append((each.site, "read" if each.read_only else "train", each.state, expires))
+    for ticket in tickets_of(options.run).values():
+        expires = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(ticket.expires_s)) if ticket.expires_s else "never"
+        rows.append((ticket.site, "read" if ticket.read_only else "train", ticket.state, expires))
     width = max(len(row[0]) for row in rows)
     for site, access, state, expires in rows:
         print(f"{site:<{width}}  {access:<6}  {state:<7}  {expires}")
@@ -116,10 +116,11 @@ def revoke(options: Revoke) -> int:
     site = options.site
     tickets = tickets_of(options.run)
     if site == OWNER:
-        replace_first_ticket(run, key=options.key)
-        for ticket in tickets.values() if options.key else ():  # they trust the old key
-            write_site_ticket(run, replace(ticket, state=REVOKED))
-            print(f"site {ticket.site} needs a new ticket: atoll ticket add {run} {ticket.site}")
+        replace_owner_ticket(run, key=options.key)
+        if options.key:  # The tickets of all sites trust the old key.
+            for ticket in tickets.values():
+                write_site_ticket(run, replace(ticket, state=REVOKED))
+                print(f"site {ticket.site} needs a new ticket: atoll ticket add {run} {ticket.site}")
     elif options.key:
         raise ConfigError(f"--key is for the whole run, not for site {site[:40]!r}; use it with the site {OWNER}")
     elif site in tickets:
@@ -130,16 +131,19 @@ def revoke(options: Revoke) -> int:
     return 0
 
 
-def replace_first_ticket(run: Location, *, key: bool) -> None:
+def replace_owner_ticket(run: Location, *, key: bool) -> None:
     """Give the owner a new token. Without `key`, the certificate stays, and with it the tickets of all sites."""
-    first = ticket_in(run)
+    owner_ticket = ticket_in(run)
     if is_written(run / TAPE_FOLDER) or not keep_paused(run):
         raise RunError(
             f"the run's own learners and shards use the owner's ticket; first pause the run: atoll pause {run}"
         )
-    if key and first.certificate:
-        first = write_ticket(run, first.run_id, first.address, Credentials(first.token, new_certificate()))
-    store_ticket(run, str(replace(first, token=new_token())))
+    if key and owner_ticket.certificate:
+        owner_ticket = write_ticket(
+            run, owner_ticket.run_id, owner_ticket.address, Credentials(owner_ticket.token, new_certificate())
+        )
+    new_ticket = replace(owner_ticket, token=new_token())
+    store_ticket(run, str(new_ticket))
     print(f"the owner's new ticket is in {run / TICKET_FILE}; if you use ATOLL_CREDENTIALS, change it too")
 
 

@@ -7,6 +7,7 @@ import threading
 from collections import defaultdict
 from contextlib import closing
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from atoll.cli.arguments import command
 from atoll.cli.console import warn
@@ -15,9 +16,10 @@ from atoll.common.options import argument, required
 from atoll.common.priority import yield_to_training
 from atoll.common.wait_notice import WaitNotice
 from atoll.integrations.trackers import TRACKERS, Tracker, check_tracker
-from atoll.launcher.model_waits import NO_MODEL_YET
-from atoll.launcher.process_registry import LAUNCHER, TRACKER, registered
-from atoll.monitor.analysis.status import status
+from atoll.launcher.handles.following import NO_MODEL_YET
+from atoll.launcher.process_registry import LAUNCHER, TRACKER, living_pids
+from atoll.monitor.analysis.learner_status import LearnerStatus
+from atoll.monitor.analysis.status import RunStatus, status
 from atoll.monitor.view.reader import TapeFollower, not_begun_error
 from atoll.monitor.view.run_view import RunView
 from atoll.storage.directory.run_directory import read_settings
@@ -48,48 +50,58 @@ def main(options: Track) -> int:
     follower = TapeFollower(options.run)
     stop = threading.Event()
     local_folder(options.run).mkdir(parents=True, exist_ok=True)
-    before = signal.signal(signal.SIGTERM, lambda number, frame: stop.set())
+    previous_handler = signal.signal(signal.SIGTERM, lambda number, frame: stop.set())
     try:
-        with closing(
-            TRACKERS[options.to](local_folder(options.run), str(read_settings(options.run)["run_id"]))
-        ) as tracker:
+        run_id = str(read_settings(options.run)["run_id"])
+        tracker = TRACKERS[options.to](local_folder(options.run), run_id)
+        with closing(tracker):
             follow(options.run, follower, tracker, stop)
     finally:
-        signal.signal(signal.SIGTERM, before)
+        signal.signal(signal.SIGTERM, previous_handler)
     return 0
 
 
 def follow(run_dir: Location, follower: TapeFollower, tracker: Tracker, stop: threading.Event) -> None:
     """Send the metrics of a run until it and all its processes on this machine have ended, or until `stop` is set."""
-    figures = Figures(tracker)
-    ended = False
+    sender = MetricsSender(tracker)
     notice = WaitNotice(warn)
-    while not ended:
-        ended = stop.is_set()  # this check comes before the read, so that nothing is missed
-        running = {name for name, process in registered(run_dir).items() if process.alive}
-        figures.evals = follower.evals.read()
-        follower.follow_into(figures.feed, figures.view)
-        # The syncer may be restarted, and the evaluation outlives it. The launcher waits for this process.
-        ended |= not figures.view.phase.has_syncer and running <= {LAUNCHER, TRACKER}
-        if not ended:
-            _explain_wait(notice, figures.view, running - {LAUNCHER, TRACKER})
-            stop.wait(POLL_S)
-    if figures.view.run is None:
+    while True:
+        # Both checks come before the read, so that no line is missed. The launcher itself waits for this process.
+        is_stopping = stop.is_set()
+        running_names = living_pids(run_dir).keys() - {LAUNCHER, TRACKER}
+        sender.evals = follower.evals.read()
+        follower.follow_into(sender.feed, sender.view)
+        # While other processes run, the syncer may be restarted, or the evaluation may add a result.
+        has_ended = not sender.view.phase.has_syncer and not running_names
+        if is_stopping or has_ended:
+            break
+        _explain_wait(notice, sender.view, running_names)
+        stop.wait(POLL_S)
+    if sender.view.run is None:
         raise not_begun_error(run_dir)
-    figures.evals = follower.evals.read()
-    figures.send(last=True)
+    sender.evals = follower.evals.read()
+    sender.send(is_last=True)
 
 
-def _explain_wait(notice: WaitNotice, view: RunView, running: set[str]) -> None:
+def _explain_wait(notice: WaitNotice, view: RunView, running_names: set[str]) -> None:
     if not view.phase.has_syncer:
-        notice.show(f"the syncer has ended; waiting for {', '.join(sorted(running))} (Ctrl-C ends the tracking)", "end")
+        names = ", ".join(sorted(running_names))
+        notice.show(f"the syncer has ended; waiting for {names} (Ctrl-C ends the tracking)", cause="end")
     elif not view.lifecycle.has_model:
         notice.show(NO_MODEL_YET)
     else:
         notice.clear()
 
 
-class Figures:
+class SentTotals(NamedTuple):
+    """The totals of a learner when its metrics were last sent."""
+
+    steps: int = 0
+    tokens: int = 0
+    loss_sum: float = 0.0
+
+
+class MetricsSender:
     """Sends metrics once per round of slots. The same tape always gives the same metrics, so a restart adds none."""
 
     def __init__(self, tracker: Tracker) -> None:
@@ -98,55 +110,64 @@ class Figures:
         self._tracker = tracker
         self._sent_slots = 0
         self._sent_evals: set[EvalLine] = set()
-        self._sent: dict[str, tuple[int, int, float]] = {}
-        """Steps, tokens and sum of losses of each learner when its metrics were last sent."""
-        self._metrics: defaultdict[str, dict[str, float]] = defaultdict(dict)
-        """Newest metrics of each learner's script since then."""
+        self._sent_totals: dict[str, SentTotals] = {}
+        self._script_metrics: defaultdict[str, dict[str, float]] = defaultdict(dict)
+        """Newest unsent metrics of each learner's script."""
 
     def feed(self, record: Record) -> None:
         """Process one line of the tape."""
         self.view.feed(record)
         if isinstance(record, MetricsLine):
-            self._metrics[record.session.name].update(
-                {f"metrics/{name}": value for name, value in record.values.items()}  # Atoll's own names have no slash
-            )
-        if self.view.fragments and self.view.participation.settled_slots >= self._sent_slots + self.view.fragments:
-            self._sent_slots = self.view.participation.settled_slots
+            for name, value in record.values.items():
+                # The prefix keeps them apart from Atoll's own metrics, whose names have no slash.
+                self._script_metrics[record.session.name][f"metrics/{name}"] = value
+        settled_slots = self.view.participation.settled_slots
+        if self.view.fragments and settled_slots >= self._sent_slots + self.view.fragments:
+            self._sent_slots = settled_slots
             self.send()
 
-    def send(self, *, last: bool = False) -> None:
+    def send(self, *, is_last: bool = False) -> None:
         """Send the metrics of the run, and of each learner that has trained since the last call."""
         now = status(self.view)
-        slots = self.view.participation.settled_slots + last
+        step = self.view.participation.settled_slots
+        if is_last:
+            step += 1  # The last round may already have been sent at this step.
         for learner in now.learners:
-            curve = self.view.history.curves[learner.name]
-            steps, tokens, loss_sum = self._sent.get(learner.name, (0, 0, 0.0))
-            if learner.steps == steps:
-                continue
-            self._sent[learner.name] = learner.steps, curve.tokens, curve.loss_sum
-            known = curve.tokens > tokens and curve.loss_sum != loss_sum
-            self._log(
-                learner.name,
-                slots,
-                loss=(curve.loss_sum - loss_sum) / (curve.tokens - tokens) if known else None,
-                steps=learner.steps,
-                tokens=curve.tokens,
-                tokens_per_s=learner.tokens_per_s,
-                share_of_merges=learner.merged,
-                **self._metrics.pop(learner.name, {}),
-            )
-        evals = [line for line in self.evals if (last or line.slot <= now.slot) and line not in self._sent_evals]
-        self._sent_evals.update(evals)
+            self._send_learner(learner, step)
+        self._send_run(now, step, is_last=is_last)
+
+    def _send_learner(self, learner: LearnerStatus, step: int) -> None:
+        curve = self.view.history.curves[learner.name]
+        sent = self._sent_totals.get(learner.name, SentTotals())
+        if learner.steps == sent.steps:
+            return
+        self._sent_totals[learner.name] = SentTotals(learner.steps, curve.tokens, curve.loss_sum)
+        has_new_loss = curve.tokens > sent.tokens and curve.loss_sum != sent.loss_sum
+        self._log(
+            learner.name,
+            step,
+            loss=(curve.loss_sum - sent.loss_sum) / (curve.tokens - sent.tokens) if has_new_loss else None,
+            steps=learner.steps,
+            tokens=curve.tokens,
+            tokens_per_s=learner.tokens_per_s,
+            share_of_merges=learner.merged,
+            **self._script_metrics.pop(learner.name, {}),
+        )
+
+    def _send_run(self, now: RunStatus, step: int, *, is_last: bool) -> None:
+        unsent = [result for result in self.evals if result not in self._sent_evals]
+        due = [result for result in unsent if is_last or result.slot <= now.slot]
+        self._sent_evals.update(due)
         self._log(
             MERGED,
-            slots,
-            evaluated_loss=evals[-1].loss if evals else None,
-            evaluated_slot=evals[-1].slot if evals else None,
+            step,
+            evaluated_loss=due[-1].loss if due else None,
+            evaluated_slot=due[-1].slot if due else None,
             tokens=now.tokens,
             tokens_per_s=now.tokens_per_s,
             participation=now.participation,
             merged_share=now.kept,
         )
 
-    def _log(self, name: str, slots: int, **figures: float | None) -> None:
-        self._tracker.log(name, slots, {key: value for key, value in figures.items() if value is not None})
+    def _log(self, name: str, step: int, **metrics: float | None) -> None:
+        self._tracker.log(name, step, {key: value for key, value in metrics.items() if value is not None})

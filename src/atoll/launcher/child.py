@@ -15,22 +15,23 @@ from typing import IO, Any
 from atoll.common.script_events import EventReader, events_file_of
 from atoll.launcher import crash_log, keeper
 
-FROM_OUTSIDE = (signal.SIGKILL, signal.SIGTERM, signal.SIGHUP, signal.SIGINT)
+EXIT_SIGNAL = 128
+"""A process that a signal has ended has this exit status, plus the number of the signal."""
+EXTERNAL_SIGNALS = (signal.SIGKILL, signal.SIGTERM, signal.SIGHUP, signal.SIGINT)
 """Any other fatal signal, such as SIGSEGV, is the command's own crash."""
 
 
-def start_kept(command: Sequence[str], grace_s: float, **options: Any) -> tuple[subprocess.Popen[bytes], int]:
-    """Start a command below a keeper. Return the keeper, and a pipe whose closing ends the command's processes.
-
-    options: for `subprocess.Popen`.
-    """
-    theirs, ours = os.pipe()
-    words = [sys.executable, "-I", "-S", keeper.__file__, str(theirs), str(grace_s), *command]
+def start_kept(command: Sequence[str], grace_s: float, **popen_options: Any) -> tuple[subprocess.Popen[bytes], int]:
+    """Start a command below a keeper. Return the keeper, and a pipe whose closing ends the command's processes."""
+    read_end, write_end = os.pipe()
+    words = [sys.executable, "-I", "-S", keeper.__file__, str(read_end), str(grace_s), *command]
     try:
-        kept = subprocess.Popen(words, stdin=subprocess.DEVNULL, pass_fds=(theirs,), start_new_session=True, **options)
+        process = subprocess.Popen(
+            words, stdin=subprocess.DEVNULL, pass_fds=(read_end,), start_new_session=True, **popen_options
+        )
     finally:
-        os.close(theirs)
-    return kept, ours
+        os.close(read_end)
+    return process, write_end
 
 
 @dataclass(slots=True)
@@ -38,23 +39,24 @@ class Backoff:
     """Decides when a process that died starts again."""
 
     steady_s: float = 20.0
-    """A process other than a script has worked if it has lived for this many seconds."""
+    """Lifetime after which a start counts as a success. Scripts need a merge instead."""
     failures_max: int | None = 3
     """Failed starts in a row after which it is given up; None: never."""
     first_delay_s: float = 0.5
     delay_max_s: float = 60.0
     failures: int = 0
 
-    def after(self, *, worked: bool) -> float | None:
-        """Count an end. Returns the seconds until the next start, or None to give up."""
-        self.failures = 0 if worked else self.failures + 1
+    def count_exit(self, *, has_worked: bool) -> float | None:
+        """Return the seconds until the next start, or None to give up."""
+        self.failures = 0 if has_worked else self.failures + 1
         if self.failures_max is not None and self.failures >= self.failures_max:
             return None
         return self.delay_s(self.failures)
 
     def delay_s(self, failures: int) -> float:
         """Return the seconds until the next start, after this many failures in a row."""
-        return min(self.delay_max_s, self.first_delay_s * 2.0 ** max(0, min(failures - 1, 16)))
+        doublings = max(0, min(failures - 1, 16))
+        return min(self.delay_max_s, self.first_delay_s * 2.0**doublings)
 
 
 @dataclass(slots=True, kw_only=True)
@@ -71,13 +73,13 @@ class Child:
     started_s: float = 0.0
     restart_at_s: float | None = None
     _process: subprocess.Popen[bytes] | None = None
-    _pipe: int = -1
-    """Closes with the launcher, however it ends."""
-    killed_for: str = ""
+    _keeper_pipe: int | None = None
+    """The pipe whose closing ends the command. It closes with the launcher, however that ends."""
+    kill_reason: str | None = None
     """Why the launcher has killed this start, or is about to."""
     events: EventReader = field(init=False)
-    _log_from: int = 0
-    """Where the log of this start begins."""
+    _log_start_bytes: int = 0
+    """Offset in the log at which the output of this start begins."""
 
     def __post_init__(self) -> None:
         self.events = EventReader(events_file_of(self.log))
@@ -87,80 +89,88 @@ class Child:
         """Start the command with an empty stdin and its output in the log. Ctrl-C reaches only the launcher."""
         self.restart_at_s = None
         self.started_s = time.monotonic()
-        self.killed_for = ""
+        self.kill_reason = None
         self.events.clear()
         with open_log(self.log) as log:
-            self._log_from = log.tell()
-            self._process, self._pipe = start_kept(self.command, self.grace_s, stdout=log, stderr=log, env=self.environ)
+            self._log_start_bytes = log.tell()
+            self._process, self._keeper_pipe = start_kept(
+                self.command, self.grace_s, stdout=log, stderr=log, env=self.environ
+            )
 
     @property
-    def code(self) -> int | None:
+    def exit_status(self) -> int | None:
         """Exit status, above 128 if a signal ended it; None while it runs or before its start."""
-        if self._process is None:
+        returncode = None if self._process is None else self._process.poll()
+        if returncode is None:
             return None
-        code = self._process.poll()
-        if code is not None and self._pipe >= 0:
-            os.close(self._pipe)
-            self._pipe = -1
-        return code if code is None or code >= 0 else 128 - code
+        if self._keeper_pipe is not None:
+            os.close(self._keeper_pipe)
+            self._keeper_pipe = None
+        return keeper.shell_status(returncode)
 
     @property
     def was_killed(self) -> bool:
         """Whether somebody other than the launcher has ended it with a signal."""
-        return (self.code or 0) - 128 in FROM_OUTSIDE and not self.killed_for
+        status = self.exit_status
+        return status is not None and status - EXIT_SIGNAL in EXTERNAL_SIGNALS and self.kill_reason is None
 
     @property
-    def keeper_pid(self) -> int:
-        """PID of the keeper; 0 before the first start."""
-        return 0 if self._process is None else self._process.pid
+    def keeper_pid(self) -> int | None:
+        """PID of the keeper; None before the first start."""
+        return None if self._process is None else self._process.pid
 
     @property
-    def running(self) -> bool:
-        return self._process is not None and self.code is None
+    def is_running(self) -> bool:
+        return self._process is not None and self.exit_status is None
 
     @property
     def pid(self) -> int | None:
         """PID of the command itself, for people who want to see or kill it."""
-        if self._process is None or not self.running:
-            return None
-        return next(iter(keeper.descendants(self._process.pid)), None)
+        pids = self.process_tree() if self.is_running else []
+        return pids[0] if pids else None
 
-    def restart_delay_s(self) -> float | None:
-        """Count an end. Returns the seconds until the next start, or None if the command is given up."""
-        return self.backoff.after(worked=time.monotonic() - self.started_s >= self.backoff.steady_s)
+    def process_tree(self) -> list[int]:
+        """Return the PIDs of the command and of everything that it has started."""
+        return [] if self._process is None else keeper.descendants(self._process.pid)
+
+    def count_exit(self) -> float | None:
+        """Return the seconds until the next start, or None if the command is given up."""
+        lifetime_s = time.monotonic() - self.started_s
+        return self.backoff.count_exit(has_worked=lifetime_s >= self.backoff.steady_s)
+
+    def schedule_restart(self, delay_s: float) -> None:
+        self.restart_at_s = time.monotonic() + delay_s
 
     @property
-    def due(self) -> bool:
-        """Whether it is time for a restart."""
+    def is_restart_due(self) -> bool:
         return self.restart_at_s is not None and time.monotonic() >= self.restart_at_s
 
     def signal(self, number: signal.Signals) -> None:
         """Send a signal to the command; do nothing if it has ended."""
-        if self._process is not None and self.running:
+        if self._process is not None and self.is_running:
             self._process.send_signal(number)
 
     def kill(self) -> None:
         """End everything that the command has started, at once."""
-        if self._process is not None and self.running:
-            # A keeper without children may be about to start the command, which then dies with it.
-            for pid in keeper.descendants(self._process.pid) or [self._process.pid]:
-                try:
-                    os.kill(pid, signal.SIGKILL)
-                except ProcessLookupError:
-                    continue
+        if self._process is None or not self.is_running:
+            return
+        pids = self.process_tree()
+        if not pids:  # The keeper may be about to start the command, which then dies with it.
+            pids = [self._process.pid]
+        for pid in pids:
+            keeper.send_signal(pid, signal.SIGKILL)
 
-    def wait(self, until_s: float) -> bool:
-        """Wait for its end, until `until_s` by time.monotonic(). Returns whether it has ended."""
+    def wait(self, deadline_s: float) -> bool:
+        """Wait for its end, until a deadline by time.monotonic(). Return whether it has ended."""
         try:
             if self._process is not None:
-                self._process.wait(max(0.0, until_s - time.monotonic()))
+                self._process.wait(max(0.0, deadline_s - time.monotonic()))
         except subprocess.TimeoutExpired:
             return False
-        return not self.running
+        return not self.is_running
 
     @property
     def log_bytes(self) -> int:
-        """Size of its log."""
         try:
             return self.log.stat().st_size
         except OSError:
@@ -169,7 +179,7 @@ class Child:
     def output(self, start_bytes: int = 0, stop_bytes: int | None = None) -> list[str]:
         """Return the last lines of this start, or those between two offsets of its log."""
         stop_bytes = self.log_bytes if stop_bytes is None else stop_bytes
-        return crash_log.read_tail(self.log, max(self._log_from, start_bytes), stop_bytes)
+        return crash_log.read_tail(self.log, max(self._log_start_bytes, start_bytes), stop_bytes)
 
     def last_error(self) -> str:
         """Return the last line since its start that explains an error, or else the last line with a word."""
@@ -177,22 +187,36 @@ class Child:
 
     def how_it_ended(self) -> str:
         """Return "exit status 1: last line of its log", or "killed by SIGKILL"."""
-        code = self.code or 0
-        if code > 128:
-            return self.killed_for or f"killed by {signal_name(code - 128)}"
+        status = self.exit_status or 0
+        if status > EXIT_SIGNAL:
+            return f"killed by {signal_name(status - EXIT_SIGNAL)}" if self.kill_reason is None else self.kill_reason
         error = self.last_error()
-        own = f"exit status {code}: {error}" if error else f"exit status {code}"
-        if killed := crash_log.KILLED_RANK.search(error):
-            own = f"a rank was killed by {killed[1]}"
-        return f"{self.killed_for}; here, {own}" if self.killed_for else own
+        killed_rank = crash_log.KILLED_RANK.search(error)
+        if killed_rank is not None:
+            ending = f"a rank was killed by {killed_rank[1]}"
+        elif error:
+            ending = f"exit status {status}: {error}"
+        else:
+            ending = f"exit status {status}"
+        return ending if self.kill_reason is None else f"{self.kill_reason}; here, {ending}"
+
+    def restart_text(self, how_it_ended: str, delay_s: float) -> str:
+        when = f" in {delay_s:.0f} s" if delay_s >= 1 else ""
+        return f"{self.name} ended ({how_it_ended}); restarting it{when}"
+
+    def given_up_text(self, how_it_ended: str) -> str:
+        return f"{self.name} failed ({how_it_ended}) and is not restarted anymore; see {self.log}"
+
+    def failure_text(self, how_it_ended: str) -> str:
+        return f"{self.name} failed ({how_it_ended}); see {self.log}"
 
 
-def changed_ns(path: Path) -> int:
-    """Return when a file was last changed; 0 if it is missing."""
+def modified_ns(path: Path) -> int | None:
+    """Return when a file was last changed; None if it is missing."""
     try:
         return path.stat().st_mtime_ns
     except OSError:
-        return 0
+        return None
 
 
 def signal_name(number: int) -> str:

@@ -10,7 +10,7 @@ from pathlib import Path
 from atoll.common.script_events import Ending
 
 TAIL_BYTES = 262_144
-"""Enough for the tracebacks of eight ranks."""
+"""Size of the end of a log that is read. It holds the tracebacks of eight ranks."""
 ERROR_LENGTH_MAX = 2000
 EXCEPTION = re.compile(r"(?:\[rank\d+\]: )?(?P<line>(?P<type>[\w.]*(?:Error|Exception)): .+)")
 """The last line of a traceback."""
@@ -18,6 +18,7 @@ MISTAKES = {
     "atoll.errors.ConfigError", "SyntaxError", "IndentationError", "NameError", "AttributeError", "TypeError",
     "ImportError", "ModuleNotFoundError",
 }  # fmt: skip
+"""Exceptions that a restart would only repeat."""
 ECHO = re.compile(r"subprocess\.CalledProcessError|atoll\.errors\.RankError|Connection (closed|reset) by peer")
 """Errors that only repeat the failure of a child process or of another rank, without its cause."""
 KILLED_RANK = re.compile(r"traceback : Signal \d+ \((\w+)\)")
@@ -47,8 +48,11 @@ def last_error(lines: Sequence[str]) -> str:
         elif line.startswith("atoll: ") and not line.startswith("atoll: joined "):
             errors.append(line.removeprefix("atoll: "))
     causes = [line for line in errors if not ECHO.search(line)]
-    worded = [line.strip() for line in lines if any(map(str.isalnum, line)) and not FILLER.search(line)]
-    return (causes or errors or worded or [""])[-1][:ERROR_LENGTH_MAX]
+    lines_with_words = [line.strip() for line in lines if any(map(str.isalnum, line)) and not FILLER.search(line)]
+    for candidates in (causes, errors, lines_with_words):
+        if candidates:
+            return candidates[-1][:ERROR_LENGTH_MAX]
+    return ""
 
 
 def ending_of_crash(lines: Sequence[str]) -> Ending:

@@ -16,6 +16,7 @@ import psutil
 
 from atoll.common.cores import usable_cores
 from atoll.common.script_state import OWN_GPUS, own_folder
+from atoll.common.units import count
 
 HOOK = str(Path(__file__).parent.parent / "integrations" / "hook")
 OUTPUT_OPTIONS = ("--output_dir", "--output-dir")
@@ -26,7 +27,7 @@ XPU = "ZE_AFFINITY_MASK"
 NO_PREALLOCATION = {"XLA_PYTHON_CLIENT_PREALLOCATE": "false"}
 """Otherwise JAX takes most of a GPU's memory at its start."""
 DRIVERS = ("nvidiactl", "kfd", "dri", "dxg")
-"""Device files of NVIDIA, AMD, Intel and WSL. Without any, we save the seconds that importing torch takes."""
+"""Device files of NVIDIA, AMD, Intel and WSL. If none exists, there is no need for the slow import of torch."""
 COUNT_GPUS = f"""import torch
 if torch.cuda.device_count(): print({HIP!r} if torch.version.hip else {CUDA!r}, torch.cuda.device_count())
 elif torch.xpu.device_count(): print({XPU!r}, torch.xpu.device_count())"""
@@ -47,8 +48,8 @@ def gpus_of(environ: Mapping[str, str], devices: Path = Path("/dev")) -> Gpus:
         if variable in environ:
             names = map(str.strip, environ[variable].split(","))
             return Gpus(variable, [name for name in names if name not in ("", "-1")])
-    variable, count = _count_gpus(devices)
-    return Gpus(variable, [str(number) for number in range(count)])
+    variable, gpu_count = _count_gpus(devices)
+    return Gpus(variable, [str(number) for number in range(gpu_count)])
 
 
 @functools.cache
@@ -58,13 +59,13 @@ def _count_gpus(devices: Path) -> tuple[str, int]:
         with contextlib.suppress(subprocess.SubprocessError, ValueError):
             command = [sys.executable, "-P", "-c", COUNT_GPUS]
             found = subprocess.run(command, capture_output=True, text=True, timeout=COUNT_TIMEOUT_S, check=True)
-            *_, variable, count = found.stdout.split()
-            return variable, int(count)
+            *_, variable, gpu_count = found.stdout.split()
+            return variable, int(gpu_count)
     return CUDA, sum(map(_can_open, devices.glob("nvidia[0-9]*")))
 
 
 def _can_open(device: Path) -> bool:
-    """A container or a Slurm job may show GPUs that it forbids."""
+    """Return whether a device may be used. A container or a Slurm job may show GPUs that it forbids."""
     try:
         os.close(os.open(device, os.O_RDWR))
     except OSError:
@@ -76,19 +77,21 @@ def share_of(gpus: list[str], learner: int, learners: int) -> list[str]:
     """Return the GPUs of the learner with this index. If there are too few, several learners share one GPU."""
     if learners > len(gpus):
         return [gpus[learner % len(gpus)]] if gpus else []
-    each = len(gpus) // learners
-    return gpus[learner * each : (learner + 1) * each]
+    per_learner = len(gpus) // learners
+    return gpus[learner * per_learner : (learner + 1) * per_learner]
 
 
 def learner_environment(environ: Mapping[str, str], learner: int, learners: int) -> dict[str, str]:
     """Return the environment of one learner's script. A thread count that the user has set stays."""
     gpus = gpus_of(environ)
+    process_count = max(learners, len(gpus.names))  # Each GPU may get a rank.
+    defaults = {THREADS: str(max(1, usable_cores() // process_count))}
     share = {}
-    defaults = {THREADS: str(max(1, usable_cores() // max(learners, len(gpus.names))))}  # each GPU may get a rank
     if learners > 1 and gpus.names:
-        share = selecting(environ, share_of(gpus.names, learner, learners))
+        share = variables_selecting(environ, share_of(gpus.names, learner, learners))
         share[OWN_GPUS] = f"{gpus.variable}={share[gpus.variable]}"
-        defaults |= NO_PREALLOCATION if learners > len(gpus.names) else {}
+        if learners > len(gpus.names):
+            defaults |= NO_PREALLOCATION
     return {**defaults, **environ, **share, "PYTHONUNBUFFERED": "1"}
 
 
@@ -107,22 +110,26 @@ def with_own_output(command: Sequence[str], name: str) -> list[str]:
 def spare_gpus(environ: Mapping[str, str], learners: int) -> dict[str, str]:
     """Return the variables that hide the learners' GPUs, whose memory another process must not take."""
     names = gpus_of(environ).names
-    return selecting(environ, _spare(names, learners)) if names else {}
+    return variables_selecting(environ, _unassigned(names, learners)) if names else {}
 
 
-def _spare(gpus: list[str], learners: int) -> list[str]:
-    return gpus[learners * max(1, len(gpus) // learners) :]
+def _unassigned(gpus: list[str], learners: int) -> list[str]:
+    per_learner = max(1, len(gpus) // learners)
+    return gpus[learners * per_learner :]
 
 
-def selecting(environ: Mapping[str, str], gpus: list[str]) -> dict[str, str]:
+def variables_selecting(environ: Mapping[str, str], gpus: list[str]) -> dict[str, str]:
     """Return the variables with which a process sees only these GPUs."""
-    variables = {gpus_of(environ).variable} | ({CUDA} & environ.keys())  # ROCm reads both
+    variables = {gpus_of(environ).variable}
+    if CUDA in environ:  # ROCm reads this variable too.
+        variables.add(CUDA)
     return dict.fromkeys(variables, ",".join(gpus))
 
 
 def hooked_path(environ: Mapping[str, str]) -> str:
     """Return the PYTHONPATH with which a learner's Python processes run the hook, sitecustomize.py."""
-    return os.pathsep.join(filter(None, (HOOK, environ.get("PYTHONPATH"))))
+    user_path = environ.get("PYTHONPATH")
+    return f"{HOOK}{os.pathsep}{user_path}" if user_path else HOOK
 
 
 def has_lost_the_hook(pid: int) -> bool:
@@ -138,11 +145,12 @@ def has_lost_the_hook(pid: int) -> bool:
 def sharing_notice(environ: Mapping[str, str], learners: int) -> str | None:
     """Return a warning if learners have to share GPUs, or leave some unused."""
     gpus = gpus_of(environ).names if learners > 1 else []
-    if spare := _spare(gpus, learners):
+    spare = _unassigned(gpus, learners)
+    if spare:
         return f"{learners} learners leave {len(spare)} of {len(gpus)} GPUs unused, because GPUs are split evenly"
     if not gpus or learners <= len(gpus):
         return None
     return (
-        f"{learners} learners share {len(gpus)} GPU{'s' * (len(gpus) > 1)}, and each loads the whole model; if memory "
+        f"{learners} learners share {count(len(gpus), 'GPU')}, and each loads the whole model; if memory "
         f"runs out, use --learners {len(gpus)}"
     )

@@ -18,6 +18,7 @@ from typing import NamedTuple
 
 from atoll.errors import ConfigError
 from atoll.launcher.child import start_kept
+from atoll.launcher.keeper import shell_status
 from atoll.protocol.eval_faults import EvalFault, FaultKind
 
 REST_FACTOR = 10
@@ -30,7 +31,6 @@ LIMIT_FACTOR = 10
 FIRST_OVERDUE_S = 600.0
 OVERDUE_MIN_S = 30.0
 OVERDUE_FACTOR = 3
-"""Once the command has worked, both times are multiples of its longest duration."""
 POLL_MAX_S = 24 * 24 * 3600.0
 """The longest wait that the system call accepts."""
 RecordFault = Callable[[EvalFault], None]
@@ -38,9 +38,10 @@ RecordFault = Callable[[EvalFault], None]
 
 @dataclass
 class TimeLimit:
-    """Decides how long the command may take. Pure."""
+    """Decides how long the command may take. Once it has worked, both times are multiples of its longest duration."""
 
     given_s: float | None = None
+    """The user's own limit."""
     _longest_s: float | None = None
     _timeouts_in_a_row: int = 0
 
@@ -56,7 +57,7 @@ class TimeLimit:
     def overdue_s(self) -> float:
         """Time after which the status warns that the command may hang."""
         if self._longest_s is None:
-            return self.given_s or FIRST_OVERDUE_S
+            return FIRST_OVERDUE_S if self.given_s is None else self.given_s
         return max(OVERDUE_MIN_S, OVERDUE_FACTOR * self._longest_s)
 
     def record_result(self, duration_s: float) -> None:
@@ -76,10 +77,11 @@ class Score(NamedTuple):
 
 @dataclass
 class Evaluator:
-    """The user's command. every_s: time from one start to the next. warn: prints a line to stderr."""
+    """Runs the user's command, and decides when to run it again."""
 
     command: Sequence[str]
     every_s: float | None = None
+    """Time from one start to the next. By default, it depends on how long the command takes."""
     warn: Callable[[str], None] = print
     time_limit: TimeLimit = field(default_factory=TimeLimit)
     keep_going: bool = False
@@ -110,7 +112,7 @@ class Evaluator:
         return None
 
     def rest_s(self, started_s: float) -> float:
-        """Return the time until the next evaluation. started_s: the start of the last one, by time.monotonic()."""
+        """Return the time until the next evaluation, given the start of the last one by time.monotonic()."""
         duration_s = time.monotonic() - started_s
         if self.every_s is not None:
             return max(0.0, self.every_s - duration_s)
@@ -122,7 +124,7 @@ class Evaluator:
         limit_s = self.time_limit.limit_s
         overdue_s = min(self.time_limit.overdue_s, limit_s)
         cpu_before_s = _children_cpu_s()
-        with _kept([*self.command, str(path)]) as process:
+        with _running([*self.command, str(path)]) as process:
             output = _wait_for_output(process, overdue_s)
             if output is None and overdue_s < limit_s:
                 self._report(EvalFault(slot, FaultKind.OVERDUE, limit_s=math.ceil(limit_s)), record_fault)
@@ -130,7 +132,7 @@ class Evaluator:
         if output is None:
             return EvalFault(slot, FaultKind.TIMED_OUT, limit_s=math.ceil(limit_s))
         if process.returncode:
-            return EvalFault(slot, FaultKind.FAILED, _shell_status(process.returncode))
+            return EvalFault(slot, FaultKind.FAILED, shell_status(process.returncode))
         try:
             loss = float(output.split()[-1])
         except (IndexError, ValueError):
@@ -146,7 +148,7 @@ class Evaluator:
 
 
 @contextlib.contextmanager
-def _kept(command: Sequence[str]) -> Iterator[subprocess.Popen[bytes]]:
+def _running(command: Sequence[str]) -> Iterator[subprocess.Popen[bytes]]:
     """Run a command until the end of the block. However this process ends, no rank of the command keeps its GPU."""
     process, pipe = start_kept(command, GRACE_S, stdout=subprocess.PIPE)
     with process:
@@ -164,11 +166,6 @@ def _wait_for_output(process: subprocess.Popen[bytes], timeout_s: float) -> str 
     except subprocess.TimeoutExpired:
         return None
     return output.decode(errors="replace")
-
-
-def _shell_status(returncode: int) -> int:
-    """Python reports a signal as a negative number, and a shell adds it to 128."""
-    return returncode if returncode >= 0 else 128 - returncode
 
 
 def _children_cpu_s() -> float:

@@ -3,93 +3,115 @@
 from __future__ import annotations
 
 import contextlib
-import os
 import random
 import signal
 import time
 from dataclasses import dataclass
+from enum import Enum, auto
 from pathlib import Path
 
 from atoll.common.script_events import Merged, append_event, events_file_of
-from atoll.launcher.keeper import descendants
+from atoll.launcher.keeper import descendants, send_signal
 from atoll.launcher.process_registry import SYNCER, registered
 
 AGENT = b"atoll.agent.main"
-"""Appears in the command line of every agent."""
+"""A word in the command line of every agent."""
 TRIES = 20
 
 
+class FaultTarget(Enum):
+    """The processes that a fault affects."""
+
+    LEARNER = auto()
+    AGENT = auto()
+    SYNCER = auto()
+
+
 @dataclass(frozen=True, slots=True)
-class Kind:
-    """A kind of fault. weight: how often it is drawn, compared with others. most_s: longest duration; 0: a kill."""
+class ChaosFault:
+    """A kind of fault."""
 
     text: str
-    target: str
-    """learner | agent | syncer"""
+    target: FaultTarget
     weight: int
-    most_s: float = 0.0
+    """Relative frequency."""
+    stop_max_s: float | None = None
+    """Longest time for which the processes are stopped. None kills them."""
 
 
 KINDS = (
-    Kind("killed learner {name}", "learner", 8),
-    Kind("stopped learner {name} for {for_s:.0f} s", "learner", 5, 10.0),
-    Kind("killed the agent of {name}", "agent", 2),
-    Kind("disconnected {name} for {for_s:.0f} s", "agent", 4, 20.0),
-    Kind("killed the syncer", "syncer", 1),
+    ChaosFault("killed learner {name}", FaultTarget.LEARNER, 8),
+    ChaosFault("stopped learner {name} for {stop_s:.0f} s", FaultTarget.LEARNER, 5, stop_max_s=10.0),
+    ChaosFault("killed the agent of {name}", FaultTarget.AGENT, 2),
+    ChaosFault("disconnected {name} for {stop_s:.0f} s", FaultTarget.AGENT, 4, stop_max_s=20.0),
+    ChaosFault("killed the syncer", FaultTarget.SYNCER, 1),
 )
 
 
-class Faults:
-    """Strikes processes of one run on this machine."""
+class FaultInjector:
+    """Kills or stops random processes of one run on this machine."""
 
     def __init__(self, run_dir: Path, seed: int | None = None) -> None:
         self._run_dir = run_dir
-        self._chance = random.Random(seed)
-        self._stopped: dict[int, float] = {}
-        """PIDs of stopped processes, with the time at which they continue."""
+        self._random = random.Random(seed)
+        self._resume_at_s: dict[int, float] = {}
+        """The time at which each stopped process continues, by PID."""
 
-    def strike(self, learners: list[str]) -> str:
-        """Inject a fault and return its description; empty if no target is running. learners: the active ones."""
-        return next(filter(None, (self._try(learners) for _ in range(TRIES))), "") if learners else ""
+    def inject(self, active_learners: list[str]) -> str | None:
+        """Inject a fault and return its description; None if no target is running."""
+        if not active_learners:
+            return None
+        for _ in range(TRIES):
+            description = self._try_random_fault(active_learners)
+            if description is not None:
+                return description
+        return None
 
-    def _try(self, learners: list[str]) -> str:
-        """Cause one random fault and describe it; empty if an earlier fault has ended the process that was drawn."""
-        [kind] = self._chance.choices(KINDS, [kind.weight for kind in KINDS])
-        name = SYNCER if kind.target == "syncer" else self._chance.choice(learners)
-        process = registered(self._run_dir).get(name)
-        if process is None or not process.alive:
-            return ""
-        pids = [process.pid, *descendants(process.pid)]
-        if kind.target == "agent":
-            pids = [pid for pid in pids if is_agent(pid)]
-        for_s = self._chance.uniform(0.1, 1) * kind.most_s
-        if kind.target == "learner":
-            # The launcher must not count this start as the script's failure.
+    def _try_random_fault(self, learners: list[str]) -> str | None:
+        """Return the description of the fault, or None if an earlier fault has already ended its target."""
+        [kind] = self._random.choices(KINDS, [kind.weight for kind in KINDS])
+        name = SYNCER if kind.target is FaultTarget.SYNCER else self._random.choice(learners)
+        pids = self._pids_of(name, kind.target)
+        if not pids:
+            return None
+        if kind.target is FaultTarget.LEARNER:
+            # This event keeps the launcher from counting the fault as a failure of the script.
             append_event(events_file_of(self._run_dir / "logs" / f"{name}.log"), Merged())
+        if kind.stop_max_s is None:
+            for pid in pids:
+                send_signal(pid, signal.SIGKILL)
+            return kind.text.format(name=name)
+        stop_s = self._random.uniform(0.1, 1) * kind.stop_max_s
         for pid in pids:
-            with contextlib.suppress(ProcessLookupError):
-                os.kill(pid, signal.SIGSTOP if for_s else signal.SIGKILL)
-            if for_s:
-                self._stopped[pid] = time.monotonic() + for_s
-        return kind.text.format(name=name, for_s=for_s) if pids else ""
+            send_signal(pid, signal.SIGSTOP)
+            self._resume_at_s[pid] = time.monotonic() + stop_s
+        return kind.text.format(name=name, stop_s=stop_s)
 
-    def wait(self, for_s: float) -> None:
+    def _pids_of(self, name: str, target: FaultTarget) -> list[int]:
+        process = registered(self._run_dir).get(name)
+        if process is None or not process.is_alive:
+            return []
+        pids = [process.pid, *descendants(process.pid)]
+        return [pid for pid in pids if is_agent(pid)] if target is FaultTarget.AGENT else pids
+
+    def wait(self, duration_s: float) -> None:
         """Sleep, and continue stopped processes in time."""
-        end_s = time.monotonic() + for_s
+        end_s = time.monotonic() + duration_s
         while (now_s := time.monotonic()) < end_s:
-            self.mend(now_s)
-            time.sleep(max(0.0, min([end_s, *self._stopped.values()]) - time.monotonic()))
+            self.resume_stopped(now_s)
+            wake_at_s = min([end_s, *self._resume_at_s.values()])
+            time.sleep(max(0.0, wake_at_s - time.monotonic()))
 
-    def mend(self, until_s: float = float("inf")) -> None:
-        """Continue the processes whose time is over; by default all."""
-        for pid in [pid for pid, at_s in self._stopped.items() if at_s <= until_s]:
-            del self._stopped[pid]
-            with contextlib.suppress(ProcessLookupError):
-                os.kill(pid, signal.SIGCONT)
+    def resume_stopped(self, due_by_s: float = float("inf")) -> None:
+        """Continue the stopped processes that are due by this time; by default all."""
+        due_pids = [pid for pid, resume_at_s in self._resume_at_s.items() if resume_at_s <= due_by_s]
+        for pid in due_pids:
+            del self._resume_at_s[pid]
+            send_signal(pid, signal.SIGCONT)
 
 
 def is_agent(pid: int) -> bool:
-    """Whether a process is the agent of a learner."""
+    """Return whether a process is the agent of a learner."""
     with contextlib.suppress(OSError):
         return AGENT in Path(f"/proc/{pid}/cmdline").read_bytes()
     return False

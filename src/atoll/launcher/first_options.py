@@ -23,11 +23,11 @@ from atoll.storage.directory.run_directory import OPTIONS_FILE, TAPE_FOLDER, lay
 from atoll.storage.tape.files import past_of
 
 Options = TypeVar("Options", bound=RunOptions)
-OF_THE_MACHINE = ("memory", "shard_threads", "listen", "address", "metrics")
+MACHINE_OPTIONS = ("memory", "shard_threads", "listen", "address", "metrics")
 """Options that are not kept here, because a run may continue on another machine."""
-DEFAULTS = {field.name: field.default for field in fields(RunOptions) if field.name not in OF_THE_MACHINE}
-STILL_NEEDED = ("init", "keep_contributions")
-"""Options that run.toml does not replace."""
+DEFAULTS = {field.name: field.default for field in fields(RunOptions) if field.name not in MACHINE_OPTIONS}
+NOT_IN_RUN_TOML = ("init", "keep_contributions")
+"""Options that still apply after the run has begun. For all others, run.toml then has the final value."""
 
 
 def store_options(options: RunOptions, run: Location) -> None:
@@ -44,7 +44,7 @@ def with_stored_options(options: Options, run: Location) -> Options:
     """Return the options, with those of earlier starts wherever none is given. Raises RunError for a damaged file."""
     stored = _read_options(run)
     if _has_begun(run):
-        stored = {name: value for name, value in stored.items() if name in STILL_NEEDED}
+        stored = {name: value for name, value in stored.items() if name in NOT_IN_RUN_TOML}
     if any(options.length()):  # A new length may have another unit.
         stored = {name: value for name, value in stored.items() if name not in Length._fields}
     if "init" in stored and _has_model(run):
@@ -68,7 +68,8 @@ def _has_model(run: Location) -> bool:
 def _read_options(run: Location) -> dict[str, Any]:
     file = run / OPTIONS_FILE
     try:
-        stored = msgspec.convert(json.loads(file.read_bytes()), RunOptions, dec_hook=lambda _, text: Path(text))
+        values = json.loads(file.read_bytes())
+        stored = msgspec.convert(values, RunOptions, dec_hook=lambda _, text: Path(text))
     except FileNotFoundError:
         return {}
     except (ValueError, msgspec.ValidationError) as error:

@@ -30,7 +30,8 @@ UPLOADER = b"atoll-upload\n"
 
 
 def _prctl(option: int, value: int) -> None:
-    if hasattr(libc := ctypes.CDLL(None), "prctl"):  # macOS lacks this call, so orphans can survive there
+    libc = ctypes.CDLL(None)
+    if hasattr(libc, "prctl"):  # macOS lacks this call, so orphans can survive there.
         libc.prctl(option, value, 0, 0, 0)
 
 
@@ -49,8 +50,10 @@ def die_with_parent(parent: int) -> None:
 def all_children() -> dict[int, list[int]]:
     """Return the children of every process on this machine."""
     children: dict[int, list[int]] = {}
-    for pid, parent, state in _processes_in_proc() if os.path.isdir("/proc") else _processes_by_ps():
-        if not state.startswith(b"Z"):
+    processes = _processes_in_proc() if os.path.isdir("/proc") else _processes_by_ps()
+    for pid, parent, state in processes:
+        is_zombie = state.startswith(b"Z")
+        if not is_zombie:
             children.setdefault(int(parent), []).append(int(pid))
     return children
 
@@ -61,7 +64,8 @@ def _processes_in_proc() -> list[list[bytes]]:
     for name in filter(str.isdigit, os.listdir("/proc")):
         with contextlib.suppress(OSError), open(f"/proc/{name}/stat", "rb") as file:
             # The process name, in brackets, may contain any character.
-            state, parent = file.read().rpartition(b")")[2].split()[:2]
+            _, _, after_name = file.read().rpartition(b")")
+            state, parent = after_name.split()[:2]
             found.append([name.encode(), parent, state])
     return found
 
@@ -70,7 +74,9 @@ def _processes_by_ps() -> list[list[bytes]]:
     import subprocess
 
     with subprocess.Popen(["ps", "-A", "-o", "pid=", "-o", "ppid=", "-o", "stat="], stdout=subprocess.PIPE) as ps:
-        return [row for row in map(bytes.split, ps.communicate()[0].splitlines()) if int(row[0]) != ps.pid]
+        output, _ = ps.communicate()
+    rows = [line.split() for line in output.splitlines()]
+    return [row for row in rows if int(row[0]) != ps.pid]
 
 
 def is_uploader(pid: int) -> bool:
@@ -80,7 +86,7 @@ def is_uploader(pid: int) -> bool:
     return False
 
 
-def descendants(ancestor: int, *, uploaders: bool = False) -> list[int]:
+def descendants(ancestor: int, *, with_uploaders: bool = False) -> list[int]:
     """Return the PIDs of all processes below `ancestor`, by default without the agents that outlive their learners."""
     children = all_children()
     found = []
@@ -89,21 +95,20 @@ def descendants(ancestor: int, *, uploaders: bool = False) -> list[int]:
         below = children.get(todo.pop(), [])
         found += below
         todo += below
-    return found if uploaders else [pid for pid in found if not is_uploader(pid)]
+    return found if with_uploaders else [pid for pid in found if not is_uploader(pid)]
 
 
-def end_descendants(wait_s: float, spared: frozenset[int] = frozenset(), *, uploaders: bool = False) -> None:
+def end_descendants(wait_s: float, spared: frozenset[int] = frozenset(), *, with_uploaders: bool = False) -> None:
     """End all processes below this one: with SIGTERM, and after `wait_s` seconds with SIGKILL."""
     number = signal.SIGTERM
     kill_at_s = time.monotonic() + wait_s
     signaled: set[int] = set()
-    while remaining := [pid for pid in descendants(os.getpid(), uploaders=uploaders) if pid not in spared]:
+    while remaining := [pid for pid in descendants(os.getpid(), with_uploaders=with_uploaders) if pid not in spared]:
         if time.monotonic() >= kill_at_s and number != signal.SIGKILL:
             number = signal.SIGKILL
             signaled = set()
         for pid in set(remaining) - signaled:
-            with contextlib.suppress(ProcessLookupError):
-                os.kill(pid, number)
+            send_signal(pid, number)
         signaled.update(remaining)
         reap()
         time.sleep(POLL_S)
@@ -135,29 +140,32 @@ def start(command: list[str]) -> int:
         os._exit(127)
 
 
-class Stop:
+class GracefulShutdown:
     """Gives the script its full time to shut down, also if a wrapper stands between it and the keeper.
 
-    Its own children get no signal before that, because a data loader's workers would die in the middle of its step.
+    The script's children get no signal before that, because a data loader's workers would die in the middle of a step.
     """
 
     def __init__(self, grace_s: float) -> None:
         self._grace_s = grace_s
-        self._until_s = 0.0
+        self._deadline_s: float | None = None
         self._signaled: set[int] = set()
 
     def send(self, pid: int, number: int) -> None:
         """Signal a process. A shell does not pass signals on, so its children get them too."""
-        self._until_s = self._until_s or time.monotonic() + self._grace_s
+        if self._deadline_s is None:
+            self._deadline_s = time.monotonic() + self._grace_s
         below = all_children().get(pid, []) if is_shell(pid) else []
         self._signaled.add(pid)
-        forward(pid, number)
+        send_signal(pid, number)
         for child in below:
             self.send(child, number)
 
     def wait_for_orphans(self) -> None:
         """After a signal has ended the command, let the processes that it left behind shut down."""
-        while time.monotonic() < self._until_s and descendants(os.getpid()):
+        if self._deadline_s is None:
+            return
+        while time.monotonic() < self._deadline_s and descendants(os.getpid()):
             for pid in set(all_children().get(os.getpid(), [])) - self._signaled:
                 self.send(pid, signal.SIGTERM)
             reap()
@@ -176,39 +184,49 @@ def main(pipe: int, grace_s: float, command: list[str]) -> int:
     """Return the exit status of the command, or 128 plus the number of the signal that ended it."""
     become_subreaper()
     child = start(command)
-    wake, woken = os.pipe()
-    os.set_blocking(woken, False)
-    signal.set_wakeup_fd(woken)
-    signal.signal(signal.SIGCHLD, lambda number, frame: None)
-    stop = Stop(grace_s)
+    signal_pipe = _open_signal_pipe()
+    shutdown = GracefulShutdown(grace_s)
     for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
-        signal.signal(number, lambda number, frame: stop.send(child, number))
+        signal.signal(number, lambda number, frame: shutdown.send(child, number))
+    watched = [signal_pipe, pipe]
     kill_at_s = None
-    while True:
-        ended = reap()
-        if child in ended:
-            break
-        timeout_s = None if kill_at_s is None else max(0.0, kill_at_s - time.monotonic())
-        if timeout_s == 0.0:
-            forward(child, signal.SIGKILL)
-        ready = select.select([wake] if kill_at_s else [wake, pipe], [], [], timeout_s or None)[0]
-        if wake in ready:
-            os.read(wake, 4096)
-        if pipe in ready:  # the launcher is gone
+    while child not in (ended := reap()):
+        timeout_s = None if kill_at_s is None else kill_at_s - time.monotonic()
+        if timeout_s is not None and timeout_s <= 0:
+            send_signal(child, signal.SIGKILL)
+            timeout_s = None
+        readable, _, _ = select.select(watched, [], [], timeout_s)
+        if signal_pipe in readable:
+            os.read(signal_pipe, 4096)
+        if pipe in readable:  # The launcher is gone.
+            watched.remove(pipe)
             grace_s = min(grace_s, ABANDONED_S)
             kill_at_s = time.monotonic() + grace_s
-            stop = Stop(grace_s)
-            stop.send(child, signal.SIGTERM)
-    stop.wait_for_orphans()
+            shutdown = GracefulShutdown(grace_s)
+            shutdown.send(child, signal.SIGTERM)
+    shutdown.wait_for_orphans()
     end_descendants(REST_S)
-    code = ended[child]
-    return code if code >= 0 else 128 - code
+    return shell_status(ended[child])
 
 
-def forward(child: int, number: int) -> None:
-    """Send a signal to the command."""
+def _open_signal_pipe() -> int:
+    """Return a descriptor that becomes readable whenever a signal arrives, or a child ends."""
+    read_end, write_end = os.pipe()
+    os.set_blocking(write_end, False)
+    signal.set_wakeup_fd(write_end)
+    signal.signal(signal.SIGCHLD, lambda number, frame: None)  # Only signals with a handler are written to the pipe.
+    return read_end
+
+
+def shell_status(returncode: int) -> int:
+    """Convert Python's return code, which is negative for a signal, to a shell's exit status."""
+    return returncode if returncode >= 0 else 128 - returncode
+
+
+def send_signal(pid: int, number: int) -> None:
+    """Send a signal to a process, unless it has already ended."""
     with contextlib.suppress(ProcessLookupError):
-        os.kill(child, number)
+        os.kill(pid, number)
 
 
 if __name__ == "__main__":

@@ -14,7 +14,7 @@ from atoll.method.outer_step import AUTO_RATE
 from atoll.protocol.config import Length, Method, RunConfig, between, length_of
 
 USUAL = {field.name: field.default for field in fields(RunConfig) if field.default not in (MISSING, 0, AUTO_RATE)}
-"""Effective defaults of options whose value is None, for the help. Other help texts name their default."""
+"""The defaults to show in the help for settings that are None. A default that Atoll chooses is left out."""
 EXPECTED_LEARNERS_HELP = (
     "Total number of learners expected across all machines. Atoll adapts short runs to this number. Training begins "
     "when all are ready, or after 30 seconds if some have not connected."

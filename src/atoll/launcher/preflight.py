@@ -11,19 +11,19 @@ from pathlib import Path
 
 from atoll.common.atomic_files import is_vacant
 from atoll.common.bucket import BucketPath, Location, local_folder
-from atoll.common.limits import COUNT_MAX
 from atoll.errors import ConfigError, RunError
 from atoll.launcher.process_registry import read_listening
 from atoll.protocol.channel import parse_address
-from atoll.storage.directory.run_directory import TAPE_FOLDER
-from atoll.storage.tape.files import past_of
 from atoll.syncer.options import DEFAULT_PORT
 from atoll.syncer.serving.credentials import ANYWHERE
+
+ANY_PORT = 0
+"""Lets the system choose a free port."""
 
 
 def check_port(name: str, host: str, port: int) -> None:
     """Raise RunError if the port cannot be opened now. The syncer checks it too, but only after files are written."""
-    if not port:
+    if port == ANY_PORT:
         return
     if not 0 < port < 65_536:
         raise ConfigError(f"{name}={port} must be a port from 1 to 65535, or 0 for any free one")
@@ -59,32 +59,38 @@ def claim_run(run: Location) -> int:
 def where_to_listen(run: Location, listen: str | None, warn: Callable[[str], None] | None = None) -> tuple[str, int]:
     """Return host and port of the run's syncer, from `--listen` if it was given.
 
-    A continued run keeps its port, so that its learners find it. If that is in use, it takes another one and says so.
-    Without `warn`, it raises RunError.
+    A continued run keeps its port, so that its learners find it. If that port is in use, the run takes another one and
+    calls `warn`. Without `warn`, it raises RunError.
     """
-    if listen is not None:
-        host, port = parse_address(listen, "listen")
-    elif (last := read_listening(run)) is not None:
-        host = last.host if _is_own(last.host) else ANYWHERE[0]
-        port = last.port
-        if warn is not None and not _is_free(host, port):
-            warn(f"port {port} is in use, so this run listens at another one; other machines need the new line below")
-            port = 0
-    else:
-        host = ANYWHERE[0]
-        port = DEFAULT_PORT if _reserve(host, DEFAULT_PORT) else 0
+    host, port = _default_address(run, warn) if listen is None else parse_address(listen, "listen")
     check_port("listen port", host, port)
-    return host, port or free_port(host)
+    if port == ANY_PORT:
+        port = free_port(host)
+    return host, port
+
+
+def _default_address(run: Location, warn: Callable[[str], None] | None) -> tuple[str, int]:
+    previous = read_listening(run)
+    if previous is None:
+        host = ANYWHERE[0]
+        return host, DEFAULT_PORT if _reserve(host, DEFAULT_PORT) else ANY_PORT
+    host = previous.host if _is_own_host(previous.host) else ANYWHERE[0]
+    if warn is not None and not _is_free(host, previous.port):
+        warn(
+            f"port {previous.port} is in use, so this run listens at another one; "
+            "other machines need the new line below"
+        )
+        return host, ANY_PORT
+    return host, previous.port
 
 
 def shard_ports(host: str, port: int, shards: int) -> list[int]:
-    """Return the shards' ports, which follow the syncer's two so that a provider can forward them; 0: any free one.
-
-    A single shard needs none, because the syncer runs it.
-    """
-    ports = list(range(port + 2, port + 2 + shards)) if shards > 1 else []
-    is_fixed = host != "127.0.0.1" and all(each < 65_536 and _is_free(host, each) for each in ports)
-    return [each * is_fixed for each in ports]
+    """Return the shards' ports. If possible they follow the syncer's two, so that a provider can forward them."""
+    if shards <= 1:
+        return []  # The syncer runs a single shard itself.
+    ports = list(range(port + 2, port + 2 + shards))
+    are_all_free = host != "127.0.0.1" and all(number < 65_536 and _is_free(host, number) for number in ports)
+    return ports if are_all_free else [ANY_PORT] * shards
 
 
 def _reserve(host: str, port: int) -> bool:
@@ -94,7 +100,8 @@ def _reserve(host: str, port: int) -> bool:
         if not path.exists():  # an existing file may belong to another user
             path.touch(0o644)
         # The lock lasts until this process ends.
-        fcntl.flock(os.open(path, os.O_RDONLY | os.O_CLOEXEC), fcntl.LOCK_EX | fcntl.LOCK_NB)
+        lock = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+        fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except OSError:
         return False
     return _is_free(host, port)
@@ -108,7 +115,7 @@ def _is_free(host: str, port: int) -> bool:
     return True
 
 
-def _is_own(host: str) -> bool:
+def _is_own_host(host: str) -> bool:
     try:
         return bool(free_port(host))
     except OSError:  # the run has moved here from another machine
@@ -121,11 +128,6 @@ def free_port(host: str) -> int:
     with socket.socket(family, socket.SOCK_STREAM) as probe:
         probe.bind((host, 0))
         return int(probe.getsockname()[1])
-
-
-def is_over(run: Location) -> bool:
-    """Whether the run has ended, so that it cannot be continued."""
-    return past_of(run / TAPE_FOLDER, COUNT_MAX).standing.record().phase == "over"
 
 
 def check_run_dir(path: Location) -> None:
@@ -143,7 +145,7 @@ def check_run_dir(path: Location) -> None:
             if not (path / "run.toml").exists():
                 raise RunError(f"run directory {str(path)!r} is not an empty directory; choose another with --run")
             raise RunError(f"run directory {str(path)!r} already holds a run; choose another with --run")
-        parent = next(p for p in path.absolute().parents if p.exists())
+        parent = next(ancestor for ancestor in path.absolute().parents if ancestor.exists())
         if not parent.is_dir():
             raise RunError(f"run directory {str(path)!r} cannot be created: {str(parent)!r} is a file; choose another")
     except OSError as error:

@@ -6,9 +6,7 @@ import contextlib
 import functools
 import os
 import socket
-import time
 from collections.abc import Mapping
-from datetime import datetime
 from pathlib import Path
 
 import msgspec
@@ -23,11 +21,13 @@ LAUNCHER = "launcher"
 SYNCER = "syncer"
 TRACKER = "track"
 PROC = Path("/proc")
-GONE = frozenset("ZXx")
+ZOMBIE_STATES = frozenset("ZXx")
 """States of a process that has ended but was not waited for."""
+START_TIME_INDEX = 19
+"""Position of the start time among the fields that follow the name in /proc/PID/stat."""
 
 
-class Identity(msgspec.Struct, frozen=True):
+class ProcessIdentity(msgspec.Struct, frozen=True):
     """Identifies a process even after its PID is reused."""
 
     pid: int
@@ -38,37 +38,25 @@ class Identity(msgspec.Struct, frozen=True):
     """ID of the machine's current boot and of the PID namespace."""
 
     @property
-    def here(self) -> bool:
-        """Whether it runs, or ran, on this machine."""
-        return self.host == socket.gethostname()
-
-    @property
-    def alive(self) -> bool:
+    def is_alive(self) -> bool:
         return self == identify(self.pid)
 
-    @property
-    def age_s(self) -> float:
-        """Seconds since its start."""
-        return max(0.0, time.clock_gettime(time.CLOCK_BOOTTIME) - self.started / os.sysconf("SC_CLK_TCK"))
 
-    @property
-    def since(self) -> str:
-        """The start time, formatted for display."""
-        return datetime.fromtimestamp(time.time() - self.age_s).isoformat(" ", timespec="seconds")
-
-
-def identify(pid: int) -> Identity | None:
+def identify(pid: int) -> ProcessIdentity | None:
     """Return the identity of a process; None if it has ended or the system has no /proc."""
     try:
         # The process name, in brackets, may contain any character.
-        state, *more = (PROC / str(pid) / "stat").read_text(errors="replace").rpartition(")")[2].split()
-        return None if state in GONE else Identity(pid, int(more[18]), socket.gethostname(), _boot())
+        _, _, after_name = (PROC / str(pid) / "stat").read_text(errors="replace").rpartition(")")
+        stat_fields = after_name.split()
+        if stat_fields[0] in ZOMBIE_STATES:
+            return None
+        return ProcessIdentity(pid, int(stat_fields[START_TIME_INDEX]), socket.gethostname(), _boot_id())
     except OSError:
         return None
 
 
 @functools.cache
-def _boot() -> str:
+def _boot_id() -> str:
     """Return the ID of the machine's current boot and of the PID namespace: a container has its own PIDs."""
     return f"{(PROC / 'sys/kernel/random/boot_id').read_text().strip()} {os.readlink(PROC / 'self/ns/pid')}"
 
@@ -83,23 +71,28 @@ def register(run_dir: Location, pids: Mapping[str, int | None]) -> None:
             write_atomic(local_folder(run_dir) / REGISTRY_FILE, data + b"\n", sync=False)
 
 
+def living_pids(run_dir: Location) -> dict[str, int]:
+    """Return the PIDs of the run's registered processes that are running on this machine, by name."""
+    return {name: process.pid for name, process in registered(run_dir).items() if process.is_alive}
+
+
 def register_syncer(run_dir: Location) -> None:
     """Add this process, a syncer, to the running ones in the file."""
-    living = {name: each.pid for name, each in registered(run_dir).items() if each.alive}
+    living = living_pids(run_dir)
     register(run_dir, {**living, SYNCER: os.getpid()})
 
 
 def unregister_syncer(run_dir: Location) -> None:
     """Remove this process from the file, once another syncer has taken over."""
-    living = {name: each.pid for name, each in registered(run_dir).items() if each.alive}
+    living = living_pids(run_dir)
     if living.pop(SYNCER, None) == os.getpid():
         register(run_dir, living)
 
 
 def report_listening(run_dir: Location, where: Listening) -> None:
     """Write the syncer's address to LISTENING_FILE."""
-    for place in dict.fromkeys([run_dir, local_folder(run_dir)]):
-        write_atomic(place / LISTENING_FILE, msgspec.json.encode(where) + b"\n")
+    for folder in dict.fromkeys([run_dir, local_folder(run_dir)]):  # They differ only for a bucket.
+        write_atomic(folder / LISTENING_FILE, msgspec.json.encode(where) + b"\n")
 
 
 def read_listening(run_dir: Location) -> Listening | None:
@@ -112,9 +105,11 @@ def read_listening(run_dir: Location) -> Listening | None:
         return None
 
 
-def registered(run_dir: Location) -> dict[str, Identity]:
-    """Read the file; return an empty dict if it is missing or has another format."""
+def registered(run_dir: Location) -> dict[str, ProcessIdentity]:
+    """Return the processes in processes.json; none if it is missing or has another format."""
     try:
-        return msgspec.json.decode((local_folder(run_dir) / REGISTRY_FILE).read_bytes(), type=dict[str, Identity])
+        return msgspec.json.decode(
+            (local_folder(run_dir) / REGISTRY_FILE).read_bytes(), type=dict[str, ProcessIdentity]
+        )
     except (OSError, msgspec.DecodeError):
         return {}

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import sys
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, fields
@@ -19,16 +20,17 @@ from atoll.launcher.script import Script
 from atoll.protocol.channel import format_address
 
 SYNCER_GRACE_S = 10.0
-TRACKER_QUICK_S = 600.0
+TRACKER_STEADY_S = 600.0
 """A tracker that fails within this time is not restarted."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Processes:
-    """Creates the processes of one run, which are not started yet. environ: the environment of this process."""
+    """Creates the processes of one run, without starting them."""
 
     run_dir: Location
     environ: Mapping[str, str]
+    """The environment that they inherit."""
 
     def _child(self, name: str, command: Sequence[str], *, first_delay_s: float = 0.5) -> Child:
         """Return a command that is restarted as often as it dies."""
@@ -42,12 +44,12 @@ class Processes:
         words = ("--run", str(self.run_dir), "--quiet", *forwarded(options))
         return self._child(SYNCER, atoll_command("syncer", *words), first_delay_s=0.05)
 
-    def shards(self, address: str, host: str, ports: Sequence[int]) -> list[Child]:
-        """Return one shard for each port of `host`. address: of the syncer, which may not have started yet."""
-        shard = atoll_command("shard", "--run", str(self.run_dir), "--address", address)
+    def shards(self, syncer_address: str, host: str, ports: Sequence[int]) -> list[Child]:
+        """Return one shard for each port of `host`. The syncer need not have started yet."""
+        shard = atoll_command("shard", "--run", str(self.run_dir), "--address", syncer_address)
         return [
-            self._child(f"shard{n}", [*shard, "--listen", format_address(host, port), "--number", str(n)])
-            for n, port in enumerate(ports)
+            self._child(f"shard{number}", [*shard, "--listen", format_address(host, port), "--number", str(number)])
+            for number, port in enumerate(ports)
         ]
 
     def evaluation(self, command: Sequence[str], learners: int) -> Child:
@@ -59,7 +61,7 @@ class Processes:
     def tracker(self, to: str) -> Child:
         """Return `atoll track`, which is given up if it fails soon after its start."""
         child = self._child(TRACKER, atoll_command("track", str(self.run_dir), "--to", to))
-        child.backoff = Backoff(steady_s=TRACKER_QUICK_S, failures_max=1)
+        child.backoff = Backoff(steady_s=TRACKER_STEADY_S, failures_max=1)
         return child
 
     def scripts(
@@ -67,25 +69,33 @@ class Processes:
         command: Sequence[str],
         names: Sequence[str],
         shutdown_timeout_s: float,
-        environ: Mapping[str, str] | None = None,
+        variables: Mapping[str, str] | None = None,
+        hang_timeout_s: float = math.inf,
     ) -> list[Script]:
-        """Return one script for each learner. environ: further variables for them."""
-        logs = local_folder(self.run_dir) / "logs"
+        """Return one script for each learner.
+
+        Args:
+            command: The training command.
+            names: The learners' names.
+            shutdown_timeout_s: Time that a script has to upload its work after SIGTERM.
+            variables: Further environment variables for all scripts.
+            hang_timeout_s: Time without a step or any output after which a script is killed.
+        """
         scripts = []
         for index, name in enumerate(names):
-            log = logs / f"{name}.log"
-            own = {
+            log = local_folder(self.run_dir) / "logs" / f"{name}.log"
+            environ = learner_environment(self.environ, index, len(names)) | {
                 "ATOLL_NAME": name,
                 "ATOLL_SHUTDOWN_TIMEOUT": f"{shutdown_timeout_s:g}",
                 EVENTS_FILE: str(events_file_of(log)),
                 "PYTHONPATH": hooked_path(self.environ),
             }
-            all_of_it = learner_environment(self.environ, index, len(names)) | own | dict(environ or {})
-            if len(names) > 1:  # each learner's torchrun would take port 29500
-                all_of_it["PET_MASTER_PORT"] = str(free_port("127.0.0.1"))
-            words = with_own_output(command, name) if all_of_it.get(ATTACH) else command
-            child = Child(name=name, command=words, log=log, environ=all_of_it, grace_s=shutdown_timeout_s)
-            scripts.append(Script(child=child))
+            environ.update(variables or {})
+            if len(names) > 1:  # Each learner's torchrun would take port 29500.
+                environ["PET_MASTER_PORT"] = str(free_port("127.0.0.1"))
+            words = with_own_output(command, name) if environ.get(ATTACH) else command
+            child = Child(name=name, command=words, log=log, environ=environ, grace_s=shutdown_timeout_s)
+            scripts.append(Script(child=child, hang_timeout_s=hang_timeout_s))
         return scripts
 
 

@@ -15,7 +15,7 @@ from atoll.common.script_events import Ending
 FAILURES_MAX = 3
 """Starts in a row without a merge after which a script is given up."""
 EXCUSED = (Ending.PREEMPTED, Ending.SYNCER_ABSENT, Ending.SYNCER_ABSENT_AT_END)
-"""Endings that are not the script's fault. SIGKILL is none of them, because running out of memory looks the same."""
+"""Endings that are not the script's fault. SIGKILL is not excused, because running out of memory looks the same."""
 
 
 class Action(Enum):
@@ -38,7 +38,7 @@ class ScriptExit:
     reported: Ending | None = None
     """How its learner has ended, by its own report."""
     observed: Ending | None = None
-    """The fault that a signal, a traceback or a lost node points to."""
+    """The ending that the launcher infers from a signal, a traceback or a lost node."""
     has_joined: bool = True
     has_trained: bool = True
     """Whether it has made a step, in this start or an earlier one."""
@@ -46,11 +46,11 @@ class ScriptExit:
     earlier_failures: int = 0
     """Starts in a row that have brought no merge."""
     may_be_excused: bool = True
-    """False once starts without a merge have taken so long that even preemptions count."""
+    """Whether a preemption is forgiven. It is not once starts without a merge have taken too long."""
     has_local_syncer: bool = False
 
 
-class Decision(NamedTuple):
+class RestartDecision(NamedTuple):
     """The action, the ending that calls for it, and the new number of failures in a row."""
 
     action: Action
@@ -58,43 +58,44 @@ class Decision(NamedTuple):
     failures: int = 0
 
 
-def decide(facts: ScriptExit) -> Decision:
+def decide(facts: ScriptExit) -> RestartDecision:
     """Return what to do after a script has ended."""
-    ending = _true_ending(facts)
+    ending = _actual_ending(facts)
     match ending:
         case Ending.RUN_OVER if facts.status != 0:
-            return Decision(Action.GIVE_UP, ending)
+            return RestartDecision(Action.GIVE_UP, ending)
         case Ending.RUN_OVER | Ending.PLANNED:
-            return Decision(Action.LEAVE, ending)
+            return RestartDecision(Action.LEAVE, ending)
         case Ending.STOPPED:
-            return Decision(Action.STOP_RUN, ending)
+            return RestartDecision(Action.STOP_RUN, ending)
         case Ending.REFUSED | Ending.CANNOT_START:
-            return Decision(Action.GIVE_UP, ending)
-        case Ending.MISTAKE if not facts.has_trained:  # Later, a single bad batch may cause the same errors.
-            return Decision(Action.GIVE_UP, ending)
-        case Ending.SYNCER_ABSENT_AT_END if not facts.has_local_syncer:  # A local one comes back, and needs learners.
-            return Decision(Action.GIVE_UP, ending)
+            return RestartDecision(Action.GIVE_UP, ending)
+        case Ending.MISTAKE if not facts.has_trained:  # Later on, one bad batch could cause these errors.
+            return RestartDecision(Action.GIVE_UP, ending)
+        case Ending.SYNCER_ABSENT_AT_END if not facts.has_local_syncer:  # A local syncer restarts, and needs it.
+            return RestartDecision(Action.GIVE_UP, ending)
     failures = _count_failures(facts, ending)
     if failures >= FAILURES_MAX:
-        return Decision(Action.GIVE_UP, ending, failures)
-    return Decision(Action.RESTART, ending, failures)
+        return RestartDecision(Action.GIVE_UP, ending, failures)
+    return RestartDecision(Action.RESTART, ending, failures)
 
 
-def _true_ending(facts: ScriptExit) -> Ending:
+def _actual_ending(facts: ScriptExit) -> Ending:
     """Combine the learner's report with what the launcher has seen."""
     if facts.status == 0 and not facts.has_joined and not facts.has_trained:
         return Ending.PLANNED  # The launcher explains how to join.
+    fault = Ending.FAILED if facts.observed is None else facts.observed
     if facts.reported is None or facts.reported is Ending.FAILED:
-        return facts.observed or Ending.FAILED
+        return fault
     if not facts.reported.is_voluntary:
         return facts.reported
     if facts.status != 0:
-        return facts.observed or Ending.FAILED
+        return fault
     if facts.reported is Ending.PLANNED:
         return Ending.PLANNED
     if not facts.has_trained:
         return Ending.MISTAKE
-    return facts.observed or Ending.STOPPED
+    return Ending.STOPPED if facts.observed is None else facts.observed
 
 
 def _count_failures(facts: ScriptExit, ending: Ending) -> int:

@@ -9,19 +9,20 @@ from dataclasses import dataclass, field
 
 from atoll.common.script_events import Ending, StartRecord
 from atoll.common.units import duration
-from atoll.launcher import crash_log, keeper
-from atoll.launcher.child import Child, changed_ns
+from atoll.launcher import crash_log
+from atoll.launcher.child import EXIT_SIGNAL, Child, modified_ns
 from atoll.launcher.environment import has_lost_the_hook
-from atoll.launcher.restart_policy import EXCUSED, Action, Decision, ScriptExit, decide
+from atoll.launcher.restart_policy import EXCUSED, Action, RestartDecision, ScriptExit, decide
 
 EXIT_PYTHON = 1
 """Exit status of Python after a traceback, and of `torchrun`."""
-EXITS_PREEMPTED = (128 + signal.SIGTERM, 128 + signal.SIGHUP)
+EXITS_PREEMPTED = (EXIT_SIGNAL + signal.SIGTERM, EXIT_SIGNAL + signal.SIGHUP)
 JOIN_SLOW_S = 600.0
 """Seconds after which a notice says that a script has not joined, if there is no sign that it trains."""
 ADVICE_AFTER_S = 5.0
 """Seconds that a script has to join after an optimizer step. It may only be warming up."""
 HOOKLESS_S = 20.0
+"""Seconds before that notice if the command has replaced PYTHONPATH, so that Atoll cannot attach."""
 SILENT_NOTICE_S = 300.0
 ADD_JOIN = (
     "Atoll attaches to torchtitan, Megatron, MaxText, Hugging Face's Trainer and Lightning; any other script must call "
@@ -36,13 +37,13 @@ class LastOutput:
     def __init__(self) -> None:
         self.start_bytes = 0
         self.stop_bytes: int | None = None
-        self._stepped_ns = 0
+        self._stepped_ns: int | None = None
         self._bytes_at_step = 0
 
-    def update(self, log_bytes: int, stepped_ns: int, *, has_ended: bool) -> None:
-        """Follow the log's size. stepped_ns: when the learner has last shown a sign of life."""
+    def update(self, log_bytes: int, stepped_ns: int | None, *, has_ended: bool) -> None:
+        """Follow the log's size, given the time at which the learner has last reported a step."""
         if not has_ended and stepped_ns != self._stepped_ns:
-            # The error may be in the log by now, so only output from before the previous sign is harmless.
+            # The error may be in the log by now, so only output from before the previous report is harmless.
             self.start_bytes = self._bytes_at_step
             self.stop_bytes = None
             self._bytes_at_step = log_bytes
@@ -57,28 +58,30 @@ class Script:
 
     child: Child
     hang_timeout_s: float = math.inf
-    decision: Decision | None = None
+    decision: RestartDecision | None = None
     """The decision after its newest end; None while it runs."""
-    crash: str | None = None
+    last_crash: str | None = None
     """How the previous start ended, if by an error of its own."""
-    done: bool = False
-    warned: bool = False
-    trained: bool = False
+    is_done: bool = False
+    """Whether it has ended, and is not restarted."""
+    was_warned_unjoined: bool = False
+    has_trained: bool = False
     """Whether it has made a step, in any start."""
     failures: int = 0
     """Starts in a row that have brought no merge."""
-    _advised_s: float | None = None
-    _is_hookless: bool = False
-    _fruitless_s: float = 0.0
-    """Time of the starts since the last one with a merge. Even with an excuse, they must not be billed forever."""
+    _advised_at_s: float | None = None
+    _has_lost_the_hook: bool = False
+    _unmerged_s: float = 0.0
+    """Total time of the starts since the last merge. Beyond the hang timeout, even preemptions count as failures."""
     _last_output: LastOutput = field(default_factory=LastOutput)
     _activity: object = None
-    _active_s: float = 0.0
-    _silence_reported: bool = False
+    """A value that changes with every start, step and line of output."""
+    _active_at_s: float = 0.0
+    _was_silence_reported: bool = False
 
     @property
     def record(self) -> StartRecord:
-        """What its current start has reported."""
+        """The events that its current start has reported."""
         return self.child.events.read()
 
     @property
@@ -87,48 +90,50 @@ class Script:
 
     @property
     def advice(self) -> str:
-        """How this script could join."""
-        return self.record.advice or (KEEP_PATH if self._is_hookless else ADD_JOIN)
+        """The change that would let this script join."""
+        if self.record.advice:
+            return self.record.advice
+        return KEEP_PATH if self._has_lost_the_hook else ADD_JOIN
 
     def start(self) -> None:
         """Start the script's command."""
         self.decision = None
-        self._advised_s = None
+        self._advised_at_s = None
         self._last_output = LastOutput()
         self.child.start()
 
-    def judge_exit(self, *, has_local_syncer: bool, has_lost_a_node: bool = False) -> Decision:
+    def decide_after_exit(self, *, has_local_syncer: bool, has_lost_a_node: bool = False) -> RestartDecision:
         """Count the end of the current start, and decide what follows it."""
         record = self.record
-        self.trained = self.trained or record.has_trained
-        self._fruitless_s += time.monotonic() - self.child.started_s
+        self.has_trained = self.has_trained or record.has_trained
+        self._unmerged_s += time.monotonic() - self.child.started_s
         if record.was_merged:
-            self._fruitless_s = 0.0
+            self._unmerged_s = 0.0
         facts = ScriptExit(
-            status=self.child.code or 0,
+            status=self.child.exit_status or 0,
             reported=record.ending,
             observed=self._observe_fault(has_lost_a_node=has_lost_a_node),
             has_joined=record.has_joined,
-            has_trained=self.trained,
+            has_trained=self.has_trained,
             was_merged=record.was_merged,
             earlier_failures=self.failures,
-            may_be_excused=self._fruitless_s < self.hang_timeout_s,
+            may_be_excused=self._unmerged_s < self.hang_timeout_s,
             has_local_syncer=has_local_syncer,
         )
         self.decision = decide(facts)
         self.failures = self.decision.failures
         is_blameless = self.has_succeeded or self.decision.ending in EXCUSED or self.child.was_killed
-        self.crash = None if is_blameless else self.how_it_ended()
+        self.last_crash = None if is_blameless else self.how_it_ended()
         return self.decision
 
     def follow_steps(self) -> None:
-        """Note how long the log is while the learner trains. Call this regularly."""
-        stepped_ns = changed_ns(self.child.events.path)
+        """Record the size of the log while the learner trains. Call this regularly."""
+        stepped_ns = modified_ns(self.child.events.path)
         has_ended = self.record.ended is not None
         self._last_output.update(self.child.log_bytes, stepped_ns, has_ended=has_ended)
 
     def _observe_fault(self, *, has_lost_a_node: bool) -> Ending | None:
-        status = self.child.code
+        status = self.child.exit_status
         if status == 0:
             return Ending.FAILED if crash_log.has_traceback(self._output_after_training()) else None
         if has_lost_a_node or status in EXITS_PREEMPTED:
@@ -146,7 +151,7 @@ class Script:
         ended = record.ended
         if ended is not None and ended.ending in (Ending.SYNCER_ABSENT, Ending.SYNCER_ABSENT_AT_END):
             return f"{ended.error_type}: {ended.error_text}"  # The log would repeat how to continue from its model.
-        if self.child.code != 0:
+        if self.child.exit_status != 0:
             return self.child.how_it_ended()
         if ended is None:
             return "exit status 0, but its learner died, or skipped learner.close() with os._exit"
@@ -159,34 +164,37 @@ class Script:
         error = crash_log.last_error(self._output_after_training())
         return f"exit status 0 after {error}; if it had stopped early on purpose, call learner.close() before that"
 
-    def watch_silence(self) -> str | None:
+    def check_for_hang(self) -> str | None:
         """Kill the script after `hang_timeout_s` without a step or any output. Returns a warning well before."""
         limit_s = self.hang_timeout_s
         now_s = time.monotonic()
-        activity = (self.child.started_s, changed_ns(self.child.log), changed_ns(self.child.events.path))
+        activity = (self.child.started_s, modified_ns(self.child.log), modified_ns(self.child.events.path))
         if activity != self._activity:
             self._activity = activity
-            self._active_s = now_s
-            self._silence_reported = False
-        silence = f"no step and no output for {duration(now_s - self._active_s)}"
-        if now_s >= self._active_s + limit_s:
-            self.child.killed_for = f"it hung, with {silence}; if it was working, raise --hang-timeout"
+            self._active_at_s = now_s
+            self._was_silence_reported = False
+        silence = f"no step and no output for {duration(now_s - self._active_at_s)}"
+        if now_s >= self._active_at_s + limit_s:
+            self.child.kill_reason = f"it hung, with {silence}; if it was working, raise --hang-timeout"
             self.child.kill()
-        elif now_s >= self._active_s + min(SILENT_NOTICE_S, limit_s / 2) and not self._silence_reported:
-            self._silence_reported = True
+        elif now_s >= self._active_at_s + min(SILENT_NOTICE_S, limit_s / 2) and not self._was_silence_reported:
+            self._was_silence_reported = True
             return f"has had {silence}; it will be killed after {duration(limit_s)} of silence (--hang-timeout)"
         return None
 
-    def why_unjoined(self) -> str | None:
+    def unjoined_warning(self) -> str | None:
         """Return a sentence if this running script should have joined by now. Call this while it has not."""
         now_s = time.monotonic()
         if self.record.advice is not None:
-            self._advised_s = self._advised_s or now_s
-            if now_s <= self._advised_s + ADVICE_AFTER_S:
+            if self._advised_at_s is None:
+                self._advised_at_s = now_s
+            if now_s <= self._advised_at_s + ADVICE_AFTER_S:
                 return None
             return f"is training but has not joined the run, so its work is not merged; {self.advice}"
-        self._is_hookless = self._is_hookless or any(map(has_lost_the_hook, keeper.descendants(self.child.keeper_pid)))
+        if not self._has_lost_the_hook:
+            self._has_lost_the_hook = any(has_lost_the_hook(pid) for pid in self.child.process_tree())
         lived_s = now_s - self.child.started_s
-        if lived_s < (HOOKLESS_S if self._is_hookless else JOIN_SLOW_S):
+        limit_s = HOOKLESS_S if self._has_lost_the_hook else JOIN_SLOW_S
+        if lived_s < limit_s:
             return None
         return f"has run for {duration(lived_s)} without joining; {self.advice}"

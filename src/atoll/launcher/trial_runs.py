@@ -14,7 +14,7 @@ import numpy as np
 from safetensors.numpy import load_file
 
 from atoll.errors import RunError, is_installed
-from atoll.launcher.environment import gpus_of, selecting
+from atoll.launcher.environment import gpus_of, variables_selecting
 from atoll.launcher.processes import atoll_command
 from atoll.protocol.ticket import JOIN
 
@@ -26,50 +26,67 @@ LOSS_MAX = 3.5
 MIB = 2**20
 
 
-def modes_here() -> list[str]:
+def available_modes() -> list[str]:
     """Return the modes that this machine's devices and libraries allow."""
-    has_ranks = len(gpus_of(os.environ).names) > 1 and is_installed("transformers") and is_installed("accelerate")
-    return [*MODES, *["DDP", "FSDP2", *["ZeRO-3"] * is_installed("deepspeed")] * has_ranks]
+    modes = list(MODES)
+    if len(gpus_of(os.environ).names) > 1 and is_installed("transformers") and is_installed("accelerate"):
+        modes += ["DDP", "FSDP2"]
+        if is_installed("deepspeed"):
+            modes.append("ZeRO-3")
+    return modes
 
 
 def trial_run(mode: str) -> str:
     """Train in a temporary folder, and describe the result. Raises RunError if anything is wrong with it."""
-    torchrun = ["-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2"]
-    learners, launcher = (2, []) if mode in MODES else (1, torchrun)
-    run = atoll_command(
-        "run", "--run", "run", "--listen", "127.0.0.1:0", "--set", "interval=8", f"--learners={learners}"
-    )
-    script = [sys.executable, *launcher, "-m", "atoll.integrations.trial_script", mode, str(learners)]
-    environ = os.environ | selecting(os.environ, gpus_of(os.environ).names[:2])
+    learners = 2 if mode in MODES else 1
+    first_two_gpus = gpus_of(os.environ).names[:2]
+    environ = os.environ | variables_selecting(os.environ, first_two_gpus)
     environ.pop(JOIN, None)
     with tempfile.TemporaryDirectory(prefix="atoll-doctor-", ignore_cleanup_errors=True) as folder:
         try:
             done = subprocess.run(
-                [*run, "--", *script], cwd=folder, env=environ, capture_output=True, text=True, timeout=TIMEOUT_S
+                _command(mode, learners), cwd=folder, env=environ, capture_output=True, text=True, timeout=TIMEOUT_S
             )
         except subprocess.TimeoutExpired:
             raise RunError(f"it did not end in {TIMEOUT_S} s") from None
-        lines = (done.stdout + done.stderr).splitlines() or [f"exit status {done.returncode}"]
-        crashes = [line for line in lines if "restarting it" in line and "SIGKILL" not in line]
-        if done.returncode or crashes:
-            raise RunError((crashes or lines)[-1])
-        return f"{MODES.get(mode, 'on two ranks')}: {_judge(Path(folder), learners)}"
+        _check_output(done)
+        return f"{MODES.get(mode, 'on two ranks')}: {_check_result(Path(folder), learners)}"
 
 
-def _judge(folder: Path, learners: int) -> str:
+def _command(mode: str, learners: int) -> list[str]:
+    options = ["--run", "run", "--listen", "127.0.0.1:0", "--set", "interval=8", f"--learners={learners}"]
+    torchrun = [] if mode in MODES else ["-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2"]
+    script = [sys.executable, *torchrun, "-m", "atoll.integrations.trial_script", mode, str(learners)]
+    return atoll_command("run", *options, "--", *script)
+
+
+def _check_output(done: subprocess.CompletedProcess[str]) -> None:
+    """Raise RunError if the run has failed, or has restarted a script for any reason but the planned kill."""
+    lines = (done.stdout + done.stderr).splitlines()
+    crashes = [line for line in lines if "restarting it" in line and "SIGKILL" not in line]
+    if crashes:
+        raise RunError(crashes[-1])
+    if done.returncode:
+        raise RunError(lines[-1] if lines else f"exit status {done.returncode}")
+
+
+def _check_result(folder: Path, learners: int) -> str:
+    """Check that the model has learned and that every learner has saved it. Return a description of the run."""
     merged = load_file(folder / "run/model/model.safetensors")
     for name in ("l1", "l2")[:learners]:
-        saved = load_file(path) if (path := folder / "out" / name / "model.safetensors").exists() else {}
+        path = folder / "out" / name / "model.safetensors"
+        saved = load_file(path) if path.exists() else {}
         if not all(key in saved and np.allclose(saved[key].astype(float), merged[key], rtol=2**-7) for key in merged):
             raise RunError(f"learner {name} has not saved the merged model")
-    if not (loss := _loss(merged)) < LOSS_MAX:
+    loss = _loss(merged)
+    if not loss < LOSS_MAX:  # NaN fails too.
         raise RunError(f"the merged model's loss is {loss:.2f}, but should have fallen below {LOSS_MAX}")
-    found = json.loads((folder / "out/l1/figures.json").read_text())
+    costs = json.loads((folder / "out/l1/figures.json").read_text())
     return (
-        f"loss {loss:.2f}, equal models; {found['step'] / 1e6:.1f} ms per step in Atoll, "
-        f"{(found['capture'] + found['apply']) / 1e6:.1f} ms for copies, "
-        f"{found.get('ranks', 0) / 1e6:.1f} ms waiting for ranks; "
-        f"{found['peak_bytes'] / MIB:.1f} MiB on the GPU, {found['pinned_bytes'] / MIB:.1f} MiB pinned"
+        f"loss {loss:.2f}, equal models; {costs['step'] / 1e6:.1f} ms per step in Atoll, "
+        f"{(costs['capture'] + costs['apply']) / 1e6:.1f} ms for copies, "
+        f"{costs.get('ranks', 0) / 1e6:.1f} ms waiting for ranks; "
+        f"{costs['peak_bytes'] / MIB:.1f} MiB on the GPU, {costs['pinned_bytes'] / MIB:.1f} MiB pinned"
     )
 
 
@@ -77,4 +94,6 @@ def _loss(weights: dict[str, np.ndarray]) -> float:
     """Evaluate the script's model. The learners' own loss could fall even if none of their work were merged."""
     hidden = np.tanh(weights["embed.weight"] @ weights["layers.0.weight"].T + weights["layers.0.bias"])
     logits = hidden @ weights["layers.2.weight"].T + weights["layers.2.bias"]
-    return float(np.mean(np.logaddexp.reduce(logits, axis=1) - np.fliplr(logits).diagonal()))
+    target_logits = np.fliplr(logits).diagonal()  # The script maps the i-th token to the i-th from the end.
+    cross_entropy = np.logaddexp.reduce(logits, axis=1) - target_logits
+    return float(np.mean(cross_entropy))

@@ -9,12 +9,12 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from atoll.common.options import advanced, option
+from atoll.common.options import advanced, dashed, option
 from atoll.common.script_events import StartRecord
 from atoll.common.script_state import LENDER
 from atoll.errors import ConfigError, SyncerGoneError
 from atoll.launcher.environment import CUDA, gpus_of, share_of
-from atoll.launcher.idle.policy import IdlePolicy, Seen, hours_of
+from atoll.launcher.idle.policy import IdleAction, IdleObservation, IdlePolicy, LendingState, hours_of
 from atoll.launcher.idle.probes import CommandProbe, GpuProbe, LoadProbe, Probe, ProbeError
 from atoll.launcher.idle.reclaim import RECLAIM_FILE, reclaim_file
 from atoll.launcher.script import Script
@@ -58,7 +58,7 @@ def check_idle_options(options: IdleOptions) -> None:
         raise ConfigError("idle_test is empty; give a shell command, or omit it")
     for name in ("idle_after", "idle_hours", "idle_test"):
         if not options.when_idle and getattr(options, name) != getattr(IdleOptions, name):
-            raise ConfigError(f"--{name.replace('_', '-')} does nothing without --when-idle; add that option")
+            raise ConfigError(f"--{dashed(name)} does nothing without --when-idle; add that option")
 
 
 def borrowed_environment(shutdown_timeout_s: float) -> dict[str, str]:
@@ -79,7 +79,7 @@ def probe_for(options: IdleOptions, environ: Mapping[str, str], learners: int) -
     gpus = gpus_of(environ)
     if not gpus.names:
         probe = LoadProbe(learners)
-        return probe, f"other programs have used less than {probe.judge.busy_cores:.0%} of a core"
+        return probe, f"other programs have used less than {probe.monitor.busy_cores:.0%} of a core"
     if gpus.variable != CUDA:
         raise ConfigError("--when-idle can only watch NVIDIA GPUs; give --idle-test a command that checks yours")
     shares = [share_of(gpus.names, learner, learners) for learner in range(learners)]
@@ -87,7 +87,16 @@ def probe_for(options: IdleOptions, environ: Mapping[str, str], learners: int) -
 
 
 class Lender:
-    """Decides when the scripts of `atoll run --when-idle` run. show: prints a line."""
+    """Decides when the scripts of `atoll run --when-idle` run.
+
+    Args:
+        options: The owner's conditions.
+        scripts: One script per learner.
+        probe: Reports whose devices are busy.
+        watch: Reports whether the syncer is online, and whether the run is over.
+        shutdown_timeout_s: Time that a script has to exit when the owner needs the machine.
+        show: Prints a line.
+    """
 
     def __init__(
         self,
@@ -105,76 +114,90 @@ class Lender:
         self._show = show
         self._policies = [IdlePolicy(options.idle_after, shutdown_timeout_s) for _ in scripts]
         self._reclaim_file = reclaim_file()
-        self._busy: Sequence[str] = []
+        self._busy_reasons: Sequence[str | None] | None = None
         self._probed_s = -PROBE_EVERY_S
-        self._fault = ""
+        self._reported_probe_error: str | None = None
         self._was_syncer_offline = False
 
     @property
-    def probe_pid(self) -> int:
-        """PID of the owner's test command; 0 if none runs."""
-        return self._probe.pid if isinstance(self._probe, CommandProbe) else 0
+    def probe_pid(self) -> int | None:
+        """PID of the owner's test command, while it runs."""
+        return self._probe.pid if isinstance(self._probe, CommandProbe) else None
 
     @property
-    def run_is_over(self) -> bool:
+    def is_run_over(self) -> bool:
         """Whether the syncer or a script has reported the end of the run."""
-        return self._watch.is_over or any(script.record.is_run_over for script in self._scripts if script.done)
+        return self._watch.is_over or any(script.record.is_run_over for script in self._scripts if script.is_done)
 
-    def look(self) -> list[Script]:
-        """Start and stop scripts. Returns those to restart if they fail. Raises JoinError if waiting is pointless."""
+    def poll(self) -> list[Script]:
+        """Start and stop scripts. Return those to restart if they fail. Raises JoinError if waiting is pointless."""
         now_s = time.monotonic()
         if now_s >= self._probed_s + PROBE_EVERY_S:
-            self._probed_s, self._busy = now_s, self._ask()
+            self._probed_s = now_s
+            self._busy_reasons = self._run_probe()
         self._check_syncer()
-        reasons = [RECLAIMED] * len(self._scripts) if os.path.lexists(self._reclaim_file) else self._busy
-        pairs = zip(self._scripts, self._policies, reasons, strict=False)
-        return [script for script, policy, busy in pairs if not script.done and self._steer(script, policy, busy)]
+        reasons = self._for_all_scripts(RECLAIMED) if os.path.lexists(self._reclaim_file) else self._busy_reasons
+        if reasons is None:
+            return []
+        supervised = []
+        for script, policy, reason in zip(self._scripts, self._policies, reasons, strict=True):
+            if not script.is_done and self._poll_script(script, policy, reason):
+                supervised.append(script)
+        return supervised
 
-    def _steer(self, script: Script, policy: IdlePolicy, busy: str) -> bool:
-        """Carry out one decision. Returns whether the script is supervised as on any other machine."""
+    def _poll_script(self, script: Script, policy: IdlePolicy, busy_reason: str | None) -> bool:
+        """Carry out one decision. Return whether the script is supervised as on any other machine."""
         child = script.child
-        record = StartRecord() if policy.state == "waiting" else script.record
-        if not child.running and record.is_run_over:
-            return True  # The launcher records a failure after the run.
-        if not child.running and self.run_is_over:
-            script.done = True
+        # While the script waits, its events are those of an earlier start.
+        record = StartRecord() if policy.state is LendingState.WAITING else script.record
+        if not child.is_running and record.is_run_over:
+            return True  # The launcher must check whether it has failed after the run.
+        if not child.is_running and self.is_run_over:
+            script.is_done = True
             return False
         if self._watch.is_over and not record.has_trained and not record.is_run_over:
-            busy = "the run is over"  # The script would try to join for a minute.
-        trained = record.has_trained and not record.is_run_over
-        online = self._watch.is_online
-        seen = Seen(now_s=time.monotonic(), busy=busy, running=child.running, trained=trained, online=online)
-        action, text = policy.decide(seen)
-        if text:
+            busy_reason = "the run is over"  # The script would try to join for a minute.
+        observed = IdleObservation(
+            now_s=time.monotonic(),
+            busy_reason=busy_reason,
+            is_running=child.is_running,
+            has_trained=record.has_trained and not record.is_run_over,
+            is_syncer_online=self._watch.is_online,
+        )
+        action, text = policy.decide(observed)
+        if text is not None:
             self._show(f"{child.name} {text}")
-        if action == "start":
+        if action is IdleAction.START:
             script.start()
-        elif action == "stop":
+        elif action is IdleAction.STOP:
             child.signal(signal.SIGTERM)
-            if trained:
-                script.failures = 0  # earlier crashes are no longer failures in a row
-        elif action == "kill":
+            if observed.has_trained:
+                script.failures = 0  # Earlier crashes are no longer failures in a row.
+        elif action is IdleAction.KILL:
             child.kill()
-        return action == "supervise"
+        return action is IdleAction.SUPERVISE
 
-    def _ask(self) -> Sequence[str]:
-        """Return for each learner why it must not train; nothing while that is unknown."""
+    def _run_probe(self) -> Sequence[str | None] | None:
+        """Return for each learner why it must not train, if so. Return None while the probe has no result."""
         try:
-            busy = self._probe.busy()
-            self._fault = ""
+            reasons = self._probe.busy_reasons()
+            self._reported_probe_error = None
         except ProbeError as error:
-            if str(error) != self._fault:
+            if str(error) != self._reported_probe_error:
                 self._show(f"warning: {error}")
-            self._fault = str(error)
-            busy = ["the idle check failed"] * len(self._scripts)
+            self._reported_probe_error = str(error)
+            reasons = self._for_all_scripts("the idle check failed")
         now = time.localtime()
         if self._hours is not None and not self._hours.contains(60 * now.tm_hour + now.tm_min):
-            return [f"the machine is lent only from {self._hours}"] * len(self._scripts)
-        return busy
+            return self._for_all_scripts(f"the machine is lent only from {self._hours}")
+        return reasons
+
+    def _for_all_scripts(self, reason: str) -> list[str]:
+        return [reason] * len(self._scripts)
 
     def _check_syncer(self) -> None:
         """Report a syncer that does not answer, and give up after a long time. Running scripts do that themselves."""
-        if any(script.child.running for script in self._scripts) or self.run_is_over:
+        if any(script.child.is_running for script in self._scripts) or self.is_run_over:
             return
         outage = self._watch.outage()
         if outage is not None and time.monotonic() >= outage.since_s + GIVE_UP_S:

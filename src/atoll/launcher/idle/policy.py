@@ -5,16 +5,17 @@ from __future__ import annotations
 import re
 from collections import deque
 from dataclasses import dataclass
+from enum import Enum, auto
 from typing import NamedTuple
 
 from atoll.errors import ConfigError
 
 WAIT_MAX_S = 3600.0
-"""Limit up to which short idle periods lengthen the wait."""
+"""Upper limit on the idle time that a learner waits for before it starts."""
 BUSY_CORES = 0.5
+"""Load of other programs above which the machine is busy."""
 BUSY_SHARE = 0.25
-"""Foreign CPU load, and share of all cores, above either of which the machine is busy. On a single core, the owner's
-job competes with the learner, and never gets more than half."""
+"""Share of all cores that also counts as busy. On one core, the owner's job gets at most half beside a learner."""
 OWN_LOAD_ERROR = 0.02
 """Share of our own load that may appear as foreign, because the kernel counts the two differently."""
 FREE_MEMORY_MIN = 0.1
@@ -34,14 +35,18 @@ class Hours(NamedTuple):
 
     def contains(self, minute: int) -> bool:
         """Return whether this minute of the day lies within the hours."""
-        length = (self.stop_minute - self.start_minute) % MINUTES_PER_DAY or MINUTES_PER_DAY
-        return (minute - self.start_minute) % MINUTES_PER_DAY < length
+        length = (self.stop_minute - self.start_minute) % MINUTES_PER_DAY
+        is_whole_day = length == 0
+        return is_whole_day or (minute - self.start_minute) % MINUTES_PER_DAY < length
 
 
 def hours_of(text: str) -> Hours:
     """Parse a range such as 19:30-7. Raises ConfigError."""
-    if found := _HOURS.fullmatch(text):
-        start, stop = (60 * int(found[group]) + int(found[group + 1] or 0) for group in (1, 3))
+    match = _HOURS.fullmatch(text)
+    if match is not None:
+        start_hour, start_minute, stop_hour, stop_minute = map(int, match.groups(default="0"))
+        start = 60 * start_hour + start_minute
+        stop = 60 * stop_hour + stop_minute
         if start != stop and max(start, stop) <= MINUTES_PER_DAY:
             return Hours(start, stop)
     raise ConfigError(f"idle_hours={text!r:.60} must be two different times of day, such as 19:00-07:00")
@@ -58,57 +63,82 @@ class Usage(NamedTuple):
     own_bytes: int
 
 
-class LoadJudge:
-    """Judges a machine without GPUs by its foreign CPU load and its free memory."""
+class LoadMonitor:
+    """Decides whether a machine without GPUs is busy, from the CPU load of other programs and the free memory."""
 
     def __init__(self, cores: int) -> None:
         self.busy_cores = min(BUSY_CORES, BUSY_SHARE * cores)
-        self._last: Usage | None = None
-        self._loads: deque[float] = deque([0.0, 0.0], maxlen=2)
+        self._previous: Usage | None = None
+        self._high_loads: deque[float] = deque([0.0, 0.0], maxlen=2)
+        """The foreign load in the last two samples, or 0 where it was below the limit."""
 
-    def busy(self, usage: Usage) -> str:
-        """Take the next sample. Returns why the machine is busy; empty if it is idle."""
-        last = self._last
-        self._last = usage
-        if last is not None and (span_s := usage.at_s - last.at_s) > 0:
-            own = (usage.own_cpu_s - last.own_cpu_s) / span_s
-            foreign = (usage.cpu_s - last.cpu_s) / span_s - own
-            self._loads.append(foreign if foreign > self.busy_cores + OWN_LOAD_ERROR * own else 0.0)
+    def busy_reason(self, usage: Usage) -> str | None:
+        """Add the next sample. Return why the machine is busy; None if it is idle."""
+        self._add_sample(usage)
         # Two samples in a row must agree, because a sample misses the time of our processes that exit during it.
-        if all(self._loads):
-            return f"other programs use {min(self._loads):.1f} cores"
+        if all(self._high_loads):
+            return f"other programs use {min(self._high_loads):.1f} cores"
         foreign_bytes = usage.total_bytes - usage.available_bytes - usage.own_bytes
         if usage.available_bytes < FREE_MEMORY_MIN * usage.total_bytes and foreign_bytes > usage.own_bytes:
             return f"only {usage.available_bytes / usage.total_bytes:.0%} of the memory is free"
-        return ""
+        return None
+
+    def _add_sample(self, usage: Usage) -> None:
+        previous = self._previous
+        self._previous = usage
+        if previous is None or usage.at_s <= previous.at_s:
+            return
+        span_s = usage.at_s - previous.at_s
+        own_load = (usage.own_cpu_s - previous.own_cpu_s) / span_s
+        foreign_load = (usage.cpu_s - previous.cpu_s) / span_s - own_load
+        is_high = foreign_load > self.busy_cores + OWN_LOAD_ERROR * own_load
+        self._high_loads.append(foreign_load if is_high else 0.0)
 
 
-class Decision(NamedTuple):
-    """What to do with a learner now, and what to print about it."""
+class LendingState(Enum):
+    """Who has a learner's devices."""
 
-    action: str = ""
-    """start | stop | kill | supervise (restart it if it fails); empty: nothing"""
-    text: str = ""
+    WAITING = auto()
+    """The owner has them, and the learner waits until they have been idle for long enough."""
+    BORROWED = auto()
+    YIELDING = auto()
+    """The owner needs them, and the learner is exiting."""
+
+
+class IdleAction(Enum):
+    """The action to take on a learner's script."""
+
+    START = auto()
+    SUPERVISE = auto()
+    """Restart it if it fails, as on any other machine."""
+    STOP = auto()
+    KILL = auto()
+
+
+class IdleDecision(NamedTuple):
+    """An action, and a sentence to print after the learner's name. Both are optional."""
+
+    action: IdleAction | None = None
+    text: str | None = None
 
 
 @dataclass(frozen=True, kw_only=True)
-class Seen:
+class IdleObservation:
     """The state of one learner and its part of the machine."""
 
     now_s: float
-    busy: str = ""
-    """Why the owner needs the machine; empty if it is idle."""
-    running: bool = False
-    trained: bool = False
+    busy_reason: str | None = None
+    """Why the owner needs the machine; None if it is idle."""
+    is_running: bool = False
+    has_trained: bool = False
     """Whether the script has made a step since its start."""
-    online: bool = True
-    """Whether the syncer answers."""
+    is_syncer_online: bool = True
 
 
 class IdlePolicy:
     """Starts one learner after its devices were idle for a while, and stops it when they are busy.
 
-        waiting --idle--> borrowed --busy--> yielding --exited--> waiting
+        WAITING --idle--> BORROWED --busy--> YIELDING --exited--> WAITING
 
     Args:
         wait_s: Seconds for which the devices must be idle.
@@ -116,67 +146,79 @@ class IdlePolicy:
     """
 
     def __init__(self, wait_s: float, kill_after_s: float) -> None:
-        self._usual_wait_s = self.wait_s = wait_s
+        self.state = LendingState.WAITING
+        self.wait_s = wait_s
+        self._usual_wait_s = wait_s
         self._kill_after_s = kill_after_s
-        self.state = "waiting"
         self._idle_since_s: float | None = None
-        self._shown_busy = False
-        self._started_s = self._stopped_s = self._kill_at_s = 0.0
+        self._has_reported_busy = False
+        self._started_s = 0.0
         self._training_since_s: float | None = None
+        self._stopped_s = 0.0
+        self._kill_at_s = 0.0
 
-    def decide(self, seen: Seen) -> Decision:
+    def decide(self, observed: IdleObservation) -> IdleDecision:
         """Return what to do now. Call it several times per second."""
-        if seen.busy or self._idle_since_s is None:
-            self._idle_since_s = None if seen.busy else seen.now_s
-        if self.state == "waiting":
-            return self._while_waiting(seen)
-        return self._while_borrowed(seen) if self.state == "borrowed" else self._while_yielding(seen)
+        if observed.busy_reason is not None:
+            self._idle_since_s = None
+        elif self._idle_since_s is None:
+            self._idle_since_s = observed.now_s
+        match self.state:
+            case LendingState.WAITING:
+                return self._while_waiting(observed)
+            case LendingState.BORROWED:
+                return self._while_borrowed(observed)
+            case LendingState.YIELDING:
+                return self._while_yielding(observed)
 
-    def _while_waiting(self, seen: Seen) -> Decision:
+    def _while_waiting(self, observed: IdleObservation) -> IdleDecision:
         if self._idle_since_s is None:
-            is_new = not self._shown_busy
-            self._shown_busy = True
-            return Decision(text=f"is waiting: {seen.busy}" if is_new else "")
-        if seen.now_s < self._idle_since_s + self.wait_s or not seen.online:
-            return Decision()
-        self.state = "borrowed"
-        self._started_s = seen.now_s
+            if self._has_reported_busy:
+                return IdleDecision()
+            self._has_reported_busy = True
+            return IdleDecision(text=f"is waiting: {observed.busy_reason}")
+        if observed.now_s < self._idle_since_s + self.wait_s or not observed.is_syncer_online:
+            return IdleDecision()
+        self.state = LendingState.BORROWED
+        self._started_s = observed.now_s
         self._training_since_s = None
-        return Decision("start", "is starting: the machine is idle")
+        return IdleDecision(IdleAction.START, "is starting: the machine is idle")
 
-    def _while_borrowed(self, seen: Seen) -> Decision:
-        if seen.trained and self._training_since_s is None:
-            self._training_since_s = seen.now_s
-        if seen.busy:
-            self.state = "yielding"
-            self._stopped_s = seen.now_s
-            self._shown_busy = True
-            self._kill_at_s = seen.now_s + self._kill_after_s
-            return Decision("stop", f"is yielding: {seen.busy}")
-        if not seen.running and not seen.online:  # a restart would occupy the devices for nothing
-            self.state = "waiting"
-            return Decision()
-        return Decision("supervise")
+    def _while_borrowed(self, observed: IdleObservation) -> IdleDecision:
+        if observed.has_trained and self._training_since_s is None:
+            self._training_since_s = observed.now_s
+        if observed.busy_reason is not None:
+            self.state = LendingState.YIELDING
+            self._stopped_s = observed.now_s
+            self._has_reported_busy = True
+            self._kill_at_s = observed.now_s + self._kill_after_s
+            return IdleDecision(IdleAction.STOP, f"is yielding: {observed.busy_reason}")
+        if not observed.is_running and not observed.is_syncer_online:  # A restart would occupy the devices in vain.
+            self.state = LendingState.WAITING
+            return IdleDecision()
+        return IdleDecision(IdleAction.SUPERVISE)
 
-    def _while_yielding(self, seen: Seen) -> Decision:
-        if seen.running and seen.now_s < self._kill_at_s:
-            return Decision()
-        if seen.running:
-            self._kill_at_s = seen.now_s + max(1.0, self._kill_after_s)
-            hint = "if its steps take longer, raise --shutdown-timeout"
-            return Decision("kill", f"did not exit within {self._kill_after_s:g} s and was killed; {hint}")
-        self.state = "waiting"
-        return Decision(text=f"has exited; {self._next_wait()}")
+    def _while_yielding(self, observed: IdleObservation) -> IdleDecision:
+        if not observed.is_running:
+            self.state = LendingState.WAITING
+            explanation = self._adapt_wait()
+            return IdleDecision(text=f"has exited; {explanation}")
+        if observed.now_s < self._kill_at_s:
+            return IdleDecision()
+        self._kill_at_s = observed.now_s + max(1.0, self._kill_after_s)
+        hint = "if its steps take longer, raise --shutdown-timeout"
+        return IdleDecision(IdleAction.KILL, f"did not exit within {self._kill_after_s:g} s and was killed; {hint}")
 
-    def _next_wait(self) -> str:
-        """Double the wait if training was shorter than joining, and describe it."""
-        began_s = self._stopped_s if self._training_since_s is None else self._training_since_s
-        joining_s = began_s - self._started_s
-        training_s = self._stopped_s - began_s
+    def _adapt_wait(self) -> str:
+        """Double the wait if the learner has trained for less time than it took to join. Return an explanation."""
+        joined_s = self._stopped_s if self._training_since_s is None else self._training_since_s
+        joining_s = joined_s - self._started_s
+        training_s = self._stopped_s - joined_s
         if training_s >= joining_s:
             self.wait_s = self._usual_wait_s
             return f"it will restart after {self.wait_s:g} s of idle time"
-        self.wait_s = max(self._usual_wait_s, min(max(2 * self.wait_s, joining_s), WAIT_MAX_S))
+        longer_wait_s = min(max(2 * self.wait_s, joining_s), WAIT_MAX_S)
+        self.wait_s = max(self._usual_wait_s, longer_wait_s)
         return (
             f"it spent {joining_s:.0f} s joining and only {training_s:.0f} s training, so it now waits for "
             f"{self.wait_s:.0f} s of idle time"

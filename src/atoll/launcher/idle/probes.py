@@ -8,13 +8,13 @@ import os
 import signal
 import subprocess
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any, Protocol
 
 import psutil
 
 from atoll.errors import AtollError
-from atoll.launcher.idle.policy import LoadJudge, Usage
+from atoll.launcher.idle.policy import LoadMonitor, Usage
 
 TEST_EVERY_S = 1.0
 TEST_TIMEOUT_S = 10.0
@@ -22,16 +22,16 @@ EXIT_BUSY = 1
 
 
 class ProbeError(AtollError):
-    """A probe cannot tell whether the machine is idle, so it counts as busy."""
+    """A probe cannot determine whether the machine is idle, so it counts as busy."""
 
 
 class Probe(Protocol):
-    """One way to judge the machine."""
+    """One way to check whether the machine is busy."""
 
-    def busy(self) -> Sequence[str]:
-        """Return for each learner why its devices are busy ("" if they are idle), or nothing if that is not known yet.
+    def busy_reasons(self) -> Sequence[str | None] | None:
+        """Return for each learner why its devices are busy, or None if they are idle.
 
-        Raises ProbeError.
+        Returns None instead of a list while there is no result yet. Raises ProbeError.
         """
 
 
@@ -49,16 +49,16 @@ class LoadProbe:
 
     def __init__(self, learners: int) -> None:
         self._learners = learners
-        self.judge = LoadJudge(len(os.sched_getaffinity(0)))
+        self.monitor = LoadMonitor(len(os.sched_getaffinity(0)))
 
-    def busy(self) -> Sequence[str]:
+    def busy_reasons(self) -> Sequence[str | None] | None:
         try:
-            return [self.judge.busy(_usage())] * self._learners
+            return [self.monitor.busy_reason(_sample_usage())] * self._learners
         except (OSError, psutil.Error) as error:
             raise ProbeError(f"the CPU load cannot be read ({error})") from error
 
 
-def _usage() -> Usage:
+def _sample_usage() -> Usage:
     own_cpu_s = sum(os.times()[:4])
     own_bytes = 0
     for process in own_processes():
@@ -73,36 +73,38 @@ def _usage() -> Usage:
 
 
 class GpuProbe:
-    """Asks NVIDIA's driver for compute processes. shares: each learner's GPUs, as `nvidia-smi -L` lists them."""
+    """Asks NVIDIA's driver for the processes on each learner's share of the GPUs, given by index or UUID."""
 
     def __init__(self, shares: Sequence[Sequence[str]]) -> None:
         import pynvml
 
         self._nvml: Any = pynvml
         self._shares = shares
-        self._initialized = False
+        self._is_initialized = False
         self._own_pids: set[int] = set()
 
-    def busy(self) -> Sequence[str]:
+    def busy_reasons(self) -> Sequence[str | None] | None:
         try:
-            users = {gpu: self._users_of(gpu) for share in self._shares for gpu in share}
+            users = {gpu: self._pids_on(gpu) for share in self._shares for gpu in share}
         except self._nvml.NVMLError as error:
             raise ProbeError(f"NVIDIA's driver does not list the GPUs' processes ({error}); check nvidia-smi") from None
         # The driver may list a process for a moment after it has exited.
-        before = self._own_pids
-        self._own_pids = {process.pid for process in own_processes()}
-        self._own_pids |= before & set().union(*users.values())
-        foreign = {gpu: pids - self._own_pids for gpu, pids in users.items()}
-        return [
-            next((f"process {min(foreign[gpu])} uses GPU {gpu}" for gpu in share if foreign[gpu]), "")
-            for share in self._shares
-        ]
+        lingering_pids = self._own_pids & set().union(*users.values())
+        self._own_pids = {process.pid for process in own_processes()} | lingering_pids
+        return [self._busy_reason(share, users) for share in self._shares]
 
-    def _users_of(self, gpu: str) -> set[int]:
+    def _busy_reason(self, gpus: Sequence[str], users: Mapping[str, set[int]]) -> str | None:
+        for gpu in gpus:
+            foreign_pids = users[gpu] - self._own_pids
+            if foreign_pids:
+                return f"process {min(foreign_pids)} uses GPU {gpu}"
+        return None
+
+    def _pids_on(self, gpu: str) -> set[int]:
         nvml = self._nvml
-        if not self._initialized:
+        if not self._is_initialized:
             nvml.nvmlInit()
-            self._initialized = True
+            self._is_initialized = True
         handle = nvml.nvmlDeviceGetHandleByIndex(int(gpu)) if gpu.isdecimal() else nvml.nvmlDeviceGetHandleByUUID(gpu)
         return {process.pid for process in nvml.nvmlDeviceGetComputeRunningProcesses(handle)}
 
@@ -115,40 +117,41 @@ class CommandProbe:
         self._learners = learners
         self._process: subprocess.Popen[bytes] | None = None
         self._started_s = -math.inf
-        self._code: int | None = None
-        self._fault = ""
+        self._exit_status: int | None = None
+        self._fault: str | None = None
 
     @property
-    def pid(self) -> int:
-        """PID of the running command; 0 if there is none."""
-        return 0 if self._process is None else self._process.pid
+    def pid(self) -> int | None:
+        """PID of the running command, if any."""
+        return None if self._process is None else self._process.pid
 
-    def busy(self) -> Sequence[str]:
+    def busy_reasons(self) -> Sequence[str | None] | None:
         if self._process is not None:
-            self._collect(self._process)
+            self._collect_result(self._process)
         if self._process is None and time.monotonic() >= self._started_s + TEST_EVERY_S:
             self._start()
-        if self._fault:
+        if self._fault is not None:
             raise ProbeError(f"--idle-test {self._fault}; it must exit with 0 if the machine is idle, or else with 1")
-        if self._code is None:
-            return []
-        return ["--idle-test reports that the machine is busy" if self._code == EXIT_BUSY else ""] * self._learners
+        if self._exit_status is None:
+            return None
+        reason = "--idle-test reports that the machine is busy" if self._exit_status == EXIT_BUSY else None
+        return [reason] * self._learners
 
     def _start(self) -> None:
         self._started_s = time.monotonic()
-        nothing = subprocess.DEVNULL
+        devnull = subprocess.DEVNULL
         try:
             self._process = subprocess.Popen(
-                self._command, shell=True, stdin=nothing, stdout=nothing, stderr=nothing, start_new_session=True
+                self._command, shell=True, stdin=devnull, stdout=devnull, stderr=devnull, start_new_session=True
             )
         except OSError as error:
             self._fault = f"cannot be started ({error.strerror})"
 
-    def _collect(self, process: subprocess.Popen[bytes]) -> None:
+    def _collect_result(self, process: subprocess.Popen[bytes]) -> None:
         if process.poll() is not None:
             self._process = None
-            self._code = process.returncode
-            self._fault = "" if self._code in (0, EXIT_BUSY) else f"failed with status {self._code}"
+            self._exit_status = process.returncode
+            self._fault = None if self._exit_status in (0, EXIT_BUSY) else f"failed with status {self._exit_status}"
         elif time.monotonic() >= self._started_s + TEST_TIMEOUT_S:
             os.killpg(process.pid, signal.SIGKILL)
             process.wait()

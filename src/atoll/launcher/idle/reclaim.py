@@ -20,10 +20,11 @@ def reclaim_file() -> Path:
 
 
 def borrowing_processes() -> list[psutil.Process]:
-    """Return the processes that `reclaim_file` stops. Uploading agents hold no device."""
-    return [
-        process
-        for process in psutil.process_iter(["environ"])
-        if (process.info["environ"] or {}).get(RECLAIM_FILE) == str(reclaim_file())
-        and not keeper.is_uploader(process.pid)
-    ]
+    """Return the processes of all borrowed learners, except for uploading agents, which hold no device."""
+    marker = str(reclaim_file())
+    borrowers = []
+    for process in psutil.process_iter(["environ"]):
+        environ = process.info["environ"]  # This is None for the processes of other users.
+        if environ and environ.get(RECLAIM_FILE) == marker and not keeper.is_uploader(process.pid):
+            borrowers.append(process)
+    return borrowers

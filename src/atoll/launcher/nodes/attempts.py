@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Literal
+from enum import StrEnum
 
 import msgspec
 
@@ -18,82 +18,151 @@ from atoll.common.script_events import Ending
 NAMED_MAX = 16
 
 
+class NodePhase(StrEnum):
+    """The phase of one node's script.
+
+    IDLE --attempt begins--> RUNNING --script fails--> FAILED --restart delay--> IDLE
+
+    From any of these, a node can pass to one of the last three phases, and then never starts its script again.
+    """
+
+    IDLE = "idle"
+    """No process of the script is left, and it may start."""
+    RUNNING = "running"
+    FAILED = "failed"
+    LEAVING = "leaving"
+    """The launcher is shutting down. Another machine may replace this one."""
+    DONE = "done"
+    GAVE_UP = "gave up"
+
+
+class AttemptEnd(StrEnum):
+    """Why an attempt has ended."""
+
+    NODE_FAILED = "failed"
+    NODE_LOST = "lost"
+    NODE_LEAVING = "leaving"
+    DONE = "done"
+    GAVE_UP = "gave up"
+
+
+FINAL_ENDS = (AttemptEnd.DONE, AttemptEnd.GAVE_UP)
+"""Ends after which no attempt follows."""
+
+
 class NodeState(msgspec.Struct, frozen=True):
-    """What a node reports to the head."""
+    """A node's report to the head."""
 
     name: str
-    attempt: str = ""
-    """The newest one that it has begun."""
-    phase: Literal["idle", "running", "failed", "leaving", "done", "gave up"] = "idle"
-    cause: str = ""
-    """How its command has failed in that attempt; empty if it has not."""
+    attempt: str | None = None
+    """The newest attempt that it has begun."""
+    phase: NodePhase = NodePhase.IDLE
+    cause: str | None = None
+    """How its script has failed in that attempt."""
     has_trained: bool = False
     ending: Ending | None = None
     """The kind of that failure."""
 
 
 class Verdict(msgspec.Struct, frozen=True):
-    """What the head tells all nodes."""
+    """The head's instruction to all nodes."""
 
-    attempt: str = ""
-    """Empty: no command may start."""
-    end: Literal["", "failed", "lost", "leaving", "done", "gave up"] = ""
-    """How the last attempt has ended. No other follows "done" and "gave up"."""
-    cause: str = ""
-    waiting: str = ""
-    """What the next attempt waits for."""
+    attempt: str | None = None
+    """The attempt that may run; None while no script may start."""
+    end: AttemptEnd | None = None
+    """Why the last attempt has ended."""
+    cause: str | None = None
+    """That reason in words."""
+    waiting_for: str | None = None
+    """The obstacle to the next attempt, as a noun phrase."""
     ending: Ending | None = None
     """The kind of failure, if a node has failed."""
 
 
 class Attempts:
-    """The head's decisions for this many nodes. names: yields names for attempts that no earlier head has used."""
+    """The head's decisions.
+
+    Args:
+        nodes: Number of nodes that an attempt needs.
+        names: Names for attempts, which no earlier head may have used.
+    """
 
     def __init__(self, nodes: int, names: Iterator[str]) -> None:
         self._nodes = nodes
         self._names = names
         self._verdict = Verdict()
-        self._members: dict[int, NodeState] = {}
+        self._participants: dict[int, NodeState] = {}
+        """The nodes of the current attempt, by connection."""
 
     def decide(self, states: Mapping[int, NodeState]) -> None:
-        """Consider the newest state on each connection."""
-        if self._verdict.end in ("done", "gave up"):
+        """Update the verdict from the newest state on each connection."""
+        if self._verdict.end in FINAL_ENDS:
             return
-        # If only a new node cannot train, the script is not at fault, and the others wait for a better one.
-        witnesses = [each for each in states.values() if each.has_trained] or states.values()
-        if hopeless := next((each for each in witnesses if each.phase == "gave up"), None):
-            self._verdict = Verdict(end="gave up", cause=f"{hopeless.name} has given up: {hopeless.cause}")
-        elif self._verdict.attempt:
-            self._verdict = next(self._ends(states), self._verdict)
-        elif missing := self._missing(list(states.values())):
-            self._verdict = msgspec.structs.replace(self._verdict, waiting=missing)
+        quitter = _find_quitter(list(states.values()))
+        if quitter is not None:
+            self._verdict = Verdict(end=AttemptEnd.GAVE_UP, cause=f"{quitter.name} has given up: {quitter.cause}")
+        elif self._verdict.attempt is not None:
+            self._verdict = self._check_attempt(states)
         else:
-            self._members = dict(states)
-            self._verdict = Verdict(next(self._names))
+            self._verdict = self._try_to_begin(states)
 
-    def verdict_for(self, key: int) -> Verdict:
-        """Return what the node on this connection has to do."""
-        if self._verdict.attempt and key not in self._members:
-            return Verdict(waiting="the node that it replaces to time out (up to 30 s)")
+    def verdict_for(self, connection: int) -> Verdict:
+        """Return the instruction for the node on this connection."""
+        if self._verdict.attempt is not None and connection not in self._participants:
+            return Verdict(waiting_for="the node that it replaces to time out (up to 30 s)")
         return self._verdict
 
-    def _ends(self, states: Mapping[int, NodeState]) -> Iterator[Verdict]:
-        for key, member in self._members.items():
-            if (state := states.get(key)) is None:
-                yield Verdict(end="lost", cause=f"{member.name} is lost")
-            elif state.phase in ("leaving", "done"):
-                yield Verdict(end=state.phase, cause=f"{state.name} is {state.phase}")
-            elif state.attempt == self._verdict.attempt and state.cause:
-                yield Verdict(end="failed", cause=f"{state.name} has failed: {state.cause}", ending=state.ending)
+    def _check_attempt(self, states: Mapping[int, NodeState]) -> Verdict:
+        """Return a verdict that ends the attempt if one of its nodes has dropped out, or else the current verdict."""
+        for connection, participant in self._participants.items():
+            state = states.get(connection)
+            if state is None:
+                return Verdict(end=AttemptEnd.NODE_LOST, cause=f"{participant.name} is lost")
+            if state.phase is NodePhase.LEAVING:
+                return Verdict(end=AttemptEnd.NODE_LEAVING, cause=f"{state.name} is leaving")
+            if state.phase is NodePhase.DONE:
+                return Verdict(end=AttemptEnd.DONE, cause=f"{state.name} is done")
+            if state.attempt == self._verdict.attempt and state.cause is not None:
+                cause = f"{state.name} has failed: {state.cause}"
+                return Verdict(end=AttemptEnd.NODE_FAILED, cause=cause, ending=state.ending)
+        return self._verdict
 
-    def _missing(self, states: Sequence[NodeState]) -> str:
-        names = Counter(each.name for each in states)
-        if twice := next((name for name, count in names.items() if count > 1 and name.startswith("node ")), ""):
-            return f"a duplicate of {twice} to exit (check --node-rank)"
+    def _try_to_begin(self, states: Mapping[int, NodeState]) -> Verdict:
+        obstacle = self._find_obstacle(list(states.values()))
+        if obstacle is not None:
+            return msgspec.structs.replace(self._verdict, waiting_for=obstacle)
+        self._participants = dict(states)
+        return Verdict(attempt=next(self._names))
+
+    def _find_obstacle(self, states: Sequence[NodeState]) -> str | None:
+        """Return what the next attempt must wait for; None if it can begin."""
+        name_counts = Counter(state.name for state in states)
+        for name, count in name_counts.items():
+            if count > 1 and name.startswith("node "):  # Other names are host names, which nodes may share.
+                return f"a duplicate of {name} to exit (check --node-rank)"
         if len(states) > self._nodes:
             return f"one of {len(states)} nodes to leave, because the command asks for {self._nodes}"
-        if len(states) == self._nodes:
-            return next((f"the old processes on {each.name} to exit" for each in states if each.phase != "idle"), "")
-        absent = [str(rank) for rank in range(self._nodes) if f"node {rank}" not in names]
-        is_known = len(absent) + len(states) == self._nodes and len(absent) <= NAMED_MAX
-        return f"{'node ' + ', '.join(absent) if is_known else 'more nodes'} ({len(states)} of {self._nodes} are here)"
+        if len(states) < self._nodes:
+            return f"{self._name_absent_nodes(states)} ({len(states)} of {self._nodes} are here)"
+        for state in states:
+            if state.phase is not NodePhase.IDLE:
+                return f"the old processes on {state.name} to exit"
+        return None
+
+    def _name_absent_nodes(self, states: Sequence[NodeState]) -> str:
+        names = {state.name for state in states}
+        absent_ranks = [str(rank) for rank in range(self._nodes) if f"node {rank}" not in names]
+        all_have_ranks = len(absent_ranks) + len(states) == self._nodes
+        if all_have_ranks and len(absent_ranks) <= NAMED_MAX:
+            return f"node {', '.join(absent_ranks)}"
+        return "more nodes"
+
+
+def _find_quitter(states: Sequence[NodeState]) -> NodeState | None:
+    """Return a node that has given up, if that means that the script cannot work.
+
+    If other nodes have trained and only a new one cannot, its machine is at fault, and they wait for a better one.
+    """
+    veterans = [state for state in states if state.has_trained]
+    witnesses = veterans if veterans else states
+    return next((state for state in witnesses if state.phase is NodePhase.GAVE_UP), None)

@@ -10,6 +10,7 @@ from typing import NamedTuple
 from atoll.common.jax_hosts import find_jax_hosts
 
 DEFAULT_PORT = 29500
+DEFAULT_RENDEZVOUS_PORT = 29400
 PORT_SHIFT = 1000
 """Distance of the head's port from torchrun's. The ports next to that often belong to other jobs."""
 REMOTE_STARTERS = frozenset({"srun", "mpirun", "mpiexec", "ssh", "pdsh"})
@@ -20,7 +21,9 @@ LAUNCH = re.compile(
     re.DOTALL,
 )
 """Matches the options of the launcher, up to the script."""
-ADDRESS = re.compile(r"\[?([\w.:-]+?)]?(?::(\d+))?")
+ADDRESS = re.compile(r"\[?(?P<host>[\w.:-]+?)]?(?::(?P<port>\d+))?")
+FIXED_NODE_COUNT = re.compile(r"(?P<nodes>\d+)(:(?P=nodes))?")
+"""Matches 4 and 4:4, but not an elastic range such as 1:4."""
 OPTION_NAMES = {
     "nnodes": ("nnodes", "nnode", "num_machines"),
     "node_rank": ("node_rank", "machine_rank"),
@@ -47,18 +50,33 @@ def site_of(command: Sequence[str], environ: Mapping[str, str]) -> Site | None:
     text = " ".join(command)
     if REMOTE_STARTERS & set(map(os.path.basename, text.split())):
         return None
-    found = {name: environ.get(f"PET_{name.upper()}", "") for name in OPTION_NAMES} | _options_in(text)
-    if not found["nnodes"]:
+    options = _options_in_environment(environ) | _options_in_command(text)
+    if "nnodes" not in options:
         return _jax_site(environ)
-    backend = found["rdzv_backend"] or "static"
-    host = found["master_addr"] or "127.0.0.1" * ("accelerate" not in text)
-    nodes = re.fullmatch(r"(\d+)(:\1)?", found["nnodes"])
-    place = ADDRESS.fullmatch(found["rdzv_endpoint"] or f"[{host}]:{found['master_port'] or DEFAULT_PORT}")
-    if nodes is None or int(nodes[1]) < 2 or place is None or backend not in ("static", "c10d"):
+    backend = options.get("rdzv_backend", "static")
+    node_count = FIXED_NODE_COUNT.fullmatch(options["nnodes"])
+    address = _master_address(options, is_accelerate="accelerate" in text)
+    if node_count is None or int(node_count["nodes"]) < 2 or address is None or backend not in ("static", "c10d"):
         return None
-    port = int(place[2] or 29400)
-    node_rank = int(found["node_rank"]) if found["node_rank"].isdecimal() and backend == "static" else None
-    return Site(int(nodes[1]), place[1], _head_port(port), node_rank)
+    host, port = address
+    rank_text = options.get("node_rank", "")
+    node_rank = int(rank_text) if rank_text.isdecimal() and backend == "static" else None
+    return Site(int(node_count["nodes"]), host, _head_port(port), node_rank)
+
+
+def _master_address(options: Mapping[str, str], *, is_accelerate: bool) -> tuple[str, int] | None:
+    """Return the host and port at which torchrun's nodes meet; None if the command does not show them."""
+    if "rdzv_endpoint" in options:
+        text = options["rdzv_endpoint"]
+    elif "master_addr" in options or not is_accelerate:
+        text = f"[{options.get('master_addr', '127.0.0.1')}]:{options.get('master_port', DEFAULT_PORT)}"
+    else:
+        return None  # Accelerate may read the address from its configuration file.
+    address = ADDRESS.fullmatch(text)
+    if address is None:
+        return None
+    port = DEFAULT_RENDEZVOUS_PORT if address["port"] is None else int(address["port"])
+    return address["host"], port
 
 
 def _jax_site(environ: Mapping[str, str]) -> Site | None:
@@ -74,8 +92,20 @@ def _head_port(master_port: int) -> int:
     return master_port - PORT_SHIFT
 
 
-def _options_in(text: str) -> dict[str, str]:
-    words = launch[1] if (launch := LAUNCH.search(text)) else ""
-    patterns = {name: "|".join(spellings).replace("_", "[-_]") for name, spellings in OPTION_NAMES.items()}
-    found = {name: re.search(rf"\s--(?:{pattern})[= ]+(\S+)", words) for name, pattern in patterns.items()}
-    return {name: option[1].strip("'\"") for name, option in found.items() if option}
+def _options_in_environment(environ: Mapping[str, str]) -> dict[str, str]:
+    """Return the options that torchrun reads from variables such as PET_NNODES."""
+    values = {name: environ.get(f"PET_{name.upper()}") for name in OPTION_NAMES}
+    return {name: value for name, value in values.items() if value}
+
+
+def _options_in_command(text: str) -> dict[str, str]:
+    launch = LAUNCH.search(text)
+    if launch is None:
+        return {}
+    options = {}
+    for name, spellings in OPTION_NAMES.items():
+        pattern = "|".join(spellings).replace("_", "[-_]")
+        option = re.search(rf"\s--(?:{pattern})[= ]+(\S+)", launch[1])
+        if option is not None:
+            options[name] = option[1].strip("'\"")
+    return options

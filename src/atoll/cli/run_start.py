@@ -1,0 +1,353 @@
+"""Starts or continues a run on this machine, for `atoll run`."""
+
+from __future__ import annotations
+
+import os
+import shlex
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, replace
+
+from atoll.cli.console import Console, console_for, replay_tape, warn
+from atoll.cli.continuation import extend_run, greater_length, report_over
+from atoll.cli.run_access import access_of, how_to_join, is_local, shard_count, urls_in
+from atoll.cli.run_end import close_run, closing_lines, report_failures
+from atoll.cli.run_options import Run, runnable
+from atoll.common.bucket import BucketPath, Location, local_folder, poll_s
+from atoll.common.units import count
+from atoll.errors import ConfigError, RunError, is_installed
+from atoll.integrations.trackers import check_tracker
+from atoll.launcher.first_options import store_options, with_stored_options
+from atoll.launcher.handles.stored_run import StoredRun
+from atoll.launcher.local_run import EXIT_OVER, LocalRun
+from atoll.launcher.preflight import check_run_dir, claim_run, shard_ports, where_to_listen
+from atoll.launcher.processes import Processes
+from atoll.launcher.tape_poller import TapePoller
+from atoll.monitor.analysis.diagnostics import evaluation_rise
+from atoll.monitor.view.states import ObservedPhase
+from atoll.protocol.channel import ADDRESSES_MAX, addresses_in, format_address
+from atoll.protocol.config import Length, settings_of
+from atoll.protocol.ticket import JOIN, Ticket
+from atoll.storage.directory.run_directory import (
+    TAPE_FOLDER,
+    open_rundir,
+    owner_of,
+    remove_run,
+)
+from atoll.storage.logs.evaluations import EvalLog
+from atoll.storage.models.final_model import final_model_of
+from atoll.storage.models.initial_model import check_model_file
+from atoll.storage.tape.files import TapeReader, tape_files
+from atoll.syncer.memory_budget import describe_capacity
+from atoll.syncer.options import new_run_id
+from atoll.syncer.persistence.takeover import OFFERED, ended_term, wait_for_last_syncer
+from atoll.syncer.serving.credentials import local_host, write_ticket
+
+
+@dataclass(frozen=True, kw_only=True)
+class PreparedRun:
+    """A run whose directory and ticket are ready for its processes."""
+
+    options: Run
+    """The options for its syncer."""
+    run_dir: Location
+    host: str
+    port: int
+    ticket: Ticket
+    replayed_lines: int
+    """Lines of the tape that the console's view has read; 0 for a run that has not begun."""
+
+
+def start_run(options: Run, run_dir: Location, command: Sequence[str]) -> int:
+    """Start a run, or continue the one in `run_dir`, with a syncer and learners. Return the exit status."""
+    existing_id = owner_of(run_dir)
+    exists = existing_id is not None
+    if exists:
+        options = with_stored_options(options, run_dir)
+    _check_options(options)
+    extended_length = greater_length(options, run_dir) if exists else None
+    if not exists:
+        _check_new_run(options, run_dir)
+    elif StoredRun(run_dir).is_over() and extended_length is None:
+        return report_over(run_dir)
+    options = _without_missing_tracker(options, run_dir)
+
+    console = console_for(options)
+    run_id = new_run_id() if existing_id is None else existing_id
+    with _claimed(run_dir, run_id, console, is_new=not exists):
+        if exists:
+            wait_for_last_syncer(run_dir, warn)
+        prepared = _prepare(options, run_dir, run_id, console, extended_length)
+        _announce(prepared, console)
+        run = _create_processes(prepared, command, console)
+        with console.displaying():
+            exit_status = run.run()
+    return _report(run, run_dir, console, exit_status)
+
+
+# ------------------------------------------------------------ check
+
+
+def _check_options(options: Run) -> None:
+    """Raise ConfigError now for what the syncer, the evaluation or the tracker would refuse later."""
+    settings_of(options, learners=_expected_learners(options), counted_as="--expected-learners")
+    options.recipe_settings()
+    _evaluation_command(options)
+    if options.track:
+        check_tracker("track", options.track)
+
+
+def _check_new_run(options: Run, run_dir: Location) -> None:
+    check_run_dir(run_dir)
+    if options.init is not None:
+        check_model_file(options.init)
+
+
+def _expected_learners(options: Run) -> int:
+    return options.learner_count() if options.expected_learners is None else options.expected_learners
+
+
+def _evaluation_command(options: Run) -> list[str] | None:
+    """Split the command of `--eval` as a shell does. Raises ConfigError if it cannot be started."""
+    try:
+        words = shlex.split(options.eval or "")
+    except ValueError as error:
+        raise ConfigError(f"eval={options.eval!r} cannot be read as a command ({error})") from None
+    return runnable(words) if words else None
+
+
+def _without_missing_tracker(options: Run, run_dir: Location) -> Run:
+    if not options.track or is_installed(options.track):
+        return options
+    warn(
+        f"{options.track} is not installed, so the run goes on without it; to send all figures later: "
+        f"pip install {options.track} && atoll track {run_dir} --to {options.track}"
+    )
+    return replace(options, track=None)
+
+
+# ------------------------------------------------------------ open
+
+
+@contextmanager
+def _claimed(run_dir: Location, run_id: str, console: Console, *, is_new: bool) -> Iterator[None]:
+    """Keep other launchers away from the directory. If a new run fails before it has any content, remove it."""
+    folder_existed = run_dir.exists()
+    claim = claim_run(run_dir)
+    try:
+        yield
+    except BaseException:
+        if is_new:
+            with suppress(OSError, RunError):  # A store that fails must not hide the first error.
+                _remove_if_unused(run_dir, run_id, console, folder_existed=folder_existed)
+        raise
+    finally:
+        os.close(claim)
+
+
+def _remove_if_unused(run_dir: Location, run_id: str, console: Console, *, folder_existed: bool) -> None:
+    learner_logs = (local_folder(run_dir) / "logs").glob("l[0-9]*.log")
+    has_learner_output = any(log.stat().st_size for log in learner_logs)
+    has_learner_joined = console.view.run is not None
+    was_created_here = owner_of(run_dir) == run_id
+    if was_created_here and not has_learner_joined and not has_learner_output:
+        remove_run(run_dir, keep=folder_existed)
+    elif not folder_existed:
+        with suppress(OSError):
+            run_dir.rmdir()  # This fails unless it is empty.
+
+
+def _prepare(
+    options: Run, run_dir: Location, run_id: str, console: Console, extended_length: Length | None
+) -> PreparedRun:
+    """Create or reopen the run's directory, and write its ticket."""
+    host, port = where_to_listen(run_dir, options.listen, warn)
+    if extended_length is not None:
+        extend_run(run_dir, extended_length, console)
+    replayed_lines = replay_tape(run_dir, console, options.init) if (run_dir / TAPE_FOLDER).exists() else 0
+    if replayed_lines:  # `atoll set` may extend the run again, and a restarted syncer would then refuse this length.
+        options = replace(options, steps=None, tokens=None, epochs=None)
+    open_rundir(run_dir, run_id)
+    store_options(options, run_dir)
+    if console.view.run is None:
+        options = replace(options, expected_learners=_expected_learners(options))
+    # Learners start together with the syncer, which takes a few seconds. So the ticket must be there before.
+    credentials, address = access_of(options, run_dir, host, port)
+    ticket = write_ticket(run_dir, run_id, address, credentials)
+    options = replace(options, listen=format_address(host, port))
+    return PreparedRun(
+        options=options, run_dir=run_dir, host=host, port=port, ticket=ticket, replayed_lines=replayed_lines
+    )
+
+
+# ------------------------------------------------------------ announce
+
+
+def _announce(prepared: PreparedRun, console: Console) -> None:
+    """Print where the run is, and how other machines can join it."""
+    options = prepared.options
+    ticket = prepared.ticket
+    if prepared.replayed_lines:
+        beginning = f"continues at {console.view.position}"
+    elif any(options.length()):
+        beginning = f"starts, {options.length()}"
+    else:
+        beginning = "starts"
+    address = ticket.address
+    if options.address and not urls_in(ticket.address):
+        address += f" (port {prepared.port} here)"
+    learners = count(options.learner_count(), "learner")
+    console.show(f"run {prepared.run_dir} {beginning}: syncer at {address}, {learners}")
+    command = _joining_command(options, is_on_this_machine=is_local(ticket, prepared.host))
+    for line in how_to_join(prepared.run_dir, ticket, command, prepared.host, prepared.port):
+        console.announce(line)
+    console.show(f"output of the learners: {local_folder(prepared.run_dir) / 'logs'}")
+    if not prepared.replayed_lines:
+        console.show(describe_capacity(prepared.run_dir))
+
+
+def _joining_command(options: Run, *, is_on_this_machine: bool) -> str:
+    """Return the command with which another site joins."""
+    words = ["atoll", "run"]
+    if options.private_data:
+        words.append("--private-data")
+    if options.no_attach:
+        words.append("--no-attach")
+    if options.stage > 1:
+        words += ["--stage", str(options.stage)]
+    if options.data_weight is not None:
+        words += ["--data-weight", "SAMPLES_OF_THAT_SITE"]
+    script = list(options.script)
+    if is_on_this_machine:  # It may be started in another folder.
+        script = [os.path.abspath(word) if os.path.isfile(word) else word for word in script]
+    if not script[0].endswith(".py"):
+        words.append("--")
+    return shlex.join([*words, *script])
+
+
+# ------------------------------------------------------------ supervise
+
+
+def _create_processes(prepared: PreparedRun, command: Sequence[str], console: Console) -> LocalRun:
+    """Return the processes of the run, without starting them."""
+    options = prepared.options
+    run_dir = prepared.run_dir
+    learners = options.learner_count()
+    processes = Processes(run_dir=run_dir, environ=os.environ)
+    local_ticket = _local_ticket(prepared)
+
+    ports = shard_ports(prepared.host, prepared.port, shard_count(options, run_dir))
+    if any(ports):
+        console.show(f"other machines must also reach the shards, at ports {ports[0]} to {ports[-1]}")
+    helpers = processes.shards(local_ticket.address, prepared.host, ports)
+    evaluation = _evaluation_command(options)
+    if evaluation is not None:
+        helpers.append(processes.evaluation(evaluation, learners))
+
+    names = [f"l{number}" for number in range(1, learners + 1)]
+    variables = {JOIN: str(local_ticket), "ATOLL_STEP_LOGS": os.path.abspath(local_folder(run_dir) / "steps")}
+    variables |= options.script_variables()
+    return LocalRun(
+        run_dir=local_folder(run_dir),
+        syncer=processes.syncer(options),
+        scripts=processes.scripts(command, names, options.pause_timeout_s, variables, options.hang_timeout_s),
+        helpers=helpers,
+        tracker=processes.tracker(options.track) if options.track else None,
+        shutdown_timeout_s=options.shutdown_timeout_s,
+        pause_timeout_s=options.pause_timeout_s,
+        show=console.show,
+        tape=_tape_poller(prepared, console, has_evaluation=evaluation is not None),
+        has_model=lambda: console.view.lifecycle.has_model,
+    )
+
+
+def _local_ticket(prepared: PreparedRun) -> Ticket:
+    """Return the ticket for this machine, from which the public address may be unreachable. It keeps the standbys."""
+    addresses = [format_address(local_host(prepared.host), prepared.port)]
+    public_addresses = addresses_in(prepared.ticket.address)
+    if len(public_addresses) > 1:
+        addresses += public_addresses[: ADDRESSES_MAX - 1]
+    return replace(prepared.ticket, address=",".join(addresses))
+
+
+def _tape_poller(prepared: PreparedRun, console: Console, *, has_evaluation: bool) -> TapePoller:
+    """Return a poller that shows the new lines of the tape, and new evaluations, on the console."""
+    run_dir = prepared.run_dir
+    tape = run_dir / TAPE_FOLDER
+    first_file = len(tape_files(tape)) - 1 if prepared.replayed_lines else 0
+    reader = TapeReader(tape, first=first_file, skip=prepared.replayed_lines)
+    eval_log = EvalLog(run_dir)
+    console.view.evaluations.read(eval_log)
+
+    def show_new_lines() -> None:
+        for entry in reader.entries():
+            if entry.record is not None:
+                console.record(entry.record)
+        if has_evaluation or console.view.evaluations.fault is not None:
+            _show_evaluations(run_dir, console, eval_log)
+
+    bucket_interval_s = poll_s(run_dir, 0.0) if isinstance(run_dir, BucketPath) else None
+    return TapePoller(show_new_lines, bucket_interval_s)
+
+
+def _show_evaluations(run_dir: Location, console: Console, log: EvalLog) -> None:
+    """Print the new results and faults of `--eval`, and warn of the first result that has clearly risen."""
+    evaluations = console.view.evaluations
+    shown_results = evaluations.results
+    shown_fault = evaluations.fault
+    had_risen = evaluation_rise(console.view) is not None
+    evaluations.read(log)
+    fault = evaluations.fault
+    if fault is not None and (shown_fault is None or shown_fault.kind != fault.kind):
+        console.warn(str(fault.as_problem()))
+    if evaluations.results == shown_results:
+        return
+    new_results = set(evaluations.results) - set(shown_results)
+    for result in sorted(new_results, key=lambda result: result.slot):
+        console.show(f"evaluation: {result}")
+    rise = evaluation_rise(console.view, str(run_dir))
+    if rise is not None and not had_risen:
+        console.warn(rise)
+
+
+# ------------------------------------------------------------ report
+
+
+def _report(run: LocalRun, run_dir: Location, console: Console, exit_status: int) -> int:
+    """Print the summary of the run and what has failed. Return the final exit status."""
+    if console.view.phase is ObservedPhase.OVER:
+        exit_status = EXIT_OVER  # A signal may have come too late to pause it.
+    try:
+        if console.view.run is not None:
+            _print_summary(run, run_dir, console)
+        model = final_model_of(run_dir) if run.failures else None
+    except BlockingIOError as error:  # Credentials can expire while scripts evaluate and save.
+        if run.syncer is None or run.syncer.exit_status != EXIT_OVER:
+            raise
+        warn(f"the run was over before its store failed ({error.strerror})")
+        warn(f"once the store works, get the model with:  atoll export {run_dir} --to DIR")
+        return report_failures(run.failures, EXIT_OVER, "the run is over")
+    whereabouts = "the run has no model yet" if model is None else f"the run's model is {model}"
+    return report_failures(run.failures, exit_status, whereabouts)
+
+
+def _print_summary(run: LocalRun, run_dir: Location, console: Console) -> None:
+    """Write summary.json and print it, with how to continue a run that is not over."""
+    is_paused = run.is_paused and console.view.phase is not ObservedPhase.OVER
+    term = ended_term(run_dir) if is_paused else None
+    if is_paused and term is None:
+        console.show(f"the run continues with another syncer; to pause it:  atoll pause {run_dir}")
+        return
+    summary = close_run(run_dir, console.view, is_paused=is_paused)
+    console.show_end(closing_lines(run_dir, summary, console.view), summary)
+    if not is_paused:
+        return
+    console.show(f"the run is paused; the same command with --run {run_dir} continues it")
+    if term is not None and term.offered:
+        console.show(OFFERED)
+    local_names = {script.child.name for script in run.scripts}
+    remote_names = [name for name in console.view.ready_names() if name not in local_names]
+    if remote_names:
+        console.show(
+            f"still training elsewhere: {', '.join(remote_names)}; their work is merged when the run continues"
+        )

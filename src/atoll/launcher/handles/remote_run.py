@@ -1,0 +1,52 @@
+"""A run that this machine reaches only through its syncer. gRPC is imported late, to keep other commands fast."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+
+from atoll.launcher.handles.following import ModelRequest, Reading, RunActivity
+from atoll.monitor.analysis.status import RunStatus
+
+
+class RemoteRun:
+    """A handle on the run that a ticket or an address leads to."""
+
+    def __init__(self, source: str) -> None:
+        self.source = source
+
+    def status(self) -> RunStatus:
+        """Ask the syncer for the status. Raises JoinError."""
+        from atoll.monitor.remote.remote_status import RemoteStatus
+
+        return RemoteStatus(self.source).read()
+
+    def follow_status(self) -> Iterator[RunStatus]:
+        """Yield the status every few seconds, until the run is over."""
+        from atoll.monitor.remote.remote_status import RemoteStatus
+
+        return RemoteStatus(self.source).follow()
+
+    def models(self, scratch: Path) -> RemoteModels:
+        """Return a feed that downloads the merged model through temporary files in `scratch`."""
+        return RemoteModels(self.source, scratch)
+
+
+class RemoteModels:
+    """A `ModelFeed` that downloads the newest merge from a syncer."""
+
+    def __init__(self, source: str, scratch: Path) -> None:
+        from atoll.monitor.remote.remote_model import NetworkReader
+
+        self.reader = NetworkReader(source, scratch)
+        self.name = self.reader.syncer.address
+        self.activity = RunActivity.RUNNING
+
+    @property
+    def run_id(self) -> str | None:
+        return self.reader.run_id
+
+    def next_model(self, request: ModelRequest) -> Reading:
+        model, is_over = self.reader.read(request.wait_s, request.is_current, at_checkpoint=request.at_checkpoint)
+        self.activity = RunActivity.OVER if is_over else RunActivity.RUNNING
+        return Reading(self.activity, None) if model is None else Reading.of(model, self.activity)

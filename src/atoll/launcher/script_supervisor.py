@@ -1,0 +1,161 @@
+"""Starts the learners' scripts of `atoll run`, watches them, and restarts those that fail."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from atoll.common.script_events import Ending
+from atoll.errors import AtollError
+from atoll.launcher.idle.lender import Lender
+from atoll.launcher.nodes.node import Node
+from atoll.launcher.nodes.site import site_of
+from atoll.launcher.orphans import Orphans
+from atoll.launcher.restart_policy import Action
+from atoll.launcher.script import Script
+from atoll.protocol.messages import SessionId
+from atoll.protocol.ticket import JOIN, source_of
+
+
+class ScriptSupervisor:
+    """Carries out the decisions of launcher/restart_policy.py for the scripts on this machine.
+
+    Args:
+        scripts: One script per learner.
+        orphans: Ends what a script has left behind, before the script is restarted.
+        show: Prints a line.
+        show_warnings: Prints the warnings that processes have reported since the last call.
+        lender: Decides when the scripts may run, if this machine is only borrowed.
+        has_local_syncer: Whether this launcher has started the run's syncer.
+    """
+
+    def __init__(
+        self,
+        scripts: list[Script],
+        orphans: Orphans,
+        show: Callable[[str], None],
+        show_warnings: Callable[[], None],
+        lender: Lender | None,
+        *,
+        has_local_syncer: bool,
+    ) -> None:
+        self._scripts = scripts
+        self._orphans = orphans
+        self._show = show
+        self._show_warnings = show_warnings
+        self._lender = lender
+        self._has_local_syncer = has_local_syncer
+        self._node: Node | None = None
+        """Set if the only script is one of a learner's several nodes."""
+        self.failures: dict[str, str] = {}
+        """A sentence about each script that has failed for good, by name."""
+
+    def connect_to_other_nodes(self) -> None:
+        """If the command is one of several nodes, make it wait for the others. Raises ConfigError."""
+        if len(self._scripts) != 1:
+            return
+        [script] = self._scripts
+        site = site_of(script.child.command, script.child.environ)
+        if site is not None:
+            self._node = Node(site, script, self._show)
+            script.child.restart_at_s = 0.0  # `poll` starts it once all nodes are there.
+
+    def start(self) -> None:
+        """Start the scripts, except one that waits for other nodes."""
+        if self._node is None:
+            for script in self._scripts:
+                script.child.start()
+
+    def poll(self) -> None:
+        """Check each script once, and restart those that are due."""
+        supervised = self._scripts if self._lender is None else self._lender.poll()
+        for script in supervised:
+            if not script.is_done:
+                self._poll_script(script)
+        if self._node is not None:
+            self._poll_node(self._node)
+
+    def poll_while_leaving(self) -> None:
+        """Report to the other nodes that this one is shutting down."""
+        if self._node is not None:
+            self._node.poll(is_leaving=True)
+
+    def close(self) -> None:
+        """Disconnect from the other nodes."""
+        if self._node is not None:
+            self._node.close()
+            self._node = None
+
+    def check_for_hangs(self) -> None:
+        """Warn of scripts that have been silent for a while, and kill those that hang."""
+        for script in self._scripts:
+            warning = script.check_for_hang() if script.child.is_running else None
+            if warning is not None:
+                self._show(f"{script.child.name} {warning}")
+
+    def warn_of_unjoined(self) -> None:
+        """Warn once of each running script that should have joined by now."""
+        for script in self._scripts:
+            if not script.child.is_running or script.record.has_joined or script.was_warned_unjoined:
+                continue
+            warning = script.unjoined_warning()
+            if warning is not None:
+                script.was_warned_unjoined = True
+                self._show(f"{script.child.name} {warning}")
+
+    def _poll_script(self, script: Script) -> None:
+        child = script.child
+        if child.is_running:
+            self._follow_training(script)
+        elif child.restart_at_s is None:
+            self._handle_exit(script)
+        elif child.is_restart_due and (self._node is None or self._node.begin_attempt()):
+            script.start()
+
+    def _poll_node(self, node: Node) -> None:
+        obstacle = node.poll()
+        if obstacle is not None:
+            [script] = self._scripts
+            script.is_done = True
+            self.failures[script.child.name] = f"{script.child.name} cannot start: {obstacle}"
+
+    def _follow_training(self, script: Script) -> None:
+        script.follow_steps()
+        if script.record.has_trained and not script.has_trained:
+            script.has_trained = True
+            if self._node is not None:
+                self._show(f"{script.child.name} has joined the run; `atoll status` shows how it is doing")
+
+    def _handle_exit(self, script: Script) -> None:
+        child = script.child
+        self._orphans.kill()
+        self._show_warnings()
+        has_lost_a_node = self._node is not None and self._node.has_lost_a_node
+        decision = script.decide_after_exit(has_local_syncer=self._has_local_syncer, has_lost_a_node=has_lost_a_node)
+        script.is_done = decision.action is not Action.RESTART
+        match decision.action:
+            case Action.RESTART:
+                delay_s = child.backoff.delay_s(decision.failures)
+                child.schedule_restart(delay_s)
+                self._show(child.restart_text(script.how_it_ended(), delay_s))
+            case Action.GIVE_UP:
+                if decision.ending is not Ending.RUN_OVER:
+                    self._show(child.given_up_text(script.how_it_ended()))
+                self.failures[child.name] = child.failure_text(script.how_it_ended())
+            case Action.STOP_RUN:
+                self._confirm_stop(script)
+            case Action.LEAVE:
+                if not script.record.has_joined and len(self._scripts) > 1:
+                    self._show(f"the script of {child.name} ended without joining the run")
+
+    def _confirm_stop(self, script: Script) -> None:
+        """Report to the syncer that a script has stopped early on purpose. Only its exit status could prove that."""
+        from atoll.monitor.remote.remote_model import NetworkReader  # gRPC is slow to import, and rarely needed here.
+
+        ended = script.record.ended
+        if ended is None or ended.session is None:
+            return
+        try:
+            syncer = NetworkReader(source_of(script.child.environ.get(JOIN)))
+            syncer.confirm_stop(SessionId(*ended.session))
+        except AtollError as error:
+            self._show(f"the early stop of {script.child.name} cannot be reported ({error}); use `atoll stop RUN`")
