@@ -18,7 +18,9 @@ from safetensors.torch import load_file
 from atoll.cli import export
 from atoll.cli.main import main
 from atoll.common.units import interval_s
-from atoll.errors import ConfigError
+from atoll.errors import ConfigError, NothingMergedError
+from atoll.launcher.handles import following
+from atoll.launcher.handles.following import Reading, RunActivity
 from atoll.protocol.reasons import NO_REASON
 from atoll.storage.checkpoints.merged_model import MergedReader
 from atoll.storage.directory.run_directory import read_layout
@@ -208,3 +210,14 @@ def test_export__every__of_a_run_whose_syncer_was_killed_takes_what_there_is_and
     told = refused(capsys, "run", "--to", "to", "--every", "1s")
     assert told == "atoll: the run was paused or its syncer stopped; to has its newest model"
     assert names(Path("to")) == ["model-00000005.safetensors"]
+
+
+def test_export__before_the_first_learner__does_not_flood_the_syncer(tmp_path: Path, monkeypatch) -> None:
+    """A syncer without a model answers at once, however long the request would wait."""
+    sleeps_s = []
+    monkeypatch.setattr(following, "time", Mock(monotonic=float, sleep=sleeps_s.append))
+    answers = [NothingMergedError("no learner"), NothingMergedError("no learner"), Reading(RunActivity.OVER, None)]
+    feed = Mock(activity=RunActivity.RUNNING, next_model=Mock(side_effect=answers))
+    monkeypatch.setattr(export, "open_feed", lambda source, scratch: feed)
+    assert main(["export", "host:1", "--to", str(tmp_path / "to"), "--every", "1h"]) == 0
+    assert sum(sleeps_s) == 2 * following.RETRY_S

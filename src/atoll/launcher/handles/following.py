@@ -17,6 +17,8 @@ from atoll.errors import NothingMergedError, OvertakenError, SyncerGoneError
 from atoll.protocol.messages import Version
 from atoll.storage.checkpoints.merged_model import MergedModel
 
+RETRY_S = 0.5
+"""Shortest time between two reads that fail."""
 NO_MODEL_YET = "nothing is merged yet; waiting for the first model (`atoll status` shows what the run waits for)"
 NO_SYNCER = "the run is paused, or its syncer has stopped; waiting until you continue it (Ctrl-C ends this command)"
 ReadError = NothingMergedError | OvertakenError | SyncerGoneError | OSError
@@ -95,6 +97,7 @@ def follow_models(feed: ModelFeed, consumer: ModelConsumer, warn: Callable[[str]
     """Pass models to the consumer until the run is over, or the consumer has finished."""
     notice = WaitNotice(warn)
     while True:
+        started_s = time.monotonic()
         try:
             request = consumer.next_request()
             time.sleep(request.sleep_s)
@@ -106,6 +109,7 @@ def follow_models(feed: ModelFeed, consumer: ModelConsumer, warn: Callable[[str]
             explanation = consumer.explain_wait(error)
             if explanation is not None:
                 notice.show(explanation, type(error))
+            time.sleep(max(0.0, started_s + RETRY_S - time.monotonic()))
             continue
         if reading.activity is RunActivity.OVER or not wants_more:
             return
