@@ -36,7 +36,7 @@ class Chaos:
     """
 
     run: Location = argument("Directory or bucket of the run.")
-    rate: str = option("FaultInjector per hour (120/h) or per minute (2/min).", "120/h")
+    rate: str = option("Faults per hour (120/h) or per minute (2/min).", "120/h")
     last: str = option("Duration, such as 30m.", "10m")
 
 

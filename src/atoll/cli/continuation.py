@@ -1,4 +1,4 @@
-"""Shared by `atoll run` and `atoll syncer` when their run exists already: extends it, or reports that it is over."""
+"""Extends an existing run, or reports that it is over, for `atoll run` and `atoll syncer`."""
 
 from __future__ import annotations
 

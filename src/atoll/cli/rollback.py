@@ -86,7 +86,7 @@ def report(options: Rollback, target: Checkpoint, progress: float) -> None:
 
 
 def checkpoints_of(run: Location) -> list[Checkpoint]:
-    """Return the checkpoints of the tape and the best one, by slot, checkpoint with its own evaluation."""
+    """Return the checkpoints of the tape and the best one, by slot, each with its own evaluation."""
     on_tape = past_of(run / TAPE_FOLDER, COUNT_MAX).standing.committed.checkpoints
     loss_by_hash = {result.hash: result.loss for result in read_evals(run)}
     checkpoints = []

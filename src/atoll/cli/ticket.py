@@ -90,7 +90,7 @@ def add(options: Add) -> int:
     token = site_token(site, new_token())
     write_site_ticket(run, SiteTicket(site, digest_of(token), options.read_only, expires_s, VALID))
     print(
-        f"send this ticket to {site} privately; on ticket machine there, set {JOIN} to it:", file=sys.stderr, flush=True
+        f"send this ticket to {site} privately; on each machine there, set {JOIN} to it:", file=sys.stderr, flush=True
     )
     print(replace(owner_ticket, token=token))
     return 0

@@ -22,7 +22,7 @@ MISTAKES = {
 ECHO = re.compile(r"subprocess\.CalledProcessError|atoll\.errors\.RankError|Connection (closed|reset) by peer")
 """Errors that only repeat the failure of a child process or of another rank, without its cause."""
 KILLED_RANK = re.compile(r"traceback : Signal \d+ \((\w+)\)")
-"""How torchrun reports a rank that a signal has ended."""
+"""The line in which torchrun reports a rank that a signal has ended."""
 FILLER = re.compile(r"To enable traceback see|error_file: <N/A>")
 """The last lines of torchrun, after the exit status of a rank."""
 

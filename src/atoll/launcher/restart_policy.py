@@ -19,7 +19,7 @@ EXCUSED = (Ending.PREEMPTED, Ending.SYNCER_ABSENT, Ending.SYNCER_ABSENT_AT_END)
 
 
 class Action(Enum):
-    """What the launcher does about a script that has ended."""
+    """The launcher's reaction to a script that has ended."""
 
     RESTART = auto()
     GIVE_UP = auto()

@@ -212,7 +212,7 @@ class NetworkReader:
 
     def shards_of(self, observed: Observed) -> list[Endpoint]:
         """Return the servers that hold the model's bytes. Raises SyncerGoneError if one is offline."""
-        if "" in observed.shards:
+        if "" in observed.shards:  # An offline shard has no address.
             self._layout = None
             raise SyncerGoneError(
                 f"shard {observed.shards.index('')} of the run at {self._address} is offline; try again later"
@@ -278,6 +278,7 @@ class ShardDownloader:
         self.payload = payload
         self._scratch = scratch
         self._hashes = [""] * len(parts)
+        """Hash of each stored part. The query sends them as they are, with an empty one for a missing part."""
         self._lengths = [0] * len(parts)
         # A part arrives in the run's payload format, or in fp32 at the end of the run.
         self._sizes = [(part.payload_bytes(payload), part.payload_bytes("fp32")) for part in parts]
