@@ -49,7 +49,7 @@ SELF_CHECK_TIMEOUT_S = 300
 class Doctor:
     """Check whether this machine and its network are ready for a run.
 
-    The link to the syncer is measured for 2 to 20 seconds in distribution direction. Exit status 1 indicates a problem.
+    The link to the syncer is measured for 2 to 20 seconds in each direction. Exit status 1 indicates a problem.
     The output contains no ticket or token, so you can paste it into a bug report.
     """
 
@@ -73,7 +73,7 @@ class Check:
 
 @arguments.command(Doctor)
 def main(options: Doctor) -> int:
-    """Print distribution result as soon as it is known. Return 1 if there is a problem."""
+    """Print each result as soon as it is known. Return 1 if there is a problem."""
     source = find_source(options.where)
     trial_checks = training_checks() if options.train else ()
     exit_status = 0
