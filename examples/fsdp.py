@@ -31,8 +31,8 @@ optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3)
 
 learner = atoll.join(model, optimizer, steps=2000)  # 2: on every rank; together they are one learner
 
-going_on = True
-while going_on:
+running = True
+while running:
     starts = torch.randint(len(text) - 17, (64,)).tolist()  # each rank has a batch of its own
     windows = torch.stack([text[i : i + 17] for i in starts]).to(device)
     loss = nn.functional.cross_entropy(model(windows[:, :16]), windows[:, 16])
@@ -41,7 +41,7 @@ while going_on:
     optimizer.step()
     if learner.steps % 200 == 0 and dist.get_rank() == 0:
         print(f"{learner.name}: {learner.progress:4.0%} of the run, loss {loss.item():.3f}")
-    going_on = learner.step(tokens=64, loss=loss)  # 3: this rank's tokens; False on all ranks at the same step
+    running = learner.step(tokens=64, loss=loss)  # 3: this rank's tokens; False on all ranks at the same step
 
 print(f"rank {dist.get_rank()} of {learner.name}: the run is over")  # each rank holds its part of the final parameters
 dist.destroy_process_group()

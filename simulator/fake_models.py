@@ -11,6 +11,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any, Protocol
 
+from atoll.learner.machine.events import ApplyMode
 from atoll.method.weight_decay import StepDecay
 from atoll.protocol.messages import Announce, SessionId
 from atoll.syncer.machine.events import ContributionArrived, Merge
@@ -37,8 +38,8 @@ class SimulatedModel(Protocol):
     def copy_anchor(self, fragment: int) -> Any:
         """Return the payload of a fragment's anchor."""
 
-    def apply(self, fragment: int, payload: Any, how: str, *, subtract_sent: bool) -> None:
-        """Apply an update. how: adopt | overwrite | rebase | damped."""
+    def apply(self, fragment: int, payload: Any, mode: ApplyMode, *, subtract_sent: bool) -> None:
+        """Apply an update."""
 
     def revert(self, fragment: int) -> None:
         """Reset a fragment to its anchor."""
@@ -101,9 +102,9 @@ class FakeModel:
         assert set(self.displacement) <= {0, OWN_WEIGHTS}, "version 0 must come from an untrained learner"
         return [0] * len(self.displacement)
 
-    def apply(self, fragment: int, payload: Any, how: str, *, subtract_sent: bool) -> None:
+    def apply(self, fragment: int, payload: Any, mode: ApplyMode, *, subtract_sent: bool) -> None:
         self.anchors[fragment] = payload
-        if how in ("adopt", "overwrite"):
+        if mode in (ApplyMode.ADOPT, ApplyMode.OVERWRITE):
             self.displacement[fragment] = 0
             self.rounding[fragment] = False
         elif subtract_sent:

@@ -220,7 +220,7 @@ class SimLearner:
             self._handle(self._queue.popleft())
         if self._agent_died and self.alive:
             self._agent_died = False
-            self.agent = self.agent.heir(self.machine.past())
+            self.agent = self.agent.heir(self.machine.agent_history())
             self._handle(AgentRestarted())
 
     def agent_died(self) -> None:
@@ -241,7 +241,7 @@ class SimLearner:
     def timings(self) -> Timings:
         return Timings(tuple(sorted(self.blocked_ns.items())))
 
-    def session_replaced(self, old: LearnerMachine) -> None:
+    def on_session_replaced(self, old: LearnerMachine) -> None:
         self.alive = False
         self._world.checkers.sessions.succeeded(self.session)
         heir = SimLearner(self._world, self.agent, self._core.session, self)
@@ -304,7 +304,7 @@ class SimLearner:
 
         def applied() -> None:
             self.held[action.fragment] = (action.version.term, action.version.n)
-            self.body.apply(action.fragment, payload, action.how, subtract_sent=action.subtract_sent)
+            self.body.apply(action.fragment, payload, action.mode, subtract_sent=action.subtract_sent)
 
         return self._copy(applied)
 
@@ -372,7 +372,7 @@ class SimLearner:
             return
         tokens = self.agent.spec.tokens
         decay = NO_DECAY
-        if self.machine.counts:
+        if self.machine.counts_steps:
             self._world.checkers.steps(self)
             decay = self.body.step(tokens) or NO_DECAY
             self.reader.loader_passes = 1 / self.agent.spec.batches if self.agent.spec.batches else None

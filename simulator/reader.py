@@ -33,5 +33,5 @@ class SimReader(Leases):
         """Count what the loop has received. Returns a request if it is time for one."""
         if not self.rows.dataset_rows:
             return None
-        self.rows.stepped(self.drawn, now_ns)
+        self.rows.record_step(self.drawn, now_ns)
         return self.rows.request(now_ns)

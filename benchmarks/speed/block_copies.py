@@ -18,6 +18,7 @@ from unittest import mock
 import numpy as np
 
 from atoll.learner.action_executor import DONE, PendingCopy
+from atoll.learner.machine.events import ApplyMode
 from atoll.learner.model_fragments import LocalBuffers
 from atoll.learner.ranks.block_copies import BlockFragments
 from atoll.learner.ranks.blocks import Blocks, Share
@@ -49,7 +50,7 @@ def step_ms(*, in_thread: bool) -> float:
         began_s = time.perf_counter()
         for copy in copies:
             copy.finish()
-        update = rank.begin_apply((step - 2) % FRAGMENTS, step % 4, "rebase", subtract_sent=True)
+        update = rank.begin_apply((step - 2) % FRAGMENTS, step % 4, ApplyMode.REBASE, subtract_sent=True)
         copies = [update, rank.begin_capture(step % FRAGMENTS)]
         times_s.append(time.perf_counter() - began_s)
     return round(1e3 * statistics.fmean(times_s[FRAGMENTS:]), 2)

@@ -25,16 +25,23 @@ class MuonAdamW(torch.optim.AdamW):
     @torch.no_grad()
     def step(self, closure: None = None) -> None:
         for group in self.param_groups:
-            for matrix in group["params"] if group["muon"] else ():
-                momentum = self.state[matrix].setdefault("momentum", torch.zeros_like(matrix))
-                momentum.lerp_(matrix.grad, 1 - group["momentum"])
-                update = orthogonalize(matrix.grad.lerp(momentum, group["momentum"]))
-                matrix.mul_(1 - group["lr"] * group["weight_decay"])
-                matrix.add_(update, alpha=-group["lr"] * max(1, matrix.shape[0] / matrix.shape[1]) ** 0.5)
+            if group["muon"]:
+                self._muon_step(group)
+        # AdamW steps all the groups that it sees, so it is shown only its own.
         groups = self.param_groups
         self.param_groups = [group for group in groups if not group["muon"]]
         super().step()
         self.param_groups = groups
+
+    def _muon_step(self, group: dict) -> None:
+        for matrix in group["params"]:
+            momentum = self.state[matrix].setdefault("momentum", torch.zeros_like(matrix))
+            momentum.lerp_(matrix.grad, 1 - group["momentum"])
+            update = orthogonalize(matrix.grad.lerp(momentum, group["momentum"]))
+            rows, columns = matrix.shape
+            scale = max(1, rows / columns) ** 0.5
+            matrix.mul_(1 - group["lr"] * group["weight_decay"])
+            matrix.add_(update, alpha=-group["lr"] * scale)
 
 
 def orthogonalize(matrix: Tensor) -> Tensor:

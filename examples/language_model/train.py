@@ -42,7 +42,8 @@ else:
     torch.set_num_threads(1)  # learners on one machine share its cores
 torch.manual_seed(args.seed)
 
-model = plain_model = LanguageModel(*MODELS[args.model]).to(device)
+model = LanguageModel(*MODELS[args.model]).to(device)
+plain_model = model
 optimizer = MuonAdamW(model, args.lr)
 if ranks > 1:
     dist.init_process_group("nccl" if on_gpu else "gloo")

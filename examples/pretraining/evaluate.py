@@ -16,15 +16,17 @@ parser.add_argument("recipe", help="recipes:small or recipes:large")
 parser.add_argument("model", help="the file or folder that `atoll eval` passes")
 args = parser.parse_args()
 
-signal.signal(signal.SIGTERM, signal.default_int_handler)  # this removes the temporary folder
+signal.signal(signal.SIGTERM, signal.default_int_handler)  # So that SIGTERM removes the temporary folder.
 device = "cuda" if torch.cuda.is_available() else "cpu"
 with TemporaryDirectory(dir=".", prefix=".evaluate-") as scratch:
-    export = "export", args.model, "--like", args.recipe, "--to", (folder := f"{scratch}/model")
+    folder = f"{scratch}/model"
+    export = ["export", args.model, "--like", args.recipe, "--to", folder]
     subprocess.run([sys.executable, "-m", "atoll", *export], check=True)
     model = AutoModelForCausalLM.from_pretrained(folder).to(device)
     tokenizer = AutoTokenizer.from_pretrained(folder)
 
-loss_sum = tokens = 0
+loss_sum = 0.0
+tokens = 0
 texts = (json.loads(line)["text"] for line in Path("data/held_out.jsonl").read_bytes().splitlines())
 for text in filter(None, texts):  # an empty text has no loss
     ids = [tokenizer.bos_token_id, *tokenizer.encode(text, add_special_tokens=False)]

@@ -43,18 +43,18 @@ def without(function, *names):
 
 
 def causal_attention(self, q, k, v, **_):
-    heads_first = (each.transpose(0, 1) for each in (q, k, v))
-    return torch.nn.functional.scaled_dot_product_attention(*heads_first, is_causal=True, enable_gqa=True).transpose(
-        0, 1
-    )
+    heads_first = [tensor.transpose(0, 1) for tensor in (q, k, v)]
+    output = torch.nn.functional.scaled_dot_product_attention(*heads_first, is_causal=True, enable_gqa=True)
+    return output.transpose(0, 1)
 
 
 def all_to_all(outputs, inputs, group):
     """Gloo exchanges parts of unequal sizes only as one tensor."""
-    sizes = [len(each) for each in outputs]
+    output_sizes = [len(part) for part in outputs]
+    input_sizes = [len(part) for part in inputs]
     whole = torch.cat(outputs)
-    torch.distributed.all_to_all_single(whole, torch.cat(inputs), sizes, [len(each) for each in inputs], group)
-    torch._foreach_copy_(outputs, whole.split(sizes))
+    torch.distributed.all_to_all_single(whole, torch.cat(inputs), output_sizes, input_sizes, group)
+    torch._foreach_copy_(outputs, whole.split(output_sizes))
 
 
 def data_axes(context):
@@ -62,18 +62,20 @@ def data_axes(context):
 
 
 def patch():
-    if any(type(each).__name__ == "StandIns" for each in sys.meta_path):  # a recipe may call this too
+    if any(type(finder).__name__ == "StandIns" for finder in sys.meta_path):  # a recipe may call this too
         return
     os.environ["TORCHDYNAMO_DISABLE"] = "1"
     sys.meta_path.append(StandIns())
     if IS_PINNED:
-        pipelining.analyze_pipeline_activation_liveness = pipelining.PipelineStageInfo = object
+        pipelining.analyze_pipeline_activation_liveness = object
+        pipelining.PipelineStageInfo = object
         torch.distributed.set_timeout = torch.distributed.distributed_c10d._set_pg_timeout
     torch.distributed.all_to_all = all_to_all
     torch.cpu.get_device_name = lambda _: "CPU"
     torch.cpu.current_device = lambda: 0
     torch.cpu.get_device_properties = lambda _: SimpleNamespace(total_memory=1)
-    torch.cpu.memory_stats = torch.cpu.empty_cache = torch.cpu.reset_peak_memory_stats = lambda *_: {}
+    for name in ("memory_stats", "empty_cache", "reset_peak_memory_stats"):
+        setattr(torch.cpu, name, lambda *_: {})
     torch._utils._get_available_device_type = lambda: "cpu"
 
     from torchtitan.distributed import fsdp as sharding

@@ -13,7 +13,8 @@ VOCABULARY = 2048
 
 
 def paragraphs(texts):
-    found = sorted({each for text in texts for each in text.split("\n\n") if 100 <= len(each) <= 1000})
+    candidates = {paragraph for text in texts for paragraph in text.split("\n\n")}
+    found = sorted(paragraph for paragraph in candidates if 100 <= len(paragraph) <= 1000)
     random.Random(0).shuffle(found)
     return found
 

@@ -18,6 +18,7 @@ from atoll.cli.main import main
 from atoll.errors import ConfigError, LayoutError, RunError
 from atoll.learner.jax.backend import JaxBackend
 from atoll.learner.jax.background_copies import BackgroundCopies
+from atoll.learner.machine.events import ApplyMode
 from atoll.learner.model_fragments import LocalBuffers, ModelFragments, inbox_of, upload_of
 from atoll.learner.ranks.blocks import Share
 from atoll.method import weight_decay
@@ -77,11 +78,11 @@ def check_background_copies() -> None:
         fast = BackgroundCopies(backend, "bf16") if is_fast else None
         fragments = ModelFragments(backend, layout, "bf16", buffers, fast)
         train = jax.jit(jnp.cos, donate_argnums=0)
-        for how in ("adopt", "rebase", "damped", "overwrite"):
+        for how in (ApplyMode.ADOPT, ApplyMode.REBASE, ApplyMode.DAMPED, ApplyMode.OVERWRITE):
             encode_fragment(
                 random.random(fragment.size, np.float32), fragment, "bf16", inbox_of(buffers, fragment, 0, "bf16")
             )
-            fragments.begin_apply(0, 0, how, subtract_sent=how == "rebase").finish()
+            fragments.begin_apply(0, 0, how, subtract_sent=how == ApplyMode.REBASE).finish()
             capture = fragments.begin_capture(0)
             backend.hold([train(*backend.release())])
             capture.finish()

@@ -16,7 +16,7 @@ from torch import nn
 
 from atoll.errors import ConfigError
 from atoll.integrations.trainers import batch_size
-from atoll.learner.machine.events import ApplyUpdate, Capture, CaptureSeed
+from atoll.learner.machine.events import ApplyMode, ApplyUpdate, Capture, CaptureSeed
 from atoll.learner.model_fragments import LocalBuffers, ModelFragments
 from atoll.learner.pytorch.backend import TorchBackend
 from atoll.learner.pytorch.checks.early_copies import EarlyCopies
@@ -44,13 +44,13 @@ def attach(model: nn.Module) -> tuple[TorchBackend, ModelFragments]:
 def exchange(model: nn.Module, after_join: Callable[[], object] = int) -> bool:
     """Train from 0 to 3, and merge that into an update of 0. Returns whether background copies were chosen."""
     backend, fragments = attach(model)
-    fragments.apply(0, 0, "adopt", subtract_sent=False)
+    fragments.apply(0, 0, ApplyMode.ADOPT, subtract_sent=False)
     after_join()
     for tensor in model.state_dict().values():
         tensor.add_(3)
     fragments.begin_capture(0).finish()
     assert (fragments.theta(0) == 3).all()
-    fragments.begin_apply(0, 0, "rebase", subtract_sent=True).finish()
+    fragments.begin_apply(0, 0, ApplyMode.REBASE, subtract_sent=True).finish()
     assert not fragments.theta(0).any()
     return backend.gpu_copies is not None
 
@@ -207,9 +207,9 @@ def update_of_a_rank_is_copied_beside_training() -> None:
     share = Share(layout := make_layout(local.specs, 1), local.holding.blocks)
     local.attach(share, mock.Mock(payload="bf16"), LocalBuffers(layout, "bf16"), {}, leads=False)
     assert backend.gpu_copies is not None
-    local.begin(ApplyUpdate(0, None, 0, "adopt", False)).finish()
+    local.begin(ApplyUpdate(0, None, 0, ApplyMode.ADOPT, False)).finish()
     local.begin(Capture(mock.Mock(fragment=0, bits=16))).finish()
-    copy = local.begin(ApplyUpdate(0, None, 0, "rebase", True))
+    copy = local.begin(ApplyUpdate(0, None, 0, ApplyMode.REBASE, True))
     local.fragments._worker.submit(int).result()
     assert not copy.ready, "the blocks have arrived, and the device has only begun to copy them"
     state.step += 1

@@ -50,8 +50,8 @@ def loop(address: str, number: int, meet: str, how: str, count: int) -> int:
     trained = batches = 0
     rows: list[int] = []
     try:
-        going_on = True
-        while going_on:
+        running = True
+        while running:
             batches += 1
             if batches % 10 == 1:
                 data = learner.batches(loader)  # a new pass begins
@@ -67,7 +67,7 @@ def loop(address: str, number: int, meet: str, how: str, count: int) -> int:
             if how == "restored" and batches == 5:
                 _restore(learner, optimizer, meet + " saved")
             time.sleep(0.01)
-            going_on = learner.step(tokens=4 * parts, loss=loss, skipped=skipped)
+            running = learner.step(tokens=4 * parts, loss=loss, skipped=skipped)
     except AtollError as error:
         say("failed", text=str(error))
         return 1

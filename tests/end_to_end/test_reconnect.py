@@ -176,26 +176,26 @@ def test_fresh_syncer_of_the_same_run__goes_on_with_the_learners_it_finds(start,
 def test_heartbeats_that_stand_still__are_looked_at_twice() -> None:
     hung = HangDetector(60.0)
     hung.begin(0, 0.0)
-    assert not hung.seen(1, 0.0)
-    assert not hung.seen(1, 59.0)
-    assert not hung.seen(1, 1000.0), "this process may have stood still itself"
-    assert not hung.seen(1, 1004.0)
-    assert hung.seen(1, 1005.0)
-    assert not hung.seen(2, 1006.0)
-    assert not hung.seen(2, 1065.0)
+    assert not hung.is_hung(1, 0.0)
+    assert not hung.is_hung(1, 59.0)
+    assert not hung.is_hung(1, 1000.0), "this process may have stood still itself"
+    assert not hung.is_hung(1, 1004.0)
+    assert hung.is_hung(1, 1005.0)
+    assert not hung.is_hung(2, 1006.0)
+    assert not hung.is_hung(2, 1065.0)
 
 
 def test_agent__that_starts_slowly__is_not_taken_for_hung() -> None:
     hung = HangDetector(60.0)
     hung.begin(7, 0.0)
-    assert not any(hung.seen(7, now_s) for now_s in (0.0, 60.0, 120.0, 299.0))
-    assert not hung.seen(7, 300.0)
-    assert hung.seen(7, 305.0)
+    assert not any(hung.is_hung(7, now_s) for now_s in (0.0, 60.0, 120.0, 299.0))
+    assert not hung.is_hung(7, 300.0)
+    assert hung.is_hung(7, 305.0)
     hung.begin(7, 400.0)
-    assert not hung.seen(7, 460.0)
-    assert not hung.seen(8, 470.0)
-    assert not hung.seen(8, 530.0)
-    assert hung.seen(8, 535.0), "it has begun"
+    assert not hung.is_hung(7, 460.0)
+    assert not hung.is_hung(8, 470.0)
+    assert not hung.is_hung(8, 530.0)
+    assert hung.is_hung(8, 535.0), "it has begun"
 
 
 @pytest.fixture

@@ -91,15 +91,15 @@ def test_steps_dir__audit_is_equal__two_sessions_of_one_learner_and_one_that_was
     folder = tmp_path / "run" / "steps"
     model, learner = join(address, step_log_dir=folder)
     first = learner.generation
-    going_on = True
+    running = True
     is_granted_a_session_and_dies(learner._rank._connection.setup)
-    while going_on and learner.steps < 6:
+    while running and learner.steps < 6:
         step(model, learner, 0)  # empty and skipped batches have no row
-        going_on = step(model, learner, 3 + learner.steps)
+        running = step(model, learner, 3 + learner.steps)
     learner.step(5, 1.0, skipped=True)
     is_put_out(learner)
-    while going_on:
-        going_on = step(model, learner, 3)
+    while running:
+        running = step(model, learner, 3)
     finished(syncer)
     assert learner.generation != first
     logs = [folder / f"a-{generation}.jsonl" for generation in (first, learner.generation)]

@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 
 from atoll.learner.data.file_stream import Inputs
-from atoll.learner.data.sources import Chunk, FileSource, IndexedSource, Slice
+from atoll.learner.data.sources import FileSource, IndexedSource, SampleChunk, Slice
 from tests.learner.fleet import Fleet, Site
 
 STEP_S = 2.0
@@ -36,15 +36,15 @@ class Corpus(FileSource):
     def samples(self) -> int:
         return sum(map(self.length, range(len(self.labels))))
 
-    def chunks(self, part: Slice) -> Iterator[Chunk]:
+    def chunks(self, part: Slice) -> Iterator[SampleChunk]:
         end = 0
         size = self.length(part.file)
         for index in np.flatnonzero(part.holds(np.arange(size))).tolist():
             self.read = self.read + index + 1 - end
             end = index + 1
-            yield Chunk(end, 1, (self.name, self.labels[part.file], index))
+            yield SampleChunk(end, 1, (self.name, self.labels[part.file], index))
         self.read += size - end
-        yield Chunk(size)
+        yield SampleChunk(size)
 
     def checksum(self, file: int) -> int:
         return self.length(file)

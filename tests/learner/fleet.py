@@ -71,14 +71,14 @@ class Site:
         """Return the batch of each rank."""
         batches = [next(loop) for loop in self.loops]
         for answer in self._inbox:
-            self.leader.granted(answer)
+            self.leader.receive(answer)
         self._inbox = []
         with contextlib.ExitStack() as holds:
             for rank, each in enumerate(self._followers, 1):
                 holds.enter_context(each.feeds.held())
-                each.stepped()
-                self.leader.files.update(each.feeds.news(each.steps, leases.time.monotonic()), rank)
-            self.leader.stepped()
+                each.record_step()
+                self.leader.files.update(each.feeds.collect_states(each.steps, leases.time.monotonic()), rank)
+            self.leader.record_step()
             answers = self.leader.take_answers()
             for each in self._followers:
                 each.follow(answers)
@@ -89,7 +89,7 @@ class Site:
         """Do what a learner does while it waits for its data."""
         self.leader.poll()
         for item in self._wait(0):
-            self.leader.granted(item.message)
+            self.leader.receive(item.message)
 
     def rows(self, steps: int = 1) -> list[int]:
         """Return the rows of some steps."""

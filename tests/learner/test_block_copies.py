@@ -9,6 +9,7 @@ import torch
 from torch import nn
 
 from atoll.errors import RunError
+from atoll.learner.machine.events import ApplyMode
 from atoll.learner.model_fragments import LocalBuffers
 from atoll.learner.pytorch.backend import TorchBackend
 from atoll.learner.ranks.block_copies import BlockFragments, TransferEvent
@@ -44,20 +45,20 @@ def test_learner_alone_whose_work_is_merged_whole__stays_where_it_is(bits: int) 
         models.append(Half(rows))
         ranks.append(BlockFragments(TorchBackend(models[-1]), share, "bf16", Blocks(share, "bf16", heap), None))
     for rank in ranks:
-        rank.begin_apply(0, 0, "adopt", subtract_sent=False).finish()
+        rank.begin_apply(0, 0, ApplyMode.ADOPT, subtract_sent=False).finish()
     trained = [torch.randn(model.weight.shape, generator=torch.Generator().manual_seed(1)) for model in models]
     with torch.no_grad():
         for model, values in zip(models, trained, strict=True):
             model.weight.copy_(values)
     for rank in ranks:
         rank.begin_capture(0).finish()
-        rank.fetches_sent[0] = bits != 16
+        rank.is_quantized[0] = bits != 16
     Wire(LAYOUT).send(0, heap.upload(0), bits)
     sent = decode(bytes(heap.upload(0)), "bf16", FRAGMENT.size)
     assert (sent - torch.cat(trained).flatten()).abs().max() > (0.1 if bits == 2 else 0.0)
     heap.inbox(0, 2 * FRAGMENT.size)[:] = encode(sent, "bf16").numpy().data
     for rank in ranks:
-        rank.begin_apply(0, 0, "rebase", subtract_sent=True).finish()
+        rank.begin_apply(0, 0, ApplyMode.REBASE, subtract_sent=True).finish()
     for model, values in zip(models, trained, strict=True):
         assert torch.allclose(model.weight, values, atol=1e-6)
 

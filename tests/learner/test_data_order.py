@@ -27,7 +27,8 @@ from atoll.learner.data import sampler as sampler_module
 from atoll.learner.data.leases import Leases, data_choice_of
 from atoll.learner.data.permutation import rows_at
 from atoll.learner.data.streams import can_reseed
-from atoll.learner.pytorch.data.order import DataOrder, reorder, share
+from atoll.learner.pytorch.data.order import DataOrder
+from atoll.learner.pytorch.data.samplers import reorder, share
 from atoll.protocol.messages import RowRange, RowsGranted
 from tests.learner.test_shared_rows import Reader
 
@@ -155,9 +156,9 @@ def test_stream_with_a_seed__differs_between_learners_and_sessions() -> None:
 @pytest.mark.parametrize("ranks", [1, 2])
 def test_stream_without_a_seed__is_divided_by_leases__and_read_on_without_one(ranks: int) -> None:
     session = Session("a")
-    session._reader = reader = Reader(ranks=ranks)
+    session._leases = reader = Reader(ranks=ranks)
     leases = (RowRange(3, 5), RowRange(20, 21), RowRange(10**9 + 7, 10**9 + 9), RowRange(1, 2))
-    reader.wait_for_rows = lambda: reader.rows.granted(RowsGranted(1, leases))
+    reader.wait_for_rows = lambda: reader.rows.receive(RowsGranted(1, leases))
     found = [int(batch) for batch in islice(session.batches(DataLoader(Numbers())), 8)]
     assert found == [3, 4, 20, 7, 8, 1, 2, 3]
 
@@ -166,10 +167,10 @@ def test_stream_without_a_seed__is_divided_by_leases__and_read_on_without_one(ra
 def test_stream__counts_as_a_pass_at_its_last_batch__and_by_the_batch_from_then_on(make: Callable[[], Any]) -> None:
     session = Session("a")
     loader = make()
-    passes = [session._reader.take_passes() for _ in islice(session.batches(loader, by_epoch=True), 10)]
+    passes = [session._leases.take_passes() for _ in islice(session.batches(loader, by_epoch=True), 10)]
     assert passes == [0] * 9 + [1]
     next(session.batches(loader if isinstance(loader, DataLoader) else make(), by_epoch=True))
-    assert session._reader.take_passes() == 0.1
+    assert session._leases.take_passes() == 0.1
 
 
 def test_stream__keeps_its_place_between_epochs() -> None:
@@ -184,15 +185,15 @@ def test_two_loops_over_one_loader__both_continue__and_count_once() -> None:
     session = Session("a")
     loader = loaders()["weighted"]
     assert len(list(islice(zip(session.batches(loader), session.batches(loader), strict=True), 20))) == 20
-    assert session._reader.take_passes() == 21 / 8
+    assert session._leases.take_passes() == 21 / 8
 
 
 @pytest.mark.parametrize(("kind", "passes"), [("shuffle", 2 / 8), ("distributed", 1 / 4), ("fixed order", 1 / 8)])
 def test_batch__counts_for_all_ranks__and_a_second_loader_does_not_count(kind: str, passes: float) -> None:
     session = Session("a")
-    session._reader = Reader(leased=32, ranks=2)
+    session._leases = Reader(leased=32, ranks=2)
     next(zip(session.batches(loaders()[kind]), session.batches([1, 2]), strict=True))
-    assert session._reader.take_passes() == passes
+    assert session._leases.take_passes() == passes
 
 
 def test_an_empty_loader__is_an_error() -> None:
@@ -211,7 +212,7 @@ def test_batches__replace_only_a_plain_sampler() -> None:
     for kind, loader in loaders().items():
         reader = Reader(leased=32)
         session = Session("a")
-        session._reader = reader
+        session._leases = reader
         found = torch.cat(list(islice(session.batches(loader), 4))).tolist()
         shared = kind not in ("own batch sampler", "weighted", "fixed order", "fixed batches") and "'s gen" not in kind
         assert (found == rows_at(0, 16, 32, "r").tolist()) == shared, kind
@@ -220,7 +221,7 @@ def test_batches__replace_only_a_plain_sampler() -> None:
 
 def test_another_loop_over_persistent_workers__does_not_end_training() -> None:
     session = Session("a")
-    session._reader = Reader(leased=320)
+    session._leases = Reader(leased=320)
     loader = DataLoader(ROWS, batch_size=4, shuffle=True, num_workers=1, persistent_workers=True)
     batches = session.batches(loader)
     next(batches)
@@ -231,7 +232,7 @@ def test_another_loop_over_persistent_workers__does_not_end_training() -> None:
 @pytest.mark.parametrize("workers", [0, 1])
 def test_other_loops_over_a_shared_loader__see_each_row_once(workers: int) -> None:
     session = Session("a")
-    session._reader = Reader(leased=320)
+    session._leases = Reader(leased=320)
     loader = DataLoader(ROWS, batch_size=4, shuffle=True, num_workers=workers)
     batches = session.batches(loader)
     read = [next(batches).tolist()]
@@ -243,14 +244,14 @@ def test_other_loops_over_a_shared_loader__see_each_row_once(workers: int) -> No
 
 def test_a_loader_without_shuffling__is_shared_in_its_order() -> None:
     session = Session("a")
-    session._reader = Reader(leased=48)
+    session._leases = Reader(leased=48)
     found = torch.cat(list(islice(session.batches(DataLoader(ROWS, batch_size=4)), 12))).tolist()
     assert found == [*range(32), *range(16)]
 
 
 def test_two_loaders_at_once__have_different_orders() -> None:
     session = Session("a")
-    session._reader = Reader(leased=320)
+    session._leases = Reader(leased=320)
     first, second = (session.batches(DataLoader(ROWS, batch_size=8, shuffle=True)) for _ in range(2))
     pairs = [(a.tolist(), b.tolist()) for a, b in islice(zip(first, second, strict=True), 4)]
     assert all(a != b for a, b in pairs)
@@ -270,7 +271,7 @@ def test_learners_among_which_accelerate_divides_a_loader__are_refused(monkeypat
     """Each would skip the rows that Accelerate gives to the others, and nobody would read them."""
     monkeypatch.setattr(sampler_module, "_accelerated_processes", lambda: 2)
     own = sampler_module.Sampler(ROWS)
-    own.reader = Reader(leased=32)
+    own.leases = Reader(leased=32)
     with pytest.raises(ConfigError, match="among 2 processes, but each of them is a learner of its own"):
         next(iter(own))
     own.split_again = False

@@ -27,7 +27,7 @@ def network(seed: int) -> nn.Sequential:
 def join(model: nn.Module, trained: nn.Module, *, at_the_start: bool = False) -> EarlyCopies:
     copies = EarlyCopies(model)
     trained.load_state_dict(network(1).state_dict())
-    copies.joined(at_the_start=at_the_start)
+    copies.after_join(at_the_start=at_the_start)
     return copies
 
 
@@ -64,7 +64,7 @@ def test_a_moving_average__continues_from_the_runs_weights(make: Callable[[Any],
     copies = join(model, model)
     for step in range(1, delay + 2 * CHECK_EVERY_STEPS):
         follow(tensors_of(kept), model, 0.001 * (step > delay))
-        copies.stepped(step)
+        copies.after_step(step)
     assert distance(tensors_of(kept), model) < 1e-6
 
 
@@ -72,7 +72,7 @@ def test_a_moving_average_inside_the_model() -> None:
     model = nn.ModuleDict({"net": (net := network(0)), "ema": copy.deepcopy(net).requires_grad_(False)})
     copies = join(model, net)
     follow(tensors_of(model.ema), net, 0.01)
-    copies.stepped(0)
+    copies.after_step(0)
     assert distance(tensors_of(model.ema), net) == 0
 
 
@@ -81,7 +81,7 @@ def test_a_reference__keeps_its_weights__and_is_reported_if_the_run_starts_from_
     reference = copy.deepcopy(model := network(0))
     copies = join(model, model, at_the_start=at_the_start)
     for step in range(2 * FROZEN_STEPS):
-        copies.stepped(step)
+        copies.after_step(step)
     assert distance(tensors_of(reference), network(0)) == 0
     assert caplog.text.count("has not received the run's weights") == at_the_start
 
@@ -91,7 +91,7 @@ def test_a_copy_that_the_script_drops__is_freed() -> None:
     copies = join(model, model)
     weight = weakref.ref(kept[0].weight)
     del kept
-    copies.stepped(0)
+    copies.after_step(0)
     assert weight() is None
 
 
@@ -105,7 +105,7 @@ def test_other_tensors__are_never_overwritten() -> None:
         for each in (*twin.parameters(), *norm.parameters()):
             each += 0.01
     before = copy.deepcopy(others := [each.detach() for part in (twin, best, cast, norm) for each in part.parameters()])
-    copies.stepped(0)
+    copies.after_step(0)
     torch.testing.assert_close(others, before, rtol=0, atol=0)
 
 

@@ -11,7 +11,7 @@ import torch
 from torch import nn
 
 from atoll.learner.action_executor import ActionExecutor
-from atoll.learner.machine.events import ApplyUpdate, Capture, Captured
+from atoll.learner.machine.events import ApplyMode, ApplyUpdate, Capture, Captured
 from atoll.learner.model_fragments import LocalBuffers, ModelFragments
 from atoll.learner.pytorch.backend import TorchBackend
 from atoll.learner.pytorch.gpu.fragment_copies import GpuCopies
@@ -77,8 +77,8 @@ class Twin:
     def adopt(self) -> None:
         for fragment in range(FRAGMENTS):
             self.deliver(fragment)
-            self.host.apply(fragment, 0, "adopt", subtract_sent=False)
-            self.copies.do(ApplyUpdate(fragment, None, 0, "adopt", False))
+            self.host.apply(fragment, 0, ApplyMode.ADOPT, subtract_sent=False)
+            self.copies.start(ApplyUpdate(fragment, None, 0, ApplyMode.ADOPT, False))
             assert self.copies.ready == 1
             self.end(1)
 
@@ -90,30 +90,30 @@ class Twin:
         fragment = self.chance.choice(free)
         if self.chance.random() < 0.5 or inbox_full:
             self.host.capture(fragment)
-            self.copies.do(Capture(SimpleNamespace(fragment=fragment, bits=16)))
+            self.copies.start(Capture(SimpleNamespace(fragment=fragment, bits=16)))
             self.busy[fragment] = "captured"
             return
-        how = self.chance.choice(["rebase", "damped", "overwrite"])
+        mode = self.chance.choice([ApplyMode.REBASE, ApplyMode.DAMPED, ApplyMode.OVERWRITE])
         less = fragment in self.sent
         self.deliver(fragment)
         if self.chance.random() < 0.5:  # the host does not wait for what the device has to wait for
-            self.device.begin_apply(fragment, 0, how, subtract_sent=less).end()
-            self.host.apply(fragment, 0, how, subtract_sent=less)
+            self.device.begin_apply(fragment, 0, mode, subtract_sent=less).end()
+            self.host.apply(fragment, 0, mode, subtract_sent=less)
             self.sent.discard(fragment)
             assert np.array_equal(self.host.anchor(fragment), self.device.anchor(fragment)), "a revert would be stale"
             return
-        self.busy[fragment] = how
-        self.copies.do(ApplyUpdate(fragment, None, 0, how, less))
+        self.busy[fragment] = mode
+        self.copies.start(ApplyUpdate(fragment, None, 0, mode, less))
 
     def end(self, count: int) -> None:
         for done in self.copies.end(count):
-            how = self.busy.pop(done.fragment, "")
+            mode = self.busy.pop(done.fragment, None)
             if isinstance(done, Captured):
                 uploads = [bytes(heap.upload(done.fragment)) for heap in self.heaps]
                 assert uploads[0] == uploads[1]
                 self.sent.add(done.fragment)
-            elif how:
-                self.host.apply(done.fragment, 0, how, subtract_sent=done.fragment in self.sent)
+            elif mode:
+                self.host.apply(done.fragment, 0, mode, subtract_sent=done.fragment in self.sent)
                 self.sent.discard(done.fragment)
 
     def check(self) -> None:
@@ -141,7 +141,7 @@ def test_late_lanes__change_no_bit(seed: int, payload: str, dtype: torch.dtype, 
         twin.train()
         twin.end(twin.copies.ready)
         for _ in range(twin.chance.randint(0, 2)):
-            twin.begin(inbox_full=any(how != "captured" for how in twin.busy.values()))
+            twin.begin(inbox_full=any(mode != "captured" for mode in twin.busy.values()))
         if twin.chance.random() < 0.3:
             twin.check()
     twin.end(twin.copies.pending)

@@ -139,7 +139,7 @@ def test_saved_state__goes_on_after_another_join(start: Start, tmp_path: Path, m
 def test_sampler__shares_the_rows() -> None:
     space = {"atoll": atoll, "DataLoader": DataLoader, "dataset": torch.arange(64)}
     exec(snippet("atoll.Sampler"), space)
-    reader = space["loader"].sampler.reader = Reader(leased=64)
+    reader = space["loader"].sampler.leases = Reader(leased=64)
     assert next(iter(space["loader"])).tolist() == rows_at(0, 32, 64, "r").tolist()
     assert reader.drawn == 32
 

@@ -176,7 +176,7 @@ def test_own_files__are_yielded_once_per_epoch__and_count_when_the_next_begins(c
     found = []
     for count in (3, 3):
         site = Site(fleet, list)
-        monkeypatch.setattr(file_stream, "newest_reader", lambda site=site: site.leader)
+        monkeypatch.setattr(file_stream, "newest_leases", lambda site=site: site.leader)
         site.loops = [atoll.files(paths)]
         for _ in range(count):
             found += site.step()

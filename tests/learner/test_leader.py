@@ -19,8 +19,8 @@ from atoll.learner.pytorch.backend import TorchBackend
 from atoll.learner.pytorch.checks.arguments import check_model
 from atoll.learner.pytorch.local_model import LocalModel
 from atoll.learner.ranks import remote_ranks
-from atoll.learner.ranks.follower import Follower
-from atoll.learner.ranks.leader import Leader
+from atoll.learner.ranks.follower import FollowerRank
+from atoll.learner.ranks.leader import LeaderRank
 from atoll.learner.ranks.messages import RankSocket
 from atoll.learner.ranks.rendezvous import Connections
 from atoll.protocol.reasons import Reason, ReasonCode
@@ -82,7 +82,7 @@ def train(
         connections[number] = Connections(number, partial(all_gather, number), str(number // MACHINE_RANKS))
         model = nn.ParameterList(weight() for _ in range(4))
         create = lambda: LocalModel(TorchBackend(model), [], None)  # noqa: E731
-        rank = (Follower if number else Leader)(create, JoinArguments(address, "a"), connections[number])
+        rank = (FollowerRank if number else LeaderRank)(create, JoinArguments(address, "a"), connections[number])
         link = connections[number].links[0]
         frames = []
         end = None

@@ -53,7 +53,7 @@ class Hand:
         *,
         adopt: bool = True,
         offline_timeout_ns: int = 10**18,
-        in_place: bool = False,
+        is_rejoining: bool = False,
         async_copies: bool = False,
         **settings: Any,
     ) -> None:
@@ -63,10 +63,9 @@ class Hand:
         self.core = LearnerMachine(
             self.config,
             layout,
-            "a",
             7,
             offline_timeout_ns=offline_timeout_ns,
-            in_place=in_place,
+            is_rejoining=is_rejoining,
             async_copies=async_copies,
         )
         self.now_ns = 1
@@ -129,7 +128,7 @@ def test_take__rebase_subtracts_what_was_sent_only_if_the_update_contains_it(seq
     hand.step()
     hand.update(1, 1, seq=seq, slot=1)
     [take] = only(hand.step(), ApplyUpdate)
-    assert (take.how, take.subtract_sent) == ("rebase", contains)
+    assert (take.mode, take.subtract_sent) == ("rebase", contains)
     ledger = hand.core.ledger.fragments[1]
     assert (ledger.merged, ledger.in_flight_tokens) == ((200, 0) if contains else (0, 200))
 
@@ -252,7 +251,7 @@ def test_new_agent__is_told_what_is_unsettled_and_which_places_are_free() -> Non
     before = [a.announce for a in only(told, Capture)]
     assert before
     hand.feed(UpdateArrived(1, Version(1, 1), 1, 2, Merged()))
-    past = hand.core.past()
+    past = hand.core.agent_history()
     assert past.generation == 7
     assert dict(past.held) == {0: Version(1, 0), 1: Version(1, 1)}
     assert past.inboxes == (0, 1, 3)
@@ -267,18 +266,18 @@ def test_new_agent__is_told_what_is_unsettled_and_which_places_are_free() -> Non
 
 def test_session_in_place__trains_on_and_counts_from_its_first_parameters() -> None:
     """R28: the syncer did not know the session any more. Nobody waits, and no work is counted twice."""
-    hand = Hand(adopt=False, in_place=True)
+    hand = Hand(adopt=False, is_rejoining=True)
     assert hand.core.waiting is None
-    assert not hand.core.counts
+    assert not hand.core.counts_steps
     hand.step()
     assert hand.core.ledger.steps == 0
     hand.feed(UpdateArrived(0, Version(1, 3), 6, 0, Merged()))
     [take] = only(hand.step(), ApplyUpdate)
-    assert take.how == "adopt"
+    assert take.mode == "adopt"
     hand.feed(UpdateArrived(1, Version(1, 4), 7, 1, Merged()))
     told = hand.step()
     assert any(isinstance(a.message, Report) for a in only(told, SendMessage))
-    assert hand.core.counts
+    assert hand.core.counts_steps
     hand.step()
     assert hand.core.ledger.steps == 1
 
@@ -353,7 +352,7 @@ def test_delay__the_way_to_the_syncer_and_back_is_measured() -> None:
     hand = Hand()
     hand.now_ns = 191_001_000
     hand.receive(Pace(1, 400 * MS, 0, echo_ns=1_000, echo_age_ns=30 * MS))
-    assert hand.core._planner()._at.delay_ns == 161 * MS
+    assert hand.core._planner()._horizon.delay_ns == 161 * MS
 
 
 def test_joining__parameters_that_come_in_the_finish_are_not_trained_on() -> None:

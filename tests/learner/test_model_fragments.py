@@ -9,6 +9,7 @@ from torch import nn
 from torch.nn.utils import parametrizations, prune
 
 from atoll.errors import LayoutError
+from atoll.learner.machine.events import ApplyMode
 from atoll.learner.model_fragments import LocalBuffers, ModelFragments
 from atoll.learner.pytorch.backend import TorchBackend
 from atoll.learner.pytorch.gpu.arithmetic import rebase
@@ -26,8 +27,8 @@ def model_of_two() -> nn.Sequential:
 
 
 @pytest.mark.parametrize("subtract_sent", [True, False])
-@pytest.mark.parametrize("how", ["overwrite", "rebase", "damped"])
-def test_apply__gives_every_tensor_its_own_values(how: str, subtract_sent: bool) -> None:
+@pytest.mark.parametrize("mode", [ApplyMode.OVERWRITE, ApplyMode.REBASE, ApplyMode.DAMPED])
+def test_apply__gives_every_tensor_its_own_values(mode: ApplyMode, subtract_sent: bool) -> None:
     """A fragment of four tensors, trained further since its capture, against the formulas in torch (R7)."""
     model = model_of_two()
     chance = torch.Generator().manual_seed(1)
@@ -40,7 +41,7 @@ def test_apply__gives_every_tensor_its_own_values(how: str, subtract_sent: bool)
             for parameter in model.parameters():
                 parameter.add_(torch.randn(parameter.shape, generator=chance))
 
-    fragments.apply(0, 0, "adopt", subtract_sent=False)
+    fragments.apply(0, 0, ApplyMode.ADOPT, subtract_sent=False)
     train()
     fragments.capture(0)
     train()
@@ -49,9 +50,9 @@ def test_apply__gives_every_tensor_its_own_values(how: str, subtract_sent: bool)
     sent = torch.frombuffer(memory.upload(0), dtype=torch.float32).clone() if subtract_sent else None
     theta = torch.from_numpy(fragments.theta(0))
     anchor = torch.from_numpy(fragments.anchor(0))
-    keep = 0.5 if how == "damped" else 1.0
-    expected = update if how == "overwrite" else rebase(theta, anchor, update, sent, keep)
-    fragments.apply(0, 0, how, subtract_sent=subtract_sent)
+    keep = 0.5 if mode == ApplyMode.DAMPED else 1.0
+    expected = update if mode == ApplyMode.OVERWRITE else rebase(theta, anchor, update, sent, keep)
+    fragments.apply(0, 0, mode, subtract_sent=subtract_sent)
     assert np.array_equal(fragments.theta(0), expected)
     assert np.array_equal(fragments.anchor(0), update)
 
@@ -63,7 +64,7 @@ def test_module_replaced_by_one_of_its_shape__is_followed() -> None:
     with torch.no_grad():
         model[1].weight.fill_(7.0)
     assert (fragments.theta(0) == 7.0).sum() == 4
-    fragments.apply(0, 0, "adopt", subtract_sent=False)  # the update consists of zeros
+    fragments.apply(0, 0, ApplyMode.ADOPT, subtract_sent=False)  # the update consists of zeros
     assert not model[1].weight.any()
 
 
@@ -91,13 +92,13 @@ def reshape(model: nn.Sequential) -> None:
 def test_model_changed_after_join__is_one_line(change) -> None:
     model = model_of_two()
     fragments = fragments_of(model)
-    fragments.apply(0, 0, "adopt", subtract_sent=False)
+    fragments.apply(0, 0, ApplyMode.ADOPT, subtract_sent=False)
     change(model)
     for act in (
         lambda: fragments.theta(0),
         lambda: fragments.capture(0),
-        lambda: fragments.apply(0, 0, "rebase", subtract_sent=False),
-        lambda: fragments.apply(0, 0, "overwrite", subtract_sent=False),
+        lambda: fragments.apply(0, 0, ApplyMode.REBASE, subtract_sent=False),
+        lambda: fragments.apply(0, 0, ApplyMode.OVERWRITE, subtract_sent=False),
     ):
         with pytest.raises(LayoutError, match="join with the run's model") as error:
             act()

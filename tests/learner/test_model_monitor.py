@@ -13,7 +13,8 @@ from torch import nn
 
 from atoll.errors import OptimizerError, RunError
 from atoll.learner.process.signals import DeferredInterrupt
-from atoll.learner.pytorch.checks.model_monitor import CHECK_EVERY_STEPS, UPDATES_UNDONE_MAX, ModelMonitor
+from atoll.learner.pytorch.checks.model_monitor import CHECK_EVERY_STEPS, ModelMonitor
+from atoll.learner.pytorch.checks.undone_updates import UPDATES_UNDONE_MAX
 from atoll.learner.pytorch.names import specs_of
 from atoll.tensors.layout import make_layout
 
@@ -29,12 +30,12 @@ def said(caplog: pytest.LogCaptureFixture) -> list[str]:
 def test_frozen_later__is_said_once__and_unfrozen_is_no_news_until_it_trains(caplog: pytest.LogCaptureFixture) -> None:
     model = nn.Sequential(nn.Linear(2, 2).requires_grad_(False), nn.Linear(2, 2))
     watch = attached(model)
-    watch.stepped(0)
+    watch.after_step(0)
     assert not said(caplog)
     model[0].requires_grad_(True)
     model[1].bias.requires_grad_(False)
     for step in range(3 * CHECK_EVERY_STEPS):
-        watch.stepped(step)
+        watch.after_step(step)
     [frozen] = said(caplog)
     assert "'1.bias' was frozen after atoll.join" in frozen
 
@@ -46,7 +47,7 @@ def test_discriminator_that_is_frozen_for_the_generators_turn__is_no_news(caplog
         model[1].requires_grad_(True)
         optimizer.step()
         model[1].requires_grad_(False)
-        watch.stepped(step)
+        watch.after_step(step)
     assert not said(caplog)
 
 
@@ -65,7 +66,7 @@ def watch_steps(model: nn.Module, given: list, stepping: list) -> None:
         for step in range(2 * CHECK_EVERY_STEPS):
             for optimizer in stepping:
                 optimizer.step()
-            watch.stepped(step)
+            watch.after_step(step)
     finally:
         watch.close()
 
@@ -103,7 +104,7 @@ def test_cast_to_bf16_after_join__is_said_once(caplog: pytest.LogCaptureFixture)
     watch = attached(model := nn.Linear(2, 2))
     model.to(torch.bfloat16)
     for step in range(3 * CHECK_EVERY_STEPS):
-        watch.stepped(step)
+        watch.after_step(step)
     [warning] = said(caplog)
     assert "parameters are in bfloat16" in warning
 
@@ -118,7 +119,7 @@ def test_queue__stays_local__and_buffers_can_be_chosen_by_name() -> None:
 def test_tied_parameters__are_no_news(caplog: pytest.LogCaptureFixture) -> None:
     model = nn.Sequential(nn.Linear(2, 2, bias=False), nn.Linear(2, 2, bias=False))
     model[1].weight = model[0].weight
-    attached(model).stepped(0)
+    attached(model).after_step(0)
     assert not said(caplog)
 
 
@@ -146,11 +147,11 @@ def test_changes_of_structure_after_join__are_said_once(change, words, caplog) -
     model = nn.Sequential(*(nn.Linear(2, 2, bias=False) for _ in range(3)))
     model[1].weight = model[0].weight
     watch = attached(model)
-    watch.stepped(0)
+    watch.after_step(0)
     assert not said(caplog)
     change(model)
     for step in range(3 * CHECK_EVERY_STEPS):
-        watch.stepped(step)
+        watch.after_step(step)
     (told,) = said(caplog)
     assert words in told
 
@@ -175,10 +176,10 @@ def test_optimizers_that_step_the_model_s_own_weights__raise_no_alarm(make, size
         optimizer.zero_grad()
         (model(torch.randn(8, 16)) - 1).square().mean().backward()
         optimizer.step()
-        watch.stepped(step)
-        watch.before_update(0)
+        watch.after_step(step)
+        watch.updates.before_update(0)
         apply()
-        watch.after_update(0)
+        watch.updates.after_update(0)
     assert not said(caplog)
 
 
@@ -196,10 +197,10 @@ def test_optimizer_with_weights_of_its_own__is_said_once(caplog: pytest.LogCaptu
         master += 0.001 * torch.randn(16, 16)
         with torch.no_grad():
             model.weight.copy_(master)
-        watch.stepped(step)
-        watch.before_update(0)
+        watch.after_step(step)
+        watch.updates.before_update(0)
         apply()
-        watch.after_update(0)
+        watch.updates.after_update(0)
     [line] = said(caplog)
     assert "overwrites merged updates" in line
 
@@ -221,10 +222,10 @@ def test_steps_that_undo_updates__are_suspect_only_if_the_optimizer_can_have_wei
     for step in range(UPDATES_UNDONE_MAX + 5):
         optimizer.step()
         model.weight.data.copy_(valley)
-        watch.stepped(step)
-        watch.before_update(0)
+        watch.after_step(step)
+        watch.updates.before_update(0)
         model.weight.data.add_(0.1)
-        watch.after_update(0)
+        watch.updates.after_update(0)
     assert len(said(caplog)) == warnings
 
 
@@ -282,4 +283,4 @@ def test_training_a_parameter_that_the_run_lacks__is_an_error(change) -> None:
     change(model)
     torch.optim.SGD(model.parameters()).step()
     with pytest.raises(OptimizerError, match="was unfrozen or added during training"):
-        watch.stepped(0)
+        watch.after_step(0)

@@ -42,7 +42,7 @@ def train(make: Callable[[Any], Any], caplog: pytest.LogCaptureFixture) -> list[
         model.zero_grad()
         (model(torch.randn(8, 16)) - 1).square().mean().backward()
         optimizer.step()
-        weights.stepped()
+        weights.after_step()
     return [record.getMessage() for record in caplog.records]
 
 

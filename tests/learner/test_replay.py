@@ -57,7 +57,7 @@ class Learner(Leases):
     def exchange(self) -> None:
         ledger = self.fleet.ledger
         if self.answer is not None:
-            self.granted(self.answer)
+            self.receive(self.answer)
         self.answer = None
         ledger.feed(DataReadLine(0, self.session, self.rows.read))
         if request := self.rows.request(0):
@@ -69,7 +69,7 @@ class Learner(Leases):
     def step(self) -> list[int]:
         batch = next(self.batches)
         self.steps += 1
-        self.rows.stepped(self.drawn, self.steps * 10**9)
+        self.rows.record_step(self.drawn, self.steps * 10**9)
         self.fleet.passes += self.take_passes()
         self.exchange()
         return [int(row) for row in (batch["row"] if isinstance(batch, dict) else batch)]

@@ -13,7 +13,7 @@ import torch
 from torch.optim import lr_scheduler as lr
 
 from atoll.errors import ConfigError
-from atoll.learner.driver import Status
+from atoll.learner.driver import BoundaryStatus
 from atoll.learner.pytorch.optim.schedules import Schedules
 from atoll.protocol.config import Length
 from atoll.protocol.messages import SessionId
@@ -53,8 +53,8 @@ class Script:
             self.schedules = Schedules([self.optimizer], length, self.data, lambda: self.status(run or length))
             self.schedules.follow(self.scheduler, None)
 
-    def status(self, length: Length) -> Status:
-        return Status(SessionId("a", 1), 0, min(1, self.at / STEPS), self.at / BATCHES, length)
+    def status(self, length: Length) -> BoundaryStatus:
+        return BoundaryStatus(SessionId("a", 1), 0, min(1, self.at / STEPS), self.at / BATCHES, length)
 
     def rate(self) -> tuple[float, float]:
         return float(self.optimizer.param_groups[0]["lr"]), self.optimizer.param_groups[0]["betas"][0]
@@ -68,7 +68,7 @@ class Script:
         if self.kind not in BY_EPOCH:
             self.scheduler.step(*[self.at / BATCHES] * (self.kind in FRACTIONAL))
         if self.schedules is not None:
-            self.schedules.stepped()
+            self.schedules.after_step()
         if self.kind in BY_EPOCH and self.at // BATCHES != epoch:
             self.data.between_epochs = True
             self.scheduler.step()
@@ -125,7 +125,7 @@ def test_scheduler__that_steps_every_ten_steps() -> None:
     script = Script("step", Length(steps=STEPS))
     for step in range(1, 25):
         script.at += 2.5
-        script.schedules.stepped()
+        script.schedules.after_step()
         if step % 10 == 0:
             script.scheduler.step()
     assert script.scheduler.last_epoch == 6
@@ -138,7 +138,7 @@ def test_scheduler__that_starts_after_a_manual_warm_up(caplog: pytest.LogCapture
         if step >= 10:
             script.scheduler.step()
         script.at += 1
-        script.schedules.stepped()
+        script.schedules.after_step()
     assert script.scheduler.last_epoch == STEPS - 1
     assert caplog.text.count("something besides the followed scheduler changes the learning rate") == 1
 
@@ -173,7 +173,7 @@ def test_scheduler__of_unknown_length__asks_for_it() -> None:
 def test_what_cannot_follow(caplog: pytest.LogCaptureFixture) -> None:
     script = Script("step")
     schedules = Schedules([script.optimizer], Length(), script.data, lambda: script.status(Length(steps=9)))
-    schedules.stepped()
+    schedules.after_step()
     assert "pass scheduler=... to atoll.join" in caplog.text
     with pytest.raises(ConfigError, match=r"scheduler=Adam is not from torch\.optim\.lr_scheduler"):
         schedules.follow(script.optimizer, None)

@@ -48,17 +48,17 @@ class Reader(Leases):
         self.now_ns = 0
 
     def wait_for_rows(self) -> None:
-        self.rows.granted(RowsGranted(1 + self.rows.loader, (RowRange(0, self._leased),), "", self.rows.loader))
+        self.rows.receive(RowsGranted(1 + self.rows.loader, (RowRange(0, self._leased),), "", self.rows.loader))
 
     def step(self) -> None:
         self.now_ns += STEP_NS
-        self.rows.stepped(self.drawn, self.now_ns)
+        self.rows.record_step(self.drawn, self.now_ns)
 
 
 def atoll_sampler(reader: Reader, rows: int = ROWS) -> atoll.Sampler:
     own = atoll.Sampler(range(rows))
     # another test in this process may have used Accelerate
-    own.reader = reader
+    own.leases = reader
     own.split_again = False
     return own
 
@@ -110,7 +110,7 @@ def test_without_a_lease__it_reads_on_far_from_the_others__until_a_new_one_comes
         reader.step()
     assert seen[100:] == rows_at(500, 550, ROWS, "r").tolist(), "half an epoch from where the others are"
     assert reader.rows.read == RowsRead(100, 50)
-    reader.rows.granted(RowsGranted(2, (RowRange(700, 900),)))
+    reader.rows.receive(RowsGranted(2, (RowRange(700, 900),)))
     assert next(batches).tolist() == rows_at(700, 710, ROWS, "r").tolist()
     reader.step()
     assert reader.rows.read == RowsRead(110, 50)
@@ -140,13 +140,13 @@ def test_request__comes_before_the_rows_end__and_again_if_nobody_answers() -> No
     assert (first.number, first.wanted, first.least) == (1, 64, 1)
     assert rows.request(REPEAT_NS - 1) is None
     assert rows.request(REPEAT_NS) == first
-    rows.granted(RowsGranted(1, (RowRange(0, 64),)))
-    rows.granted(RowsGranted(1, (RowRange(0, 64),)))
+    rows.receive(RowsGranted(1, (RowRange(0, 64),)))
+    rows.receive(RowsGranted(1, (RowRange(0, 64),)))
     index = rows.begin_pass()
     for step in range(1, 5):
         index += 8
         assert rows.at(index - 1).stop == 64, "an answer that comes twice counts once"
-        rows.stepped(index, step * STEP_NS)
+        rows.record_step(index, step * STEP_NS)
     second = rows.request(5 * STEP_NS)
     assert second is not None
     assert (second.number, second.least, second.wanted) == (2, 40, 4800), "half a second and a minute of work"
@@ -178,7 +178,7 @@ def test_sampler__without_a_learner_or_rows__says_so(monkeypatch: pytest.MonkeyP
 
 def test_sampler__of_a_data_set_that_others_do_not_have__raises_what_the_syncer_said() -> None:
     reader = Reader()
-    reader.wait_for_rows = lambda: reader.rows.granted(RowsGranted(1, fault="a has 3 rows, b 4"))  # type: ignore
+    reader.wait_for_rows = lambda: reader.rows.receive(RowsGranted(1, fault="a has 3 rows, b 4"))  # type: ignore
     with pytest.raises(ConfigError, match="a has 3 rows, b 4"):
         next(iter(loader_of(reader)))
 
@@ -231,10 +231,10 @@ def test_ranks__begin_a_new_session_at_the_same_answer() -> None:
     for rows in (leader.rows, follower):
         rows.dataset_rows = ROWS
     for answer in answers:
-        leader.granted(answer)
+        leader.receive(answer)
     leader.begin_session()
-    leader.granted(RowsGranted(1, (RowRange(500, 600),)))
+    leader.receive(RowsGranted(1, (RowRange(500, 600),)))
     for answer in leader.take_answers().rows:
-        follower.granted(answer)
+        follower.receive(answer)
     assert [follower.at(index) for index in (0, 10, 20)] == [leader.rows.at(index) for index in (0, 10, 20)]
     assert follower.at(20) == RowRange(500, 600)

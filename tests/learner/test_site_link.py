@@ -18,7 +18,7 @@ from atoll.launcher.nodes.attempts import NodeState
 from atoll.launcher.nodes.links import Head
 from atoll.launcher.nodes.site import Site
 from atoll.learner.ranks import leader, remote_ranks
-from atoll.learner.ranks.listener import Key, Listener, connect
+from atoll.learner.ranks.listener import Listener, RankAddress, connect
 from atoll.learner.ranks.messages import Failed, RankSocket
 from atoll.protocol.shared_memory import SharedMemory, create_file
 from atoll.protocol.site_link.sockets import KEEP_ALIVE
@@ -108,7 +108,7 @@ def test_rank_0__names_the_rank_that_it_waits_for(tcp_pair, pool, monkeypatch, c
         answers = pool.submit(group.answers)
         wait_for(lambda: "for rank 1; every rank must call" in caplog.text, "the warning")
         wait_for(lambda: memory.awaited_rank == 1, "the rank for the agent's heartbeats")
-        client.send(leader.ReportProgress())
+        client.send(leader.ReportCopies())
         answers.result()
     assert memory.awaited_rank is None
     memory.release()
@@ -140,7 +140,7 @@ def test_rank_with_another_secret__is_refused(listener, pool) -> None:
     admitting = pool.submit(listener.admit, [1])
     try:
         with pytest.raises(JoinError, match="another secret"):
-            connect(Key(host="127.0.0.1", port=listener.key.port, secret="guess"), 1, 0, far=True)
+            connect(RankAddress(host="127.0.0.1", port=listener.key.port, secret="guess"), 1, 0, far=True)
         assert not admitting.done()
     finally:
         connect(listener.key, 1, 0, far=True).close()

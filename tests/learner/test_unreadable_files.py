@@ -20,7 +20,7 @@ import atoll
 from atoll.errors import DataError
 from atoll.learner.data import unreadable_files
 from atoll.learner.data.read_errors import is_damage, public_error, public_label
-from atoll.learner.data.sources import Chunk, Slice
+from atoll.learner.data.sources import SampleChunk, Slice
 from atoll.learner.pytorch.data.stream_files import WebSource
 from tests.learner.corpus import STEP_S, Corpus, Mix, repeats, site_of
 from tests.learner.fleet import Fleet, Site
@@ -47,7 +47,7 @@ class Damaged(Corpus):
         self.damage = damage
         self._error = error
 
-    def chunks(self, part: Slice) -> Iterator[Chunk]:
+    def chunks(self, part: Slice) -> Iterator[SampleChunk]:
         for chunk in super().chunks(part):
             if part.file in self.damage and (chunk.end > self.damage[part.file] or not chunk.samples):
                 raise self._error("bad page")

@@ -10,6 +10,7 @@ import torch
 from torch import Tensor, nn
 
 from atoll.common.thread_pool import ThreadPool
+from atoll.learner.machine.events import ApplyMode
 from atoll.learner.model_fragments import LocalBuffers, ModelFragments
 from atoll.learner.pytorch.backend import TorchBackend
 from atoll.method.weight_decay import StepDecay
@@ -104,10 +105,10 @@ class ModelBody(ABC):
         whole = self._layout.fragments[fragment]
         return torch.from_numpy(encode_fragment(self._fragments.anchor(fragment), whole, self._payload))
 
-    def apply(self, fragment: int, payload: Tensor, how: str, *, subtract_sent: bool) -> None:
-        """Take an update: adopt | overwrite | rebase | damped."""
+    def apply(self, fragment: int, payload: Tensor, mode: ApplyMode, *, subtract_sent: bool) -> None:
+        """Apply an update."""
         torch.frombuffer(self._heap.inbox(0, len(payload)), dtype=torch.uint8).copy_(payload)
-        self._fragments.apply(fragment, 0, how, subtract_sent=subtract_sent)
+        self._fragments.apply(fragment, 0, mode, subtract_sent=subtract_sent)
 
     def revert(self, fragment: int) -> None:
         """Back to the anchor."""

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from atoll.learner.machine.events import ShutdownRequested
+from atoll.learner.machine.events import ApplyMode, ShutdownRequested
 from atoll.learner.machine.link import LinkEstimate
 from atoll.monitor.analysis.status import status
 from atoll.monitor.display.console_lines import ConsoleLines
@@ -180,8 +180,8 @@ def test_sparse_changes__are_not_mistaken_for_a_slow_link() -> None:
     for dense in (0, 1):
         link = LinkEstimate(fit)
         for fragment in 2 * [*range(8)]:
-            link.up.coded(fragment, 1.0 if fragment < dense else 0.004)
-            link.up.add(fragment, 1e6 if fragment < dense else 2e4)
+            link.up.add_size_ratio(fragment, 1.0 if fragment < dense else 0.004)
+            link.up.add_rate(fragment, 1e6 if fragment < dense else 2e4)
         link.choose_bits(S)
         assert (link.bits, link.up.bytes_per_s) == (4, 1e6 if dense else 2e4)
         assert fit.shortest_round(link.speed(0))[0] < S
@@ -217,9 +217,9 @@ def test_rebase__is_damped_only_after_a_moderate_delay(latency_ms: int, how: str
     applied = []
 
     class Recording(FakeModel):
-        def apply(self, fragment: int, payload: Any, how: str, *, subtract_sent: bool) -> None:
-            applied.append(how)
-            super().apply(fragment, payload, how, subtract_sent=subtract_sent)
+        def apply(self, fragment: int, payload: Any, mode: ApplyMode, *, subtract_sent: bool) -> None:
+            applied.append(mode)
+            super().apply(fragment, payload, mode, subtract_sent=subtract_sent)
 
     ran(line("a", latency_ns=latency_ms * MS), steps=240, stretch_max=1, make_body=Recording)
     assert set(applied[40:60]) == {how}

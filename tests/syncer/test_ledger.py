@@ -39,7 +39,7 @@ class Books(RuleBasedStateMachine):
         ledger = self.ledger.fragments[fragment]
         contains = contains and ledger.in_flight_steps > 0
         detached = ledger.detached
-        ledger.apply(contains_in_flight=contains, overwrite=overwrite)
+        ledger.count_update(contains_in_flight=contains, overwrite=overwrite)
         if overwrite:
             self.theta[fragment] = 0
         elif contains and not detached:
@@ -51,8 +51,8 @@ class Books(RuleBasedStateMachine):
         fragment = next(i for i, b in enumerate(self.ledger.fragments) if b.in_flight_steps)
         ledger = self.ledger.fragments[fragment]
         if not refused:
-            ledger.missed()
-        elif ledger.refused():
+            ledger.count_miss()
+        elif ledger.count_refusal():
             self.theta[fragment] = 0
 
     @invariant()

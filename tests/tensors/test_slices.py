@@ -9,6 +9,7 @@ import torch
 from safetensors.torch import load_file, save_file
 from torch import nn
 
+from atoll.learner.machine.events import ApplyMode
 from atoll.learner.model_fragments import LocalBuffers, ModelFragments
 from atoll.learner.pytorch.backend import TorchBackend
 from atoll.learner.pytorch.flat import gather, pieces, tensors_of
@@ -95,7 +96,7 @@ def test_ranks__capture_and_apply_their_part_of_each_slice__even_if_it_is_empty(
         ranks.append(BlockFragments(TorchBackend(model), share, "fp32", Blocks(share, "fp32", heap), None))
         ranks[-1].capture_seed()
         for index in range(3):
-            ranks[-1].begin_apply(index, 0, "adopt", subtract_sent=False).finish()
+            ranks[-1].begin_apply(index, 0, ApplyMode.ADOPT, subtract_sent=False).finish()
             ranks[-1].revert(index)
         model["w"].data += region.of(VALUES)
     for index, fragment in enumerate(LAYOUT.fragments):
@@ -104,7 +105,7 @@ def test_ranks__capture_and_apply_their_part_of_each_slice__even_if_it_is_empty(
         assert heap.upload(index) == gather({"w": VALUES}, fragment).numpy().tobytes()
         heap.inbox(0, 4 * fragment.size)[:] = gather({"w": 3 * VALUES}, fragment).numpy().tobytes()
         for rank in ranks:
-            rank.begin_apply(index, 0, "rebase", subtract_sent=True).finish()
+            rank.begin_apply(index, 0, ApplyMode.REBASE, subtract_sent=True).finish()
     for model, region in zip(models, regions, strict=True):
         assert torch.equal(model["w"], region.of(3 * VALUES))
 

@@ -13,11 +13,11 @@ from statistics import median
 import numpy as np
 
 from atoll.common.open_files_limit import raise_limit
-from atoll.learner.driver import Status
+from atoll.learner.driver import BoundaryStatus
 from atoll.learner.model_fragments import LocalBuffers
 from atoll.learner.ranks.blocks import Blocks, Share
 from atoll.learner.ranks.leader import RankGroup, total_of
-from atoll.learner.ranks.messages import NextStep, Progress, RankSocket, Samples, Stepped, frame_of
+from atoll.learner.ranks.messages import CopyProgress, NextStep, RankSocket, RankStep, ReplicaSamples, frame_of
 from atoll.learner.ranks.replica_check import VALUES, ReplicaCheck, encode_changes
 from atoll.learner.ranks.routes import routes_of
 from atoll.learner.ranks.union import Holding, unite
@@ -85,7 +85,7 @@ class Site:
                 for rank, step in enumerate(steps, 1):
                     check.add(rank, step.progress.samples)
                 total_of([(each.tokens, each.loss) for each in steps], [role.data_rank for role in self._roles[1:]])
-                group.send(NextStep(Status(SessionId("site", 1), 1)))
+                group.send(NextStep(BoundaryStatus(SessionId("site", 1), 1)))
                 times_s.append(time.thread_time() - began_s)
         return 1e3 * median(times_s)
 
@@ -93,8 +93,8 @@ class Site:
         names = {spec.name for spec in self.layout.fragments[-1].tensors}
         blocks = (each for each in self._roles[rank].blocks if each.is_replicated and each.name in names)
         changes = [(block, np.zeros(VALUES, np.float32)) for block in blocks]
-        samples = [Samples(1, encode_changes(changes))] if changes else []
-        return frame_of([Stepped(4096, 2.0, True, False, Progress(1, samples))])
+        samples = [ReplicaSamples(1, encode_changes(changes))] if changes else []
+        return frame_of([RankStep(4096, 2.0, True, False, CopyProgress(1, samples))])
 
     def _views_ms(self, rank: int) -> float:
         whole = np.empty(PAYLOAD_BYTES["bf16"] * max(self.layout.fragment_sizes), np.uint8)  # never touched

@@ -47,9 +47,9 @@ class Pretrained:
         require("torch", "atoll export --like")
         self._file_bytes_max = file_bytes_max
         if RECIPE.fullmatch(like) and not Path(like).is_dir():
-            from atoll.integrations.torchtitan.export import Recipe
+            from atoll.integrations.torchtitan.export import TitanRecipe
 
-            self._save: Callable[[Path, Path, int], None] = Recipe(like).save
+            self._save: Callable[[Path, Path, int], None] = TitanRecipe(like).save
             return
         require("transformers", "atoll export --like")
         template = folder_of(like)

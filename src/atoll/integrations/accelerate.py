@@ -23,16 +23,16 @@ from atoll.errors import ConfigError
 from atoll.integrations.program import Program
 from atoll.integrations.trainers import (
     batch_size,
-    blaming,
     has_schedule,
     learner_name,
+    mark_checkpoint_on_failure,
     may_thaw,
     resumable,
     tokenizer_in,
 )
 from atoll.learner.data.streams import batch_count
+from atoll.learner.pytorch.data.adapting import copy_with
 from atoll.learner.pytorch.data.replay import replace_iter
-from atoll.learner.pytorch.data.stream_files import copy_with
 from atoll.learner.pytorch.optim.undone_state import expect_rollbacks
 
 
@@ -52,37 +52,64 @@ def run_epochs(accelerator: Any, args: Any = None, *, loader: Any = None, **argu
     Raises:
         ConfigError: A model, an optimizer or a loader was not prepared, or the script trains on another loader.
     """
-    models = [model for model in accelerator._models if any(each.requires_grad for each in model.parameters())]
-    loader = next(iter(accelerator._dataloaders), None) if loader is None else loader
+    if loader is None:
+        loader = next(iter(accelerator._dataloaders), None)
+    steps = getattr(args, "max_train_steps", None)
+    learner = _join(accelerator, loader, steps, arguments)
+    with Loop(accelerator, learner, loader) as loop:
+        if steps:
+            loop.enter_context(patch.object(args, "max_train_steps", Unreachable(steps)))
+        epoch = next(learner.epochs())  # From now on, each loop over batches ends with the run's epoch.
+        while learner.running:
+            epoch = learner.epoch
+            yield epoch
+            loop.end_epoch()
+        # Many scripts save only in their last epoch, which a slow learner may have skipped.
+        last_epoch = math.ceil(arguments.get("epochs") or 0) - 1
+        if last_epoch >= 0 and epoch != last_epoch:
+            yield last_epoch
+            loop.end_epoch()
+
+
+def _join(accelerator: Any, loader: Any, steps: int | None, given: dict[str, Any]) -> Any:
+    models = [model for model in accelerator._models if _is_trained(model)]
     if not models or not accelerator._optimizers or loader is None:
         raise ConfigError("run_epochs needs a model, an optimizer and a loader; pass them to accelerator.prepare first")
-    model = nn.ModuleList(models) if models[1:] else models[0]
-    limit = getattr(args, "max_train_steps", None)
-    options = {"loss_scaling": accelerator.scaler is not None, "exchange_frozen": may_thaw(model, ())}
-    program = Program(length={"steps": limit} if limit else {}, tokenizer=tokenizer_in(loader), options=options)
-    arguments["name"] = learner_name(arguments.get("name"))
-    arguments.setdefault("steps_per_epoch", math.ceil(batch_count(loader) / accelerator.gradient_accumulation_steps))
+    model = nn.ModuleList(models) if len(models) > 1 else models[0]
+    program = Program(
+        length={"steps": steps} if steps else {},
+        tokenizer=tokenizer_in(loader),
+        options={"loss_scaling": accelerator.scaler is not None, "exchange_frozen": may_thaw(model, ())},
+    )
+    steps_per_epoch = math.ceil(batch_count(loader) / accelerator.gradient_accumulation_steps)
+    arguments = {"steps_per_epoch": steps_per_epoch, **given, "name": learner_name(given.get("name"))}
     learner = program.join(atoll.join, model, accelerator._optimizers, **arguments)
     for wrapper in accelerator._schedulers:
         if has_schedule(wrapper.scheduler):
             learner.follow(wrapper)
-    with Loop(accelerator, learner, loader) as loop:
-        if limit:
-            loop.enter_context(patch.object(args, "max_train_steps", Unreachable(limit)))
-        epoch = next(learner.epochs())  # from now on, each loop over batches ends with the run's epoch
-        last = math.ceil(arguments.get("epochs") or 0) - 1
-        while learner.running or (last >= 0 and epoch != last):  # many scripts save only in their last epoch
-            epoch = learner.epoch if learner.running else last
-            yield epoch
-            loop.end_epoch()
+    return learner
+
+
+def _is_trained(model: nn.Module) -> bool:
+    return any(parameter.requires_grad for parameter in model.parameters())
 
 
 class Unreachable(int):
     """A number that no counter reaches, but that keeps its value in arithmetic. The run decides when training ends."""
 
-    __lt__ = __le__ = __eq__ = lambda *_: False
-    __gt__ = __ge__ = __ne__ = lambda *_: True
     __hash__ = int.__hash__
+
+    def __eq__(self, other: object) -> bool:
+        return False
+
+    def __ne__(self, other: object) -> bool:
+        return True
+
+    # It compares as greater than anything.
+    __lt__ = __eq__
+    __le__ = __eq__
+    __gt__ = __ne__
+    __ge__ = __ne__
 
     def __reduce__(self) -> tuple[type, tuple[int]]:
         return int, (int(self),)
@@ -124,7 +151,7 @@ class Loop(contextlib.ExitStack):
 
     def end_epoch(self) -> None:
         """Raise ConfigError after an epoch without training, or the run would never end."""
-        self._report()  # the script may have left its loop over batches early
+        self._report()  # The script may have left its loop over batches early.
         if not self._has_trained and self._learner.running:
             with self._learner:
                 raise ConfigError("an epoch ended without a call of accelerator.backward; use it, not loss.backward")
@@ -138,18 +165,19 @@ class Loop(contextlib.ExitStack):
         self._loss = None
         if loss is not None:
             skipped = self._accelerator.sync_gradients and self._accelerator.optimizer_step_was_skipped
-            with blaming(getattr(self._accelerator, "atoll_resumed", None), lambda: self._learner):
+            with mark_checkpoint_on_failure(getattr(self._accelerator, "atoll_resumed", None), lambda: self._learner):
                 self._learner.step(size, loss, skipped)
 
 
 def _load_state(accelerator: Any, input_dir: Any = None, *args: Any, **kwargs: Any) -> None:
     """Skip a checkpoint in the learner's own folder if an earlier start has failed with it."""
     is_own = os.environ.get("ATOLL_NAME") in Path(input_dir or "").parts
-    accelerator.atoll_resumed = is_own and resumable(input_dir)
-    if accelerator.atoll_resumed or not is_own:
-        expect_rollbacks(accelerator._optimizers, input_dir or Path(accelerator.project_dir or "", "checkpoints"))
-        with blaming(accelerator.atoll_resumed):
-            _load_any_state(accelerator, input_dir, *args, **kwargs)
+    accelerator.atoll_resumed = resumable(input_dir) if is_own else None
+    if is_own and accelerator.atoll_resumed is None:
+        return
+    expect_rollbacks(accelerator._optimizers, input_dir or Path(accelerator.project_dir or "", "checkpoints"))
+    with mark_checkpoint_on_failure(accelerator.atoll_resumed):
+        _load_any_state(accelerator, input_dir, *args, **kwargs)
 
 
 _load_any_state = Accelerator.load_state

@@ -16,6 +16,7 @@ from atoll.common.script_state import ATTACH, own_folder
 from atoll.errors import ConfigError
 
 HELPERS_DEEP = 3
+"""Depth of nested calls down to which a trainer's methods are searched for `atoll.join`."""
 _trained_in: set[int] = set()
 """The PID of this process, once an attached trainer has trained in it. Forks inherit the set."""
 
@@ -25,7 +26,7 @@ def is_wanted() -> bool:
     return bool(os.environ.get(ATTACH)) or os.getpid() in _trained_in
 
 
-def attaches(parts: Iterable[Any]) -> bool:
+def should_attach(parts: Iterable[Any]) -> bool:
     """Return whether to attach to a trainer that is about to train.
 
     Args:
@@ -41,7 +42,8 @@ def attaches(parts: Iterable[Any]) -> bool:
             "the command trains a second time, but a run has only one stage; give each stage its own `atoll run`, or "
             f"start a new run with `--stage N` to share only the N-th training (this is number {stages_done() + 2})"
         )
-    return sys.modules["torch"].utils.data.get_worker_info() is None
+    is_loader_worker = sys.modules["torch"].utils.data.get_worker_info() is not None
+    return not is_loader_worker
 
 
 def stages_done() -> int:
@@ -49,10 +51,11 @@ def stages_done() -> int:
     return own_record().stages_done
 
 
-def early_stage() -> int:
-    """Return the number of the next training if it comes before the one that joins, and otherwise 0."""
+def early_stage() -> int | None:
+    """Return the number of the next training if it comes before the one that `--stage` selects, and else None."""
     stage = stages_done() + 1
-    return stage if stage < int(os.environ.get(ATTACH) or 1) else 0
+    selected_stage = int(os.environ.get(ATTACH) or 1)
+    return stage if stage < selected_stage else None
 
 
 def end_early_stage(stage: int) -> None:
@@ -60,12 +63,12 @@ def end_early_stage(stage: int) -> None:
     report_event(StageDone(stage))
 
 
-def has_trained() -> None:
+def record_training_done() -> None:
     """Record that an attached trainer has finished its training."""
     _trained_in.add(os.getpid())
 
 
-def may_train_again() -> None:
+def allow_another_training() -> None:
     """Let the next trainer attach after a failure. A script may retry, for example with a smaller batch."""
     os.environ[ATTACH] = "1"
 
@@ -73,38 +76,49 @@ def may_train_again() -> None:
 def separate_output_dir(args: Any, name: str) -> None:
     """Point Hugging Face's `TrainingArguments` to the learner's folder. The model keeps its name on the Hub."""
     args.output_dir = own_folder(args.output_dir, name)
-    if (folder := Path(args.output_dir).absolute()).name == name:
+    folder = Path(args.output_dir).absolute()
+    if folder.name == name:
         args.hub_model_id = args.hub_model_id or folder.parent.name
 
 
 def calls_join(part: Any) -> bool:
     """Return whether a method of this object calls `atoll.join`, as those of AtollCallback do."""
-    return any(_calls_join(each, HELPERS_DEEP) for kind in type(part).__mro__ for each in vars(kind).values())
+    members = (member for kind in type(part).__mro__ for member in vars(kind).values())
+    return any(_calls_join(member, HELPERS_DEEP) for member in members)
 
 
 def _calls_join(function: Any, depth: int) -> bool:
-    """Search a function, and down to `depth` the functions of the user's that it names."""
-    if not inspect.isfunction(function) or not inspect.isfunction(function := inspect.unwrap(function)):
+    """Search the bytecode of a function, and of the user's functions that it names, down to `depth` calls."""
+    if inspect.isfunction(function):
+        function = inspect.unwrap(function)
+    if not inspect.isfunction(function):
         return False
     if (function.__module__, function.__name__) == ("atoll.learner.pytorch.join", "join"):
         return True
     code = function.__code__
     if {"atoll", "join"} <= set(code.co_names):
-        words = [each.argval for each in dis.get_instructions(code)]
-        if ("atoll", "join") in itertools.pairwise(words):
+        operands = [instruction.argval for instruction in dis.get_instructions(code)]
+        if ("atoll", "join") in itertools.pairwise(operands):
             return True
-    if not depth or "site-packages" in code.co_filename:
+    if depth == 0 or "site-packages" in code.co_filename:
         return False
-    named = [function.__globals__.get(name) for name in code.co_names]
-    named += [vars(each).get(name) for each in named if inspect.ismodule(each) for name in code.co_names]
-    return any(_calls_join(each, depth - 1) for each in named)
+    return any(_calls_join(callee, depth - 1) for callee in _named_objects(function))
+
+
+def _named_objects(function: Any) -> list[Any]:
+    """Return the globals that a function names, and the attributes with such names in those that are modules."""
+    names = function.__code__.co_names
+    named_globals = [function.__globals__.get(name) for name in names]
+    modules = filter(inspect.ismodule, named_globals)
+    return named_globals + [vars(module).get(name) for module in modules for name in names]
 
 
 def calling_trainer(kinds: type | tuple[type, ...]) -> Any:
-    """Return the trainer that is being created, or None. It does not pass itself to callbacks and entry points."""
+    """Return the trainer that is being created, or None. It is found on the stack, because callbacks do not get it."""
     frame = inspect.currentframe()
     while frame is not None:
-        if isinstance(trainer := frame.f_locals.get("self"), kinds):
+        trainer = frame.f_locals.get("self")
+        if isinstance(trainer, kinds):
             return trainer
         frame = frame.f_back
     return None

@@ -12,8 +12,9 @@ import numpy as np
 from atoll.learner.data.sources import IndexedSource, Slice
 
 FILE_ROWS = 2**14
+"""A source with random access is leased as files of this many rows."""
 ROW_FILES_MAX = 4096
-"""A source with random access counts as files of this many rows, or of more if there would be too many."""
+"""A source that would have more files than this has larger ones instead."""
 
 
 class RowFiles(IndexedSource):
@@ -41,14 +42,15 @@ class RowFiles(IndexedSource):
         return self._start(file + 1) - self._start(file)
 
     def read(self, file: int, indices: np.ndarray) -> Iterable[Any]:
+        # Each row is boxed in a list, because Grain would skip the None of a filtered row.
         boxed = grain.MapDataset.source(self._start(file) + indices).map(lambda row: [self._rows[int(row)]])
-        return (row for [row] in boxed.to_iter_dataset(self._options))  # Grain would skip a bare None
+        return (row for [row] in boxed.to_iter_dataset(self._options))
 
     def checksum(self, file: int) -> int | None:
-        return next((self._checksum(each.item) for each in self.chunks(Slice(file)) if each.samples), None)
+        return next((self._checksum(chunk.item) for chunk in self.chunks(Slice(file)) if chunk.samples), None)
 
 
-class Samples(grain.IterDataset):  # type: ignore[misc]
+class SampleDataset(grain.IterDataset):  # type: ignore[misc]
     """An iterator as a data set of Grain."""
 
     def __init__(self, samples: Iterator[Any]) -> None:
@@ -60,7 +62,7 @@ class Samples(grain.IterDataset):  # type: ignore[misc]
 
 
 class _Iterator(grain.DatasetIterator):  # type: ignore[misc]
-    """Has no state, because the run stores the position in the data."""
+    """An iterator without state for checkpoints, because the run stores the position in the data."""
 
     def __init__(self, samples: Iterator[Any]) -> None:
         super().__init__()

@@ -16,13 +16,13 @@ import atoll
 from atoll.common.script_state import own_folder
 from atoll.errors import ConfigError
 from atoll.integrations.attach import (
-    attaches,
+    allow_another_training,
     calling_trainer,
     early_stage,
     end_early_stage,
-    has_trained,
     is_wanted,
-    may_train_again,
+    record_training_done,
+    should_attach,
 )
 from atoll.integrations.program import Program, expected_run, name_tracker_runs, own_name, wrap
 from atoll.integrations.trainers import (
@@ -31,7 +31,7 @@ from atoll.integrations.trainers import (
     RunBatches,
     batch_size,
     check_checkpoint,
-    divided,
+    divided_accumulation,
     has_schedule,
     learner_name,
     mark_failure,
@@ -44,7 +44,7 @@ from atoll.learner.data.streams import batch_count
 from atoll.learner.initial_weights import declare_missing_weights
 from atoll.learner.notes import note
 from atoll.learner.process.default_name import process_name
-from atoll.learner.pytorch.data.order import reorder
+from atoll.learner.pytorch.data.samplers import reorder
 from atoll.learner.pytorch.optim.undone_state import expect_rollbacks
 
 ROUNDING = 1e-6
@@ -76,13 +76,14 @@ class AtollCallback(*_callback_classes()):  # type: ignore[misc]
         self._arguments = {"address": address, **join_arguments}
         self._epoch_passes = 1.0
         """Share of the data in one epoch. It is below 1 with `limit_train_batches`."""
-        self._early_stage = 0
-        """Number of this call of `fit` if it comes before the one that joins, and otherwise 0."""
+        self._early_stage: int | None = None
+        """Number of this call of `fit` if it comes before the one that joins."""
         self._first_epoch = 0
         self._resumed_run: str | None = None
         self._patches = contextlib.ExitStack()
+        """Closing it undoes all changes to the Trainer."""
         self._loaders = contextlib.ExitStack()
-        """Undo stacks: `_patches` restores the whole Trainer, and `_loaders` only its loaders."""
+        """Closing it undoes only the changes to the Trainer's loaders."""
         self._is_attached = False
         """Whether `atoll run` has added this callback."""
 
@@ -93,14 +94,14 @@ class AtollCallback(*_callback_classes()):  # type: ignore[misc]
     def setup(self, trainer: Any, module: Any, stage: str) -> None:
         """Give the learner its own folder of checkpoints."""
         if self._is_attached and stage == "fit":
-            others = [each for each in trainer.callbacks if each is not self]
-            if trainer.fast_dev_run or not attaches([trainer, module, *others]):
+            others = [callback for callback in trainer.callbacks if callback is not self]
+            if trainer.fast_dev_run or not should_attach([trainer, module, *others]):
                 trainer.callbacks = others
                 return
-        self._early_stage = early_stage() if self._is_attached else 0
-        if self._early_stage:
+        self._early_stage = early_stage() if self._is_attached else None
+        if self._early_stage is not None:
             return
-        if stage == "fit" and any(_is_a(each, "ModelPruning") for each in trainer.callbacks):
+        if stage == "fit" and _callbacks_of_class(trainer, "ModelPruning"):
             raise ConfigError("ModelPruning would give each learner a different mask; prune before or after the run")
         self._max_epochs = trainer.max_epochs
         self._name = learner_name(self._arguments.get("name"))
@@ -124,7 +125,7 @@ class AtollCallback(*_callback_classes()):  # type: ignore[misc]
 
     def on_load_checkpoint(self, trainer: Any, module: Any, checkpoint: dict[str, Any]) -> None:
         """Refuse to resume a checkpoint of another run, and let `max_time` limit each job."""
-        if trainer.state.fn == "fit" and not self._early_stage:
+        if trainer.state.fn == "fit" and self._early_stage is None:
             self._resumed_run = checkpoint.get(RUN_MARK, "none")
             check_checkpoint(trainer.ckpt_path, str(self._resumed_run), expected_run(self._arguments))
             for timer in _timers(trainer):  # With the last job's time, the next one would stop before its first step.
@@ -132,10 +133,10 @@ class AtollCallback(*_callback_classes()):  # type: ignore[misc]
 
     def on_train_start(self, trainer: Any, module: Any) -> None:
         """Join the run. The module then holds the run's parameters."""
-        if self._early_stage:
+        if self._early_stage is not None:
             return
         # Stochastic weight averaging appends an epoch that recomputes BatchNorm's statistics after the run ends.
-        has_swa = any(_is_a(each, "StochasticWeightAveraging") for each in trainer.callbacks)
+        has_swa = bool(_callbacks_of_class(trainer, "StochasticWeightAveraging"))
         self._epochs_after = trainer.max_epochs - self._max_epochs if has_swa else 0
         trainer.fit_loop.max_epochs -= self._epochs_after
         self._join(trainer, module)
@@ -156,36 +157,46 @@ class AtollCallback(*_callback_classes()):  # type: ignore[misc]
         """Divide the accumulation, and log the real learning rates. Schedules have their lengths by now."""
         if self._accumulation > 1:
             self._patches.callback(setattr, trainer, "accumulate_grad_batches", self._accumulation)
-            trainer.accumulate_grad_batches = divided(self._accumulation, self.learner)
-        for monitor in (each for each in trainer.callbacks if _is_a(each, "LearningRateMonitor")):
-            monitor._extract_stats = self.learner._rates.visible()(monitor._extract_stats)
+            trainer.accumulate_grad_batches = divided_accumulation(self._accumulation, self.learner)
+        for monitor in _callbacks_of_class(trainer, "LearningRateMonitor"):
+            with_real_values = self.learner._hyperparameters.visible()
+            monitor._extract_stats = with_real_values(monitor._extract_stats)
             self._patches.callback(delattr, monitor, "_extract_stats")
 
+    def _script_length(self, trainer: Any) -> dict[str, float]:
+        """Return the argument of `atoll.join` for the rest of the Trainer's limits; empty if it has none."""
+        epochs = _script_epochs(trainer, self._first_epoch)
+        if epochs:
+            passes = epochs * self._epoch_passes
+            return {"epochs": passes} if passes > 0 else {}
+        earlier_steps = 0 if self._resumed_run else trainer.global_step
+        steps = math.ceil((trainer.max_steps - earlier_steps) / len(trainer.optimizers))  # Lightning counts each one's.
+        return {"steps": steps} if steps > 0 else {}
+
     def _join(self, trainer: Any, module: Any) -> None:
-        batches = max(map(batch_count, trainer.fit_loop._combined_loader.flattened))
+        loaders = trainer.fit_loop._combined_loader.flattened
+        batches = max(map(batch_count, loaders))
         self._epoch_passes = min(1.0, trainer.num_training_batches / batches) if batches else 1.0
         # A Trainer that has fitted an earlier stage counts on from there.
-        self._first_epoch, done = (0, 0) if self._resumed_run else (trainer.current_epoch, trainer.global_step)
-        steps = math.ceil((trainer.max_steps - done) / len(trainer.optimizers))  # Lightning counts each optimizer's
-        epochs = _script_epochs(trainer, self._first_epoch)
-        length = {"epochs": epochs * self._epoch_passes} if epochs else {"steps": steps}
-        length = {unit: count for unit, count in length.items() if count > 0}
-        has_own_accumulation = _is_a(trainer.strategy, "DeepSpeedStrategy") or any(
-            _is_a(each, "GradientAccumulationScheduler") for each in trainer.callbacks
-        )
-        self._accumulation = 1 if has_own_accumulation else trainer.accumulate_grad_batches
-        inferred = {"accumulation": self._accumulation, "loss_scaling": str(trainer.precision) == "16-mixed"}
+        self._first_epoch = 0 if self._resumed_run else trainer.current_epoch
+        self._accumulation = 1 if _has_own_accumulation(trainer) else trainer.accumulate_grad_batches
         program = Program(
-            length=length,
-            tokenizer=tokenizer_in(module, trainer.datamodule, *trainer.fit_loop._combined_loader.flattened),
-            options=inferred | {"exchange_frozen": may_thaw(module, trainer.callbacks)},
-            title=f"Lightning's Trainer of {type(module).__name__}" * (self._is_attached and trainer.is_global_zero),
+            length=self._script_length(trainer),
+            tokenizer=tokenizer_in(module, trainer.datamodule, *loaders),
+            options={
+                "accumulation": self._accumulation,
+                "loss_scaling": str(trainer.precision) == "16-mixed",
+                "exchange_frozen": may_thaw(module, trainer.callbacks),
+            },
+            title=f"Lightning's Trainer of {type(module).__name__}",
+            announces=self._is_attached and trainer.is_global_zero,
         )
-        given = {"steps_per_epoch": math.ceil(batches / trainer.accumulate_grad_batches)} | self._arguments
-        self.learner = program.join(atoll.join, module, trainer.optimizers, **given | {"name": self._name})
+        steps_per_epoch = math.ceil(batches / trainer.accumulate_grad_batches)
+        arguments = {"steps_per_epoch": steps_per_epoch, **self._arguments, "name": self._name}
+        self.learner = program.join(atoll.join, module, trainer.optimizers, **arguments)
         if self._resumed_run:
             check_checkpoint(trainer.ckpt_path, self._resumed_run, self.learner.settings.run_id)
-        if any(_is_a(each, "StochasticWeightAveraging", "WeightAveraging") for each in trainer.callbacks):
+        if _callbacks_of_class(trainer, "StochasticWeightAveraging", "WeightAveraging"):
             note("each learner ends with its own average of the weights; the run's model file is not averaged")
 
     def on_train_epoch_start(self, trainer: Any, module: Any) -> None:
@@ -194,30 +205,33 @@ class AtollCallback(*_callback_classes()):  # type: ignore[misc]
             self._patches.close()
             return
         progress = trainer.fit_loop.epoch_progress.current
-        for skipped in range(trainer.current_epoch, self._epoch()):  # a late learner must unfreeze the same layers
+        for skipped in range(trainer.current_epoch, self._epoch()):
             progress.completed = skipped
-            for part in filter(thaws_layers, [*trainer.callbacks, module]):
-                part.on_train_epoch_start(*() if part is module else (trainer, module))
-        progress.processed = progress.completed = self._epoch()
-        if not any(isinstance(each, RunBatches) for each in trainer.fit_loop._combined_loader.flattened):
+            _replay_thawing(trainer, module)
+        progress.processed = self._epoch()
+        progress.completed = self._epoch()
+        if not any(isinstance(loader, RunBatches) for loader in trainer.fit_loop._combined_loader.flattened):
             self._share_data(trainer)
         _postpone_limits(trainer, epochs=trainer.current_epoch + 1)
 
     def on_train_batch_start(self, trainer: Any, module: Any, batch: Any, index: int) -> None:
         """Stop moving a scheduler that another callback has replaced, as stochastic weight averaging does."""
-        for config in self._followed if self._is_running else ():
+        if not self._is_running:
+            return
+        for config in self._followed:
             if config not in trainer.lr_scheduler_configs:
                 self.learner._schedules.release(config.scheduler)
 
     def _epoch(self) -> int:
         """Return the run's epoch. The last one lasts until the run is over."""
         passes = self.learner.passes + ROUNDING
-        length = self.learner.length.epochs
-        return int(self._first_epoch + min(passes, length - ROUNDING if length else passes) / self._epoch_passes)
+        if self.learner.length.epochs:
+            passes = min(passes, self.learner.length.epochs - ROUNDING)
+        return int(self._first_epoch + passes / self._epoch_passes)
 
     def _share_data(self, trainer: Any) -> None:
         """Draw the longest loader's batches from the learner, and shuffle any others with its seed."""
-        self._loaders.close()  # the Trainer may have reloaded them
+        self._loaders.close()  # The Trainer may have replaced the loaders that were changed last time.
         combined = trainer.fit_loop._combined_loader
         longest = max(combined.flattened, key=batch_count)
         self._batches = RunBatches(self.learner, longest, trainer.accumulate_grad_batches)
@@ -228,27 +242,25 @@ class AtollCallback(*_callback_classes()):  # type: ignore[misc]
                 self._loaders.callback(reorder(loader, seed, trainer.world_size, epoch=trainer.current_epoch))
         for name in ("flattened", "limits"):
             self._loaders.callback(setattr, combined, name, getattr(combined, name))
-        combined.flattened = [self._batches if each is longest else each for each in combined.flattened]
+        combined.flattened = [self._batches if loader is longest else loader for loader in combined.flattened]
         combined.limits = ENDLESS
-        iter(trainer.fit_loop._data_fetcher)
+        iter(trainer.fit_loop._data_fetcher)  # This makes Lightning drop its iterators over the old loaders.
 
     def on_train_batch_end(self, trainer: Any, module: Any, outputs: Any, batch: Any, index: int) -> None:
         """Report the batch. End the Trainer's epoch when the run's epoch ends, and stop when the run is over."""
-        if self._early_stage or (self._epochs_after and not self._is_running):
+        is_epoch_after_run = self._early_stage is None and self._epochs_after > 0 and not self._is_running
+        if self._early_stage is not None or is_epoch_after_run:
             return
         loss = outputs.get("loss") if isinstance(outputs, Mapping) else outputs
         if loss is not None:
-            loss = loss * trainer.accumulate_grad_batches  # Lightning has divided the loss
+            loss = loss * trainer.accumulate_grad_batches  # Lightning has divided the loss by this.
         running = self.learner.step(batch_size(batch), loss)
         epoch_ends = not running or self._epoch() != trainer.current_epoch
         if epoch_ends:
-            trainer.fit_loop.epoch_loop.batch_progress.is_last_batch = True
-            self._batches.end_pass()
-            for config in trainer.lr_scheduler_configs if module.automatic_optimization else ():
-                if config not in self._followed and config.interval == "epoch" and not config.reduce_on_plateau:
-                    module.lr_scheduler_step(config.scheduler, None)  # Lightning did not expect the epoch to end here
+            self._end_epoch(trainer, module)
         if running:
-            _postpone_limits(trainer, epochs=trainer.current_epoch + 1 + epoch_ends)
+            next_batch_epoch = trainer.current_epoch + 1 if epoch_ends else trainer.current_epoch
+            _postpone_limits(trainer, epochs=next_batch_epoch + 1)
         elif self._epochs_after and trainer.current_epoch + 1 == self._max_epochs:
             trainer.fit_loop.max_epochs += self._epochs_after
         else:
@@ -256,39 +268,52 @@ class AtollCallback(*_callback_classes()):  # type: ignore[misc]
             trainer.fit_loop.min_epochs = 0
             trainer.fit_loop.epoch_loop.min_steps = None
 
+    def _end_epoch(self, trainer: Any, module: Any) -> None:
+        trainer.fit_loop.epoch_loop.batch_progress.is_last_batch = True
+        self._batches.end_pass()
+        if not module.automatic_optimization:
+            return
+        # Lightning steps such schedulers before this hook, when it did not yet know that the epoch ends.
+        for config in trainer.lr_scheduler_configs:
+            if config not in self._followed and config.interval == "epoch" and not config.reduce_on_plateau:
+                module.lr_scheduler_step(config.scheduler, None)
+
     def on_train_end(self, trainer: Any, module: Any) -> None:
         """Leave the run, if another callback ended training early, and give the Trainer its own loader back."""
-        if self._early_stage:
+        if self._early_stage is not None:
             end_early_stage(self._early_stage)
             return
-        for callback in () if self._is_running else trainer.checkpoint_callbacks:
-            _save_at_the_end(trainer, callback)
+        if not self._is_running:
+            for callback in trainer.checkpoint_callbacks:
+                _save_at_the_end(trainer, callback)
         self._patches.close()
         if _is_out_of_time(trainer):
             self.learner.leave()
         else:
             self.learner.close()
         if self._is_attached:
-            has_trained()
+            record_training_done()
 
     def on_exception(self, trainer: Any, module: Any, exception: BaseException) -> None:
         """Leave the run."""
-        mark_failure(trainer.state.fn == "fit" and trainer.ckpt_path, self.learner, exception)
+        if trainer.state.fn == "fit":
+            mark_failure(trainer.ckpt_path, self.learner, exception)
         self._patches.close()
         if self._is_running:
             self.learner.close(exception)
             if self._is_attached:
-                may_train_again()
+                allow_another_training()
 
 
 def attach() -> None:
     """Give the Trainer that is being created an AtollCallback if attaching is enabled, and separate its logs."""
     trainer = calling_trainer(tuple(sys.modules[name].Trainer for name in PACKAGES if name in sys.modules))
-    callback = next((each for each in trainer.callbacks if isinstance(each, AtollCallback)), None)
+    callback = next((given for given in trainer.callbacks if isinstance(given, AtollCallback)), None)
     if callback is None and is_wanted():
-        # It comes first, because other callbacks may copy the model when training begins.
-        trainer.callbacks = [callback := AtollCallback(), *trainer.callbacks]
+        callback = AtollCallback()
         callback._is_attached = True
+        # It comes first, because other callbacks may copy the model when training begins.
+        trainer.callbacks = [callback, *trainer.callbacks]
     if callback is None:
         return
     if _is_a(trainer.strategy, "FSDPStrategy"):
@@ -298,7 +323,8 @@ def attach() -> None:
     def create_loggers(create: Callable[..., None], *args: Any, **kwargs: Any) -> None:
         del trainer._logger_connector.on_trainer_init
         create(*args, **kwargs)
-        _separate_outputs(trainer, callback._arguments.get("name") or os.environ.get("ATOLL_NAME") or process_name())
+        name = callback._arguments.get("name") or os.environ.get("ATOLL_NAME") or process_name()
+        _separate_outputs(trainer, name)
 
     wrap(trainer._logger_connector, "on_trainer_init", create_loggers)
 
@@ -309,15 +335,17 @@ def _separate_outputs(trainer: Any, name: str) -> None:
     for logger in trainer.loggers:
         if _is_a(logger, *FOLDER_LOGGERS):
             logger._name = own_folder(logger._name, name)
+        wandb_settings = getattr(logger, "_wandb_init", {})
         for key in ("name", "id"):
-            if (settings := getattr(logger, "_wandb_init", {})).get(key):
-                settings[key] = own_name(settings[key], name)
+            if wandb_settings.get(key):
+                wandb_settings[key] = own_name(wandb_settings[key], name)
+    # `setup` would be too late for these folders, because ckpt_path="last" is resolved before any hook runs.
     for callback in trainer.checkpoint_callbacks:
-        if getattr(callback, "dirpath", None) and not early_stage():  # ckpt_path="last" is resolved before any hook
+        if getattr(callback, "dirpath", None) and early_stage() is None:
             _watch_for_hidden_checkpoint(trainer, callback)
             callback.dirpath = own_folder(callback.dirpath, name)
     for callback in trainer.callbacks:
-        if hasattr(callback, "config_filename"):  # LightningCLI would refuse to start a learner for the second time
+        if hasattr(callback, "config_filename"):  # LightningCLI would refuse a restart, because its config file exists.
             callback.overwrite = True
             if not _is_a(trainer.logger, *FOLDER_LOGGERS):
                 stem, suffix = os.path.splitext(callback.config_filename)
@@ -345,10 +373,27 @@ def _is_a(part: Any, *names: str) -> bool:
     return any(kind.__name__ in names for kind in type(part).__mro__)
 
 
+def _callbacks_of_class(trainer: Any, *names: str) -> list[Any]:
+    return [callback for callback in trainer.callbacks if _is_a(callback, *names)]
+
+
+def _has_own_accumulation(trainer: Any) -> bool:
+    """Return whether something besides `accumulate_grad_batches` decides it, so that Atoll cannot divide it."""
+    is_scheduled = bool(_callbacks_of_class(trainer, "GradientAccumulationScheduler"))
+    return is_scheduled or _is_a(trainer.strategy, "DeepSpeedStrategy")
+
+
+def _replay_thawing(trainer: Any, module: Any) -> None:
+    """Run the hooks that unfreeze layers, for an epoch that this learner has missed."""
+    for callback in filter(thaws_layers, trainer.callbacks):
+        callback.on_train_epoch_start(trainer, module)
+    if thaws_layers(module):
+        module.on_train_epoch_start()
+
+
 def _timers(trainer: Any) -> list[Any]:
     """Return the callbacks that enforce `max_time`."""
-    timers = [callback for callback in trainer.callbacks if _is_a(callback, "Timer")]
-    return [timer for timer in timers if timer.time_remaining() is not None]
+    return [timer for timer in _callbacks_of_class(trainer, "Timer") if timer.time_remaining() is not None]
 
 
 def _is_out_of_time(trainer: Any) -> bool:
@@ -358,7 +403,7 @@ def _is_out_of_time(trainer: Any) -> bool:
 
 
 def _save_at_the_end(trainer: Any, callback: Any) -> None:
-    """Save the merged model for a `ModelCheckpoint` that saves every n steps. The last may be no multiple of n."""
+    """Make a `ModelCheckpoint` that saves every n steps save the merged model, whatever the last step's number."""
     if getattr(callback, "_every_n_train_steps", 0) and callback._last_global_step_saved != trainer.global_step:
         metrics = callback._monitor_candidates(trainer)
         if callback.monitor is None or callback.monitor in metrics:
@@ -368,10 +413,9 @@ def _save_at_the_end(trainer: Any, callback: Any) -> None:
 
 def _script_epochs(trainer: Any, first: int) -> int:
     """Return the epochs from `first` to `max_epochs`, or 0 if the script would reach `max_steps` sooner."""
-    by_steps = (
-        trainer.max_steps > 0 and trainer.estimated_stepping_batches * len(trainer.optimizers) >= trainer.max_steps
-    )
-    return 0 if by_steps else max(0, trainer.max_epochs - first)
+    if trainer.max_steps > 0 and trainer.estimated_stepping_batches * len(trainer.optimizers) >= trainer.max_steps:
+        return 0
+    return int(max(0, trainer.max_epochs - first))
 
 
 def _schedule_length(trainer: Any, config: Any, first_epoch: int) -> int | None:
@@ -396,4 +440,5 @@ def _validates(trainer: Any, check: Callable[[Any], bool], fetcher: Any) -> bool
     interval = trainer.val_check_interval
     if loop.batch_progress.is_last_batch and trainer.check_val_every_n_epoch is not None:
         return bool(loop._should_check_val_epoch())
-    return not (isinstance(interval, float) and interval == 1) and check(fetcher)
+    is_once_per_epoch = isinstance(interval, float) and interval == 1
+    return not is_once_per_epoch and check(fetcher)

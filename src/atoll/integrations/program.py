@@ -23,7 +23,7 @@ from typing import Any
 from atoll.common.script_state import PRIVATE_DATA, own_folder
 from atoll.errors import ConfigError, JoinError
 from atoll.learner.notes import note
-from atoll.learner.options import DEFAULTS
+from atoll.learner.options import DEFAULTS, JoinOptions
 from atoll.protocol.messages import GREETING
 from atoll.protocol.model_settings import with_settings
 from atoll.protocol.ticket import access_to, source_of
@@ -40,33 +40,44 @@ class Program:
     """Its `steps` or its `epochs`; empty if it has neither."""
     tokenizer: Any = None
     settings: Mapping[str, object] = field(default_factory=dict)
-    """Those that change what the weights mean, by the names that the user knows. `atoll.join` adds Hugging Face's."""
+    """Its settings that change what the weights mean, by their usual names. `atoll.join` adds Hugging Face's."""
     options: Mapping[str, Any] = field(default_factory=dict)
     """Fields of `JoinOptions` that follow from its settings."""
-    title: str = ""
-    """If given, the console says that Atoll has attached to it. Give it on one rank."""
-    folder: str = ""
+    title: str = "the training program"
+    """Its name for the console."""
+    announces: bool = False
+    """Whether this process logs that Atoll has attached to the program. Set it on one rank."""
+    folder: str | None = None
     """Where this learner saves."""
 
     def join(self, join: Callable[..., Any], *model: Any, **given: Any) -> Any:
         """Return `join(*model, **given)`, with the program's length and options unless they are given."""
-        options = given.get("options", DEFAULTS)
-        unset = {key: value for key, value in self.options.items() if getattr(options, key) == getattr(DEFAULTS, key)}
-        tokens = vocabulary_of(self.tokenizer)
-        settings = ({"the tokenizer's vocabulary": tokens} if tokens else {}) | dict(self.settings)
-        given["options"] = replace(
-            options, compatibility_tag=with_settings(options.compatibility_tag, settings), **unset
-        )
-        has_length = any(given.get(unit) for unit in ("epochs", "steps", "tokens"))
-        joined = join(*model, **given | ({} if has_length else dict(self.length)))
-        if self.title:
-            where = f", such as {self.folder}" * bool(self.folder)
-            note(f"attached to {self.title}; each learner saves to its own folder{where}", GREETING)
+        arguments = dict(given)
+        arguments["options"] = self._complete(given.get("options", DEFAULTS))
+        if not any(given.get(unit) for unit in ("epochs", "steps", "tokens")):
+            arguments.update(self.length)
+        joined = join(*model, **arguments)
+        if self.announces:
+            example = f", such as {self.folder}" if self.folder else ""
+            note(f"attached to {self.title}; each learner saves to its own folder{example}", GREETING)
         return joined
+
+    def _complete(self, options: JoinOptions) -> JoinOptions:
+        """Add the program's options where the user has left the default, and everything that sites must agree on."""
+        unset = {key: value for key, value in self.options.items() if getattr(options, key) == getattr(DEFAULTS, key)}
+        settings: dict[str, object] = {}
+        tokens = vocabulary_of(self.tokenizer)
+        if tokens:
+            settings["the tokenizer's vocabulary"] = tokens
+        settings.update(self.settings)
+        return replace(options, compatibility_tag=with_settings(options.compatibility_tag, settings), **unset)
 
 
 def vocabulary_of(tokenizer: Any, depth: int = 3) -> list[Any]:
-    """Return the tokens of Hugging Face, SentencePiece or tiktoken in the order of their ids; empty for any other."""
+    """Return the tokens of Hugging Face, SentencePiece or tiktoken in the order of their ids; empty for any other.
+
+    The tokenizer may be inside up to `depth` wrappers.
+    """
     if hasattr(tokenizer, "id_to_piece"):
         return [tokenizer.id_to_piece(index) for index in range(tokenizer.get_piece_size())]
     ids = getattr(tokenizer, "_mergeable_ranks", None)
@@ -74,8 +85,14 @@ def vocabulary_of(tokenizer: Any, depth: int = 3) -> list[Any]:
         ids = ids or tokenizer.get_vocab()
     if isinstance(ids, Mapping) and ids:
         return sorted(ids, key=lambda token: (ids[token], token))
-    inner = (getattr(tokenizer, name, None) for name in INNER_TOKENIZERS if depth)
-    return next(filter(None, (vocabulary_of(each, depth - 1) for each in inner if each is not None)), [])
+    if depth == 0:
+        return []
+    for name in INNER_TOKENIZERS:
+        inner = getattr(tokenizer, name, None)
+        tokens = [] if inner is None else vocabulary_of(inner, depth - 1)
+        if tokens:
+            return tokens
+    return []
 
 
 def check_release(title: str, requirement: str, interface: Mapping[str, str]) -> None:
@@ -87,15 +104,20 @@ def check_release(title: str, requirement: str, interface: Mapping[str, str]) ->
         interface: The names of the first parameters of each function, by "module:name".
     """
     for function, names in interface.items():
-        try:
-            found = [name for name in inspect.signature(pkgutil.resolve_name(function)).parameters if name != "self"]
-        except (ImportError, AttributeError):
-            found = None
-        if found is None or found[: len(names.split())] != names.split():
+        if not _starts_with_parameters(function, names.split()):
             raise SystemExit(
                 f"atoll: cannot attach to {title}, whose {function.partition(':')[2]} is missing or has changed; pip "
                 f"install {requirement}, or pass --no-attach if your script calls atoll.join"
             )
+
+
+def _starts_with_parameters(function: str, expected: list[str]) -> bool:
+    try:
+        signature = inspect.signature(pkgutil.resolve_name(function))
+    except (ImportError, AttributeError):
+        return False
+    parameters = [name for name in signature.parameters if name != "self"]
+    return parameters[: len(expected)] == expected
 
 
 def refuse(title: str, modes: Mapping[str, object]) -> None:
@@ -107,9 +129,15 @@ def refuse(title: str, modes: Mapping[str, object]) -> None:
 
 
 def settings_named(config: Any, names: str) -> dict[str, object]:
-    """Return those of these attributes that a config has. Functions and enums count by their names."""
-    values = {name: getattr(config, name) for name in names.split() if hasattr(config, name)}
-    return {name: getattr(each, "__name__", getattr(each, "value", each)) for name, each in values.items()}
+    """Return the attributes of a config that are among the space-separated `names`."""
+    return {name: plain_value(getattr(config, name)) for name in names.split() if hasattr(config, name)}
+
+
+def plain_value(setting: Any) -> Any:
+    """Return the name of a function, the value of an enum, or any other setting as it is."""
+    if hasattr(setting, "__name__"):
+        return setting.__name__
+    return getattr(setting, "value", setting)
 
 
 def shares_data() -> bool:
@@ -121,7 +149,7 @@ def expected_run(given: Mapping[str, Any]) -> str:
     """Return the id of the run that a learner with these arguments will join; empty if only the syncer has it."""
     try:
         return access_to(source_of(given.get("address"))).run_id
-    except (ConfigError, JoinError):  # `atoll.join` waits for the run, or explains the error
+    except (ConfigError, JoinError):  # `atoll.join` will wait for the run, or explain the error.
         return ""
 
 
@@ -131,7 +159,7 @@ def checkpoint_folder(folder: str, name: str) -> str:
 
 
 def own_name(text: str, name: str) -> str:
-    """Return the learner's variant of a name or an id, which may be that one already."""
+    """Return `text` with the learner's `name` as its suffix, unless it has that already."""
     return text if text.endswith(f"-{name}") else f"{text}-{name}"
 
 

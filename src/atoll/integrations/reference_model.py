@@ -25,14 +25,14 @@ class ReferenceModel:
     def __init__(self, trainer: Any) -> None:
         self._args = trainer.args
         self._precomputed = getattr(trainer.args, "precompute_ref_log_probs", False)
-        self._trained = {name: each for name, each in _parameters(trainer.model).items() if each.requires_grad}
+        self._trained = {name: tensor for name, tensor in _parameters(trainer.model).items() if tensor.requires_grad}
         self._copies = _copies(trainer, self._trained)
         self._before = _sample(self._trained.values()) if self._copies or self._precomputed else []
         # A reference that the script chose to be another model stays as it is.
         self._is_copy = _sample(self._copies.values()) == self._before if self._copies else self._precomputed
 
     def update(self, learner: Any) -> None:
-        """Give the reference the run's starting weights. The model of a learner that joins late never replaces it."""
+        """Give the reference the run's starting weights: from their file, or from the model before any training."""
         file = Path(self._args.output_dir).parent / f"reference-{learner.settings.run_id}.safetensors"
         if self._copies and file.exists():
             self._load(load_file(file))
@@ -40,14 +40,15 @@ class ReferenceModel:
             self._replace(file)
 
     def _replace(self, file: Path) -> None:
-        if self._precomputed or any(_local(each) is not each for each in self._trained.values()):
+        is_sharded = any(_local(tensor) is not tensor for tensor in self._trained.values())
+        if self._precomputed or is_sharded:
             note_waste(f"the run starts from other weights than the script, so the reference is stale; {REMEDY}")
             return
         self._load(self._trained)
         # Learners that restart or join late need this file, because the run has newer weights by then.
         if self._args.should_save:
             partial = Path(self._args.output_dir, "reference.partial")
-            save_file({name: each.detach().contiguous() for name, each in self._copies.items()}, partial)
+            save_file({name: copy.detach().contiguous() for name, copy in self._copies.items()}, partial)
             partial.replace(file)
         note(
             "the run starts from other weights than the script, so they replaced the reference model; learners that "
@@ -66,10 +67,12 @@ def _parameters(model: Any) -> dict[str, Tensor]:
 
 def _copies(trainer: Any, trained: dict[str, Tensor]) -> dict[str, Tensor]:
     """Return the reference's counterpart of each trained parameter: in `ref_model`, or in PEFT's adapter "ref"."""
-    if (reference := getattr(trainer, "ref_model", None)) is not None:
+    reference = getattr(trainer, "ref_model", None)
+    if reference is not None:
         found = _parameters(reference)
     else:
-        found = {n.replace(".ref.", ".default."): p for n, p in _parameters(trainer.model).items() if ".ref." in n}
+        parameters = _parameters(trainer.model)
+        found = {name.replace(".ref.", ".default."): tensor for name, tensor in parameters.items() if ".ref." in name}
     return {name: found[name] for name in trained} if trained.keys() <= found.keys() else {}
 
 
@@ -80,5 +83,9 @@ def _local(tensor: Any) -> Any:
 
 def _sample(tensors: Iterable[Any]) -> list[list[float]]:
     """Return a few values of each tensor, in the precision in which the run sends them."""
-    flat = [_local(each).detach().flatten() for each in tensors]
-    return [each[:: len(each) // SAMPLES + 1].to(torch.bfloat16).tolist() for each in flat]
+    samples = []
+    for tensor in tensors:
+        values = _local(tensor).detach().flatten()
+        stride = len(values) // SAMPLES + 1
+        samples.append(values[::stride].to(torch.bfloat16).tolist())
+    return samples

@@ -14,7 +14,7 @@ class Tracker(Protocol):
     """Stores the metrics of learners, each under its own name."""
 
     def log(self, name: str, slots: int, figures: Mapping[str, float]) -> None:
-        """Store metrics. slots: merged slots so far, which grow from call to call."""
+        """Store a learner's metrics. `slots` is the number of merged slots, which grows from call to call."""
 
     def close(self) -> None:
         """Write everything that is still in memory."""
@@ -26,24 +26,24 @@ class WandbTracker:
     def __init__(self, run_dir: Path, run_id: str) -> None:
         try:
             from wandb import Settings, setup
-        except ImportError as error:  # a folder named wandb can be imported too, but is empty
+        except ImportError as error:  # A plain `import wandb` would succeed for any folder of that name.
             raise RunError("atoll track --to wandb needs wandb: pip install wandb") from error
         try:
-            setup(Settings(silent=True, console="off", x_disable_stats=True))  # a silent wandb never asks for a key
+            setup(Settings(silent=True, console="off", x_disable_stats=True))  # A silent wandb never asks for a key.
         except ValueError as error:
             raise RunError(f"wandb refuses its settings, which may come from WANDB_ variables: {error}") from error
         self._run_dir = run_dir
         self._run_id = run_id
         self._mode: str | None = None
         self._runs: dict[str, tuple[Any, int]] = {}
-        """Runs by name, each with its first step that the server lacks."""
+        """Each learner's run, with the first step that the server does not have yet."""
 
     def log(self, name: str, slots: int, figures: Mapping[str, float]) -> None:
         if name not in self._runs:
             run = self._start(name)
             run.define_metric("loss", step_metric="tokens")
             run.define_metric("evaluated_loss", step_metric="evaluated_slot")
-            if run.url and not self._runs:  # an offline run has no URL
+            if run.url and not self._runs:  # An offline run has no URL.
                 print(f"show the figures at {run.url}", flush=True)
             self._runs[name] = run, run.step
         run, first = self._runs[name]
@@ -87,11 +87,12 @@ class TensorBoardTracker:
         from tensorboard.compat.proto.event_pb2 import Event
 
         if name not in self._writers:
-            folder = name if name.strip(".") else f"_{name}"  # a learner may call itself ".."
+            folder = name if name.strip(".") else f"_{name}"  # A learner may call itself "..".
             self._writers[name] = self._writer(str(self._folder / folder))
-            # This event purges older ones.
+            # TensorBoard drops all older events when it reads this one.
             self._writers[name].add_event(Event(step=0, session_log={"status": "START"}))
-        steps = {"evaluated_loss": int(figures.get("evaluated_slot", slots))}  # a result may arrive hours later
+        # An evaluation is plotted at the slot that it has measured, which may be hours old.
+        steps = {"evaluated_loss": int(figures.get("evaluated_slot", slots))}
         writer = self._writers[name]
         points = [(key, value, steps.get(key, slots)) for key, value in figures.items()]
         if "loss" in figures:

@@ -33,11 +33,17 @@ ENDLESS = 10**12
 """Given to a trainer as the length of an epoch, because the run decides when it ends."""
 RUN_MARK = "atoll_run"
 """Name of the file or the key in which a checkpoint holds the id of its run."""
+HOOK_NAME = re.compile(r"on_(train_)?(epoch|step|batch)_\w+")
+FREEZING = re.compile(r"LOAD_CONST False\n(LOAD.*\n)+STORE_ATTR|requires_grad_.*\nLOAD_CONST False")
+"""The bytecode of `x.requires_grad = False` and of `x.requires_grad_(False)`."""
+THAWING = re.compile(r"STORE_ATTR requires_grad|LOAD_(?!CONST).*(requires_grad_|unfreeze|finetune_function)")
+"""The bytecode of any other change of `requires_grad`, and of calls that Lightning's fine-tuning callbacks make."""
 
 
 def learner_name(given: str | None) -> str:
     """Return the name that this learner will join with. Call on all ranks."""
-    if name := given or os.environ.get("ATOLL_NAME"):
+    name = given or os.environ.get("ATOLL_NAME")
+    if name:
         return name
     if not torch.distributed.is_initialized():
         return process_name()
@@ -54,25 +60,28 @@ def one_writer(folder: Path | None) -> Iterator[None]:
         if folder is not None:
             with contextlib.suppress(OSError):
                 folder.mkdir(parents=True, exist_ok=True)
-                stack.callback(os.close, descriptor := os.open(folder, os.O_RDONLY | os.O_CLOEXEC))
+                descriptor = os.open(folder, os.O_RDONLY | os.O_CLOEXEC)
+                stack.callback(os.close, descriptor)
                 fcntl.flock(descriptor, fcntl.LOCK_EX)
         yield
 
 
 def may_thaw(model: Any, callbacks: Iterable[Any]) -> bool:
-    """Return whether frozen parameters must be exchanged. A guess must not add the whole base model of an adapter."""
+    """Guess whether the script will unfreeze parameters. With an adapter, a wrong yes would exchange the base model."""
     return any(map(thaws_layers, [*callbacks, model])) and not has_peft_adapter(model)
 
 
 def tokenizer_in(*owners: Any) -> Any:
     """Return the `tokenizer` of one of these objects, or of a loader's data set or collator; None if there is none."""
-    parts = (
-        part for each in owners for part in (each, getattr(each, "dataset", None), getattr(each, "collate_fn", None))
-    )
-    return next((found for part in parts if (found := getattr(part, "tokenizer", None)) is not None), None)
+    for owner in owners:
+        for part in (owner, getattr(owner, "dataset", None), getattr(owner, "collate_fn", None)):
+            tokenizer = getattr(part, "tokenizer", None)
+            if tokenizer is not None:
+                return tokenizer
+    return None
 
 
-def divided(accumulation: int, learner: Any) -> int:
+def divided_accumulation(accumulation: int, learner: Any) -> int:
     """Return the batches per step with which the whole fleet has about the script's batch (protocol/recipe.py)."""
     return max(1, round(accumulation / int(learner.settings.batch_divisor)))
 
@@ -82,13 +91,12 @@ def thaws_layers(part: Any) -> bool:
 
     A run's tensors are fixed when it begins. If this guess misses, `step` raises an error that has the remedy.
     """
-    methods = (each for kind in type(part).__mro__ for each in vars(kind).values() if inspect.isfunction(each))
-    hooks = (each for each in methods if re.fullmatch(r"on_(train_)?(epoch|step|batch)_\w+", each.__name__))
-    code = "\n".join(f"{each.opname} {each.argrepr}" for hook in hooks for each in dis.get_instructions(hook))
-    code = re.sub(r"LOAD_CONST False\n(LOAD.*\n)+STORE_ATTR|requires_grad_.*\nLOAD_CONST False", "", code)  # it freezes
-    return bool(
-        re.search(r"STORE_ATTR requires_grad|LOAD_(?!CONST).*(requires_grad_|unfreeze|finetune_function)", code)
-    )
+    members = [member for kind in type(part).__mro__ for member in vars(kind).values()]
+    hooks = [member for member in members if inspect.isfunction(member) and HOOK_NAME.fullmatch(member.__name__)]
+    instructions = [instruction for hook in hooks for instruction in dis.get_instructions(hook)]
+    bytecode = "\n".join(f"{instruction.opname} {instruction.argrepr}" for instruction in instructions)
+    without_freezing = FREEZING.sub("", bytecode)
+    return THAWING.search(without_freezing) is not None
 
 
 def check_checkpoint(path: object, its_run: str, run: str) -> None:
@@ -117,13 +125,13 @@ def _is_lost_peer(error: BaseException | None) -> bool:
     """Return whether a collective has failed. If a checkpoint has ended another rank, that rank marks it."""
     if error is None:
         return False
-    is_gloo = "gloo/transport" in str(error)  # it raises a plain RuntimeError
+    is_gloo = "gloo/transport" in str(error)  # Gloo raises a plain RuntimeError.
     return is_gloo or isinstance(error, torch.distributed.DistError) or _is_lost_peer(error.__cause__)
 
 
 @contextlib.contextmanager
-def blaming(checkpoint: Any, learner: Callable[[], Any] = lambda: None) -> Iterator[None]:
-    """Pass an error of this block to `mark_failure`. learner: returns the learner, once it has joined."""
+def mark_checkpoint_on_failure(checkpoint: Any, learner: Callable[[], Any] = lambda: None) -> Iterator[None]:
+    """Pass an error of this block to `mark_failure`. `learner` returns the learner, or None before it has joined."""
     try:
         yield
     except BaseException as error:
@@ -133,19 +141,23 @@ def blaming(checkpoint: Any, learner: Callable[[], Any] = lambda: None) -> Itera
 
 def has_failed(checkpoint: Any) -> bool:
     """Return whether a failure was marked since this checkpoint was written."""
-    files = (Path(checkpoint), *Path(checkpoint).glob("*"))
     mark = _failure_mark(checkpoint)
-    return mark.exists() and all(each.stat().st_mtime_ns <= mark.stat().st_mtime_ns for each in files if each.exists())
+    if not mark.exists():
+        return False
+    files = [file for file in (Path(checkpoint), *Path(checkpoint).glob("*")) if file.exists()]
+    return all(file.stat().st_mtime_ns <= mark.stat().st_mtime_ns for file in files)
 
 
 def resumable(checkpoint: Any) -> Any:
     """Return the checkpoint if all ranks have found it and none has failed with it, or else None. Call on all ranks."""
-    name = zlib.crc32(os.fsencode(Path(checkpoint or "").name))
-    failed, most, negative_least = highest(bool(checkpoint) and has_failed(checkpoint), name, -name)
-    if not checkpoint or (not failed and most == -negative_least):
+    name_hash = zlib.crc32(os.fsencode(Path(checkpoint or "").name))
+    failed_here = bool(checkpoint) and has_failed(checkpoint)
+    failed, highest_hash, negated_lowest_hash = highest(failed_here, name_hash, -name_hash)
+    is_same_on_all_ranks = highest_hash == -negated_lowest_hash
+    if not checkpoint or (is_same_on_all_ranks and not failed):
         return checkpoint
     declare_missing_weights(checkpoint, "repair it, and make it visible to all ranks")
-    _log.addFilter(report_warning)  # `atoll.join` has not done so yet
+    _log.addFilter(report_warning)  # This sends warnings to the launcher. `atoll.join` adds it too, but only later.
     reason = "an earlier start failed soon after resuming" if failed else "some ranks cannot see"
     _log.warning("%s %s, so this start uses a fresh optimizer", reason, checkpoint, extra=NOT_ON_THE_TAPE)
     return None
@@ -161,9 +173,10 @@ def highest(*numbers: int) -> list[int]:
 
 
 def _failure_mark(checkpoint: Any) -> Path:
-    """Return a local file that no script mistakes for a checkpoint."""
-    beside = os.environ.get(EVENTS_FILE, "") if "://" in str(checkpoint) else checkpoint
-    return Path(beside).parent / f".atoll-failed-{zlib.crc32(os.fsencode(os.path.abspath(checkpoint))):08x}"
+    """Return the hidden file that marks a checkpoint: beside it or, for one in a bucket, among the learner's logs."""
+    neighbor = os.environ.get(EVENTS_FILE, "") if "://" in str(checkpoint) else checkpoint
+    path_hash = zlib.crc32(os.fsencode(os.path.abspath(checkpoint)))
+    return Path(neighbor).parent / f".atoll-failed-{path_hash:08x}"
 
 
 def has_schedule(scheduler: Any) -> bool:
@@ -205,15 +218,17 @@ class RunBatches:
 
 def batch_size(batch: Any) -> int | Tensor:
     """Return the tokens of a batch of text without padding, or the examples of any other. Never waits for the GPU."""
-    if hasattr(batch, "num_graphs"):  # the batch comes from PyTorch Geometric
+    if hasattr(batch, "num_graphs"):  # The batch comes from PyTorch Geometric.
         return int(batch.num_graphs)
     if isinstance(batch, Mapping):
-        if texts := [key for key, ids in batch.items() if str(key).endswith("input_ids") and isinstance(ids, Tensor)]:
+        texts = [key for key, ids in batch.items() if str(key).endswith("input_ids") and isinstance(ids, Tensor)]
+        if texts:
             return sum(_tokens(batch[key], batch.get(key.replace("input_ids", "attention_mask"))) for key in texts)
-        return _size_of_fields([batch[key] for key in sorted(batch, key=lambda key: "label" in str(key))])
+        labels_last = sorted(batch, key=lambda key: "label" in str(key))
+        return _size_of_fields([batch[key] for key in labels_last])
     if not isinstance(batch, list | tuple):
         return _size_of_fields([batch, *getattr(batch, "__dict__", {}).values()])
-    if all(isinstance(row, str | Mapping) and not _has_arrays(row) for row in batch):  # the rows are not collated
+    if all(isinstance(row, str | Mapping) and not _has_arrays(row) for row in batch):  # The rows are not collated.
         return len(batch)
     return _size_of_fields(list(batch))
 

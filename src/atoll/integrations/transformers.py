@@ -3,46 +3,42 @@
 from __future__ import annotations
 
 import contextlib
-import json
 import logging
 import math
 import shutil
-import zipfile
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
 import torch
-from safetensors import SafetensorError, safe_open
 from torch import Tensor
 from transformers import Trainer, TrainerCallback, TrainerControl, TrainerState, TrainingArguments
 from transformers import __version__ as transformers_version
-from transformers.trainer_utils import get_last_checkpoint
 
 import atoll
 from atoll.common.script_state import own_folder
 from atoll.errors import ConfigError
 from atoll.integrations.attach import (
-    attaches,
+    allow_another_training,
     calling_trainer,
     calls_join,
     early_stage,
     end_early_stage,
-    has_trained,
     is_wanted,
-    may_train_again,
+    record_training_done,
     separate_output_dir,
+    should_attach,
 )
 from atoll.integrations.program import Program, expected_run, name_tracker_runs, own_name, wrap
 from atoll.integrations.reference_model import ReferenceModel
+from atoll.integrations.trainer_checkpoints import choose_checkpoint, run_of, set_aside_broken_checkpoints
 from atoll.integrations.trainers import (
     ENDLESS,
     RUN_MARK,
     RunBatches,
     batch_size,
     check_checkpoint,
-    divided,
-    has_failed,
+    divided_accumulation,
     has_schedule,
     learner_name,
     mark_failure,
@@ -51,7 +47,6 @@ from atoll.integrations.trainers import (
     resumable,
 )
 from atoll.learner.data.streams import batch_count
-from atoll.learner.initial_weights import declare_missing_weights
 from atoll.learner.pytorch.optim.undone_state import expect_rollbacks
 from atoll.protocol.recipe import TINY_LR
 
@@ -81,9 +76,12 @@ class AtollCallback(TrainerCallback):  # type: ignore[misc]
         self._arguments = {"address": address, **join_arguments}
         self._trainer: Any = None
         self._resumed: str | None = None
-        self._over = self._scheduler_given = False
-        self._steps = self._epoch = 0
-        """Steps that one learner would need for the whole run, and the epoch that the Trainer is in."""
+        self._over = False
+        self._scheduler_given = False
+        self._steps = 0
+        """Steps that one learner would need for the whole run."""
+        self._epoch = 0
+        """The run's epoch when the Trainer's current one began."""
         self._unreported: list[tuple[int | Tensor, Tensor]] = []
         """Size and loss of each batch since the last step."""
         self._metrics: dict[str, Any] = {}
@@ -93,7 +91,8 @@ class AtollCallback(TrainerCallback):  # type: ignore[misc]
     def on_init_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any) -> None:
         """Find the Trainer that is being created."""
         _check_version()
-        if (trainer := calling_trainer(Trainer)) is None:
+        trainer = calling_trainer(Trainer)
+        if trainer is None:
             raise ConfigError(f"AtollCallback was called without a Trainer; {PASS_IT}")
         self._take_over(trainer)
 
@@ -103,9 +102,9 @@ class AtollCallback(TrainerCallback):  # type: ignore[misc]
         args = trainer.args
         self._name = learner_name(self._arguments.get("name"))
         _separate_outputs(trainer, self._name)
-        args.ignore_data_skip = True  # the run stores the position in the data
+        args.ignore_data_skip = True  # The run stores the position in the data.
         if args.should_save:
-            _set_aside_broken_checkpoints(Path(args.output_dir))
+            set_aside_broken_checkpoints(Path(args.output_dir))
         trainer.accelerator.wait_for_everyone()
         wrap(trainer, "train", self._train)
         wrap(trainer, "set_initial_training_values", self._remove_limits)
@@ -122,22 +121,25 @@ class AtollCallback(TrainerCallback):  # type: ignore[misc]
 
     def _save_model(self, save: Callable[..., Any], output_dir: Any = None, *args: Any, **kwargs: Any) -> None:
         """Let learners take turns in a folder that the script names itself, and show where the final model is."""
-        is_shared = output_dir is not None and not Path(output_dir).is_relative_to(self._trainer.args.output_dir)
-        with one_writer(Path(output_dir) if is_shared and self._trainer.args.should_save else None):
+        settings = self._trainer.args
+        is_shared = output_dir is not None and not Path(output_dir).is_relative_to(settings.output_dir)
+        with one_writer(Path(output_dir) if is_shared and settings.should_save else None):
             save(output_dir, *args, **kwargs)
-        if self._is_attached and self._over and self._trainer.args.should_save and not self._trainer.is_in_train:
-            which = "its best checkpoint" if self._trainer.args.load_best_model_at_end else "the merged model"
-            _log.warning("saved %s to %s", which, output_dir or self._trainer.args.output_dir)
+        is_final = self._over and not self._trainer.is_in_train
+        if is_final and self._is_attached and settings.should_save:
+            which = "its best checkpoint" if settings.load_best_model_at_end else "the merged model"
+            _log.warning("saved %s to %s", which, output_dir or settings.output_dir)
 
     def _train(self, train: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         """Resume only a checkpoint of this run, if there is one. Leave the run after an error."""
         self._resumed = None
         self._accumulation = self._trainer.args.gradient_accumulation_steps
         if args and args[0] is not False:
-            self._resumed = resumable(self._checkpoint(args[0]))
+            self._resumed = self._checkpoint_to_resume(args[0])
             args = (self._resumed, *args[1:])
-        elif (wanted := kwargs.get("resume_from_checkpoint", False)) is not False:
-            self._resumed = kwargs["resume_from_checkpoint"] = resumable(self._checkpoint(wanted))
+        elif kwargs.get("resume_from_checkpoint", False) is not False:
+            self._resumed = self._checkpoint_to_resume(kwargs["resume_from_checkpoint"])
+            kwargs["resume_from_checkpoint"] = self._resumed
         try:
             return train(*args, **kwargs)
         except BaseException as error:
@@ -148,41 +150,26 @@ class AtollCallback(TrainerCallback):  # type: ignore[misc]
         finally:
             self._trainer.args.gradient_accumulation_steps = self._accumulation
 
-    def _checkpoint(self, wanted: Any) -> str | None:
-        """Return the checkpoint to resume. In the learner's own folder, this run's newest one replaces any other.
-
-        That includes None: the script may have searched a path that Atoll could not point to the learner's folder.
-        """
+    def _checkpoint_to_resume(self, wanted: Any) -> str | None:
         folder = Path(self._trainer.args.output_dir)
-        run = expected_run(self._arguments)
-        is_path = wanted and wanted is not True
-        if is_path and (_run_of(wanted) == run or Path(wanted).resolve().parent != folder.resolve()):
-            check_checkpoint(wanted, _run_of(wanted), run)
-            if not has_failed(wanted):
-                return str(wanted)
-            declare_missing_weights(wanted, "repair it")
-        plain_checkpoint = max(folder.parent.glob("checkpoint-[0-9]*"), key=_saved_ns, default=None)
-        if wanted is True and plain_checkpoint is not None:  # Without Atoll, the Trainer would continue from it.
-            declare_missing_weights(plain_checkpoint, "load it as the model, and turn off resuming or move it")
-        found = sorted(folder.glob("checkpoint-[0-9]*"), key=_saved_ns, reverse=True)
-        own = [each for each in found if (_run_of(each) == run if run else wanted)]
-        if wanted and found and not own:
-            _log.warning("the checkpoints in %s are from another run, so none is resumed", folder)
-        return next(map(str, filter(_is_whole, own)), None)
+        checkpoint: str | None = resumable(choose_checkpoint(wanted, folder, expected_run(self._arguments)))
+        return checkpoint
 
     def _remove_limits(self, compute: Callable[..., Any], *args: Any, **kwargs: Any) -> tuple[Any, ...]:
         """Make the Trainer's loops over epochs and batches endless. `max_steps` remains the script's length."""
         trainer = self._trainer
         self._scheduler_given = trainer.lr_scheduler is not None and not trainer._created_lr_scheduler
         _, _, *sizes, epoch_batches, max_steps = compute(*args, **kwargs)
-        return ENDLESS, ENDLESS, *sizes, epoch_batches and ENDLESS, max_steps
+        if epoch_batches:
+            epoch_batches = ENDLESS
+        return ENDLESS, ENDLESS, *sizes, epoch_batches, max_steps
 
     def _get_batch_samples(self, get: Callable[..., Any], _: Any, *args: Any, **kwargs: Any) -> Any:
         return get(self._batches, *args, **kwargs)
 
     def _training_step(self, step: Callable[..., Any], model: Any, inputs: Any, *args: Any, **kwargs: Any) -> Any:
         """Record a batch. The Trainer scales its losses, so that those of one step add up to their mean."""
-        size = batch_size(inputs)  # a subclass may remove items from the batch
+        size = batch_size(inputs)  # This comes first, because a subclass may remove items from the batch.
         labels = inputs.get("labels") if isinstance(inputs, Mapping) else None
         loss = step(model, inputs, *args, **kwargs)
         self._unreported.append((size, _zero_without_targets(loss.detach(), labels)))
@@ -198,7 +185,8 @@ class AtollCallback(TrainerCallback):  # type: ignore[misc]
             _log.warning("the run is over, so this second call of train() trains nothing; start a new run to train on")
             control.should_training_stop = True
             return
-        epoch_steps = math.ceil(batch_count(loader := objects["train_dataloader"]) / self._accumulation)
+        loader = objects["train_dataloader"]
+        epoch_steps = math.ceil(batch_count(loader) / self._accumulation)
         learner = self._join(args, objects["model"], objects["optimizer"], epoch_steps)
         self._batches = RunBatches(learner, loader, args.gradient_accumulation_steps)
         self._unreported = []
@@ -207,43 +195,52 @@ class AtollCallback(TrainerCallback):  # type: ignore[misc]
         state.num_train_epochs = math.ceil(self._steps / (epoch_steps or self._steps))
         state.compute_steps(args, self._steps)
         self._position: int = round(self._steps * learner.progress)
+        """The step at which one learner would be, at the run's progress."""
         self._show_progress(state)
 
     def _join(self, args: TrainingArguments, model: Any, optimizer: Any, epoch_steps: int) -> Any:
-        if self.learner is not None:  # the Trainer starts again, for example with a smaller batch
+        if self.learner is not None:  # The Trainer starts again, for example with a smaller batch.
             self.learner.close()
-        length = {"steps": args.max_steps} if args.max_steps > 0 else {"epochs": args.num_train_epochs}
         reference = ReferenceModel(self._trainer)
-        callbacks = [] if args.deepspeed else self._trainer.callback_handler.callbacks
         # GRPO and its kin derive their groups from the accumulation, and DeepSpeed's engine has its own copy of it.
-        generates = any(hasattr(args, name) for name in ("num_generations", "max_new_tokens", "max_completion_length"))
-        generates &= not hasattr(args, "label_pad_token_id")  # older configs of DPO limit their completions too
-        is_divisible = not generates and not self._trainer.is_deepspeed_enabled
-        inferred = {"accumulation": self._accumulation if is_divisible else 1, "keep_lr": generates}
-        in_bf16 = args.bf16 or any(each.dtype == torch.bfloat16 for each in model.parameters())
-        inferred["tiny_steps"] = args.learning_rate <= TINY_LR and not in_bf16  # bf16 hides them without Atoll too
-        inferred["loss_scaling"] = args.fp16 or self._trainer.accelerator.scaler is not None
+        can_divide = not _generates_text(args) and not self._trainer.is_deepspeed_enabled
         program = Program(
-            length=length,
+            length={"steps": args.max_steps} if args.max_steps > 0 else {"epochs": args.num_train_epochs},
             tokenizer=self._trainer.processing_class,
-            options=inferred | {"exchange_frozen": may_thaw(model, callbacks)},
-            title=type(self._trainer).__name__ * (self._is_attached and args.process_index == 0),
+            options=self._infer_options(args, model, can_divide=can_divide),
+            title=type(self._trainer).__name__,
+            announces=self._is_attached and args.process_index == 0,
             folder=args.output_dir,
         )
-        given = {"steps_per_epoch": epoch_steps} | self._arguments | {"name": self._name}
-        self.learner = program.join(atoll.join, model, optimizer, **given)
-        if is_divisible:
-            args.gradient_accumulation_steps = divided(self._accumulation, self.learner)
+        arguments = {"steps_per_epoch": epoch_steps, **self._arguments, "name": self._name}
+        self.learner = program.join(atoll.join, model, optimizer, **arguments)
+        if can_divide:
+            args.gradient_accumulation_steps = divided_accumulation(self._accumulation, self.learner)
         if self._resumed:
-            check_checkpoint(self._resumed, _run_of(self._resumed), self.learner.settings.run_id)
+            check_checkpoint(self._resumed, run_of(self._resumed), self.learner.settings.run_id)
             _log.warning("resumed the optimizer, with its settings, from %s", self._resumed)
-        if args.should_save and hasattr(model, "active_peft_config"):  # `atoll export --like` needs this during the run
+        if args.should_save and hasattr(model, "active_peft_config"):  # `atoll export --like` needs it during the run.
             model.active_peft_config.save_pretrained(args.output_dir)
         reference.update(self.learner)
         return self.learner
 
+    def _infer_options(self, args: TrainingArguments, model: Any, *, can_divide: bool) -> dict[str, Any]:
+        """Return the fields of `JoinOptions` that follow from the Trainer's settings."""
+        callbacks = [] if args.deepspeed else self._trainer.callback_handler.callbacks
+        is_bf16 = args.bf16 or any(parameter.dtype == torch.bfloat16 for parameter in model.parameters())
+        return {
+            "accumulation": self._accumulation if can_divide else 1,
+            "keep_lr": _generates_text(args),
+            "tiny_steps": args.learning_rate <= TINY_LR and not is_bf16,  # bf16 loses such steps without Atoll too.
+            "loss_scaling": args.fp16 or self._trainer.accelerator.scaler is not None,
+            "exchange_frozen": may_thaw(model, callbacks),
+        }
+
     def _follow_schedule(self, script_steps: int) -> None:
-        """Stretch a scheduler from `optimizers=` or DeepSpeed over the run. Create any other again, for its length."""
+        """Make the scheduler follow the run.
+
+        The Trainer's own is created again for the run's length. One from `optimizers=` or DeepSpeed is stretched.
+        """
         trainer = self._trainer
         in_engine = getattr(trainer.deepspeed, "lr_scheduler", None)
         if not has_schedule(in_engine or trainer.lr_scheduler):
@@ -269,26 +266,28 @@ class AtollCallback(TrainerCallback):  # type: ignore[misc]
         sizes, losses = zip(*self._unreported, strict=True)
         loss = self._trainer.accelerator.reduce(sum(losses), "mean")
         skipped = getattr(objects["optimizer"], "step_was_skipped", False)
-        self._over = not self.learner.step(sum(sizes), loss, skipped, metrics=self._metrics)
+        running = self.learner.step(sum(sizes), loss, skipped, metrics=self._metrics)
+        self._over = not running
         self._unreported = []
         self._metrics = {}
         self._show_progress(state)
         if self.learner.length.epochs:
-            self._keep_places(args, state, control)
+            self._schedule_by_progress(args, state, control)
         control.should_epoch_stop |= self.learner.epoch != self._epoch
         if self._over:
             control.should_training_stop = True
             control.should_evaluate |= args.eval_strategy == "steps"
             control.should_save |= args.save_strategy == "steps"
 
-    def _keep_places(self, args: TrainingArguments, state: TrainerState, control: TrainerControl) -> None:
-        """Evaluate and save at the script's places in the data. The Trainer counts only this learner's steps."""
+    def _schedule_by_progress(self, args: TrainingArguments, state: TrainerState, control: TrainerControl) -> None:
+        """Evaluate and save as often per epoch as the script would alone. The Trainer counts only its own steps."""
         before = self._position
         self._position = round(self._steps * self.learner.progress)
 
         def is_due(every: int, requested: bool, delay: float = 0) -> bool:
             by_a_callback = requested and state.global_step % every != 0
-            return by_a_callback or (self._position // every > before // every and self._position >= delay)
+            has_passed_multiple = self._position // every > before // every
+            return by_a_callback or (has_passed_multiple and self._position >= delay)
 
         if args.eval_strategy == "steps":
             control.should_evaluate = is_due(state.eval_steps, control.should_evaluate, args.eval_delay)
@@ -301,7 +300,8 @@ class AtollCallback(TrainerCallback):  # type: ignore[misc]
         state.max_steps = state.global_step + (0 if self._over else remaining)
         state.epoch = round(self.learner.passes, 6)
         for callback in self._trainer.callback_handler.callbacks:
-            if (bar := getattr(callback, "training_bar", None)) is not None:
+            bar = getattr(callback, "training_bar", None)
+            if bar is not None:
                 bar.total = state.max_steps
 
     def on_log(
@@ -320,7 +320,8 @@ class AtollCallback(TrainerCallback):  # type: ignore[misc]
 
     def on_save(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any) -> None:
         """Mark the checkpoint as this run's."""
-        if args.should_save and (folder := Path(args.output_dir, f"checkpoint-{state.global_step}")).is_dir():
+        folder = Path(args.output_dir, f"checkpoint-{state.global_step}")
+        if args.should_save and folder.is_dir():
             (folder / RUN_MARK).write_text(self.learner.settings.run_id)
 
     def on_train_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any) -> None:
@@ -335,33 +336,36 @@ def attach(trainer: Any) -> None:
     callback._is_attached = True
 
     def parts() -> list[Any]:
-        return [trainer, *(each for each in trainer.callback_handler.callbacks if each is not callback)]
+        return [trainer, *(other for other in trainer.callback_handler.callbacks if other is not callback)]
 
     def train(inner: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        if not attaches(parts()):
+        if not should_attach(parts()):
             return inner(*args, **kwargs)
-        if stage := early_stage():
+        stage = early_stage()
+        if stage is not None:
             result = inner(*args, **kwargs)
             end_early_stage(stage)
             return result
         if callback._trainer is None:
             _check_version()
             trainer.add_callback(callback)
-            # Its place is before the script's callbacks, which may copy the model when training begins.
-            trainer.callback_handler.callbacks.insert(1, trainer.callback_handler.callbacks.pop())
+            # It must come before the script's callbacks, which may copy the model when training begins.
+            callbacks = trainer.callback_handler.callbacks
+            callbacks.insert(1, callbacks.pop())
             callback._take_over(trainer)
             return trainer.train(*args, **kwargs)
         try:
             result = inner(*args, **kwargs)
         except Exception:
-            may_train_again()
+            allow_another_training()
             raise
-        has_trained()
+        record_training_done()
         return result
 
     if is_wanted() and not any(map(calls_join, parts())):
-        # The constructor of a subclass may already write to the folder. A later stage expects it in the usual place.
-        if trainer.train_dataset is not None and not early_stage():
+        # The folder changes now, because a subclass's constructor may write to it. An early stage keeps the script's
+        # folder, where the next stage will look for its result.
+        if trainer.train_dataset is not None and early_stage() is None:
             _separate_outputs(trainer, learner_name(None))
         wrap(trainer, "train", train)
 
@@ -371,26 +375,24 @@ def _separate_outputs(trainer: Any, name: str) -> None:
     args = trainer.args
     before = Path(trainer.args.output_dir)
     separate_output_dir(args, name)
-    args.run_name = args.run_name and own_name(args.run_name, name)
+    if args.run_name:
+        args.run_name = own_name(args.run_name, name)
     Path(args.output_dir).mkdir(parents=True, exist_ok=True)
-    with contextlib.suppress(OSError):  # ms-swift chooses its folder late, and copies this file into each checkpoint
+    with contextlib.suppress(OSError):  # ms-swift has already written this file, and copies it into each checkpoint.
         shutil.copy(before / "args.json", args.output_dir)
     name_tracker_runs(name)
     for callback in trainer.callback_handler.callbacks:
-        if getattr(callback, "logging_dir", None):  # TensorBoard's comes from the environment
+        if getattr(callback, "logging_dir", None):  # TensorBoard's callback has read its folder from the environment.
             callback.logging_dir = own_folder(callback.logging_dir, name)
 
 
-def _saved_ns(checkpoint: Path) -> int:
-    """Step numbers start over with a fresh optimizer, so the highest is not always the newest."""
-    return (mark if (mark := checkpoint / RUN_MARK).exists() else checkpoint).stat().st_mtime_ns
-
-
-def _run_of(checkpoint: str | Path) -> str:
-    try:
-        return Path(checkpoint, RUN_MARK).read_text()
-    except OSError:
-        return ""
+def _generates_text(args: TrainingArguments) -> bool:
+    """Return whether these are the arguments of online reinforcement learning, such as GRPO's."""
+    limits_completions = any(
+        hasattr(args, name) for name in ("num_generations", "max_new_tokens", "max_completion_length")
+    )
+    is_dpo = hasattr(args, "label_pad_token_id")  # Its older configs limit their completions too.
+    return limits_completions and not is_dpo
 
 
 def _check_version() -> None:
@@ -404,24 +406,5 @@ def _zero_without_targets(loss: Tensor, labels: Any) -> Tensor:
     """Return 0 for a batch whose labels are all ignored. Its mean is NaN, but the model has not diverged."""
     if not isinstance(labels, Tensor) or labels.dtype != torch.int64:
         return loss
-    return torch.where(loss.isnan() & (labels == IGNORED_LABEL).all().to(loss.device, non_blocking=True), 0.0, loss)
-
-
-def _set_aside_broken_checkpoints(folder: Path) -> None:
-    """Move half-written checkpoints aside, so that the learner resumes from a whole one."""
-    while (newest := get_last_checkpoint(folder)) and not _is_whole(Path(newest)):
-        shutil.rmtree(aside := folder / "incomplete", ignore_errors=True)
-        Path(newest).rename(aside)
-        _log.warning("%s was not written completely, so it was moved to %s", newest, aside)
-
-
-def _is_whole(checkpoint: Path) -> bool:
-    """The Trainer writes its state last. Other files may be cut off too, by a power failure or when overwritten."""
-    try:
-        json.loads((checkpoint / "trainer_state.json").read_bytes())
-        for file in checkpoint.glob("*.safetensors"):
-            safe_open(file, framework="pt")
-    except (FileNotFoundError, ValueError, SafetensorError):
-        return False
-    patterns = ("optimizer.pt", "scheduler.pt", "scaler.pt", "rng_state*.pth")
-    return all(zipfile.is_zipfile(file) for pattern in patterns for file in checkpoint.glob(pattern))
+    has_no_targets = (labels == IGNORED_LABEL).all().to(loss.device, non_blocking=True)
+    return torch.where(loss.isnan() & has_no_targets, 0.0, loss)

@@ -36,7 +36,7 @@ FAULT_STEP = 10
 STEP_S = 0.05
 START_S = 150.0
 EVALUATION_S = 15.0
-"""Longer than the time limits for a learner that is offline."""
+"""Duration of the simulated evaluation. The syncer counts a learner as idle after such a pause."""
 ZERO3 = {
     "zero_optimization": {"stage": 3, "stage3_gather_16bit_weights_on_model_save": True},
     "train_micro_batch_size_per_gpu": "auto",
@@ -60,7 +60,7 @@ class Counter(nn.Module):  # type: ignore[misc]
         return {"loss": self.factor * nn.functional.cross_entropy(logits, VOCABULARY - 1 - inputs)}
 
 
-class Faults:
+class InjectedFaults:
     """Causes the faults of a mode: an overflow in fp16, and in bf16 a kill and a slow evaluation."""
 
     def __init__(self, mode: str, model: Counter, folder: Path, learners: int) -> None:
@@ -104,19 +104,20 @@ def with_trainer(mode: str, model: Counter, device: torch.device, after_step: Ca
     is_cuda = device.type == "cuda"
     has_bf16 = torch.cuda.is_bf16_supported(including_emulation=False) if is_cuda else device.type == "cpu"
     settings: dict[str, Any] = {"use_cpu": device.type == "cpu", "bf16": has_bf16, "save_strategy": "no"}
-    settings |= {
+    settings_by_mode: dict[str, dict[str, Any]] = {
         "fp16": {"fp16": is_cuda, "bf16": False},
         "compiled": {"torch_compile_backend": _compiler(device)},
         "FSDP2": {"fsdp": True, "fsdp_config": {"version": 2}},
         "ZeRO-3": {"deepspeed": ZERO3},
-    }.get(mode, dict[str, Any]())
+    }
+    settings |= settings_by_mode.get(mode, {})
     settings |= {"max_steps": STEPS, "learning_rate": RATE, "per_device_train_batch_size": BATCH}
     arguments = TrainingArguments("out", report_to="none", dataloader_pin_memory=is_cuda, **settings)
     callback = TrainerCallback()
     callback.on_step_end = lambda *_, **__: after_step()
     rows = [{"inputs": number % VOCABULARY} for number in range(4096)]
     trainer = Trainer(model, arguments, train_dataset=rows, callbacks=[callback])
-    if mode == "fp16" and trainer.accelerator.scaler is None:  # Accelerate scales the loss only on GPUs
+    if mode == "fp16" and trainer.accelerator.scaler is None:  # Accelerate scales the loss only on GPUs.
         trainer.accelerator.scaler = torch.amp.GradScaler(device.type)
         trainer.args.max_grad_norm = 0.0
     trainer.train()
@@ -143,7 +144,7 @@ def with_loop(mode: str, model: Counter, device: torch.device, after_step: Calla
 
 
 def _compiler(device: torch.device) -> str:
-    can_build = shutil.which("cc") and Path(sysconfig.get_path("include"), "Python.h").exists()  # Triton needs both
+    can_build = shutil.which("cc") and Path(sysconfig.get_path("include"), "Python.h").exists()  # Triton needs both.
     return "inductor" if device.type == "cuda" and can_build else "aot_eager"
 
 
@@ -151,14 +152,15 @@ def main(mode: str, learners: int) -> None:
     device = torch.accelerator.current_accelerator(check_available=True) or torch.device("cpu")
     model = Counter()
     folder = Path("out", os.environ["ATOLL_NAME"])
-    faults = Faults(mode, model, folder, learners)
+    faults = InjectedFaults(mode, model, folder, learners)
     folder.mkdir(parents=True, exist_ok=True)
     has_trainer = is_installed("transformers") and is_installed("accelerate")
-    (with_trainer if has_trainer else with_loop)(mode, model, device, faults.after_step)
+    train = with_trainer if has_trainer else with_loop
+    train(mode, model, device, faults.after_step)
     if os.environ.get("RANK", "0") == "0":
         peak_bytes = torch.cuda.max_memory_allocated() if device.type == streams.CUDA else 0
         (folder / "figures.json").write_text(json.dumps(faults.figures | {"peak_bytes": peak_bytes}))
-    if torch.distributed.is_initialized():  # a rank that exits with a live group can abort
+    if torch.distributed.is_initialized():  # A rank that exits with a live process group can abort.
         torch.distributed.barrier()
         torch.distributed.destroy_process_group()
 

@@ -6,7 +6,6 @@ import contextlib
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
-from itertools import takewhile
 from typing import Protocol
 
 from atoll.errors import AtollError
@@ -22,7 +21,7 @@ from atoll.learner.machine.events import (
 from atoll.learner.step_timers import Timers
 
 
-class Event(Protocol):
+class Completion(Protocol):
     """The completion of background work, such as a CUDA event."""
 
     def query(self) -> bool:
@@ -34,11 +33,12 @@ class Event(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class PendingCopy:
-    """A copy in progress. After its event, `end` does the rest at a step boundary."""
+    """A copy between the model and the agent's buffers that has begun."""
 
-    event: Event | None
-    """None if there is nothing to wait for."""
+    event: Completion | None
+    """Signals the end of the background work; None if there is none."""
     end: Callable[[], None]
+    """Completes the copy after that work. It may change the model, so it runs at a step boundary."""
 
     @property
     def ready(self) -> bool:
@@ -61,7 +61,7 @@ class ActionExecutor:
     Args:
         begin: Starts an action on the model.
         timers: Receives the time spent.
-        async_copies: Captures and updates run beside training until `end` returns them. Otherwise `do` completes them.
+        async_copies: Captures and updates run beside training until `end` is called. Otherwise `start` completes them.
     """
 
     def __init__(self, begin: Callable[[ModelAction], PendingCopy], timers: Timers, *, async_copies: bool) -> None:
@@ -70,9 +70,10 @@ class ActionExecutor:
         self._timers = timers
         self._copies: deque[tuple[PendingCopy, Captured | UpdateApplied]] = deque()
 
-    def do(self, action: ModelAction) -> None:
-        """Start one action."""
-        with self._timers.timed("capture" if isinstance(action, Capture | CaptureSeed | CopyOut) else "apply"):
+    def start(self, action: ModelAction) -> None:
+        """Start one action, and complete it unless it can run in the background."""
+        reads_model = isinstance(action, Capture | CaptureSeed | CopyOut)
+        with self._timers.timed("capture" if reads_model else "apply"):
             copy = self._begin(action)
             if self.async_copies and isinstance(action, Capture):
                 self._copies.append((copy, Captured(action.announce.fragment)))
@@ -89,7 +90,10 @@ class ActionExecutor:
     @property
     def ready(self) -> int:
         """Number of copies, from the oldest on, that can end without waiting."""
-        return sum(1 for _ in takewhile(lambda pending: pending[0].ready, self._copies))
+        for count, (copy, _) in enumerate(self._copies):
+            if not copy.ready:
+                return count
+        return len(self._copies)
 
     def end(self, count: int) -> list[Captured | UpdateApplied]:
         """End the `count` oldest copies, waiting if necessary. Returns the events for the state machine."""
@@ -106,5 +110,5 @@ class ActionExecutor:
         while self._copies:
             copy, _ = self._copies.popleft()
             if copy.event is not None:
-                with contextlib.suppress(AtollError):  # another rank is gone
+                with contextlib.suppress(AtollError):  # Another rank may be gone.
                     copy.event.synchronize()

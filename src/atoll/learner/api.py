@@ -24,12 +24,13 @@ from atoll.learner.endings import (
     reason_of_error,
     reason_of_stop,
 )
+from atoll.learner.hyperparameter_policy import HyperparameterPolicy
 from atoll.learner.machine.events import End, EndKind
 from atoll.learner.notes import with_notes
 from atoll.learner.process.loop_watch import LoopExit, LoopWatch
 from atoll.learner.process.signals import EXIT_TERMINATED
 from atoll.learner.step_values import StepValues
-from atoll.method.translation import UNTRANSLATED, Translation
+from atoll.method.translation import Translation
 from atoll.method.weight_decay import NO_DECAY, StepDecay
 from atoll.protocol.agent_pipe import AgentCost
 from atoll.protocol.config import Length
@@ -73,15 +74,17 @@ class BaseLearner:
         self._rank = rank
         self._values = StepValues(backend.scalar)
         self._pid = os.getpid()
-        self._end_reason = self._failure = ""
+        self._policy = HyperparameterPolicy(rank.settings, lambda: rank.status)
+        self._end_reason: str | None = None
+        self._failure: str | None = None
+        """The exception that has interrupted a step, as one line."""
         self._finished = False
+        """Whether the learner has ended because the run is over."""
         self._loop = LoopWatch()
         self._error: BaseException | None = None
         """An exception that Atoll has raised or passed on since the last step. The script may have swallowed it."""
         self._error_before_join = sys.exception()
         """A script that tries again may do all its training inside an `except` block."""
-        self._read_translation = UNTRANSLATED
-        """The newest `translation` that was read."""
         rank.data.seed = lambda: self.data_seed
         rank.data.epochs = lambda: self.length.epochs
         rank.report_hooks += [self._values.add_to, with_notes]
@@ -91,7 +94,7 @@ class BaseLearner:
     @property
     def running(self) -> bool:
         """True until the run is over or this learner has left it."""
-        return not self._end_reason
+        return self._end_reason is None
 
     @property
     def progress(self) -> float:
@@ -120,8 +123,7 @@ class BaseLearner:
         They follow from `--recipe-batch-tokens` and the setting `lr-scale`, and can change during a run. Atoll applies
         them to PyTorch's optimizers. A JAX script must apply them itself.
         """
-        self._read_translation = Translation(self._rank.status.batch_ratio, self._rank.status.lr_scale)
-        return self._read_translation
+        return self._policy.adjustment().translation
 
     @property
     def steps(self) -> int:
@@ -146,10 +148,10 @@ class BaseLearner:
     def accumulate(self, tokens: Any, loss: Any = None, metrics: Any = None) -> None:
         """Record a batch that counts with the next `exchange`. The arguments are those of `atoll.Learner.step`."""
         self._check_running()
-        first = not self.steps
+        is_first_step = self.steps == 0
         with self.record_errors():
-            self._values.add_batch(tokens, loss, metrics, first=first)
-            if first:
+            self._values.add_batch(tokens, loss, metrics, first=is_first_step)
+            if is_first_step:
                 self._check_epochs()
                 self._loop.find_training_function()
                 report_event(Trained())
@@ -168,7 +170,8 @@ class BaseLearner:
         with rank.interrupt:
             rank.timers.begin()
             try:
-                end = rank.step(*self._values.end_step(skipped=skipped), skipped, decay)
+                step_tokens, step_loss = self._values.end_step(skipped=skipped)
+                end = rank.step(step_tokens, step_loss, skipped, decay)
             except BaseException as error:
                 self._fail(error)
                 raise
@@ -181,7 +184,7 @@ class BaseLearner:
 
     @contextlib.contextmanager
     def record_errors(self) -> Iterator[None]:
-        """Let an exception of this block fail the learner even if the script catches it, unless a step follows."""
+        """Remember an exception of this block. If the script catches it and makes no further step, it has failed."""
         try:
             yield
         except Exception as error:
@@ -236,7 +239,7 @@ class BaseLearner:
             )
 
     def _check_running(self) -> None:
-        if self._failure:
+        if self._failure is not None:
             raise RunError(f"this learner broke in an earlier step ({self._failure}); join again to continue")
         if not self.running:
             raise FinishedError(
@@ -294,6 +297,7 @@ class BaseLearner:
         self._release(type(error).__name__, reason_of_error(error))
 
     def _end_job(self, *, can_upload: bool) -> None:
+        """Leave so that the run waits for the next job."""
         if self._rank.termination.deadline_ns is not None:  # A handler of SIGTERM may exit in the middle of a step.
             report_end(Ending.PREEMPTED)
             self._release("closed", Reason(ReasonCode.INTERRUPTED))

@@ -19,6 +19,7 @@ from atoll.learner.machine.events import (
     Divert,
     End,
     Free,
+    LearnerAction,
     LearnerEvent,
     Revert,
     SendMessage,
@@ -58,7 +59,7 @@ class Host(Protocol):
     def timings(self) -> Timings:
         """Return how long this session has waited and copied."""
 
-    def session_replaced(self, old: LearnerMachine) -> None:
+    def on_session_replaced(self, old: LearnerMachine) -> None:
         """React to a new session, before the core handles its first event."""
 
 
@@ -85,7 +86,7 @@ class LearnerCore:
         self._data = data
         self._offline_timeout_ns = offline_timeout_ns
         self._earlier_steps = 0
-        self.machine = self._new_machine(None)
+        self.machine = self._new_machine(is_rejoining=False)
 
     @property
     def steps(self) -> int:
@@ -98,69 +99,77 @@ class LearnerCore:
         if isinstance(message, Welcome) and message.generation != self.session.generation and not self.machine.over:
             self._replace_session(message.generation)
         elif isinstance(message, RowsGranted | FilesGranted):
-            self._data.granted(message)
+            self._data.receive(message)
         for action in self.machine.handle(event, now_ns=self.host.now_ns()):
-            match action:
-                case Capture() | ApplyUpdate() | Revert() | CopyOut():
-                    self.executor.do(action)
-                case SendMessage():
-                    self.host.send(FromLearner(self._completed(action.message)))
-                case Divert():
-                    self.host.divert(action.fragment)
-                case Handover():
-                    self.host.send(replace(action, leave=cast(Leave, self._completed(action.leave))))
-                case AnchorOffered():
-                    self.host.send(action)
-                case Free():
-                    self.host.send(InboxFreed(action.inbox))
-                case CaptureSeed():
-                    self.executor.do(action)
-                    self.host.send(SeedOffered(self._layout.payload_sizes(self._settings.payload)))
-                case End():
-                    pass  # hosts read `machine.ended`
-                case _:
-                    assert_never(action)
+            self._carry_out(action)
+
+    def _carry_out(self, action: LearnerAction) -> None:
+        match action:
+            case Capture() | ApplyUpdate() | Revert() | CopyOut():
+                self.executor.start(action)
+            case SendMessage():
+                self._send_to_syncer(action.message)
+            case Divert():
+                self.host.divert(action.fragment)
+            case Handover():
+                leave = cast(Leave, self._complete(action.leave))
+                self.host.send(replace(action, leave=leave))
+            case AnchorOffered():
+                self.host.send(action)
+            case Free():
+                self.host.send(InboxFreed(action.inbox))
+            case CaptureSeed():
+                self.executor.start(action)
+                self.host.send(SeedOffered(self._layout.payload_sizes(self._settings.payload)))
+            case End():
+                pass  # The host reads `machine.ended`.
+            case _:
+                assert_never(action)
 
     def step(self, tokens: int, loss: float, decay: StepDecay) -> None:
         """Handle a step boundary."""
-        self.handle(Stepped(tokens, loss, self._data.take_passes(), self._data.private, self._data.surplus, decay))
+        passes = self._data.take_passes()
+        self.handle(Stepped(tokens, loss, passes, self._data.private, self._data.surplus, decay))
         self.end_copies(self.executor.ready)
 
     def report(self) -> None:
         """Send a report now, without a new step."""
-        self.host.send(FromLearner(self._completed(Report(self.machine.ledger.counters()))))
+        self._send_to_syncer(Report(self.machine.ledger.counters()))
 
     def end_copies(self, count: int) -> None:
         """End the oldest copies. The machine is notified after the last of them, because it may begin others."""
         for event in self.executor.end(count):
             self.handle(event)
 
-    def _new_machine(self, old: LearnerMachine | None) -> LearnerMachine:
+    def _new_machine(self, *, is_rejoining: bool) -> LearnerMachine:
         return LearnerMachine(
             self._settings,
             self._layout,
-            *self.session,
+            self.session.generation,
             offline_timeout_ns=self._offline_timeout_ns,
-            in_place=old is not None and old.trained,
+            is_rejoining=is_rejoining,
             async_copies=self.executor.async_copies,
         )
 
     def _replace_session(self, generation: int) -> None:
         """Continue in a new session, because the syncer no longer has the old one (R28)."""
         old = self.machine
-        # Pending copies complete the model, although the new session ignores them.
+        # The running copies must end, or the model would be half written. Their events concern only the old session.
         self.executor.end(self.executor.pending)
         self._earlier_steps += old.ledger.steps
         self._data.begin_session()
         self.session = SessionId(self.session.name, generation)
-        self.machine = self._new_machine(old)
-        self.host.session_replaced(old)
+        self.machine = self._new_machine(is_rejoining=old.holds_run_model)
+        self.host.on_session_replaced(old)
         self.host.send(SessionBegun(generation))
         for inbox in old.full_inboxes():
             self.host.send(InboxFreed(inbox))
 
-    def _completed(self, message: LearnerMessage) -> LearnerMessage:
-        """Fill in the fields that the machine does not track."""
+    def _send_to_syncer(self, message: LearnerMessage) -> None:
+        self.host.send(FromLearner(self._complete(message)))
+
+    def _complete(self, message: LearnerMessage) -> LearnerMessage:
+        """Return the message with the fields that the machine does not track."""
         if isinstance(message, Report | Announce | Leave):
             data = self._data
             counters = replace(message.counters, rows=data.rows.read, private=data.private, data_weight=data.weight)

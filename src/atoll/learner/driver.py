@@ -6,24 +6,30 @@ import contextlib
 import logging
 import math
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Any, NamedTuple, Protocol
 
-from atoll.common.script_events import NOT_ON_THE_TAPE, ActivityReporter, report_line
+from atoll.common.script_events import NOT_ON_THE_TAPE, report_line
 from atoll.common.state_machine import Wake
 from atoll.errors import DivergedError, JoinError, RefusedError, RunError, SyncerGoneError
 from atoll.learner.action_executor import ActionExecutor
 from atoll.learner.core import LearnerCore, ToAgent
 from atoll.learner.data.leases import LeasedData, Leases
-from atoll.learner.machine.events import CaptureSeed, DataChecked, End, EndKind, Interrupted, ShutdownRequested
-from atoll.learner.machine.learner import LearnerMachine
+from atoll.learner.machine.events import (
+    CaptureSeed,
+    DataChecked,
+    End,
+    EndKind,
+    Interrupted,
+    ShutdownRequested,
+    WaitCause,
+)
+from atoll.learner.machine.learner import LearnerMachine, LearnerState
 from atoll.learner.notes import note_waste
 from atoll.learner.process.connection import Connection, run_over
+from atoll.learner.process.learner_log import LearnerLog
 from atoll.learner.process.log_lines import (
-    ConnectionLog,
-    ProblemLog,
-    ProgressLog,
     TransferLog,
     pending_tokens,
     warn_at_the_end,
@@ -43,18 +49,15 @@ from atoll.tensors.bits import CHAIN_MAX
 
 _log = logging.getLogger("atoll")
 WAKE_S = 0.25
-SHARD_NOTICE_S = 12.0
-"""Seconds without a connection to a shard before the learner logs that."""
 EMPTY_STEPS_MAX = 32
-ACTIVITY_EVERY_S = 0.5
 RECONNECT_WAIT_S = 60.0
 """Seconds that a planned exit waits for a syncer that is offline. A restart or a takeover takes less."""
 NEAR_THE_END = 0.8
 FINISH_WAIT_S = 2.0
-"""Seconds that a planned exit waits beyond the progress NEAR_THE_END, in case its last step has completed the run."""
+"""Seconds that a planned exit waits if the progress is above NEAR_THE_END, in case its last step completed the run."""
 
 
-class Status(NamedTuple):
+class BoundaryStatus(NamedTuple):
     """The state of a learner at its newest step boundary. Equal on all its ranks."""
 
     session: SessionId
@@ -85,7 +88,7 @@ class Rank(Protocol):
         """The rows that this learner reads."""
 
     @property
-    def status(self) -> Status:
+    def status(self) -> BoundaryStatus:
         """Session, steps, and how far the run is."""
 
     def step(self, tokens: int, loss: float | None, skipped: bool, decay: StepDecay) -> End | None:
@@ -99,7 +102,7 @@ class Rank(Protocol):
 
 
 class Driver:
-    """The `Rank` that has the agent, and the `Host` of its core."""
+    """The `Rank` that runs the agent and the state machine. For `LearnerCore`, it is the `Host`."""
 
     def __init__(
         self,
@@ -122,20 +125,11 @@ class Driver:
         """Called again and again during a wait for data, if the learner has other ranks."""
         self._connection = connection
         self._logs = logs
-        self._name = connection.setup.name
-        self._address = connection.setup.address
-        self._is_borrowed = bool(connection.setup.lender_pid)
-        self._sizes = connection.layout.fragment_sizes
-        self._connection_log = ConnectionLog(self._address)
-        self._progress_log = ProgressLog()
-        self._problem_log = ProblemLog()
-        self._activity = ActivityReporter()
+        self._messages = LearnerLog(connection.setup.address, self.client)
         self._empty_steps = 0
-        self._active_s = -math.inf
-        self._has_merged = False
-        self._copies: set[int] = set()
-        """Fragments whose copy buffers hold an anchor, until the syncer serves them again."""
-        session = SessionId(self._name, connection.welcome.generation)
+        self._lent_anchors: set[int] = set()
+        """Fragments whose copy buffers hold an anchor for the syncer, until it has recovered them."""
+        session = SessionId(connection.setup.name, connection.welcome.generation)
         timeout_ns = int(offline_timeout_s * 1e9)
         self._core = LearnerCore(self, self.settings, connection.layout, session, executor, self.data, timeout_ns)
         self.report_hooks = self._core.report_hooks
@@ -145,20 +139,46 @@ class Driver:
         return self._core.machine
 
     @property
-    def status(self) -> Status:
-        core = self._core
+    def _name(self) -> str:
+        return self._connection.setup.name
+
+    @property
+    def _address(self) -> str:
+        return self._connection.setup.address
+
+    @property
+    def _is_borrowed(self) -> bool:
+        """Whether the machine is only lent to the run while its owner is away."""
+        return bool(self._connection.setup.lender_pid)
+
+    @property
+    def _sizes(self) -> Sequence[int]:
+        return self._connection.layout.fragment_sizes
+
+    @property
+    def status(self) -> BoundaryStatus:
         machine = self._machine
-        run = self._machine.run_progress
-        rest = run.lr_factor, run.batch_ratio, self._has_merged, run.lr_scale, run.rollbacks
-        return Status(core.session, core.steps, machine.progress, machine.epochs, machine.length, *rest)
+        run = machine.run_progress
+        return BoundaryStatus(
+            session=self._core.session,
+            steps=self._core.steps,
+            progress=machine.progress,
+            epochs=machine.epochs,
+            length=machine.length,
+            lr_factor=run.lr_factor,
+            batch_ratio=run.batch_ratio,
+            has_merged=self._messages.has_merged,
+            lr_scale=run.lr_scale,
+            rollbacks=run.rollbacks,
+        )
 
     def start(self, timeout_s: float) -> None:
         """Wait until the model holds the run's parameters. Raises JoinError after `timeout_s` without a transfer."""
         self._logs.begin(self._core.session.generation)
-        self.client.enable_restart(lambda: self._machine.past(), self.settings.run_id)
+        self.client.enable_restart(lambda: self._machine.agent_history(), self.settings.run_id)
         if self._connection.welcome.slot < CHAIN_MAX * self.settings.fragments:
-            # If these values are version 0, the agent downloads only the changes.
-            self.executor.do(CaptureSeed(check=False))
+            # The run is young. If this model equals its version 0, the agent downloads only the changes since then.
+            self.executor.start(CaptureSeed(check=False))
         for inbox in range(self.settings.inboxes):
             self.send(InboxFreed(inbox))
         self._feed(self._connection.events)
@@ -166,37 +186,40 @@ class Driver:
         try:
             self._wait(time.monotonic() + timeout_s)
         finally:
-            if self._machine.state in ("joining", "over"):
+            if self._machine.state in (LearnerState.JOINING, LearnerState.OVER):
                 self.termination.close()
-        self.client.flush()  # the report that makes the learner ready must not wait for the first step
-        if (end := self._machine.ended) is not None:
+        self.client.flush()  # The report that makes the learner ready must not wait for the first step.
+        if self._machine.ended is not None:
             self.client.finish()
-            if end.kind is EndKind.TERMINATED:
-                raise SystemExit(EXIT_TERMINATED)
-            if end.kind is EndKind.LOCKED_OUT:
-                raise RefusedError(end.reason)
-            raise run_over(self._address, end.reason) if end.ok else JoinError(end.reason)
-        self._connection_log.joined = True
+            raise self._error_of_join(self._machine.ended)
+        self._messages.connection.joined = True
+
+    def _error_of_join(self, end: End) -> BaseException:
+        if end.kind is EndKind.TERMINATED:
+            return SystemExit(EXIT_TERMINATED)
+        if end.kind is EndKind.LOCKED_OUT:
+            return RefusedError(end.reason)
+        return run_over(self._address, end.reason) if end.ok else JoinError(end.reason)
 
     def step(self, tokens: int, loss: float | None, skipped: bool, decay: StepDecay) -> End | None:
         self._feed(self.client.poll())
-        self._wait(math.inf)  # Ctrl-C may have ended the previous step's wait
-        self.data.stepped()  # a skipped step counts too: its rows were read, and the other ranks count them
+        self._wait(math.inf)  # Ctrl-C may have ended the previous step's wait.
+        self.data.record_step()  # A skipped step has read its rows too, and the other ranks count them.
         if not tokens and not skipped:
             self._warn_of_empty_steps()
-        if tokens and not skipped and not self._machine.over and self._machine.waiting is None:
+        can_train = not self._machine.over and self._machine.waiting is None
+        if tokens and not skipped and can_train:
             self._count_step(tokens, loss or 0.0, decay)
             if self.data.files.must_wait:
                 self._core.handle(DataChecked(must_wait=True))
             self._wait(math.inf)
             self.client.flush()
-            is_offline = self._connection_log.is_offline
-            self._progress_log.update(self._machine.progress, tokens, loss, time.monotonic(), is_offline=is_offline)
+            self._messages.record_step(self._machine.progress, tokens, loss)
         end = self._machine.ended
         return None if end is None else self._save_last_work(end)
 
     def hand_over(self) -> End:
-        self._wait_for_news(RECONNECT_WAIT_S, lambda: self._connection_log.is_offline)
+        self._wait_for_news(RECONNECT_WAIT_S, lambda: self._messages.connection.is_offline)
         self._wait_for_news(FINISH_WAIT_S, lambda: self._machine.progress >= NEAR_THE_END)
         deadline_ns = self.termination.deadline_ns or self.now_ns() + LAST_UPLOAD_NS
         self._core.handle(ShutdownRequested(deadline_ns, is_planned=True))
@@ -215,7 +238,7 @@ class Driver:
         """Wait for the agent's last upload, or save the model on this machine if the run may be lost."""
         if end.kind is EndKind.SYNCER_LOST:
             sentence = self._rescue()
-            if sentence:
+            if sentence is not None:
                 report_line(sentence, is_local=True)
                 return replace(end, rescue=sentence)
         elif end.kind is EndKind.TERMINATED:
@@ -224,19 +247,19 @@ class Driver:
             self._wait_for_upload(self.termination.left_s or 0.0)
         elif end.kind is EndKind.LEFT:
             self._rescue_and_log(script_ended=True)
-            if not self._connection_log.is_offline:
+            if not self._messages.connection.is_offline:
                 _log.warning("the job ends at %.0f%% of the run; uploading its last work", 100 * self._machine.progress)
             self._wait_for_upload(LAST_UPLOAD_NS / 1e9)
         return end
 
     def _wait_for_upload(self, limit_s: float) -> None:
-        """The upload must end before the other ranks are released, because their exit may kill the job."""
-        if self._connection_log.store_fails:  # No merge will come.
+        """Wait for the agent's last upload. The other ranks wait too, because their exit may kill the whole job."""
+        if self._messages.connection.store_fails:  # No merge will come.
             limit_s = min(limit_s, SHUTDOWN_TIMEOUT_S)
         self.client.wait_for_end(limit_s)
 
     def close(self, reason: Reason) -> AgentCost | None:
-        self._report_activity()
+        self._messages.report_activity(self._machine)
         end = self._machine.ended
         if end is None:
             self._leave(reason)
@@ -260,19 +283,20 @@ class Driver:
         if script_ended or reason.code is ReasonCode.INTERRUPTED:
             self._rescue_and_log(script_ended=script_ended)
 
-    def _rescue(self, *, script_ended: bool = False) -> str:
-        """Save the model if the run may be lost. Returns a sentence about it; empty if there is no need."""
-        is_unsaved = self._connection_log.store_fails and self._machine.trained
+    def _rescue(self, *, script_ended: bool = False) -> str | None:
+        """Save the model if the run may be lost. Returns a sentence about the result; None if there was no need."""
+        is_unsaved = self._messages.connection.store_fails and self._machine.holds_run_model
         if not is_unsaved and not self._machine.must_save(self.now_ns(), script_ended=script_ended):
-            return ""
+            return None
         if self.rescuer is None:
             return "its model is spread over ranks that have ended, so only the script can save it"
-        rest = rest_of(self._machine.length, self._machine.progress)
-        return rescue(self._connection, self.rescuer, self._core.session, rest)
+        length_option = rest_of(self._machine.length, self._machine.progress)
+        return rescue(self._connection, self.rescuer, self._core.session, length_option)
 
     def _rescue_and_log(self, *, script_ended: bool = False) -> None:
-        if sentence := self._rescue(script_ended=script_ended):
-            cause = "the run's store fails" if self._connection_log.store_fails else "the syncer is offline"
+        sentence = self._rescue(script_ended=script_ended)
+        if sentence is not None:
+            cause = "the run's store fails" if self._messages.connection.store_fails else "the syncer is offline"
             _log.warning("learner %s ends while %s; %s", self._name, cause, sentence, extra=NOT_ON_THE_TAPE)
 
     # ------------------------------------------------------------ called by the core
@@ -282,7 +306,7 @@ class Driver:
 
     def send(self, item: ToAgent) -> None:
         if isinstance(item, AnchorOffered):
-            self._copies.add(item.request.fragment)
+            self._lent_anchors.add(item.request.fragment)
         self.client.send(item)
 
     def divert(self, fragment: int) -> None:
@@ -291,8 +315,8 @@ class Driver:
     def timings(self) -> Timings:
         return self.timers.timings()
 
-    def session_replaced(self, old: LearnerMachine) -> None:
-        if old.trained:
+    def on_session_replaced(self, old: LearnerMachine) -> None:
+        if old.holds_run_model:
             _log.warning(
                 "the syncer at %s no longer has this session of learner %s and granted a new one, as after a rollback; "
                 "unmerged work of %.0f tokens is lost, and the parameters are loaded from the run again",
@@ -313,7 +337,7 @@ class Driver:
                 f"the loss of step {step} of learner {self._name} is not finite; it left the run (if the batch has no "
                 "targets, omit it, or pass tokens=0 or skipped=True)"
             )
-        if self._machine.counts:
+        if self._machine.counts_steps:
             # The log comes before the report, so that a crash leaves no reported step without its line.
             self._logs.write(tokens, loss)
             self.client.memory.steps = step
@@ -327,31 +351,24 @@ class Driver:
                 f"the first {EMPTY_STEPS_MAX} steps had tokens=0, so none of them counts; pass the number of tokens or "
                 "examples of each batch to step()"
             )
-            self._core.report()  # the machine itself reports only after steps that count
+            self._core.report()  # The machine itself reports only after steps that count.
             self.client.flush()
 
-    def _report_activity(self) -> None:
-        self._active_s = time.monotonic()
-        self._has_merged = any(fragment.merged for fragment in self._machine.ledger.fragments)
-        self._activity.report(was_merged=self._has_merged)
-        trouble = self.client.bulk_trouble
-        self._connection_log.shard_trouble(trouble if trouble and trouble.lasted_s >= SHARD_NOTICE_S else None)
-
     def _feed(self, items: list[Any]) -> None:
-        if time.monotonic() >= self._active_s + ACTIVITY_EVERY_S:
-            self._report_activity()
+        """Pass the agent's events to the logs and to the state machine."""
+        self._messages.report_activity_if_due(self._machine)
         for item in items:
-            self._connection_log.receive(item, self._machine.progress)
+            self._messages.connection.receive(item, self._machine.progress)
             self._core.handle(item)
             message = item.message if isinstance(item, MessageReceived) else None
-            self._problem_log.receive(message)
-            if isinstance(message, UpdateReady) and message.fragment in self._copies:
-                self._copies.remove(message.fragment)
+            self._messages.problems.receive(message)
+            if isinstance(message, UpdateReady) and message.fragment in self._lent_anchors:
+                self._lent_anchors.remove(message.fragment)
                 self.client.memory.free_copy(message.fragment)
-        self._problem_log.log_due(time.monotonic())
+        self._messages.problems.log_due(time.monotonic())
 
     def _wait(self, deadline_s: float) -> None:
-        """Block while the machine waits, and time each wait by its cause."""
+        """Block while the machine waits. `deadline_s` limits only the wait for the first parameters."""
         if self._machine.waiting is None:
             return
         memory = self.client.memory
@@ -360,27 +377,35 @@ class Driver:
             if self.executor.pending:
                 self._core.end_copies(self.executor.pending)
                 continue
-            is_blocked = self._problem_log.is_blocked
-            transfers.update(
-                cause, self._machine.loaded, memory.progress_bytes, time.monotonic(), is_explained=is_blocked
-            )
-            if cause == "parameters":
+            self._log_transfers(transfers, cause)
+            if cause is WaitCause.PARAMETERS:
                 self._check_joining(timed_out=time.monotonic() >= deadline_s + transfers.busy_s)
-            elif cause == "data":
+            elif cause is WaitCause.DATA:
                 self._check_data()
-            memory.waiting = cause != "data"  # Without data it counts as idle, so that no slot waits for it.
-            with self.timers.timed(cause):
-                items = self.client.wait(WAKE_S)
-            for item in items:
-                if isinstance(item, MessageReceived) and isinstance(item.message, SeedProgress):
-                    transfers.seed_moved(item.message, time.monotonic())
+            items = self._receive_while_waiting(cause, transfers)
             received_s = time.monotonic()
             self._feed(items or [Wake()])
-            deadline_s += time.monotonic() - received_s  # copying a large model takes long
+            deadline_s += time.monotonic() - received_s  # Copying a large model does not count toward the timeout.
             self._check_termination()
             if self.interrupt.noted:
                 break
         memory.waiting = False
+
+    def _log_transfers(self, transfers: TransferLog, cause: WaitCause) -> None:
+        loaded = self._machine.loaded_fragments
+        moved_bytes = self.client.memory.progress_bytes
+        is_explained = self._messages.problems.is_blocked
+        transfers.update(cause, loaded, moved_bytes, time.monotonic(), is_explained=is_explained)
+
+    def _receive_while_waiting(self, cause: WaitCause, transfers: TransferLog) -> list[Any]:
+        # A learner without data should count as idle instead, so that no slot waits for it.
+        self.client.memory.waiting = cause is not WaitCause.DATA
+        with self.timers.timed(cause.value):
+            items = self.client.wait(WAKE_S)
+        for item in items:
+            if isinstance(item, MessageReceived) and isinstance(item.message, SeedProgress):
+                transfers.on_seed_progress(item.message, time.monotonic())
+        return items
 
     def _check_data(self) -> None:
         """End a wait for unreadable files if they work again, here or at another site."""
@@ -396,8 +421,9 @@ class Driver:
 
     def _check_joining(self, *, timed_out: bool) -> None:
         """Raise JoinError if the first parameters cannot arrive."""
-        if self._connection_log.eviction:
-            raise JoinError(self._connection_log.eviction)
+        eviction = self._messages.connection.eviction
+        if eviction is not None:
+            raise JoinError(eviction)
         trouble = self.client.bulk_trouble
         if trouble is not None and timed_out:
             raise SyncerGoneError(

@@ -75,7 +75,9 @@ class JoinArguments:
     def __post_init__(self) -> None:
         if not isinstance(self.options, JoinOptions):
             raise ConfigError(f"options={self.options!r:.60} must be atoll.JoinOptions(...)")
-        if (steps := self.steps_per_epoch) is not None and not (type(steps) is int and 0 <= steps <= STEPS_MAX):
+        steps = self.steps_per_epoch
+        is_count = type(steps) is int and 0 <= steps <= STEPS_MAX
+        if steps is not None and not is_count:
             raise ConfigError(f"steps_per_epoch={steps!r:.60} must be a whole number, such as len(loader)")
 
 
@@ -94,7 +96,10 @@ def join_run(
 ) -> Driver:
     """Join as a learner of one process. Returns when the model holds the run's parameters.
 
-    copies: returns background copies for a payload format. Default: plain copies.
+    Args:
+        backend: The model.
+        arguments: The script's arguments.
+        copies: Returns background copies for a payload format. Default: plain copies.
 
     Raises:
         ConfigError: An argument cannot work.
@@ -108,21 +113,22 @@ def join_run(
         return ActionExecutor(fragments.begin, timers, async_copies=fast is not None)
 
     prepare_process()
-    return start_driver(backend, prepare(backend.specs(), arguments), attach)
+    prepared = prepare(backend.specs(), arguments)
+    return start_driver(backend, prepared, attach)
 
 
 def prepare_process() -> None:
     """Make this process ready to start an agent. Raises JoinError in a worker that runs the user's script again."""
     check_assertions()
-    # A spawned worker is still importing the script.
+    # multiprocessing sets this attribute while a spawned worker imports the script.
     if getattr(multiprocessing.current_process(), "_inheriting", False):
         raise JoinError(
             "atoll.join was called in a worker that multiprocessing started, which runs the script again; put the "
             'script below `if __name__ == "__main__":`'
         )
-    open_missing()  # a daemon may have closed the standard streams, and the agent's pipe would get their numbers
+    open_missing()  # A daemon may have closed the standard streams, and the agent's pipe would get their numbers.
     report_event(Joining())
-    os.environ.pop(ATTACH, None)  # other trainers of this process and of its children must not join too
+    os.environ.pop(ATTACH, None)  # Other trainers of this process and of its children must not join too.
     forget_notes()
     _log.addFilter(report_warning)
 
@@ -132,7 +138,11 @@ def prepare(
 ) -> Prepared:
     """Check the arguments and the environment.
 
-    leads: False on all ranks but the first, which need no tensors. scales_lr: the optimizer can follow `lr_factor`.
+    Args:
+        tensors: The model's tensors. Only the first rank needs them.
+        arguments: The script's arguments.
+        leads: Whether this is the learner's first rank.
+        scales_lr: Whether Atoll can change the optimizer's learning rate.
     """
     options = arguments.options
     source = source_of(arguments.address)
@@ -144,16 +154,16 @@ def prepare(
     if leads:
         check_tensors(tensors)
         check_specs_fit(tensors)
-        _warn(tensors)
-    folder = check_folder(options.step_log_dir or os.environ.get("ATOLL_STEP_LOGS"))
-    restarted = os.environ.get(RESTARTS, "0") != "0"
-    name_wait_s = options.name_wait_s if options.name_wait_s is not None else NAME_WAIT_S * restarted
+        _warn_of_inefficiencies(tensors)
+    step_log_folder = check_folder(options.step_log_dir or os.environ.get("ATOLL_STEP_LOGS"))
+    name_wait_s = _name_wait_s(options)
     extra = with_settings(options.compatibility_tag, arguments.settings)
     recipe = Recipe(options.accumulation, scales_lr and not options.keep_lr, options.tiny_steps)
+    recipe = recipe._replace(steps_per_epoch=arguments.steps_per_epoch or 0, private=not data_choice.shared)
     setup = Setup(
         address=access.address,
         run_id=options.run_id or access.run_id,
-        name=_name(arguments.name, source, leads=leads),
+        name=_choose_name(arguments.name, source, leads=leads),
         fingerprint=fingerprint(tensors, extra),
         tensors=tensors,
         extra=extra,
@@ -161,12 +171,20 @@ def prepare(
         site=options.site,
         bytes_s=options.bytes_s,
         length=arguments.length,
-        recipe=recipe._replace(steps_per_epoch=arguments.steps_per_epoch or 0, private=not data_choice.shared),
+        recipe=recipe,
         weights=take_declared_weights(),
         source=source if is_ticket(source) else "",
         lender_pid=lender_pid(),
     )
-    return Prepared(setup, arguments.timeout_s + name_wait_s, SessionLogs(folder, setup.name), options, data_choice)
+    logs = SessionLogs(step_log_folder, setup.name)
+    return Prepared(setup, arguments.timeout_s + name_wait_s, logs, options, data_choice)
+
+
+def _name_wait_s(options: JoinOptions) -> float:
+    if options.name_wait_s is not None:
+        return options.name_wait_s
+    was_restarted = os.environ.get(RESTARTS, "0") != "0"
+    return NAME_WAIT_S if was_restarted else 0.0
 
 
 def start_driver(
@@ -177,9 +195,10 @@ def start_driver(
     offline_timeout_s = prepared.options.offline_timeout_s
     connection = connect(prepared.setup, time.monotonic() + prepared.timeout_s, timers)
     try:
-        driver = Driver(connection, attach(connection, timers), timers, prepared.logs, offline_timeout_s)
+        executor = attach(connection, timers)
+        driver = Driver(connection, executor, timers, prepared.logs, offline_timeout_s)
         driver.data.choice = prepared.data_choice
-        driver.start(prepared.timeout_s)  # in full, because a link that was slow to connect is slow here too
+        driver.start(prepared.timeout_s)  # The timeout starts again: a link that connected slowly is slow here too.
     except BaseException:
         connection.client.abandon()
         prepared.logs.close(wait_s=0.0)
@@ -198,9 +217,11 @@ def check_name(name: str) -> None:
 
 def check_framework(*objects: object) -> None:
     """Raise ConfigError if a model or an optimizer belongs to a framework that Atoll does not support."""
-    for kind in (kind for each in objects for kind in type(each).__mro__):
-        if name := UNSUPPORTED.get(kind.__module__.partition(".")[0]):
-            raise ConfigError(f"{name} is not supported; Atoll supports PyTorch and JAX")
+    for instance in objects:
+        for base in type(instance).__mro__:
+            package = base.__module__.partition(".")[0]
+            if package in UNSUPPORTED:
+                raise ConfigError(f"{UNSUPPORTED[package]} is not supported; Atoll supports PyTorch and JAX")
 
 
 def _data_choice(arguments: JoinArguments) -> DataChoice:
@@ -214,7 +235,7 @@ def _data_choice(arguments: JoinArguments) -> DataChoice:
 
 
 def _access(source: str) -> Access:
-    if source == OVER:  # the ticket file of a finished run holds this word
+    if source == OVER:  # The ticket file of a finished run holds this word.
         raise run_over("", "the run is over")
     if not is_path(source):
         return access_to(source)
@@ -224,8 +245,10 @@ def _access(source: str) -> Access:
     return Access(os.path.abspath(source))
 
 
-def _name(given: str | None, source: str, *, leads: bool) -> str:
-    name = given or os.environ.get("ATOLL_NAME") or (hold_default_name() if leads else "follower")
+def _choose_name(given: str | None, source: str, *, leads: bool) -> str:
+    name = given or os.environ.get("ATOLL_NAME")
+    if not name:
+        name = hold_default_name() if leads else "follower"
     check_name(name)
     name = name_at(name, site_of(source))
     if given is None and any(other.name == name for other in running_learners()):
@@ -236,10 +259,10 @@ def _name(given: str | None, source: str, *, leads: bool) -> str:
     return name
 
 
-def _warn(tensors: tuple[TensorSpec, ...]) -> None:
+def _warn_of_inefficiencies(tensors: tuple[TensorSpec, ...]) -> None:
     if kernels.missing():
         _log.warning("exchanging fragments is many times slower than necessary: %s", kernels.missing())
-    if not has_lora(tensors):  # tools choose an adapter's dtype themselves, and its steps are large for its weights
+    if not has_lora(tensors):  # An adapter's steps are large compared to its weights, so a coarse dtype suffices.
         warn_of_coarse_dtypes({spec.dtype for spec in tensors if spec.kind == PARAMETER})
 
 
@@ -262,9 +285,9 @@ def _log_joined(connection: Connection, backend: ModelBackend, progress: float) 
     """Print to stderr, because `logging` hides everything below a warning by default."""
     layout = connection.layout
     settings = connection.settings
-    memory = format_quantity(
-        plan_of(layout, settings).total_bytes + sum(layout.payload_sizes(settings.payload)), "size"
-    )
+    shared_bytes = plan_of(layout, settings).total_bytes
+    anchor_bytes = sum(layout.payload_sizes(settings.payload))
+    memory = format_quantity(shared_bytes + anchor_bytes, "size")
     joined = f"joined run {settings.run_id} as {connection.setup.name!r}, at {progress:.0%}"
-    with contextlib.suppress(OSError, ValueError):  # stderr is closed
+    with contextlib.suppress(OSError, ValueError):  # The script may have closed stderr.
         print(f"atoll: {joined}; {backend.describe()}, {memory} of extra host memory", file=sys.stderr, flush=True)

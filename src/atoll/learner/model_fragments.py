@@ -1,7 +1,12 @@
 """Keeps the anchors, captures contributions and applies updates, for a model of any framework.
 
-A learner holds two versions of each fragment: theta, which it trains, and the anchor, exactly as received. The
-arithmetic here runs on the host and blocks training. This *plain* path works on every device.
+A learner holds two versions of each fragment: theta, which it trains, and the anchor, exactly as received.
+
+    capture    sent = theta - anchor
+    rebase     theta = update + (theta - anchor - sent), and anchor = update
+
+A *payload* is a fragment's values as bytes, in the run's format. The arithmetic here runs on the host and blocks
+training. This *plain* path works on every device; `FastCopies` replaces it where a device has something better.
 """
 
 from __future__ import annotations
@@ -14,9 +19,18 @@ import ml_dtypes  # noqa: F401  (the codec would import it during the join, whil
 import numpy as np
 
 from atoll.errors import ConfigError, RunError
-from atoll.learner.action_executor import DONE, Event, PendingCopy
+from atoll.learner.action_executor import DONE, Completion, PendingCopy
 from atoll.learner.backend import ModelBackend
-from atoll.learner.machine.events import KEEP, ApplyUpdate, Capture, CaptureSeed, CopyOut, ModelAction, Revert
+from atoll.learner.machine.events import (
+    KEPT_SHARE,
+    ApplyMode,
+    ApplyUpdate,
+    Capture,
+    CaptureSeed,
+    CopyOut,
+    ModelAction,
+    Revert,
+)
 from atoll.tensors import kernels
 from atoll.tensors.bits import PLAIN
 from atoll.tensors.codec import decode_fragment, encode_fragment, split_payload
@@ -26,7 +40,7 @@ READ_BACK_VALUES = 65_536
 """Size of the sample that is compared after a fragment's first parameters were written."""
 
 
-class Buffers(Protocol):
+class TransferBuffers(Protocol):
     """Source of upload buffers and inboxes, such as protocol.shared_memory.SharedMemory."""
 
     def upload(self, fragment: int) -> memoryview:
@@ -40,7 +54,7 @@ class Buffers(Protocol):
 
 
 class FastCopies(Protocol):
-    """Copies that run beside training, with the same bits as the plain path. All arrays are payloads, as uint8."""
+    """Copies that run beside training, with results identical to the plain path's. All arrays are uint8 payloads."""
 
     def allocate(self, size_bytes: int) -> np.ndarray:
         """Return host memory that the device can access."""
@@ -52,13 +66,13 @@ class FastCopies(Protocol):
         """Start `ModelFragments.capture`."""
 
     def apply(
-        self, fragment: Fragment, update: np.ndarray, anchor: np.ndarray, sent: np.ndarray | None, how: str
+        self, fragment: Fragment, update: np.ndarray, anchor: np.ndarray, sent: np.ndarray | None, mode: ApplyMode
     ) -> PendingCopy:
         """Start `ModelFragments.apply`. The model changes when the copy ends."""
 
 
 def host_memory(fast: FastCopies | None, size_bytes: int) -> np.ndarray:
-    """Allocate uint8 [size_bytes] that these copies can use."""
+    """Allocate uint8 [size_bytes]. With `fast`, the device can access that memory."""
     return np.zeros(size_bytes, dtype=np.uint8) if fast is None else fast.allocate(size_bytes)
 
 
@@ -91,17 +105,17 @@ class LocalBuffers:
         return host_memory(None, size_bytes).data
 
 
-def upload_of(buffers: Buffers, fragment: int) -> np.ndarray:
+def upload_of(buffers: TransferBuffers, fragment: int) -> np.ndarray:
     """Return the upload buffer as uint8."""
     return np.frombuffer(buffers.upload(fragment), dtype=np.uint8)
 
 
-def inbox_of(buffers: Buffers, fragment: Fragment, inbox: int, payload: str) -> np.ndarray:
+def inbox_of(buffers: TransferBuffers, fragment: Fragment, inbox: int, payload: str) -> np.ndarray:
     """Return the update in an inbox as uint8."""
     return np.frombuffer(buffers.inbox(inbox, fragment.payload_bytes(payload)), dtype=np.uint8)
 
 
-def copy_of(buffers: Buffers, fragment: Fragment, payload: str) -> np.ndarray:
+def copy_of(buffers: TransferBuffers, fragment: Fragment, payload: str) -> np.ndarray:
     """Return the copy buffer as uint8."""
     return np.frombuffer(buffers.copy(fragment.index, fragment.payload_bytes(payload)), dtype=np.uint8)
 
@@ -114,7 +128,12 @@ class ModelFragments:
     """
 
     def __init__(
-        self, backend: ModelBackend, layout: Layout, payload: str, buffers: Buffers, fast: FastCopies | None = None
+        self,
+        backend: ModelBackend,
+        layout: Layout,
+        payload: str,
+        buffers: TransferBuffers,
+        fast: FastCopies | None = None,
     ) -> None:
         self._backend = backend
         self._layout = layout
@@ -122,18 +141,18 @@ class ModelFragments:
         self._buffers = buffers
         self._fast = fast
         self._anchors: dict[int, np.ndarray] = {}
-        self._anchor_written: dict[int, Event | None] = {}
-        self.fetches_sent: dict[int, bool] = {}
-        """Whether the sent values must be read back from the agent's buffer, because the agent quantizes them there."""
+        self._anchor_writes: dict[int, Completion | None] = {}
+        self.is_quantized: dict[int, bool] = {}
+        """Whether the agent quantizes a fragment's newest contribution, which changes the values in its buffer."""
 
     def begin(self, action: ModelAction) -> PendingCopy:
         """Start an action of the state machine."""
         match action:
             case Capture(announce):
-                self.fetches_sent[announce.fragment] = announce.bits != PLAIN
+                self.is_quantized[announce.fragment] = announce.bits != PLAIN
                 return self.begin_capture(announce.fragment)
-            case ApplyUpdate(fragment, _, inbox, how, subtract_sent, exact):
-                return self.begin_apply(fragment, inbox, how, subtract_sent=subtract_sent, exact=exact)
+            case ApplyUpdate(fragment, _, inbox, mode, subtract_sent, exact):
+                return self.begin_apply(fragment, inbox, mode, subtract_sent=subtract_sent, exact=exact)
             case Revert():
                 self.revert(action.fragment)
             case CaptureSeed():
@@ -144,57 +163,64 @@ class ModelFragments:
                 assert_never(action)
         return DONE
 
-    def begin_capture(self, fragment: int) -> PendingCopy:
+    def begin_capture(self, index: int) -> PendingCopy:
         """Start a capture of the fragment as it is now."""
-        whole = self._layout.fragments[fragment]
-        if self._fast is not None and self._fast.supports(whole):
-            return self._fast.capture(whole, self._anchors[fragment], self._upload(fragment))
-        self.capture(fragment)
+        fragment = self._layout.fragments[index]
+        if self._fast is not None and self._fast.supports(fragment):
+            return self._fast.capture(fragment, self._anchors[index], self._upload(index))
+        self.capture(index)
         return DONE
 
     def begin_apply(
-        self, fragment: int, inbox: int, how: str, *, subtract_sent: bool, exact: bool = False
+        self, index: int, inbox: int, mode: ApplyMode, *, subtract_sent: bool, exact: bool = False
     ) -> PendingCopy:
         """Start applying an update. The model changes when the copy ends."""
-        return self._prepare_apply(fragment, inbox, how, subtract_sent=subtract_sent, exact=exact)()
+        start = self._prepare_apply(index, inbox, mode, subtract_sent=subtract_sent, exact=exact)
+        return start()
 
     def _prepare_apply(
-        self, fragment: int, inbox: int, how: str, *, subtract_sent: bool, exact: bool
+        self, index: int, inbox: int, mode: ApplyMode, *, subtract_sent: bool, exact: bool
     ) -> Callable[[], PendingCopy]:
-        """Return what starts an update. It does not look at the model, so it may run at a later step boundary."""
-        whole = self._layout.fragments[fragment]
-        is_training = how != "adopt" and not exact
-        if self._fast is None or not is_training or not self._fast.supports(whole):
-            apply = partial(self.apply, fragment, inbox, how, subtract_sent=subtract_sent, exact=exact)
+        """Return a function that starts an update. It may be called at a later step boundary."""
+        fragment = self._layout.fragments[index]
+        is_first_or_last = mode is ApplyMode.ADOPT or exact
+        if self._fast is None or is_first_or_last or not self._fast.supports(fragment):
+            apply = partial(self.apply, index, inbox, mode, subtract_sent=subtract_sent, exact=exact)
             return partial(PendingCopy, None, apply)
-        raw = self._inbox(fragment, inbox, self._payload)
-        sent = self._upload(fragment) if subtract_sent else None
-        return partial(self._begin_fast_apply, whole, raw, sent, how)
+        update = self._inbox(index, inbox, self._payload)
+        sent = self._upload(index) if subtract_sent else None
+        return partial(self._begin_fast_apply, fragment, update, sent, mode)
 
-    def _begin_fast_apply(self, whole: Fragment, raw: np.ndarray, sent: np.ndarray | None, how: str) -> PendingCopy:
+    def _begin_fast_apply(
+        self, fragment: Fragment, update: np.ndarray, sent: np.ndarray | None, mode: ApplyMode
+    ) -> PendingCopy:
         assert self._fast is not None
-        copy = self._fast.apply(whole, raw, self._anchors[whole.index], sent, how)
-        self._anchor_written[whole.index] = copy.event
+        copy = self._fast.apply(fragment, update, self._anchors[fragment.index], sent, mode)
+        self._anchor_writes[fragment.index] = copy.event
         return copy
 
     # ------------------------------------------------------------ the plain path
 
-    def capture(self, fragment: int) -> None:
-        """Write encode(theta - anchor), and the model's buffers, into the upload buffer."""
-        whole = self._layout.fragments[fragment]
-        sent, sent_buffers = self._split(self._upload(fragment), whole)
-        anchor, _ = self._split(self._raw_anchor(fragment), whole)
-        self._visit(whole.parameters, lambda theta, at: kernels.capture(theta, anchor[at], sent[at]), write=False)
-        if whole.buffers.tensors:
-            sent_buffers[:] = self._backend.read(whole.buffers)
+    def capture(self, index: int) -> None:
+        """Write theta - anchor, and the model's buffers, into the fragment's upload buffer."""
+        fragment = self._layout.fragments[index]
+        sent, sent_buffers = self._split(self._upload(index), fragment)
+        anchor, _ = self._split(self._anchor_payload(index), fragment)
+
+        def subtract_anchor(theta: np.ndarray, span: slice) -> None:
+            kernels.capture(theta, anchor[span], sent[span])
+
+        self._visit(fragment.parameters, subtract_anchor, write=False)
+        if fragment.buffers.tensors:
+            sent_buffers[:] = self._backend.read(fragment.buffers)
 
     def capture_seed(self, *, check: bool = True, after_each: Callable[[], None] = lambda: None) -> None:
-        """Write every fragment into its upload buffer, as version 0. check: as in CaptureSeed."""
+        """Write every fragment into its upload buffer, as version 0. With `check`, all values must be finite."""
         for fragment in self._layout.fragments:
-            self._seed(fragment, check=check)
+            self._capture_values(fragment, check=check)
             after_each()
 
-    def _seed(self, fragment: Fragment, *, check: bool) -> None:
+    def _capture_values(self, fragment: Fragment, *, check: bool) -> None:
         values = self.theta(fragment.index)
         if check:
             _check_finite(fragment, values)
@@ -205,62 +231,71 @@ class ModelFragments:
         self._encode(action)
 
     def _encode(self, action: CopyOut) -> np.ndarray:
-        whole = self._layout.fragments[action.fragment]
-        values = self.anchor(whole.index) if action.anchor else self.theta(whole.index)
-        return encode_fragment(values, whole, action.payload, copy_of(self._buffers, whole, action.payload))
+        fragment = self._layout.fragments[action.fragment]
+        values = self.anchor(fragment.index) if action.anchor else self.theta(fragment.index)
+        target = copy_of(self._buffers, fragment, action.payload)
+        return encode_fragment(values, fragment, action.payload, target)
 
-    def apply(self, fragment: int, inbox: int, how: str, *, subtract_sent: bool, exact: bool = False) -> None:
+    def apply(self, index: int, inbox: int, mode: ApplyMode, *, subtract_sent: bool, exact: bool = False) -> None:
         """Apply the update in an inbox and make it the anchor (R7). The arguments are those of ApplyUpdate."""
-        whole = self._layout.fragments[fragment]
-        raw = self._inbox(fragment, inbox, "fp32" if exact else self._payload)
-        sent = self._upload(fragment) if subtract_sent else None
-        if how in KEEP and len(raw) == len(self._anchors[fragment]):
-            self._rebase(whole, raw, sent, KEEP[how])
+        fragment = self._layout.fragments[index]
+        update = self._inbox(index, inbox, "fp32" if exact else self._payload)
+        sent = self._upload(index) if subtract_sent else None
+        has_anchor_format = index in self._anchors and len(self._anchor_payload(index)) == len(update)
+        if mode in KEPT_SHARE and has_anchor_format:
+            self._rebase(fragment, update, sent, KEPT_SHARE[mode])
             return
-        self._write(whole, raw, self._unmerged(whole, sent) if how in KEEP else None)
-        if fragment not in self._anchors or len(self._raw_anchor(fragment)) != len(raw):
-            self._anchors[fragment] = host_memory(None if exact else self._fast, len(raw))
-        self._anchors[fragment][:] = raw
+        # The rebase kernel needs update and anchor in one format, but a run's last update is always in fp32.
+        unmerged = self._unmerged_change(fragment, sent) if mode in KEPT_SHARE else None
+        self._write(fragment, update, unmerged)
+        if not has_anchor_format:
+            self._anchors[index] = host_memory(None if exact else self._fast, len(update))
+        self._anchors[index][:] = update
 
-    def _unmerged(self, whole: Fragment, sent: np.ndarray | None) -> np.ndarray:
-        """Return theta - anchor - sent. The kernels need one format, but a run's last update is in fp32."""
-        rest = self.theta(whole.index)
-        rest -= self.anchor(whole.index)
-        rest -= 0 if sent is None else self._decode(sent, whole)
-        return rest[: whole.parameters.size]
+    def _unmerged_change(self, fragment: Fragment, sent: np.ndarray | None) -> np.ndarray:
+        """Return theta - anchor - sent of the fragment's parameters."""
+        change = self.theta(fragment.index)
+        change -= self.anchor(fragment.index)
+        if sent is not None:
+            change -= self._decode(sent, fragment)
+        return change[: fragment.parameters.size]
 
-    def _write(self, whole: Fragment, raw: np.ndarray, unmerged: np.ndarray | None) -> None:
-        values = self._decode(raw, whole)
+    def _write(self, fragment: Fragment, update: np.ndarray, unmerged: np.ndarray | None) -> None:
+        values = self._decode(update, fragment)
         if unmerged is not None:
             values[: len(unmerged)] += unmerged
-        self._backend.write(whole, values)
-        if whole.index not in self._anchors:
-            self._check_written(whole, values)
+        self._backend.write(fragment, values)
+        if fragment.index not in self._anchors:
+            self._check_written(fragment, values)
 
-    def revert(self, fragment: int) -> None:
+    def revert(self, index: int) -> None:
         """Reset the fragment to its anchor."""
-        self._backend.write(self._layout.fragments[fragment], self.anchor(fragment))
+        self._backend.write(self._layout.fragments[index], self.anchor(index))
 
-    def _rebase(self, whole: Fragment, raw: np.ndarray, sent: np.ndarray | None, keep: float) -> None:
-        update, new_buffers = self._split(raw, whole)
-        anchor, anchor_buffers = self._split(self._raw_anchor(whole.index), whole)
-        merged, base_buffers = (None, anchor_buffers) if sent is None else self._split(sent, whole)
+    def _rebase(self, fragment: Fragment, payload: np.ndarray, sent: np.ndarray | None, kept_share: float) -> None:
+        update, new_buffers = self._split(payload, fragment)
+        anchor, anchor_buffers = self._split(self._anchor_payload(fragment.index), fragment)
+        merged = None
+        base_buffers = anchor_buffers
+        if sent is not None:
+            merged, base_buffers = self._split(sent, fragment)
 
-        def rebase(theta: np.ndarray, at: slice) -> None:
-            kernels.rebase(theta, anchor[at], update[at], None if merged is None else merged[at], keep)
+        def rebase_parameters(theta: np.ndarray, span: slice) -> None:
+            merged_span = None if merged is None else merged[span]
+            kernels.rebase(theta, anchor[span], update[span], merged_span, kept_share)
 
-        def rebase_buffers(theta: np.ndarray, at: slice) -> None:
-            # The result stays between two valid statistics, because a sum of differences could make a variance
-            # negative.
-            new = new_buffers[at]
-            np.clip(new + (theta - base_buffers[at]), np.minimum(new, theta), np.maximum(new, theta), out=theta)
+        def rebase_buffers(theta: np.ndarray, span: slice) -> None:
+            new = new_buffers[span]
+            rebased = new + (theta - base_buffers[span])
+            # That sum could make a variance negative, so it is kept between the two valid statistics.
+            np.clip(rebased, np.minimum(new, theta), np.maximum(new, theta), out=theta)
 
-        self._visit(whole.parameters, rebase, write=True)
-        self._visit(whole.buffers, rebase_buffers, write=True)
+        self._visit(fragment.parameters, rebase_parameters, write=True)
+        self._visit(fragment.buffers, rebase_buffers, write=True)
         anchor_buffers[:] = new_buffers
 
     def _visit(self, part: Fragment, work: Callable[[np.ndarray, slice], None], *, write: bool) -> None:
-        """Call `work(theta, position in the part)` on the model's own memory if possible, otherwise on a copy."""
+        """Call `work(theta, its span in the part)` on the model's own memory if possible, otherwise on a copy."""
         views = self._backend.views(part, write=write) if part.tensors else []
         if views is not None:
             for view, (_, start, stop) in zip(views, part.offsets(), strict=True):
@@ -273,11 +308,12 @@ class ModelFragments:
 
     def _check_written(self, fragment: Fragment, values: np.ndarray) -> None:
         """Raise RunError unless the model holds these values, up to the rounding of its dtypes."""
-        stride = fragment.size // READ_BACK_VALUES | 1
+        stride = odd_stride(fragment.size, READ_BACK_VALUES)
         equal = np.isclose(self._read(fragment)[::stride], values[::stride], rtol=2**-7, atol=1e-4)
         if not equal.all():
+            first_wrong = int(equal.argmin()) * stride
             raise RunError(
-                f"tensor {_name_at(fragment, int(equal.argmin()) * stride)!r} does not hold the run's values after "
+                f"tensor {_name_at(fragment, first_wrong)!r} does not hold the run's values after "
                 "they were copied into it; use a plain float32 tensor, or report this with the output of `atoll doctor`"
             )
 
@@ -288,38 +324,47 @@ class ModelFragments:
         """Fragments whose first parameters have arrived."""
         return set(self._anchors)
 
-    def anchor(self, fragment: int) -> np.ndarray:
+    def anchor(self, index: int) -> np.ndarray:
         """Return a copy of a fragment's anchor, fp32 [size]."""
-        return self._decode(self._raw_anchor(fragment), self._layout.fragments[fragment])
+        return self._decode(self._anchor_payload(index), self._layout.fragments[index])
 
-    def theta(self, fragment: int) -> np.ndarray:
+    def theta(self, index: int) -> np.ndarray:
         """Return a copy of a fragment's current values, fp32 [size]."""
-        return self._read(self._layout.fragments[fragment])
+        return self._read(self._layout.fragments[index])
 
     def _read(self, part: Fragment) -> np.ndarray:
         values = self._backend.read(part)
-        if values.dtype != np.float32 or values.shape != (part.size,):  # the kernels would write out of bounds
+        if values.dtype != np.float32 or values.shape != (part.size,):  # The kernels would write out of bounds.
             raise TypeError(f"ModelBackend.read returned {values.dtype}{list(values.shape)}, not float32[{part.size}]")
         return values
 
-    def _raw_anchor(self, fragment: int) -> np.ndarray:
+    def _anchor_payload(self, index: int) -> np.ndarray:
         """Return an anchor's bytes once the device has finished writing them."""
-        if (event := self._anchor_written.pop(fragment, None)) is not None:
-            event.synchronize()
-        return self._anchors[fragment]
+        write = self._anchor_writes.pop(index, None)
+        if write is not None:
+            write.synchronize()
+        return self._anchors[index]
 
-    def _upload(self, fragment: int) -> np.ndarray:
-        return upload_of(self._buffers, fragment)
+    def _upload(self, index: int) -> np.ndarray:
+        return upload_of(self._buffers, index)
 
-    def _inbox(self, fragment: int, inbox: int, payload: str) -> np.ndarray:
-        return inbox_of(self._buffers, self._layout.fragments[fragment], inbox, payload)
+    def _inbox(self, index: int, inbox: int, payload: str) -> np.ndarray:
+        return inbox_of(self._buffers, self._layout.fragments[index], inbox, payload)
 
     def _decode(self, raw: np.ndarray, fragment: Fragment) -> np.ndarray:
         return decode_fragment(raw, fragment, fragment.payload_of(len(raw), self._payload))
 
     def _split(self, raw: np.ndarray, fragment: Fragment) -> tuple[kernels.Payload, np.ndarray]:
+        """Return views of a payload's parameters and of its buffers. The kernels take bf16 as uint16."""
         parameters, buffers = split_payload(raw, fragment, self._payload)
-        return parameters.view(np.uint16) if self._payload == "bf16" else parameters, buffers
+        if self._payload == "bf16":
+            parameters = parameters.view(np.uint16)
+        return parameters, buffers
+
+
+def odd_stride(size: int, count: int) -> int:
+    """Return a stride that samples about `count` of `size` values. It is odd, so that it visits all columns."""
+    return size // count | 1
 
 
 def _check_finite(fragment: Fragment, values: np.ndarray) -> None:

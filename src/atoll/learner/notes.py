@@ -16,7 +16,8 @@ _notes: list[Note] = []
 def note(text: str, about: Topic = "") -> None:
     """Log a warning, and add it to the learner's reports."""
     _log.warning("%s", text)
-    if (entry := (about, one_line(text)[:NOTE_LENGTH_MAX])) not in _notes and len(_notes) < NOTES_MAX:
+    entry = (about, one_line(text)[:NOTE_LENGTH_MAX])
+    if entry not in _notes and len(_notes) < NOTES_MAX:
         _notes.append(entry)
 
 
@@ -28,12 +29,12 @@ def note_waste(text: str) -> None:
 def note_local_state(names: list[str], what: str, remedy: str) -> None:
     """Report tensors that the run's model file lacks, if there are any. The end of the run repeats this."""
     if names:
-        listed = names[0] + (", ..." if names[1:] else "")
+        listed = f"{names[0]}, ..." if len(names) > 1 else names[0]
         note(f"{what} stay with each learner, and are not in the model file ({listed}); {remedy}", LOCAL_STATE)
 
 
 def forget_notes() -> None:
-    """Begin a new learner."""
+    """Drop the notes of this process's previous learner."""
     _notes.clear()
 
 

@@ -19,6 +19,7 @@ BUFFERS = ("average", "local")
 """Ways to handle a model's buffers: average them across learners, or let each learner keep its own."""
 SAMPLES = re.compile(r"(^|_)(queue|bank|memory)(_|$)")
 """Names of buffers that store samples, as in MoCo. The average of two learners' samples is not a sample."""
+TYPE_NAMES = {str: "text", bool: "True or False"}
 SITE_LENGTH_MAX = 32
 GPU_BUFFER_MIN_BYTES = 2**16
 WAIT_MAX_S = 31 * 86_400.0
@@ -62,28 +63,33 @@ class JoinOptions:
 
     def check(self) -> None:
         """Raise ConfigError for the first value that cannot work."""
-        for field in fields(self):
-            value = getattr(self, field.name)
-            kind = type(field.default)
-            if kind in (str, bool) and field.name != "buffers" and not isinstance(value, kind):
-                raise ConfigError(f"{field.name}={value!r:.60} must be {'text' if kind is str else 'True or False'}")
+        self._check_types()
         if self.rate_limit:
             quantity(self.rate_limit, "rate", "rate_limit")
         check_site(self.site)
         if not isinstance(self.accumulation, int) or not 1 <= self.accumulation <= ACCUMULATION_MAX:
             raise ConfigError(f"accumulation={self.accumulation!r:.60} must be a whole number of batches, 1 or more")
-        check_waits(
-            offline_timeout_s=self.offline_timeout_s, name_wait_s=0.0 if self.name_wait_s is None else self.name_wait_s
-        )
-        if not isinstance(self.buffers, tuple) or not all(isinstance(each, str) for each in self.buffers):
+        check_waits(offline_timeout_s=self.offline_timeout_s)
+        if self.name_wait_s is not None:
+            check_waits(name_wait_s=self.name_wait_s)
+        has_patterns = isinstance(self.buffers, tuple) and all(isinstance(pattern, str) for pattern in self.buffers)
+        if not has_patterns:
             choice("buffers", self.buffers, BUFFERS)  # type: ignore[arg-type]
         if self.gpu_buffer_bytes is not None and self.gpu_buffer_bytes < GPU_BUFFER_MIN_BYTES:
             raise ConfigError(f"gpu_buffer_limit={self.gpu_buffer_limit!r} must be 'auto', or '64 KiB' or more")
         tag = self.compatibility_tag
-        if len(tag) > EXTRA_LENGTH_MAX or not (tag.isprintable() or not tag):
+        if len(tag) > EXTRA_LENGTH_MAX or not tag.isprintable():
             raise ConfigError(
                 f"compatibility_tag={tag[:40]!r} must be one printable line of at most {EXTRA_LENGTH_MAX} characters"
             )
+
+    def _check_types(self) -> None:
+        """Check that options whose default is a text or a flag have that type."""
+        for field in fields(self):
+            value = getattr(self, field.name)
+            expected = type(field.default)
+            if expected in TYPE_NAMES and field.name != "buffers" and not isinstance(value, expected):
+                raise ConfigError(f"{field.name}={value!r:.60} must be {TYPE_NAMES[expected]}")
 
     @property
     def bytes_s(self) -> float:
@@ -109,7 +115,8 @@ def shares_buffer(buffers: str | tuple[str, ...], name: str) -> bool:
 
 def check_site(site: str) -> str:
     """Return `site`. Raises ConfigError if it cannot be a site's name."""
-    if site and (not isinstance(site, str) or not re.fullmatch(NAME_PATTERN, site) or len(site) > SITE_LENGTH_MAX):
+    is_valid = isinstance(site, str) and re.fullmatch(NAME_PATTERN, site) and len(site) <= SITE_LENGTH_MAX
+    if site and not is_valid:
         raise ConfigError(f"site={str(site)[:80]!r} must be 1 to {SITE_LENGTH_MAX} letters, digits, '.', '_' or '-'")
     return site
 
@@ -117,7 +124,7 @@ def check_site(site: str) -> str:
 def check_waits(**waits_s: float) -> None:
     """Raise ConfigError for the first wait that is not between 0 seconds and 31 days."""
     for name, wait_s in waits_s.items():
-        number = isinstance(wait_s, int | float)
-        if not number or not 0 <= wait_s <= WAIT_MAX_S:
-            shown = format(wait_s, "g") if number else repr(wait_s)[:60]
+        is_number = isinstance(wait_s, int | float)
+        if not is_number or not 0 <= wait_s <= WAIT_MAX_S:
+            shown = format(wait_s, "g") if is_number else repr(wait_s)[:60]
             raise ConfigError(f"{name}={shown} must be between 0 and {WAIT_MAX_S:,.0f} seconds")

@@ -24,26 +24,30 @@ from atoll.storage.models.model_writer import writing_model
 from atoll.tensors.layout import Layout
 
 
-def rescue(connection: Connection, executor: ActionExecutor, session: SessionId, rest: str) -> str:
+def rescue(connection: Connection, executor: ActionExecutor, session: SessionId, length_option: str) -> str:
     """Write the model, with this learner's unmerged work, and return a sentence that says how to continue from it.
 
-    rest: the option for the new run's length.
+    `length_option` is the option of `atoll run` for the rest of the run, such as "--steps 400".
     """
     name = f"{connection.settings.run_id}-{session.name}-{session.generation:x}.safetensors"
-    constants = dict(connection.welcome.constants)
-    specs = tuple(replace(spec, value=constants.get(spec.name, spec.value)) for spec in connection.layout.constants)
-    layout = replace(connection.layout, constants=specs)
-    failure = ""
+    layout = _layout_with_run_constants(connection)
+    failures = []
     for folder in _folders():
         try:
             saved = _save(folder / name, layout, connection, executor)
         except (OSError, AtollError) as error:
-            failure = failure or f"its model could not be saved in {folder}: {error}"
-        else:
-            options = f"--init {shlex.quote(str(saved))} {rest}"
-            command = f"atoll run {options} {command_of(sys.orig_argv[1:])}"
-            return f"its model is saved; if the run is lost, unset ATOLL_JOIN and continue with: {command}"
-    return failure
+            failures.append(f"its model could not be saved in {folder}: {error}")
+            continue
+        command = f"atoll run --init {shlex.quote(str(saved))} {length_option} {command_of(sys.orig_argv[1:])}"
+        return f"its model is saved; if the run is lost, unset ATOLL_JOIN and continue with: {command}"
+    return failures[0]
+
+
+def _layout_with_run_constants(connection: Connection) -> Layout:
+    """Return the layout with the run's values of its integer tensors, instead of those that the script began with."""
+    values = dict(connection.welcome.constants)
+    specs = tuple(replace(spec, value=values.get(spec.name, spec.value)) for spec in connection.layout.constants)
+    return replace(connection.layout, constants=specs)
 
 
 def command_of(argv: list[str]) -> str:
@@ -64,7 +68,7 @@ def _save(file: Path, layout: Layout, connection: Connection, executor: ActionEx
     memory = connection.client.memory
     with writing_model(file, layout, {"run_id": connection.settings.run_id}, fp32=True) as writer:
         for fragment in layout.fragments:
-            executor.do(CopyOut(fragment.index, "fp32"))
+            executor.start(CopyOut(fragment.index, "fp32"))
             writer.write(fragment, copy_of(memory, fragment, "fp32").view(np.float32))
             memory.free_copy(fragment.index)
         writer.finish()

@@ -26,14 +26,15 @@ class Timers:
         self.step_ns = 0
         self.step_ns_max = 0
         self.gap_ns_max = 0
+        """Longest time between the ends of two calls of `step`."""
 
     def begin(self) -> None:
-        """Called when `step` begins."""
+        """Record that a call of `step` begins."""
         self._began_ns = time.perf_counter_ns()
         self._waited_ns = 0
 
     def end(self) -> None:
-        """Called when `step` is about to return."""
+        """Record that this call is about to return."""
         now_ns = time.perf_counter_ns()
         spent = now_ns - self._began_ns - self._waited_ns
         self.step_ns += spent
@@ -44,7 +45,7 @@ class Timers:
 
     @contextmanager
     def timed(self, cause: str) -> Iterator[None]:
-        """Measure a wait (excluded from step_ns) or a local copy (included)."""
+        """Measure a wait or a local copy. Only copies also count toward `step_ns`."""
         before_ns = time.perf_counter_ns()
         try:
             yield

@@ -27,10 +27,13 @@ TOKENS_MAX = 2**48
 METRIC_NAME = re.compile(METRIC_PATTERN)
 PENDING_STEPS_MAX = 1024
 OVERFLOWS_MAX = 16
+"""With loss scaling, this many steps in a row with a loss that is not finite count as divergence."""
 NOT_A_NUMBER = (TypeError, ValueError, OverflowError, RuntimeError)
 
 
 class Batch(NamedTuple):
+    """The values of one batch. A step has several if the optimizer accumulates gradients."""
+
     tokens: int | DeviceScalar
     loss: float | DeviceScalar | None
 
@@ -41,9 +44,14 @@ class PendingStep(NamedTuple):
     batches: list[Batch]
     estimated_tokens: int
 
+    @property
+    def has_arrived(self) -> bool:
+        """Whether all its values can be read without waiting."""
+        return all(_is_ready(batch.tokens) and _is_ready(batch.loss) for batch in self.batches)
+
 
 class StepValues:
-    """The values that a script passes to `step`. scalar: see `ModelBackend.scalar`."""
+    """The values that a script passes to `step`. `scalar` is the backend's `ModelBackend.scalar`."""
 
     def __init__(self, scalar: Callable[[Any], Any]) -> None:
         self._scalar = scalar
@@ -54,17 +62,21 @@ class StepValues:
         self._batches: list[Batch] = []
         self._pending: deque[PendingStep] = deque()
         self._loss: float | None = None
-        self._batch_tokens = self._unreported_tokens = 0
+        self._batch_tokens = 0
+        """The newest known size of a batch, which is the estimate for the following ones."""
+        self._unreported_tokens = 0
+        """The error of past estimates, which the next step makes up for."""
 
     def add_batch(self, tokens: Any, loss: Any, metrics: Any = None, *, first: bool = True) -> None:
         """Record a batch. Raises ConfigError for an invalid value; for metrics only in the `first` step."""
         tokens = self._scalar(tokens)
         loss = self._scalar(loss)
-        if _ready(tokens) or not self._batch_tokens:
-            tokens = self._count(tokens)
-        batch = Batch(tokens, None if loss is None else _number(loss, "loss"))
+        if _is_ready(tokens) or not self._batch_tokens:
+            tokens = self._read_tokens(tokens)
+        if loss is not None:
+            loss = _as_number(loss, "loss")
         self._metrics.add(metrics, first=first)
-        self._batches.append(batch)
+        self._batches.append(Batch(tokens, loss))
 
     def end_step(self, *, skipped: bool = False) -> tuple[int, float | None]:
         """Return the tokens and the mean loss to report for the recorded batches."""
@@ -75,7 +87,8 @@ class StepValues:
             return 0, None
         self._pending.append(PendingStep(batches, estimate))
         has_loss = any(batch.loss is not None for batch in batches)
-        self._receive(wait=(has_loss and self._loss is None) or len(self._pending) > PENDING_STEPS_MAX)
+        needs_first_loss = has_loss and self._loss is None
+        self._receive(wait=needs_first_loss or len(self._pending) > PENDING_STEPS_MAX)
         tokens = max(1, estimate + self._unreported_tokens)
         self._unreported_tokens -= tokens - estimate
         return tokens, self._loss if has_loss else None
@@ -87,18 +100,24 @@ class StepValues:
     def _receive(self, *, wait: bool) -> None:
         """Process the steps whose values have arrived."""
         arrived: list[tuple[int, float]] = []
-        while self._pending and (wait or all(_ready(value) for batch in self._pending[0].batches for value in batch)):
-            step = self._pending.popleft()
-            batches = [(self._count(tokens), loss) for tokens, loss in step.batches]
-            self._unreported_tokens += sum(tokens for tokens, _ in batches) - step.estimated_tokens
-            losses = [(tokens, float(_get(loss))) for tokens, loss in batches if tokens and loss is not None]
-            self._overflows = 0 if all(math.isfinite(loss) for _, loss in losses) else self._overflows + 1
-            if not (self.loss_scaling and 0 < self._overflows < OVERFLOWS_MAX):
-                arrived += losses
+        while self._pending and (wait or self._pending[0].has_arrived):
+            arrived += self._read_step(self._pending.popleft())
         if arrived:
             self._loss = mean_loss(arrived)
 
-    def _count(self, tokens: Any) -> int:
+    def _read_step(self, step: PendingStep) -> list[tuple[int, float]]:
+        """Correct the estimate of a step's tokens, and return the (tokens, loss) pairs that count."""
+        batches = [(self._read_tokens(tokens), loss) for tokens, loss in step.batches]
+        self._unreported_tokens += sum(tokens for tokens, _ in batches) - step.estimated_tokens
+        losses = [(tokens, float(_get(loss))) for tokens, loss in batches if tokens and loss is not None]
+        if all(math.isfinite(loss) for _, loss in losses):
+            self._overflows = 0
+            return losses
+        self._overflows += 1
+        is_excused = self.loss_scaling and self._overflows < OVERFLOWS_MAX
+        return [] if is_excused else losses
+
+    def _read_tokens(self, tokens: Any) -> int:
         tokens = _get(tokens)
         count = -1
         with contextlib.suppress(*NOT_A_NUMBER):
@@ -129,9 +148,9 @@ class StepMetrics:
         self._receive()
         try:
             self._check_names(metrics)
-            # A copy in progress is not replaced, or none might ever end.
+            # If each step replaced the copy in progress, no value might ever reach the host.
             names = [name for name in metrics if name not in self._pending]
-            self._pending |= {name: _number(self._scalar(metrics[name]), f"metrics[{name!r}]") for name in names}
+            self._pending |= {name: _as_number(self._scalar(metrics[name]), f"metrics[{name!r}]") for name in names}
             self._names.update(names)
         except ConfigError as error:
             if first:
@@ -148,7 +167,8 @@ class StepMetrics:
         return tuple((name, value) for name, value in newest.items() if math.isfinite(value))
 
     def _receive(self) -> None:
-        for name in [name for name, value in self._pending.items() if _ready(value)]:
+        arrived = [name for name, value in self._pending.items() if _is_ready(value)]
+        for name in arrived:
             self._newest[name] = float(_get(self._pending.pop(name)))
 
     def _check_names(self, metrics: Any) -> None:
@@ -157,14 +177,15 @@ class StepMetrics:
         for name in metrics.keys() - self._names:
             if not isinstance(name, str) or not METRIC_NAME.fullmatch(name):
                 raise ConfigError(f"the name {_shown(name)} in metrics must be {METRIC_RULE}")
-        if (count := len(self._names | metrics.keys())) > METRICS_MAX:
+        count = len(self._names | metrics.keys())
+        if count > METRICS_MAX:
             raise ConfigError(
                 f"metrics has {count} different names so far, and {METRICS_MAX} are allowed; pass fewer, with the same "
                 "names in each step"
             )
 
 
-def _ready(value: Any) -> bool:
+def _is_ready(value: Any) -> bool:
     return not isinstance(value, DeviceScalar) or value.ready()
 
 
@@ -173,12 +194,12 @@ def _get(value: Any) -> Any:
 
 
 def mean_loss(losses: list[tuple[int, float]]) -> float | None:
-    """Return the mean of (tokens, loss) pairs, or None if there are none."""
+    """Return the mean loss of (tokens, loss) pairs, weighted by their tokens; None if there are none."""
     total = sum(tokens for tokens, _ in losses)
     return sum(loss * (tokens / total) for tokens, loss in losses) if losses else None
 
 
-def _number(value: Any, name: str) -> float | DeviceScalar:
+def _as_number(value: Any, name: str) -> float | DeviceScalar:
     if isinstance(value, DeviceScalar):
         return value
     if not isinstance(value, str | bytes | bytearray):

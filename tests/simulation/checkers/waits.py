@@ -65,14 +65,16 @@ class Waits:
     def begins(self, learner: SimLearner) -> None:
         """R22: one that knows of the end begins no step that counts; in the lock modes up to `overlap` more."""
         ending = (
-            learner.machine._last.last_slot is not None and learner.machine.counts and not self._world.config.locked
+            learner.machine._final_round.last_slot is not None
+            and learner.machine.counts_steps
+            and not self._world.config.locked
         )
         assert not ending, f"{learner.session} begins a step and knows that the run is ending"
 
     def passed(self, learner: SimLearner) -> None:
         """R9: in decoupled an update is taken at the first boundary after it arrived."""
         if not self._world.config.locked and learner.alive:
-            back = [own.arrived for own in learner.machine.fragments if own.arrived is not None and not own.copying]
+            back = [own.arrived for own in learner.machine.fragments if own.arrived is not None and not own.is_copying]
             assert not back, f"{learner.session} holds updates back: {back}"
 
     def waits(self, learner: SimLearner, cause: str) -> None:

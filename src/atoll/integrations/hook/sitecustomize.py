@@ -9,10 +9,10 @@ loaded.
 import os
 import sys
 
+# These names repeat those in common/script_state.py and common/script_events.py, which this file cannot import.
 ATTACH = "ATOLL_ATTACH"
 OWN_GPUS = "ATOLL_OWN_GPUS"
 EVENTS_FILE = "ATOLL_EVENTS_FILE"
-"""Environment variables of common/script_state.py and common/script_events.py."""
 JOIN_LINE = "learner = atoll.join(model, optimizer, epochs=N, steps_per_epoch=len(loader))  # or steps=N"
 TRAINERS = {"transformers": "transformers", "lightning": "lightning", "pytorch_lightning": "lightning"}
 """The integration of each package that has a Trainer."""
@@ -53,7 +53,8 @@ class Loader:
         return getattr(object.__getattribute__(self, "_inner"), name)
 
     def exec_module(self, module):
-        module.__loader__ = module.__spec__.loader = self._inner
+        module.__loader__ = self._inner
+        module.__spec__.loader = self._inner
         self._inner.exec_module(module)
         self._patch(module)
 
@@ -88,7 +89,7 @@ def integration(name):
     """Import a module of atoll.integrations."""
     from importlib import import_module, util
 
-    if getattr(util.find_spec("atoll"), "origin", None) is None:  # a folder named atoll has none
+    if getattr(util.find_spec("atoll"), "origin", None) is None:  # A mere folder named atoll has no origin.
         raise SystemExit(f"atoll: Atoll is not installed for {sys.executable}; install it there, beside your tool")
     return import_module(f"atoll.integrations.{name}")
 
@@ -108,7 +109,12 @@ def attach_torchtitan(module):
 
 def attaching(name):
     """Return a patch that calls the `attach` of an integration, unless `atoll run` has --no-attach."""
-    return lambda _: os.environ.get(ATTACH) and integration(name).attach()
+
+    def patch(_):
+        if os.environ.get(ATTACH):
+            integration(name).attach()
+
+    return patch
 
 
 def find_own_checkpoints(module):
@@ -130,13 +136,14 @@ def advice_for(frame):
     file = frame.f_code.co_filename
     if package in TRAINERS and not os.environ.get(ATTACH):
         return f"omit --no-attach, or give its Trainer the AtollCallback of atoll.integrations.{TRAINERS[package]}"
-    if package in TRAINERS and (stage := os.environ[ATTACH]) != "1":
+    stage = os.environ.get(ATTACH)
+    if package in TRAINERS and stage != "1":
         return f"with --stage {stage}, only call number {stage} of train() or fit() joins"
     if package in TRAINERS:
         return f"install Atoll for {sys.executable}, or give its Trainer the AtollCallback"
     if {"site-packages", "dist-packages"} & set(file.split(os.sep)):
         return f"Atoll cannot attach to the training loop in {file}; it needs a Trainer, or a call of atoll.join"
-    if any(type(each).__name__ == "Accelerator" for each in frame.f_locals.values()):
+    if any(type(value).__name__ == "Accelerator" for value in frame.f_locals.values()):
         return f"in {file}, use `for epoch in run_epochs(accelerator, args)`, from atoll.integrations.accelerate"
     return f"add this line before the loop at {file}:{frame.f_lineno} (see the README):  {JOIN_LINE}"
 
@@ -153,7 +160,8 @@ def check_launch():
             f"atoll: the command starts {ranks} ranks, but this learner has only {len(gpus)} GPU(s); set num_processes "
             f"(Accelerate, TRL) or --nproc-per-node (torchrun) to {len(gpus)}, or use fewer --learners"
         )
-    if own and not set(os.environ.get(variable, own).split(",")) <= gpus | {"", "-1"}:
+    visible = set(os.environ.get(variable, own).split(","))
+    if own and not visible <= gpus | {"", "-1"}:  # The last two hide all GPUs.
         raise SystemExit(
             f"atoll: the command sets {variable}={os.environ[variable]}, but this learner has only the GPUs {own}; "
             "remove that setting (Accelerate: `gpu_ids: all`)"
@@ -164,7 +172,7 @@ def adapt_arguments(arguments):
     """Refuse FSDP1, and give the learner its own folder before the script looks for checkpoints."""
     if arguments.fsdp and (getattr(arguments, "fsdp_plugin_args", None) or {}).get("fsdp_version") == 1:
         raise SystemExit("atoll: FSDP1 is not supported; set `version: 2` in the Trainer's fsdp_config")
-    if os.environ.get(ATTACH) and "ATOLL_NAME" in os.environ and not integration("attach").early_stage():
+    if os.environ.get(ATTACH) and "ATOLL_NAME" in os.environ and integration("attach").early_stage() is None:
         integration("attach").separate_output_dir(arguments, os.environ["ATOLL_NAME"])
 
 
@@ -180,30 +188,35 @@ def separate_ports(module):
 
 
 def watch_torch(module):
+    """Leave advice at the first step of any optimizer, in case the script never joins."""
     check_launch()
     torch = sys.modules["torch"]
-    waiting = [True]
+    has_advised = False
 
-    def stepped(*_):
-        if waiting and not torch.compiler.is_compiling():
-            waiting.clear()
+    def after_step(*_):
+        nonlocal has_advised
+        if not has_advised and not torch.compiler.is_compiling():
+            has_advised = True
             advise(advice_for(sys._getframe()))
 
-    module.register_optimizer_step_post_hook(stepped)
+    module.register_optimizer_step_post_hook(after_step)
 
 
 def watch_optax(module):
-    waiting = [True]
+    """Leave advice at the first update of any parameters, in case the script never joins."""
+    has_advised = False
 
-    def stepped(*_):
-        if waiting and "atoll.integrations.maxtext.training" not in sys.modules:  # MaxText compiles before it joins
-            waiting.clear()
+    def after_update(*_):
+        nonlocal has_advised
+        is_maxtext = "atoll.integrations.maxtext.training" in sys.modules  # It compiles its step before it joins.
+        if not has_advised and not is_maxtext:
+            has_advised = True
             advise(
                 "add this line before its loop (docs/guide/jax.md):  learner, params = atoll.jax.join(params, steps=N)"
             )
 
-    after_call(module, "apply_updates", stepped)
-    module.apply_updates.__module__ = module.__name__  # pickle looks a function up by its name
+    after_call(module, "apply_updates", after_update)
+    module.apply_updates.__module__ = module.__name__  # pickle looks a function up by its module and name.
 
 
 def watch_keras(module):

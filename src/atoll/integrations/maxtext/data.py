@@ -14,10 +14,10 @@ from maxtext.input_pipeline import grain_data_processing as loading
 from maxtext.input_pipeline import input_pipeline_utils, multihost_dataloading
 from maxtext.input_pipeline.synthetic_data_processing import PlaceHolderDataIterator
 
-from atoll.integrations.grain import RowFiles, Samples
+from atoll.integrations.grain import RowFiles, SampleDataset
 from atoll.learner.api import running_learners
 from atoll.learner.data.file_stream import Inputs, leased_batches
-from atoll.learner.data.sources import Chunk, FileSource, Raw, Slice, chunks_of
+from atoll.learner.data.sources import FileSource, Raw, SampleChunk, Slice, chunks_of
 
 
 def _checksum(row: Any) -> int:
@@ -29,16 +29,19 @@ def _record_sources(config: Any) -> Iterator[FileSource]:
     _, patterns, weights = loading._parse_arrayrecord_patterns(
         config.grain_train_files, config.grain_train_mixture_config_path
     )
+    weights = weights or [1.0]
     storage = config.grain_index_storage_option
-    for pattern, weight in zip(patterns, weights := weights or [1.0], strict=True):
+    reader_options = {"index_storage_option": storage} if storage else storage
+    for pattern, weight in zip(patterns, weights, strict=True):
         files = loading.find_data_files(pattern, config.hf_access_token)
+        rows = grain.MapDataset.source(grain.ArrayRecordDataSource(files, reader_options))
+        if config.enable_data_shuffling:
+            rows = rows.shuffle(config.data_shuffle_seed)
+        # The config's threads and buffer are for the whole mix.
         share = weight / sum(weights)
-        rows = grain.MapDataset.source(
-            grain.ArrayRecordDataSource(files, storage and {"index_storage_option": storage})
-        )
-        sizes = config.grain_num_threads, config.grain_prefetch_buffer_size  # these are for the whole mix
-        options = grain.ReadOptions(*(math.ceil(share * size) for size in sizes))
-        rows = rows.shuffle(config.data_shuffle_seed) if config.enable_data_shuffling else rows
+        threads = math.ceil(share * config.grain_num_threads)
+        buffer_size = math.ceil(share * config.grain_prefetch_buffer_size)
+        options = grain.ReadOptions(threads, buffer_size)
         source = RowFiles(rows, options, _checksum, is_mixed=config.enable_data_shuffling)
         source.weight = share
         yield source
@@ -56,22 +59,25 @@ class ParquetFiles(FileSource):
     def _rows(self, file: int) -> Iterator[Any]:
         return iter(input_pipeline_utils.make_parquet_iter_dataset(self.labels[file], self._config.hf_access_token))
 
-    def chunks(self, part: Slice) -> Iterator[Chunk]:
+    def chunks(self, part: Slice) -> Iterator[SampleChunk]:
         return chunks_of(self._rows(part.file), part)
 
     def process(self, raws: list[Raw], seed: int) -> Iterator[Any]:
-        rows = Samples(super().process(raws, seed))
-        size = self._config.grain_shuffle_buffer_size
-        return iter(
-            grain.experimental.WindowShuffleIterDataset(rows, window_size=size, seed=seed) if self.shuffles else rows
-        )
+        rows = SampleDataset(super().process(raws, seed))
+        if not self.shuffles:
+            return iter(rows)
+        window_size = self._config.grain_shuffle_buffer_size
+        return iter(grain.experimental.WindowShuffleIterDataset(rows, window_size=window_size, seed=seed))
 
     def checksum(self, file: int) -> int | None:
         return next(map(_checksum, self._rows(file)), None)
 
 
 class SharedBatches(PlaceHolderDataIterator):  # type: ignore[misc]
-    """The `Files` of one process, and its iterator. Checkpoints skip this base class; the run stores the position."""
+    """The `Files` of one process, and its iterator.
+
+    The base class keeps MaxText from saving the iterator in checkpoints, because the run stores the position.
+    """
 
     workers = 1
     prefetched = 0
@@ -88,20 +94,21 @@ class SharedBatches(PlaceHolderDataIterator):  # type: ignore[misc]
 
     def batches(self, inputs: Inputs, seed: int) -> Any:
         config = self._config
-        sources = [Samples(inputs.samples(index)) for index in range(len(self.sources))]
-        return loading._get_pipeline_fn(config)(
-            dataset=grain.IterDataset.mix(sources, [each.weight for each in self.sources])
-            if sources[1:]
-            else sources[0],
+        sources = [SampleDataset(inputs.samples(index)) for index in range(len(self.sources))]
+        weights = [source.weight for source in self.sources]
+        dataset = grain.IterDataset.mix(sources, weights) if len(sources) > 1 else sources[0]
+        build_pipeline = loading._get_pipeline_fn(config)
+        return build_pipeline(
+            dataset=dataset,
             config=config,
             data_columns=config.train_data_columns,
             tokenize=config.tokenize_train_data,
-            grain_worker_count=0,  # Grain's workers cannot receive the shared memory of a feed
+            grain_worker_count=0,  # Grain's workers cannot receive the shared memory of a feed.
             grain_per_worker_buffer_size=1,
         )
 
     def __next__(self) -> Any:
-        self._newest = next(self._batches) if running_learners() else self._newest
-        return jax.tree.map_with_path(
-            partial(multihost_dataloading._form_global_array, global_mesh=self._mesh), self._newest
-        )
+        if running_learners():  # After the run, one more iteration only evaluates, and gets the last batch again.
+            self._newest = next(self._batches)
+        to_global_array = partial(multihost_dataloading._form_global_array, global_mesh=self._mesh)
+        return jax.tree.map_with_path(to_global_array, self._newest)

@@ -10,12 +10,13 @@ from maxtext.optimizers.optimizers import get_adamw_mask
 
 
 class Control(NamedTuple):
-    """The hyperparameters of the next step. rollbacks: those of the run that Adam's state has seen."""
+    """The hyperparameters of the next step."""
 
     lr: Any
     beta2: Any
     weight_decay: Any
     rollbacks: Any
+    """How often the run had been rolled back when Adam's state was last updated."""
 
 
 def controlled_adamw(config: Any) -> Any:

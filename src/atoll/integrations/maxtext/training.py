@@ -31,13 +31,13 @@ from atoll.integrations.program import (
     checkpoint_folder,
     name_tracker_runs,
     own_name,
+    plain_value,
     refuse,
     settings_named,
     shares_data,
     wrap,
 )
 from atoll.learner.initial_weights import declare_loaded_weights, declare_missing_weights, declare_random_weights
-from atoll.method.inner_lr import warmup_factor
 from atoll.protocol.model_settings import HINT
 
 SETTINGS = """
@@ -66,8 +66,9 @@ def patch_training() -> None:
 
 
 def _untested_modes(config: Any) -> dict[str, object]:
-    kind, files = (getattr(each, "value", each) for each in (config.dataset_type, config.grain_file_type))
-    optimizer = getattr(config.opt_type, "value", config.opt_type)
+    kind = plain_value(config.dataset_type)
+    files = plain_value(config.grain_file_type)
+    optimizer = plain_value(config.opt_type)
     remedy = "unless you pass --private-data"
     return settings_named(config, UNTESTED) | {
         f"opt_type={optimizer}": optimizer != "adamw",
@@ -82,22 +83,33 @@ def _untested_modes(config: Any) -> dict[str, object]:
 
 def _set_up(set_up: Callable[..., Any], config: Any, *args: Any, **kwargs: Any) -> Any:
     refuse("MaxText", _untested_modes(config))
-    name = os.environ["ATOLL_NAME"]
-    values = config.get_keys()
-    name_tracker_runs(name)
     _declare_weights(config)
-    values["checkpoint_dir"] = config.checkpoint_dir and checkpoint_folder(config.checkpoint_dir, name)
-    values["wandb_run_name"] = config.wandb_run_name and own_name(config.wandb_run_name, name)
-    values |= {key: values[key] and own_folder(values[key], name) for key in ("tensorboard_dir", "metrics_dir")}
+    _separate_outputs(config, os.environ["ATOLL_NAME"])
     if shares_data():
         input_pipeline_interface.make_grain_train_iterator = SharedBatches
-    train_utils.validate_completed_steps = lambda *_: None  # the run decides when training is complete
-    wrap(
-        train_utils, "create_training_optimizer", lambda create, *a, **k: (create(*a, **k)[0], controlled_adamw(config))
-    )
+    train_utils.validate_completed_steps = lambda *_: None  # The run decides when training is complete.
+    wrap(train_utils, "create_training_optimizer", partial(_create_optimizer, config))
     wrap(train_utils, "prepare_before_run_start", _join)
     data_loader.loader_exception_guard = _raise_data_errors
     return set_up(config, *args, **kwargs)
+
+
+def _separate_outputs(config: Any, name: str) -> None:
+    """Give the learner its own folders, and its own runs in trackers."""
+    name_tracker_runs(name)
+    values = config.get_keys()
+    if config.checkpoint_dir:
+        values["checkpoint_dir"] = checkpoint_folder(config.checkpoint_dir, name)
+    if config.wandb_run_name:
+        values["wandb_run_name"] = own_name(config.wandb_run_name, name)
+    for key in ("tensorboard_dir", "metrics_dir"):
+        if values[key]:
+            values[key] = own_folder(values[key], name)
+
+
+def _create_optimizer(config: Any, create: Callable[..., Any], /, *args: Any, **kwargs: Any) -> tuple[Any, Any]:
+    schedule, *_ = create(*args, **kwargs)
+    return schedule, controlled_adamw(config)
 
 
 def _declare_weights(config: Any) -> None:
@@ -126,46 +138,50 @@ def _raise_data_errors(config: Any) -> Iterator[None]:
 
 
 def _join(prepare: Callable[..., None], config: Any, state: Any, schedule: Any, *args: Any, **kwargs: Any) -> None:
-    """The steps are compiled by now, so the run does not wait for that."""
+    """Join right before the first step. That step is compiled by now, so the run does not wait for the compiler."""
     prepare(config, state, schedule, *args, **kwargs)
-    loops = (each.frame.f_locals for each in inspect.stack(0) if each.function == "train_loop")
-    if not set(LOOP) <= (loop := next(loops, {})).keys():
+    loops = (caller.frame.f_locals for caller in inspect.stack(0) if caller.function == "train_loop")
+    loop = next(loops, {})
+    if not set(LOOP) <= loop.keys():
         raise ConfigError(f"Atoll cannot attach to this training loop of MaxText; pip install {REQUIREMENT}")
-    Attached(config, schedule, *map(loop.get, LOOP))
+    MaxTextLoop(config, schedule, *map(loop.get, LOOP))
 
 
-class Attached:
-    """The loop as a learner. It wraps the compiled step, which precedes checkpoints and evaluations."""
+class MaxTextLoop:
+    """The loop as a learner. It wraps the compiled step, which precedes checkpoints and evaluations.
+
+    `device`, `counters` and `limits` are the dictionaries that `LOOP` names. It steers the loop by changing them.
+    """
 
     def __init__(self, config: Any, schedule: Any, device: Any, counters: Any, limits: Any) -> None:
         self._config = config
         self._counters = counters
         self._limits = limits
-        self._rates = np.asarray(jax.vmap(schedule)(np.arange(config.steps)))  # calling it would wait for the device
-        tokenizes = config.tokenize_train_data and config.dataset_type != "synthetic"
-        program = Program(
-            length={"steps": config.steps},
-            tokenizer=data_processing_utils.get_tokenizer_and_pad_id(config)[0] if tokenizes else None,
-            settings=settings_named(config, SETTINGS) | {HINT: "MaxText"},
-            title="MaxText" * (jax.process_index() == 0),
-            folder=config.checkpoint_dir or "",
-        )
-        self._learner, params = program.join(atoll.jax.join, _params_of(state := device["state"]), donate=True)
-        _assign(_params_of(state), params)
+        self._state = device["state"]
         self._metrics: dict[str, Any] = {}
+        # The schedule is tabulated, because calling it in each step would wait for the device.
+        self._rates = np.asarray(jax.vmap(schedule)(np.arange(config.steps)))
+
+        self._learner, params = _describe(config).join(atoll.jax.join, _params_of(self._state), donate=True)
+        _assign(_params_of(self._state), params)
+        if counters["step"]:  # MaxText has resumed a checkpoint.
+            self._learner._policy.skip_warmup()
         self._decays = _decay_mask(config, params)
-        self._control = Control(0.0, 0.0, 0.0, int(_control_of(state)["rollbacks"].get_value()))
-        self._fresh_at = (0, 0.0 if counters["step"] else self._learner.progress)
-        """This learner's steps and the run's progress when a fresh optimizer began."""
+        rollbacks = int(_control_of(self._state)["rollbacks"].get_value())
+        self._control = Control(lr=0.0, beta2=0.0, weight_decay=0.0, rollbacks=rollbacks)
+
         self._learner._rank.report_hooks.append(lambda report: replace(report, lr=self._control.lr))
         counters["metric_logger_instance"].learning_rate_schedule = lambda _: self._control.lr
         device["p_train_step"] = partial(self._step, device["p_train_step"])
-        limits["steps"] = counters["step"] + 1
-        self._state = state
+        self._allow_iterations(1)
         wrap(checkpointing, "_handle_post_checkpoint_preemption", self._leave_if_preempted)
 
+    def _allow_iterations(self, count: int) -> None:
+        """Let the loop end after this many iterations, including the current one."""
+        self._limits["steps"] = self._counters["step"] + count
+
     def _leave_if_preempted(self, check: Callable[..., None], *args: Any, **kwargs: Any) -> None:
-        """MaxText stops for a preemption in the same way as for its target loss, which would end the run."""
+        """Turn a preemption into a planned exit. MaxText signals it like early stopping, which would end the run."""
         try:
             check(*args, **kwargs)
         except exceptions.StopTraining:
@@ -173,44 +189,64 @@ class Attached:
             raise
 
     def _step(self, train_step: Callable[..., Any], state: Any, *batch: Any) -> tuple[Any, Any]:
-        learner = self._learner
-        limits = self._limits
-        if not learner.running:  # this iteration only evaluates
-            return state, {key: dict(each) for key, each in self._metrics.items()}
-        self._follow(state)
+        if not self._learner.running:  # This is the extra iteration that evaluates the final model.
+            return state, {group: dict(values) for group, values in self._metrics.items()}
+        self._reset_after_rollback(state)
+        self._set_hyperparameters(state)
         state, self._metrics = train_step(state, *batch)
-        scalars = self._metrics["scalar"]
-        decay = self._control.lr * self._control.weight_decay
-        step = scalars["learning/total_weights"], scalars["learning/lm_loss"]
-        params = learner.step(_params_of(state), *step, decay=jax.tree.map(lambda each: each * decay, self._decays))
-        _assign(_params_of(state), params)
+        self._exchange(state)
         self._state = state
-        evaluates = not learner.running and limits["eval_interval"] > 0
-        limits["steps"] = self._counters["step"] + 1 + (learner.running or evaluates)
-        if evaluates:
-            limits.update(eval_interval=1, eval_start_step=0)
+        if self._learner.running:
+            self._allow_iterations(2)
+        elif self._limits["eval_interval"] > 0:
+            self._limits.update(eval_interval=1, eval_start_step=0)
+            self._allow_iterations(2)
+        else:
+            self._allow_iterations(1)
         return state, self._metrics
 
-    def _follow(self, state: Any) -> None:
-        """Set the hyperparameters of the next step, and reset a state from before a rollback."""
-        learner = self._learner
+    def _exchange(self, state: Any) -> None:
+        scalars = self._metrics["scalar"]
+        step_decay = self._control.lr * self._control.weight_decay
+        params = self._learner.step(
+            _params_of(state),
+            tokens=scalars["learning/total_weights"],
+            loss=scalars["learning/lm_loss"],
+            decay=jax.tree.map(lambda decays: decays * step_decay, self._decays),
+        )
+        _assign(_params_of(state), params)
+
+    def _reset_after_rollback(self, state: Any) -> None:
+        if self._control.rollbacks >= self._learner.rollbacks:
+            return
+        adam = state["optimizer"]["opt_state"][0]
+        zeros = jax.tree.map(lambda array: jax.numpy.zeros_like(array, device=array.sharding), adam)
+        _assign(adam, zeros)
+        self._learner._policy.restart_warmup()
+
+    def _set_hyperparameters(self, state: Any) -> None:
         config = self._config
-        translation = self._learner.translation
-        if self._control.rollbacks < learner.rollbacks:
-            self._fresh_at = (learner.steps, learner.progress)
-            adam = state["optimizer"]["opt_state"][0]
-            _assign(adam, jax.tree.map(lambda each: jax.numpy.zeros_like(each, device=each.sharding), adam))
-        warmup = (
-            1.0 if learner.settings.keep_recipe else warmup_factor(learner.steps - self._fresh_at[0], self._fresh_at[1])
-        )
-        lr = float(self._rates[min(round(learner.progress * config.steps), config.steps - 1)]) * warmup
-        weight_decay = config.adam_weight_decay * translation.decay_factor
-        self._control = Control(
-            lr * translation.lr_factor, translation.beta2(config.adam_b2), weight_decay, learner.rollbacks
-        )
+        schedule_step = min(round(self._learner.progress * config.steps), config.steps - 1)
+        recipe_lr = float(self._rates[schedule_step])
+        adamw = self._learner.adamw_hyperparams(recipe_lr, config.adam_b2, config.adam_weight_decay)
+        self._control = Control(adamw["learning_rate"], adamw["b2"], adamw["weight_decay"], self._learner.rollbacks)
         for name, value in self._control._asdict().items():
             variable = _control_of(state)[name]
             variable.set_value(_replicated(np.float32(value), variable.get_value().sharding))
+
+
+def _describe(config: Any) -> Program:
+    tokenizer = None
+    if config.tokenize_train_data and config.dataset_type != "synthetic":
+        tokenizer, _ = data_processing_utils.get_tokenizer_and_pad_id(config)
+    return Program(
+        length={"steps": config.steps},
+        tokenizer=tokenizer,
+        settings=settings_named(config, SETTINGS) | {HINT: "MaxText"},
+        title="MaxText",
+        announces=jax.process_index() == 0,
+        folder=config.checkpoint_dir,
+    )
 
 
 def _replicated(value: Any, sharding: Any) -> Any:
@@ -228,9 +264,9 @@ def _control_of(state: Any) -> Any:
 
 def _decay_mask(config: Any, params: Any) -> Any:
     """Return 1 for each variable that AdamW decays, and 0 for the others."""
-    decays = (get_adamw_mask(config) or partial(jax.tree.map, lambda _: True))(nnx.to_pure_dict(params))
-    flat = nnx.traversals.flatten_mapping(decays)
-    return nnx.map_state(lambda path, each: float(flat[path] and isinstance(each, nnx.Param)), params)
+    make_mask = get_adamw_mask(config) or partial(jax.tree.map, lambda _: True)
+    mask_by_path = nnx.traversals.flatten_mapping(make_mask(nnx.to_pure_dict(params)))
+    return nnx.map_state(lambda path, variable: float(mask_by_path[path] and isinstance(variable, nnx.Param)), params)
 
 
 def _assign(target: Any, values: Any) -> None:

@@ -46,5 +46,6 @@ def load(model: Any, file: str | os.PathLike[str]) -> None:
     import atoll
     from atoll.integrations.megatron.shards import declare_shards
 
-    declare_shards(chunks := unwrap_model(model if isinstance(model, list) else [model]))
+    chunks = unwrap_model(model if isinstance(model, list) else [model])
+    declare_shards(chunks)
     atoll.load(chunks, file)

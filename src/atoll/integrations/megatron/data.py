@@ -1,4 +1,8 @@
-"""Divides Megatron's indexed data. A file is a stretch of a data set's tokens, so sequence lengths may differ."""
+"""Divides Megatron's indexed data.
+
+What the syncer leases as a file is a stretch of a data set's tokens. So sites can share the data even if their sequence
+lengths, and with them their numbers of samples, differ.
+"""
 
 from __future__ import annotations
 
@@ -28,6 +32,7 @@ SMALL_FILE_TOKENS = 2**11
 SMALL_FILES_MAX = 64
 """A small data set has smaller files, because sites with different sequence lengths cannot share one."""
 WIDTH = 8
+"""Files that a reader reads at once."""
 
 
 class TokenFiles(IndexedSource):
@@ -42,14 +47,18 @@ class TokenFiles(IndexedSource):
         self._files: list[tuple[Any, range]] = []
         self.labels: list[str] = []
         for dataset in datasets:
-            _load_sample(dataset, 0)  # it may load its indices only now
-            samples = len(dataset)
-            tokens = int(dataset._get_num_tokens_per_epoch())
-            dataset.shuffle_index = range(samples)
-            count = max(math.ceil(tokens / FILE_TOKENS), min(SMALL_FILES_MAX, math.ceil(tokens / SMALL_FILE_TOKENS)))
-            for index in range(count):
-                self._files.append((dataset, range(index * samples // count, (index + 1) * samples // count)))
-                self.labels.append(f"{dataset.dataset_path} {dataset.config.random_seed} {index} of {count}")
+            self._add_files(dataset)
+
+    def _add_files(self, dataset: Any) -> None:
+        _load_sample(dataset, 0)  # A data set may load its indices only at its first use.
+        samples = len(dataset)
+        dataset.shuffle_index = range(samples)  # Consecutive samples must be consecutive tokens.
+        tokens = int(dataset._get_num_tokens_per_epoch())
+        small_files = min(SMALL_FILES_MAX, math.ceil(tokens / SMALL_FILE_TOKENS))
+        count = max(math.ceil(tokens / FILE_TOKENS), small_files)
+        for index in range(count):
+            self._files.append((dataset, range(index * samples // count, (index + 1) * samples // count)))
+            self.labels.append(f"{dataset.dataset_path} {dataset.config.random_seed} {index} of {count}")
 
     def length(self, file: int) -> int:
         return len(self._files[file][1])
@@ -57,7 +66,8 @@ class TokenFiles(IndexedSource):
     def read(self, file: int, indices: np.ndarray) -> Iterable[Any]:
         dataset, samples = self._files[file]
         rows = rows_at(0, len(samples), len(samples), "")[indices].tolist()
-        return (partial(_load_sample, dataset, samples[row]) for row in rows)  # it has a mask of length squared
+        # Samples are loaded only when they are used, because each has an attention mask of its length squared.
+        return (partial(_load_sample, dataset, samples[row]) for row in rows)
 
     def checksum(self, file: int) -> int:
         dataset, _ = self._files[file]
@@ -76,7 +86,10 @@ def _load_sample(dataset: Any, index: int) -> Any:
 
 
 class Blend:
-    """Draws from its sources by their weights. Data sets without weights are one source, so there may be many."""
+    """Draws from its sources by their weights.
+
+    Data sets that are weighted only by their sizes form a single source, so a blend may have thousands of them.
+    """
 
     def __init__(self, dataset: Any) -> None:
         datasets = getattr(dataset, "datasets", [dataset])
@@ -87,27 +100,31 @@ class Blend:
                 "own data and pass --private-data"
             )
         shares = weights / weights.sum()
-        sizes = np.array([len(each) for each in datasets])
-        groups = (
-            [(datasets, 1.0)] if np.allclose(shares, sizes / sizes.sum()) else zip(zip(datasets), shares, strict=True)
-        )
-        self.sources: Sequence[FileSource] = [TokenFiles(group, float(share)) for group, share in groups]
+        sizes = np.array([len(part) for part in datasets])
+        self.sources: Sequence[FileSource]
+        if np.allclose(shares, sizes / sizes.sum()):
+            self.sources = [TokenFiles(datasets, 1.0)]
+        else:
+            self.sources = [TokenFiles([part], float(share)) for part, share in zip(datasets, shares, strict=True)]
 
     def samples(self, inputs: Callable[[int], Iterator[Any]], seed: int) -> Iterator[Any]:
         """Return the samples of the blend, given those of each source."""
         sources = [inputs(index) for index in range(len(self.sources))]
-        weights = [each.weight for each in self.sources]
+        weights = [source.weight for source in self.sources]
         chance = random.Random(seed)
         while True:
-            yield next(*chance.choices(sources, weights))()
+            [source] = chance.choices(sources, weights)
+            load_sample = next(source)
+            yield load_sample()
 
 
 def endless_loader(build: Callable[[Any, int], Any], dataset: Any, consumed_samples: int) -> Any:
     """Repeat validation data or private data, because a learner may make more steps than the recipe has."""
-
-    if (whole := build(dataset, 0)) is None or not any(whole.batch_sampler):
+    whole = build(dataset, 0)
+    if whole is None or not any(whole.batch_sampler):
         return whole
-    return chain(build(dataset, consumed_samples % len(dataset)), chain.from_iterable(repeat(whole)))
+    rest_of_epoch = build(dataset, consumed_samples % len(dataset))
+    return chain(rest_of_epoch, chain.from_iterable(repeat(whole)))
 
 
 def shared_loader(dataset: Any, config: Any, place: Place) -> LoaderFiles:
@@ -116,7 +133,8 @@ def shared_loader(dataset: Any, config: Any, place: Place) -> LoaderFiles:
     own = build_pretraining_data_loader(dataset, 0)
     options = {name: getattr(own, name) for name in ("num_workers", "pin_memory", "worker_init_fn")}
     loader = DataLoader(ChainDataset([]), config.train.micro_batch_size, **options)
-    if not can_lease(files := LoaderFiles([loader, blend], blend, *place)):
+    files = LoaderFiles([loader, blend], blend, place.rank, place.ranks)
+    if not can_lease(files):
         raise ConfigError(
             f"Atoll cannot divide {len(blend.sources)} weighted data sets among {place.ranks * files.workers} readers; "
             "merge those of one kind with tools/merge_datasets.py, omit the weights, or use fewer --num-workers"

@@ -1,4 +1,4 @@
-"""Declares how Megatron has split a model, from what it knows for its own distributed checkpoints."""
+"""Declares how Megatron has split a model, from the metadata of its own distributed checkpoints."""
 
 from __future__ import annotations
 
@@ -8,50 +8,72 @@ from typing import Any
 from torch import Tensor
 
 from atoll.errors import ConfigError
-from atoll.learner.pytorch.parallel.declared import Shard, declare
+from atoll.learner.pytorch.parallel.declared import DeclaredShard, declare
 from atoll.learner.ranks.regions import Region
 
 
 def declare_shards(chunks: list[Any], optimizers: list[Any] | None = None) -> None:
-    """Declare this rank's parts of the model, given without wrappers.
+    """Declare this rank's parts of the model.
 
-    optimizers: Megatron's, without their chain. None: the weights are only loaded, so they need no master weights.
+    Args:
+        chunks: This rank's chunks of the model, without wrappers.
+        optimizers: Megatron's optimizers, without their chain; None if the model is only loaded, not trained.
     """
-    masters = {id(parameter): master for each in optimizers or () for parameter, *master in _masters(each)}
+    masters = {}
+    for optimizer in optimizers or ():
+        for parameter, master, master_range in _masters(optimizer):
+            masters[id(parameter)] = (master, master_range)
     for chunk in chunks:
         sharded = chunk.sharded_state_dict()
         for name, tensor in (*chunk.named_parameters(), *chunk.named_buffers()):
-            if name in sharded:
-                # Other ranks may have all of its master weights.
-                nothing = (tensor.new_empty(0), range(0)) if tensor.requires_grad and optimizers is not None else ()
-                declare(tensor, Shard(*_place_of(name, sharded[name], tensor), *masters.get(id(tensor), nothing)))
-            elif tensor.requires_grad:
-                raise ConfigError(f"Megatron does not say how {name!r} is split; use a layer that it can checkpoint")
+            if name not in sharded:
+                if tensor.requires_grad:
+                    raise ConfigError(
+                        f"Megatron does not say how {name!r} is split; use a layer that it can checkpoint"
+                    )
+                continue
+            shard = _describe(name, sharded[name], tensor)
+            if id(tensor) in masters:
+                master, master_range = masters[id(tensor)]
+                shard = shard._replace(master=master, master_range=master_range)
+            elif tensor.requires_grad and optimizers is not None:  # Other ranks have all of its master weights.
+                shard = shard._replace(master=tensor.new_empty(0))
+            declare(tensor, shard)
 
 
 def _masters(optimizer: Any) -> Iterator[tuple[Tensor, Tensor, range]]:
-    """Yield the parameters that this rank steps, each with its master weights and their place in it."""
-    if hasattr(optimizer, "model_param_group_index_map"):
+    """Yield each parameter that this rank steps, its master weights, and the flat indices that these cover."""
+    is_distributed = hasattr(optimizer, "model_param_group_index_map")
+    if is_distributed:
         for parameter, (group, index) in optimizer.model_param_group_index_map.items():
             held = optimizer._get_model_param_range_map(parameter)["param"]
             yield parameter, optimizer.param_groups[group]["params"][index], range(held.start, held.end)
         return
-    copied = {id(each.main_param): each for group in getattr(optimizer, "float16_groups", ()) for each in group}
-    for master in (each for group in optimizer.param_groups for each in group["params"]):
-        yield copied.get(id(master), master), master, range(master.numel())
+    float16_groups = getattr(optimizer, "float16_groups", ())
+    by_master = {id(parameter.main_param): parameter for group in float16_groups for parameter in group}
+    for group in optimizer.param_groups:
+        for master in group["params"]:
+            parameter = by_master.get(id(master), master)  # A parameter in fp32 is its own master.
+            yield parameter, master, range(master.numel())
 
 
-def _place_of(name: str, sharded: Any, tensor: Tensor) -> tuple[str, tuple[int, ...], list[tuple[Region, Region]]]:
-    """A checkpoint stacks layers and experts along extra axes. Here, their numbers become part of the name."""
-    first, *_ = parts = sharded.build() if hasattr(sharded, "build") else [sharded]
+def _describe(name: str, sharded: Any, tensor: Tensor) -> DeclaredShard:
+    """Translate a tensor's entry in `sharded_state_dict`."""
+    # A local tensor may have several parts, such as the gate and the projection of SwiGLU.
+    parts = sharded.build() if hasattr(sharded, "build") else [sharded]
+    first = parts[0]
     is_known = all(part.key == first.key and part.local_shape[1:] == tensor.shape[1:] for part in parts)
     if not is_known or sum(part.local_shape[0] for part in parts) != len(tensor):
         raise ConfigError(f"Atoll does not support the way in which Megatron splits {name!r}; use a GPT model")
-    stacked = first.prepend_axis_num
+    # A checkpoint stacks layers and experts along extra axes. Here, their numbers become part of the name instead.
+    stack_axes = first.prepend_axis_num
+    whole_name = ".".join([first.key, *map(str, first.global_offset[:stack_axes])])
     regions = []
     row = 0
-    for part in parts:  # the gate and the projection of SwiGLU are one local tensor
+    for part in parts:
         shape = tuple(part.local_shape)
-        regions.append((Region(tuple(part.global_offset[stacked:]), shape), Region.whole(shape).shifted(row)))
+        in_whole = Region(tuple(part.global_offset[stack_axes:]), shape)
+        in_local = Region.whole(shape).shifted(row)
+        regions.append((in_whole, in_local))
         row += shape[0]
-    return ".".join([first.key, *map(str, first.global_offset[:stacked])]), tuple(first.global_shape[stacked:]), regions
+    return DeclaredShard(whole_name, tuple(first.global_shape[stack_axes:]), regions)

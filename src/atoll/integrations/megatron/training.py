@@ -21,7 +21,7 @@ from megatron.training.checkpointing import checkpoint_exists
 
 import atoll
 from atoll.common.script_state import own_folder
-from atoll.integrations.attach import attaches, has_trained
+from atoll.integrations.attach import record_training_done, should_attach
 from atoll.integrations.megatron.data import endless_loader, shared_loader
 from atoll.integrations.megatron.shards import declare_shards
 from atoll.integrations.megatron.stages import share_batches
@@ -35,7 +35,7 @@ from atoll.integrations.program import (
     shares_data,
     wrap,
 )
-from atoll.integrations.trainers import blaming, learner_name, resumable
+from atoll.integrations.trainers import learner_name, mark_checkpoint_on_failure, resumable
 from atoll.learner.initial_weights import declare_loaded_weights, declare_missing_weights, declare_random_weights
 from atoll.learner.pytorch.parallel.parallelism import place_in
 from atoll.protocol.model_settings import HINT
@@ -63,12 +63,13 @@ def patch_pretrain() -> None:
     """Make each call of `pretrain` a learner."""
 
     def pretrain(inner: Callable[..., Any], cfg_container: Any, *args: Any, **kwargs: Any) -> Any:
-        if cfg_container.validation.skip_train or not attaches([]):
+        if cfg_container.validation.skip_train or not should_attach([]):
             return inner(cfg_container, *args, **kwargs)
         call = inspect.signature(inner).bind(cfg_container, *args, **kwargs)
-        with Attached(cfg_container, call.arguments).cleanup:
+        callback = MegatronCallback(cfg_container, call.arguments)
+        with callback.cleanup:
             result = inner(*call.args, **call.kwargs)
-        has_trained()
+        record_training_done()
         return result
 
     wrap(training, "pretrain", pretrain)
@@ -79,13 +80,14 @@ def _untested_modes(config: Any, arguments: dict[str, Any]) -> dict[str, object]
     layers = config.model.transformer
     optimizer = config.optimizer
     parts = args, config.train, config.ddp, optimizer, layers
-    return {
-        f"--{flag.replace('_', '-')}": any(getattr(part, flag, None) for part in parts) for flag in UNTESTED.split()
-    } | {
+    flags = {}
+    for flag in UNTESTED.split():
+        flags[f"--{flag.replace('_', '-')}"] = any(getattr(part, flag, None) for part in parts)
+    weight_shards = max(layers.gtp_weight_remat_size, layers.expert_gtp_weight_remat_size)
+    return flags | {
         f"--optimizer {optimizer.optimizer}": optimizer.optimizer not in ("adam", "sgd"),
         "--cuda-graph-impl full_iteration": layers.cuda_graph_impl == "full_iteration",
-        "--tensor-parallel-num-weight-shards": max(layers.gtp_weight_remat_size, layers.expert_gtp_weight_remat_size)
-        > 1,
+        "--tensor-parallel-num-weight-shards": weight_shards > 1,
         "in-process restarts": arguments.get("inprocess_call_wrapper"),
         "a pg_collection of your own": arguments.get("pg_collection"),
         "--dataloader-fast-cache-load": getattr(args, "dataloader_fast_cache_load", None) and shares_data(),
@@ -95,7 +97,11 @@ def _untested_modes(config: Any, arguments: dict[str, Any]) -> dict[str, object]
 
 
 def _declare_weights(saving: Any) -> None:
-    """Megatron starts from random weights if `--load` has no checkpoint. That is usual only if it is `--save` too."""
+    """Declare where the weights come from.
+
+    If `--load` has no checkpoint, Megatron silently starts from random weights. That is intended only for the first
+    job of a pretraining, which has the same folder as `--save`.
+    """
     if checkpoint_exists(saving.load):
         declare_loaded_weights(saving.load)
     elif saving.pretrained_checkpoint:  # Megatron itself fails if this one is missing.
@@ -104,6 +110,16 @@ def _declare_weights(saving: Any) -> None:
         declare_missing_weights(saving.load, "correct --load; to train from random weights, omit --load")
     else:
         declare_random_weights()
+
+
+def _newest_checkpoint(folder: str | None) -> Path | None:
+    if not folder:
+        return None
+    tracker = Path(folder, "latest_checkpointed_iteration.txt")
+    if not tracker.exists():
+        return None
+    iteration = tracker.read_text().strip()
+    return Path(folder, f"iter_{iteration:0>7}")
 
 
 def _pad_vocabulary_alike(model: Any) -> None:
@@ -117,13 +133,13 @@ def _pad_vocabulary_alike(model: Any) -> None:
 
 
 def _separate_step_counts(optimizer: Any) -> None:
-    """Megatron resumes PyTorch's Adam with one count for all parameters, which each of them would then increase."""
+    """Give each parameter its own step count. Megatron resumes Adam with a shared one, which all would increase."""
     for state in optimizer.state.values():
         if isinstance(state.get("step"), torch.Tensor):
             state["step"] = state["step"].clone()
 
 
-class Attached(Callback):  # type: ignore[misc]
+class MegatronCallback(Callback):  # type: ignore[misc]
     """One call of `pretrain` as a learner. It changes the call's `arguments`."""
 
     def __init__(self, config: Any, arguments: dict[str, Any]) -> None:
@@ -155,77 +171,86 @@ class Attached(Callback):  # type: ignore[misc]
         saving = self._config.checkpoint
         logger = self._config.logger
         name_tracker_runs(name)
-        logger.tensorboard_dir = logger.tensorboard_dir and own_folder(logger.tensorboard_dir, name)
-        logger.wandb_exp_name = logger.wandb_exp_name and own_name(logger.wandb_exp_name, name)
-        saving.finetune = bool(saving.load)  # a checkpoint from before the run gives only its weights
-        saving.save = saving.save and checkpoint_folder(saving.save, name)
+        if logger.tensorboard_dir:
+            logger.tensorboard_dir = own_folder(logger.tensorboard_dir, name)
+        if logger.wandb_exp_name:
+            logger.wandb_exp_name = own_name(logger.wandb_exp_name, name)
+        saving.finetune = bool(saving.load)  # A checkpoint from before the run supplies only its weights.
+        if saving.save:
+            saving.save = checkpoint_folder(saving.save, name)
 
     def on_setup_start(self, context: Any) -> None:
         """Resume the learner's newest checkpoint, unless an earlier start has failed with it."""
         saving = self._config.checkpoint
-        tracker = Path(saving.save or "", "latest_checkpointed_iteration.txt")
-        newest = (
-            tracker.with_name(f"iter_{tracker.read_text().strip():0>7}") if saving.save and tracker.exists() else None
-        )
-        if resumed := resumable(newest):
+        resumed = resumable(_newest_checkpoint(saving.save))
+        if resumed:
             saving.load = saving.save
             saving.finetune = False
             saving.load_optim = saving.save_optim
             saving.ckpt_step = None
-        self.cleanup.enter_context(blaming(resumed, lambda: self._learner))
+        self.cleanup.enter_context(mark_checkpoint_on_failure(resumed, lambda: self._learner))
 
     def on_data_init_start(self, context: Any) -> None:
-        """Note the recipe's length. Megatron would not save at the end if this learner had already reached it."""
+        """Record the recipe's length."""
         train = self._config.train
         self._steps = train.train_iters
         self._samples = train.train_samples or train.train_iters * train.global_batch_size
+        # A resumed learner may already have made that many steps. Megatron would then neither train nor save.
         train.train_iters = max(train.train_iters, context.train_state.iteration + 1)
 
     def _datasets(self, provider: Callable[..., Any], sizes: Any, **stage: Any) -> tuple[Any, Any, Any]:
-        """For a single sample, Megatron builds one epoch of each data set."""
+        """Build the data sets. Asking for a single training sample makes Megatron build exactly one epoch."""
         dataset, valid, test = provider((1, *sizes[1:]), **stage)
         self._readers.append(dataset is not None)
-        self._dataset = self._dataset if dataset is None else dataset
+        if dataset is not None:
+            self._dataset = dataset
         return dataset, valid, test
 
     def on_train_start(self, context: Any) -> None:
         """Join the run."""
-        config = self._config
         group = parallel_state.get_data_parallel_group()
-        reads = self._dataset is not None and parallel_state.get_tensor_model_parallel_rank() == 0
-        files = shared_loader(self._dataset, config, place_in("data_group", group)) if reads else None
+        reads_data = self._dataset is not None and parallel_state.get_tensor_model_parallel_rank() == 0
+        files = shared_loader(self._dataset, self._config, place_in("data_group", group)) if reads_data else None
         chunks = unwrap_model(context.model)
         chain = getattr(context.optimizer, "chained_optimizers", [context.optimizer])
-        declare_shards(chunks, optimizers := [each for each in chain if not each.is_stub_optimizer])
-        for each in optimizers:
-            _separate_step_counts(each.optimizer)
-        program = Program(
+        wrappers = [wrapper for wrapper in chain if not wrapper.is_stub_optimizer]
+        declare_shards(chunks, wrappers)
+        optimizers = [wrapper.optimizer for wrapper in wrappers]
+        for optimizer in optimizers:
+            _separate_step_counts(optimizer)
+        learner = self._describe().join(atoll.join, chunks, optimizers, data_group=group)
+        self._learner = self.cleanup.enter_context(learner)
+        self._batches = self._open_iterators(files, len(chunks))
+        wrap(training, "get_canonical_lr_for_logging", self._real_lr)
+        context.optimizer.quantize_and_sync_model_params_from_main_params()
+        self._follow_run(context, context.train_state.iteration)
+
+    def _describe(self) -> Program:
+        model = self._config.model
+        settings = settings_named(model, MODEL_SETTINGS) | settings_named(model.transformer, LAYER_SETTINGS)
+        return Program(
             length={"steps": self._steps},
             tokenizer=get_tokenizer(),
-            settings=settings_named(config.model, MODEL_SETTINGS)
-            | settings_named(config.model.transformer, LAYER_SETTINGS)
-            | {HINT: "Megatron"},
-            options={"loss_scaling": config.model.transformer.fp16},
-            title="Megatron" * (torch.distributed.get_rank() == 0),
-            folder=config.checkpoint.save or "",
+            settings=settings | {HINT: "Megatron"},
+            options={"loss_scaling": model.transformer.fp16},
+            title="Megatron",
+            announces=torch.distributed.get_rank() == 0,
+            folder=self._config.checkpoint.save,
         )
-        learner = program.join(atoll.join, chunks, [each.optimizer for each in optimizers], data_group=group)
-        self._learner = self.cleanup.enter_context(learner)
-        self._batches = files and self._iterators(
-            self.cleanup.enter_context(contextlib.closing(learner.batches(files)))
-        )
-        self._batches = self._batches or ([None] * len(chunks) if chunks[1:] else None)
-        wrap(
-            training, "get_canonical_lr_for_logging", lambda get, groups: (lr := get(groups)) and lr * learner.lr_factor
-        )
-        context.optimizer.quantize_and_sync_model_params_from_main_params()
-        self._follow(context, context.train_state.iteration)
 
-    def _iterators(self, batches: Any) -> Any:
-        """With a virtual pipeline, each chunk that reads has its own iterator over the same batches."""
-        copies = share_batches(iter(batches), sum(self._readers))
-        iterators = [RerunDataIterator(copies.pop()) if reads else None for reads in self._readers]
-        return iterators if iterators[1:] else iterators[0]
+    def _open_iterators(self, files: Any, chunks: int) -> Any:
+        """Return Megatron's data iterator or, with a virtual pipeline, a list with one for each chunk of the model."""
+        if files is None:
+            iterators: list[Any] = [None] * chunks
+        else:
+            batches = self.cleanup.enter_context(contextlib.closing(self._learner.batches(files)))
+            copies = share_batches(iter(batches), sum(self._readers))
+            iterators = [RerunDataIterator(copies.pop()) if reads else None for reads in self._readers]
+        return iterators if len(iterators) > 1 else iterators[0]
+
+    def _real_lr(self, get_lr: Callable[[Any], float | None], groups: Any) -> float | None:
+        lr = get_lr(groups)
+        return None if lr is None else float(lr * self._learner.lr_factor)
 
     def on_train_step_end(self, context: Any) -> None:
         """Report the step. The last stage has the loss of the whole batch."""
@@ -233,31 +258,34 @@ class Attached(Callback):  # type: ignore[misc]
         learner = self._learner
         losses = context.loss_dict
         rows = config.train.global_batch_size // parallel_state.get_data_parallel_world_size()
+        tokens = rows * config.model.transformer.max_seq_length_per_sample
         loss = losses.get("lm loss", next(iter(losses.values()), None))
         metrics = None if context.grad_norm is None else {"grad_norm": context.grad_norm}
         generation = learner.generation
         try:
-            learner.step(rows * config.model.transformer.max_seq_length_per_sample, loss, context.skipped_iter, metrics)
+            learner.step(tokens, loss, context.skipped_iter, metrics)
         except SystemExit as end:
             if not config.train.exit_signal_handler or config.train.exit_signal != signal.SIGTERM:
                 raise
-            self._exit = end  # Megatron has received the signal too, and saves first
+            self._exit = end  # Megatron has received the signal too, and saves first.
             return
-        if not learner.running or learner.generation != generation:  # other updates can wait for the next step
+        # Updates go into the master weights, and the next step copies them into the model. After the last step, or if
+        # a new session has replaced all weights, that would be too late.
+        if not learner.running or learner.generation != generation:
             context.optimizer.quantize_and_sync_model_params_from_main_params()
-        self._follow(context, context.train_state.iteration + 1)
+        self._follow_run(context, context.train_state.iteration + 1)
 
     def on_train_end(self, context: Any) -> None:
         """Keep the exit status of a preemption, for which Megatron would report success."""
         if self._exit is not None:
             raise self._exit
 
-    def _follow(self, context: Any, iteration: int) -> None:
-        """Show Megatron the run's place in the schedule, and its end."""
+    def _follow_run(self, context: Any, iteration: int) -> None:
+        """Move Megatron's schedule to the run's progress, and its last iteration to the run's expected end."""
         learner = self._learner
         train = self._config.train
         context.scheduler.num_steps = round(learner.progress * self._samples)
         context.scheduler.step(0)
         remaining = max(1, round((learner.length.steps or self._steps) * (1 - learner.progress)))
-        train.train_iters = iteration + remaining * learner.running
+        train.train_iters = iteration + remaining if learner.running else iteration
         train.train_samples = None

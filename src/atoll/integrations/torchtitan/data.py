@@ -13,11 +13,11 @@ import grain.python as grain
 from torchtitan.components.data.dataset import DatasetConcatConfig, SingleDatasetConfig
 from torchtitan.components.data.loader import GrainDataLoader
 
-from atoll.integrations.grain import RowFiles, Samples
+from atoll.integrations.grain import RowFiles, SampleDataset
 from atoll.learner.data.file_stream import Inputs, can_lease
-from atoll.learner.data.sources import Chunk, FileSource, Raw, Slice
+from atoll.learner.data.sources import FileSource, Raw, SampleChunk, Slice
 from atoll.learner.pytorch.data.fingerprint import sample_checksum
-from atoll.learner.pytorch.data.stream_files import HubStream
+from atoll.learner.pytorch.data.hub_source import HubStream
 from atoll.learner.pytorch.parallel.parallelism import Place
 
 
@@ -26,10 +26,21 @@ def shared_loader(trainer: Any, place: Place) -> Any:
     trainer.dataloader.close()
     if type(trainer.dataloader) is GrainDataLoader:
         with contextlib.suppress(NotImplementedError):
-            if can_lease(files := GrainFiles(trainer, place)):
+            files = GrainFiles(trainer, place)
+            if can_lease(files):
                 return files
-    # A lease may lie behind the last one, and torchtitan's loaders cannot start over.
-    return type("Stream", (), {"__iter__": lambda _: _batches(trainer, place)})()
+    return _RestartableLoader(trainer, place)
+
+
+class _RestartableLoader:
+    """Builds a new loader for each pass. A lease may lie before the last one, and torchtitan's cannot start over."""
+
+    def __init__(self, trainer: Any, place: Place) -> None:
+        self._trainer = trainer
+        self._place = place
+
+    def __iter__(self) -> Iterator[Any]:
+        return _batches(self._trainer, self._place)
 
 
 def _batches(trainer: Any, place: Place, **changes: Any) -> Iterator[Any]:
@@ -53,25 +64,27 @@ class GrainFiles:
 
     def __init__(self, trainer: Any, place: Place) -> None:
         self._trainer = trainer
-        (self.rank, self.ranks) = place
+        self.rank = place.rank
+        self.ranks = place.ranks
         sources: list[FileSource] = []
         seed = trainer.config.dataloader.seed
 
         def record(config: Any, weight: float, context: Any, dataset_iteration_policy: Any) -> Any:
             # A mix adds each source's index to the seed, and that must not reorder it when another source is added.
             policy = replace(dataset_iteration_policy, repeat=False, seed=seed)
-            sources.append(source := _source_of(config, context, policy))
+            source = _source_of(config, context, policy)
             source.weight = weight
-            return Samples(iter(()))
+            sources.append(source)
+            return SampleDataset(iter(()))
 
-        list(self._over(record, seed))
+        list(self._batches_with(record, seed))  # This builds a loader without samples, only to visit its sources.
         self.sources: Sequence[FileSource] = sources
 
     def batches(self, inputs: Inputs, seed: int) -> Iterable[Any]:
         samples = map(inputs.samples, range(len(self.sources)))
-        return self._over(lambda *_, **__: Samples(next(samples)), seed)
+        return self._batches_with(lambda *_, **__: SampleDataset(next(samples)), seed)
 
-    def _over(self, build: Callable[..., Any], seed: int) -> Iterator[Any]:
+    def _batches_with(self, build: Callable[..., Any], seed: int) -> Iterator[Any]:
         """Yield the recipe's batches, with `build` in place of the `build` method of each source."""
         dataset = _with_sources(self._trainer.config.dataloader.dataset, build)
         return _batches(self._trainer, Place(), dataset=dataset, seed=seed)
@@ -81,17 +94,20 @@ def _with_sources(node: Any, build: Callable[..., Any], weight: float = 1.0) -> 
     """Copy a tree of mixes and packers, and replace its leaves. Raises NotImplementedError for an unknown node."""
     if isinstance(node, SingleDatasetConfig | DatasetConcatConfig):
         return SimpleNamespace(build=partial(build, node, weight))
-    if isinstance(node, tuple | list) and all(hasattr(each, "weight") for each in node):
-        total = sum(each.weight for each in node)
-        return tuple(_with_sources(each, build, weight * each.weight / total) for each in node)
-    for name in {"dataset", "datasets"} & {each.name for each in (fields(node) if is_dataclass(node) else ())}:
-        return replace(node, **{name: _with_sources(getattr(node, name), build, weight)})
+    if isinstance(node, tuple | list) and all(hasattr(entry, "weight") for entry in node):
+        total = sum(entry.weight for entry in node)
+        return tuple(_with_sources(entry, build, weight * entry.weight / total) for entry in node)
+    field_names = {field.name for field in fields(node)} if is_dataclass(node) else set()
+    for name in ("dataset", "datasets"):
+        if name in field_names:
+            return replace(node, **{name: _with_sources(getattr(node, name), build, weight)})
     raise NotImplementedError
 
 
 def _source_of(config: Any, context: Any, policy: Any) -> FileSource:
     """Raise NotImplementedError unless the source has random access, or is a stream of Hugging Face."""
-    if isinstance(rows := config.build(context=context, dataset_iteration_policy=policy), grain.MapDataset):
+    rows = config.build(context=context, dataset_iteration_policy=policy)
+    if isinstance(rows, grain.MapDataset):
         return RowFiles(rows, context.read_options, sample_checksum, is_mixed=policy.shuffle)
     stream = HubStream.of(getattr(config.source.build(), "_dataset", None))
     if stream is None or len(stream.sources) > 1:
@@ -100,7 +116,7 @@ def _source_of(config: Any, context: Any, policy: Any) -> FileSource:
 
 
 class StreamFiles(FileSource):
-    """A stream of Hugging Face. stages: adds the recipe's shuffling and tokenizing."""
+    """A stream of Hugging Face. `stages` adds the recipe's shuffling and tokenizing to its rows."""
 
     def __init__(self, stream: HubStream, stages: Callable[..., Any], policy: Any) -> None:
         self._stream = stream
@@ -110,11 +126,11 @@ class StreamFiles(FileSource):
         self.labels = self._files.labels
         self.shuffles = policy.shuffle
 
-    def chunks(self, part: Slice) -> Iterator[Chunk]:
+    def chunks(self, part: Slice) -> Iterator[SampleChunk]:
         return self._files.chunks(part)
 
     def process(self, raws: list[Raw], seed: int) -> Iterator[Any]:
-        rows = Samples(self._stream.samples(lambda _: self._files.process(raws, seed), seed))
+        rows = SampleDataset(self._stream.samples(lambda _: self._files.process(raws, seed), seed))
         return iter(self._stages(rows, dataset_iteration_policy=replace(self._policy, seed=seed)))
 
     def checksum(self, file: int) -> int | None:

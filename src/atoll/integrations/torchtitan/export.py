@@ -22,24 +22,24 @@ from atoll.integrations.torchtitan.settings import settings_of
 from atoll.learner.pytorch.load import reading
 from atoll.protocol.model_settings import SEPARATOR, conflict, with_settings
 
-LAYER = re.compile(r"layers\.\d+\.|")
+LAYER = re.compile(r"layers\.\d+\.")
 TOKENIZER_FILES = ("token*", "special_tokens*", "vocab*", "merges*", "*.jinja", "generation_config.json")
 EMBEDDING = "tok_embeddings.weight"
 HEAD = "lm_head.weight"
 
 
-class Recipe:
+class TitanRecipe:
     """The model of a recipe, given as MODULE:CONFIG. Raises ConfigError if it cannot be converted."""
 
     def __init__(self, like: str) -> None:
         module, _, name = like.partition(":")
-        sys.path.insert(0, os.getcwd())  # as for `python -m torchtitan.train`
-        logging.disable(logging.WARNING)  # a recipe warns about its training
+        sys.path.insert(0, os.getcwd())  # `python -m torchtitan.train` finds recipes there too.
+        logging.disable(logging.WARNING)  # A recipe's warnings concern only training.
         try:
             config = getattr(importlib.import_module(module), name)()
             self._model = config.model
             self._assets = Path(config.hf_assets_path)
-        except Exception as error:  # the user's code may raise anything
+        except Exception as error:  # The user's code may raise anything.
             raise ConfigError(
                 f"like={like!r} is not a torchtitan recipe ({error}); export in the environment that you train in"
             ) from error
@@ -47,28 +47,37 @@ class Recipe:
             logging.disable(logging.NOTSET)
         with torch.device("meta"):
             model = self._model.build()
-        if (adapter := type(model).state_dict_adapter_cls) is None:
+        adapter = type(model).state_dict_adapter_cls
+        if adapter is None:
             raise ConfigError(f"torchtitan has no converter for {type(model).__name__}; export without --like")
         self._like = like
         self._adapter = adapter(self._model, None)
-        self._shapes = {name: tuple(each.shape) for name, each in model.state_dict().items()}
+        self._shapes = {name: tuple(tensor.shape) for name, tensor in model.state_dict().items()}
         self._config = self._llama_config() if type(model).__name__ == "Llama3Model" else self._stored_config()
 
     def save(self, file: Path, folder: Path, file_bytes_max: int) -> None:
         """Write a model's file or folder to a new folder. Memory holds one layer and one file at a time."""
         folder.mkdir()
-        parts = [
-            self._save_part(tensors, folder / str(at)) for at, tensors in enumerate(self._parts(file, file_bytes_max))
-        ]
-        names = [f"model-{at + 1:05d}-of-{len(parts):05d}.safetensors" for at in range(len(parts))]
-        for at, name in enumerate(names):
-            (folder / str(at)).rename(folder / name)
-        weight_map = {tensor: name for name, part in zip(names, parts, strict=True) for tensor in part}
-        index = {"metadata": {"total_size": sum(sum(part.values()) for part in parts)}, "weight_map": weight_map}
+        # The files' final names include their number, which is known only at the end.
+        parts = []
+        for number, tensors in enumerate(self._parts(file, file_bytes_max), 1):
+            parts.append(self._save_part(tensors, folder / str(number)))
+        weight_map = {}
+        for number, part in enumerate(parts, 1):
+            name = f"model-{number:05d}-of-{len(parts):05d}.safetensors"
+            (folder / str(number)).rename(folder / name)
+            weight_map.update(dict.fromkeys(part, name))
+        total_bytes = sum(sum(part.values()) for part in parts)
+        index = {"metadata": {"total_size": total_bytes}, "weight_map": weight_map}
         (folder / "model.safetensors.index.json").write_text(json.dumps(index, indent=1))
         (folder / "config.json").write_text(json.dumps(self._config, indent=1))
-        for path in (path for pattern in TOKENIZER_FILES for path in self._assets.glob(pattern) if path.is_file()):
-            shutil.copyfile(path, folder / path.name)
+        self._copy_tokenizer(folder)
+
+    def _copy_tokenizer(self, folder: Path) -> None:
+        for pattern in TOKENIZER_FILES:
+            for path in self._assets.glob(pattern):
+                if path.is_file():
+                    shutil.copyfile(path, folder / path.name)
 
     @staticmethod
     def _save_part(tensors: dict[str, torch.Tensor], path: Path) -> dict[str, int]:
@@ -84,31 +93,42 @@ class Recipe:
                     yield part
                     part = {}
                     size_bytes = 0
-                part[name] = tensor.clone(memory_format=torch.contiguous_format)  # fused tensors share their memory
+                part[name] = tensor.clone(memory_format=torch.contiguous_format)  # Fused tensors share their memory.
                 size_bytes += tensor.nbytes
         yield part
 
     def _layers(self, file: Path) -> Iterator[dict[str, torch.Tensor]]:
         """Yield the tensors layer by layer, as the stages of a pipeline pass them to the converter."""
         is_tied = getattr(self._model, "enable_weight_tying", False)
-        groups = defaultdict(list)
+        names_by_layer = defaultdict(list)
         with reading(file) as weights:
+            # The run may store a tied tensor under either name, but the converter expects that of the embedding.
             stored = {EMBEDDING if is_tied and name == HEAD else name: name for name in weights.names()}
-            for name in sorted((stored.keys() | self._shapes.keys()) - ({HEAD} if is_tied else set())):
-                ours = weights.shape(stored[name]) if name in stored else None
-                theirs = self._shapes.get(name)
-                if ours != theirs:
-                    shapes = f"{ours or 'missing'} in the run and {theirs or 'missing'} in the recipe"
-                    raise ConfigError(f"like={self._like!r} is not the recipe of this run: {name} is {shapes}")
-                groups[LAYER.findall(name)[0]].append(name)
-            tag = (trained := weights.metadata.get("settings", "")).partition(SEPARATOR)[0]
-            if difference := conflict(trained, with_settings(tag, settings_of(self._model)), "the recipe"):
-                raise ConfigError(f"like={self._like!r} is not the recipe of this run: {difference}")
-            for names in groups.values():
-                yield {name: weights.get_tensor(stored[name]) for name in names}
+            names = stored.keys() | self._shapes.keys()
+            if is_tied:
+                names.discard(HEAD)
+            for name in sorted(names):
+                self._check_shape(name, weights.shape(stored[name]) if name in stored else None)
+                layer = LAYER.match(name)
+                names_by_layer[None if layer is None else layer.group()].append(name)
+            self._check_settings(weights.metadata.get("settings", ""))
+            for layer_names in names_by_layer.values():
+                yield {name: weights.get_tensor(stored[name]) for name in layer_names}
+
+    def _check_shape(self, name: str, in_run: tuple[int, ...] | None) -> None:
+        in_recipe = self._shapes.get(name)
+        if in_run != in_recipe:
+            shapes = f"{in_run or 'missing'} in the run and {in_recipe or 'missing'} in the recipe"
+            raise ConfigError(f"like={self._like!r} is not the recipe of this run: {name} is {shapes}")
+
+    def _check_settings(self, trained: str) -> None:
+        tag = trained.partition(SEPARATOR)[0]
+        difference = conflict(trained, with_settings(tag, settings_of(self._model)), "the recipe")
+        if difference:
+            raise ConfigError(f"like={self._like!r} is not the recipe of this run: {difference}")
 
     def _llama_config(self) -> dict[str, Any]:
-        """The recipe decides, because it may differ from the published model whose tokenizer it uses."""
+        """Return Hugging Face's config from the recipe. That of the tokenizer's model may have other sizes."""
         model = self._model
         layer = self._model.layers[0]
         attention = layer.attention
@@ -145,18 +165,22 @@ class Recipe:
         return {"bos_token_id": tokenizer.bos_id, "eos_token_id": tokenizer.eos_id}
 
     def _stored_config(self) -> dict[str, Any]:
-        """torchtitan has no converter for configurations. Check that the recipe's assets have one that fits."""
+        """Return the config from the recipe's assets, after checking that it fits. torchtitan cannot convert one."""
         model = self._model
         path = self._assets / "config.json"
         try:
             config = dict(json.loads(path.read_text()))
         except (OSError, ValueError, TypeError) as error:
             raise ConfigError(f"{path} cannot be read; put Hugging Face's configuration of this model there") from error
-        thetas = {
-            rope.theta for each in model.layers if (rope := getattr(getattr(each, "attention", None), "rope", None))
+        ropes = [getattr(getattr(layer, "attention", None), "rope", None) for layer in model.layers]
+        in_recipe = {
+            "hidden_size": {model.dim},
+            "num_hidden_layers": {len(model.layers)},
+            "rope_theta": {rope.theta for rope in ropes if rope},
         }
-        known = {"hidden_size": {model.dim}, "num_hidden_layers": {len(model.layers)}, "rope_theta": thetas}
-        for name, values in known.items():
-            if values and (value := (config | (config.get("rope_parameters") or {})).get(name)) not in (None, *values):
+        in_file = config | (config.get("rope_parameters") or {})
+        for name, values in in_recipe.items():
+            value = in_file.get(name)
+            if values and value not in (None, *values):
                 raise ConfigError(f"{name} is {value} in {path} and {min(values)} in the recipe; correct that file")
         return config

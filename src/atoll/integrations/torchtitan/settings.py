@@ -11,11 +11,11 @@ from typing import Any
 MEANINGFUL = re.compile(
     r"\.rope\.(?!max_context_length)|(\.|_)(eps|heads|head_dim|window_size|top_k|scale|score_func|route_norm|activation_fn|rope|limit)$"
 )
-"""Paths that count. Sites may differ in all others, such as those of kernels, sharding and the context's length."""
+"""Paths of settings that must agree. Sites may differ in all others, such as kernels, sharding and context length."""
 
 
 def settings_of(model: Any) -> dict[str, object]:
-    """Return the settings of a model's config. That of the layers is one value, or a list if they differ."""
+    """Return the settings of a model's config. A setting of the layers is one value, or a list if they differ."""
     found = defaultdict(list)
     for path, value in _values("model", model):
         if MEANINGFUL.search(path):
@@ -26,9 +26,10 @@ def settings_of(model: Any) -> dict[str, object]:
 def _values(path: str, value: Any) -> Iterator[tuple[str, object]]:
     if is_dataclass(value):
         yield path, type(value).__qualname__
-        for each in fields(value):
-            yield from _values(f"{path}.{each.name}", getattr(value, each.name, None))
+        for field in fields(value):
+            yield from _values(f"{path}.{field.name}", getattr(value, field.name, None))
     elif isinstance(value, list) and all(map(is_dataclass, value)):
-        yield from (setting for layer in value for setting in _values(path, layer))
+        for layer in value:
+            yield from _values(path, layer)
     elif isinstance(value, str | float | int | tuple | None):
         yield path, value

@@ -17,11 +17,11 @@ from torchtitan.trainer import Trainer
 import atoll
 from atoll.common.script_state import own_folder
 from atoll.errors import ConfigError, DataError
-from atoll.integrations.attach import attaches, has_trained
+from atoll.integrations.attach import record_training_done, should_attach
 from atoll.integrations.program import Program, expected_run, name_tracker_runs, shares_data, wrap
 from atoll.integrations.torchtitan.data import shared_loader
 from atoll.integrations.torchtitan.settings import settings_of
-from atoll.integrations.trainers import blaming, highest, learner_name, resumable
+from atoll.integrations.trainers import highest, learner_name, mark_checkpoint_on_failure, resumable
 from atoll.learner.initial_weights import declare_loaded_weights, declare_missing_weights, declare_random_weights
 from atoll.learner.pytorch.optim.undone_state import expect_rollbacks
 from atoll.learner.pytorch.parallel.parallelism import place_in
@@ -33,31 +33,35 @@ def patch_trainer() -> None:
     create = Trainer.__init__
 
     def create_learner(trainer: Any, config: Any) -> None:
-        if config.create_seed_checkpoint or not attaches([trainer]):
+        if config.create_seed_checkpoint or not should_attach([trainer]):
             create(trainer, config)
             return
         if config.optim.enable_cuda_graph:
             raise ConfigError("optim.enable_cuda_graph=True hides the weight decay from Atoll; set it to False")
-        plain_folder = config.checkpointer and os.path.join(config.dump_folder, config.checkpointer.folder)
+        plain_folder = None
+        if config.checkpointer is not None:
+            plain_folder = os.path.join(config.dump_folder, config.checkpointer.folder)
         _separate_outputs(config, learner_name(None))
         create(trainer, config)
         _declare_weights(trainer, plain_folder)
-        Attached(trainer)
+        TitanLoop(trainer)
 
     Trainer.__init__ = create_learner
 
 
 def _separate_outputs(config: Any, name: str) -> None:
-    """torchtitan resumes any checkpoint in its folder, so each learner and each run needs its own."""
+    """Give each learner and each run its own folder, because torchtitan resumes any checkpoint that it finds there."""
     name_tracker_runs(name)
     config.dump_folder = own_folder(config.dump_folder, name)
-    if (saving := config.checkpointer) is not None:
+    saving = config.checkpointer
+    if saving is not None:
+        # A relative folder is inside `dump_folder`, which has the learner's name already.
         is_elsewhere = os.path.isabs(saving.folder) or "://" in saving.folder
         saving.folder = os.path.join(saving.folder, name if is_elsewhere else "", expected_run({}))
 
 
 def _declare_weights(trainer: Any, plain_folder: str | None) -> None:
-    """plain_folder: where torchtitan would look for a checkpoint to continue without Atoll; None without saving."""
+    """Declare where the weights come from. Without Atoll, torchtitan would resume a checkpoint in `plain_folder`."""
     saving = trainer.config.checkpointer
     if saving is None:
         declare_random_weights()
@@ -74,7 +78,7 @@ def _declare_weights(trainer: Any, plain_folder: str | None) -> None:
 
 
 def _raise_data_errors(train_step: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-    """torchtitan only logs the end of its data, and reports success."""
+    """Turn the end of the data into an error. torchtitan would only log it, and report success."""
     try:
         return train_step(*args, **kwargs)
     except DataloaderExhaustedError:
@@ -87,15 +91,17 @@ def _recipe_name() -> str:
     for option in ("module", "config"):
         parser.add_argument(f"--{option}", nargs="?", default=option.upper())
     given, _ = parser.parse_known_args()
-    return name if len(ascii(name := f"{given.module}:{given.config}")) <= VALUE_LENGTH_MAX else "MODULE:CONFIG"
+    name = f"{given.module}:{given.config}"
+    return name if len(ascii(name)) <= VALUE_LENGTH_MAX else "MODULE:CONFIG"
 
 
-class Attached:
+class TitanLoop:
     """A Trainer as a learner. torchtitan's step counter keeps counting this learner's own steps."""
 
     def __init__(self, trainer: Any) -> None:
         self._trainer = trainer
-        self._engine = (engine := trainer.engine)
+        engine = trainer.engine
+        self._engine = engine
         self._learner: Any = None
         self._loader = trainer.dataloader
         self._resumed: str | None = None
@@ -115,7 +121,7 @@ class Attached:
         with self._cleanup:
             train()
             self._learner.leave()  # If the run is not over, torchtitan has caught a `sys.exit(0)`.
-        has_trained()
+        record_training_done()
 
     def _resume_and_join(self, load: Callable[[], bool]) -> bool:
         engine = self._engine
@@ -128,44 +134,53 @@ class Attached:
         layout = engine.parallelism_context
         steps = config.training.steps
         data_group = layout.get_mesh("dp") if layout.dp_enabled else torch.distributed.new_subgroups(1)[0]
-        if shares_data():  # indexing may take long, so it comes before the run expects steps
+        if shares_data():  # Indexing may take long, so it comes before the run expects steps.
             self._loader = shared_loader(self._trainer, place_in("data_group", data_group))
         model = engine.model_parts if layout.pp_enabled else engine.model_parts[0]
         program = Program(
             length={"steps": steps},
             tokenizer=self._trainer.tokenizer,
             settings={HINT: _recipe_name()} | settings_of(config.model),
-            title="torchtitan" * (torch.distributed.get_rank() == 0),
+            title="torchtitan",
+            announces=torch.distributed.get_rank() == 0,
             folder=config.dump_folder,
         )
         learner = program.join(atoll.join, model, list(optim.optimizers), data_group=data_group)
         self._learner = self._cleanup.enter_context(learner)
-        self._cleanup.enter_context(blaming(self._resumed, lambda: learner))
+        self._cleanup.enter_context(mark_checkpoint_on_failure(self._resumed, lambda: learner))
         for scheduler in optim.lr_schedulers:
             learner.follow(scheduler, steps)
-        wrap(optim.lr_schedulers, "get_metrics", lambda get: {key: lr * learner.lr_factor for key, lr in get().items()})
+        wrap(optim.lr_schedulers, "get_metrics", self._real_lrs)
         if optim.ema is not None and not self._resumed:
-            optim.ema.load_state_dict({})  # this copies the run's weights
+            optim.ema.load_state_dict({})  # An empty state restarts the average from the model, which is the run's now.
         return loaded
+
+    def _real_lrs(self, get_lrs: Callable[[], dict[str, float]]) -> dict[str, float]:
+        return {key: lr * self._learner.lr_factor for key, lr in get_lrs().items()}
 
     def _resume(self, load: Callable[[], bool]) -> bool:
         """Load the newest checkpoint, unless an earlier start has failed with it."""
         checkpointer = self._engine.checkpointer
-        if shares_data():  # the run stores the position in shared data
+        if shares_data():  # The run stores the position in shared data.
             checkpointer.states[DATALOADER] = {}
         step = checkpointer._find_load_step()
         self._resumed = resumable(os.path.join(checkpointer.folder, f"step-{step}") if step >= 0 else None)
         if self._resumed:
             expect_rollbacks(list(self._engine.optim.optimizers), self._resumed)
-            with blaming(self._resumed):
+            with mark_checkpoint_on_failure(self._resumed):
                 return load()
-        with patch.object(checkpointer, "_find_load_step", lambda: -1):  # frozen weights still need their initial load
+        # Hiding the checkpoints makes torchtitan do its initial load, which frozen weights still need.
+        with patch.object(checkpointer, "_find_load_step", lambda: -1):
             loaded = load()
-        self._engine.num_completed_steps = max(self._engine.num_completed_steps, *highest(step))  # the next is newest
+        # Steps count on from the skipped checkpoint, so that the next one is the newest.
+        [skipped_step] = highest(step)
+        self._engine.num_completed_steps = max(self._engine.num_completed_steps, skipped_step)
         return loaded
 
     def _microbatches(self, generate: Callable[[Any], Iterator[Any]], _: Any) -> Iterator[Any]:
-        return generate(self._cleanup.enter_context(contextlib.closing(self._learner.batches(self._loader))))
+        batches = self._learner.batches(self._loader)
+        self._cleanup.callback(batches.close)
+        return generate(batches)
 
     def _forward_backward(self, compute: Callable[..., Any], **step: Any) -> Any:
         """Record this rank's tokens and their mean loss. torchtitan divides their sum by the tokens of all ranks."""
@@ -178,6 +193,7 @@ class Attached:
         self._loss = result.loss * scale if engine.pp_has_last_stage else None
         return result
 
-    def _optim_step(self, step: Callable[[], Any]) -> Any:
-        self._learner.step(self._tokens, self._loss, metrics={"grad_norm": (norm := step())})
-        return norm
+    def _optim_step(self, optimizer_step: Callable[[], Any]) -> Any:
+        grad_norm = optimizer_step()
+        self._learner.step(self._tokens, self._loss, metrics={"grad_norm": grad_norm})
+        return grad_norm

@@ -1,8 +1,10 @@
 """Shared memory between a rank's training thread and one reader of one source, which may be a loader's worker.
 
-A reader reads in *passes*, each over one lease. If its lease is late, it fills a short pass with any samples. Ranks
-that share their batches must agree on that, although their readers run ahead by different amounts. So a lease names its
-pass, and that is one which none of these readers has begun: they begin none while the training thread *holds* them.
+A reader reads in *passes*, each over one lease. If its lease is late, it fills a short pass with random samples.
+
+Ranks that share their batches, as in tensor parallelism, must read each lease in the same pass, although their readers
+run ahead by different amounts. So at each step, the training threads *hold* their feeds, which keeps the readers from
+beginning a pass. If one reader is then in pass 4 and another in pass 5, a new lease is assigned to pass 6 on both.
 """
 
 from __future__ import annotations
@@ -17,7 +19,10 @@ from atoll.learner.machine.shared_files import ReadFailure
 from atoll.protocol.file_messages import lease_pieces_max
 
 LEASES = 8
-"""Leases in memory. A new one replaces one that all readers have begun many steps ago."""
+"""Size of the ring of leases. By the time a lease is overwritten, all readers have long begun it."""
+LEASE_HEADER_CELLS = 3
+"""A lease is stored as its pass, its number of slices and `is_surplus`, followed by the slices."""
+HEADER_CELLS = 12
 HOLD_POLL_S = 0.001
 SLICE_CELLS = len(Slice._fields)
 FAILURE_CELLS = len(ReadFailure._fields)
@@ -39,7 +44,11 @@ class _Cell:
 
 
 class Feed:
-    """Each cell has one writer. The training thread writes the leases and cells 0 to 2, the reader the rest."""
+    """The memory of one reader of a source with this many `files`.
+
+    It needs no lock, because each cell has one writer: the training thread writes the leases and cells 0 to 2, and
+    the reader writes the rest.
+    """
 
     is_held = _Cell(0)
     lead_samples = _Cell(1)
@@ -50,11 +59,13 @@ class Feed:
     wanted = _Cell(4)
     """Newest pass in which the reader has asked for a lease."""
     samples = _Cell(5)
+    """Samples that have entered the source's stages."""
     outputs = _Cell(6)
-    """Samples that have entered the source's stages, and items that have left them."""
+    """Items that have left those stages."""
     file_samples = _Cell(7)
+    """Mean samples per file; 0 while unknown."""
     file_outputs = _Cell(8)
-    """The same for a mean file; 0 while that is unknown."""
+    """Mean outputs per file; 0 while unknown."""
     read_files = _Cell(9)
     """Data that counts toward the run's epochs."""
     unleased_samples = _Cell(10)
@@ -62,13 +73,12 @@ class Feed:
 
     def __init__(self, files: int) -> None:
         self._pieces_max = lease_pieces_max(files)
-        self._lease_cells = 3 + SLICE_CELLS * self._pieces_max
-        self.header: Any = RawArray("d", 12)
+        self._lease_cells = LEASE_HEADER_CELLS + SLICE_CELLS * self._pieces_max
+        self.header: Any = RawArray("d", HEADER_CELLS)
         self.offsets: Any = RawArray("q", self._pieces_max)
         """Offset up to which each piece of the newest pass has left the source's stages."""
         self._leases: Any = RawArray("q", LEASES * self._lease_cells)
-        self._count = 0
-        """Leases that this process has written."""
+        self._written_leases = 0
         self._failures_max = self._pieces_max + SPARE_FAILURES
         self._failures: Any = RawArray("q", FAILURE_CELLS * self._failures_max)
 
@@ -93,27 +103,36 @@ class Feed:
         start = number % self._failures_max * FAILURE_CELLS
         return slice(start, start + FAILURE_CELLS)
 
-    def put(self, number: int, parts: Sequence[Slice], *, is_surplus: bool) -> None:
-        """Provide the lease for a pass. is_surplus: it lies beyond the run's last epoch."""
-        at = self._count % LEASES * self._lease_cells
-        self._count = self._count + 1
-        cells = [len(parts), is_surplus, *(cell for part in parts for cell in part)]
-        self._leases[at + 1 : at + 1 + len(cells)] = cells
-        self._leases[at] = number
+    def put(self, pass_number: int, parts: Sequence[Slice], *, is_surplus: bool) -> None:
+        """Provide the lease for a pass. A surplus lease belongs to an epoch after the run's last one."""
+        start = self._written_leases % LEASES * self._lease_cells
+        self._written_leases += 1
+        cells = [len(parts), is_surplus]
+        for part in parts:
+            cells += part
+        self._leases[start + 1 : start + 1 + len(cells)] = cells
+        self._leases[start] = pass_number  # This comes last, because it makes the lease visible.
 
-    def has_lease(self, number: int) -> bool:
+    def has_lease(self, pass_number: int) -> bool:
         """Return whether a pass has a lease."""
-        return number in self._leases[:: self._lease_cells]
+        return pass_number in self._leased_passes()
+
+    def _leased_passes(self) -> list[int]:
+        return list(self._leases[:: self._lease_cells])
 
     def begin_pass(self) -> tuple[list[Slice], bool]:
         """Begin the next pass. Returns its lease, which may be empty, and whether that is surplus."""
         self.offsets[:] = [0] * self._pieces_max
-        self.started = number = int(self.started) + 1
-        while self.is_held:  # either the training thread has seen this pass, or this loop sees its hold
+        pass_number = int(self.started) + 1
+        self.started = pass_number
+        # The pass is published before this check. So the training thread either sees it, or is waited for here.
+        while self.is_held:
             time.sleep(HOLD_POLL_S)
-        if not self.has_lease(number):
+        if not self.has_lease(pass_number):
             return [], False
-        at = self._leases[:: self._lease_cells].index(number) * self._lease_cells
-        count, is_surplus = self._leases[at + 1 : at + 3]
-        cells = iter(self._leases[at + 3 : at + 3 + count * SLICE_CELLS])
-        return [Slice(*each) for each in zip(*[cells] * SLICE_CELLS, strict=True)], bool(is_surplus)
+        start = self._leased_passes().index(pass_number) * self._lease_cells
+        first_slice = start + LEASE_HEADER_CELLS
+        _, count, is_surplus = self._leases[start:first_slice]
+        slice_starts = range(first_slice, first_slice + count * SLICE_CELLS, SLICE_CELLS)
+        parts = [Slice(*self._leases[cell : cell + SLICE_CELLS]) for cell in slice_starts]
+        return parts, bool(is_surplus)

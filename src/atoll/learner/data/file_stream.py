@@ -16,17 +16,18 @@ from atoll.learner.api import running_learners
 from atoll.learner.data.feed import Feed
 from atoll.learner.data.file_feeds import LEAD_STEPS, OwnFeed
 from atoll.learner.data.file_reader import FileReader
-from atoll.learner.data.leases import Leases, newest_reader
+from atoll.learner.data.leases import Leases, newest_leases
 from atoll.learner.data.read_errors import public_label, unreadable_source
-from atoll.learner.data.sources import Chunk, FileSource, Slice, names_of
+from atoll.learner.data.sources import FileSource, SampleChunk, Slice, names_of
 from atoll.learner.machine.shared_files import FeedId
 from atoll.protocol.file_messages import FILES_MAX, PIECES_MAX, PROBES_MAX, SOURCES_MAX, Access, Source, joined_names
 
 Item = TypeVar("Item")
 PROBE_BYTES = 4096
 FAIR_FILES = 32
+"""A batch from this many random files is a fair sample of their source."""
 UNFAIR_SHARE_MAX = 0.1
-"""Random files that make a batch a fair sample of their source, and the share of it that other sources may have."""
+"""Share of a mix that may come from unfairly sampled sources before the learner's batches count as unfair."""
 
 
 class Inputs:
@@ -55,8 +56,8 @@ class Files(Protocol):
 
     sources: Sequence[FileSource]
     rank: int
+    """Position of this process among the learner's ranks that read different data."""
     ranks: int
-    """Place of this process among the learner's ranks that read different data."""
     workers: int
     """Processes of this rank that read; at least 1."""
     prefetched: int
@@ -67,7 +68,7 @@ class Files(Protocol):
 
 
 def can_lease(files: Files) -> bool:
-    """Return whether the messages can carry a loader's sources."""
+    """Return whether a loader's sources fit into the limits of the protocol's messages."""
     counts = [len(source.labels) for source in files.sources]
     feeds = len(counts) * files.ranks * files.workers
     return all(counts) and sum(counts) <= FILES_MAX and len(counts) <= SOURCES_MAX and 2 * feeds <= PIECES_MAX
@@ -76,8 +77,12 @@ def can_lease(files: Files) -> bool:
 def is_fair(files: Files) -> bool:
     """Return whether a learner's batches are a fair sample of all its data (R42)."""
     readers = files.ranks * files.workers
-    unfair = (each for each in files.sources if not (each.is_mixed or (each.shuffles and readers >= FAIR_FILES)))
-    return sum(each.weight for each in unfair) <= UNFAIR_SHARE_MAX
+    unfair_share = 0.0
+    for source in files.sources:
+        reads_many_random_files = source.shuffles and readers >= FAIR_FILES
+        if not source.is_mixed and not reads_many_random_files:
+            unfair_share += source.weight
+    return unfair_share <= UNFAIR_SHARE_MAX
 
 
 class LeasedStream:
@@ -88,91 +93,106 @@ class LeasedStream:
         files: Its sources.
         length: Batches of this rank in a whole pass; 0 if that is unknown.
         seed: This learner's seed.
-        reader: The learner's leases.
+        leases: The learner's leases.
         epochs: Returns the length of the run in epochs; inf if only the script counts them, and 0 if nobody does.
     """
 
     def __init__(
-        self, loader: Any, files: Files, length: int, seed: int, reader: Leases, epochs: Callable[[], float]
+        self, loader: Any, files: Files, length: int, seed: int, leases: Leases, epochs: Callable[[], float]
     ) -> None:
         self.loader = loader
         self.length = length
-        self._given_length = length
         self.names = [names_of(source.labels) for source in files.sources]
+        """For each source, the hashes of its files' names."""
+        self._given_length = length
         self._files = files
         self._seed = seed
-        self._reader = reader
-        self._main = max(range(len(self.names)), key=lambda index: files.sources[index].weight)
-        self._epochs: Callable[[], int] = lambda: math.ceil(min(epochs(), FILES_MAX))
-        self.batches = self._leased()
+        self._leases = leases
+        self._epochs = epochs
+        self._main_source = max(range(len(self.names)), key=lambda index: files.sources[index].weight)
+        """Index of the source that weighs most. The run's epochs are passes over this one."""
+        self.batches = self._batches_of_all_sessions()
 
-    def _leased(self) -> Generator[Any, None, None]:
+    def _batches_of_all_sessions(self) -> Generator[Any, None, None]:
         """Yield batches, and begin again with new leases whenever `Leases.restarts` changes."""
-        reader = self._reader
         while True:
-            restarts = reader.restarts
-            keys = [next(reader.keys) for _ in self.names]
+            restarts = self._leases.restarts
+            keys = [next(self._leases.keys) for _ in self.names]
             try:
-                yield from self._batches(self._open(keys), restarts)
+                readers = self._open(keys)
+                yield from self._batches_until_restart(readers, restarts)
             finally:
-                reader.close_files(keys)
+                self._leases.close_files(keys)
 
-    def _batches(self, readers: list[list[FileReader]], restarts: int) -> Iterator[Any]:
-        inputs = Inputs(readers, self._reader.wait_for_lease)
+    def _batches_until_restart(self, readers: list[list[FileReader]], restarts: int) -> Iterator[Any]:
+        inputs = Inputs(readers, self._leases.wait_for_lease)
         for count, batch in enumerate(self._files.batches(inputs, self._seed_of(restarts)), 1):
-            self._reader.own_stream_batches = self._estimated_length(readers[self._main], count)
-            self.length = self._given_length or self._reader.stream_batches
+            self._leases.own_stream_batches = self._estimated_length(readers[self._main_source], count)
+            self.length = self._given_length or self._leases.stream_batches
             yield batch
-            if self._reader.restarts != restarts:
+            if self._leases.restarts != restarts:
                 return
         raise ConfigError("the loader has ended although its files are repeated; remove any limit on its length")
 
     def _estimated_length(self, readers: list[FileReader], batches: int) -> int:
-        files = sum(each.feed.outputs / each.feed.file_outputs for each in readers if each.feed.file_outputs)
-        return round(batches * len(self.names[self._main]) / (files * self._files.ranks)) if files else 0
+        """Estimate this rank's batches in a whole pass, from the files that its `batches` so far have used."""
+        feeds = [reader.feed for reader in readers if reader.feed.file_outputs]
+        used_files = sum(feed.outputs / feed.file_outputs for feed in feeds)
+        if not used_files:
+            return 0
+        all_files = len(self.names[self._main_source])
+        return round(batches * all_files / (used_files * self._files.ranks))
 
-    def _seed_of(self, *place: int) -> int:
-        return zlib.crc32(repr((self._seed, self._files.rank, *place)).encode()) >> 2  # some seeds are int32
+    def _seed_of(self, *numbers: int) -> int:
+        checksum = zlib.crc32(repr((self._seed, self._files.rank, *numbers)).encode())
+        return checksum >> 2  # Some libraries add to a seed, and need the sum to fit into an int32.
+
+    def _whole_epochs(self) -> int:
+        return math.ceil(min(self._epochs(), FILES_MAX))
 
     def _open(self, keys: list[int]) -> list[list[FileReader]]:
         """Return the readers of each source, with their first leases."""
-        self._reader.uneven = not is_fair(self._files)
+        self._leases.uneven = not is_fair(self._files)
         readers = [self._open_source(index, key) for index, key in enumerate(keys)]
-        self._reader.wait_for_files(keys, zlib.crc32(repr(list(map(sum, self.names))).encode()))
+        name_sums = [sum(names) for names in self.names]
+        self._leases.wait_for_files(keys, checksum=zlib.crc32(repr(name_sums).encode()))
         return readers
 
     def _open_source(self, index: int, key: int) -> list[FileReader]:
         """Ask for the first leases of a source, and return its reader for each worker."""
         files = self._files
-        source = self._files.sources[index]
+        source = files.sources[index]
         indices = {name: file for file, name in enumerate(self.names[index])}
-        epochs = self._epochs if index == self._main else lambda: 0
+        epochs = self._whole_epochs if index == self._main_source else lambda: 0
         readers = files.ranks * files.workers
-        if self._reader.files is not None:
-            self._reader.files.open(_described(key, source, indices, readers), epochs)
-            self._reader.unreadable.open(key, source, self.names[index])
-        feeds = [self._new_feed(key, worker, indices, counts_epochs=bool(epochs())) for worker in range(files.workers)]
+        if self._leases.files is not None:
+            self._leases.files.open(_describe(key, source, indices, readers), epochs)
+            self._leases.unreadable.open(key, source, self.names[index])
+        feeds = [self._new_feed(key, worker, indices, counts_epochs=epochs() > 0) for worker in range(files.workers)]
         return [FileReader(source, feed, self._seed_of(key, worker), readers) for worker, feed in enumerate(feeds)]
 
     def _new_feed(self, key: int, worker: int, indices: dict[int, int], *, counts_epochs: bool) -> Feed:
         files = self._files
-        reader = self._reader
         feed = Feed(len(indices))
-        lead_steps = LEAD_STEPS * files.workers  # workers take turns, so each of n notices a lease at every n-th step
+        lead_steps = LEAD_STEPS * files.workers  # Workers take turns, so each of n serves only every n-th step.
         history = deque([0.0], maxlen=files.prefetched + 1)
-        name = FeedId(key, files.rank * files.workers + worker)
-        reader.feeds.feeds[name] = OwnFeed(feed, indices, lead_steps, reader.steps, counts_epochs, history)
+        feed_id = FeedId(key, files.rank * files.workers + worker)
+        self._leases.feeds.feeds[feed_id] = OwnFeed(
+            feed, indices, lead_steps, self._leases.steps, counts_epochs, history
+        )
         return feed
 
 
-def _described(key: int, source: FileSource, indices: dict[int, int], readers: int) -> Source:
+def _describe(key: int, source: FileSource, indices: dict[int, int], readers: int) -> Source:
     names = joined_names(list(indices))
     probes = _probe(source, indices)
     return Source(key, names, probes, readers, source.weight, source.shuffles, source.access, source.width)
 
 
 def _probe(source: FileSource, indices: dict[int, int]) -> tuple[tuple[int, int], ...]:
-    """Probe the first file and those with the lowest hashes, because these are likely to stay if the list changes.
+    """Return (name, checksum of the first sample) for a few files, by which the syncer recognizes the source.
+
+    These are the first file and those with the lowest hashes, because they are likely to stay if the list changes.
 
     Raises:
         DataError: None of them can be read. By its names alone, the source might be mistaken for another.
@@ -201,18 +221,20 @@ class _Paths(FileSource):
         self._paths = paths
         self.rank = rank
         self.ranks = ranks
-        self.labels = [str(each) if isinstance(each, str | int | os.PathLike) else "" for each in paths]
+        self.labels = [str(path) if isinstance(path, str | int | os.PathLike) else "" for path in paths]
         self.sources: Sequence[FileSource] = [self]
 
-    def chunks(self, part: Slice) -> Iterator[Chunk]:
-        return iter([Chunk(1, 1, self._paths[part.file]), Chunk(1)])
+    def chunks(self, part: Slice) -> Iterator[SampleChunk]:
+        yield SampleChunk(end=1, samples=1, item=self._paths[part.file])
+        yield SampleChunk(end=1)
 
     def checksum(self, file: int) -> int | None:
         """Read from the middle of a local file, because files of tokens may have equal headers and sizes."""
         if not os.path.isfile(self.labels[file]):
             return None
         with open(self.labels[file], "rb") as opened:
-            opened.seek(opened.seek(0, os.SEEK_END) // 2)
+            size_bytes = opened.seek(0, os.SEEK_END)
+            opened.seek(size_bytes // 2)
             return zlib.crc32(opened.read(PROBE_BYTES))
 
     def batches(self, inputs: Inputs, seed: int) -> Iterable[Any]:
@@ -230,18 +252,18 @@ def files(paths: Sequence[Item]) -> Iterator[Item]:
     """
     if not 1 <= len(paths) <= FILES_MAX:
         raise ConfigError(f"atoll.files has {len(paths):,} files; give it 1 to {FILES_MAX:,}, or use atoll.Sampler")
-    reader = newest_reader()
-    with contextlib.closing(leased_batches(_Paths(paths, reader.rank, reader.ranks))) as leased:
+    leases = newest_leases()
+    with contextlib.closing(leased_batches(_Paths(paths, leases.rank, leases.ranks))) as leased:
         for path in leased:
             if isinstance(path, str | os.PathLike):
-                reader.script_file = public_label(str(path))
+                leases.script_file = public_label(str(path))
             yield path
 
 
 def leased_batches(files: Files) -> Generator[Any, None, None]:
     """Yield the batches of the learner that joined last, without end."""
-    reader = newest_reader()
+    leases = newest_leases()
     with contextlib.ExitStack() as stack:
         for learner in running_learners():
             stack.enter_context(learner.record_errors())
-        yield from LeasedStream(files, files, 0, reader.seed(), reader, reader.epochs).batches
+        yield from LeasedStream(files, files, 0, leases.seed(), leases, leases.epochs).batches

@@ -1,4 +1,8 @@
-"""Requests rows and files of the shared data from the syncer, and passes the answers on to all ranks."""
+"""Requests rows and files of the shared data from the syncer, and passes the answers on to all ranks.
+
+`Leases` is what samplers and loaders use. `LeasedData` adds the requests, on the rank that has the agent, and
+`FollowerData` receives that rank's answers on all others.
+"""
 
 from __future__ import annotations
 
@@ -26,11 +30,11 @@ _log = logging.getLogger("atoll")
 FIRST_ROWS_S = 20.0
 """Longest wait of the first batch for its rows."""
 NEXT_LEASE_S = 1.0
-"""Longest wait for a lease of files, which is late only if the last one was over within a step or two."""
+"""Longest wait for the next lease of files. It is late only if the previous lease lasted less than a few steps."""
 WAKE_S = 0.25
 SAME_ON_RANKS = "give all ranks the same data set, or use learner.batches(loader, shared=False)"
 _newest: weakref.WeakValueDictionary[int, Leases] = weakref.WeakValueDictionary()
-"""The learner that joined last, by process id: a forked loader worker has none."""
+"""The leases of the learner that joined last. The key is the process id, so that a forked worker finds none."""
 
 
 class DataChoice(NamedTuple):
@@ -58,13 +62,16 @@ def data_choice_of(shared: object, weight: object) -> DataChoice:
 
 
 class Answers(NamedTuple):
-    """New leases, as rank 0 sends them to the others. fault: why the learner cannot share its files."""
+    """New leases, as rank 0 sends them to the others."""
 
     rows: tuple[RowsGranted, ...] = ()
     files: tuple[Assignment, ...] = ()
-    fault: str = ""
+    fault: str | None = None
+    """Why the learner cannot share its files."""
     stream_batches: int = 0
+    """Rank 0's estimate of the batches in a pass over the files."""
     must_restart: bool = False
+    """Whether all ranks must begin their streams again, because they no longer read the same samples."""
 
 
 NO_ANSWERS = Answers()
@@ -75,39 +82,44 @@ class Leases:
 
     run_id = ""
     rank = 0
+    """This rank's position among the ranks that read different batches."""
     ranks = 1
-    """`rank` and `ranks` count only ranks that read different batches."""
+    """Number of ranks that read different batches."""
     has_one_process = True
 
     def __init__(self) -> None:
         self.rows = SharedRows()
         self.files: SharedFiles | None = None
-        """Only the first rank has it."""
+        """The leases of files for all ranks; None on all ranks but the first."""
         self.feeds = FileFeeds()
         self.keys = itertools.count()
-        self.own_stream_batches = self.stream_batches = 0
-        """Batches in a pass over the files, as this rank and as rank 0 estimate it. Schedules must use the second."""
+        self.own_stream_batches = 0
+        """This rank's estimate of the batches in a pass over the files."""
+        self.stream_batches = 0
+        """Rank 0's estimate. Schedules use this one, so that all ranks have the same learning rate."""
         self.restarts = 0
         """Number of times that the streams had to drop their leases: in a new session, or to bring ranks into step."""
         self.unreadable = UnreadableFiles()
         self.script_file: str | None = None
         """The newest file from `atoll.files`. The script reads it, so Atoll cannot see whether that fails."""
-        self.seed: Callable[[], int] = int
-        self.epochs: Callable[[], float] = float
-        """These return the learner's seed, and the length of the run in epochs or 0."""
+        self.seed: Callable[[], int] = lambda: 0
+        """Returns the learner's seed."""
+        self.epochs: Callable[[], float] = lambda: 0.0
+        """Returns the length of the run in epochs; 0 if it has another unit."""
         self.drawn = 0
         """Index after the newest row that the sampler has drawn, counted over all ranks."""
         self.uneven = False
-        """Whether its batches are no fair sample of the data, so that it may read one kind of it for a while."""
+        """Whether its batches may be unrepresentative, as when it reads one file about one topic for a long time."""
         self.choice = DataChoice()
         self.has_private_loader = False
         """Whether `batches` was called with shared=False."""
         self.private = False
+        """Whether the learner reports its data as its own. `declare` sets this."""
         self.weight = 0.0
         self.loader_passes: float | None = None
         """Batches from `batches` since the last step, in passes over the loader; None without a loader."""
         self.steps = 0
-        """Number of calls of `stepped`."""
+        """Number of calls of `record_step`."""
         self._taken_rows = 0
 
     @property
@@ -130,11 +142,14 @@ class Leases:
         rows = self.rows.received - self._taken_rows
         self._taken_rows = self.rows.received
         file_passes = self.files.take_passes() if self.files is not None else 0.0
-        if not self.loader_passes:  # the script may use the sampler directly
-            return rows / self.rows.dataset_rows if rows and self.rows.dataset_rows else file_passes
-        passes = self.loader_passes
-        self.loader_passes = 0.0
-        return passes
+        if self.loader_passes:
+            passes = self.loader_passes
+            self.loader_passes = 0.0
+            return passes
+        # The script uses `atoll.Sampler` or `atoll.files` without `learner.batches`.
+        if rows and self.rows.dataset_rows:
+            return rows / self.rows.dataset_rows
+        return file_passes
 
     def add_passes(self, passes: float) -> None:
         """Count data that the training loop receives from a loader."""
@@ -147,21 +162,25 @@ class Leases:
         self.rows.dataset_rows = dataset_rows
         if self.rows.waiting:
             self.wait_for_rows()
-        if self.rows.fault:
+        if self.rows.fault is not None:
             raise ConfigError(self.rows.fault)
 
     def wait_for_rows(self) -> None:
         """Return when the first rows are leased, or after some seconds without an answer."""
 
     def wait_for_files(self, keys: Sequence[int], checksum: int) -> None:
-        """Do the same for these sources. checksum: of their names. Raises ConfigError if the syncer refuses them."""
+        """Return when these sources have their first leases, or after some seconds without an answer.
+
+        Raises:
+            ConfigError: The syncer refuses the sources, or the `checksum` of their names differs between ranks.
+        """
 
     def wait_for_lease(self, feed: Feed) -> None:
-        """Wait a moment for a feed's next lease. Several ranks cannot, because they talk only at steps."""
+        """Wait a moment for a feed's next lease. With several ranks it returns at once: leases come only at steps."""
 
     def close_files(self, keys: Sequence[int]) -> None:
         """Stop reading these sources."""
-        self.feeds.feeds = {name: own for name, own in self.feeds.feeds.items() if name.key not in keys}
+        self.feeds.remove_sources(keys)
         if self.files is not None:
             for key in keys:
                 self.files.close(key)
@@ -177,63 +196,67 @@ class Leases:
             )
 
     def declare(self) -> None:
-        """Set the kind of data, at the first step. A private loader beside a shared one does not count."""
+        """Decide at the first step whether the data is private. It is not if the script also has a shared loader."""
         self.private = not self.choice.shared or (self.has_private_loader and not self.is_divided)
         self.weight = self.choice.weight
 
-    def granted(self, answer: RowsGranted | FilesGranted) -> None:
+    def receive(self, answer: RowsGranted | FilesGranted) -> None:
         """Process an answer from the syncer."""
         if isinstance(answer, RowsGranted):
-            self.rows.granted(answer)
+            self.rows.receive(answer)
             if answer == NEW_SESSION:
                 self.restarts += 1
         elif self.files is not None:
-            self.files.granted(answer)
+            self.files.receive(answer)
 
     def begin_session(self) -> None:
-        """Continue in a new session, on all ranks after the same answers."""
-        self.granted(NEW_SESSION)
+        """Continue in a new session. This travels like an answer, so that all ranks switch at the same point."""
+        self.receive(NEW_SESSION)
 
 
 class FollowerData(Leases):
-    """The leases of a follower rank, which receives them from rank 0."""
+    """The leases of a follower rank, which receives them from rank 0.
+
+    `receive_first` waits for the first leases of new data, and returns them with its length or checksum on rank 0.
+    """
 
     has_one_process = False
 
-    def __init__(self, run_id: str, rank: int, ranks: int, receive: Callable[[], tuple[Answers, int]]) -> None:
-        """receive: waits for the first leases of new data, and returns them with its length or checksum on rank 0."""
+    def __init__(self, run_id: str, rank: int, ranks: int, receive_first: Callable[[], tuple[Answers, int]]) -> None:
         super().__init__()
         self.run_id = run_id
         self.rank = rank
         self.ranks = ranks
-        self._receive = receive
+        self._receive_first = receive_first
         _newest[os.getpid()] = self
 
-    def stepped(self) -> None:
+    def record_step(self) -> None:
         """Count the rows that the training loop has received."""
         self.steps += 1
-        self.rows.stepped(self.drawn, time.monotonic_ns())
+        self.rows.record_step(self.drawn, time.monotonic_ns())
 
     def follow(self, answers: Answers) -> None:
         """Process the leases that rank 0 has sent."""
         for answer in answers.rows:
-            self.granted(answer)
+            self.receive(answer)
         self.feeds.install(answers.files)
         self.stream_batches = answers.stream_batches
         if answers.must_restart:
             self.restarts += 1
 
     def wait_for_rows(self) -> None:
-        answers, rows = self._receive()
+        answers, rows = self._receive_first()
         if rows != self.rows.dataset_rows:
             own = self.rows.dataset_rows
             raise ConfigError(f"rank {self.rank} has {own:,} rows of data, but rank 0 has {rows:,}; {SAME_ON_RANKS}")
         self.follow(answers)
 
     def wait_for_files(self, keys: Sequence[int], checksum: int) -> None:
-        answers, expected = self._receive()
-        if answers.fault or checksum != expected:
-            raise ConfigError(answers.fault or f"rank {self.rank} has other files than rank 0; {SAME_ON_RANKS}")
+        answers, expected = self._receive_first()
+        if answers.fault is not None:
+            raise ConfigError(answers.fault)
+        if checksum != expected:
+            raise ConfigError(f"rank {self.rank} has other files than rank 0; {SAME_ON_RANKS}")
         self.follow(answers)
 
 
@@ -252,11 +275,14 @@ class LeasedData(Leases):
         self._client = client
         _newest[os.getpid()] = self
 
-    def stepped(self) -> None:
-        """Count what the training loop has received, and request more in time. Other ranks must hold their feeds."""
+    def record_step(self) -> None:
+        """Count what the training loop has received, and request more in time.
+
+        The other ranks must be within `FileFeeds.held`, because this assigns leases to their readers too.
+        """
         self.steps += 1
         if self.rows.dataset_rows:
-            self.rows.stepped(self.drawn, time.monotonic_ns())
+            self.rows.record_step(self.drawn, time.monotonic_ns())
         self.stream_batches = self.own_stream_batches
         self._serve_feeds()
         self.poll()
@@ -265,8 +291,10 @@ class LeasedData(Leases):
         if not self.feeds.feeds:
             return
         with self.feeds.held():
-            self.files.update(self.feeds.news(self.steps, time.monotonic()), rank=0)
-            self.feeds.install(assignments := self.files.assign(keys))
+            states = self.feeds.collect_states(self.steps, time.monotonic())
+            self.files.update(states, rank=0)
+            assignments = self.files.assign(keys)
+            self.feeds.install(assignments)
         self._handle_failures()
         if self.send_first is not None:
             self._answers = self._answers._replace(files=(*self._answers.files, *assignments))
@@ -274,10 +302,11 @@ class LeasedData(Leases):
     def _handle_failures(self) -> None:
         """List the files on which readers have failed (R49)."""
         are_out_of_step = False
-        for feed, ranks in self.files.take_failures().items():
-            for failure in itertools.chain(*ranks):
+        for feed, failures_by_rank in self.files.take_failures().items():
+            for failure in itertools.chain(*failures_by_rank):
                 self.unreadable.add(feed.key, failure, time.monotonic())
-            are_out_of_step |= any(failures != ranks[0] for failures in ranks)
+            if any(failures != failures_by_rank[0] for failures in failures_by_rank):
+                are_out_of_step = True
         if are_out_of_step:  # Ranks that share their batches would read different samples from now on.
             self.restarts += 1
             self._answers = self._answers._replace(must_restart=True)
@@ -287,11 +316,12 @@ class LeasedData(Leases):
         self.unreadable.poll(time.monotonic())
         self.files.unreadable = self.unreadable.listed
         for shared in (self.rows, self.files):
-            if (request := shared.request(time.monotonic_ns())) is not None:
+            request = shared.request(time.monotonic_ns())
+            if request is not None:
                 self._client.send(FromLearner(request))
 
-    def granted(self, answer: RowsGranted | FilesGranted) -> None:
-        super().granted(answer)
+    def receive(self, answer: RowsGranted | FilesGranted) -> None:
+        super().receive(answer)
         if answer == NEW_SESSION:
             self.files = SharedFiles()
         if self.send_first is not None and isinstance(answer, RowsGranted):
@@ -314,7 +344,7 @@ class LeasedData(Leases):
         self._serve_feeds(keys)
         if self.send_first is not None:
             self.send_first(self.take_answers()._replace(fault=self.files.fault), checksum)
-        if self.files.fault:
+        if self.files.fault is not None:
             raise ConfigError(self.files.fault)
 
     def wait_for_lease(self, feed: Feed) -> None:
@@ -332,18 +362,18 @@ class LeasedData(Leases):
             self.poll()
             for item in self._client.wait(WAKE_S):
                 if isinstance(item, MessageReceived) and isinstance(item.message, RowsGranted | FilesGranted):
-                    self.granted(item.message)
+                    self.receive(item.message)
                 else:
                     others.append(item)
         self._client.put_back(others)
 
 
-def newest_reader() -> Leases:
-    """Return the learner that joined last. Raises ConfigError if none has."""
-    reader = _newest.get(os.getpid())
-    if reader is None:
+def newest_leases() -> Leases:
+    """Return the leases of the learner that joined last. Raises ConfigError if none has."""
+    leases = _newest.get(os.getpid())
+    if leases is None:
         raise ConfigError(
             "the data is shared among learners, but this process has none; call atoll.join first, and read the data in "
             "the training process, not in a loader's workers"
         )
-    return reader
+    return leases

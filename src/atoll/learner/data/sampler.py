@@ -6,7 +6,7 @@ import sys
 from collections.abc import Iterator, Sized
 
 from atoll.errors import ConfigError
-from atoll.learner.data.leases import Leases, newest_reader
+from atoll.learner.data.leases import Leases, newest_leases
 from atoll.learner.data.permutation import rows_at
 
 CHUNK_ROWS = 1024
@@ -31,8 +31,8 @@ class Sampler:
         """shuffle: False keeps the order of the data set within the ranges that a learner receives."""
         self._rows = len(dataset)
         self._shuffle = shuffle
-        self.reader: Leases | None = None
-        """The learner whose rows it draws. None: the one that joined last in this process."""
+        self.leases: Leases | None = None
+        """The leases from which it draws. None: those of the learner that joined last in this process."""
         self.split_again: bool | None = None
         """Whether Accelerate divides the rows among the ranks. None: it does if it is in use."""
         if not self._rows:
@@ -44,44 +44,55 @@ class Sampler:
 
     def __iter__(self) -> Iterator[int]:
         """Yield this rank's rows without end."""
-        reader = self.reader or newest_reader()
+        leases = self.leases or newest_leases()
         processes = _accelerated_processes()
         split_again = processes > 0 if self.split_again is None else self.split_again
-        if split_again and reader.has_one_process and processes > 1:
+        if split_again and leases.has_one_process and processes > 1:
             raise ConfigError(
                 f"Accelerate divides the batches of this loader among {processes} processes, but each of them is a "
                 "learner of its own, so most rows would never be read; do not give the loader to accelerator.prepare"
             )
-        rank, ranks = (0, 1) if split_again else (reader.rank, reader.ranks)
-        reader.uneven |= not self._shuffle
-        for index, row in leased_positions(reader, self._rows, FIRST_ROWS, shuffle=self._shuffle):
+        rank = 0 if split_again else leases.rank
+        ranks = 1 if split_again else leases.ranks
+        if not self._shuffle:
+            leases.uneven = True
+        for index, row in leased_positions(leases, self._rows, FIRST_ROWS, shuffle=self._shuffle):
             if index % ranks == rank:
-                reader.drawn = (index // ranks + 1) * ranks
+                leases.drawn = (index // ranks + 1) * ranks  # The other ranks draw the rest of this turn.
                 yield row % self._rows
 
 
 def leased_positions(
-    reader: Leases, dataset_rows: int, first_rows: int, ahead: int | None = None, *, shuffle: bool = False
+    leases: Leases, dataset_rows: int, first_rows: int, prefetched: int | None = None, *, shuffle: bool = False
 ) -> Iterator[tuple[int, int]]:
-    """Yield each index of a learner's stream of rows with its position or, with `shuffle`, the row at that position.
+    """Yield (index, position) for each row of a learner's stream of leased rows.
 
-    first_rows: how many to lease while the learner's speed is unknown. ahead: see SharedRows.begin_pass.
+    Args:
+        leases: The learner's leases.
+        dataset_rows: Length of the data set.
+        first_rows: Rows to lease while the learner's speed is unknown.
+        prefetched: Rows that the loader prefetches. Default: measured.
+        shuffle: Yield the row that the run's shuffled order has at each position, instead of the position.
     """
-    rows = reader.rows
+    rows = leases.rows
     rows.first_rows = first_rows
-    reader.share(dataset_rows)
-    index = reader.drawn = rows.begin_pass(ahead)
+    leases.share(dataset_rows)
+    index = rows.begin_pass(prefetched)
+    leases.drawn = index
     loader = rows.loader
     while True:
-        index = max(index, rows.received)  # another pass over the same data may be ahead of this one
+        index = max(index, rows.received)  # Another pass over the same data may be ahead of this one.
         start, stop = rows.at(index)
         stop = min(stop, start + CHUNK_ROWS)
-        order = dataset_rows, reader.run_id, rows.growth
-        for pair in enumerate(rows_at(start, stop, *order).tolist() if shuffle else range(start, stop), index):
-            yield pair
+        if shuffle:
+            positions = rows_at(start, stop, dataset_rows, leases.run_id, rows.growth).tolist()
+        else:
+            positions = range(start, stop)
+        for position in positions:
+            yield index, position
+            index += 1
             if rows.loader != loader:
                 raise ConfigError(ONE_AT_A_TIME)
-        index += stop - start
 
 
 def _accelerated_processes() -> int:

@@ -16,12 +16,17 @@ import numpy as np
 from atoll.protocol.file_messages import NAME_BYTES, PARTS, Access
 
 GOLDEN = (math.sqrt(5) - 1) / 2
+SITE_SPECIFIC = re.compile(r"\?\S*|(?<=::).*/")
+"""The query of a URL, and the archive's folder in a chained URL such as `zip://a.json::/data/b.zip`."""
 Raw = Callable[[], Iterator[Any]]
 """Yields the items of one piece, as the library has read them from the file."""
 
 
 class Slice(NamedTuple):
-    """Parts `start` to `stop` of a source's file with this index, without its first `offset` samples."""
+    """Parts `start` to `stop` of a source's file with this index, without its first `offset` samples.
+
+    Each sample belongs to one of the file's `PARTS` parts. A slice with half of them has about every second sample.
+    """
 
     file: int
     start: int = 0
@@ -35,14 +40,16 @@ class Slice(NamedTuple):
 
     def holds(self, index: Any) -> Any:
         """Return whether it holds the file's sample of this index; for an array of them, a mask."""
-        part = index * GOLDEN % 1 * PARTS  # these parts are evenly spread, however many samples there are
+        # Multiples of the golden ratio spread the samples evenly over the parts, without the file's length being known.
+        part = index * GOLDEN % 1 * PARTS
         return (self.start <= part) & (part < self.stop) & (self.offset <= index)
 
 
-class Chunk(NamedTuple):
-    """One item of a file: a sample, or a small table of them. end: the index after its last sample."""
+class SampleChunk(NamedTuple):
+    """One item of a file: a sample, or a small table of them."""
 
     end: int
+    """Index in the file after its last sample."""
     samples: int = 0
     item: Any = None
 
@@ -64,7 +71,7 @@ class FileSource:
     """Whether each of its files holds samples from all over the source."""
     access = Access.SEQUENTIAL
 
-    def chunks(self, part: Slice) -> Iterator[Chunk]:
+    def chunks(self, part: Slice) -> Iterator[SampleChunk]:
         """Yield the samples that a slice holds. End with a chunk without samples, whose `end` is the file's length."""
         raise NotImplementedError
 
@@ -99,35 +106,38 @@ class IndexedSource(FileSource):
         """Yield these samples of a file; None for one that a filter drops."""
         raise NotImplementedError
 
-    def chunks(self, part: Slice) -> Iterator[Chunk]:
+    def chunks(self, part: Slice) -> Iterator[SampleChunk]:
         length = self.length(part.file)
-        if len(held := np.flatnonzero(part.holds(np.arange(length)))):
-            samples = zip(held.tolist(), self.read(part.file, held), strict=True)
-            yield from (Chunk(index + 1, 1, sample) for index, sample in samples if sample is not None)
-        yield Chunk(length)
+        indices = np.flatnonzero(part.holds(np.arange(length)))
+        if len(indices):
+            for index, sample in zip(indices.tolist(), self.read(part.file, indices), strict=True):
+                if sample is not None:
+                    yield SampleChunk(index + 1, 1, sample)
+        yield SampleChunk(length)
 
 
 def in_turns(raws: list[Raw], width: int) -> Iterator[Any]:
-    """Yield the items of some pieces, of which `width` are open at a time."""
-    waiting = (raw() for raw in raws)
-    pieces = deque(islice(waiting, width))
+    """Yield one item of each open piece in turn. `width` pieces are open, and one that ends is replaced by the next."""
+    unopened = (raw() for raw in raws)
+    pieces = deque(islice(unopened, width))
     while pieces:
-        for item in pieces[0]:
-            yield item
-            pieces.rotate(-1)
-            break
-        else:
+        try:
+            item = next(pieces[0])
+        except StopIteration:
             pieces.popleft()
-            pieces.extend(islice(waiting, 1))
+            pieces.extend(islice(unopened, 1))
+            continue
+        yield item
+        pieces.rotate(-1)
 
 
-def chunks_of(samples: Iterator[Any], part: Slice) -> Iterator[Chunk]:
+def chunks_of(samples: Iterator[Any], part: Slice) -> Iterator[SampleChunk]:
     """Implement `FileSource.chunks` for a file that yields all its samples."""
     end = 0
     for end, sample in enumerate(samples, 1):
         if part.holds(end - 1):
-            yield Chunk(end, 1, sample)
-    yield Chunk(end)
+            yield SampleChunk(end, 1, sample)
+    yield SampleChunk(end)
 
 
 def names_of(labels: Sequence[str]) -> list[int]:
@@ -135,14 +145,16 @@ def names_of(labels: Sequence[str]) -> list[int]:
 
     It omits the query of a URL, and the folder unless another file has the same name.
     """
-    paths = [re.sub(r"\?\S*|(?<=::).*/", "", label) for label in labels]
-    bases = Counter(map(os.path.basename, paths))
-    root = len(os.path.dirname(os.path.commonprefix(paths)))  # noqa: RUF071  (`commonpath` would rewrite URLs)
-    found = []
-    seen = Counter[str]()
+    paths = [SITE_SPECIFIC.sub("", label) for label in labels]
+    base_counts = Counter(map(os.path.basename, paths))
+    common_folder = os.path.dirname(os.path.commonprefix(paths))  # noqa: RUF071  (`commonpath` would rewrite URLs)
+    hashes = []
+    occurrences = Counter[str]()
     for path in paths:
-        name = os.path.basename(path) if bases[os.path.basename(path)] == 1 else path[root:].lstrip("/")
-        seen[name] += 1  # a list may repeat a file to give it more weight
-        text = f"{name} {seen[name]}".encode(errors="replace")
-        found.append(int.from_bytes(hashlib.blake2b(text, digest_size=NAME_BYTES).digest()))
-    return found
+        name = os.path.basename(path)
+        if base_counts[name] > 1:
+            name = path[len(common_folder) :].lstrip("/")
+        occurrences[name] += 1  # A list may repeat a file to give it more weight.
+        text = f"{name} {occurrences[name]}".encode(errors="replace")
+        hashes.append(int.from_bytes(hashlib.blake2b(text, digest_size=NAME_BYTES).digest()))
+    return hashes

@@ -13,6 +13,7 @@ from collections.abc import Generator, Iterable, Iterator
 from typing import Any
 
 from atoll.errors import ConfigError
+from atoll.learner.data.leases import Leases
 from atoll.learner.data.sampler import leased_positions
 from atoll.protocol.messages import ROWS_MAX
 
@@ -22,7 +23,7 @@ FILES_ENOUGH = 64
 """With this many files in a random order, two learners seldom read the same one."""
 SKIP_SLOW_S = 30.0
 SEEDS = 2**24
-"""Leaves room for the stream's own seed, to which `set_epoch` usually adds."""
+"""Limit on seeds. It is small, because `set_epoch` usually adds its argument to the stream's own seed."""
 END = object()
 
 
@@ -57,73 +58,87 @@ def can_reseed(dataset: Any) -> bool:
     return stage is not None or dataset.num_shards >= FILES_ENOUGH
 
 
-class Stream:
+class RepeatedStream:
     """An endless iterator over a loader without random access. It keeps its place from one epoch to the next.
 
     Args:
         loader: The stream. One that can be read only once ends this iterator, if `by_epoch` is set.
         seed: This learner's seed.
-        reader: The learner's `Leases` if the stream may be divided, else None.
+        leases: The learner's leases if the stream may be divided, else None.
         by_epoch: Read one batch ahead while the length is unknown, so that the first epoch ends on time.
     """
 
-    def __init__(self, loader: Iterable[Any], seed: int, reader: Any, *, by_epoch: bool) -> None:
+    def __init__(self, loader: Iterable[Any], seed: int, leases: Leases | None, *, by_epoch: bool) -> None:
         self.loader = loader
         self.length = batch_count(loader)
         self._by_epoch = by_epoch
         self._warned = False
-        dataset = getattr(loader, "dataset", loader)
-        self.divides = reader is not None and not isinstance(loader, Iterator) and not can_reseed(dataset)
-        self.batches = self._divided(reader) if self.divides else self._repeated(seed % SEEDS)
+        self.divides = False
+        if leases is None or isinstance(loader, Iterator) or can_reseed(getattr(loader, "dataset", loader)):
+            self.batches = self._repeated(seed % SEEDS)
+        else:
+            self.divides = True
+            self.batches = self._divided(leases)
 
     def _repeated(self, seed: int) -> Generator[Any, None, None]:
         for turn in itertools.count():
             for part in (getattr(self.loader, "dataset", ()), self.loader):
                 if hasattr(part, "set_epoch"):
                     part.set_epoch(turn + seed)
-            count = 0
-            batches = iter(self.loader)
-            batch = next(batches, END)
-            while batch is not END:
-                count += 1
-                if self._by_epoch and not self.length:
-                    following = next(batches, END)
-                    self.length = count if following is END else 0
-                    yield batch
-                    batch = following
-                else:
-                    yield batch
-                    batch = next(batches, END)
-            if not count:
-                raise no_batches(self.loader)
-            self.length = count
+            yield from self._one_pass()
             if self._by_epoch and isinstance(self.loader, Iterator):
                 return
 
-    def _divided(self, reader: Any) -> Generator[Any, None, None]:
+    def _one_pass(self) -> Iterator[Any]:
+        """Yield the loader's batches once, and measure `length`."""
+        count = 0
+        batches = iter(self.loader)
+        batch = next(batches, END)
+        while batch is not END:
+            count += 1
+            if self._by_epoch and not self.length:
+                following = next(batches, END)
+                self.length = count if following is END else 0
+                yield batch
+                batch = following
+            else:
+                yield batch
+                batch = next(batches, END)
+        if not count:
+            raise no_batches(self.loader)
+        self.length = count
+
+    def _divided(self, leases: Leases) -> Generator[Any, None, None]:
+        """Yield the batches whose numbers are leased. To the syncer, they are the rows of an endless data set."""
         batches: Iterator[Any] = self._repeated(0)
-        batches = itertools.chain([next(batches)], batches)
-        if reader.feeds.feeds or reader.rows.dataset_rows not in (
-            0,
-            ROWS_MAX,
-        ):  # the stream itself draws from `atoll.files`
+        first_batch = next(batches)
+        batches = itertools.chain([first_batch], batches)
+        # Drawing that batch has shown whether the stream itself uses `atoll.files` or `atoll.Sampler`.
+        is_divided_inside = bool(leases.feeds.feeds) or leases.rows.dataset_rows not in (0, ROWS_MAX)
+        if is_divided_inside:
             yield from batches
-        here = newest = 0
-        for index, number in leased_positions(reader, ROWS_MAX, FIRST_BATCHES, ahead=0):
-            if number < newest:  # another learner has left this lease unread
+        next_number = 0
+        last_leased = 0
+        for index, number in leased_positions(leases, ROWS_MAX, FIRST_BATCHES, prefetched=0):
+            if number < last_leased:  # Another learner has left this lease unread, so the stream must start over.
                 batches = self._repeated(0)
-                here = 0
-            if number < ROWS_MAX // 2:  # the numbers of an offline learner lie far ahead, and it just reads on
-                self._skip(batches, max(0, number - here))
-                here = max(here, number)
-                newest = number
-            here = here + 1
-            reader.drawn = index + 1
+                next_number = 0
+            # Without a lease, the numbers come from half an epoch away. The learner then just reads on.
+            if number < ROWS_MAX // 2:
+                self._skip(batches, max(0, number - next_number))
+                next_number = max(next_number, number)
+                last_leased = number
+            next_number += 1
+            leases.drawn = index + 1
             yield next(batches)
 
     def _skip(self, batches: Iterator[Any], count: int) -> None:
         slow_s = time.monotonic() + SKIP_SLOW_S
-        while count := count % self.length if self.length else count:
+        while True:
+            if self.length:  # Whole passes need not be read. The length may become known during this loop.
+                count %= self.length
+            if not count:
+                return
             next(batches)
             count -= 1
             if not self._warned and time.monotonic() > slow_s:

@@ -1,4 +1,4 @@
-"""Tries the files on which a learner's readers have failed again and again, until they work (R49).
+"""Retries the files on which a learner's readers have failed, until they can be read (R49).
 
 This runs on the first rank, in a thread, because it reads each file up to its damage.
 """
@@ -22,8 +22,8 @@ PAUSE_S_MAX = 300.0
 PAUSE_FACTOR = 20
 """The pause after a round of tries, as a multiple of its duration."""
 RELAPSE_PAUSE_S_MIN = 60.0
+"""The first pause for a file that passes the retry, but fails in a reader again. It doubles each time."""
 RELAPSE_PAUSE_S_MAX = 3600.0
-"""The pause for a file that works here, but fails in a reader at the same sample again. It doubles each time."""
 
 
 class _File(NamedTuple):
@@ -51,11 +51,11 @@ class UnreadableFiles:
 
     def __init__(self) -> None:
         self.listed: tuple[UnreadableFile, ...] = ()
-        """Those of the open sources, as the syncer receives them."""
+        """The unreadable files of the open sources, as the syncer receives them."""
         self._sources: dict[int, FileSource] = {}
         self._names: dict[int, Sequence[int]] = {}
         self._faults: dict[_File, _Fault | None] = {}
-        """None until a file's second try."""
+        """Why each file is unreadable; None until it has been retried."""
         self._last_failures: dict[_File, _LastFailure] = {}
         self._round: Future[dict[_File, _Fault | None]] | None = None
         self._round_began_s = 0.0
@@ -121,7 +121,7 @@ class UnreadableFiles:
                 del self._faults[file]
                 continue
             self._last_failures.pop(file, None)
-            if known is None or known.is_damaged != fault.is_damaged:  # A text may differ each time.
+            if known is None or known.is_damaged != fault.is_damaged:  # A changed error text alone is no news.
                 self._faults[file] = fault
         self._list()
 

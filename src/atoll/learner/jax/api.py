@@ -23,14 +23,14 @@ from atoll.learner.jax.statistics import omitted_statistics
 from atoll.learner.join import JoinArguments, check_framework, join_run
 from atoll.learner.notes import note, note_local_state
 from atoll.learner.options import DEFAULTS, JoinOptions
-from atoll.method.inner_lr import warmup_factor
+from atoll.method.translation import UNTRANSLATED, Translation
 from atoll.protocol.config import length_of
 from atoll.storage.models.weight_files import open_weights
 from atoll.tensors.layout import Fragment
 
 Params = TypeVar("Params")
 PLAIN_PLATFORM = "cpu"
-"""There, plain copies leave no device idle, and updates arrive a step sooner."""
+"""The platform without background copies. They would compete with training there, and delay updates by a step."""
 
 
 class Learner(BaseLearner):
@@ -42,29 +42,66 @@ class Learner(BaseLearner):
         super().__init__(backend, rank)
         self._backend = backend
         self._lr_scale = 1.0
-        self._rollbacks = rank.status.rollbacks
+        """The operator's `lr-scale` at the last step."""
+        self._read_translation = UNTRANSLATED
+        """The newest `translation` that the script has read."""
+        self._read_rollbacks = rank.status.rollbacks
+        """The newest `rollbacks` that the script has read."""
 
-    def _check_remedies(self) -> None:
-        """Report an operator's remedies that do not reach this script, because it owns its optimizer."""
+    def _check_script_follows_run(self) -> None:
+        """Report changes of the run that the script has not read. It owns its optimizer, so only it can apply them."""
         status = self._rank.status
-        lr_scale = self._lr_scale
-        rollbacks = self._rollbacks
+        has_new_scale = status.lr_scale != self._lr_scale
         self._lr_scale = status.lr_scale
-        if lr_scale != status.lr_scale != self._read_translation.lr_scale:
+        if has_new_scale and status.lr_scale != self._read_translation.lr_scale:
             note(f"lr-scale={status.lr_scale:g} has no effect; multiply by learner.translation.lr_factor in every step")
-        if rollbacks != self.rollbacks:
+        if status.rollbacks != self._read_rollbacks:
+            self._read_rollbacks = status.rollbacks
             note("the run was rolled back, but Atoll cannot reset a JAX optimizer; restart this site with a fresh one")
+        if status.batch_ratio != self._read_translation.batch_ratio:
+            raise ConfigError(
+                "this run has --recipe-batch-tokens, but the script has not read the current learner.translation; "
+                "apply it in every step (docs/guide/jax.md), or start a new run without the option"
+            )
+
+    @property
+    def translation(self) -> Translation:
+        """Changes to the recipe for the next step: `lr_factor`, `decay_factor`, `beta2()` and `muon_momentum()`.
+
+        They follow from `--recipe-batch-tokens` and the setting `lr-scale`, and can change during a run. Apply them in
+        every step, yourself or with `adamw_hyperparams`.
+        """
+        self._read_translation = super().translation
+        return self._read_translation
 
     @property
     def rollbacks(self) -> int:
         """How often the run was rolled back. Reset your optimizer's state if it is from before the last time."""
-        self._rollbacks = self._rank.status.rollbacks
-        return self._rollbacks
+        self._read_rollbacks = self._rank.status.rollbacks
+        return self._read_rollbacks
 
     @property
     def lr_factor(self) -> float:
         """Warm-up after joining a run in progress. Multiply the learning rate by it if your optimizer is new."""
-        return 1.0 if self.settings.keep_recipe else warmup_factor(self.steps, self.progress_at_join)
+        return self._policy.adjustment().warmup
+
+    def adamw_hyperparams(self, learning_rate: float, b2: float, weight_decay: float) -> dict[str, float]:
+        """Return your recipe's hyperparameters for the next step, with both `lr_factor` and `translation` applied.
+
+        Args:
+            learning_rate: The recipe's learning rate at `progress`.
+            b2: The recipe's beta2.
+            weight_decay: The recipe's decoupled weight decay.
+
+        Returns:
+            The same three, by name, for `state.hyperparams.update` of `optax.inject_hyperparams(optax.adamw)`.
+        """
+        translation = self.translation
+        return {
+            "learning_rate": learning_rate * self.lr_factor * translation.lr_factor,
+            "b2": translation.beta2(b2),
+            "weight_decay": weight_decay * translation.decay_factor,
+        }
 
     def step(
         self,
@@ -94,13 +131,8 @@ class Learner(BaseLearner):
             DivergedError: The loss is not finite.
             SystemExit: With status 143 after SIGTERM, once the remaining work is uploaded.
         """
-        self._check_remedies()
-        if self._read_translation.batch_ratio != self._rank.status.batch_ratio:
-            raise ConfigError(
-                "this run has --recipe-batch-tokens, but the script has not read the current learner.translation; "
-                "apply it in every step (docs/guide/jax.md), or start a new run without the option"
-            )
-        if jax.process_index():  # the first process reports the whole batch
+        self._check_script_follows_run()
+        if jax.process_index() > 0:  # The first process reports the whole batch.
             tokens = 0
             loss = None
             metrics = None
@@ -165,10 +197,13 @@ def join(
     arguments = JoinArguments(address, name, shared, data_weight, timeout_s, options, length_of(steps, tokens))
     check_framework(params, *jax.tree.leaves(params)[:1])
     backend = JaxBackend(params, options.buffers, stack_axes, donate=donate)
-    local = backend.local_names + omitted_statistics(params, backend.specs())
+    local_names = backend.local_names + omitted_statistics(params, backend.specs())
     learner = Learner(backend, _start(backend, arguments))
-    remedy = "to include them, pass nnx.state(model) to join, or all variables in Flax Linen"
-    note_local_state(local, "the model's statistics", "they differ between learners" if backend.local_names else remedy)
+    if backend.local_names:
+        remedy = "they differ between learners"
+    else:
+        remedy = "to include them, pass nnx.state(model) to join, or all variables in Flax Linen"
+    note_local_state(local_names, "the model's statistics", remedy)
     return learner, backend.release()
 
 

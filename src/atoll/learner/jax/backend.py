@@ -25,14 +25,17 @@ from atoll.tensors.layout import PARAMETER, Fragment, RowSlice, TensorSpec
 
 
 class JaxBackend(ModelBackend):
-    """Holds the pytree `params` during `join` and `step`. donate: updates reuse the memory of its arrays."""
+    """Holds the pytree `params` during `join` and `step`.
+
+    `buffers` is that of `JoinOptions`, and the other arguments are those of `atoll.jax.join`.
+    """
 
     def __init__(
         self, params: Any, buffers: str | tuple[str, ...] = "average", stack_axes: Any = None, *, donate: bool = False
     ) -> None:
         self.donate = donate
         paths, self._structure = jax.tree_util.tree_flatten_with_path(params)
-        self._places: dict[str, _Place] = {}
+        self._places: dict[str, _LeafPlace] = {}
         self._specs: list[TensorSpec] = []
         self._leaves: list[Any] | None = None
         leaves = [leaf for _, leaf in paths]
@@ -48,12 +51,8 @@ class JaxBackend(ModelBackend):
             if kind != PARAMETER and not shares_buffer(buffers, name):
                 self.local_names.append(name)
             else:
-                array = leaves[position] = _concrete(name, leaf)
-                shape = layers_first(array.shape, axis or 0)
-                stacked = () if axis is None else (0,)
-                spec = TensorSpec(name, shape, array.dtype.name, kind=kind, framework="jax", stack_axes=stacked)
-                self._specs.append(spec)
-                self._places[name] = _Place(spec, position, axis or 0, Region.whole(shape))
+                leaves[position] = _concrete(name, leaf)
+                self._add_tensor(name, kind, axis, position, leaves[position])
         if not self._specs:
             raise ConfigError(
                 f"params={type(params).__name__} holds no floating-point arrays; pass a pytree of parameters, such as "
@@ -61,6 +60,14 @@ class JaxBackend(ModelBackend):
             )
         self.devices = {device for place in self._places.values() for device in leaves[place.position].devices()}
         self._params = self._structure.unflatten(leaves)
+
+    def _add_tensor(self, name: str, kind: str, stack_axis: int | None, position: int, array: Any) -> None:
+        axis = stack_axis or 0
+        shape = layers_first(array.shape, axis)
+        stack_axes = () if stack_axis is None else (0,)
+        spec = TensorSpec(name, shape, array.dtype.name, kind=kind, framework="jax", stack_axes=stack_axes)
+        self._specs.append(spec)
+        self._places[name] = _LeafPlace(spec, position, axis, Region.whole(shape))
 
     def hold(self, params: Any) -> None:
         """Use these parameters until `release`. They are flattened only if a fragment is copied."""
@@ -82,7 +89,8 @@ class JaxBackend(ModelBackend):
         """Spread a number, or a pytree of numbers, over the held parameters. Raises ConfigError."""
         try:
             leaves, structure = jax.tree.flatten(decay)
-            if not any(values := list(map(float, leaves))):
+            values = [float(leaf) for leaf in leaves]
+            if not any(values):
                 return {}
             counts = [len(jax.tree.leaves(part)) for part in structure.flatten_up_to(self._params)]
         except (TypeError, ValueError):
@@ -105,22 +113,24 @@ class JaxBackend(ModelBackend):
             array = self._array(place)
             regions = dict.fromkeys(region_of(shard, array.shape, place.axis) for shard in array.addressable_shards)
             for index, region in enumerate(regions):
-                blocks.append(Block(key := f"{spec.name} (part {index})", spec.name, region))
+                key = f"{spec.name} (part {index})"
+                blocks.append(Block(key, spec.name, region))
                 self._places[key] = place._replace(region=region)
         return tuple(blocks)
 
     def read(self, part: Fragment) -> np.ndarray:
-        return self.begin_read(part)()
+        wait = self.begin_read(part)
+        return wait()
 
     def begin_read(self, part: Fragment) -> Callable[[], np.ndarray]:
         """Take a snapshot on the devices. Returns a function that waits for it, in any thread."""
         values = np.empty(part.size, dtype=np.float32)
         copies = []
-        with jax.set_mesh(None):  # a script's mesh forbids operations on a single shard
+        with jax.set_mesh(None):  # The script's mesh would forbid operations on a single shard.
             for spec, start, stop in part.offsets():
                 shards = self._shards(self._places[spec.name])
-                once = {rows.region: rows for rows in self._rows(spec, values[start:stop])}
-                copies += [(rows.host, rows.read(shards[rows.device])) for rows in once.values()]
+                one_per_replica_set = {rows.region: rows for rows in self._rows(spec, values[start:stop])}
+                copies += [(rows.host, rows.read(shards[rows.device])) for rows in one_per_replica_set.values()]
 
         def wait() -> np.ndarray:
             for host, copy in copies:
@@ -130,7 +140,7 @@ class JaxBackend(ModelBackend):
         return wait
 
     def write(self, part: Fragment, values: np.ndarray, keep: float = 0.0) -> None:
-        """keep: share of the old values that is added to the new ones."""
+        """Set the part to `values + keep * its old values`."""
         slices: dict[str, list[ShardRows]] = defaultdict(list)
         with jax.set_mesh(None):
             for spec, start, stop in part.offsets():
@@ -138,7 +148,7 @@ class JaxBackend(ModelBackend):
             for name, array_slices in slices.items():
                 self._write_array(self._places[name], array_slices, keep)
 
-    def _write_array(self, place: _Place, slices: list[ShardRows], keep: float) -> None:
+    def _write_array(self, place: _LeafPlace, slices: list[ShardRows], keep: float) -> None:
         """Replace one array, with at most one call per device."""
         old = self._array(place)
         leaves = self._flat()
@@ -159,28 +169,32 @@ class JaxBackend(ModelBackend):
 
     def sample(self, key: str, count: int) -> Any:
         """Return up to `count` values of a block, as an array that is on its way to the host."""
-        array = self._array(place := self._places[key])
-        shards = (each for each in array.addressable_shards if region_of(each, array.shape, place.axis) == place.region)
+        place = self._places[key]
+        array = self._array(place)
+        shards = array.addressable_shards
+        shard = next(shard for shard in shards if region_of(shard, array.shape, place.axis) == place.region)
         with jax.set_mesh(None):
-            (values := sample(next(shards).data, count)).copy_to_host_async()
+            values = sample(shard.data, count)
+            values.copy_to_host_async()
         return values
 
-    def _shards(self, place: _Place) -> dict[Any, Any]:
+    def _shards(self, place: _LeafPlace) -> dict[Any, Any]:
         return {shard.device: shard.data for shard in self._array(place).addressable_shards}
 
     def _rows(self, spec: TensorSpec, flat: np.ndarray) -> Iterator[ShardRows]:
         """Yield the parts of a fragment's tensor on each device that has some."""
-        array = self._array(place := self._places[spec.name])
+        place = self._places[spec.name]
+        array = self._array(place)
         host = flat.reshape(spec.shape)
         for shard in array.addressable_shards:
             region = region_of(shard, array.shape, place.axis)
             if not host.ndim:
                 yield ShardRows(shard.device, region, 0, 0, host)
                 continue
-            wanted = Region(place.region.starts, spec.shape).shifted(
-                spec.first_row if isinstance(spec, RowSlice) else 0
-            )
-            if (common := region.common(wanted)).size:
+            slice_start = spec.first_row if isinstance(spec, RowSlice) else 0
+            wanted = Region(place.region.starts, spec.shape).shifted(slice_start)
+            common = region.common(wanted)
+            if common.size:
                 first_row = common.starts[0] - region.starts[0]
                 yield ShardRows(shard.device, region, place.axis, first_row, common.relative_to(wanted).of(host))
 
@@ -190,7 +204,7 @@ class JaxBackend(ModelBackend):
         value = value if value.is_fully_addressable else value.addressable_data(0)
         if value.is_ready():
             return jax.device_get(value).item()
-        copy = jax.device_put(value, may_alias=False)  # the next step may donate the original
+        copy = jax.device_put(value, may_alias=False)  # The next step may donate the original.
         copy.copy_to_host_async()
         return DeviceScalar(copy.is_ready, lambda: jax.device_get(copy).item())
 
@@ -209,7 +223,7 @@ class JaxBackend(ModelBackend):
             self._leaves = leaves
         return self._leaves
 
-    def _array(self, place: _Place) -> Any:
+    def _array(self, place: _LeafPlace) -> Any:
         spec = place.spec
         array = _concrete(spec.name, self._flat()[place.position])
         if array.ndim != len(spec.shape) or layers_first(array.shape, place.axis) != spec.shape:
@@ -220,13 +234,14 @@ class JaxBackend(ModelBackend):
         return array
 
 
-class _Place(NamedTuple):
+class _LeafPlace(NamedTuple):
     """Where the values of a tensor, or of a block of it, are."""
 
     spec: TensorSpec
     position: int
-    """Of its array among the leaves."""
+    """Index of its array among the pytree's leaves."""
     axis: int
+    """The array's axis that is the first in the run."""
     region: Region
 
 

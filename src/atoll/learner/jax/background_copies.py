@@ -11,7 +11,7 @@ import numpy as np
 
 from atoll.learner.action_executor import PendingCopy
 from atoll.learner.jax.backend import JaxBackend
-from atoll.learner.machine.events import KEEP
+from atoll.learner.machine.events import KEPT_SHARE, ApplyMode
 from atoll.learner.ranks.block_copies import TransferEvent
 from atoll.tensors import kernels
 from atoll.tensors.layout import Fragment
@@ -33,16 +33,22 @@ class BackgroundCopies:
         return not fragment.buffers.tensors
 
     def capture(self, fragment: Fragment, anchor: np.ndarray, upload: np.ndarray) -> PendingCopy:
-        theta = self._backend.begin_read(fragment)
-        done = self._worker.submit(lambda: kernels.capture(theta(), anchor.view(self._dtype), upload.view(self._dtype)))
+        wait_for_theta = self._backend.begin_read(fragment)
+
+        def subtract_anchor() -> None:
+            kernels.capture(wait_for_theta(), anchor.view(self._dtype), upload.view(self._dtype))
+
+        done = self._worker.submit(subtract_anchor)
         return PendingCopy(TransferEvent(done), lambda: None)
 
     def apply(
-        self, fragment: Fragment, update: np.ndarray, anchor: np.ndarray, sent: np.ndarray | None, how: str
+        self, fragment: Fragment, update: np.ndarray, anchor: np.ndarray, sent: np.ndarray | None, mode: ApplyMode
     ) -> PendingCopy:
-        """A rebase is linear in theta, so the host computes it for a theta of zero."""
+        # A rebase is `keep * theta + shift`. The host computes the shift by rebasing zeros, and the device the rest.
         shift = np.zeros(fragment.size, dtype=np.float32)
-        keep = KEEP.get(how, 0.0)
-        payloads = anchor.view(self._dtype), update.view(self._dtype), None if sent is None else sent.view(self._dtype)
-        done = self._worker.submit(kernels.rebase, shift, *payloads, keep)
+        keep = KEPT_SHARE.get(mode, 0.0)
+        merged = None if sent is None else sent.view(self._dtype)
+        done = self._worker.submit(
+            kernels.rebase, shift, anchor.view(self._dtype), update.view(self._dtype), merged, keep
+        )
         return PendingCopy(TransferEvent(done), lambda: self._backend.write(fragment, shift, keep))

@@ -13,7 +13,7 @@ def main() -> None:
     print(f"version {jax.__version__}", flush=True)
     backend = JaxBackend([np.zeros((512, 512), dtype) for dtype in ("float32", "bfloat16")])
     for fragment in make_layout(backend.specs(), 4).fragments:
-        values = np.arange(fragment.size, dtype=np.float32) % 251  # these values are exact in bf16
+        values = np.arange(fragment.size, dtype=np.float32) % 251  # Integers below 256 are exact in bf16.
         backend.write(fragment, values)
         if not np.array_equal(backend.read(fragment), values):
             raise SystemExit("values changed on their way to the device and back")

@@ -19,8 +19,8 @@ from atoll.learner.machine.events import ModelAction
 from atoll.learner.notes import note
 from atoll.learner.ranks.block_copies import BlockFragments
 from atoll.learner.ranks.blocks import Blocks, Share
-from atoll.learner.ranks.follower import Follower
-from atoll.learner.ranks.leader import Leader
+from atoll.learner.ranks.follower import FollowerRank
+from atoll.learner.ranks.leader import LeaderRank
 from atoll.learner.ranks.model import PendingSamples
 from atoll.learner.ranks.remote_ranks import RemoteBlocks
 from atoll.learner.ranks.rendezvous import Connections
@@ -37,7 +37,8 @@ class ProcessModel:
 
     def __init__(self, backend: JaxBackend) -> None:
         self.backend = backend
-        self.holding = Holding(backend.specs(), backend.blocks(), (), (jax.process_index(), jax.process_count()))
+        data_place = (jax.process_index(), jax.process_count())
+        self.holding = Holding(backend.specs(), backend.blocks(), data_place=data_place)
 
     def attach(
         self,
@@ -58,21 +59,24 @@ class ProcessModel:
 
     def sample(self, keys: Sequence[str], count: int) -> PendingSamples:
         samples = [self.backend.sample(key, count) for key in keys]
-        return PendingSamples(lambda: all(each.is_ready() for each in samples), lambda: jax.device_get(samples))
+        return PendingSamples(lambda: all(array.is_ready() for array in samples), lambda: jax.device_get(samples))
 
 
 def join_together(backend: JaxBackend, arguments: JoinArguments) -> Rank:
     """Join as one learner. Call it in all processes."""
     prepare_process()
-    connections = Connections(rank := jax.process_index(), _all_gather)
+    rank = jax.process_index()
+    connections = Connections(rank, _all_gather)
     if rank == 0 and len(set(connections.machines)) > 1 and find_jax_hosts(os.environ) is None:
         note(
             "Atoll cannot restart this site's hosts together; unless your scheduler does, set JAX_COORDINATOR_IP, "
             "JAX_COORDINATOR_PORT, NNODES and NODE_RANK for `atoll run` on each host (docs/guide/jax.md)"
         )
-    return (Follower if rank else Leader)(lambda: ProcessModel(backend), arguments, connections)
+    rank_class = LeaderRank if rank == 0 else FollowerRank
+    return rank_class(lambda: ProcessModel(backend), arguments, connections)
 
 
 def _all_gather(data: bytes) -> list[bytes]:
     with jax.set_mesh(None):
-        return [each.tobytes() for each in multihost_utils.process_allgather(np.frombuffer(data, dtype=np.uint8))]
+        rows = multihost_utils.process_allgather(np.frombuffer(data, dtype=np.uint8))
+        return [row.tobytes() for row in rows]

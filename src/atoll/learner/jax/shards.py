@@ -13,6 +13,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
+from atoll.learner.model_fragments import odd_stride
 from atoll.learner.ranks.regions import Region
 
 Item = TypeVar("Item")
@@ -24,8 +25,8 @@ def layers_first(items: tuple[Item, ...], axis: int) -> tuple[Item, ...]:
 
 
 def region_of(shard: Any, shape: tuple[int, ...], axis: int) -> Region:
-    """Return the place of a shard in the run's tensor. shape: that of its array."""
-    starts = tuple(each.indices(size)[0] for each, size in zip(shard.index, shape, strict=True))
+    """Return the region of the run's tensor that a shard holds. `shape` is that of the shard's whole array."""
+    starts = tuple(span.indices(size)[0] for span, size in zip(shard.index, shape, strict=True))
     return Region(layers_first(starts, axis), layers_first(shard.data.shape, axis))
 
 
@@ -34,12 +35,12 @@ class ShardRows(NamedTuple):
 
     device: Any
     region: Region
-    """The place of the whole shard in its tensor. Replicas have the same."""
+    """The region of the tensor that the whole shard holds. It is the same for replicas."""
     axis: int
     first_row: int
-    """Their position in the shard."""
+    """Index of the first of these rows in the shard."""
     host: np.ndarray
-    """Their place in the flat fragment, as a view."""
+    """A view of these rows in the flat fragment."""
 
     def read(self, data: Any) -> Any:
         """Return a copy of these rows that is on its way to the host. The next step may donate `data`."""
@@ -50,7 +51,7 @@ class ShardRows(NamedTuple):
 
 
 def write_shard(data: Any, slices: Sequence[ShardRows], keep: float, *, donate: bool) -> Any:
-    """Return the shard with `host + keep * rows` in these slices. donate: reuse its memory, which deletes `data`."""
+    """Return the shard with `host + keep * rows` in these slices. `donate` reuses its memory, which deletes `data`."""
     updates = [(_put_beside(data, np.array(rows.host)), _put_beside(data, np.int32(rows.first_row))) for rows in slices]
     write = _write_in_place if donate else _write_to_copy
     with jax.default_device(slices[0].device):
@@ -83,13 +84,15 @@ _write_in_place = jax.jit(_write_slices, static_argnums=3, donate_argnums=0)
 def _write_rows(data: Any, rows: Any, keep: Any, start: Any, axis: int) -> Any:
     rows = jnp.moveaxis(rows, 0, axis) if axis else rows
     old = jax.lax.dynamic_slice_in_dim(data, start, rows.shape[axis], axis) if data.ndim else data
-    kept = jnp.where(keep == 0, 0, keep * old.astype(jnp.result_type(old.dtype, np.float32)))  # `old` may be NaN
+    precise_old = old.astype(jnp.result_type(old.dtype, np.float32))
+    kept = jnp.where(keep == 0, 0, keep * precise_old)  # `old` may be NaN, and 0 * NaN is NaN.
     rows = (rows.astype(kept.dtype) + kept).astype(data.dtype)
     new = jax.lax.dynamic_update_slice_in_dim(data, rows, start, axis) if data.ndim else rows
-    return data.at[...].set(new) if data.weak_type else new  # `at` keeps the weak type
+    return data.at[...].set(new) if data.weak_type else new  # `at` keeps the weak type.
 
 
 @partial(jax.jit, static_argnums=1)
 def sample(data: Any, count: int) -> Any:
-    """Return at most `count` evenly spaced values as fp32. The odd stride hits other columns in each row."""
-    return data.reshape(-1)[:: data.size // count | 1][:count].astype(np.float32)
+    """Return at most `count` evenly spaced values as fp32."""
+    stride = odd_stride(data.size, count)
+    return data.reshape(-1)[::stride][:count].astype(np.float32)

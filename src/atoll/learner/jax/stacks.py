@@ -17,30 +17,49 @@ EXAMPLE = '{"decoder.layers.*": 1}'
 
 
 def stack_axes_of(params: Any, names: Sequence[str], declared: Any) -> list[int | None]:
-    """Return the axis of each leaf, or None if it is no stack. Raises ConfigError.
+    """Return the axis of each leaf, or None if it is no stack.
 
-    names: those of all leaves, in order. declared: the script's `stack_axes`.
+    Args:
+        params: The pytree.
+        names: The names of all its leaves, in order.
+        declared: The script's `stack_axes`.
+
+    Raises:
+        ConfigError: `declared` is malformed, or does not fit the leaves.
     """
-    declared = {} if declared is None else declared
-    if not isinstance(declared, Mapping) or not all(type(k) is str and type(v) is int for k, v in declared.items()):
-        raise ConfigError(f"stack_axes={declared!r:.60} must map patterns of names to axes, such as {EXAMPLE}")
     nodes = jax.tree.leaves(params, is_leaf=lambda node: hasattr(type(node), "get_metadata"))
     axes = [_scan_axis(node) for node in nodes for _ in jax.tree.leaves(node)]
     shapes = [getattr(leaf, "shape", ()) for leaf in jax.tree.leaves(params)]
-    for pattern, axis in declared.items():
-        if not (matches := [at for at, name in enumerate(names) if fnmatchcase(name, pattern) and shapes[at]]):
+    for pattern, axis in _checked_patterns(declared).items():
+        matches = [index for index, name in enumerate(names) if fnmatchcase(name, pattern) and shapes[index]]
+        if not matches:
             raise ConfigError(f"stack_axes names {pattern!r}, which matches no array; use names such as {names[0]!r}")
-        for at in matches:
-            if not 0 <= axis < len(shapes[at]):
-                raise ConfigError(f"{names[at]} is {list(shapes[at])} and has no axis {axis}; correct stack_axes")
-            axes[at] = axis
-    return [
-        min(axis, len(shape) - 1) if shape and axis is not None else None
-        for axis, shape in zip(axes, shapes, strict=True)
-    ]
+        for index in matches:
+            if not 0 <= axis < len(shapes[index]):
+                raise ConfigError(f"{names[index]} is {list(shapes[index])} and has no axis {axis}; correct stack_axes")
+            axes[index] = axis
+    return [_existing_axis(axis, shape) for axis, shape in zip(axes, shapes, strict=True)]
+
+
+def _checked_patterns(declared: Any) -> Mapping[str, int]:
+    if declared is None:
+        return {}
+    is_valid = isinstance(declared, Mapping) and all(
+        type(pattern) is str and type(axis) is int for pattern, axis in declared.items()
+    )
+    if not is_valid:
+        raise ConfigError(f"stack_axes={declared!r:.60} must map patterns of names to axes, such as {EXAMPLE}")
+    return dict(declared)
+
+
+def _existing_axis(axis: int | None, shape: tuple[int, ...]) -> int | None:
+    """Limit an axis from MaxText's metadata, which names the same one for arrays of any number of dimensions."""
+    if axis is None or not shape:
+        return None
+    return min(axis, len(shape) - 1)
 
 
 def _scan_axis(node: Any) -> int | None:
-    """MaxText notes the axis in the metadata of its variables."""
+    """Return the axis that MaxText records in the metadata of its variables."""
     axis = node.get_metadata().get("param_scan_axis") if hasattr(type(node), "get_metadata") else None
     return axis if isinstance(axis, int) else None

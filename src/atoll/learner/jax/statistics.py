@@ -18,17 +18,25 @@ MOMENT = re.compile(r"(^|[./])(batch_stats\.|(running_|moving_)?(mean|var|varian
 SCRATCH = re.compile(r"(?i)cache|intermediates?|perturbations?")
 """Flax's collections and types for values of a single call."""
 BATCH_NORM = re.compile(r"(?i)(^|[._/])(bn\d*|batch_?norm\w*)[._/]")
+LOCAL = "local"
+"""A kind of leaf besides PARAMETER and BUFFER: one that stays with the learner."""
 
 
 def kinds_of(params: Any, names: Sequence[str]) -> list[str | None]:
-    """Return the kind of each leaf, or None if it stays with the learner. names: those of all leaves, in order."""
-    nodes = jax.tree.leaves(params, is_leaf=lambda node: bool(_declared_kind(node)))
-    declared = [(_declared_kind(node), len(jax.tree.leaves(node))) for node in nodes]
-    kinds = [kind for kind, leaves in declared for _ in range(leaves)]
-    collections = _collections(names)
-    kinds = [kind or collections.get(name, "") for name, kind in zip(names, kinds, strict=True)]
-    by_name = (BUFFER if MOMENT.search(name) else PARAMETER for name in names)
-    return [None if kind == "scratch" else kind or guess for kind, guess in zip(kinds, by_name, strict=True)]
+    """Return the kind of each leaf, or None if it stays with the learner. `names` names all leaves, in order.
+
+    The best evidence is the type of a leaf's node, then its collection in Flax Linen, and last its name.
+    """
+    by_type = []
+    for node in jax.tree.leaves(params, is_leaf=lambda node: _declared_kind(node) is not None):
+        by_type += [_declared_kind(node)] * len(jax.tree.leaves(node))
+    by_collection = _collections(names)
+    kinds = []
+    for name, declared in zip(names, by_type, strict=True):
+        by_name = BUFFER if MOMENT.search(name) else PARAMETER
+        kind = declared or by_collection.get(name, by_name)
+        kinds.append(None if kind == LOCAL else kind)
+    return kinds
 
 
 def _collections(names: Sequence[str]) -> dict[str, str]:
@@ -47,28 +55,30 @@ def _collections(names: Sequence[str]) -> dict[str, str]:
     kinds = dict.fromkeys(trained, PARAMETER)
     for collection, leaves in beside.items():
         if leaf_names.isdisjoint(path[-1] for path in leaves):
-            kinds |= dict.fromkeys(leaves, "scratch" if SCRATCH.fullmatch(collection[-1]) else BUFFER)
+            kinds |= dict.fromkeys(leaves, LOCAL if SCRATCH.fullmatch(collection[-1]) else BUFFER)
     return {".".join(path): kind for path, kind in kinds.items()}
 
 
-def _declared_kind(node: Any) -> str:
-    """Return the kind that the type of a node gives to the arrays in it; empty if it gives none."""
+def _declared_kind(node: Any) -> str | None:
+    """Return the kind that the type of a node gives to the arrays in it, if any."""
     nnx = sys.modules.get("flax.nnx")
     equinox = sys.modules.get("equinox.nn")
     if nnx is not None and isinstance(node, nnx.Variable):
         if isinstance(node, nnx.Param):
             return PARAMETER
-        return "scratch" if any(SCRATCH.fullmatch(kind.__name__) for kind in type(node).__mro__) else BUFFER
-    return BUFFER if equinox is not None and isinstance(node, equinox.State) else ""
+        return LOCAL if any(SCRATCH.fullmatch(kind.__name__) for kind in type(node).__mro__) else BUFFER
+    return BUFFER if equinox is not None and isinstance(node, equinox.State) else None
 
 
 def omitted_statistics(params: Any, specs: Sequence[TensorSpec]) -> list[str]:
     """Return the layers whose parameters are among `specs`, but whose statistics the script did not pass to `join`."""
-    if "flax.nnx" in sys.modules and (found := _omitted_variables(params)):
+    found = _omitted_variables(params) if "flax.nnx" in sys.modules else []
+    if found:
         return found
     if any(spec.kind == BUFFER for spec in specs):
         return []
-    return sorted({spec.name[: match.end() - 1] for spec in specs if (match := BATCH_NORM.search(spec.name))})
+    matches = [BATCH_NORM.search(spec.name) for spec in specs]
+    return sorted({match.string[: match.end() - 1] for match in matches if match is not None})
 
 
 def _omitted_variables(params: Any) -> list[str]:
@@ -77,8 +87,9 @@ def _omitted_variables(params: Any) -> list[str]:
     names = {id(leaf): jax.tree_util.keystr(path[:-2], simple=True, separator=".") for path, leaf in paths}
     found = set()
     module_class = sys.modules["flax.nnx"].Module
-    for module in (each for each in gc.get_objects() if issubclass(type(each), module_class)):
-        leaves = [(kind, leaf) for each in vars(module).values() for kind, leaf in _floats(each)]
+    modules = [candidate for candidate in gc.get_objects() if issubclass(type(candidate), module_class)]
+    for module in modules:
+        leaves = [(kind, leaf) for attribute in vars(module).values() for kind, leaf in _floats(attribute)]
         given = [names[id(leaf)] for _, leaf in leaves if id(leaf) in names]
         if given and any(kind == BUFFER and id(leaf) not in names for kind, leaf in leaves):
             found.add(given[0] or type(module).__name__)
@@ -86,5 +97,8 @@ def _omitted_variables(params: Any) -> list[str]:
 
 
 def _floats(node: Any) -> list[tuple[str, Any]]:
-    leaves = jax.tree.leaves(node) if (kind := _declared_kind(node)) else []
-    return [(kind, leaf) for leaf in leaves if "float" in str(getattr(leaf, "dtype", ""))]
+    """Return the floating-point arrays of a variable, each with its kind; none for any other object."""
+    kind = _declared_kind(node)
+    if kind is None:
+        return []
+    return [(kind, leaf) for leaf in jax.tree.leaves(node) if "float" in str(getattr(leaf, "dtype", ""))]

@@ -1,15 +1,19 @@
-"""Chooses which fragments to capture now, and for which slots.
+"""Chooses which fragments to capture at a step boundary, and for which slots.
 
-At each boundary, in this order:
+A capture should come as late as possible, so that it holds the most work, but its bytes must reach the syncer in time.
+For example, if slot 41 closes in 150 ms and a step takes 100 ms, its fragment waits for the next boundary. If the slot
+closes in 80 ms, the fragment is captured now.
 
-1. a fragment that missed its turn, for its next slot that the bytes can reach, longest unmerged first;
-2. the fragments of the coming slots that are expected to close before the next boundary (plus transfer and delay), in
-   slot order.
+The planner considers, in this order:
 
-Captures only what can still be merged: the fragment is settled, its anchor will be within `stale_max` at the merge, and
-its bytes are expected by closing + overlap. The uplink is kept short: at the next boundary it holds the transfer in
-progress and at most one more. (Counting queued transfers instead of those left at the next boundary would starve a slow
-learner on a fast link: one of its steps may span many slots.)
+1. fragments that have missed their turn, longest unmerged first, each for its next slot that the bytes can reach
+2. the fragments of the coming slots that cannot wait for the next boundary, in slot order
+
+It captures only what can still be merged: the fragment's last contribution is settled, its anchor will be at most
+`stale_max` versions old at the merge, and its bytes are expected at most `overlap` steps after the slot closes.
+
+It also keeps the uplink's queue short: at the next boundary, at most two transfers may be unfinished. Limiting the
+transfers per boundary instead would starve a slow learner on a fast link, whose step may span many slots.
 """
 
 from __future__ import annotations
@@ -20,16 +24,20 @@ from dataclasses import dataclass
 from atoll.learner.machine.slot_forecast import Horizon
 from atoll.protocol.config import RunConfig
 
-UPLINK_LEFT_MAX = 2
+UNFINISHED_TRANSFERS_MAX = 2
+"""Transfers that may still be in the uplink's queue at the next boundary."""
 ROUNDS_AHEAD = 2
-EARLY = 0.1
-STARVED = 2
-"""A fragment that was unmerged for this many times as long as any other goes before all others."""
-HELD_ROUNDS = 2
-OFTEN_ROUNDS = 8
-"""Rounds after which a starved fragment is tried twice as often: one late contribution then costs half as much."""
-MISSES = 2
-"""Margin for wrong predictions of a slot's closing time, in multiples of the mean prediction error."""
+"""Number of a fragment's coming slots that a capture may target, if its upload takes less than a round."""
+STEP_JITTER = 0.1
+"""Share by which the next step may take longer than the average."""
+ERROR_MARGIN_FACTOR = 2
+"""Margin for a slot's predicted closing time, in multiples of the mean prediction error."""
+STARVATION_FACTOR = 2
+"""A fragment starves if it has been unmerged for this many times as long as any other."""
+RESERVATION_ROUNDS = 2
+"""Rounds for which the uplink is reserved for a starving fragment."""
+EXTRA_RESERVATIONS_FROM_ROUNDS = 8
+"""From this wait on, a second reservation lies between two powers of two, in case the first capture is too late."""
 
 
 @dataclass(slots=True)
@@ -42,215 +50,242 @@ class FragmentView:
     worked: bool
     """There is local work to send."""
     anchor_n: int
+    """Version number of the anchor."""
     newest_n: int
-    """Newest version that the syncer has announced."""
+    """Newest version number that the syncer has announced."""
     newest_slot: int
-    """Newest settled slot of this fragment that the syncer has announced."""
+    """The slot that produced this newest version."""
     last_named_slot: int
-    """Slot of the last capture that was not missed; 0: none."""
+    """Slot that the last capture targeted; 0 if it missed that slot, or if there was none."""
     last_merged_slot: int
     passed_slot: int
     """Newest slot of this fragment to which this learner can no longer contribute."""
 
     @property
     def ready(self) -> bool:
-        """Whether it may be captured."""
+        """Whether the fragment may be captured."""
         return self.settled and self.worked
 
 
 class CapturePlanner:
-    """Chooses (fragment, slot) pairs at one boundary. Has no state beyond that."""
+    """Chooses (fragment, slot) pairs at one boundary. Each boundary gets a new planner."""
 
     def __init__(self, config: RunConfig, horizon: Horizon, fragments: list[FragmentView]) -> None:
         self._config = config
-        self._at = horizon
+        self._horizon = horizon
         self._fragments = fragments
-        self.probes = False
-        """True if the plan is not expected to arrive in time."""
+        self.is_probe = False
+        """Whether the planned capture only tests the link, and is expected to be late."""
 
     def closing_ns(self, slot: int) -> float:
-        """Predict when `slot` closes."""
-        at = self._at
-        ahead = slot - at.closed
-        if at.slot_interval_ns:
-            return at.closed_at_ns - at.delay_ns / 2 + ahead * at.slot_interval_ns
-        return at.now_ns + (ahead * self._config.slot_steps - at.own_steps) * at.step_ns
+        """Predict when `slot` closes: from the syncer's pace, or else from this learner's steps."""
+        horizon = self._horizon
+        slots_ahead = slot - horizon.closed
+        if horizon.slot_interval_ns:
+            last_closing_ns = horizon.closed_at_ns - horizon.delay_ns / 2
+            return last_closing_ns + slots_ahead * horizon.slot_interval_ns
+        steps_left = slots_ahead * self._config.slot_steps - horizon.own_steps
+        return horizon.now_ns + steps_left * horizon.step_ns
 
     def plan(self, backlog_bytes: list[int], rate_bytes_per_s: float | None) -> list[tuple[int, int]]:
-        """Return the (fragment, slot) pairs to capture now, in order. backlog_bytes: unfinished transfers, in order."""
-        link = _Uplink(self._at, backlog_bytes, rate_bytes_per_s)
+        """Return the (fragment, slot) pairs to capture now, in order.
+
+        Args:
+            backlog_bytes: Size of each unfinished upload, in order.
+            rate_bytes_per_s: Speed of the uplink, if it has been measured.
+        """
+        uplink = _Uplink(self._horizon, backlog_bytes, rate_bytes_per_s)
         chosen: dict[int, int] = {}
-        for fragment, slots in self._candidates(link):
+        for fragment, slots in self._candidates(uplink):
             if fragment in chosen:
                 continue
             view = self._fragments[fragment]
-            slot = self._slot_in_time(fragment, slots, link) if view.ready else None
-            if slot is not None and link.reserve(view.size_bytes):
+            slot = self._first_reachable_slot(fragment, slots, uplink) if view.ready else None
+            if slot is None:
+                if view.settled and self._has_reserved_uplink(fragment):
+                    break
+            elif uplink.has_room_for(view.size_bytes):
+                uplink.enqueue(view.size_bytes)
                 chosen[fragment] = slot
-            elif slot is None and view.settled and self._starves(fragment):
-                break
-        if not chosen and self._at.probe:
-            self.probes = True
-            return self._probe(link)
+        if not chosen and self._horizon.probe:
+            self.is_probe = True
+            return self._plan_probe(uplink)
         return list(chosen.items())
 
-    def _slot_in_time(self, fragment: int, slots: list[int], link: _Uplink) -> int | None:
+    def _first_reachable_slot(self, fragment: int, slots: list[int], uplink: _Uplink) -> int | None:
         """Return the first of `slots` in which the fragment can still be merged."""
         view = self._fragments[fragment]
         for slot in slots:
-            if slot <= view.passed_slot or self._will_have_closed(slot):
+            if slot <= view.passed_slot or self._closes_before_announcement(slot):
                 continue
-            if self._fresh_enough(view, fragment, slot) and self._in_time(slot, link, view.size_bytes):
+            if self._is_anchor_fresh(fragment, slot) and self._arrives_in_time(slot, uplink, view.size_bytes):
                 return slot
         return None
 
-    def _probe(self, link: _Uplink) -> list[tuple[int, int]]:
+    def _plan_probe(self, uplink: _Uplink) -> list[tuple[int, int]]:
         """Choose one fragment although its bytes are not expected in time, and give it an extra round.
 
         Otherwise a rate that was measured while the link was down would prevent all captures and never be corrected.
         """
-        for fragment, slots in self._candidates(link):
+        for fragment, slots in self._candidates(uplink):
             view = self._fragments[fragment]
             for slot in reversed(slots[:ROUNDS_AHEAD]):
-                if view.ready and slot > view.passed_slot and self._fresh_enough(view, fragment, slot):
+                if view.ready and slot > view.passed_slot and self._is_anchor_fresh(fragment, slot):
                     return [(fragment, slot)]
         return []
 
-    def _candidates(self, link: _Uplink) -> Iterator[tuple[int, list[int]]]:
+    def _candidates(self, uplink: _Uplink) -> Iterator[tuple[int, list[int]]]:
         """Yield fragments with their possible target slots, most urgent first."""
-        for fragment in self._overdue():
-            yield fragment, self._slots_of(fragment, link)
-        for slot in self._coming(link):
+        for fragment in self._overdue_fragments():
+            yield fragment, self._next_slots_of(fragment, uplink)
+        for slot in self._urgent_slots(uplink):
             yield self._config.fragment_of(slot), [slot]
 
-    def _overdue(self) -> list[int]:
+    def _overdue_fragments(self) -> list[int]:
         """Return fragments whose last turn passed without a mergeable capture, longest unmerged first."""
         late = []
         for fragment, view in enumerate(self._fragments):
-            turn = self._config.next_slot_of(fragment, self._at.closed) - self._config.fragments
-            if turn > self._at.joined_at and view.last_named_slot < turn:
-                late.append((view.last_merged_slot, turn, fragment))
+            last_turn = self._config.next_slot_of(fragment, self._horizon.closed) - self._config.fragments
+            if last_turn > self._horizon.joined_at and view.last_named_slot < last_turn:
+                late.append((view.last_merged_slot, last_turn, fragment))
         return [fragment for _, _, fragment in sorted(late)]
 
-    def _starves(self, fragment: int) -> bool:
-        """Whether to reserve the uplink for this fragment, because it has waited over twice as long as any other.
+    def _has_reserved_uplink(self, fragment: int) -> bool:
+        """Return whether this fragment starves, and no other may be uploaded before it.
 
-        Otherwise it could miss every round in the same way. For example, the uplink may be free only just after an
-        update has overwritten the fragment's work, or only while its anchor is too old. A reservation lasts two rounds.
-        Reservations become rarer (after 2, 4, 8, 12, 16, 24... rounds), because the link may be too slow to ever
-        deliver this fragment in time.
+        Without a reservation, it could miss every round in the same way. For example, the uplink may be free only just
+        after an update has overwritten the fragment's work, or only while its anchor is too old.
         """
-        waits = [self._at.closed - view.last_merged_slot for view in self._fragments]
-        others = max((wait for index, wait in enumerate(waits) if index != fragment), default=waits[fragment])
-        rounds = waits[fragment] // self._config.fragments
-        if rounds < HELD_ROUNDS or waits[fragment] <= STARVED * others:
+        waits = [self._horizon.closed - view.last_merged_slot for view in self._fragments]
+        own_wait = waits.pop(fragment)
+        waited_rounds = own_wait // self._config.fragments
+        if waited_rounds < RESERVATION_ROUNDS or own_wait <= STARVATION_FACTOR * max(waits, default=own_wait):
             return False
-        since = 1 << rounds.bit_length() - 1
-        if since >= OFTEN_ROUNDS and rounds >= since * 3 // 2:
-            since = since * 3 // 2  # that capture may have come too late
-        return rounds - since < HELD_ROUNDS
+        return waited_rounds - _last_reservation_round(waited_rounds) < RESERVATION_ROUNDS
 
-    def _slots_of(self, fragment: int, link: _Uplink) -> list[int]:
+    def _next_slots_of(self, fragment: int, uplink: _Uplink) -> list[int]:
         """Return the fragment's next slots, and later ones for an upload that takes more than a round."""
-        at = self._at
-        step = self._config.fragments
-        first = self._config.next_slot_of(fragment, at.closed)
-        round_ns = step * at.slot_interval_ns
-        more = int(link.takes_ns(self._fragments[fragment].size_bytes) / round_ns) if round_ns else 0
-        rounds = ROUNDS_AHEAD + min(more, self._config.stale_max)
-        return [s for s in range(first, first + rounds * step, step) if s <= at.last_slot]
+        horizon = self._horizon
+        slots_per_round = self._config.fragments
+        round_ns = slots_per_round * horizon.slot_interval_ns
+        upload_ns = uplink.transfer_ns(self._fragments[fragment].size_bytes)
+        upload_rounds = int(upload_ns / round_ns) if round_ns else 0
+        rounds = ROUNDS_AHEAD + min(upload_rounds, self._config.stale_max)
+        first = self._config.next_slot_of(fragment, horizon.closed)
+        slots = range(first, first + rounds * slots_per_round, slots_per_round)
+        return [slot for slot in slots if slot <= horizon.last_slot]
 
-    def _coming(self, link: _Uplink) -> list[int]:
-        """Return the upcoming slots whose fragments cannot wait for the next boundary, in order."""
-        at = self._at
+    def _urgent_slots(self, uplink: _Uplink) -> list[int]:
+        """Return the coming slots whose fragments cannot wait for the next boundary, in order."""
+        closed = self._horizon.closed
+        last = min(closed + self._config.fragments, self._horizon.last_slot)
         slots = []
-        for slot in range(at.closed + 1, min(at.closed + self._config.fragments, at.last_slot) + 1):
+        for slot in range(closed + 1, last + 1):
             size_bytes = self._fragments[self._config.fragment_of(slot)].size_bytes
-            if not self._cannot_wait(slot, link.arrival_ns(size_bytes)):
+            if not self._cannot_wait(slot, uplink.arrival_ns(size_bytes)):
                 break
             slots.append(slot)
         return slots
 
     def _cannot_wait(self, slot: int, arrival_ns: float) -> bool:
-        """Whether a capture at the next boundary would be too late for the slot.
+        """Return whether a capture at the next boundary would be too late for the slot.
 
-        The slot closes when predicted, or up to `slack_ns` later if it still lacks this learner.
+        Args:
+            slot: A slot that is still open.
+            arrival_ns: When the bytes would arrive if they were captured now.
         """
-        at = self._at
-        if (slot - at.closed) * self._config.slot_steps <= at.own_steps:
+        horizon = self._horizon
+        steps_until_slot = (slot - horizon.closed) * self._config.slot_steps
+        if horizon.own_steps >= steps_until_slot:
             return True
         closing_ns = self.closing_ns(slot)
-        if closing_ns + self._overlap_ns() < arrival_ns + at.step_ns + at.bytes_late_ns:
+        next_arrival_ns = arrival_ns + horizon.step_ns + horizon.bytes_late_ns
+        if next_arrival_ns > closing_ns + self._overlap_ns():
             return True
-        margin_ns = EARLY * at.step_ns + MISSES * at.miss_ns + at.delay_ns + at.announce_late_ns
-        return closing_ns + at.slack_ns <= at.now_ns + at.step_ns + margin_ns
+        uncertainty_ns = STEP_JITTER * horizon.step_ns + ERROR_MARGIN_FACTOR * horizon.miss_ns
+        margin_ns = uncertainty_ns + horizon.delay_ns + horizon.announce_late_ns
+        next_announcement_ns = horizon.now_ns + horizon.step_ns + margin_ns
+        # A slot that still lacks this learner stays open for up to `slack_ns` longer.
+        return next_announcement_ns >= closing_ns + horizon.slack_ns
 
     def _overlap_ns(self) -> float:
-        """Time that the syncer waits for bytes after closing: overlap, but at most half a round."""
-        interval_ns = self._at.slot_interval_ns or self._config.slot_steps * self._at.step_ns
+        """Return how long the syncer waits for bytes after a slot closes: `overlap` steps, but at most half a round."""
+        interval_ns = self._horizon.slot_interval_ns or self._config.slot_steps * self._horizon.step_ns
         steps = min(self._config.overlap, self._config.interval / 2)
         return steps * interval_ns / self._config.slot_steps
 
-    def _fresh_enough(self, view: FragmentView, fragment: int, slot: int) -> bool:
-        """Whether the anchor will be at most `stale_max` versions old at the merge of `slot`, if the slots before it
-        merge.
+    def _is_anchor_fresh(self, fragment: int, slot: int) -> bool:
+        """Return whether the anchor will be at most `stale_max` versions old when `slot` is merged.
 
-        Treats slots that closed more than a round ago without an update as empty.
+        Each of the fragment's slots until then is assumed to produce a version, except those that closed over a round
+        ago without an update.
         """
-        settled_to = max(view.newest_slot, self._at.closed - self._config.fragments, 0)
-        first = self._config.next_slot_of(fragment, settled_to)
-        between = max(0, (slot - first) // self._config.fragments)
-        return view.newest_n + between - view.anchor_n <= self._config.stale_max
+        view = self._fragments[fragment]
+        last_settled_slot = max(view.newest_slot, self._horizon.closed - self._config.fragments, 0)
+        first_open_slot = self._config.next_slot_of(fragment, last_settled_slot)
+        coming_versions = max(0, (slot - first_open_slot) // self._config.fragments)
+        return view.newest_n + coming_versions - view.anchor_n <= self._config.stale_max
 
-    def _will_have_closed(self, slot: int) -> bool:
-        """Whether the slot is predicted to close while the announcement is on its way.
+    def _closes_before_announcement(self, slot: int) -> bool:
+        """Return whether the slot is predicted to close before an announcement that is sent now arrives."""
+        horizon = self._horizon
+        one_way_ns = horizon.delay_ns / 2
+        announcement_ns = one_way_ns + horizon.announce_late_ns
+        if horizon.miss_ns >= announcement_ns or not horizon.slot_interval_ns:
+            return False  # The prediction is too imprecise to decide.
+        # If the slot had closed longer ago than this, the syncer's message would be here. So it is late, and open.
+        news_delay_ns = one_way_ns + ERROR_MARGIN_FACTOR * horizon.miss_ns + horizon.announce_late_ns
+        earliest_ns = horizon.now_ns - news_delay_ns
+        latest_ns = horizon.now_ns + announcement_ns - horizon.slack_ns
+        return earliest_ns < self.closing_ns(slot) < latest_ns
 
-        False if the predicted time is so long past that the learner would know of the closing: the slot is late, and
-        open. False too if the pace is unknown, or predictions are less precise than the remaining time. Earlier misses
-        extend the margin.
-        """
-        at = self._at
-        way_ns = at.delay_ns / 2
-        closing_ns = self.closing_ns(slot)
-        margin_ns = way_ns + at.announce_late_ns
-        if at.miss_ns >= margin_ns or not at.slot_interval_ns:
-            return False
-        received_ns = way_ns + MISSES * at.miss_ns + at.announce_late_ns
-        return at.now_ns - received_ns < closing_ns < at.now_ns + margin_ns - at.slack_ns
+    def _arrives_in_time(self, slot: int, uplink: _Uplink, size_bytes: int) -> bool:
+        """Return whether the bytes are expected before the syncer stops waiting, with a margin from earlier misses."""
+        closing_ns = max(self.closing_ns(slot), self._horizon.now_ns + self._horizon.delay_ns)
+        arrival_ns = uplink.arrival_ns(size_bytes) + self._horizon.bytes_late_ns
+        return arrival_ns <= closing_ns + self._overlap_ns()
 
-    def _in_time(self, slot: int, link: _Uplink, size_bytes: int) -> bool:
-        """Whether the bytes are expected by closing + overlap, minus a margin learned from earlier misses."""
-        closing_ns = max(self.closing_ns(slot), self._at.now_ns + self._at.delay_ns)
-        return link.arrival_ns(size_bytes) + self._at.bytes_late_ns <= closing_ns + self._overlap_ns()
+
+def _last_reservation_round(waited_rounds: int) -> int:
+    """Return the last of 2, 4, 8, 12, 16, 24, 32... that is at most `waited_rounds`.
+
+    Reservations become rarer, because the link may be too slow to ever deliver the starving fragment in time.
+    """
+    power_of_two = 1 << (waited_rounds.bit_length() - 1)
+    halfway_to_next = power_of_two * 3 // 2
+    if power_of_two >= EXTRA_RESERVATIONS_FROM_ROUNDS and waited_rounds >= halfway_to_next:
+        return halfway_to_next
+    return power_of_two
 
 
 class _Uplink:
     """A forecast of the uplink's queue, including the captures chosen at this boundary."""
 
-    def __init__(self, at: Horizon, backlog_bytes: list[int], rate_bytes_per_s: float | None) -> None:
-        self._at = at
+    def __init__(self, horizon: Horizon, backlog_bytes: list[int], rate_bytes_per_s: float | None) -> None:
         self._ns_per_byte = 1e9 / rate_bytes_per_s if rate_bytes_per_s else 0.0
-        self._free_ns = float(at.now_ns)
-        self._left = 0
+        self._one_way_ns = horizon.delay_ns / 2
+        self._next_boundary_ns = horizon.now_ns + horizon.step_ns
+        self._idle_from_ns = float(horizon.now_ns)
+        self._unfinished = 0
+        """Number of transfers that end after the next boundary."""
         for size_bytes in backlog_bytes:
-            self._add(size_bytes)
+            self.enqueue(size_bytes)
 
-    def _add(self, size_bytes: int) -> None:
-        self._free_ns += self.takes_ns(size_bytes)
-        if self._free_ns > self._at.now_ns + self._at.step_ns:
-            self._left += 1
-
-    def takes_ns(self, size_bytes: int) -> float:
+    def transfer_ns(self, size_bytes: int) -> float:
+        """Return how long a transfer of this size occupies the uplink."""
         return size_bytes * self._ns_per_byte
 
     def arrival_ns(self, size_bytes: int) -> float:
-        """Predict when the last byte reaches the syncer."""
-        return self._free_ns + self.takes_ns(size_bytes) + self._at.delay_ns / 2
+        """Predict when the last byte of one more transfer reaches the syncer."""
+        return self._idle_from_ns + self.transfer_ns(size_bytes) + self._one_way_ns
 
-    def reserve(self, size_bytes: int) -> bool:
-        """Queue one more transfer if at most one will wait behind the current one at the next boundary."""
-        ends_ns = self._free_ns + self.takes_ns(size_bytes)
-        if ends_ns > self._at.now_ns + self._at.step_ns and self._left >= UPLINK_LEFT_MAX:
-            return False
-        self._add(size_bytes)
-        return True
+    def has_room_for(self, size_bytes: int) -> bool:
+        """Return whether the queue stays short enough with one more transfer."""
+        end_ns = self._idle_from_ns + self.transfer_ns(size_bytes)
+        return end_ns <= self._next_boundary_ns or self._unfinished < UNFINISHED_TRANSFERS_MAX
+
+    def enqueue(self, size_bytes: int) -> None:
+        """Add a transfer to the end of the queue."""
+        self._idle_from_ns += self.transfer_ns(size_bytes)
+        if self._idle_from_ns > self._next_boundary_ns:
+            self._unfinished += 1

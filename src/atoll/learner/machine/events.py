@@ -16,7 +16,7 @@ from atoll.protocol.agent_messages import (
     UploadDone,
 )
 from atoll.protocol.messages import Announce, LearnerMessage, Version
-from atoll.protocol.reasons import Reason
+from atoll.protocol.reasons import Reason, ReasonCode
 
 # ---------------------------------------------------------------- events (training thread)
 
@@ -42,22 +42,23 @@ class UpdateApplied:
 
 @dataclass(frozen=True, slots=True)
 class DataChecked:
-    """The learner must wait for unreadable files from this boundary on, or may train again (R49)."""
+    """The driver has checked, at a boundary, whether training must wait for unreadable files (R49)."""
 
     must_wait: bool
 
 
 @dataclass(frozen=True, slots=True)
 class Stepped:
-    """One training step is done: the boundary at which the learner decides."""
+    """A training step is done, so the learner is at a boundary."""
 
     tokens: int
     loss: float
     passes: float = 0.0
     """Data read in this step, as a fraction of one pass over the data."""
     private: bool = False
+    """Whether that data is this site's own."""
     surplus: bool = False
-    """Whether its data is from beyond the run's last epoch."""
+    """Whether that data was leased after the run's last epoch had been given out."""
     decay: StepDecay = field(default_factory=dict)
 
 
@@ -79,6 +80,13 @@ class ShutdownRequested:
     is_planned: bool = False
     """The script itself ends its job. It makes no further step, so this is a boundary."""
 
+    @property
+    def reason(self) -> Reason:
+        """The reason that the syncer records."""
+        if self.is_planned:
+            return Reason(ReasonCode.JOB_ENDED)
+        return Reason(ReasonCode.YIELDED if self.yielding else ReasonCode.INTERRUPTED)
+
 
 LearnerEvent = (
     DataChecked
@@ -96,10 +104,42 @@ LearnerEvent = (
 )
 """The driver sends a Wake at least every 250 ms while the training thread waits."""
 
+
+class WaitCause(StrEnum):
+    """What the training thread waits for. The values name its timings."""
+
+    PARAMETERS = "parameters"
+    """The run's model, when the learner joins."""
+    START = "start"
+    """The other expected learners, at the start of the run."""
+    LOCK = "lock"
+    """An update, in the synchronous modes."""
+    DATA = "data"
+    """Files that cannot be read."""
+    FINISH = "finish"
+    """The final round."""
+    SHUTDOWN = "shutdown"
+    """Its last captures, before the process exits."""
+
+
 # ---------------------------------------------------------------- actions
 
-KEEP = {"rebase": 1.0, "damped": 0.5}
-"""Share of the learner's unmerged change that each kind of rebase keeps. Powers of two make the product exact."""
+
+class ApplyMode(StrEnum):
+    """What an update does with the learner's unmerged change."""
+
+    ADOPT = "adopt"
+    """There is no such change yet, because these are the first parameters."""
+    OVERWRITE = "overwrite"
+    """It discards the change."""
+    REBASE = "rebase"
+    """It keeps the change, on top of the new values."""
+    DAMPED = "damped"
+    """It keeps half of the change."""
+
+
+KEPT_SHARE = {ApplyMode.REBASE: 1.0, ApplyMode.DAMPED: 0.5}
+"""Share of the unmerged change that each kind of rebase keeps. Powers of two avoid rounding errors."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -126,27 +166,28 @@ class CaptureSeed:
 
 @dataclass(frozen=True, slots=True)
 class CopyOut:
-    """Encode a fragment's values into its copy buffer. payload: bf16 | fp32. anchor: its anchor instead of theta."""
+    """Encode a fragment's values into its copy buffer."""
 
     fragment: int
     payload: str
+    """The format: bf16 or fp32."""
     anchor: bool = False
+    """Whether to copy the anchor instead of the current values."""
 
 
 @dataclass(frozen=True, slots=True)
 class ApplyUpdate:
-    """Apply a downloaded update to the model, at this boundary or a later one, and make it the anchor. Answered by
-    UpdateApplied.
+    """Apply a downloaded update to the model, and make it the anchor.
 
-    how: adopt (first parameters) | overwrite | rebase | damped (a rebase that keeps half). subtract_sent: the update
-    contains what the fragment's upload buffer holds, so rebase subtracts it from the learner's own work.
+    Answered by UpdateApplied, at this boundary or a later one.
     """
 
     fragment: int
     version: Version
     inbox: int
-    how: str
+    mode: ApplyMode
     subtract_sent: bool
+    """The update includes the contribution in the upload buffer, so a rebase must not keep that work a second time."""
     exact: bool = False
     """The update is in fp32."""
 
@@ -190,6 +231,10 @@ class EndKind(StrEnum):
     SYNCER_LOST = "syncer lost"
 
 
+FAILURES = frozenset({EndKind.EVICTED, EndKind.LOCKED_OUT, EndKind.REFUSED, EndKind.SYNCER_LOST})
+"""The kinds of ends that raise an error in the script."""
+
+
 @dataclass(frozen=True, slots=True)
 class End:
     """The learner's part is over. If `ok` is False, `reason` is an error for the user."""
@@ -200,7 +245,7 @@ class End:
     is_at_end: bool = False
     """Whether a learner that has lost its syncer had trained to the end of the run."""
     rescue: str | None = None
-    """A sentence about the model that such a learner has saved. The driver adds it."""
+    """How to continue from the model that the learner saved after losing its syncer. The driver adds this text."""
 
 
 ModelAction = Capture | CaptureSeed | CopyOut | ApplyUpdate | Revert

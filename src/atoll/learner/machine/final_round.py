@@ -1,7 +1,8 @@
 """The end of the run, as seen by the learner.
 
-It learns the last slot, uploads its remaining work, declares that nothing more will come, and
-applies the final versions.
+1. `Finishing` names the last regular slot, and training stops.
+2. `FinalRound` lists the versions after that slot. The learner uploads its remaining work, and then sends `Declare`.
+3. `Finished` lists the final versions. The learner is done once it has applied them.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from atoll.protocol.messages import Declare, FinalRound, Finished, Finishing, Ve
 
 
 class FinalRoundState:
-    """The final round of one session. act: receives actions."""
+    """The final round of one session. It passes its actions to `act`."""
 
     def __init__(
         self,
@@ -30,14 +31,14 @@ class FinalRoundState:
         self._outgoing = outgoing
         self._act = act
         self.last_slot: int | None = None
-        """None while the run continues."""
+        """The run's last regular slot; None until that slot has closed."""
         self._versions: tuple[Version, ...] | None = None
         """Versions after the last regular slot."""
         self._final_versions: tuple[Version, ...] | None = None
         """Versions after the final round. Nothing can be uploaded any more."""
-        self._left = set(range(len(fragments)))
+        self._uncaptured = set(range(len(fragments)))
         """Fragments whose remaining work is not captured yet."""
-        self.declared = False
+        self.has_declared = False
         """Whether the learner has declared that it will upload no more work."""
 
     def receive(self, message: Finishing | FinalRound | Finished) -> None:
@@ -50,39 +51,47 @@ class FinalRoundState:
             self._final_versions = message.versions
 
     def _has_applied(self, versions: tuple[Version, ...]) -> bool:
-        held = [own.anchor for own in self._fragments]
-        return all(anchor is not None and anchor >= version for anchor, version in zip(held, versions, strict=True))
+        anchors = [fragment.anchor for fragment in self._fragments]
+        return all(anchor is not None and anchor >= version for anchor, version in zip(anchors, versions, strict=True))
 
     def advance(self, now_ns: int) -> bool:
-        """Advance the final round as far as possible. Returns True once the model holds the final versions.
-
-        The learner then drops its leftover quantization error, so that all learners end with identical weights (R22).
-        """
+        """Advance the final round as far as possible. Returns True once the model holds the final versions."""
         if self._final_versions is not None:
-            if not self._has_applied(self._final_versions) or any(own.copying for own in self._fragments):
-                return False
-            for fragment in range(len(self._fragments)):
-                self._act(Revert(fragment))
-            return True
-        if self._versions is not None and not self.declared:
+            return self._adopt_final_model(self._final_versions)
+        if self._versions is not None and not self.has_declared:
             self._upload(self._versions, now_ns)
-            if not self._left and all(own.capturing_since_ns is None for own in self._fragments):
-                self.declared = True
-                self._act(SendMessage(Declare()))
+            self._declare_if_complete()
         return False
 
-    def _upload(self, versions: tuple[Version, ...], now_ns: int) -> None:
-        """Upload the remaining work of each fragment once, without waiting for downloads that the merge can do without.
+    def _adopt_final_model(self, versions: tuple[Version, ...]) -> bool:
+        if not self._has_applied(versions) or any(fragment.is_copying for fragment in self._fragments):
+            return False
+        # This drops the leftover quantization error, so that all learners end with identical weights (R22).
+        for fragment in range(len(self._fragments)):
+            self._act(Revert(fragment))
+        return True
 
-        The other learners wait for these uploads.
+    def _upload(self, versions: tuple[Version, ...], now_ns: int) -> None:
+        """Upload the remaining work of each fragment once, as soon as its anchor is recent enough for the merge.
+
+        The other learners wait for these uploads, so they should not wait for the newest update.
         """
         assert self.last_slot is not None
         config = self._config
         age_max = config.stale_max if config.apply == "rebase" and not config.locked else 0
         for slot in range(self.last_slot + 1, self.last_slot + 1 + config.fragments):
-            fragment = config.fragment_of(slot)
-            own = self._fragments[fragment]
-            if fragment in self._left and own.settled and own.anchor and versions[fragment].n - own.anchor.n <= age_max:
-                self._left.remove(fragment)
-                if own.ledger.local_steps:
-                    self._outgoing.capture(fragment, slot, now_ns, final=True)
+            index = config.fragment_of(slot)
+            fragment = self._fragments[index]
+            if index not in self._uncaptured or not fragment.is_settled or fragment.anchor is None:
+                continue
+            if versions[index].n - fragment.anchor.n > age_max:
+                continue
+            self._uncaptured.remove(index)
+            if fragment.ledger.local_steps:
+                self._outgoing.capture(index, slot, now_ns, is_final=True)
+
+    def _declare_if_complete(self) -> None:
+        if self._uncaptured or any(fragment.is_capturing for fragment in self._fragments):
+            return
+        self.has_declared = True
+        self._act(SendMessage(Declare()))

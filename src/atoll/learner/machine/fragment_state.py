@@ -4,27 +4,31 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+import numpy as np
+
 from atoll.learner.machine.capture import FragmentView
+from atoll.learner.machine.events import ApplyMode
 from atoll.learner.machine.ledger import FragmentLedger
+from atoll.method.weight_decay import StepDecay
 from atoll.protocol.agent_messages import UpdateArrived
-from atoll.protocol.messages import Announce, Merged, UpdateReady, Version
+from atoll.protocol.messages import Announce, UpdateReady, Version
+from atoll.tensors.layout import Fragment
 
 
 @dataclass(slots=True)
 class Unsettled:
-    """A contribution from its capture until its outcome, or an update that contains it, is applied.
+    """A captured contribution for which the learner has applied neither an update nor a rejection yet.
 
     A capture contains the whole change since the anchor, so a second one could get the same work merged twice. A
     fragment therefore has at most one unsettled contribution (R6).
     """
 
     announce: Announce
-    probe: bool = False
-    """Whether it was sent although it was expected to be late. If it misses its slot, the margins do not grow."""
-    uploaded: bool = False
-    """The uplink has finished with it."""
-    passed: bool = False
-    """An update of its slot or a later one was applied that does not contain it. Synchronous modes stop waiting."""
+    is_probe: bool = False
+    """Whether it was sent only to measure the link. If it misses its slot, the margins do not grow."""
+    is_uploaded: bool = False
+    is_passed_over: bool = False
+    """Whether its slot was merged without it. The synchronous modes then stop waiting for its update."""
 
     @property
     def seq(self) -> int:
@@ -44,15 +48,16 @@ class PendingUpdate:
     """An update that is being applied."""
 
     update: UpdateArrived
-    how: str
-    contains: bool
+    mode: ApplyMode
+    has_own_work: bool
     """Whether the update contains this learner's unsettled contribution."""
 
 
 @dataclass(slots=True)
 class LearnerFragment:
-    """One fragment of one learner. Slots are 0 until there is one."""
+    """One fragment of one learner. Slots count from 1, so 0 stands for the time before the first."""
 
+    layout: Fragment
     wire_bytes: dict[int, int]
     """Expected size of a contribution, for each number of bits per parameter."""
     ledger: FragmentLedger
@@ -61,42 +66,53 @@ class LearnerFragment:
     """Newest update that the syncer has announced."""
     arrived: UpdateArrived | None = None
     """Newest update that is downloaded and not applied yet."""
+    applying: PendingUpdate | None = None
+    """The update that is being written into the model."""
     unsettled: Unsettled | None = None
-    last_named: int = 0
-    """Slot of the last capture that was not missed."""
-    last_merged: int = 0
-    passed: int = 0
+    last_named_slot: int = 0
+    """Slot that the last capture targeted; 0 if it missed that slot."""
+    last_merged_slot: int = 0
+    passed_slot: int = 0
     """Newest slot of this fragment to which this learner can no longer contribute."""
     capturing_since_ns: int | None = None
-    """Time at which the capture into the upload buffer began; None: no capture is running."""
-    applying: PendingUpdate | None = None
-    """An update is being written into the model."""
+    """Time at which the capture into the upload buffer began; None if no capture is running."""
 
     @property
-    def copying(self) -> bool:
-        """Whether a copy is running. Until it ends, the fragment is neither captured nor updated nor reverted."""
+    def is_capturing(self) -> bool:
+        """Whether the fragment is being copied into its upload buffer."""
+        return self.capturing_since_ns is not None
+
+    @property
+    def is_copying(self) -> bool:
+        """Whether a capture or an update is running. No other may begin until it ends."""
         return self.capturing_since_ns is not None or self.applying is not None
 
     @property
-    def settled(self) -> bool:
+    def is_settled(self) -> bool:
         """Whether no contribution is unsettled and no copy is running."""
-        return self.unsettled is None and not self.copying
+        return self.unsettled is None and not self.is_copying
 
     @property
-    def held(self) -> Version | None:
+    def newest_local_version(self) -> Version | None:
         """Newest version on this machine, applied or not."""
         if self.arrived is not None:
             return self.arrived.version
-        return self.applying.update.version if self.applying is not None else self.anchor
+        if self.applying is not None:
+            return self.applying.update.version
+        return self.anchor
 
-    def receive(self, message: UpdateReady) -> None:
-        """Remember an update that is ready at the syncer. Only the newest counts."""
+    def count_decay(self, decay: StepDecay) -> None:
+        """Add one step's weight decay to the local work."""
+        self.ledger.local_decay += np.array([decay.get(tensor.name, 0.0) for tensor in self.layout.parameters.tensors])
+
+    def note_announced(self, message: UpdateReady) -> None:
+        """Remember an update that is ready at the syncer, if it is the newest."""
         newest = self.newest
         if newest is None or (message.version, message.slot) > (newest.version, newest.slot):
             self.newest = message
 
-    def arrive(self, event: UpdateArrived) -> int | None:
-        """Keep an update. Returns the inbox that becomes free: this update's, if a newer one is already waiting."""
+    def keep_newest_download(self, event: UpdateArrived) -> int | None:
+        """Keep either this update or the one that is waiting. Returns the inbox of the other, if there were two."""
         older = self.arrived
         if older is not None and older.version >= event.version:
             return event.inbox
@@ -104,57 +120,58 @@ class LearnerFragment:
         return older.inbox if older is not None else None
 
     def is_newer(self, update: UpdateArrived) -> bool:
-        """Whether the update is newer than the anchor."""
+        """Return whether the update is newer than the anchor."""
         return self.anchor is None or update.version > self.anchor
 
     def contains_unsettled(self, update: UpdateArrived, generation: int) -> bool:
-        """Whether the update contains this learner's unsettled contribution."""
-        return self.is_in(update.merged, generation)
+        """Return whether the update contains the unsettled contribution of the session with this generation."""
+        if self.unsettled is None:
+            return False
+        return update.merged.generation == generation and update.merged.seq >= self.unsettled.seq
 
-    def is_in(self, merged: Merged, generation: int) -> bool:
-        """Whether `merged` includes the unsettled contribution."""
-        own = self.unsettled
-        return own is not None and merged.generation == generation and merged.seq >= own.seq
-
-    def applied(self, update: UpdateArrived, *, contains: bool) -> None:
+    def record_update(self, update: UpdateArrived, *, has_own_work: bool) -> None:
         """Make an applied update the anchor."""
         self.anchor = update.version
-        self.passed = max(self.passed, update.slot)
-        if contains:
+        self.passed_slot = max(self.passed_slot, update.slot)
+        if has_own_work:
             self.unsettled = None
-            self.last_merged = update.slot
+            self.last_merged_slot = update.slot
         elif self.unsettled is not None and update.slot >= self.unsettled.slot:
-            self.unsettled.passed = True
+            self.unsettled.is_passed_over = True
 
-    def captured(self, announce: Announce, *, probe: bool) -> None:
-        """Remember a contribution that is on its way to the slot that it names."""
+    def record_capture(self, announce: Announce, *, is_probe: bool) -> None:
+        """Remember a contribution that is on its way to the syncer."""
         assert self.unsettled is None, "one contribution per fragment is unsettled (R6)"
-        self.unsettled = Unsettled(announce, probe)
-        self.last_named = announce.slot
+        self.unsettled = Unsettled(announce, is_probe)
+        self.last_named_slot = announce.slot
 
-    def not_merged(self, slot: int, *, missed: bool = True) -> None:
-        """Settle the unsettled contribution: its slot is over without it.
+    def record_rejection(self, slot: int, *, was_missed: bool) -> None:
+        """Settle a contribution that has missed its slot, or was refused.
 
         After a missed slot, the fragment is due again at once. After a refusal, it waits for its next turn, because
         the next contribution would otherwise contain only one step.
         """
         self.unsettled = None
-        self.last_named = 0 if missed else self.last_named
-        self.passed = max(self.passed, slot)
+        self.passed_slot = max(self.passed_slot, slot)
+        if was_missed:
+            self.last_named_slot = 0
 
     def view(self, size_bytes: int) -> FragmentView:
-        """Return what the planner needs for a contribution of this size."""
-        anchor = self.anchor
-        newest = self.newest
-        assert anchor is not None
+        """Return the planner's input for a contribution of this size."""
+        assert self.anchor is not None
+        newest_n = self.anchor.n
+        newest_slot = 0
+        if self.newest is not None:
+            newest_n = max(self.newest.version.n, newest_n)
+            newest_slot = self.newest.slot
         return FragmentView(
-            size_bytes,
-            self.settled,
-            self.ledger.local_steps > 0,
-            anchor.n,
-            max(newest.version.n if newest is not None else 0, anchor.n),
-            newest.slot if newest is not None else 0,
-            self.last_named,
-            self.last_merged,
-            self.passed,
+            size_bytes=size_bytes,
+            settled=self.is_settled,
+            worked=self.ledger.local_steps > 0,
+            anchor_n=self.anchor.n,
+            newest_n=newest_n,
+            newest_slot=newest_slot,
+            last_named_slot=self.last_named_slot,
+            last_merged_slot=self.last_merged_slot,
+            passed_slot=self.passed_slot,
         )

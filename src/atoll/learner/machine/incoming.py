@@ -1,13 +1,13 @@
 """Updates and outcomes from the syncer, applied at step boundaries.
 
-An update can arrive in the middle of a step, or while its fragment is being copied, so both wait here until `apply`.
+They can arrive in the middle of a step, or while their fragment is being copied, so they wait here until `apply`.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Container
 
-from atoll.learner.machine.events import KEEP, ApplyUpdate, Free, LearnerAction, Revert
+from atoll.learner.machine.events import KEPT_SHARE, ApplyMode, ApplyUpdate, Free, LearnerAction, Revert
 from atoll.learner.machine.fragment_state import LearnerFragment, PendingUpdate
 from atoll.learner.machine.outgoing import OutgoingContributions
 from atoll.learner.machine.slot_forecast import Forecast
@@ -17,11 +17,14 @@ from atoll.protocol.messages import Outcome
 
 DAMPED_FROM = 1 / 8
 DAMPED_TO = 1 / 2
-"""Range of update delays in which the rebase is damped, as fractions of the contribution's steps."""
+"""A rebase is damped if the steps since the capture are between these two shares of the contribution's own steps."""
 
 
 class IncomingUpdates:
-    """Updates of one session. act: receives actions. async_copies: `applied` is called later; otherwise at once."""
+    """The updates of one session.
+
+    It passes its actions to `act`. With `async_copies`, the caller reports the end of each update to `on_applied`.
+    """
 
     def __init__(
         self,
@@ -42,103 +45,117 @@ class IncomingUpdates:
         self._act = act
         self._async_copies = async_copies
         self._outcomes: list[Outcome] = []
-        self.idle_since = 0
-        """Newest closed slot at the time when a contribution was last settled."""
 
     def receive(self, update: UpdateArrived) -> None:
         """Keep only the newest downloaded update of a fragment."""
-        inbox = self._fragments[update.fragment].arrive(update)
-        if inbox is not None:
-            self._act(Free(inbox))
+        unused_inbox = self._fragments[update.fragment].keep_newest_download(update)
+        if unused_inbox is not None:
+            self._act(Free(unused_inbox))
 
     def receive_outcome(self, outcome: Outcome) -> None:
-        """Keep the outcome for the next boundary: the current step is not counted yet, and a revert would drop its
-        work."""
+        """Keep an outcome for the next boundary. A revert before that would drop a step that is not counted yet."""
         self._outcomes.append(outcome)
 
-    def apply(self, state: str, now_ns: int, needed: Container[int] = ()) -> None:
+    def apply(self, now_ns: int, urgent: Container[int], *, is_joining: bool) -> None:
         """Apply everything that may be applied at this boundary.
 
-        state: the learner's. needed: fragments whose newest values the syncer has asked for, so that they cannot wait.
+        Args:
+            now_ns: The monotonic time.
+            urgent: Fragments whose updates even the synchronous modes must not hold back.
+            is_joining: Whether the updates are the learner's first parameters.
         """
+        self._apply_outcomes()
+        for index, fragment in enumerate(self._fragments):
+            update = fragment.arrived
+            if update is None or fragment.is_copying:
+                continue
+            if index in urgent or not self._is_held_back(fragment):
+                fragment.arrived = None
+                self._begin_update(update, now_ns, is_joining=is_joining)
+
+    def _apply_outcomes(self) -> None:
         outcomes = self._outcomes
         self._outcomes = []
         for outcome in outcomes:
-            if self._fragments[outcome.fragment].copying:
+            if self._fragments[outcome.fragment].is_copying:
                 self._outcomes.append(outcome)
             else:
                 self._apply_outcome(outcome)
-        for fragment, own in enumerate(self._fragments):
-            if own.arrived is None or own.copying:
-                continue
-            if state != "training" or fragment in needed or not self._held_back(own):
-                update = own.arrived
-                own.arrived = None
-                self._begin(fragment, own, update, joining=state == "joining", now_ns=now_ns)
 
     def _apply_outcome(self, outcome: Outcome) -> None:
         """Return missed work to the learner's local work. If the work was refused, reset the fragment to its anchor."""
-        own = self._fragments[outcome.fragment]
-        unsettled = own.unsettled
+        fragment = self._fragments[outcome.fragment]
+        unsettled = fragment.unsettled
         if unsettled is None or unsettled.seq != outcome.seq:
             return
-        own.not_merged(outcome.slot, missed=outcome.outcome == "missed")
-        self.idle_since = self._forecast.closed
-        if outcome.outcome == "missed":
-            own.ledger.missed()
-            if not unsettled.probe:
-                self._forecast.missed(outcome.reason.code)
-        elif own.ledger.refused():
+        was_missed = outcome.outcome == "missed"
+        fragment.record_rejection(outcome.slot, was_missed=was_missed)
+        self._forecast.record_outcome()
+        if was_missed:
+            fragment.ledger.count_miss()
+            if not unsettled.is_probe:
+                self._forecast.widen_margin(outcome.reason.code)
+            return
+        must_revert = fragment.ledger.count_refusal()
+        if must_revert:
             self._act(Revert(outcome.fragment))
 
-    def _held_back(self, own: LearnerFragment) -> bool:
-        """Whether the update must wait: the synchronous modes apply it exactly `overlap` steps after the capture."""
-        unsettled = own.unsettled
-        return self._config.locked and unsettled is not None and not self._outgoing.older_than_overlap(unsettled)
+    def _is_held_back(self, fragment: LearnerFragment) -> bool:
+        """Return whether an update must wait. The synchronous modes apply it `overlap` steps after the capture."""
+        unsettled = fragment.unsettled
+        return self._config.locked and unsettled is not None and not self._outgoing.is_older_than_overlap(unsettled)
 
-    def _begin(self, fragment: int, own: LearnerFragment, update: UpdateArrived, *, joining: bool, now_ns: int) -> None:
+    def _begin_update(self, update: UpdateArrived, now_ns: int, *, is_joining: bool) -> None:
         """Start applying an update, unless the anchor is as new."""
-        if update.slot > self._forecast.closed:
+        fragment = self._fragments[update.fragment]
+        if update.slot > self._forecast.closed_slot:
             self._forecast.receive_slot(update.slot, self._forecast.interval_ns, now_ns)
-        if not own.is_newer(update):
+        if not fragment.is_newer(update):
             self._act(Free(update.inbox))
             return
-        first = own.anchor is None or joining
-        contains = not first and own.contains_unsettled(update, self._generation)
-        how = "adopt" if first else "damped" if contains and self._is_delayed(own) else self._config.apply
-        own.applying = PendingUpdate(update, how, contains)
-        self._act(ApplyUpdate(fragment, update.version, update.inbox, own.applying.how, contains, update.exact))
+        is_first = fragment.anchor is None or is_joining
+        has_own_work = not is_first and fragment.contains_unsettled(update, self._generation)
+        mode = self._choose_mode(fragment, is_first=is_first, has_own_work=has_own_work)
+        fragment.applying = PendingUpdate(update, mode, has_own_work)
+        self._act(ApplyUpdate(update.fragment, update.version, update.inbox, mode, has_own_work, update.exact))
         if not self._async_copies:
-            self.applied(fragment)
+            self.on_applied(update.fragment)
 
-    def _is_delayed(self, own: LearnerFragment) -> bool:
-        """Whether the learner trained so long while it waited that it should keep only half of that change (R7).
+    def _choose_mode(self, fragment: LearnerFragment, *, is_first: bool, has_own_work: bool) -> ApplyMode:
+        if is_first:
+            return ApplyMode.ADOPT
+        if has_own_work and self._needs_damping(fragment):
+            return ApplyMode.DAMPED
+        return ApplyMode(self._config.apply)
+
+    def _needs_damping(self, fragment: LearnerFragment) -> bool:
+        """Return whether so many steps followed the capture that only half of their change should be kept (R7).
 
         Those steps partly repeat what the update brings, and the sum would overshoot (benchmarks/trials.md). After
         a much longer wait, such as an outage, they are mostly new work.
         """
-        assert own.unsettled is not None
-        config = self._config
-        steps = own.ledger.local_steps
-        sent_steps = own.unsettled.announce.c_steps
-        late = config.apply == "rebase" and not config.locked and steps > config.overlap
-        return late and DAMPED_FROM * sent_steps <= steps <= DAMPED_TO * sent_steps
+        assert fragment.unsettled is not None
+        if self._config.apply != "rebase" or self._config.locked:
+            return False
+        later_steps = fragment.ledger.local_steps
+        sent_steps = fragment.unsettled.announce.c_steps
+        is_late = later_steps > self._config.overlap
+        return is_late and DAMPED_FROM * sent_steps <= later_steps <= DAMPED_TO * sent_steps
 
-    def applied(self, fragment: int) -> None:
-        """Record that the update is in the model: it is the fragment's anchor now."""
-        own = self._fragments[fragment]
-        assert own.applying is not None
-        applying = own.applying
-        own.applying = None
-        update = applying.update
-        contains = applying.contains
-        self._act(Free(update.inbox))
-        if applying.how == "adopt":
-            own.anchor = update.version
+    def on_applied(self, index: int) -> None:
+        """Record that a fragment's update is in the model, and is its anchor now."""
+        fragment = self._fragments[index]
+        applied = fragment.applying
+        assert applied is not None
+        fragment.applying = None
+        self._act(Free(applied.update.inbox))
+        if applied.mode is ApplyMode.ADOPT:
+            fragment.anchor = applied.update.version
             return
-        own.ledger.apply(contains_in_flight=contains, overwrite=applying.how == "overwrite")
-        own.ledger.local_decay *= KEEP.get(applying.how, 0.0)
-        own.applied(update, contains=contains)
-        if contains:
-            self.idle_since = self._forecast.closed
-            self._forecast.merged()
+        overwrite = applied.mode is ApplyMode.OVERWRITE
+        fragment.ledger.count_update(contains_in_flight=applied.has_own_work, overwrite=overwrite)
+        fragment.ledger.local_decay *= KEPT_SHARE.get(applied.mode, 0.0)
+        fragment.record_update(applied.update, has_own_work=applied.has_own_work)
+        if applied.has_own_work:
+            self._forecast.record_outcome()
+            self._forecast.narrow_margins()

@@ -14,7 +14,10 @@ from atoll.protocol.messages import Counters
 
 @dataclass(slots=True)
 class FragmentLedger:
-    """Steps and tokens of one fragment, by where their work is now."""
+    """Steps and tokens of one fragment, by where their work is now.
+
+    Work is *local* until it is captured, then *in flight*, and finally merged, overwritten or lost.
+    """
 
     local_steps: int = 0
     local_tokens: int = 0
@@ -24,7 +27,7 @@ class FragmentLedger:
     """Sum of lr * weight_decay over the local steps, for each parameter of the fragment; 0 if none has any."""
     in_flight_decay: np.ndarray | float = 0.0
     detached: bool = False
-    """An overwrite removed the work in flight from the model. If it is missed too, it counts as overwritten."""
+    """Whether an update has overwritten the work in flight in the model, so that only the upload still holds it."""
     merged: int = 0
     overwritten: int = 0
     lost: int = 0
@@ -42,7 +45,7 @@ class FragmentLedger:
         self.local_tokens += tokens
 
     def capture(self) -> tuple[int, int]:
-        """Move local work into flight. Returns (c_steps, c_tokens)."""
+        """Count the local work as in flight. Returns its steps and tokens."""
         assert self.in_flight_steps == 0, "one contribution per fragment is unsettled (R6)"
         assert self.local_steps > 0, "an empty contribution is never captured"
         self.in_flight_steps = self.local_steps
@@ -52,7 +55,7 @@ class FragmentLedger:
         self.detached = False
         return self.in_flight_steps, self.in_flight_tokens
 
-    def apply(self, *, contains_in_flight: bool, overwrite: bool) -> None:
+    def count_update(self, *, contains_in_flight: bool, overwrite: bool) -> None:
         """Count an applied update."""
         if contains_in_flight:
             assert self.in_flight_steps > 0, "an update can contain only what is in flight"
@@ -63,8 +66,8 @@ class FragmentLedger:
             self._clear_local()
             self.detached = self.in_flight_steps > 0
 
-    def missed(self) -> None:
-        """Move work in flight back to local, or to overwritten if it is detached."""
+    def count_miss(self) -> None:
+        """Count the work in flight as local again, or as overwritten if the model no longer holds it."""
         if self.detached:
             self.overwritten += self.in_flight_tokens
         else:
@@ -73,19 +76,21 @@ class FragmentLedger:
             self.local_decay += self.in_flight_decay
         self._clear_in_flight()
 
-    def refused(self) -> bool:
-        """Count the work in flight as lost, and with it what was trained on top. Returns True if the fragment must be
-        reset."""
-        revert = not self.detached
+    def count_refusal(self) -> bool:
+        """Count the work in flight as lost, together with any local work that builds on it.
+
+        Returns whether the model still holds the refused work, so that the fragment must be reset.
+        """
+        is_in_model = not self.detached
         self.lost += self.in_flight_tokens
         self._clear_in_flight()
-        if revert:
+        if is_in_model:
             self.lost += self.local_tokens
             self._clear_local()
-        return revert
+        return is_in_model
 
-    def end(self) -> None:
-        """Count everything pending as lost: the session ends."""
+    def lose_pending(self) -> None:
+        """Count all unmerged work as lost, because the session ends."""
         self.lost += self.pending
         self._clear_local()
         self._clear_in_flight()

@@ -17,30 +17,32 @@ ASYMMETRY = 8
 """Until the first upload, the uplink is assumed to be this many times slower than the downlink, as on a home line."""
 
 
-class Direction:
+class LinkDirection:
     """The recent transfers in one direction."""
 
     def __init__(self) -> None:
-        self._samples: deque[int] = deque(maxlen=SAMPLES)
         self.bytes_per_s = 0
-        """0 while unknown."""
-        self._shares: dict[int, float] = {}
+        """Median rate; 0 while unknown."""
         self.ppm = MILLION
-        """Mean size of quantized payloads, in millionths of the usual size."""
+        """Mean of the fragments' size ratios, in millionths."""
+        self._rates: deque[int] = deque(maxlen=SAMPLES)
+        self._size_ratios: dict[int, float] = {}
 
-    def coded(self, fragment: int, share: float) -> None:
-        """Record the size of a quantized payload, as a share of the usual size."""
-        self._shares[fragment] = min(1.0, share)
-        self.ppm = int(MILLION * fmean(self._shares.values()))
+    def add_size_ratio(self, fragment: int, ratio: float) -> None:
+        """Record the size of a quantized payload, divided by the usual size at its number of bits."""
+        self._size_ratios[fragment] = min(1.0, ratio)
+        self.ppm = int(MILLION * fmean(self._size_ratios.values()))
 
-    def share(self, fragment: int) -> float:
-        return self._shares.get(fragment, 1.0)
+    def size_ratio(self, fragment: int) -> float:
+        """Return the newest size ratio of a fragment. It is small if most of its values do not change."""
+        return self._size_ratios.get(fragment, 1.0)
 
-    def add(self, fragment: int, bytes_per_s: float) -> None:
+    def add_rate(self, fragment: int, bytes_per_s: float) -> None:
         """Record a transfer's rate, unless its payload is so small that the rate would only measure overhead."""
-        if bytes_per_s and self.share(fragment) >= self.ppm / MILLION / 2:
-            self._samples.append(max(1, int(min(bytes_per_s, COUNT_MAX))))
-            self.bytes_per_s = median_low(self._samples)
+        is_large_enough = self.size_ratio(fragment) >= self.ppm / MILLION / 2
+        if bytes_per_s and is_large_enough:
+            self._rates.append(max(1, int(min(bytes_per_s, COUNT_MAX))))
+            self.bytes_per_s = median_low(self._rates)
 
 
 class LinkEstimate:
@@ -48,12 +50,13 @@ class LinkEstimate:
 
     def __init__(self, fit: LinkFit) -> None:
         self._fit = fit
-        self.up = Direction()
-        self.down = Direction()
+        self.up = LinkDirection()
+        self.down = LinkDirection()
         self.bits = max(fit.upload_bytes)
         """Bits per parameter of the next contribution."""
 
     def choose_bits(self, round_ns: float) -> None:
+        """Set `bits` so that the uplink can carry all fragments within a round."""
         bytes_per_s = self.up.bytes_per_s or self.down.bytes_per_s // ASYMMETRY
         if not bytes_per_s and UNMEASURED_BITS in self._fit.upload_bytes:
             self.bits = UNMEASURED_BITS
@@ -61,7 +64,8 @@ class LinkEstimate:
             self.bits = self._fit.upload_bits(LinkSpeed(bytes_per_s, up_ppm=self.up.ppm), round_ns)
 
     def speed(self, round_trip_ns: int) -> LinkSpeed:
-        """Return the link. The learner that uploaded version 0 has downloaded nothing, and assumes equal directions."""
+        """Return the estimate for a report."""
         up = self.up
+        # The learner that supplied the first model has downloaded nothing yet, and assumes a symmetric link.
         down = self.down if self.down.bytes_per_s else self.up
         return LinkSpeed(up.bytes_per_s, down.bytes_per_s, round_trip_ns, up.ppm, down.ppm)

@@ -1,4 +1,4 @@
-"""Progress between two slots and while the syncer is unreachable, and when to give up."""
+"""Estimates the run's progress between the syncer's messages, and decides when to give up on an absent syncer."""
 
 from __future__ import annotations
 
@@ -9,15 +9,13 @@ from atoll.protocol.messages import NO_PROGRESS, Progress
 
 MAY_HAVE_FINISHED = "this learner has reached the end of the run, which may have finished without it"
 DECIMALS = 14
-"""Rounding removes the error of floating-point sums, so that the last step reaches exactly 1."""
-
-
+"""Progress is rounded to this many decimals, so that the last step reaches exactly 1."""
 RETURN_TIMEOUTS = 12
-"""Time that a restart or takeover may take, in liveness timeouts. The new syncer needs the learners' weights."""
+"""Liveness timeouts that a syncer's restart may take. Learners stay that long, because it needs their model."""
 
 
 class OfflineProgress:
-    """Tracks whether the syncer is reachable and how far the run is. Steps are learner steps."""
+    """Tracks whether the syncer is reachable and how far the run is. All `steps` are this session's own."""
 
     def __init__(self, config: RunConfig, *, wait_ns: int = SYNCER_WAIT_NS) -> None:
         self._config = config
@@ -29,12 +27,12 @@ class OfflineProgress:
         self.progress = 0.0
         """Progress of the run, 0 to 1. Decreases only when the run is extended."""
         self.slot_limit = config.slots
-        """Upper limit of the regular slots."""
+        """Highest slot that the run may reach before its final round."""
         self.epochs = 0.0
         """Passes of the fleet over the data. Stays below the length, so the last epoch ends with the run."""
         self.passes = 0.0
-        self.private = False
-        """This session's own passes, and whether they are over private data."""
+        """This session's own passes over the data."""
+        self.has_private_data = False
 
     @property
     def connected(self) -> bool:
@@ -57,7 +55,7 @@ class OfflineProgress:
         return self._received.begun or not self.connected
 
     def receive(self, progress: Progress, slot: int, steps: int) -> None:
-        """Record the syncer's progress at a slot. steps: own steps so far."""
+        """Record the progress that the syncer reports for a slot."""
         extended = progress.length > self.length
         if extended:
             self.progress = progress.done
@@ -66,26 +64,31 @@ class OfflineProgress:
         self._received = progress
         self.slot_limit = self._config.slot_limit(slot, progress.done, progress.length)
 
-    def lost(self, now_ns: int) -> None:
+    def disconnect(self, now_ns: int) -> None:
         """Record a lost connection. Later failed attempts change nothing."""
         if self._lost_at_ns is None:
             self._lost_at_ns = now_ns
 
-    def back(self) -> None:
+    def reconnect(self) -> None:
         """Record that the syncer is back."""
-        self._lost_at_ns = self._at_end_since_ns = None
+        self._lost_at_ns = None
+        self._at_end_since_ns = None
 
-    def look(self, steps: int, now_ns: int) -> None:
-        """Update the progress. steps: own steps so far.
+    def advance(self, steps: int, now_ns: int) -> None:
+        """Update `progress` and `epochs`.
 
-        Own steps count at once, as the run will count them at its next slot, however late that comes. If the run
-        counts fewer, progress stands still until it has caught up.
+        This learner's steps count at once, because the run will count them at its next slot, however late that comes.
+        If the run counts fewer, progress stands still until the run has caught up.
         """
         epochs = self._estimate_epochs()
-        total = self.length.epochs
-        self.epochs = max(self.epochs, min(epochs, nextafter(total, 0)) if total else epochs)
-        own = (steps - self._received_at_step) * self._received.per_step
-        done = epochs / total if total else self._received.done + own
+        total_epochs = self.length.epochs
+        if total_epochs:
+            done = epochs / total_epochs
+            epochs = min(epochs, nextafter(total_epochs, 0))
+        else:
+            new_steps = steps - self._received_at_step
+            done = self._received.done + new_steps * self._received.per_step
+        self.epochs = max(self.epochs, epochs)
         self.progress = min(1.0, max(self.progress, round(done, DECIMALS)))
         if self.progress == 1 and not self.connected and self._at_end_since_ns is None:
             self._at_end_since_ns = now_ns
@@ -93,25 +96,30 @@ class OfflineProgress:
     def _estimate_epochs(self) -> float:
         """Return the syncer's epoch count, plus this learner's passes that the syncer has yet to add."""
         received = self._received
-        own = max(0.0, self.passes - received.passes) if received.slowest or not self.private else 0.0
-        return round(received.epochs + own, EPOCH_DECIMALS)
+        uncounted_passes = max(0.0, self.passes - received.passes)
+        if self.has_private_data and not received.slowest:
+            uncounted_passes = 0.0  # With private data, only the slowest learner advances the run's epochs.
+        return round(received.epochs + uncounted_passes, EPOCH_DECIMALS)
 
     def is_overdue(self, now_ns: int) -> bool:
         """Return whether the syncer has been away for longer than a restart or a takeover takes."""
-        return self._lost_for(now_ns, RETURN_TIMEOUTS * self._config.liveness_timeout_ns)
+        return self._is_offline_for(RETURN_TIMEOUTS * self._config.liveness_timeout_ns, now_ns)
 
-    def _lost_for(self, now_ns: int, span_ns: int) -> bool:
+    def _is_offline_for(self, span_ns: int, now_ns: int) -> bool:
         return self._lost_at_ns is not None and now_ns >= self._lost_at_ns + span_ns
 
-    def gave_up(self, now_ns: int) -> str:
-        """Return why the learner stops waiting for the syncer; empty if it trains on.
+    def reason_to_give_up(self, now_ns: int) -> str | None:
+        """Return why the learner should stop waiting for the syncer; None if it should go on.
 
-        At the end of the run it waits at least one more liveness timeout, and until the syncer is overdue.
+        A learner that has trained to the end of the run gives up earlier: after one more liveness timeout, once the
+        syncer is overdue.
         """
-        ended_ns = self._at_end_since_ns
-        at_end = "" if ended_ns is None else f", and {MAY_HAVE_FINISHED}"
-        if self._lost_for(now_ns, self._wait_ns):
-            return f"the syncer has been away for {self._wait_ns / 1e9:.0f} s (offline_timeout_s){at_end}"
-        if ended_ns is not None and now_ns >= ended_ns + self._config.liveness_timeout_ns and self.is_overdue(now_ns):
-            return f"the syncer is offline{at_end}"
-        return ""
+        if self._is_offline_for(self._wait_ns, now_ns):
+            reason = f"the syncer has been away for {self._wait_ns / 1e9:.0f} s (offline_timeout_s)"
+            return reason if self._at_end_since_ns is None else f"{reason}, and {MAY_HAVE_FINISHED}"
+        if self._at_end_since_ns is None:
+            return None
+        has_waited = now_ns >= self._at_end_since_ns + self._config.liveness_timeout_ns
+        if has_waited and self.is_overdue(now_ns):
+            return f"the syncer is offline, and {MAY_HAVE_FINISHED}"
+        return None

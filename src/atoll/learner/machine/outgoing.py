@@ -1,7 +1,7 @@
 """Contributions on their way to the syncer.
 
-`learner.machine.capture` chooses the fragments that are sent ahead of their slots. In the synchronous modes the next
-one in turn is sent every s steps.
+In the decoupled mode, `CapturePlanner` chooses what to send. The synchronous modes send one fragment after another, one
+every `slot_steps` steps.
 """
 
 from __future__ import annotations
@@ -23,8 +23,10 @@ from atoll.tensors.bits import PLAIN
 
 
 class OutgoingContributions:
-    """Contributions of one session. act: receives actions. async_copies: `captured` is called later; otherwise at
-    once."""
+    """The contributions of one session.
+
+    It passes its actions to `act`. With `async_copies`, the caller reports the end of each capture to `on_captured`.
+    """
 
     def __init__(
         self,
@@ -44,7 +46,7 @@ class OutgoingContributions:
         self._async_copies = async_copies
         self.seq = 0
         """Number of the newest contribution."""
-        self._last_in_turn = 0
+        self._last_turn_step = 0
         """Step at which `capture_in_turn` last captured a fragment."""
         self.copy_ns = Average(config.average_rate)
         """Time from a capture to its announcement."""
@@ -52,81 +54,91 @@ class OutgoingContributions:
     @property
     def unsettled(self) -> list[Unsettled]:
         """Unsettled contributions, in the order of their capture."""
-        return sorted((own.unsettled for own in self._fragments if own.unsettled is not None), key=lambda u: u.seq)
+        found = [fragment.unsettled for fragment in self._fragments if fragment.unsettled is not None]
+        return sorted(found, key=lambda unsettled: unsettled.seq)
 
-    def older_than_overlap(self, unsettled: Unsettled) -> bool:
-        """Whether a capture is `overlap` steps old, after which the synchronous modes wait for it."""
+    def is_older_than_overlap(self, unsettled: Unsettled) -> bool:
+        """Return whether a capture is `overlap` steps old, after which the synchronous modes wait for its update."""
         return self._ledger.steps >= unsettled.captured_step + self._config.overlap
 
-    def uploaded(self, event: UploadDone) -> None:
-        """Record that the uplink has finished with a contribution, or must send it again."""
-        own = self._fragments[event.fragment]
-        unsettled = own.unsettled
+    def on_upload_done(self, event: UploadDone) -> None:
+        """Record that an upload is complete or must be repeated, and learn the link's speed from it."""
+        fragment = self._fragments[event.fragment]
+        unsettled = fragment.unsettled
         if unsettled is not None and unsettled.seq == event.seq:
-            unsettled.uploaded = event.left
-            if event.left and event.moved_bytes and unsettled.announce.bits != PLAIN:
-                self._link.up.coded(event.fragment, event.moved_bytes / own.wire_bytes[unsettled.announce.bits])
-        self._link.up.add(event.fragment, event.moved_bytes / max(event.duration_ns, 1) * 1e9)
+            unsettled.is_uploaded = event.left
+            bits = unsettled.announce.bits
+            if unsettled.is_uploaded and event.moved_bytes and bits != PLAIN:
+                self._link.up.add_size_ratio(event.fragment, event.moved_bytes / fragment.wire_bytes[bits])
+        bytes_per_s = event.moved_bytes / max(event.duration_ns, 1) * 1e9
+        self._link.up.add_rate(event.fragment, bytes_per_s)
 
-    def expected_bytes(self, fragment: int, bits: int) -> int:
-        """Return the size that a contribution will probably have on the wire."""
-        return int(self._fragments[fragment].wire_bytes[bits] * (1 if bits == PLAIN else self._link.up.share(fragment)))
+    def expected_bytes(self, index: int, bits: int) -> int:
+        """Return the size that a contribution to this fragment will probably have on the wire."""
+        usual_bytes = self._fragments[index].wire_bytes[bits]
+        if bits == PLAIN:
+            return usual_bytes
+        return int(usual_bytes * self._link.up.size_ratio(index))
 
-    def capture(self, fragment: int, slot: int, now_ns: int, *, probe: bool = False, final: bool = False) -> None:
-        """Capture all local work of the fragment for this slot."""
-        own = self._fragments[fragment]
+    def capture(self, index: int, slot: int, now_ns: int, *, is_probe: bool = False, is_final: bool = False) -> None:
+        """Capture all local work of a fragment for this slot."""
+        fragment = self._fragments[index]
         self.seq += 1
-        c_steps, c_tokens = own.ledger.capture()
-        announce = replace(self._announce(fragment, c_steps, c_tokens), seq=self.seq, slot=slot, final=final)
-        own.captured(announce, probe=probe)
-        own.capturing_since_ns = now_ns
+        steps, tokens = fragment.ledger.capture()
+        announce = replace(self._draft_announce(index, steps, tokens), seq=self.seq, slot=slot, final=is_final)
+        fragment.record_capture(announce, is_probe=is_probe)
+        fragment.capturing_since_ns = now_ns
         self._act(Capture(announce))
         if not self._async_copies:
-            self.captured(fragment, now_ns)
+            self.on_captured(index, now_ns)
 
-    def capture_last(self, fragment: int, now_ns: int) -> Announce:
-        """Capture all unmerged work for the agent, which chooses its seq and slot.
+    def capture_last(self, index: int, now_ns: int) -> Announce:
+        """Capture all unmerged work of a fragment for the agent, which uploads it after the learner has left.
 
         If the upload buffer still holds an unsettled contribution, the capture goes to the spare buffer.
         """
-        own = self._fragments[fragment]
-        announce = self._announce(fragment, own.ledger.in_flight_steps + own.ledger.local_steps, own.ledger.pending)
-        own.capturing_since_ns = now_ns if self._async_copies else None
-        if own.unsettled is not None:
-            self._act(Divert(fragment))
+        fragment = self._fragments[index]
+        steps = fragment.ledger.in_flight_steps + fragment.ledger.local_steps
+        announce = self._draft_announce(index, steps, fragment.ledger.pending)
+        fragment.capturing_since_ns = now_ns if self._async_copies else None
+        if fragment.unsettled is not None:
+            self._act(Divert(index))
         self._act(Capture(announce))
         return announce
 
-    def _announce(self, fragment: int, c_steps: int, c_tokens: int) -> Announce:
-        own = self._fragments[fragment]
-        assert own.anchor is not None
+    def _draft_announce(self, index: int, steps: int, tokens: int) -> Announce:
+        """Return the announcement of this much work, still without its sequence number and slot."""
+        fragment = self._fragments[index]
+        assert fragment.anchor is not None
         return Announce(
             seq=0,
-            fragment=fragment,
+            fragment=index,
             slot=0,
-            anchor=own.anchor,
+            anchor=fragment.anchor,
             own_step=self._ledger.steps,
-            c_steps=c_steps,
-            c_tokens=c_tokens,
+            c_steps=steps,
+            c_tokens=tokens,
             counters=self._ledger.counters(),
-            size_bytes=own.wire_bytes[PLAIN],
+            size_bytes=fragment.wire_bytes[PLAIN],
             bits=self._link.bits,
-            decay=weight_decay.encode(own.ledger.in_flight_decay + own.ledger.local_decay),
+            decay=weight_decay.encode(fragment.ledger.in_flight_decay + fragment.ledger.local_decay),
         )
 
-    def captured(self, fragment: int, now_ns: int) -> None:
-        """Announce a finished capture, with the current counters: a report may have been sent since."""
-        own = self._fragments[fragment]
-        assert own.unsettled is not None
-        assert own.capturing_since_ns is not None
-        self.copy_ns.add(now_ns - own.capturing_since_ns)
-        own.capturing_since_ns = None
-        self._act(SendMessage(replace(own.unsettled.announce, counters=self._ledger.counters())))
+    def on_captured(self, index: int, now_ns: int) -> None:
+        """Announce a finished capture."""
+        fragment = self._fragments[index]
+        assert fragment.unsettled is not None
+        assert fragment.capturing_since_ns is not None
+        self.copy_ns.add(now_ns - fragment.capturing_since_ns)
+        fragment.capturing_since_ns = None
+        # A report may have been sent during the copy, and counters must never run backward.
+        announce = replace(fragment.unsettled.announce, counters=self._ledger.counters())
+        self._act(SendMessage(announce))
 
     def capture_planned(self, planner: CapturePlanner, now_ns: int) -> None:
         """Capture what the planner chooses."""
-        for fragment, slot in planner.plan(self._backlog_bytes(), self._link.up.bytes_per_s):
-            self.capture(fragment, slot, now_ns, probe=planner.probes)
+        for index, slot in planner.plan(self._backlog_bytes(), self._link.up.bytes_per_s):
+            self.capture(index, slot, now_ns, is_probe=planner.is_probe)
 
     def _backlog_bytes(self) -> list[int]:
         """Return the size of each unfinished upload, in order.
@@ -134,21 +146,28 @@ class OutgoingContributions:
         The running one counts in full, because a lower estimate gave worse results
         (docs/internals/design-decisions.md).
         """
-        return [self.expected_bytes(u.announce.fragment, u.announce.bits) for u in self.unsettled if not u.uploaded]
+        unfinished = [unsettled.announce for unsettled in self.unsettled if not unsettled.is_uploaded]
+        return [self.expected_bytes(announce.fragment, announce.bits) for announce in unfinished]
 
-    def capture_in_turn(self, closed: int, last: int, now_ns: int) -> None:
-        """Every s steps, capture the fragment of the first slot that has not closed and is not named yet.
+    def capture_in_turn(self, closed_slot: int, last_slot: int, now_ns: int) -> None:
+        """Every `slot_steps` steps, capture for the first open slot that has no contribution from this learner.
 
-        A slot whose contribution was missed before it closed is named again, because the others wait for it. closed:
-        newest closed slot. last: highest slot that may be named.
+        That includes a slot whose contribution was missed before it closed, because the other learners wait for it.
+
+        Args:
+            closed_slot: Newest slot that has closed.
+            last_slot: Highest slot that a contribution may target.
+            now_ns: The monotonic time.
         """
-        if self._ledger.steps - self._last_in_turn < self._config.slot_steps:
+        if self._ledger.steps - self._last_turn_step < self._config.slot_steps:
             return
-        named = {u.slot for u in self.unsettled}
-        slot = next(s for s in range(closed + 1, closed + len(named) + 2) if s not in named)
-        fragment = self._config.fragment_of(slot)
-        own = self._fragments[fragment]
-        if slot > last or own.unsettled is not None or own.copying or not own.ledger.local_steps:
+        served_slots = {unsettled.slot for unsettled in self.unsettled}
+        slot = closed_slot + 1
+        while slot in served_slots:
+            slot += 1
+        index = self._config.fragment_of(slot)
+        fragment = self._fragments[index]
+        if slot > last_slot or not fragment.is_settled or not fragment.ledger.local_steps:
             return
-        self._last_in_turn = self._ledger.steps
-        self.capture(fragment, slot, now_ns)
+        self._last_turn_step = self._ledger.steps
+        self.capture(index, slot, now_ns)

@@ -1,12 +1,16 @@
 """The rows of the shared data set that this learner reads (R16).
 
-A learner reads one stream of rows: its leases, one after the other. The sampler draws from the stream ahead of the
-training loop, because data loaders prefetch. Only what the loop has received counts as read.
+The syncer leases ranges of *positions* in the run's shuffled order. A learner joins its leases into one stream, and an
+*index* counts rows of that stream from 0. With the leases 100-103 and 500-502, index 3 has position 500.
+
+The sampler draws from the stream ahead of the training loop, because data loaders prefetch. Only what the loop has
+received counts as read.
 """
 
 from __future__ import annotations
 
 from collections import deque
+from typing import NamedTuple
 
 from atoll.common.state_machine import Average
 from atoll.protocol.config import SECOND_NS
@@ -14,7 +18,7 @@ from atoll.protocol.messages import Fingerprint, Growth, RowRange, RowsGranted, 
 
 LEASE_NS = 60 * SECOND_NS
 """Target training time per lease, if the epoch has enough rows left."""
-LEAST_NS = SECOND_NS // 2
+LEASE_MIN_NS = SECOND_NS // 2
 """Minimum training time per lease."""
 REPEAT_NS = 5 * SECOND_NS
 """Time after which a request without an answer is sent again."""
@@ -23,195 +27,253 @@ NEW_SESSION = RowsGranted(0)
 """Marker between the answers of two sessions, so that all ranks switch sessions at the same point."""
 
 
+class _Span(NamedTuple):
+    """Consecutive positions in the stream."""
+
+    start: int
+    stop: int
+    is_leased: bool
+    """If False, another learner may read these rows too."""
+
+    @property
+    def rows(self) -> int:
+        return self.stop - self.start
+
+
+class _LoaderPace:
+    """Infers how fast the training loop uses rows, and how many its loader prefetches, from the sampler's draws.
+
+    A loader draws as many rows per step as the loop receives, and more before the first step. So if it has drawn 96
+    rows at the first step and 128 at the second, a step takes 32 rows and 64 are prefetched.
+    """
+
+    def __init__(self) -> None:
+        self.drawn = 0
+        """Index after the newest row that had been drawn at the last step."""
+        self.prefetched: int | None = None
+        """None until the second step of a pass."""
+        self.rows_per_step = 1
+        self.row_ns = Average(AVERAGE_RATE)
+        self._pass_start = 0
+        self._last_step_ns = 0
+
+    def begin_pass(self, index: int, prefetched: int | None) -> None:
+        """Start a pass over the loader at this index."""
+        self._pass_start = index
+        self.drawn = index
+        self.prefetched = prefetched
+
+    def record_step(self, drawn: int, now_ns: int) -> None:
+        """Record a step for which the sampler has drawn new rows."""
+        drawn_in_earlier_steps = self.drawn - self._pass_start
+        self.rows_per_step = drawn - self.drawn
+        if drawn_in_earlier_steps > 0:
+            self.row_ns.add((now_ns - self._last_step_ns) / self.rows_per_step)
+            if self.prefetched is None:
+                self.prefetched = max(0, drawn_in_earlier_steps - self.rows_per_step)
+        self.drawn = drawn
+        self._last_step_ns = now_ns
+
+
 class SharedRows:
-    """The stream of one learner, over all its sessions. An index counts rows of this stream, from 0."""
+    """The stream of one learner, over all its sessions."""
 
     def __init__(self) -> None:
         self.dataset_rows = 0
-        """Length of the data set; 0: this learner does not share data."""
+        """Length of the data set; 0 if this learner does not share data."""
         self.fingerprint: Fingerprint | None = None
-        """Checksums of a few rows, which the syncer compares with those of other learners; None: not computed."""
+        """Checksums of a few rows, which the syncer compares with those of other learners; None if not computed."""
         self.strict = False
-        """Whether a difference in these rows is an error instead of a warning."""
+        """Whether a different fingerprint is an error instead of a warning."""
         self.order = 0
         """Checksum of the order of a custom sampler. The syncer compares it too."""
-        self.loader = self._switched_at = 0
-        """How often the script has switched to other data, and the leased rows that it had read at that time."""
+        self.loader = 0
+        """How often the script has switched to other data."""
         self.growth: tuple[Growth, ...] = ()
-        self.first_rows = self.first_least = 1
-        """Wanted and smallest size of the first request, before the learner's speed is known."""
+        self.first_rows = 1
+        """Rows to request while the learner's speed is unknown."""
+        self.first_least = 1
+        """Smallest useful size of that first lease."""
         self.received = 0
         """Number of rows that the training loop has received, which is also the index of the next one."""
         self.read = RowsRead()
         """Rows that the loop has received in this session."""
-        self.fault = ""
-        """Reason why the syncer does not share the data with this learner; empty if it does."""
-        self._ranges: deque[tuple[RowRange, bool]] = deque()
-        """Positions from index `received` on, and whether they count as repeated."""
+        self.fault: str | None = None
+        """Why the syncer does not share the data with this learner."""
+        self._pace = _LoaderPace()
+        self._spans: deque[_Span] = deque()
+        """The stream from index `received` on."""
         self._stop = 0
         """Index after the last row of the stream."""
-        self._newest = RowRange(0, 0)
-        self._offset: int | None = None
-        """Position in the epoch from which it reads on without a lease."""
-        self._granted_rows = 0
-        """Size of the newest lease. The next one is requested when half of that is left."""
-        self._number = 0
-        self._asked: tuple[RowsRequest, int] | None = None
-        self._pass_start = self._drawn = 0
-        """Rows drawn when this pass over the loader began, and at the last step."""
-        self._ahead: int | None = None
-        """Rows that the data loader prefetches; known after two steps."""
-        self._per_step = 1
-        self._drawn_ns = 0
-        self._row_ns = Average(AVERAGE_RATE)
+        self._newest_lease: tuple[RowRange, ...] = ()
+        self._newest_range: RowRange | None = None
+        self._unleased_offset: int | None = None
+        """Position within the epoch at which reading without a lease continues."""
+        self._leased_rows_at_switch = 0
+        self._answered_number = 0
+        self._open_request: tuple[RowsRequest, int] | None = None
+        """The unanswered request, and when it was last sent."""
 
     # ------------------------------------------------------------ the sampler
 
     def at(self, index: int) -> RowRange:
         """Return the positions from `index` on, as far as they are consecutive.
 
-        After the last lease it reads on without one, so that training never waits.
+        If the leases have run out, the stream continues without one, so that training never waits.
         """
         while index >= self._stop:
-            self._repeat()
-        start = self.received
-        for each, _ in self._ranges:
-            if index < start + each.stop - each.start:
-                return RowRange(each.start + index - start, each.stop)
-            start += each.stop - each.start
+            self._extend_without_lease()
+        offset = index - self.received
+        for span in self._spans:
+            if offset < span.rows:
+                return RowRange(span.start + offset, span.stop)
+            offset -= span.rows
         raise AssertionError(f"row {index} was received before")
 
-    def _repeat(self) -> None:
-        """Read on without a lease, half an epoch away: other learners are reading the next rows."""
-        epoch, offset = divmod(self._newest.start, self.dataset_rows)
-        if self._offset is None:
-            self._offset = (offset + self.dataset_rows // 2) % self.dataset_rows
-        count = max(self._per_step, self._stop - self.received)  # the count doubles while a loader fills its queue
-        start = self._offset
-        stop = min(self._offset + count, self.dataset_rows)
-        self._append(RowRange(epoch * self.dataset_rows + start, epoch * self.dataset_rows + stop), repeated=True)
-        self._offset = stop % self.dataset_rows
+    def _extend_without_lease(self) -> None:
+        """Append rows from half an epoch away, because other learners are reading those after the last lease."""
+        last_position = 0 if self._newest_range is None else self._newest_range.start
+        epoch, offset = divmod(last_position, self.dataset_rows)
+        if self._unleased_offset is None:
+            self._unleased_offset = (offset + self.dataset_rows // 2) % self.dataset_rows
+        # This count doubles with each call while a loader fills its queue.
+        count = max(self._pace.rows_per_step, self._stop - self.received)
+        start = self._unleased_offset
+        stop = min(start + count, self.dataset_rows)
+        epoch_start = epoch * self.dataset_rows
+        self._append(_Span(epoch_start + start, epoch_start + stop, is_leased=False))
+        self._unleased_offset = stop % self.dataset_rows
 
-    def _append(self, each: RowRange, *, repeated: bool) -> None:
-        self._ranges.append((each, repeated))
-        self._stop += each.stop - each.start
+    def _append(self, span: _Span) -> None:
+        self._spans.append(span)
+        self._stop += span.rows
 
-    def begin_pass(self, ahead: int | None = None) -> int:
+    def begin_pass(self, prefetched: int | None = None) -> int:
         """Return the index at which a new pass over the loader begins. The loader has dropped its prefetched rows.
 
-        ahead: rows that the loader prefetches; None: measured. A pass of a single step is too short for that: all its
-        rows count as read, because the next pass would repeat them otherwise.
+        Args:
+            prefetched: Rows that the loader will prefetch. Default: measured over the first two steps.
         """
-        if self._ahead is None:
-            self.receive(self._drawn)
-        self._pass_start = self._drawn = self.received
-        self._ahead = ahead
+        if self._pace.prefetched is None:
+            # The last pass was too short to measure. All its rows count as read, or each such pass would repeat them.
+            self._count_as_read(self._pace.drawn)
+        self._pace.begin_pass(self.received, prefetched)
         return self.received
 
     # ------------------------------------------------------------ the training loop
 
-    def stepped(self, drawn: int, now_ns: int) -> None:
-        """Record a step. drawn: index after the newest row that the sampler has drawn.
-
-        For each step, a loader draws as many rows as the loop receives. Before the first step, it also prefetches some.
-        """
-        before = self._drawn
-        self._drawn = drawn
-        if drawn == before:
+    def record_step(self, drawn: int, now_ns: int) -> None:
+        """Record a step. `drawn` is the index after the newest row that the sampler has drawn."""
+        if drawn == self._pace.drawn:
             return
-        self._per_step = drawn - before
-        if before > self._pass_start:
-            self._row_ns.add((now_ns - self._drawn_ns) / self._per_step)
-            if self._ahead is None:
-                self._ahead = max(0, before - self._pass_start - self._per_step)
-        if self._ahead is not None:
-            self.receive(drawn - self._ahead)
-        self._drawn_ns = now_ns
+        self._pace.record_step(drawn, now_ns)
+        if self._pace.prefetched is not None:
+            self._count_as_read(drawn - self._pace.prefetched)
 
-    def receive(self, index: int) -> None:
-        """Count the rows up to `index` as read."""
+    def _count_as_read(self, stop_index: int) -> None:
         leased, repeated = self.read
-        while self.received < index:
-            each, again = self._ranges.popleft()
-            count = min(index - self.received, each.stop - each.start)
-            if each.start + count < each.stop:
-                self._ranges.appendleft((each._replace(start=each.start + count), again))
-            leased = leased + count * (not again)
-            repeated = repeated + count * again
+        while self.received < stop_index:
+            span = self._spans.popleft()
+            count = min(stop_index - self.received, span.rows)
+            if count < span.rows:
+                self._spans.appendleft(span._replace(start=span.start + count))
+            if span.is_leased:
+                leased += count
+            else:
+                repeated += count
             self.received += count
         self.read = RowsRead(leased, repeated)
 
     # ------------------------------------------------------------ leases
 
     def request(self, now_ns: int) -> RowsRequest | None:
-        """Return a request for more rows if it is time for one."""
-        if not self.dataset_rows or self.fault:
+        """Return a new request if the rows run low, or the unanswered one if it is due to be repeated."""
+        if not self.dataset_rows or self.fault is not None:
             return None
-        if self._asked is None:
-            if (need := self._next_lease()) is None:
+        if self._open_request is None:
+            request = self._new_request()
+            if request is None:
                 return None
-            identity = self.fingerprint or (), self.strict, self.order, self.loader, self._switched_at
-            self._asked = RowsRequest(self._number + 1, self.dataset_rows, need[0], need[1], *identity), now_ns
-        elif now_ns < self._asked[1] + REPEAT_NS:
+        else:
+            request, sent_ns = self._open_request
+            if now_ns < sent_ns + REPEAT_NS:
+                return None
+        self._open_request = (request, now_ns)
+        return request
+
+    def _new_request(self) -> RowsRequest | None:
+        """Return a request once half of the newest lease is drawn, or less than a minimal lease is left."""
+        wanted_rows, least_rows = self._lease_size()
+        leased_rows = sum(span.rows for span in self._spans if span.is_leased)
+        undrawn_rows = leased_rows - (self._pace.drawn - self.received)
+        newest_lease_rows = sum(stop - start for start, stop in self._newest_lease)
+        if self._newest_range is not None and undrawn_rows >= max(newest_lease_rows // 2, least_rows):
             return None
-        self._asked = self._asked[0], now_ns
-        return self._asked[0]
+        return RowsRequest(
+            self._answered_number + 1,
+            self.dataset_rows,
+            wanted_rows,
+            least_rows,
+            self.fingerprint or (),
+            self.strict,
+            self.order,
+            self.loader,
+            self._leased_rows_at_switch,
+        )
 
-    def _next_lease(self) -> tuple[int, int] | None:
-        """Return the wanted and the smallest number of rows for a lease; None if it is too early."""
-        wanted, least = self._need()
-        left = sum(each.stop - each.start for each, again in self._ranges if not again)
-        enough = left - (self._drawn - self.received) >= max(self._granted_rows // 2, least) and self._newest.stop
-        return None if enough else (wanted, least)
-
-    def _need(self) -> tuple[int, int]:
+    def _lease_size(self) -> tuple[int, int]:
         """Return the wanted and the smallest number of rows for a lease."""
-        row_ns = self._row_ns.value
-        if row_ns is None:
+        pace = self._pace
+        if pace.row_ns.value is None:
             return max(self.first_rows, self.first_least), self.first_least
-        least = max(2 * self._per_step + (self._ahead or 0), self.first_least // 2, int(LEAST_NS / max(row_ns, 1)))
-        return max(least, int(LEASE_NS / max(row_ns, 1))), least
+        row_ns = max(pace.row_ns.value, 1)
+        rows_until_answer = 2 * pace.rows_per_step + (pace.prefetched or 0)
+        least_rows = max(rows_until_answer, self.first_least // 2, int(LEASE_MIN_NS / row_ns))
+        return max(least_rows, int(LEASE_NS / row_ns)), least_rows
 
-    def granted(self, message: RowsGranted) -> None:
+    def receive(self, answer: RowsGranted) -> None:
         """Append the rows that the syncer has leased to the stream."""
-        if message == NEW_SESSION:
+        if answer == NEW_SESSION:
             self.begin_session()
-        if message.number <= self._number or message.loader != self.loader:
+        if answer.number <= self._answered_number or answer.loader != self.loader:
             return
-        self._number = message.number
-        self._asked = None
-        self.fault = message.fault
-        self.growth = message.growth
-        for each in message.ranges:
-            self._append(each, repeated=False)
-            self._newest = each
-            self._offset = None
-        self._granted_rows = sum(stop - start for start, stop in message.ranges)
+        self._answered_number = answer.number
+        self._open_request = None
+        self.fault = answer.fault or None
+        self.growth = answer.growth
+        self._newest_lease = answer.ranges
+        for leased in answer.ranges:
+            self._append(_Span(leased.start, leased.stop, is_leased=True))
+            self._newest_range = leased
+            self._unleased_offset = None
 
     @property
     def waiting(self) -> bool:
         """Whether the first batch must wait, because no rows were ever leased."""
-        return bool(self.dataset_rows) and not self._newest.stop and not self.fault
+        return self.dataset_rows > 0 and self._newest_range is None and self.fault is None
 
     def begin_session(self) -> None:
         """Continue in a new session. The old leases may go to others, so their rows count as repeated."""
-        self._ranges = deque((each, True) for each, _ in self._ranges)
-        self._number = 0
-        self._asked = None
+        self._spans = deque(span._replace(is_leased=False) for span in self._spans)
+        self._answered_number = 0
+        self._open_request = None
         self.read = RowsRead()
-        self._switched_at = 0
+        self._leased_rows_at_switch = 0
 
     def switch(self) -> None:
         """Leave the data set for another one, on all ranks at the same step. Its unread rows go to other learners."""
-        self.loader = self.loader + 1
-        self._switched_at = self.read.leased
+        self.loader += 1
+        self._leased_rows_at_switch = self.read.leased
         self.dataset_rows = 0
         self.fingerprint = None
         self.order = 0
         self.growth = ()
-        self._ranges = deque()
-        self._newest = RowRange(0, 0)
-        self._offset = None
-        self._stop = self._drawn = self.received
-        self._number = self._asked[0].number if self._asked else self._number
-        self._asked = None
+        self._spans = deque()
+        self._stop = self.received
+        self._pace.drawn = self.received
+        self._newest_range = None
+        self._unleased_offset = None
+        if self._open_request is not None:  # Its number is used up, although its answer will be ignored.
+            abandoned, _ = self._open_request
+            self._answered_number = abandoned.number
+            self._open_request = None

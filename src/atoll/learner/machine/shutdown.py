@@ -12,25 +12,30 @@ from atoll.protocol.messages import Announce
 class Shutdown:
     """The shutdown of one session."""
 
-    def __init__(self, config: RunConfig, fragments: list[LearnerFragment], out: OutgoingContributions) -> None:
+    def __init__(self, config: RunConfig, fragments: list[LearnerFragment], outgoing: OutgoingContributions) -> None:
         self._fragments = fragments
-        self._out = out
+        self._outgoing = outgoing
         self._rebases = config.apply == "rebase" and not config.locked
         self.request: ShutdownRequested | None = None
-        self.begun = False
+        self.has_begun = False
         """Whether captures have begun. Updates are no longer applied, because the captures must stay valid."""
         self.captures: dict[int, Announce] = {}
         """The last capture of each fragment."""
 
     def advance(self, now_ns: int) -> bool:
         """Capture what can be captured now. Returns True when all work is in host memory."""
-        self.begun = True
-        for fragment, own in enumerate(self._fragments):
-            has_work = own.ledger.local_steps and (own.unsettled is None or self._rebases)
-            if has_work and not own.copying and fragment not in self.captures:
-                self.captures[fragment] = self._out.capture_last(fragment, now_ns)
-        return not any(own.copying for own in self._fragments)
+        self.has_begun = True
+        for index, fragment in enumerate(self._fragments):
+            if index not in self.captures and self._can_capture(fragment):
+                self.captures[index] = self._outgoing.capture_last(index, now_ns)
+        return not any(fragment.is_copying for fragment in self._fragments)
 
-    def captured(self, fragment: int) -> None:
+    def _can_capture(self, fragment: LearnerFragment) -> bool:
+        if fragment.is_copying or not fragment.ledger.local_steps:
+            return False
+        # Only a rebase keeps the steps that follow an unsettled contribution.
+        return fragment.unsettled is None or self._rebases
+
+    def on_captured(self, index: int) -> None:
         """Record that one of `captures` is complete."""
-        self._fragments[fragment].capturing_since_ns = None
+        self._fragments[index].capturing_since_ns = None

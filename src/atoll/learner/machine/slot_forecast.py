@@ -1,8 +1,8 @@
 """Predicts when slots close, from the pace that the syncer reports.
 
-Learns from three errors: wrong predictions of closings, announcements that arrived after their slot had closed, and
-bytes that arrived after collecting had ended. Each of the last two widens a margin at once, and every merge narrows it
-again, because too much caution costs merges (docs/internals/design-decisions.md).
+The forecast tracks its own prediction error, and keeps two safety margins: one for announcements that arrive after
+their slot has closed, and one for bytes that arrive after the syncer has stopped waiting. A miss widens its margin at
+once. Every merge narrows both again, because too much caution costs merges too (docs/internals/design-decisions.md).
 """
 
 from __future__ import annotations
@@ -18,14 +18,13 @@ from atoll.protocol.reasons import ReasonCode
 
 CONTROL_DELAY_NS = 2_000_000
 """First guess of the round trip of a control message, until it is measured."""
-ECHOES = 16
+ROUND_TRIPS_KEPT = 16
 """Number of recent round trips to keep. Only the shortest is used, because longer ones include queuing delays."""
-LATE_MORE = 0.5
-"""Growth of a margin after a miss: half a slot for announcements; for bytes half a step, or half the margin if that is
-more."""
-LATE_LESS = {ReasonCode.SLOT_CLOSED: 0.8, ReasonCode.BYTES_LATE: 0.85}
-"""Factor applied to a margin after each merge."""
-LATE_ROUNDS = 0.5
+MARGIN_GROWTH = 0.5
+"""Growth of a margin after a miss: in slots for announcements, and in steps (or itself, if more) for bytes."""
+MARGIN_DECAY = {ReasonCode.SLOT_CLOSED: 0.8, ReasonCode.BYTES_LATE: 0.85}
+"""Factor applied to each margin after a merge."""
+MARGIN_ROUNDS_MAX = 0.5
 """Largest margin, in rounds. Otherwise the many misses of an outage could make every slot look unreachable."""
 
 
@@ -37,10 +36,11 @@ class Horizon:
     step_ns: int
     """Moving average of the learner's own step."""
     closed: int
-    """T: newest slot known to have closed, and when."""
+    """Newest slot that is known to have closed."""
     closed_at_ns: int
+    """When the message about that slot arrived."""
     slot_interval_ns: int
-    """0 while unknown."""
+    """Time between two closings; 0 while unknown."""
     slack_ns: int
     """How much longer the newest slot would have waited for one more learner."""
     delay_ns: int
@@ -48,102 +48,125 @@ class Horizon:
     miss_ns: int
     """Moving average of the prediction error."""
     own_steps: int
-    """Own steps since T closed, divided by the factor by which the syncer has lengthened the interval."""
+    """This learner's steps since that slot closed. If the syncer has doubled the interval, each counts half."""
     last_slot: int
-    """Highest slot that may be named."""
+    """Highest slot that a contribution may target."""
     joined_at: int
-    """T when this session became ready. Earlier slots were never its turn."""
+    """Newest closed slot when this session began to train. It cannot have missed earlier ones."""
     announce_late_ns: float = 0.0
-    """Margin for announcements. Grows with each late one, shrinks with each merged contribution."""
+    """Safety margin for announcements."""
     bytes_late_ns: float = 0.0
-    """Margin for bytes, with the same behavior."""
+    """Safety margin for bytes."""
     probe: bool = False
-    """Nothing was unsettled for a round: the link may be better than its measured rate."""
+    """Whether the learner has sent nothing for a round, so that the link may be faster than its measured rate."""
 
 
 class Forecast:
-    """Learns from closings, round trips and outcomes. `horizon` returns what the planner needs.
-
-    step_ns: duration of the learner's own steps.
-    """
+    """Learns from closings, round trips and outcomes, and returns the planner's `Horizon`."""
 
     def __init__(self, config: RunConfig, ledger: LearnerLedger, step_ns: Average) -> None:
         self._config = config
         self._ledger = ledger
         self._step_ns = step_ns
-        self.closed = 0
-        """T: newest slot known to have closed."""
-        self.own_steps_at_closed = 0
+        self.closed_slot = 0
+        """Newest slot that is known to have closed."""
+        self.joined_slot = 0
+        """Newest closed slot when this session began to train."""
+        self.interval_ns = 0
+        """Time between two closings according to the syncer; 0 while unknown."""
         self._closed_at_ns = 0
-        self._interval_ns = 0
+        self._steps_at_closing = 0
+        self._slot_at_last_outcome = 0
         self._slack_ns = 0
         self._stretch = 1
-        self._miss_ns = Average(config.average_rate)
-        self._late_ns = {ReasonCode.SLOT_CLOSED: 0.0, ReasonCode.BYTES_LATE: 0.0}
-        self._echoes: deque[int] = deque(maxlen=ECHOES)
-
-    @property
-    def interval_ns(self) -> int:
-        """Time between two closings according to the syncer; 0 while unknown."""
-        return self._interval_ns
+        """Factor by which the syncer has lengthened the interval."""
+        self._error_ns = Average(config.average_rate)
+        self._margins_ns = {ReasonCode.SLOT_CLOSED: 0.0, ReasonCode.BYTES_LATE: 0.0}
+        self._round_trips_ns: deque[int] = deque(maxlen=ROUND_TRIPS_KEPT)
 
     @property
     def round_ns(self) -> float:
-        """Time between two merges of a fragment; judged by own steps until the syncer has reported it."""
-        return self._config.fragments * self._interval_ns or self._config.interval * self._step_ns.get()
+        """Time between two merges of a fragment. Until the syncer reports it, it follows from this learner's steps."""
+        if self.interval_ns:
+            return self._config.fragments * self.interval_ns
+        return self._config.interval * self._step_ns.get()
 
     @property
     def round_trip_ns(self) -> int:
         """Shortest recent round trip of a control message."""
-        return min(self._echoes, default=CONTROL_DELAY_NS)
+        return min(self._round_trips_ns, default=CONTROL_DELAY_NS)
+
+    @property
+    def steps_since_closing(self) -> int:
+        """This learner's steps since the newest slot closed."""
+        return self._ledger.steps - self._steps_at_closing
+
+    @property
+    def is_round_since_outcome(self) -> bool:
+        """Whether a whole round has passed since a contribution was last merged, missed or refused."""
+        return self.closed_slot >= self._slot_at_last_outcome + self._config.fragments
+
+    def start_training(self) -> None:
+        """Count slots and steps from now on, because the learner has just loaded the run's parameters."""
+        self.joined_slot = self.closed_slot
+        self._slot_at_last_outcome = self.closed_slot
+        self._steps_at_closing = self._ledger.steps
 
     def receive_slot(self, slot: int, interval_ns: int, at_ns: int) -> None:
         """Record that `slot` had closed at `at_ns`."""
-        if self._interval_ns and slot > self.closed:
-            expected_ns = self._closed_at_ns + (slot - self.closed) * self._interval_ns
-            self._miss_ns.add_steady(abs(at_ns - expected_ns), self._step_ns.get())
-        self._interval_ns = interval_ns
-        if slot > self.closed or self._closed_at_ns == 0:
-            self.closed = slot
+        if self.interval_ns and slot > self.closed_slot:
+            expected_ns = self._closed_at_ns + (slot - self.closed_slot) * self.interval_ns
+            self._error_ns.add_steady(abs(at_ns - expected_ns), self._step_ns.get())
+        self.interval_ns = interval_ns
+        if slot > self.closed_slot or self._closed_at_ns == 0:
+            self.closed_slot = slot
             self._closed_at_ns = at_ns
-            self.own_steps_at_closed = self._ledger.steps
+            self._steps_at_closing = self._ledger.steps
 
     def receive_pace(self, pace: Pace, at_ns: int) -> None:
         """Record the slack of the slot and the round trip of the message."""
         self._slack_ns = pace.slack_ns
         self._stretch = max(1, pace.stretch)
         if pace.echo_ns:
-            self._echoes.append(max(0, at_ns - pace.echo_ns - pace.echo_age_ns))
+            round_trip_ns = at_ns - pace.echo_ns - pace.echo_age_ns
+            self._round_trips_ns.append(max(0, round_trip_ns))
 
-    def missed(self, reason: ReasonCode) -> None:
+    def record_outcome(self) -> None:
+        """Record that a contribution was merged, missed or refused."""
+        self._slot_at_last_outcome = self.closed_slot
+
+    def widen_margin(self, reason: ReasonCode) -> None:
         """Widen the margin for announcements or for bytes, depending on which arrived late."""
-        if reason not in self._late_ns:
+        if reason not in self._margins_ns:
             return
-        margin_ns = self._late_ns[reason]
-        most_ns = LATE_ROUNDS * self._config.fragments * self._interval_ns
-        more_ns = max(self._step_ns.get(), margin_ns) if reason == ReasonCode.BYTES_LATE else self._interval_ns
-        self._late_ns[reason] = min(margin_ns + LATE_MORE * more_ns, most_ns)
+        margin_ns = self._margins_ns[reason]
+        if reason == ReasonCode.BYTES_LATE:
+            unit_ns = max(self._step_ns.get(), margin_ns)
+        else:
+            unit_ns = self.interval_ns
+        limit_ns = MARGIN_ROUNDS_MAX * self._config.fragments * self.interval_ns
+        self._margins_ns[reason] = min(margin_ns + MARGIN_GROWTH * unit_ns, limit_ns)
 
-    def merged(self) -> None:
-        """Narrow all margins: a contribution was in time."""
-        for what in self._late_ns:
-            self._late_ns[what] *= LATE_LESS[what]
+    def narrow_margins(self) -> None:
+        """Narrow both margins, because a contribution was in time."""
+        for reason in self._margins_ns:
+            self._margins_ns[reason] *= MARGIN_DECAY[reason]
 
-    def horizon(self, *, now_ns: int, last: int, joined_at: int, copy_ns: float, probe: bool) -> Horizon:
-        """Return the horizon at `now_ns`. copy_ns: delay between a capture and its announcement."""
+    def horizon(self, *, now_ns: int, last_slot: int, copy_ns: float, may_probe: bool) -> Horizon:
+        """Return the horizon at `now_ns`. Both margins include `copy_ns`, the time that a capture takes."""
         return Horizon(
-            now_ns,
-            int(self._step_ns.get()),
-            self.closed,
-            self._closed_at_ns,
-            self._interval_ns,
-            self._slack_ns,
-            self.round_trip_ns,
-            int(self._miss_ns.get()),
-            (self._ledger.steps - self.own_steps_at_closed) // self._stretch,
-            last,
-            joined_at,
-            self._late_ns[ReasonCode.SLOT_CLOSED] + copy_ns,
-            self._late_ns[ReasonCode.BYTES_LATE] + copy_ns,
-            probe,
+            now_ns=now_ns,
+            step_ns=int(self._step_ns.get()),
+            closed=self.closed_slot,
+            closed_at_ns=self._closed_at_ns,
+            slot_interval_ns=self.interval_ns,
+            slack_ns=self._slack_ns,
+            delay_ns=self.round_trip_ns,
+            miss_ns=int(self._error_ns.get()),
+            own_steps=self.steps_since_closing // self._stretch,
+            last_slot=last_slot,
+            joined_at=self.joined_slot,
+            announce_late_ns=self._margins_ns[ReasonCode.SLOT_CLOSED] + copy_ns,
+            bytes_late_ns=self._margins_ns[ReasonCode.BYTES_LATE] + copy_ns,
+            probe=may_probe,
         )

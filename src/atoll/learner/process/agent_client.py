@@ -40,7 +40,7 @@ HUNG_S = 60.0
 START_S = 300.0
 """Limit for the first heartbeat, which takes long if many processes load their code from one slow disk."""
 RECHECK_S = 5.0
-"""Seconds between the two checks that an agent must fail, because this process may have been suspended itself."""
+"""Seconds until a silent agent is checked a second time. It may only seem silent because this process was suspended."""
 _clients: weakref.WeakSet[AgentClient] = weakref.WeakSet()
 """Clients of this process."""
 
@@ -59,7 +59,8 @@ class AgentClient:
         self._pid = os.getpid()
         self._get_state: Callable[[], AgentHistory] | None = None
         self._waiting_items: list[Any] = []
-        self._closing = self._closed = False
+        self._closing = False
+        self._closed = False
         self._hung = HangDetector(hung_s)
         self._restart_at_s = 0.0
         self._restart_wait_s = 0.0
@@ -104,7 +105,7 @@ class AgentClient:
             try:
                 self.pipe.flush()
             except LinkLostError as error:
-                self._lost(str(error))
+                self._drop_agent(str(error))
 
     def poll(self) -> list[Any]:
         """Return received items without blocking. Raises RunError if the agent ended before the session began."""
@@ -114,11 +115,11 @@ class AgentClient:
                 items = self._filter_status(self.pipe.receive())
                 self._check_heartbeat()
             except LinkLostError as error:
-                self._lost(str(error))
+                self._drop_agent(str(error))
         items += self._waiting_items
         self._waiting_items = []
         # The new agent starts only after the old one's messages are handled: its buffers are in use until then.
-        return items or self._restarted()
+        return items or self._restart_if_due()
 
     def put_back(self, items: list[Any]) -> None:
         """Let the next `poll` return these items first."""
@@ -134,7 +135,9 @@ class AgentClient:
             return self.poll()
         # `select` cannot be used: a training process may have more than 1,024 open files.
         with selectors.DefaultSelector() as selector:
-            wanted = selectors.EVENT_READ | (selectors.EVENT_WRITE if self.pipe.sending else 0)
+            wanted = selectors.EVENT_READ
+            if self.pipe.sending:
+                wanted |= selectors.EVENT_WRITE
             selector.register(self.pipe.sock, wanted)
             ready = selector.select(max(0.0, timeout_s))
         if not ready:
@@ -143,15 +146,18 @@ class AgentClient:
         return self.poll()
 
     def send(self, item: Any) -> None:
-        """Send an item at the next `flush` or `wait`. Without an agent it is dropped, and `AgentRestarted` makes up for
-        it."""
+        """Send an item at the next `flush` or `wait`.
+
+        If no agent is running, the item is dropped. The state machine repeats what matters to the next agent.
+        """
         if self.pipe is not None:
             try:
                 self.pipe.put(item)
             except LinkLostError as error:
-                self._lost(str(error))
+                self._drop_agent(str(error))
 
     def _filter_status(self, items: list[Any]) -> list[Any]:
+        """Record the agent's reports about itself, and return all other items."""
         for item in items:
             if isinstance(item, AgentCost):
                 self.cost = item
@@ -162,16 +168,16 @@ class AgentClient:
     # ------------------------------------------------------------ an agent that ends or hangs
 
     def _check_heartbeat(self) -> None:
-        if self._hung.seen(self.memory.heartbeats, time.monotonic()):
+        if self._hung.is_hung(self.memory.heartbeats, time.monotonic()):
             raise LinkLostError(f"it has sent no heartbeat for {self._hung.limit_s:.0f} s")
 
     def _restart_if_hung(self) -> None:
         try:
             self._check_heartbeat()
         except LinkLostError as error:
-            self._lost(str(error))
+            self._drop_agent(str(error))
 
-    def _lost(self, reason: str) -> None:
+    def _drop_agent(self, reason: str) -> None:
         """Abandon this agent, keep its last messages, and schedule a replacement."""
         assert self.pipe is not None
         with contextlib.suppress(LinkLostError):
@@ -179,20 +185,24 @@ class AgentClient:
                 self._waiting_items += self._filter_status(message)
         self.pipe.close()
         self.pipe = None
-        how = self._end_of_process(reason)
+        how = self._end_process(reason)
         if self._closing:
             return
         if self._get_state is None:
             raise RunError(f"the agent process of this learner {how} before it had joined; start the script again")
         lived_s = time.monotonic() - self._started_s
-        short = lived_s < STEADY_S and self.restarts
-        self._restart_wait_s = min(max(2 * self._restart_wait_s, RESTART_FIRST_S), RESTART_LAST_S) if short else 0.0
-        self._restart_at_s = time.monotonic() + self._restart_wait_s
+        self._schedule_restart(with_delay=self.restarts > 0 and lived_s < STEADY_S)
         after = f" in {self._restart_wait_s:.0f} s" if self._restart_wait_s else ""
         _log.warning("the agent process of this learner %s; training continues, and a new one starts%s", how, after)
         self._waiting_items.append(StreamLost(f"the agent process {how}", of_agent=True))
 
-    def _end_of_process(self, reason: str) -> str:
+    def _schedule_restart(self, *, with_delay: bool) -> None:
+        """Set the time of the next start. Each delay in a row is twice as long as the last."""
+        doubled_s = max(2 * self._restart_wait_s, RESTART_FIRST_S)
+        self._restart_wait_s = min(doubled_s, RESTART_LAST_S) if with_delay else 0.0
+        self._restart_at_s = time.monotonic() + self._restart_wait_s
+
+    def _end_process(self, reason: str) -> str:
         """Make sure that the process has ended and cannot write to the memory any more. Returns how it ended."""
         with contextlib.suppress(subprocess.TimeoutExpired):
             self.process.wait(1.0)
@@ -203,8 +213,8 @@ class AgentClient:
             return f"was ended ({reason})"
         return f"was killed by signal {_signal_name(-code)}" if code < 0 else f"ended (status {code})"
 
-    def _restarted(self) -> list[Any]:
-        """Start the next agent if it is due."""
+    def _restart_if_due(self) -> list[Any]:
+        """Start the next agent if it is due. Returns the event for the state machine, if there is one."""
         if self.pipe is not None or self._closing or self._get_state is None or time.monotonic() < self._restart_at_s:
             return []
         self.restarts += 1
@@ -212,8 +222,7 @@ class AgentClient:
             self._start(replace(self._setup, past=self._get_state()))
         except (OSError, LinkLostError) as error:
             self.pipe = None
-            self._restart_wait_s = min(max(2 * self._restart_wait_s, RESTART_FIRST_S), RESTART_LAST_S)
-            self._restart_at_s = time.monotonic() + self._restart_wait_s
+            self._schedule_restart(with_delay=True)
             _log.warning("no agent process can be started (%s); retrying in %.0f s", error, self._restart_wait_s)
             return []
         return [AgentRestarted()]
@@ -221,7 +230,7 @@ class AgentClient:
     # ------------------------------------------------------------ the end
 
     def wait_for_end(self, timeout_s: float) -> None:
-        """Wait until the agent has sent its last message or, after a yield, needs this process no longer."""
+        """Wait until the agent has sent its last message, or goes on alone on a borrowed machine."""
         self._closing = True
         deadline = time.monotonic() + timeout_s
         with contextlib.suppress(ValueError, OSError):
@@ -287,14 +296,14 @@ class HangDetector:
         return max(START_S, self._limit_s) if self._starting else self._limit_s
 
     def begin(self, heartbeats: int, now_s: float) -> None:
-        """Watch a new agent. heartbeats: number of heartbeats of the agents before it."""
+        """Watch a new agent, which counts on from the `heartbeats` of its predecessors."""
         self._starting = True
         self._heartbeats = heartbeats
         self._changed_s = now_s
         self._suspect_s: float | None = None
 
-    def seen(self, heartbeats: int, now_s: float) -> bool:
-        """Check the number of heartbeats. Returns True if the agent hangs."""
+    def is_hung(self, heartbeats: int, now_s: float) -> bool:
+        """Record the current number of heartbeats, and return whether it has stood still for too long."""
         if heartbeats != self._heartbeats:
             self._starting = False
             self._heartbeats = heartbeats

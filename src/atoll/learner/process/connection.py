@@ -47,7 +47,7 @@ def connect(setup: Setup, deadline_s: float, timers: Timers) -> Connection:
     client = AgentClient(setup)
     try:
         with timers.timed("parameters"):
-            events = _welcomed(client, setup, deadline_s)
+            events = _wait_for_welcome(client, setup, deadline_s)
         welcome = events[0].message
         assert isinstance(welcome, Welcome)
         settings = RunConfig.from_dict(dict(welcome.settings))
@@ -60,24 +60,27 @@ def connect(setup: Setup, deadline_s: float, timers: Timers) -> Connection:
 
 
 def run_over(address: str, reason: str) -> RunOverError:
-    """Log that nothing is left to do, and return the error that ends the script without a word."""
+    """Log that nothing is left to do, and return the error that ends the script without a traceback."""
     report_end(Ending.RUN_OVER)
-    error = RunOverError(f"nothing is left to do{f' at {address}' if address else ''}: {reason}")
+    where = f" at {address}" if address else ""
+    error = RunOverError(f"nothing is left to do{where}: {reason}")
     _log.warning("%s", error)
     return error
 
 
-def _welcomed(client: AgentClient, setup: Setup, deadline_s: float) -> list[Any]:
-    """Return what the agent received, from the Welcome on."""
+def _wait_for_welcome(client: AgentClient, setup: Setup, deadline_s: float) -> list[Any]:
+    """Return what the agent has received, from the Welcome on."""
     reason = "It has not answered yet"
-    logged = ""
+    logged_reason = None
     quiet_until_s = time.monotonic() + QUIET_S
     while (now_s := time.monotonic()) < deadline_s:
-        if now_s >= quiet_until_s and reason != logged:  # a firewall that drops packets is found only later
+        # The reason can change: a firewall that drops packets is found only after a while.
+        if now_s >= quiet_until_s and reason != logged_reason:
             left_s = deadline_s - now_s
-            logged = reason
             _log.warning("not in the run at %s yet, trying for another %.0f s. %s", setup.address, left_s, reason)
-        items = client.wait((deadline_s if logged else min(quiet_until_s, deadline_s)) - now_s)
+            logged_reason = reason
+        wake_s = min(quiet_until_s, deadline_s) if logged_reason is None else deadline_s
+        items = client.wait(wake_s - now_s)
         for index, item in enumerate(items):
             if isinstance(item, StreamLost):
                 reason = item.reason or reason

@@ -22,22 +22,27 @@ _held: dict[str, socket.socket] = {}
 
 def hold_default_name() -> str:
     """Return a free name of this machine, and hold it until `release_name`."""
+    host = re.sub(r"[^A-Za-z0-9._-]", "-", socket.gethostname())[:HOST_LENGTH_MAX] or "learner"
     # Machines often have equal host names, such as "localhost", but hardly ever equal network cards.
-    machine = blake2b(uuid.getnode().to_bytes(8), digest_size=2).hexdigest()
-    host = re.sub(r"[^A-Za-z0-9._-]", "-", socket.gethostname()) or "learner"
-    with suppress(OSError):  # a sandbox may lack such sockets, and the agent's start reports a lack of descriptors
+    card = blake2b(uuid.getnode().to_bytes(8), digest_size=2).hexdigest()
+    # Sockets may fail in a sandbox, or for lack of descriptors. The agent's start reports the latter.
+    with suppress(OSError):
         for number in range(1, TRIES):
-            tail = f"-{machine}" + (f"-{number}" if number > 1 else "")
-            name = host[:HOST_LENGTH_MAX] + tail
-            holder = socket.socket(socket.AF_UNIX)
-            try:
-                holder.bind(f"\0atoll-{name}")
-            except OSError:  # another learner has this name
-                holder.close()
-            else:
-                _held[name] = holder
+            name = f"{host}-{card}" if number == 1 else f"{host}-{card}-{number}"
+            if _try_to_hold(name):
                 return name
-    return host[:HOST_LENGTH_MAX] + f"-{os.getpid()}"
+    return f"{host}-{os.getpid()}"
+
+
+def _try_to_hold(name: str) -> bool:
+    holder = socket.socket(socket.AF_UNIX)
+    try:
+        holder.bind(f"\0atoll-{name}")
+    except OSError:  # Another learner has this name.
+        holder.close()
+        return False
+    _held[name] = holder
+    return True
 
 
 def process_name() -> str:
@@ -46,6 +51,7 @@ def process_name() -> str:
 
 
 def release_name(name: str) -> None:
-    """Let another learner have this name, at any site. Does nothing if it was given by the user."""
-    if (holder := _held.pop(name.partition("@")[0], None)) is not None:
+    """Free a name, which may end in `@site`. Does nothing if the user has chosen it."""
+    holder = _held.pop(name.partition("@")[0], None)
+    if holder is not None:
         holder.close()

@@ -9,6 +9,7 @@ from typing import Any
 
 from atoll.common.script_events import report_line
 from atoll.common.units import format_quantity
+from atoll.learner.machine.events import WaitCause
 from atoll.learner.machine.ledger import LearnerLedger
 from atoll.protocol.agent_messages import MessageReceived, StreamLost
 from atoll.protocol.agent_pipe import BulkTrouble
@@ -25,44 +26,48 @@ class ConnectionLog:
 
     def __init__(self, address: str) -> None:
         self._address = address.replace(",", " or ")
-        self._away: StreamLost | None = None
+        self._outage: StreamLost | None = None
         self._refused = 0
-        self.store_fails = self._shard_is_away = self._is_paused = False
+        self._is_shard_offline = False
+        self._is_paused = False
+        self.store_fails = False
         self.joined = False
         """False until the learner has joined. Until then `join` reports problems itself."""
 
     @property
     def is_offline(self) -> bool:
         """Whether the connection to the syncer is lost."""
-        return self._away is not None
+        return self._outage is not None
 
     @property
-    def eviction(self) -> str:
-        """Why the syncer has just ended this session; empty if it has not."""
-        away = self._away
-        return away.reason if away is not None and away.refusal == "evicted" else ""
+    def eviction(self) -> str | None:
+        """Why the syncer has just ended this session, if it has."""
+        if self._outage is None or self._outage.refusal != "evicted":
+            return None
+        return self._outage.reason
 
     def receive(self, item: Any, progress: float) -> None:
-        """Handle one event. progress: progress of the run, 0 to 1."""
+        """Handle one event of the agent. `progress` is that of the run, from 0 to 1."""
         if isinstance(item, StreamLost):
-            self._lost(item, progress)
-        elif isinstance(item, MessageReceived) and isinstance(item.message, Welcome):
-            if self._away is not None and self.joined:
-                what = "is reached again" if self._away.of_agent else "is back"
-                _log.warning("the syncer at %s %s", self._address, what)
-            self._away = None
-            self.store_fails = False
-            self._is_paused = False
-        elif isinstance(item, MessageReceived) and isinstance(item.message, Advice):
-            self._advised(item.message)
-        elif (
-            isinstance(item, MessageReceived)
-            and isinstance(item.message, Outcome)
-            and item.message.outcome == "refused"
-        ):
-            self._refusal(item.message.reason)
+            self._on_stream_lost(item, progress)
+            return
+        message = item.message if isinstance(item, MessageReceived) else None
+        if isinstance(message, Welcome):
+            self._on_welcome()
+        elif isinstance(message, Advice):
+            self._on_advice(message)
+        elif isinstance(message, Outcome) and message.outcome == "refused":
+            self._on_refusal(message.reason)
 
-    def _advised(self, advice: Advice) -> None:
+    def _on_welcome(self) -> None:
+        if self._outage is not None and self.joined:
+            what = "is reached again" if self._outage.of_agent else "is back"
+            _log.warning("the syncer at %s %s", self._address, what)
+        self._outage = None
+        self.store_fails = False
+        self._is_paused = False
+
+    def _on_advice(self, advice: Advice) -> None:
         if advice.kind is AdviceKind.PAUSED:
             self._is_paused = True
             return
@@ -70,33 +75,33 @@ class ConnectionLog:
         if advice.kind is not AdviceKind.WARNING:
             self.store_fails = advice.kind is AdviceKind.STORE_FAILS
 
-    def shard_trouble(self, trouble: BulkTrouble | None) -> None:
-        """Log once that uploads fail although the syncer answers. trouble: None while they work."""
-        if trouble is not None and not self._shard_is_away and self._away is None:
+    def log_shard_trouble(self, trouble: BulkTrouble | None) -> None:
+        """Log once that transfers fail although the syncer answers. Pass None while they work."""
+        if trouble is not None and not self._is_shard_offline and not self.is_offline:
             effect = "no work of this learner is merged" if self.joined else "this learner cannot join"
             _log.warning("%s while %s is unreachable. %s", effect, trouble.target, trouble.reason)
-        self._shard_is_away = trouble is not None
+        self._is_shard_offline = trouble is not None
 
-    def _lost(self, item: StreamLost, progress: float) -> None:
-        """Log a lost connection once, and again if a syncer answers but refuses. The client logs lost agents itself."""
-        before = self._away
-        self._away = item
-        known = before is not None and (before.refusal, before.of_agent) == (item.refusal, item.of_agent)
-        if not self.joined or known or item.of_agent:
+    def _on_stream_lost(self, outage: StreamLost, progress: float) -> None:
+        """Log a lost connection once, and again if a syncer answers but refuses. `AgentClient` logs a lost agent."""
+        earlier = self._outage
+        self._outage = outage
+        is_logged = earlier is not None and (earlier.refusal, earlier.of_agent) == (outage.refusal, outage.of_agent)
+        if not self.joined or is_logged or outage.of_agent:
             return
-        if self._is_paused and not item.refusal:
+        if self._is_paused and not outage.refusal:
             _log.warning("the run is paused; training continues offline, and its steps are merged when the run resumes")
             return
-        what = "refuses this learner" if item.refusal else "does not answer"
+        what = "refuses this learner" if outage.refusal else "does not answer"
         _log.warning(
             "the syncer at %s %s (%s); training continues offline from %.0f%% of the run while the agent reconnects",
             self._address,
             what,
-            item.reason or "connection closed",
+            outage.reason or "connection closed",
             100 * progress,
         )
 
-    def _refusal(self, reason: Reason) -> None:
+    def _on_refusal(self, reason: Reason) -> None:
         """Log the first refusal, and again whenever their number has doubled."""
         self._refused += 1
         if is_power_of_two(self._refused):
@@ -119,7 +124,7 @@ class ProblemLog:
         return any(problem.is_blocking for problem in self._logged_s)
 
     def receive(self, message: object) -> None:
-        """Follow a message of the syncer."""
+        """Update the list of problems from a message of the syncer."""
         if isinstance(message, Welcome):
             self._logged_s = {}
         elif isinstance(message, Problems):
@@ -140,42 +145,54 @@ class ProgressLog:
     """Sends the run's progress to the launcher, because remote sites have no live view."""
 
     def __init__(self) -> None:
-        self._percent = -1
-        self._told_s = -math.inf
+        self._percent: int | None = None
+        self._reported_s = -math.inf
         self._tokens = 0
         self._loss_sum = 0.0
 
     def update(self, progress: float, tokens: int, loss: float | None, now_s: float, *, is_offline: bool) -> None:
         """Count a step, and report a changed percentage at most once a minute. now_s: from time.monotonic()."""
-        self._tokens = self._tokens + tokens
-        self._loss_sum = self._loss_sum + tokens * (loss or 0.0)
+        self._tokens += tokens
+        self._loss_sum += tokens * (loss or 0.0)
         percent = int(100 * progress)
-        span_s = now_s - self._told_s
+        span_s = now_s - self._reported_s
         if percent == self._percent or progress >= 1 or span_s < PROGRESS_EVERY_S:
             return
-        parts = [f"the run is {percent}% complete"]
         if is_offline:
             parts = [f"training offline, so nothing is merged; this site's own schedule is {percent}% complete"]
-        parts += [f"loss {self._loss_sum / self._tokens:.3f}"] if self._loss_sum else []
-        parts += [f"{self._tokens / span_s:,.0f} tokens/s here"] if span_s < math.inf else []
+        else:
+            parts = [f"the run is {percent}% complete"]
+        if self._loss_sum:
+            parts.append(f"loss {self._loss_sum / self._tokens:.3f}")
+        if span_s < math.inf:
+            parts.append(f"{self._tokens / span_s:,.0f} tokens/s here")
         report_line(" | ".join(parts))
         self._percent = percent
-        self._told_s = now_s
+        self._reported_s = now_s
         self._tokens = 0
         self._loss_sum = 0.0
 
 
-EVERY_S = 10.0
-WAITS = {"parameters": "loading the model", "finish": "uploading the last work and loading the final model"}
+TRANSFER_EVERY_S = 10.0
+LOGGED_WAITS = {
+    WaitCause.PARAMETERS: "loading the model",
+    WaitCause.FINISH: "uploading the last work and loading the final model",
+}
 
 
 class TransferLog:
-    """Follows one wait. moved_bytes: the agent's counter. Times are those of time.monotonic()."""
+    """Logs the progress of transfers during one wait of the training thread.
+
+    `moved_bytes` is the agent's counter of all bytes that it has transferred. Times are from time.monotonic().
+    """
 
     def __init__(self, fragments: int, moved_bytes: int, now_s: float) -> None:
         self._fragments = fragments
-        self._first_bytes = self._moved_bytes = moved_bytes
-        self._begun_s = self._moved_s = self._logged_s = now_s
+        self._first_bytes = moved_bytes
+        self._moved_bytes = moved_bytes
+        self._begun_s = now_s
+        self._moved_s = now_s
+        self._logged_s = now_s
         self._seed: SeedProgress | None = None
 
     @property
@@ -183,20 +200,25 @@ class TransferLog:
         """Time from the start of the wait until bytes last moved. It does not count toward a timeout."""
         return self._moved_s - self._begun_s
 
-    def seed_moved(self, seed: SeedProgress, now_s: float) -> None:
-        self._seed = (self._seed or seed) if seed.preparing else seed
+    def on_seed_progress(self, seed: SeedProgress, now_s: float) -> None:
+        """Record that the syncer is still getting the model. News of an upload is more useful than `preparing`."""
+        if self._seed is None or not seed.preparing:
+            self._seed = seed
         self._moved_s = now_s
 
-    def update(self, cause: str, loaded: int, moved_bytes: int, now_s: float, *, is_explained: bool = False) -> None:
-        """Log a line if one is due. loaded: the number of fragments that the wait has brought."""
+    def update(
+        self, cause: WaitCause, loaded: int, moved_bytes: int, now_s: float, *, is_explained: bool = False
+    ) -> None:
+        """Log a line if one is due. `loaded` counts the fragments that have arrived."""
         if moved_bytes > self._moved_bytes:
             self._moved_bytes = moved_bytes
             self._moved_s = now_s
-        if cause not in WAITS or is_explained or self._moved_s < self._logged_s + EVERY_S:
+        if cause not in LOGGED_WAITS or is_explained or self._moved_s < self._logged_s + TRANSFER_EVERY_S:
             return
         if self._seed is None or loaded:
             size = format_quantity(moved_bytes - self._first_bytes, "size")
-            _log.warning("%s: %d of %d fragments loaded, %s transferred", WAITS[cause], loaded, self._fragments, size)
+            activity = LOGGED_WAITS[cause]
+            _log.warning("%s: %d of %d fragments loaded, %s transferred", activity, loaded, self._fragments, size)
         elif self._seed.preparing:
             _log.warning("waiting while the run's model is copied, saved or loaded")
         elif self._seed.offline:
@@ -218,7 +240,7 @@ def warn_of_leaving(
     name: str, sizes: Sequence[int], ledger: LearnerLedger, progress: float, reason: ReasonCode
 ) -> None:
     """Warn about the work that is lost when a learner leaves before the run is over."""
-    if not ledger.tokens or reason == ReasonCode.DIVERGED:  # divergence raises an error, which says enough
+    if not ledger.tokens or reason == ReasonCode.DIVERGED:  # Divergence raises an error of its own.
         return
     pending = pending_tokens(sizes, ledger)
     remedy = ""

@@ -26,7 +26,7 @@ class LoopExit(Enum):
 
 
 class LoopWatch:
-    """Create it during `join`."""
+    """Watches the call stack of one learner's script. Create it during `join`."""
 
     def __init__(self) -> None:
         # A frame keeps its local variables alive, so those of functions that only set things up must not be held.
@@ -35,7 +35,7 @@ class LoopWatch:
         """The training function's callers, outermost first, and then that function."""
 
     def find_training_function(self) -> None:
-        """Call this during the first step."""
+        """Keep the frames that were already running at `join`. Call this during the first step."""
         stack = _call_stack()
         self._frames = []
         for frame, at_join in zip(stack, self._at_join, strict=False):
@@ -44,7 +44,7 @@ class LoopWatch:
             self._frames.append(frame)
 
     def how_it_ended(self) -> LoopExit:
-        """Call this from an exit hook."""
+        """Return how the training function has ended. Call this from an exit hook."""
         running = _call_stack()
         returned = [_has_returned(frame) for frame in self._frames if frame not in running]
         if all(returned):

@@ -58,7 +58,7 @@ class Termination:
                 signal.signal(signal.SIGTERM, self._receive)
 
     def _receive(self, number: int, frame: FrameType | None) -> None:
-        if os.getpid() != self._pid:  # this process is a forked data loader worker
+        if os.getpid() != self._pid:  # This process is a forked data loader worker.
             signal.signal(number, self._previous)
             os.kill(os.getpid(), number)
             return
@@ -74,7 +74,8 @@ class Termination:
     def request(self, shutdown_timeout_s: float) -> None:
         """Set the deadline, unless it is earlier already."""
         deadline_ns = time.monotonic_ns() + int(shutdown_timeout_s * 1e9)
-        self.deadline_ns = deadline_ns if self.deadline_ns is None else min(self.deadline_ns, deadline_ns)
+        if self.deadline_ns is None or deadline_ns < self.deadline_ns:
+            self.deadline_ns = deadline_ns
 
     def close(self) -> None:
         """Restore the script's handler. May be called repeatedly."""
@@ -87,7 +88,8 @@ class Termination:
 
 def _kill() -> None:
     """End this process by SIGTERM, from any thread."""
-    ctypes.CDLL(None).signal(int(signal.SIGTERM), None)  # signal.signal works only in the main thread
+    # This restores the default handler through libc, because `signal.signal` works only in the main thread.
+    ctypes.CDLL(None).signal(int(signal.SIGTERM), None)
     os.kill(os.getpid(), signal.SIGTERM)
 
 

@@ -25,7 +25,6 @@ from atoll.learner.pytorch.optim.hyperparameters import Hyperparameters, is_scal
 from atoll.learner.pytorch.optim.optimizers import OptimizerState, OptimizerSteps
 from atoll.learner.pytorch.optim.schedules import Schedules
 from atoll.learner.pytorch.optim.undone_state import UndoneState
-from atoll.method.inner_lr import warmup_factor
 from atoll.protocol.config import NO_LENGTH, Length, between
 from atoll.protocol.recipe import ACCUMULATION_MAX, SHORT_STEPS
 
@@ -41,27 +40,28 @@ class Learner(BaseLearner):
         super().__init__(local.backend, rank)
         self._local = local
         self._values.loss_scaling = options.loss_scaling
-        self._raises_lr = self.settings.lr_factor_max > 1 and is_scalable(local.optimizers) and not options.keep_lr
-        self._rates = Hyperparameters(local.optimizers)
+        self._policy.may_raise_lr = is_scalable(local.optimizers) and not options.keep_lr
+        self._lr_scale = 1.0
+        self._hyperparameters = Hyperparameters(local.optimizers)
         self._decay = DecayReader(local.optimizers, local.reported_parameters())
         self._optimizer_steps = OptimizerSteps(local.optimizers)
         self._state = OptimizerState(local.backend.model, self._optimizer_steps, self.name, self.settings.run_id)
         self._data_order = DataOrder(rank.data, seed=lambda: self.data_seed, epochs=lambda: self.length.epochs)
         self._by_epoch = bool(script_length.epochs)
-        self._surplus = self._warned_of_epochs = False
+        self._has_surplus_batch = False
+        """Whether `batches` has yielded a batch after the end of the run."""
+        self._warned_of_epochs = False
         self._schedules = Schedules(local.optimizers, script_length, self._data_order, lambda: rank.status)
-        self._fresh_at = 0, self.progress_at_join
-        """This learner's steps and the run's progress when a fresh optimizer began."""
         self._undone = UndoneState(local.optimizers, lambda: rank.status.rollbacks, self._warm_up_again)
         self._undone.check()
-        self._follow_lr_factor()
+        self._adjust_hyperparameters()
         rank.report_hooks.extend((local.diagnostics.add_to, self._decay.add_to))
-        local.diagnostics.joined(self.progress)
+        local.diagnostics.after_join(self.progress)
 
     @property
     def lr_factor(self) -> float:
         """Atoll's factor on the next step's learning rate, including that of `translation`. Use it for your logs."""
-        return self._rates.lr_factor
+        return self._hyperparameters.lr_factor
 
     def step(
         self,
@@ -90,7 +90,7 @@ class Learner(BaseLearner):
             OptimizerError: The optimizer updates tensors other than the model's.
             SystemExit: With status 143 after SIGTERM, once the remaining work is uploaded.
         """
-        if self._surplus:
+        if self._has_surplus_batch:
             return self._undo_step()
         with self.record_errors():
             self._local.diagnostics.after_batch(is_divided=self._rank.data.is_divided)
@@ -98,33 +98,33 @@ class Learner(BaseLearner):
                 self.accumulate(tokens, loss, metrics)
                 return True
             self._local.diagnostics.after_optimizer_step(self.steps)
-        if (copies := self._local.backend.gpu_copies) is not None:
-            copies.stepped()
-        running = self.exchange(tokens, loss, skipped, metrics, self._decay.take(self._rates.step_decay_factor))
-        self._schedules.stepped()
+        if self._local.backend.gpu_copies is not None:
+            self._local.backend.gpu_copies.after_step()
+        decay = self._decay.take(self._hyperparameters.step_decay_factor)
+        running = self.exchange(tokens, loss, skipped, metrics, decay)
+        self._schedules.after_step()
         self._undone.check()
-        self._follow_lr_factor()
+        self._adjust_hyperparameters()
         return running
 
-    def _follow_lr_factor(self) -> None:
-        steps, progress = self._fresh_at
-        warmup = 1.0 if self.settings.keep_recipe else warmup_factor(self.steps - steps, progress)
-        scale = self._read_translation.lr_scale
-        translation = self.translation
-        if scale != translation.lr_scale and not self._rates.can_change:
+    def _adjust_hyperparameters(self) -> None:
+        """Apply the policy's changes to the optimizers' next step."""
+        warmup, short_run_factor, translation = self._policy.adjustment()
+        if translation.lr_scale != self._lr_scale and not self._hyperparameters.can_change:
             note(f"lr-scale={translation.lr_scale:g} has no effect; give atoll.join an optimizer whose lr is a number")
-        if warmup == translation.lr_scale == 1 and not (self._raises_lr or self.settings.recipe_batch_tokens):
-            self._rates.rest()
-        elif self._schedules.is_held:  # it would restore the scaled learning rate as the script's own
-            self._rates.follow(1.0, translation=translation)
+        self._lr_scale = translation.lr_scale
+        if warmup == 1 and translation.lr_scale == 1 and not self._policy.follows_run:
+            self._hyperparameters.suspend()
+        elif self._schedules.is_held:
+            # The hold saves and restores the learning rate around each step, and would make a changed one permanent.
+            self._hyperparameters.follow(1.0, translation=translation)
         else:
-            raised = self._rank.status.lr_factor if self._raises_lr else 1.0
-            self._rates.follow(raised * translation.lr_factor, warmup, translation)
+            self._hyperparameters.follow(short_run_factor * translation.lr_factor, warmup, translation)
 
     def _warm_up_again(self) -> None:
-        self._fresh_at = self.steps, self.progress
-        self._rates.restarted()
-        self._follow_lr_factor()
+        self._policy.restart_warmup()
+        self._hyperparameters.mark_fresh()
+        self._adjust_hyperparameters()
 
     def _undo_step(self) -> bool:
         """Restore the run's final parameters after a step on a surplus batch."""
@@ -143,9 +143,9 @@ class Learner(BaseLearner):
         self._by_epoch = True
         while self.running:
             epoch = self.epoch
-            steps = self._optimizer_steps.batches
+            batches_before = self._optimizer_steps.batches
             yield epoch
-            if self.running and steps == self._optimizer_steps.batches:
+            if self.running and self._optimizer_steps.batches == batches_before:
                 raise ConfigError(f"epoch {epoch} ended without a step; call learner.step(...) after each batch")
 
     def follow(self, scheduler: Any, total: int | None = None) -> None:
@@ -163,7 +163,7 @@ class Learner(BaseLearner):
             ConfigError: An argument is invalid.
         """
         self._schedules.follow(scheduler, total)
-        self._follow_lr_factor()
+        self._adjust_hyperparameters()
 
     def batches(
         self, loader: Iterable[Batch], *, shared: bool = True, verify: bool | None = None, accumulation: int = 1
@@ -196,38 +196,46 @@ class Learner(BaseLearner):
             return
         data = self._rank.data
         epoch = self.epoch
-        calls = self._optimizer_steps.batches
-        passes = data.loader_passes
+        step_calls_before = self._optimizer_steps.batches
+        passes_before = data.loader_passes
+        switches_before = data.rows.loader
         length = batch_count(loader)
-        self._check_declared(length // accumulation)
+        self._suggest_steps_per_epoch(length // accumulation)
         batches = self._data_order.batches(
             loader, shared=shared, by_epoch=self._by_epoch, verify=verify, accumulation=accumulation
         )
-        switches = data.rows.loader
         with self.record_errors(), contextlib.closing(batches):
             for count, batch in enumerate(batches, 1):
                 yield batch
-                if self._by_epoch and count == length and calls == self._optimizer_steps.batches:
-                    if data.rows.loader != switches:
+                has_stepped = self._optimizer_steps.batches != step_calls_before
+                if self._by_epoch and count == length and not has_stepped:
+                    # A whole pass without a step is a validation, which must not count as training.
+                    if data.rows.loader != switches_before:
                         raise ConfigError(ONE_AT_A_TIME)
-                    data.loader_passes = passes  # a pass without a step is a validation
+                    data.loader_passes = passes_before
                     return
-                # The next epoch's generator would start over, so the end of this one would never be read.
-                one_shot = isinstance(loader, Iterator) and not data.is_divided
-                if not self.running or (self._by_epoch and self.epoch != epoch and not one_shot):
+                if not self.running or self._is_epoch_over(epoch, loader):
                     return
 
-    def _check_declared(self, epoch_steps: int) -> None:
+    def _is_epoch_over(self, epoch: int, loader: Iterable[Batch]) -> bool:
+        if not self._by_epoch or self.epoch == epoch:
+            return False
+        # A generator is read to its end, because the next epoch's new one would repeat its start instead.
+        is_own_generator = isinstance(loader, Iterator) and not self._rank.data.is_divided
+        return not is_own_generator
+
+    def _suggest_steps_per_epoch(self, epoch_steps: int) -> None:
         run = self.settings
-        is_default = run.stretch_max > 1 and not (run.steps_per_epoch or run.keep_recipe or self.steps)
-        if is_default and 0 < run.epochs * epoch_steps < SHORT_STEPS * run.learners:
+        has_default_interval = run.stretch_max > 1 and not run.steps_per_epoch and not run.keep_recipe
+        is_short = 0 < run.epochs * epoch_steps < SHORT_STEPS * run.learners
+        if has_default_interval and is_short and self.steps == 0:
             note(
                 "this short run would gain from more merges; next time, pass steps_per_epoch=len(loader) to atoll.join"
             )
 
     def _after_the_run(self, loader: Iterable[Batch]) -> Iterator[Batch]:
         if self._finished and self._by_epoch:
-            self._surplus = True
+            self._has_surplus_batch = True
             yield from itertools.islice(loader, 1)
         elif self._finished and not self._warned_of_epochs:
             self._warned_of_epochs = True
@@ -253,7 +261,7 @@ class Learner(BaseLearner):
 
     def _detach(self) -> None:
         self._local.diagnostics.close()
-        self._rates.close()
+        self._hyperparameters.close()
         self._undone.close()
         self._data_order.close_files()
         self._decay.close()

@@ -27,7 +27,7 @@ class _LateScalar:
     """A value that is read during the next plain copy, which waits for the device anyway."""
 
     def __init__(self, value: Tensor) -> None:
-        self._value: Any = value.clone()  # the script may reuse its tensor
+        self._value: Any = value.clone()  # The script may reuse its tensor.
 
     def ready(self) -> bool:
         return not isinstance(self._value, Tensor)
@@ -39,7 +39,14 @@ class _LateScalar:
 
 
 class TorchBackend(ModelBackend):
-    """The values of `model` that this rank holds. See `JoinOptions` for `buffers` and `frozen` (`exchange_frozen`)."""
+    """The values of a model that this rank holds.
+
+    Args:
+        model: The script's module.
+        buffers: As in `JoinOptions`.
+        names: Translates local names into those of the whole model. Default: they are the same.
+        frozen: Whether frozen parameters are exchanged too.
+    """
 
     def __init__(
         self,
@@ -52,7 +59,8 @@ class TorchBackend(ModelBackend):
         self.model = model
         self.has_frozen = frozen
         self.tensors = HeldBlocks(model, names)
-        self.devices = {local_of(each).device for each in model.parameters() if each.requires_grad or frozen}
+        exchanged = [parameter for parameter in model.parameters() if parameter.requires_grad or frozen]
+        self.devices = {local_of(parameter).device for parameter in exchanged}
         self.gpu_copies: GpuCopies | None = None
         """Set if copies run beside training."""
         self._buffers = buffers
@@ -77,7 +85,7 @@ class TorchBackend(ModelBackend):
         self._cut_trace()
 
     def views(self, part: Fragment, *, write: bool) -> list[np.ndarray] | None:
-        if part.has_small_tensors:  # a call per tensor would cost more than a copy
+        if part.has_small_tensors:  # A call per tensor would cost more than a copy.
             return None
         self.tensors.refresh()
         tensors = tensors_of(self.tensors, part)
@@ -99,7 +107,8 @@ class TorchBackend(ModelBackend):
         if value.device.type == streams.CUDA:
             copy = streams.AsyncHostCopy(value)
             return DeviceScalar(lambda: copy.ready, lambda: copy.get().item())
-        self._unread.add(late := _LateScalar(value))
+        late = _LateScalar(value)
+        self._unread.add(late)
         return DeviceScalar(late.ready, late.get)
 
     def describe(self) -> str:

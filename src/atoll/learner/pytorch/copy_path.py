@@ -12,6 +12,7 @@ import numpy as np
 import torch
 from torch import nn
 
+from atoll.learner.machine.events import ApplyMode
 from atoll.learner.model_fragments import LocalBuffers, ModelFragments, inbox_of
 from atoll.learner.options import GPU_BUFFER_MIN_BYTES
 from atoll.learner.pytorch.backend import TorchBackend
@@ -29,8 +30,9 @@ COPIES = "ATOLL_COPIES"
 FREE_MEMORY_SHARE = 0.1
 """Default limit of the budget. It is small because a later batch may need more memory than any before."""
 AMPLE_BYTES = 2**20
-"""A budget that holds the model of the self-check. With `SCARCE_BYTES`, that model is copied piece by piece."""
+"""A budget that holds the whole model of the self-check."""
 SCARCE_BYTES = 2**12
+"""A budget with which that model is copied piece by piece."""
 
 
 def copies_setting() -> str:
@@ -65,8 +67,9 @@ def choose_copies(
         if memory is not None:
             accelerator.pin(memory.everything)
         budget_bytes = limit_bytes or default_budget_bytes(layout, payload, accelerator.free_bytes())
-        return GpuCopies(accelerator, backend.tensors, payload, budget_bytes, 0.0 if limit_bytes else FREE_MEMORY_SHARE)
-    except Exception as error:  # plain copies work without the code that failed here
+        spare_share = None if limit_bytes else FREE_MEMORY_SHARE
+        return GpuCopies(accelerator, backend.tensors, payload, budget_bytes, spare_share)
+    except Exception as error:  # Plain copies work without the code that has failed here.
         _log.warning(
             "background copies failed their self-check (%s); using plain copies, which block training. Please report "
             "this with the output of `atoll doctor`",
@@ -77,8 +80,10 @@ def choose_copies(
 
 def default_budget_bytes(layout: Layout, payload: str, free_bytes: int) -> int:
     """Return enough for two captures and two updates at a time, if the device can spare it."""
-    pair_bytes = max(layout.payload_sizes("fp32")) + 3 * max(layout.payload_sizes(payload))
-    wanted_bytes = max(2 * pair_bytes / (1 - WORKSPACE_SHARE), WORKSPACE_BYTES_PER_VALUE * PIECE_VALUES)
+    capture_bytes = max(layout.payload_sizes("fp32"))
+    update_bytes = 3 * max(layout.payload_sizes(payload))  # It needs the update, the anchor and the sent values.
+    buffer_bytes = 2 * (capture_bytes + update_bytes)
+    wanted_bytes = max(buffer_bytes / (1 - WORKSPACE_SHARE), WORKSPACE_BYTES_PER_VALUE * PIECE_VALUES)
     return max(GPU_BUFFER_MIN_BYTES, int(min(wanted_bytes, FREE_MEMORY_SHARE * free_bytes)))
 
 
@@ -89,11 +94,14 @@ def self_check(device: torch.device, accelerator: Accelerator | None, dtypes: It
     """
     names = sorted({"float32", *dtypes})
     expected = _exercise(_scratch_model(torch.device("cpu"), names), payload, None, 0)
-    paths = {"plain": 0} | ({} if accelerator is None else {"background": AMPLE_BYTES, "piecewise": SCARCE_BYTES})
-    for path, budget_bytes in paths.items():
-        found = _exercise(_scratch_model(device, names), payload, accelerator if budget_bytes else None, budget_bytes)
-        if wrong := next((result for result in expected if found[result] != expected[result]), None):
-            raise RuntimeError(f"with {path} copies on {device}, the {wrong} differs from the CPU's")
+    paths: list[tuple[str, Accelerator | None, int]] = [("plain", None, 0)]
+    if accelerator is not None:
+        paths += [("background", accelerator, AMPLE_BYTES), ("piecewise", accelerator, SCARCE_BYTES)]
+    for path, path_accelerator, budget_bytes in paths:
+        found = _exercise(_scratch_model(device, names), payload, path_accelerator, budget_bytes)
+        for result, checksum in expected.items():
+            if found[result] != checksum:
+                raise RuntimeError(f"with {path} copies on {device}, the {result} differs from the CPU's")
 
 
 def large_check(device: torch.device, accelerator: Accelerator | None, values: int) -> None:
@@ -129,19 +137,19 @@ def _exercise(model: nn.Module, payload: str, accelerator: Accelerator | None, b
 
     def train() -> None:
         if accelerator is not None:
-            accelerator.training.stall()  # the stall makes a copy that does not wait for training read old values
+            accelerator.training.stall()  # A copy that fails to wait for training then reads old values.
         for tensor in backend.tensors.values():
-            tensor.detach().neg_()  # negation is exact on any device
+            tensor.detach().neg_()  # Negation is exact on any device.
 
-    for how in ("adopt", "rebase", "damped", "overwrite"):
+    for mode in (ApplyMode.ADOPT, ApplyMode.REBASE, ApplyMode.DAMPED, ApplyMode.OVERWRITE):
         update = 1 + random.random(fragment.size, np.float32)
         encode_fragment(update, fragment, payload, inbox_of(buffers, fragment, 0, payload))
-        fragments.begin_apply(0, 0, how, subtract_sent=how == "rebase").finish()
+        fragments.begin_apply(0, 0, mode, subtract_sent=mode is ApplyMode.REBASE).finish()
         train()
         capture = fragments.begin_capture(0)
         train()
         capture.finish()
-        results[f"contribution after {how}"] = crc32(buffers.upload(0))
-        results[f"anchor after {how}"] = crc32(fragments.anchor(0).data)
-        results[f"model after {how}"] = crc32(fragments.theta(0).data)
+        results[f"contribution after {mode}"] = crc32(buffers.upload(0))
+        results[f"anchor after {mode}"] = crc32(fragments.anchor(0).data)
+        results[f"model after {mode}"] = crc32(fragments.theta(0).data)
     return results

@@ -29,18 +29,20 @@ def main(*, thorough: bool = False) -> int:
             self_check(device, accelerator, ("bfloat16", "float16"), payload)
         if thorough and device.type != "cpu":
             large_check(device, accelerator, LARGE_VALUES)
-            print("" if accelerator is None else _rates(accelerator), end="")
-        print(f"{'plain' if accelerator is None else 'plain and background'} copies passed the self-check", flush=True)
+            if accelerator is not None:
+                print(_measure_rates(accelerator), end="")
+        paths = "plain" if accelerator is None else "plain and background"
+        print(f"{paths} copies passed the self-check", flush=True)
     return 0 if devices else EXIT_NO_GPU
 
 
-def _rates(accelerator: Accelerator) -> str:
+def _measure_rates(accelerator: Accelerator) -> str:
     """Measure how fast host memory is pinned and transferred."""
-    there = torch.zeros(TRANSFER_BYTES, dtype=torch.uint8, device=accelerator.device)
+    on_device = torch.zeros(TRANSFER_BYTES, dtype=torch.uint8, device=accelerator.device)
     times_s = [time.perf_counter()]
-    here = torch.from_numpy(accelerator.host_memory(TRANSFER_BYTES))
+    on_host = torch.from_numpy(accelerator.host_memory(TRANSFER_BYTES))
     times_s.append(time.perf_counter())
-    for target, source in ((there, here), (here, there)):
+    for target, source in ((on_device, on_host), (on_host, on_device)):
         target.copy_(source)
         times_s.append(time.perf_counter())
     pin, to_gpu, to_host = TRANSFER_BYTES / 1e9 / np.diff(times_s)
@@ -50,12 +52,12 @@ def _rates(accelerator: Accelerator) -> str:
 def _devices(*, every: bool) -> Iterator[tuple[torch.device, str]]:
     """Yield the first accelerator of each kind, or every one, with a description."""
     for kind in (CUDA, "xpu"):
-        if (module := getattr(torch, kind)).is_available():
-            for index in range(module.device_count() if every else 1):
-                yield (
-                    torch.device(kind, index),
-                    f"GPU {index} of {module.device_count()}, {module.get_device_name(index)}",
-                )
+        module = getattr(torch, kind)
+        if not module.is_available():
+            continue
+        count = module.device_count()
+        for index in range(count if every else 1):
+            yield torch.device(kind, index), f"GPU {index} of {count}, {module.get_device_name(index)}"
     if torch.backends.mps.is_available():
         yield torch.device("mps", 0), "Apple GPU"
     if find_spec("torch_xla"):

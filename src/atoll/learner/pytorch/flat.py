@@ -15,6 +15,7 @@ import torch
 from torch import Tensor
 
 from atoll.errors import ConfigError, LayoutError
+from atoll.learner.model_fragments import odd_stride
 from atoll.learner.pytorch.names import ModelTensors
 from atoll.tensors.layout import Fragment, RowSlice, TensorSpec
 
@@ -22,16 +23,16 @@ PIECE_VALUES = 4 * 1024 * 1024
 """Most values that are processed at once, to avoid temporary memory of the size of a whole fragment."""
 TRACED = {"xla": "torch_xla.core.xla_model", "lazy": "torch._lazy"}
 """Devices that record operations and compile them later, and the module with the `mark_step` of each."""
+# With these getters, `map` loops over thousands of tensors in C. A Python loop would cost more than the copies.
 _SHAPE = operator.attrgetter("shape")
 _IS_CPU = operator.attrgetter("is_cpu")
-"""Loops over thousands of tensors run in C with these: in Python they cost more than the copies."""
 
 
 def tensors_of(params: Mapping[str, Tensor], fragment: Fragment) -> list[Tensor]:
     """Return a fragment's tensors, or views of their rows. Raises LayoutError if the model has changed."""
     specs = fragment.tensors
     found = params.several(specs) if isinstance(params, ModelTensors) else [params.get(spec.name) for spec in specs]
-    with contextlib.suppress(AttributeError):  # a tensor is missing
+    with contextlib.suppress(AttributeError):  # A missing tensor is None. The slow path below reports it.
         if not fragment.has_slices and all(map(operator.eq, map(_SHAPE, found), fragment.shapes)):
             return cast(list[Tensor], found)
     return [_checked(parameter, spec) for parameter, spec in zip(found, specs, strict=True)]
@@ -62,7 +63,7 @@ def _check_flat(flat: Tensor, fragment: Fragment) -> None:
 def pieces(tensors: Iterable[Tensor], values_max: int) -> Iterator[Tensor]:
     """Yield views of at most `values_max` values that cover the tensors in row-major order. Copies nothing."""
     for tensor in tensors:
-        if tensor.numel() <= values_max or tensor.device.type in TRACED:  # a traced device compiles each view
+        if tensor.numel() <= values_max or tensor.device.type in TRACED:  # A traced device would compile each view.
             yield tensor
         elif tensor.is_contiguous():
             yield from tensor.detach().view(-1).split(values_max)
@@ -104,7 +105,10 @@ def scatter_(params: Mapping[str, Tensor], fragment: Fragment, flat: Tensor, pie
 
 
 def _copy_together(fragment: Fragment, tensors: list[Tensor]) -> bool:
-    """Only on the CPU: CUDA's `_foreach_copy_` corrupted lists of mixed dtypes until pytorch/pytorch#173531."""
+    """Return whether one `_foreach_copy_` should copy all tensors.
+
+    CUDA's version is avoided, because it corrupted lists of mixed dtypes until pytorch/pytorch#173531.
+    """
     return fragment.has_small_tensors and all(map(_IS_CPU, tensors))
 
 
@@ -116,8 +120,9 @@ def _paired(tensors: list[Tensor], flat: Tensor, piece_values: int) -> Iterator[
 
 
 def sample(tensor: Tensor, count: int) -> Tensor:
-    """Return at most `count` evenly spaced values as fp32. The odd stride hits other columns in each row."""
-    tensor, stride = tensor.detach(), tensor.numel() // count | 1
+    """Return at most `count` evenly spaced values as fp32."""
+    tensor = tensor.detach()
+    stride = odd_stride(tensor.numel(), count)
     if tensor.is_contiguous():
         return tensor.view(-1)[::stride][:count].float()
     positions = torch.arange(0, tensor.numel(), stride, dtype=torch.int64, device=tensor.device)

@@ -43,8 +43,8 @@ from atoll.learner.pytorch.parallel.collectives import Group, group_of
 from atoll.learner.pytorch.parallel.local_tensors import reshard
 from atoll.learner.pytorch.parallel.parallelism import GlobalNames, module_of, place_in
 from atoll.learner.ranks.blocks import Share
-from atoll.learner.ranks.follower import Follower
-from atoll.learner.ranks.leader import Leader
+from atoll.learner.ranks.follower import FollowerRank
+from atoll.learner.ranks.leader import LeaderRank
 from atoll.learner.ranks.rendezvous import Connections
 from atoll.learner.ranks.union import Role, unite
 from atoll.learner.step_timers import Timers
@@ -136,10 +136,12 @@ def join(
     if scheduler is not None:
         torch_scheduler(scheduler)
     model = module_of(model)
-    arguments = replace(arguments, settings=settings_of(model) if isinstance(model, nn.Module) else {})
+    if isinstance(model, nn.Module):
+        arguments = replace(arguments, settings=settings_of(model))
     group = None if options.one_learner_per_rank else group_of(process_group, model)
     create = partial(_local_model, model, optimizer, options, experts=experts, tied=tied, data_group=data_group)
-    learner = Learner(*_start(create, arguments, group), arguments.length, options)
+    local, rank = _start(create, arguments, group)
+    learner = Learner(local, rank, arguments.length, options)
     if scheduler is not None:
         learner.follow(scheduler)
     return learner
@@ -151,10 +153,12 @@ def _start(create: Callable[..., LocalModel], arguments: JoinArguments, group: G
         with _without_garbage_collection():
             [role] = unite([local.holding])
             prepared = prepare(role.tensors, arguments, scales_lr=local.scales_lr)
-        return local, start_driver(local.backend, prepared, partial(_attach, local, role))
+        driver = start_driver(local.backend, prepared, partial(_attach, local, role))
+        return local, driver
     connections = Connections(group.rank, group.all_gather)
-    kind = Follower if group.rank else Leader
-    rank = kind(partial(create, leads=not group.rank), arguments, connections)
+    leads = group.rank == 0
+    rank_class = LeaderRank if leads else FollowerRank
+    rank = rank_class(partial(create, leads=leads), arguments, connections)
     return cast(LocalModel, rank.local), rank
 
 
@@ -165,8 +169,9 @@ def _local_model(
     check_model(model)
     reshard(model)
     _check_not_joined(model)
-    check_optimizers(model, optimizers := optimizers_of(optimizer))
-    copies_setting()
+    optimizers = optimizers_of(optimizer)
+    check_optimizers(model, optimizers)
+    copies_setting()  # This raises an error for a wrong value before anything is started.
     if options.exchange_frozen and any(map(zero.is_deepspeed, optimizers)):
         raise ConfigError("DeepSpeed cannot train parameters that are unfrozen later; omit exchange_frozen=True")
     backend = TorchBackend(model, options.buffers, GlobalNames(model, experts, tied), frozen=options.exchange_frozen)

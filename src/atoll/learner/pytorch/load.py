@@ -45,16 +45,17 @@ def load(
         RunError: The file cannot be read.
         LayoutError: A tensor of the file is not in the model or has another shape. The model is unchanged then.
     """
-    if not isinstance(model := module_of(model), nn.Module):
+    model = module_of(model)
+    if not isinstance(model, nn.Module):
         raise ConfigError(f"model={type(model).__name__} must be a torch.nn.Module; for a pytree, use atoll.jax.load")
     check_local("file", file, DOWNLOAD_FIRST)
     path = Path(file)
     names = GlobalNames(model, experts, tied)
     with reading(path) as weights:
-        left = load_tensors(model, weights, {name: name for name in weights.names()}, path, names)
-    if left:
-        listed = ", ".join(left[:3]) + (", ..." if len(left) > 3 else "")
-        _log.warning("%s has no values for %d tensors of the model, which keep theirs: %s", path, len(left), listed)
+        missing = load_tensors(model, weights, {name: name for name in weights.names()}, path, names)
+    if missing:
+        listed = ", ".join(missing[:3]) + (", ..." if len(missing) > 3 else "")
+        _log.warning("%s has no values for %d tensors of the model, which keep theirs: %s", path, len(missing), listed)
 
 
 @contextmanager
@@ -74,10 +75,17 @@ def load_tensors(
     path: Path,
     names: GlobalNames | None = None,
 ) -> list[str]:
-    """Copy tensors of `path` into a model, and return the names of those that it lacks.
+    """Copy a file's tensors into a model, and return the names of the model's tensors that the file lacks.
 
-    stored_names: the name in `weights` for each name in the whole model. Raises LayoutError before any change if a
-    tensor does not fit.
+    Args:
+        model: The model, or this rank's part of it.
+        weights: The opened file.
+        stored_names: The name in `weights` for each name in the whole model.
+        path: The file's path, for errors.
+        names: Translates local names into those of the whole model. Default: they are the same.
+
+    Raises:
+        LayoutError: A tensor does not fit. The model is unchanged then.
     """
     held = HeldBlocks(model, names)
     sources = _sources(held, weights, stored_names, path)
@@ -97,14 +105,15 @@ def _sources(held: HeldBlocks, weights: WeightFiles, stored_names: Mapping[str, 
     local_names = defaultdict(list)
     for local in held:
         name = held.names.name(local)
-        for each in held.names.tied_to(name) or {name}:
-            local_names[each].append(local)
+        for alias in held.names.tied_to(name) | {name}:
+            local_names[alias].append(local)
     sources = {}
     for name, stored in stored_names.items():
         if name not in local_names and not held.names.may_be_elsewhere(name):
             raise LayoutError(f"tensor {name!r} of {path} is not in the model; build the model that the run trained")
         for local in local_names.get(name, ()):
-            if (shape := held.whole_shape(local)) != weights.shape(stored):
+            shape = held.whole_shape(local)
+            if shape != weights.shape(stored):
                 shapes = f"{list(weights.shape(stored))} in {path} and {list(shape)} in the model"
                 raise LayoutError(f"tensor {name!r} is {shapes}; build the model that the run trained")
             sources[local] = stored

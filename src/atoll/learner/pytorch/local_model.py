@@ -37,7 +37,11 @@ from atoll.tensors.layout import PARAMETER, Fragment, Layout, TensorSpec
 class LocalModel:
     """The `RankModel` of PyTorch. Its share, copies and diagnostics exist once `attach` was called.
 
-    data_place: this rank's position in the script's `data_group`, if it has passed one.
+    Args:
+        backend: This rank's part of the model.
+        optimizers: The script's optimizers.
+        gpu_buffer_bytes: GPU memory for background copies; None for the default.
+        data_place: This rank's position in the script's `data_group`, if it has passed one.
     """
 
     share: Share
@@ -62,11 +66,13 @@ class LocalModel:
 
     def _holding(self, data_place: Place | None) -> Holding:
         held = self.backend.tensors
-        pairs = zip(self.specs, self._whole_specs, strict=True)
-        for name, count in Counter(spec.name for spec in self._whole_specs if spec.kind == PARAMETER).items():
+        name_counts = Counter(spec.name for spec in self._whole_specs if spec.kind == PARAMETER)
+        for name, count in name_counts.items():
             if count > 1 and not held.names.tied_to(name):
                 raise ConfigError(f"{count} tensors of this rank are named {name!r}; {KEEP_NAMES}")
-        blocks = [block for own, whole in pairs for block in held.blocks(own.name, whole.name)]
+        blocks = []
+        for own, whole in zip(self.specs, self._whole_specs, strict=True):
+            blocks += held.blocks(own.name, whole.name)
         peers = batch_peers(self.backend.model)
         own_names = set(map(held.names.name, held))
         tied = tuple((name, name in own_names) for name in held.names.tied_names)
@@ -84,16 +90,23 @@ class LocalModel:
     ) -> None:
         """Choose the copy path, and write the run's integer tensors.
 
-        memory: where the agent's buffers are. alone: this is the learner's only process.
+        Args:
+            share: The blocks of each fragment that this rank holds.
+            settings: The run's settings.
+            memory: The agent's buffers, or the link to them.
+            constants: The values of the run's integer tensors.
+            leads: Whether this is the learner's first rank.
+            alone: Whether it is the learner's only process.
         """
         if settings.recipe_batch_tokens:
             check_translatable(self.optimizers)
         backend = self.backend
         payload = settings.payload
         self.share = share
-        # Any other rank copies its blocks through buffers of its own, so its GPU never touches the agent's.
+        # Only a lone process with the whole model copies directly. Others go through buffers with just their blocks.
         direct = memory if alone and isinstance(memory, SharedMemory) and share.own == share.whole else None
-        backend.gpu_copies = fast = choose_copies(backend, share.own, payload, direct, self._gpu_buffer_bytes)
+        fast = choose_copies(backend, share.own, payload, direct, self._gpu_buffer_bytes)
+        backend.gpu_copies = fast
         if direct is not None:
             self.fragments = ModelFragments(backend, share.whole, payload, direct, fast)
         else:
@@ -104,13 +117,19 @@ class LocalModel:
         self.diagnostics = Diagnostics(backend, self._layout, self.optimizers, leads=leads)
 
     def reported_parameters(self) -> Iterator[tuple[str, Tensor]]:
-        """Yield the tensors whose first value this rank uploads, with their names in the run."""
+        """Yield the tensors whose weight decay this rank reports, with their names in the run.
+
+        The rank that uploads a tensor's first block reports it, so that each is reported once.
+        """
         local_specs = self._local_specs(self.share.whole)
-        # This optimizer steps each parameter on only one of its replicas.
-        is_divided = any(type(unwrapped(each)).__name__ == "ZeroRedundancyOptimizer" for each in self.optimizers)
+        # This optimizer steps each parameter on only one of its replicas, so all replicas must watch it.
+        kinds = {type(unwrapped(optimizer)).__name__ for optimizer in self.optimizers}
+        replicas_report = "ZeroRedundancyOptimizer" in kinds
         for block in (part.block for parts in self.share.parts for part in parts):
-            if (block.uploads or is_divided) and not any(block.region.starts):
-                yield from ((block.name, self.backend.tensors.tensor(own.name)) for own in local_specs[block.name])
+            is_first_block = not any(block.region.starts)
+            if is_first_block and (block.uploads or replicas_report):
+                for own in local_specs[block.name]:
+                    yield block.name, self.backend.tensors.tensor(own.name)
 
     def _local_specs(self, layout: Layout) -> dict[str, list[TensorSpec]]:
         """Return the local tensors that belong to each tensor of the run."""
@@ -122,6 +141,7 @@ class LocalModel:
         return found
 
     def _own_constants(self, layout: Layout, constants: Mapping[str, bytes]) -> Iterator[tuple[str, bytes]]:
+        """Yield the local name and the values of each integer tensor. Of stacked experts, these are this rank's."""
         local_specs = self._local_specs(layout) if constants else {}
         for name, value in constants.items():
             for own in local_specs.get(name, ()):
@@ -131,9 +151,12 @@ class LocalModel:
     def _local_layout(self, layout: Layout) -> Layout:
         """Return the local tensors that each fragment changes, whether or not this rank holds a block of them there."""
         local_specs = self._local_specs(layout)
-        names = (dict.fromkeys(spec.name for spec in fragment.tensors) for fragment in layout.fragments)
-        specs = (tuple(own for name in each for own in local_specs[name]) for each in names)
-        return replace(layout, fragments=tuple(Fragment(index, each) for index, each in enumerate(specs)))
+        fragments = []
+        for index, fragment in enumerate(layout.fragments):
+            names = dict.fromkeys(spec.name for spec in fragment.tensors)
+            specs = tuple(own for name in names for own in local_specs[name])
+            fragments.append(Fragment(index, specs))
+        return replace(layout, fragments=tuple(fragments))
 
     def sample(self, keys: Sequence[str], count: int) -> PendingSamples:
         """Start copying up to `count` values of each of these blocks to the host."""
@@ -141,14 +164,15 @@ class LocalModel:
         self.backend.tensors.release()
         if not samples:
             return PendingSamples(lambda: True, list)
-        copy = AsyncHostCopy(torch.cat([each.to(samples[0].device) for each in samples]))
-        borders = np.cumsum([len(each) for each in samples[:-1]], dtype=int)
+        device = samples[0].device
+        copy = AsyncHostCopy(torch.cat([values.to(device) for values in samples]))
+        borders = np.cumsum([len(values) for values in samples[:-1]], dtype=int)
         return PendingSamples(lambda: copy.ready, lambda: np.split(copy.get().numpy(), borders))
 
     def begin(self, action: ModelAction) -> PendingCopy:
         """Start an action. Reshards on every rank, even one with nothing to copy, or FSDP2 would deadlock."""
         self.backend.tensors.refresh()
-        if isinstance(action, CaptureSeed):  # offloaded master weights must not pile up on the GPU
+        if isinstance(action, CaptureSeed):  # Releasing after each fragment keeps offloaded weights off the GPU.
             self.fragments.capture_seed(check=action.check, after_each=self.backend.tensors.release)
             return DONE
         copy = self.fragments.begin(action)
@@ -167,5 +191,6 @@ class LocalModel:
         return PendingCopy(copy.event, end)
 
     def _release(self, written: int | None) -> None:
+        """End an access to the model. `written` is the fragment that has changed, if any."""
         changed = () if written is None else self._layout.fragments[written].tensors
         self.backend.tensors.release(spec.name for spec in changed)

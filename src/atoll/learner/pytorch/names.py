@@ -47,7 +47,7 @@ class TensorRef:
 
     @property
     def home(self) -> dict[str, Any]:
-        """Where the module keeps it."""
+        """The module's dictionary that holds the tensor."""
         home: dict[str, Any] = self.module._buffers if self.buffer else self.module._parameters
         return home
 
@@ -68,21 +68,21 @@ def modules_of(module: nn.Module, prefix: str = "") -> Iterator[tuple[str, nn.Mo
     for name, child in module._modules.items():
         if child is None:
             continue
-        wraps = name in WRAPPER_ATTRIBUTES or (name == "module" and _is_wrapper(module))
-        yield from modules_of(child, prefix if wraps else f"{prefix}{name}.")
+        is_wrapped = name in WRAPPER_ATTRIBUTES or (name == "module" and _is_wrapper(module))
+        yield from modules_of(child, prefix if is_wrapped else f"{prefix}{name}.")
 
 
 def refs_of(model: nn.Module) -> Iterator[tuple[str, TensorRef]]:
     """Yield every parameter and every buffer of a `state_dict` by name; tied tensors under all their names."""
     for prefix, module in modules_of(model):
         for leaf in module._parameters:
-            yield prefix + leaf, TensorRef(module, leaf, False)
+            yield prefix + leaf, TensorRef(module, leaf, buffer=False)
         for leaf in module._buffers.keys() - module._non_persistent_buffers_set:
-            yield prefix + leaf, TensorRef(module, leaf, True)
+            yield prefix + leaf, TensorRef(module, leaf, buffer=True)
 
 
 def has_address(tensor: Tensor) -> bool:
-    """Whether its memory address can be compared; subclasses (DTensor), and meta, lazy and XLA tensors have none."""
+    """Return whether a tensor has a memory address. DTensors, and meta, lazy and XLA tensors have none."""
     if type(tensor) not in (nn.Parameter, Tensor) or tensor.device.type in ("meta", "lazy", "xla"):
         return False
     return bool(tensor.numel() and tensor.layout is torch.strided and tensor.data_ptr())
@@ -105,7 +105,7 @@ class _Group:
 
 
 def _groups(model: nn.Module, *, frozen: bool = False) -> dict[str, list[_Group]]:
-    """Return the tensors of each kind, sorted by first name; without buffers that are also parameters."""
+    """Return the tensors of each kind, sorted by name. A buffer that is also a parameter counts only as that."""
     found: dict[str, dict[Hashable, _Group]] = {kind: {} for kind in KINDS}
     parameters = set()
     for name, ref in refs_of(model):
@@ -130,8 +130,9 @@ def _groups(model: nn.Module, *, frozen: bool = False) -> dict[str, list[_Group]
 
 def name_order(model: nn.Module) -> Callable[[str], tuple[bool, str]]:
     """Return the sort key for the names of a tied tensor. Those that a Hugging Face model does not save come last."""
-    found = (getattr(type(module), "_tied_weights_keys", None) for module in model.modules())
-    omitted = [re.compile(pattern) for pattern in next(filter(None, found), ())]
+    declarations = (getattr(type(module), "_tied_weights_keys", None) for module in model.modules())
+    outermost = next(filter(None, declarations), ())
+    omitted = [re.compile(pattern) for pattern in outermost]
     return lambda name: (any(pattern.search(name) for pattern in omitted), name)
 
 
@@ -142,20 +143,25 @@ def _dtype(tensor: Tensor) -> str:
 def _kind_of(ref: TensorRef, tensor: Tensor, *, frozen: bool) -> str | None:
     """Return the kind of a tensor, or None if it remains local to the learner."""
     if not ref.buffer:
-        return PARAMETER if tensor.requires_grad or (frozen and _dtype(tensor) in DTYPES) else None
+        is_exchanged = tensor.requires_grad or (frozen and _dtype(tensor) in DTYPES)
+        return PARAMETER if is_exchanged else None
     if not tensor.numel() or tensor.is_sparse or tensor.is_quantized:
         return None
     if _dtype(tensor) in CONSTANT_BYTES:
         return None if tensor.device.type == "meta" else CONSTANT
-    # The syncer refuses contributions with non-finite values; such a buffer is a mask, not a statistic.
-    # Checking on the host spares the device's memory.
-    values = tensor.cpu() if type(tensor) is Tensor and not tensor.is_meta else tensor
-    finite = _dtype(tensor) in DTYPES and (tensor.device.type == "meta" or bool(torch.isfinite(values).all()))
-    return BUFFER if finite else None
+    # A buffer with infinite values is a mask, not a statistic, and the syncer would refuse it.
+    return BUFFER if _dtype(tensor) in DTYPES and _is_finite(tensor) else None
+
+
+def _is_finite(tensor: Tensor) -> bool:
+    if tensor.device.type == "meta":
+        return True
+    values = tensor.cpu() if type(tensor) is Tensor else tensor  # Checking on the host spares the device's memory.
+    return bool(torch.isfinite(values).all())
 
 
 def _embedding_weights(model: nn.Module) -> set[Hashable]:
-    modules = (m for m in model.modules() if isinstance(m, nn.Embedding | nn.EmbeddingBag))
+    modules = (module for module in model.modules() if isinstance(module, nn.Embedding | nn.EmbeddingBag))
     return {identity_of(module.weight) for module in modules}
 
 
@@ -168,10 +174,14 @@ def specs_of(
 ) -> tuple[TensorSpec, ...]:
     """Return the tensors of `model` that take part in a run, sorted by name.
 
-    Tied tensors appear once, under a name that transformers 4 finds, or else the one that sorts first.
-    `embedding` marks the weights of nn.Embedding and nn.EmbeddingBag, and everything tied to them.
-    buffers: see `JoinOptions.buffers`; its patterns match the `global_name`.
-    frozen: include frozen parameters.
+    A tied tensor appears once: under the name that Hugging Face saves, or else the one that sorts first. The weights of
+    nn.Embedding and nn.EmbeddingBag are marked as `embedding`.
+
+    Args:
+        model: The model.
+        buffers: As in `JoinOptions`.
+        global_name: Returns a tensor's name in the whole model, which the patterns of `buffers` must match.
+        frozen: Whether to include frozen parameters.
     """
     groups = _groups(model, frozen=frozen)
     embeddings = _embedding_weights(model)
@@ -185,8 +195,12 @@ def specs_of(
         )
         for group in groups[PARAMETER]
     ]
-    specs += [_buffer_spec(group) for group in groups[BUFFER] if shares_buffer(buffers, global_name(group.names[0]))]
-    specs += _constants([each for each in groups[CONSTANT] if shares_buffer(buffers, global_name(each.names[0]))])
+
+    def is_shared(group: _Group) -> bool:
+        return shares_buffer(buffers, global_name(group.names[0]))
+
+    specs += [_buffer_spec(group) for group in groups[BUFFER] if is_shared(group)]
+    specs += _constants([group for group in groups[CONSTANT] if is_shared(group)])
     return tuple(sorted(specs, key=lambda spec: spec.name))
 
 
@@ -219,7 +233,7 @@ def local_names(model: nn.Module, specs: tuple[TensorSpec, ...]) -> list[str]:
 
 
 _registrations = [0]
-"""Number of modules, parameters and buffers that modules of this process have received."""
+"""Counts every assignment of a submodule, parameter or buffer in this process, so that `refresh` can be cheap."""
 
 
 @functools.cache
@@ -254,16 +268,19 @@ class ModelTensors(Mapping[str, Tensor]):
         self._registrations = _registrations[0]
         self._parents = [(module, len(module._modules)) for _, module in modules_of(self._model) if module._modules]
         self._refs = dict(refs_of(self._model))
-        self._places: dict[int, tuple[tuple[TensorSpec, ...], list[tuple[dict[str, Any], str]]]] = {}
+        self._lookups: dict[int, tuple[tuple[TensorSpec, ...], list[tuple[dict[str, Any], str]]]] = {}
+        """By the id of a tuple of specs: that tuple, which keeps the id in use, and each tensor's home and key."""
         self._views: dict[int, list[Tensor]] = {}
         self._copy = torch.empty(0, dtype=torch.float32, device="cpu")
 
     def several(self, specs: tuple[TensorSpec, ...]) -> list[Tensor | None]:
-        """Return the current tensors of these specs; None for one that is missing. Quick if the same specs return."""
-        if id(specs) not in self._places:
+        """Return the current tensor of each spec, or None if it is missing. Calls with the same tuple are fast."""
+        if id(specs) not in self._lookups:
             refs = (self._refs.get(spec.name) for spec in specs)
-            self._places[id(specs)] = specs, [({}, "") if ref is None else (ref.home, ref.leaf) for ref in refs]
-        return [home.get(leaf) for home, leaf in self._places[id(specs)][1]]
+            homes = [({}, "") if ref is None else (ref.home, ref.leaf) for ref in refs]
+            self._lookups[id(specs)] = (specs, homes)
+        _, homes = self._lookups[id(specs)]
+        return [home.get(leaf) for home, leaf in homes]
 
     def scratch(self, fragment: Fragment) -> tuple[Tensor, Sequence[Tensor]]:
         """Return memory for the values of a fragment: flat (fp32), and as its tensors. Valid until the next call.

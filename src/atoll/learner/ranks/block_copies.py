@@ -12,9 +12,9 @@ from typing import Any, Protocol
 import numpy as np
 
 from atoll.errors import RunError
-from atoll.learner.action_executor import DONE, Event, PendingCopy
+from atoll.learner.action_executor import DONE, Completion, PendingCopy
 from atoll.learner.backend import ModelBackend
-from atoll.learner.machine.events import CopyOut
+from atoll.learner.machine.events import ApplyMode, CopyOut
 from atoll.learner.model_fragments import FastCopies, LocalBuffers, ModelFragments
 from atoll.learner.ranks.blocks import Share
 from atoll.learner.ranks.messages import IF_IT_HANGS, LONG_WAIT_S, RESTART_RANKS
@@ -27,7 +27,7 @@ _log = logging.getLogger("atoll")
 class BlockMemory(Protocol):
     """Holds the payloads of whole fragments: `Blocks` on this machine, `RemoteBlocks` on another."""
 
-    def write(self, fragment: int, own: np.ndarray, copy: str = "") -> None:
+    def write(self, fragment: int, own: np.ndarray, copy: str | None = None) -> None:
         """Write this rank's part into the upload buffer, or into the copy buffer if `copy` names its format."""
 
     def read(self, fragment: int, inbox: int | None, payload: str, own: np.ndarray) -> None:
@@ -42,9 +42,10 @@ class TransferEvent:
 
     def query(self) -> bool:
         """Whether the transfer has ended. Raises RunError if it has failed, so that rank 0 does not announce it."""
-        if done := self._future.done():
-            self.synchronize()
-        return done
+        if not self._future.done():
+            return False
+        self.synchronize()
+        return True
 
     def synchronize(self) -> None:
         """Wait for the transfer. Raises RunError if a rank on its way is gone."""
@@ -62,9 +63,12 @@ class TransferEvent:
 
 
 class _ArrivingUpdate:
-    """An update's way from the agent's memory to the device. Only the training thread may begin its second half."""
+    """The completion of two copies in a row: from the agent's memory to this rank, and from there to its device.
 
-    def __init__(self, fetched: Event, begin: Callable[[], PendingCopy]) -> None:
+    Only the training thread may use the device, so the second copy begins when that thread first finds the first done.
+    """
+
+    def __init__(self, fetched: Completion, begin: Callable[[], PendingCopy]) -> None:
         self._fetched = fetched
         self.copy = cache(begin)
 
@@ -73,12 +77,13 @@ class _ArrivingUpdate:
 
     def synchronize(self) -> None:
         self._fetched.synchronize()
-        if (event := self.copy().event) is not None:
+        event = self.copy().event
+        if event is not None:
             event.synchronize()
 
 
 class BlockFragments(ModelFragments):
-    """The fragments of a rank, which moves only its own blocks. One thread does that in order, while it trains."""
+    """The fragments of one rank of several. A background thread moves its blocks to and from the agent's memory."""
 
     def __init__(
         self, backend: ModelBackend, share: Share, payload: str, memory: BlockMemory, fast: FastCopies | None
@@ -89,8 +94,8 @@ class BlockFragments(ModelFragments):
         self._memory = memory
         self._worker = ThreadPoolExecutor(1, "atoll-blocks")
 
-    def _transfer(self, move: Callable[..., None], *args: object, after: Event | None = None) -> Event:
-        """Queue `move(*args)`. after: the event at which the device is done with its buffer."""
+    def _transfer(self, move: Callable[..., None], *args: object, after: Completion | None = None) -> Completion:
+        """Queue `move(*args)`. It waits for `after`, which signals that the device has filled the buffer."""
 
         def work() -> None:
             if after is not None:
@@ -99,25 +104,25 @@ class BlockFragments(ModelFragments):
 
         return TransferEvent(self._worker.submit(work))
 
-    def revert(self, fragment: int) -> None:
-        if self._holds(fragment):
-            super().revert(fragment)
+    def revert(self, index: int) -> None:
+        if self._holds(index):
+            super().revert(index)
 
-    def _holds(self, fragment: int) -> bool:
-        """Whether this rank has any of its values. Other ranks may hold all of them."""
-        return bool(self._layout.fragments[fragment].tensors)
+    def _holds(self, index: int) -> bool:
+        """Return whether this rank has any values of a fragment."""
+        return bool(self._layout.fragments[index].tensors)
 
-    def begin_capture(self, fragment: int) -> PendingCopy:
+    def begin_capture(self, index: int) -> PendingCopy:
         """Start a capture, and then copy this rank's blocks into the common upload buffer."""
-        captured = super().begin_capture(fragment) if self._holds(fragment) else DONE
-        if not self._share.uploads(fragment):
+        captured = super().begin_capture(index) if self._holds(index) else DONE
+        if not self._share.uploads(index):
             return captured
-        written = self._transfer(self._memory.write, fragment, self._upload(fragment), after=captured.event)
+        written = self._transfer(self._memory.write, index, self._upload(index), after=captured.event)
         return PendingCopy(written, captured.end)
 
-    def _seed(self, fragment: Fragment, *, check: bool) -> None:
+    def _capture_values(self, fragment: Fragment, *, check: bool) -> None:
         if self._share.uploads(fragment.index):
-            super()._seed(fragment, check=check)
+            super()._capture_values(fragment, check=check)
             self._write_now(fragment.index, self._upload(fragment.index))
 
     def copy_out(self, action: CopyOut) -> None:
@@ -128,28 +133,28 @@ class BlockFragments(ModelFragments):
     def _write_now(self, *args: Any) -> None:
         if threading.main_thread().is_alive():
             self._transfer(self._memory.write, *args).synchronize()
-        else:  # a rescue at exit comes after Python has ended all workers
+        else:  # The model is being rescued in an exit hook, and Python has already ended the worker thread.
             self._memory.write(*args)
 
     def begin_apply(
-        self, fragment: int, inbox: int, how: str, *, subtract_sent: bool, exact: bool = False
+        self, index: int, inbox: int, mode: ApplyMode, *, subtract_sent: bool, exact: bool = False
     ) -> PendingCopy:
         """Apply an update once this rank's blocks of it have arrived."""
-        if not self._holds(fragment):
+        if not self._holds(index):
             return DONE
-        begin = self._prepare_apply(fragment, inbox, how, subtract_sent=subtract_sent, exact=exact)
+        begin = self._prepare_apply(index, inbox, mode, subtract_sent=subtract_sent, exact=exact)
         payload = "fp32" if exact else self._payload
-        own = self._inbox(fragment, inbox, payload)
-        if subtract_sent and self.fetches_sent.get(fragment):
-            self._transfer(self._memory.read, fragment, None, self._payload, self._upload(fragment))
-        fetched = self._transfer(self._memory.read, fragment, inbox, payload, own)
+        own = self._inbox(index, inbox, payload)
+        if subtract_sent and self.is_quantized.get(index):  # This rank's copy of the contribution is outdated.
+            self._transfer(self._memory.read, index, None, self._payload, self._upload(index))
+        fetched = self._transfer(self._memory.read, index, inbox, payload, own)
         if exact:
-            return PendingCopy(fetched, lambda: self._end_exact(fragment, inbox, begin()))
+            return PendingCopy(fetched, lambda: self._end_exact(index, inbox, begin()))
         update = _ArrivingUpdate(fetched, begin)
         return PendingCopy(update, lambda: update.copy().end())
 
-    def _end_exact(self, fragment: int, inbox: int, copy: PendingCopy) -> None:
-        """Apply one of the run's last updates, whose anchor takes twice the memory, and make room for it."""
+    def _end_exact(self, index: int, inbox: int, copy: PendingCopy) -> None:
+        """Apply one of the run's last updates. Its fp32 anchor takes twice the memory, so free the buffers."""
         copy.end()
-        self._own_buffers.free(fragment, inbox)
-        self.fetches_sent[fragment] = True
+        self._own_buffers.free(index, inbox)
+        self.is_quantized[index] = True  # The freed contribution must be fetched again too, if it is needed.

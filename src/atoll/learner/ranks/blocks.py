@@ -1,4 +1,4 @@
-"""The part of each fragment that one rank holds."""
+"""The part of each fragment that one rank holds, and copies between that part and the whole fragment."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from atoll.learner.model_fragments import Buffers, copy_of, inbox_of, upload_of
+from atoll.learner.model_fragments import TransferBuffers, copy_of, inbox_of, upload_of
 from atoll.learner.ranks.regions import Block, Region
 from atoll.tensors.layout import PARAMETER, PAYLOAD_BYTES, Fragment, Layout, RowSlice, TensorSpec
 
@@ -27,14 +27,15 @@ class BlockSlice(NamedTuple):
     start: int
     """Position of `spec` in the fragment, in values."""
     region: Region
-    """Their place in `spec`."""
+    """The position of these values within `spec`."""
 
     @property
     def own_spec(self) -> TensorSpec:
         """These values as a tensor of the rank's own layout."""
         own = replace(self.spec.whole, name=self.block.key, shape=self.block.region.shape)
         if isinstance(self.spec, RowSlice):
-            return own.slice_rows(max(0, self.spec.first_row - self.block.region.starts[0]), self.region.shape[0])
+            first_row_in_block = max(0, self.spec.first_row - self.block.region.starts[0])
+            return own.slice_rows(first_row_in_block, self.region.shape[0])
         return own
 
 
@@ -70,56 +71,67 @@ def _parts(fragment: Fragment, by_name: dict[str, list[Block]]) -> Iterator[Bloc
                 yield BlockSlice(block, spec, start, region)
 
 
-class _Place(NamedTuple):
+class _BlockBytes(NamedTuple):
     """Where a block's bytes are. A rank may serve thousands of blocks per step, so this is computed once."""
 
     uploads: bool
     shape: tuple[int, ...]
+    """The block's shape, followed by the bytes per value."""
     start: int
+    """Offset in the whole fragment's payload."""
     strides: tuple[int, ...]
+    """Strides in the whole fragment's payload."""
     own_start: int
+    """Offset in the rank's payload, where the block is contiguous."""
 
 
 class Blocks:
     """Copies a rank's blocks between a whole fragment's payload and one with only these blocks."""
 
-    def __init__(self, share: Share, payload: str, buffers: Buffers) -> None:
+    def __init__(self, share: Share, payload: str, buffers: TransferBuffers) -> None:
         self._share = share
         self._payload = payload
         self._buffers = buffers
-        self._places: dict[tuple[int, str], list[_Place]] = {}
+        self._locations: dict[tuple[int, str], list[_BlockBytes]] = {}
 
-    def write(self, fragment: int, own: np.ndarray, copy: str = "") -> None:
-        buffers = self._buffers
-        whole = copy_of(buffers, self._share.whole.fragments[fragment], copy) if copy else upload_of(buffers, fragment)
-        for uploads, theirs, ours in self.views(fragment, copy or self._payload, whole, own):
+    def write(self, fragment: int, own: np.ndarray, copy: str | None = None) -> None:
+        if copy is None:
+            whole = upload_of(self._buffers, fragment)
+        else:
+            whole = copy_of(self._buffers, self._share.whole.fragments[fragment], copy)
+        for uploads, in_whole, in_own in self.views(fragment, copy or self._payload, whole, own):
             if uploads:
-                theirs[...] = ours
+                in_whole[...] = in_own
 
     def read(self, fragment: int, inbox: int | None, payload: str, own: np.ndarray) -> None:
         if inbox is None:
             whole = upload_of(self._buffers, fragment)
         else:
             whole = inbox_of(self._buffers, self._share.whole.fragments[fragment], inbox, payload)
-        for _, theirs, ours in self.views(fragment, payload, whole, own):
-            ours[...] = theirs
+        for _, in_whole, in_own in self.views(fragment, payload, whole, own):
+            in_own[...] = in_whole
 
     def views(
         self, fragment: int, payload: str, whole: np.ndarray, own: np.ndarray
     ) -> Iterator[tuple[bool, np.ndarray, np.ndarray]]:
         """Yield whether each block is uploaded, and its bytes: in the whole fragment's payload, and in the rank's."""
-        if (fragment, payload) not in self._places:
-            self._places[fragment, payload] = list(self._places_of(fragment, payload))
-        for uploads, shape, start, strides, own_start in self._places[fragment, payload]:
-            yield uploads, np.ndarray(shape, _BYTE, whole, start, strides), np.ndarray(shape, _BYTE, own, own_start)
+        if (fragment, payload) not in self._locations:
+            self._locations[fragment, payload] = list(self._locate_blocks(fragment, payload))
+        for uploads, shape, start, strides, own_start in self._locations[fragment, payload]:
+            in_whole = np.ndarray(shape, _BYTE, whole, start, strides)
+            in_own = np.ndarray(shape, _BYTE, own, own_start)
+            yield uploads, in_whole, in_own
 
-    def _places_of(self, fragment: int, payload: str) -> Iterator[_Place]:
-        trained = self._share.whole.fragments[fragment].parameters.size
+    def _locate_blocks(self, fragment: int, payload: str) -> Iterator[_BlockBytes]:
+        """Yield the position of each block. A payload has the parameters in its format, then the buffers in fp32."""
+        parameter_values = self._share.whole.fragments[fragment].parameters.size
         own_start = 0
         for block, spec, position, region in self._share.parts[fragment]:
-            width = PAYLOAD_BYTES[payload if spec.kind == PARAMETER else "fp32"]
-            start = PAYLOAD_BYTES[payload] * min(position, trained) + width * max(0, position - trained)
-            strides = [width * prod(spec.shape[axis + 1 :]) for axis in range(len(spec.shape))]
-            start += sum(map(mul, region.starts, strides))
-            yield _Place(block.uploads, (*region.shape, width), start, (*strides, 1), own_start)
-            own_start += width * region.size
+            value_bytes = PAYLOAD_BYTES[payload if spec.kind == PARAMETER else "fp32"]
+            parameters_before = min(position, parameter_values)
+            buffers_before = position - parameters_before
+            tensor_start = PAYLOAD_BYTES[payload] * parameters_before + value_bytes * buffers_before
+            strides = [value_bytes * prod(spec.shape[axis + 1 :]) for axis in range(len(spec.shape))]
+            start = tensor_start + sum(map(mul, region.starts, strides))
+            yield _BlockBytes(block.uploads, (*region.shape, value_bytes), start, (*strides, 1), own_start)
+            own_start += value_bytes * region.size

@@ -13,9 +13,10 @@ from atoll.common.script_events import ActivityReporter
 from atoll.errors import RankError, RunError
 from atoll.learner.action_executor import ActionExecutor
 from atoll.learner.data.leases import Answers, FollowerData
-from atoll.learner.driver import ACTIVITY_EVERY_S, Status
+from atoll.learner.driver import BoundaryStatus
 from atoll.learner.join import JoinArguments, prepare
 from atoll.learner.machine.events import End
+from atoll.learner.process.learner_log import ACTIVITY_EVERY_S
 from atoll.learner.process.signals import DeferredInterrupt, Termination
 from atoll.learner.ranks.blocks import Share
 from atoll.learner.ranks.messages import (
@@ -30,8 +31,8 @@ from atoll.learner.ranks.messages import (
     Leaving,
     NextStep,
     Over,
-    ReportProgress,
-    Stepped,
+    RankStep,
+    ReportCopies,
     StillWaiting,
 )
 from atoll.learner.ranks.model import RankModel
@@ -51,7 +52,7 @@ from atoll.tensors.layout import make_layout
 _log = logging.getLogger("atoll")
 
 
-class Follower:
+class FollowerRank:
     """The `Rank` of all ranks but the first. Creating it waits until the model holds the run's parameters."""
 
     def __init__(self, create: Callable[[], RankModel], arguments: JoinArguments, connections: Connections) -> None:
@@ -64,35 +65,38 @@ class Follower:
         """Never called, because only rank 0 reports to the syncer."""
         self._active_s = -math.inf
         self._activity = ActivityReporter()
+        # This stack closes the links if joining fails. Otherwise `close` inherits its callbacks.
         with contextlib.ExitStack() as self._resources, self._sharing_errors():
             self._resources.callback(connections.close)
             self.local = create()
             prepared = prepare((), arguments, leads=False)
             self._send(Introduction(self.local.holding, common_options(prepared, arguments)))
-            role, *route = map(self._expect, self._receive())
+            role, *route = map(self._raise_if_failed, self._receive())
             connections.open_route(*route)
             self._attach(role)
             self.data = FollowerData(self.settings.run_id, role.data_rank, role.data_ranks, self._first_leases)
             self.data.choice = prepared.data_choice
             self._follow("parameters")
-            self._executor.sampler.joined()
+            self._executor.sampler.record_baseline()
             self._resources = self._resources.pop_all()
         self.termination.watch()
 
     def _attach(self, role: Role) -> None:
         self._log_long_wait()
         [message], descriptor = self._link.receive_with_descriptor()
-        begin = self._expect(message)
-        self.status = Status(SessionId(begin.name, begin.generation), 0)
+        begin = self._raise_if_failed(message)
+        self.status = BoundaryStatus(SessionId(begin.name, begin.generation), steps=0)
         self.settings = RunConfig.from_dict(begin.settings)
         share = Share(make_layout(role.tensors, self.settings.fragments), role.blocks)
-        self.local.attach(share, self.settings, self._open_memory(share, descriptor), begin.constants, leads=False)
+        memory = self._open_memory(share, descriptor)
+        self.local.attach(share, self.settings, memory, begin.constants, leads=False)
         self._executor = RankExecutor(self.local, self.timers)
         self.executor: ActionExecutor = self._executor
 
-    def _open_memory(self, share: Share, descriptor: int) -> SharedMemory | RemoteBlocks:
+    def _open_memory(self, share: Share, descriptor: int | None) -> SharedMemory | RemoteBlocks:
         if self._connections.remote is not None:
             return self._connections.remote
+        assert descriptor is not None, "ranks on the agent's machine receive its memory"
         memory = SharedMemory(descriptor)
         self._resources.callback(memory.release)
         memory.grow(plan_of(share.whole, self.settings))
@@ -101,13 +105,19 @@ class Follower:
 
     def step(self, tokens: int, loss: float | None, skipped: bool, decay: StepDecay) -> End | None:
         with self._sharing_errors(), self.data.feeds.held():
-            self.data.stepped()
-            finite = math.isfinite(loss or 0.0)
-            progress = self._executor.progress()
-            feeds = self.data.feeds.news(self.data.steps, time.monotonic())
-            loss = loss if finite else None
-            left_s = self.termination.left_s
-            self._send(Stepped(tokens, loss, finite, skipped, progress, left_s, feeds, dict(decay)))
+            self.data.record_step()
+            is_finite = loss is None or math.isfinite(loss)
+            report = RankStep(
+                tokens=tokens,
+                loss=loss if is_finite else None,
+                finite=is_finite,
+                skipped=skipped,
+                progress=self._executor.progress(),
+                feeds=self.data.feeds.collect_states(self.data.steps, time.monotonic()),
+                shutdown_timeout_s=self.termination.left_s,
+                decay=dict(decay),
+            )
+            self._send(report)
             return self._follow("ranks")
 
     def hand_over(self) -> End:
@@ -121,19 +131,20 @@ class Follower:
 
     def close(self, reason: Reason) -> None:
         self._executor.drop_copies()
-        self._connections.close()  # before the memory from which it serves
+        self._connections.close()  # Its threads read the shared memory, so they must end first.
         self._resources.close()
         self.termination.close()
 
     def _follow(self, cause: str) -> End | None:
-        """Carry out orders until the next step may be trained, or the learner has ended."""
+        """Carry out orders until the next step may be trained, or the learner has ended. `cause` names the wait."""
         while True:
             with self.timers.timed(cause):
                 *orders, last = self._receive()
             for order in orders:
                 self._executor.execute(order)
-            # FirstLeases comes if only rank 0 reads data, and forwards its batches.
-            if isinstance(self._expect(last), NextStep | FirstLeases):
+            self._raise_if_failed(last)
+            # FirstLeases arrives here if this rank has no loader, because rank 0 forwards its batches.
+            if isinstance(last, NextStep | FirstLeases):
                 self.data.follow(last.leases)
             match last:
                 case NextStep():
@@ -146,7 +157,7 @@ class Follower:
                 case StillWaiting():
                     self._report_activity()
                     self._send(StillWaiting(self.termination.left_s))
-                case ReportProgress():
+                case ReportCopies():
                     self._send(self._executor.progress())
 
     def _report_activity(self) -> None:
@@ -157,7 +168,7 @@ class Follower:
 
     def _first_leases(self) -> tuple[Answers, int]:
         with self._sharing_errors():
-            order = self._expect(*self._receive())
+            order = self._raise_if_failed(*self._receive())
         assert isinstance(order, FirstLeases)
         return order.leases, order.identity
 
@@ -175,7 +186,7 @@ class Follower:
             self._link.send(message)
 
     @staticmethod
-    def _expect(message: Any) -> Any:
+    def _raise_if_failed(message: Any) -> Any:
         if isinstance(message, Failed):
             raise message.error("rank 0")
         return message

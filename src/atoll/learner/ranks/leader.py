@@ -16,8 +16,8 @@ from typing import Any
 
 from atoll.errors import RankError, RunError
 from atoll.learner.action_executor import DONE, ActionExecutor, PendingCopy
-from atoll.learner.driver import Driver, Status
-from atoll.learner.join import JoinArguments, prepare, start_driver
+from atoll.learner.driver import BoundaryStatus, Driver
+from atoll.learner.join import JoinArguments, Prepared, prepare, start_driver
 from atoll.learner.machine.events import Captured, CaptureSeed, CopyOut, End, ModelAction, UpdateApplied
 from atoll.learner.process.connection import Connection
 from atoll.learner.ranks.blocks import Share
@@ -27,17 +27,17 @@ from atoll.learner.ranks.messages import (
     LEFT_ALONE,
     LONG_WAIT_S,
     RESTART_RANKS,
-    Begin,
+    CopyProgress,
     EndCopies,
     Failed,
     FirstLeases,
     Leaving,
     NextStep,
     Over,
-    Progress,
     RankSocket,
-    ReportProgress,
-    Stepped,
+    RankStep,
+    ReportCopies,
+    SessionStart,
     StillWaiting,
     frame_of,
 )
@@ -70,7 +70,7 @@ class RankGroup:
             self._selector.register(link.sock, selectors.EVENT_READ, rank)
 
     def send(self, *messages: Any, descriptors: tuple[int, ...] = ()) -> None:
-        """Send the same to all. A rank that is gone is noticed when it does not answer."""
+        """Send the same messages to all ranks. One that is gone is noticed when it does not answer."""
         frame = frame_of(messages)
         for link in self._links:
             try:
@@ -97,7 +97,8 @@ class RankGroup:
                     raise TimeoutError
                 readable = self._explain_and_wait(found)
             for key, _ in readable:
-                found[key.data] = _answer(self._links[key.data - 1], key.data)
+                rank = key.data
+                found[rank] = _receive_answer(self._links[rank - 1], rank)
         return [found[rank] for rank in sorted(found)]
 
     def _explain_and_wait(self, answered: Container[int]) -> list[tuple[selectors.SelectorKey, int]]:
@@ -124,7 +125,7 @@ class RankGroup:
         self._selector.close()
 
 
-def _answer(link: RankSocket, rank: int) -> Any:
+def _receive_answer(link: RankSocket, rank: int) -> Any:
     try:
         [answer] = link.receive()
     except LinkLostError as error:
@@ -135,7 +136,7 @@ def _answer(link: RankSocket, rank: int) -> Any:
 
 
 class GroupExecutor(ActionExecutor):
-    """Collects the actions of a boundary as orders for all ranks. own: the executor of this rank."""
+    """Collects the actions of a boundary as orders for all ranks. `own` carries them out on rank 0."""
 
     def __init__(self, group: RankGroup, own: RankExecutor, timers: Timers) -> None:
         super().__init__(self._collect, timers, async_copies=True)
@@ -149,9 +150,9 @@ class GroupExecutor(ActionExecutor):
         self._orders.append(action)
         return DONE
 
-    def do(self, action: ModelAction) -> None:
-        super().do(action)
-        if isinstance(action, CaptureSeed | CopyOut):  # the agent reads the result at once
+    def start(self, action: ModelAction) -> None:
+        super().start(action)
+        if isinstance(action, CaptureSeed | CopyOut):  # The agent reads the result at once.
             self.synchronize()
 
     @property
@@ -169,7 +170,7 @@ class GroupExecutor(ActionExecutor):
         events = super().end(count)
         for event in events:
             if isinstance(event, Captured):
-                self._replicas.capture_ended()
+                self._replicas.forget_oldest_capture()
         return events
 
     def drop_copies(self) -> None:
@@ -183,7 +184,7 @@ class GroupExecutor(ActionExecutor):
         for order in orders:
             self.own.execute(order)
 
-    def receive(self, others: Sequence[Progress]) -> None:
+    def receive(self, others: Sequence[CopyProgress]) -> None:
         """Process the progress of the other ranks. Raises ConfigError if replicas differ."""
         reports = [self.own.progress(), *others]
         for rank, report in enumerate(reports):
@@ -192,28 +193,22 @@ class GroupExecutor(ActionExecutor):
 
     def synchronize(self) -> None:
         """Send the collected orders, and wait until all ranks have carried them out."""
-        self.send_orders(ReportProgress())
+        self.send_orders(ReportCopies())
         with self._timers.timed("ranks"):
             others = self._group.answers()
         self.receive(others)
 
 
-class Leader:
+class LeaderRank:
     """The `Rank` of rank 0: a driver that steps once for all ranks. Creating it joins the run."""
 
     def __init__(self, create: Callable[[], RankModel], arguments: JoinArguments, connections: Connections) -> None:
         self._connections = connections
-        self._group = group = RankGroup(connections.links)
+        self._group = RankGroup(connections.links)
         with self._sharing_errors():
-            self.local = local = create()
-            others = group.answers()
-            self._roles = roles = unite([local.holding, *(each.holding for each in others)])
-            prepared = prepare(roles[0].tensors, arguments, scales_lr=local.scales_lr)
-            check_agreement([common_options(prepared, arguments), *(each.options for each in others)])
-            routes = routes_of([role.blocks for role in roles], connections.machines)
-            group.scatter(list(zip(roles, routes, strict=True))[1:])
-            connections.open_route(routes[0])
-            self._driver: Driver = start_driver(local.backend, prepared, self._attach)
+            self.local = create()
+            prepared = self._assign_roles(arguments)
+            self._driver: Driver = start_driver(self.local.backend, prepared, self._attach)
             self._release(None)
         driver = self._driver
         self.settings = driver.settings
@@ -223,11 +218,22 @@ class Leader:
         self.data = driver.data
         self.report_hooks = driver.report_hooks
         self.termination = driver.termination
-        self.data.ranks = roles[0].data_ranks
+        self.data.ranks = self._roles[0].data_ranks
         self.data.has_one_process = False
-        self.data.send_first = lambda leases, identity: group.send(FirstLeases(leases, identity))
+        self.data.send_first = lambda leases, identity: self._group.send(FirstLeases(leases, identity))
         driver.check_ranks = self._check_ranks
-        self._executor.own.sampler.joined()
+        self._executor.own.sampler.record_baseline()
+
+    def _assign_roles(self, arguments: JoinArguments) -> Prepared:
+        """Combine what all ranks hold into one model, and send each its role and its route."""
+        introductions = self._group.answers()
+        self._roles = unite([self.local.holding, *(other.holding for other in introductions)])
+        prepared = prepare(self._roles[0].tensors, arguments, scales_lr=self.local.scales_lr)
+        check_agreement([common_options(prepared, arguments), *(other.options for other in introductions)])
+        routes = routes_of([role.blocks for role in self._roles], self._connections.machines)
+        self._group.scatter(list(zip(self._roles[1:], routes[1:], strict=True)))
+        self._connections.open_route(routes[0])
+        return prepared
 
     def _attach(self, connection: Connection, timers: Timers) -> GroupExecutor:
         """Prepare this rank's part of the model, and send the session to the others."""
@@ -236,7 +242,7 @@ class Leader:
         layout = connection.layout
         memory = connection.client.memory
         constants = dict(welcome.constants)
-        begin = Begin(connection.setup.name, welcome.generation, dict(welcome.settings), constants)
+        begin = SessionStart(connection.setup.name, welcome.generation, dict(welcome.settings), constants)
         self._group.send(begin, descriptors=(memory.fd,))
         self._group.memory = memory
         self.local.attach(Share(layout, self._roles[0].blocks), settings, memory, constants, leads=True)
@@ -245,15 +251,20 @@ class Leader:
         return self._executor
 
     @property
-    def status(self) -> Status:
+    def status(self) -> BoundaryStatus:
         return self._driver.status
 
     def step(self, tokens: int, loss: float | None, skipped: bool, decay: StepDecay) -> End | None:
         with self._sharing_errors():
             others = self._receive_steps(skipped)
-            batches = [(tokens, loss), *((each.tokens, each.loss if each.finite else math.nan) for each in others)]
-            decay = {name: value for each in others for name, value in each.decay.items()} | dict(decay)
-            end = self._driver.step(*total_of(batches, [role.data_rank for role in self._roles]), skipped, decay)
+            batches = [(tokens, loss)]
+            all_decay = {}
+            for other in others:
+                batches.append((other.tokens, other.loss if other.finite else math.nan))
+                all_decay.update(other.decay)
+            all_decay.update(decay)
+            total_tokens, total_loss = total_of(batches, [role.data_rank for role in self._roles])
+            end = self._driver.step(total_tokens, total_loss, skipped, all_decay)
             self._release(end)
         return end
 
@@ -276,11 +287,11 @@ class Leader:
         with contextlib.closing(self._group), contextlib.closing(self._connections):
             return self._driver.close(reason)
 
-    def _receive_steps(self, skipped: bool) -> list[Stepped]:
+    def _receive_steps(self, skipped: bool) -> list[RankStep]:
         with self.timers.timed("ranks"):
-            steps: list[Stepped] = self._group.answers()
+            steps: list[RankStep] = self._group.answers()
         for step in steps:
-            if not isinstance(step, Stepped):
+            if not isinstance(step, RankStep):
                 raise RunError(LEFT_ALONE)
             if step.shutdown_timeout_s is not None:
                 self._driver.termination.request(step.shutdown_timeout_s)
@@ -295,7 +306,7 @@ class Leader:
         return steps
 
     def _check_ranks(self) -> None:
-        """Keep other nodes from counting a long wait as a hang, and notice a rank that has ended or must end."""
+        """Contact all ranks during a long wait. That keeps their launchers from seeing a hang, and finds lost ranks."""
         self._group.send(StillWaiting())
         for answer in self._group.answers():
             if answer.shutdown_timeout_s is not None:
@@ -326,7 +337,11 @@ def total_of(batches: Sequence[tuple[int, float | None]], data_ranks: Sequence[i
     losses: dict[int, list[tuple[int, float]]] = {}
     for (count, loss), data_rank in zip(batches, data_ranks, strict=True):
         tokens[data_rank] = max(tokens.get(data_rank, 0), count)
-        if count and loss is not None:  # in a pipeline, only the last stage has a loss
+        if count and loss is not None:  # In a pipeline, only the last stage has a loss.
             losses.setdefault(data_rank, []).append((count, loss))
-    means = ((tokens[rank], mean_loss(each) if each[1:] else each[0][1]) for rank, each in losses.items())
-    return sum(tokens.values()), mean_loss([(count, loss) for count, loss in means if loss is not None])
+    batch_losses = []
+    for data_rank, reported in losses.items():
+        batch_loss = mean_loss(reported)
+        if batch_loss is not None:
+            batch_losses.append((tokens[data_rank], batch_loss))
+    return sum(tokens.values()), mean_loss(batch_losses)

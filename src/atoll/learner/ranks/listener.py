@@ -27,7 +27,7 @@ PATH_MAX = 100
 """Maximum length of a Unix socket's path; the system allows about 107 bytes."""
 
 
-class Key(msgspec.Struct, frozen=True):
+class RankAddress(msgspec.Struct, frozen=True):
     """What a rank needs to connect to another. All ranks receive it through a collective."""
 
     path: str = ""
@@ -40,7 +40,7 @@ class Listener:
     """One rank's listening sockets. Accepted connections stay open when it closes."""
 
     def __init__(self) -> None:
-        self.key = Key(secret=secrets.token_hex())
+        self.key = RankAddress(secret=secrets.token_hex())
         self._acceptors: list[Acceptor] = []
 
     def open_locally(self) -> None:
@@ -56,7 +56,7 @@ class Listener:
         sock.listen(BACKLOG)
 
     def open_to_all(self, master: str | None) -> None:
-        """Listen for other machines. master: the address of the job's first one. Raises JoinError."""
+        """Listen for other machines, on the network that leads to `master`, the job's first one. Raises JoinError."""
         try:
             host = own_address(master, os.environ)
         except OSError as error:
@@ -91,8 +91,8 @@ class Listener:
             shutil.rmtree(os.path.dirname(self.key.path), ignore_errors=True)
 
 
-def connect(key: Key, rank: int, other: int, *, far: bool) -> RankSocket:
-    """Connect this rank to the `other` one, whose key this is. far: over TCP. Raises JoinError."""
+def connect(key: RankAddress, rank: int, other: int, *, far: bool) -> RankSocket:
+    """Connect this rank to the rank `other`, which has published `key`. Uses TCP if it is `far`. Raises JoinError."""
     try:
         with contextlib.ExitStack() as on_failure:
             if far:

@@ -1,7 +1,8 @@
 """Messages between rank 0 and the others, and the socket that carries them.
 
-A socket instead of a collective of the framework: the end of a rank is noticed at once, whatever the backend, and
-no message waits behind the collectives of a training step. It is a Unix socket on one machine, otherwise TCP.
+Atoll uses its own sockets instead of the framework's collectives. So it notices the end of a rank at once, whatever the
+backend, and no message waits behind the collectives of a training step. Ranks on one machine use Unix sockets, and
+others TCP.
 """
 
 from __future__ import annotations
@@ -20,10 +21,10 @@ import msgspec
 from atoll import errors
 from atoll.errors import AtollError, RankError
 from atoll.learner.data.leases import NO_ANSWERS, Answers
-from atoll.learner.driver import Status
+from atoll.learner.driver import BoundaryStatus
 from atoll.learner.machine.events import ApplyUpdate, Capture, CaptureSeed, CopyOut, End, Revert
 from atoll.learner.machine.shared_files import FeedState
-from atoll.learner.ranks.routes import Route
+from atoll.learner.ranks.routes import BlockRoute
 from atoll.learner.ranks.union import Holding, Role
 from atoll.protocol.codec import Kinds
 from atoll.protocol.site_link.frames import HEADER, LinkLostError, add_header, decode_body, encode_body, read_header
@@ -44,7 +45,7 @@ class RankMessage(msgspec.Struct, frozen=True):
     """A message from the leader or to it."""
 
 
-class Begin(RankMessage, frozen=True):
+class SessionStart(RankMessage, frozen=True):
     """The leader has joined. Ranks on the same machine also receive the descriptor of the shared memory."""
 
     name: str
@@ -59,20 +60,21 @@ class EndCopies(RankMessage, frozen=True):
     count: int
 
 
-class ReportProgress(RankMessage, frozen=True):
-    """Rank 0 waits for the orders before this one. Answered with `Progress`."""
+class ReportCopies(RankMessage, frozen=True):
+    """Rank 0 waits until the earlier orders are carried out. Answered with `CopyProgress`."""
 
 
 class StillWaiting(RankMessage, frozen=True):
-    """The learner waits for its data, and does not hang. Each rank answers in kind, with its time after SIGTERM."""
+    """The learner is waiting for its data, and does not hang. Each rank answers with the same message."""
 
     shutdown_timeout_s: float | None = None
+    """Seconds until the answering rank is killed; None if it has received no SIGTERM."""
 
 
 class NextStep(RankMessage, frozen=True):
     """The boundary is over: train the next step."""
 
-    status: Status
+    status: BoundaryStatus
     leases: Answers = NO_ANSWERS
 
 
@@ -88,7 +90,7 @@ class Over(RankMessage, frozen=True):
     """The learner has ended."""
 
     end: End
-    status: Status
+    status: BoundaryStatus
 
 
 class Leaving(RankMessage, frozen=True):
@@ -107,48 +109,49 @@ class Failed(RankMessage, frozen=True):
 
     @classmethod
     def of(cls, error: BaseException) -> Failed:
-        """Keep the type of Atoll's own errors, and only of those."""
-        known = type(error).__name__ in cls.NAMES
-        return cls(type(error).__name__, str(error) if known else f"{type(error).__name__}: {error}")
+        """Return the message for an exception."""
+        kind = type(error).__name__
+        text = str(error) if kind in cls.NAMES else f"{kind}: {error}"
+        return cls(kind, text)
 
     def error(self, who: str) -> AtollError:
-        """Return the exception to raise. who: where it happened."""
+        """Return the exception to raise: Atoll's own errors as they were, and any other as a RankError of `who`."""
         kind = self.NAMES.get(self.kind)
         return RankError(f"{who} of this learner failed ({self.text})") if kind is None else kind(self.text)
 
 
 class Introduction(RankMessage, frozen=True):
-    """What a rank holds, and its arguments of `join` that must agree. Answered with its `Role` and `Route`."""
+    """What a rank holds, and its arguments of `join` that must agree. Answered with its `Role` and `BlockRoute`."""
 
     holding: Holding
     options: dict[str, str]
 
 
-class Samples(NamedTuple):
+class ReplicaSamples(NamedTuple):
     """How a rank's replicated blocks have changed since `join`."""
 
     capture: int
     """Number of the capture at which they were taken."""
     changes: bytes
-    """From `encode_changes`. Replicas mostly send the same bytes, which rank 0 then need not decode again."""
+    """The result of `encode_changes`. It stays encoded, because rank 0 can skip replicas that send the same bytes."""
 
 
-class Progress(RankMessage, frozen=True):
+class CopyProgress(RankMessage, frozen=True):
     """The state of a rank's copies."""
 
     ready: int
     """Number of copies, from the oldest on, that can end without waiting."""
-    samples: list[Samples]
+    samples: list[ReplicaSamples]
 
 
-class Stepped(RankMessage, frozen=True):
+class RankStep(RankMessage, frozen=True):
     """A rank has trained its part of a step."""
 
     tokens: int
     loss: float | None
     finite: bool
     skipped: bool
-    progress: Progress
+    progress: CopyProgress
     shutdown_timeout_s: float | None = None
     """Seconds until this rank is killed; None: it has received no SIGTERM."""
     feeds: list[FeedState] = []
@@ -157,14 +160,14 @@ class Stepped(RankMessage, frozen=True):
     """lr * weight_decay of the parameters that this rank reports."""
 
 
-# ---------------------------------------------------------------- of a rank on another machine
+# ---------------------------------------------------------------- blocks of ranks on other machines
 
 
 class PutBlocks(RankMessage, frozen=True):
     """Request to send the rank's blocks of a contribution."""
 
     fragment: int
-    copy: str = ""
+    copy: str | None = None
     """Format of the blocks if they are for the copy buffer instead."""
 
 
@@ -188,19 +191,19 @@ ACTIONS = (Capture, CaptureSeed, CopyOut, ApplyUpdate, Revert)
 """Actions that every rank carries out on its part of the model."""
 _KINDS = Kinds(
     *ACTIONS,
-    Begin,
+    SessionStart,
     EndCopies,
     NextStep,
     FirstLeases,
     Over,
     Leaving,
     Failed,
-    Stepped,
+    RankStep,
     Introduction,
     Role,
-    Route,
-    Progress,
-    ReportProgress,
+    BlockRoute,
+    CopyProgress,
+    ReportCopies,
     StillWaiting,
     PutBlocks,
     ReadyForBlocks,
@@ -274,14 +277,15 @@ class RankSocket:
         """Return the messages of the next frame."""
         return self._body(self._read(HEADER.size))
 
-    def receive_with_descriptor(self) -> tuple[list[Any], int]:
-        """Return the messages of the next frame and the descriptor that came with it; -1: none."""
+    def receive_with_descriptor(self) -> tuple[list[Any], int | None]:
+        """Return the messages of the next frame, and the descriptor that came with it, if any."""
         try:
-            length, descriptors, _, _ = socket.recv_fds(self.sock, HEADER.size, 1)
+            header, descriptors, _, _ = socket.recv_fds(self.sock, HEADER.size, 1)
         except OSError as error:
             raise LinkLostError(str(error)) from error
-        order = self._body(length + self._read(HEADER.size - len(length)))
-        return order, descriptors[0] if descriptors else -1
+        header += self._read(HEADER.size - len(header))
+        messages = self._body(header)
+        return messages, descriptors[0] if descriptors else None
 
     def _body(self, header: bytes) -> list[Any]:
         body = self._read(read_header(header))
@@ -298,7 +302,8 @@ class RankSocket:
             raise LinkLostError(str(error)) from error
         if len(data) == size:
             return data
-        self.receive_into(rest := bytearray(size - len(data)))
+        rest = bytearray(size - len(data))
+        self.receive_into(rest)
         return data + rest
 
     def close(self) -> None:

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from atoll.learner.action_executor import ActionExecutor, Event, PendingCopy
+from atoll.learner.action_executor import ActionExecutor, Completion, PendingCopy
 from atoll.learner.machine.events import Capture, ModelAction
-from atoll.learner.ranks.messages import EndCopies, Progress
+from atoll.learner.ranks.messages import CopyProgress, EndCopies
 from atoll.learner.ranks.model import PendingSamples, RankModel
 from atoll.learner.ranks.replica_check import ReplicaSampler
 from atoll.learner.step_timers import Timers
@@ -16,9 +16,9 @@ Order = ModelAction | EndCopies
 
 @dataclass(frozen=True, slots=True)
 class _SampledCapture:
-    """The event of a capture whose sample of the replicas must have arrived too."""
+    """The completion of both a capture and the sample for the replica check that was taken with it."""
 
-    capture: Event | None
+    capture: Completion | None
     sample: PendingSamples
 
     def query(self) -> bool:
@@ -31,7 +31,10 @@ class _SampledCapture:
 
 
 class RankExecutor(ActionExecutor):
-    """A copy that is ready no longer needs the agent's memory, so rank 0 does not wait for the ranks to end it."""
+    """Carries out orders on this rank's blocks, and samples its replicated blocks at each capture.
+
+    Once a copy is ready, it no longer uses the agent's memory. So rank 0 need not wait until the ranks have ended it.
+    """
 
     def __init__(self, local: RankModel, timers: Timers) -> None:
         super().__init__(self._begin_sampled, timers, async_copies=True)
@@ -43,12 +46,12 @@ class RankExecutor(ActionExecutor):
         if isinstance(order, EndCopies):
             self.end(order.count)
         else:
-            self.do(order)
+            self.start(order)
 
-    def progress(self) -> Progress:
-        """Return which copies are ready, with the samples of at least those."""
+    def progress(self) -> CopyProgress:
+        """Return how many copies are ready, and all samples that have reached the host."""
         with self._timers.timed("capture"):
-            return Progress(self.ready, self.sampler.arrived())
+            return CopyProgress(self.ready, self.sampler.take_arrived())
 
     def _begin_sampled(self, action: ModelAction) -> PendingCopy:
         copy = self._local.begin(action)

@@ -28,6 +28,11 @@ class Region:
         """Number of values."""
         return prod(self.shape)
 
+    @property
+    def stops(self) -> tuple[int, ...]:
+        """Index after the last one, in each dimension."""
+        return tuple(map(add, self.starts, self.shape))
+
     def within(self, rows: slice) -> Region:
         """Return the part in these rows of the tensor, counted from the first of them."""
         first = max(rows.start, self.starts[0])
@@ -41,13 +46,15 @@ class Region:
     def common(self, other: Region) -> Region:
         """Return the part that is in both regions. It may be empty."""
         starts = tuple(map(max, self.starts, other.starts))
-        stops = map(min, map(add, self.starts, self.shape), map(add, other.starts, other.shape))
+        stops = map(min, self.stops, other.stops)
         return Region(starts, tuple(max(0, stop - start) for start, stop in zip(starts, stops, strict=True)))
 
     def relative_to(self, origin: Region, new_origin: Region | None = None) -> Region:
-        """Return this region counted from the corner of another, or moved along with it to `new_origin`."""
-        starts = map(sub, self.starts, origin.starts)
-        return Region(tuple(starts if new_origin is None else map(add, starts, new_origin.starts)), self.shape)
+        """Return this region with the corner of `origin` moved to zero, or to the corner of `new_origin`."""
+        starts = tuple(map(sub, self.starts, origin.starts))
+        if new_origin is not None:
+            starts = tuple(map(add, starts, new_origin.starts))
+        return Region(starts, self.shape)
 
     def of(self, whole: Array) -> Array:
         """Return a view of this region in an array of the full shape, which may have additional trailing dimensions."""
@@ -61,8 +68,9 @@ class Block:
     """A region of one of the whole model's tensors."""
 
     key: str
-    """Finds its values in the backend of its rank."""
+    """The name under which this rank's backend reads and writes the block."""
     name: str
+    """The tensor's name in the whole model."""
     region: Region
     uploads: bool = True
     """False if a lower rank holds the same values."""
@@ -70,7 +78,10 @@ class Block:
 
 
 def flat_regions(shape: Sequence[int], start: int, stop: int) -> Iterator[Region]:
-    """Yield the regions that make up the values `start:stop` of a tensor, in row-major order."""
+    """Yield the regions that make up the values `start:stop` of a tensor, in row-major order.
+
+    In a matrix with 4 columns, the values 2:9 are the second half of row 0, all of row 1, and the start of row 2.
+    """
     if start >= stop:
         return
     if not shape:
@@ -79,9 +90,10 @@ def flat_regions(shape: Sequence[int], start: int, stop: int) -> Iterator[Region
     row_values = prod(shape[1:])
     while start < stop:
         row, offset = divmod(start, row_values)
-        if not offset and (rows := (stop - start) // row_values):
-            yield Region.whole((rows, *shape[1:])).shifted(row)
-            start += rows * row_values
+        whole_rows = (stop - start) // row_values
+        if offset == 0 and whole_rows:
+            yield Region.whole((whole_rows, *shape[1:])).shifted(row)
+            start += whole_rows * row_values
             continue
         count = min(stop - start, row_values - offset)
         for inner in flat_regions(shape[1:], offset, offset + count):

@@ -14,7 +14,7 @@ from collections.abc import Mapping, Sequence
 
 import numpy as np
 
-from atoll.learner.model_fragments import Buffers
+from atoll.learner.model_fragments import TransferBuffers
 from atoll.learner.ranks.blocks import Blocks, Share
 from atoll.learner.ranks.messages import BlocksStored, GetBlocks, PutBlocks, RankSocket, ReadyForBlocks
 from atoll.protocol.site_link.frames import LinkLostError
@@ -27,13 +27,13 @@ PIECE_BYTES = 4 * 2**20
 
 
 class RemoteBlocks:
-    """The `BlockMemory` of a rank on another machine. The arguments are links to the ranks of its `Route`."""
+    """The `BlockMemory` of a rank on another machine. The arguments are links to the ranks of its `BlockRoute`."""
 
     def __init__(self, source: RankSocket, replicas: Sequence[RankSocket]) -> None:
         self._source = source
         self._replicas = replicas
 
-    def write(self, fragment: int, own: np.ndarray, copy: str = "") -> None:
+    def write(self, fragment: int, own: np.ndarray, copy: str | None = None) -> None:
         self._source.send(PutBlocks(fragment, copy))
         # The source serves its links in turn, and a link whose bytes are not read for long would count as lost.
         self._expect(ReadyForBlocks())
@@ -48,7 +48,7 @@ class RemoteBlocks:
         try:
             self._relay(GetBlocks(fragment, inbox, payload), own.data)
         except LinkLostError:
-            for link in (self._source, *self._replicas):  # or they would wait for this rank
+            for link in (self._source, *self._replicas):  # Otherwise they would wait for this rank forever.
                 link.close()
             raise
 
@@ -59,12 +59,13 @@ class RemoteBlocks:
                 raise LinkLostError("a replica asked for other blocks")
         self._source.send(request)
         for start in range(0, len(own), PIECE_BYTES):
-            self._source.receive_into(piece := own[start : start + PIECE_BYTES])
+            piece = own[start : start + PIECE_BYTES]
+            self._source.receive_into(piece)
             for replica in self._replicas:
                 replica.send_bytes(piece)
 
 
-def serve(shares: Mapping[RankSocket, Share], payload: str, buffers: Buffers) -> None:
+def serve(shares: Mapping[RankSocket, Share], payload: str, buffers: TransferBuffers) -> None:
     """Start the threads that serve each link's `RemoteBlocks`, until its rank is gone."""
     links = list(shares)
     for first in range(min(SERVER_THREADS, len(links))):
@@ -72,11 +73,11 @@ def serve(shares: Mapping[RankSocket, Share], payload: str, buffers: Buffers) ->
         threading.Thread(target=_serve, args=(own, payload, buffers), name="atoll-far-ranks", daemon=True).start()
 
 
-def _serve(shares: Mapping[RankSocket, Share], payload: str, buffers: Buffers) -> None:
+def _serve(shares: Mapping[RankSocket, Share], payload: str, buffers: TransferBuffers) -> None:
     # Unlike epoll, poll notices that the training thread has closed a link.
     with selectors.PollSelector() as selector:
         for link, share in shares.items():
-            with contextlib.suppress(ValueError):  # the link is closed already
+            with contextlib.suppress(ValueError):  # The link may be closed already.
                 selector.register(link.sock, selectors.EVENT_READ, (link, share, Blocks(share, payload, buffers)))
         while selector.get_map():
             for key, _ in selector.select():
@@ -98,14 +99,15 @@ def _answer_next(link: RankSocket, share: Share, blocks: Blocks, payload: str) -
 
 
 def _answer(link: RankSocket, share: Share, blocks: Blocks, payload: str) -> None:
-    [asked] = link.receive()
-    code = (asked.copy or payload) if isinstance(asked, PutBlocks) else asked.payload
-    own = np.empty(share.own.fragments[asked.fragment].payload_bytes(code), dtype=np.uint8)
-    if isinstance(asked, PutBlocks):
+    [request] = link.receive()
+    fragment = share.own.fragments[request.fragment]
+    if isinstance(request, PutBlocks):
+        own = np.empty(fragment.payload_bytes(request.copy or payload), dtype=np.uint8)
         link.send(ReadyForBlocks())
         link.receive_into(own.data)
-        blocks.write(asked.fragment, own, asked.copy)
+        blocks.write(request.fragment, own, request.copy)
         link.send(BlocksStored())
     else:
-        blocks.read(asked.fragment, asked.inbox, asked.payload, own)
+        own = np.empty(fragment.payload_bytes(request.payload), dtype=np.uint8)
+        blocks.read(request.fragment, request.inbox, request.payload, own)
         link.send_bytes(own.data)

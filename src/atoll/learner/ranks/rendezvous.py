@@ -16,19 +16,20 @@ import msgspec
 from atoll.common.open_files_limit import raise_limit
 from atoll.errors import ConfigError
 from atoll.learner.join import JoinArguments, Prepared
-from atoll.learner.model_fragments import Buffers
+from atoll.learner.model_fragments import TransferBuffers
 from atoll.learner.ranks.blocks import Share
-from atoll.learner.ranks.listener import Key, Listener, connect
+from atoll.learner.ranks.listener import Listener, RankAddress, connect
 from atoll.learner.ranks.messages import RankSocket
 from atoll.learner.ranks.regions import Block
 from atoll.learner.ranks.remote_ranks import RemoteBlocks, serve
-from atoll.learner.ranks.routes import Route
+from atoll.learner.ranks.routes import BlockRoute
 from atoll.tensors.layout import Layout
 
 _log = logging.getLogger("atoll")
 AllGather = Callable[[bytes], list[bytes]]
 """Returns the bytes of all ranks, in order. All pass the same number of bytes."""
 INFO_BYTES = 4096
+LENGTH_BYTES = 4
 MACHINE = "ATOLL_MACHINE"
 """Environment variable with a name for this machine, for ranks in containers that share no memory, and for tests."""
 
@@ -37,7 +38,7 @@ class RankInfo(msgspec.Struct, frozen=True):
     """What a rank sends to the others."""
 
     host: str
-    key: Key = Key()
+    key: RankAddress = RankAddress()
     """How to connect to it."""
 
 
@@ -57,15 +58,24 @@ def host_id() -> str:
 def _gather(all_gather: AllGather, info: RankInfo) -> list[RankInfo]:
     """Return the info of every rank, in order."""
     data = msgspec.msgpack.encode(info)
-    assert len(data) <= INFO_BYTES - 4
-    padded = all_gather((len(data).to_bytes(4, "little") + data).ljust(INFO_BYTES, b"\0"))
-    return [_read_info(each[4 : 4 + int.from_bytes(each[:4], "little")]) for each in padded]
+    message = len(data).to_bytes(LENGTH_BYTES, "little") + data
+    assert len(message) <= INFO_BYTES
+    messages = all_gather(message.ljust(INFO_BYTES, b"\0"))
+    return [_decode_padded(padded) for padded in messages]
+
+
+def _decode_padded(message: bytes) -> RankInfo:
+    length = int.from_bytes(message[:LENGTH_BYTES], "little")
+    return _read_info(message[LENGTH_BYTES : LENGTH_BYTES + length])
 
 
 def common_options(prepared: Prepared, arguments: JoinArguments) -> dict[str, str]:
     """Return the arguments of `join` that must agree between the ranks that pass them."""
     name = arguments.name or os.environ.get("ATOLL_NAME")
-    return {"address": prepared.setup.address} | ({"name": name} if name else {})
+    options = {"address": prepared.setup.address}
+    if name:
+        options["name"] = name
+    return options
 
 
 def check_agreement(options: Sequence[dict[str, str]]) -> None:
@@ -81,7 +91,7 @@ def check_agreement(options: Sequence[dict[str, str]]) -> None:
 
 
 class Connections:
-    """The links of one rank. Creating it connects the other ranks to rank 0. machine: replaces `host_id`."""
+    """The links of one rank. Creating it connects the other ranks to rank 0. `machine` defaults to `host_id()`."""
 
     def __init__(self, rank: int, all_gather: AllGather, machine: str | None = None) -> None:
         self._rank = rank
@@ -91,7 +101,7 @@ class Connections:
         self.remote: RemoteBlocks | None = None
         """Set by `open_route`, unless this rank is on the agent's machine."""
         try:
-            self._infos = self._meet(all_gather, machine or host_id())
+            self._infos = self._exchange_addresses(all_gather, machine or host_id())
             self.machines = [info.host for info in self._infos]
             self.is_first_follower_here = self.machines[rank] not in self.machines[1:rank]
             """Whether this rank logs the waits of its machine, so that not every rank does."""
@@ -101,8 +111,9 @@ class Connections:
             self._listener.close()
             raise
 
-    def _meet(self, all_gather: AllGather, machine: str) -> list[RankInfo]:
-        raise_limit()  # rank 0 holds a socket for each rank
+    def _exchange_addresses(self, all_gather: AllGather, machine: str) -> list[RankInfo]:
+        """Return how to reach each rank. On several machines, rank 0 chooses the network, and the others follow."""
+        raise_limit()  # Rank 0 holds a socket for each rank.
         if self._rank == 0:
             self._listener.open_locally()
         infos = _gather(all_gather, RankInfo(machine, self._listener.key))
@@ -122,9 +133,10 @@ class Connections:
     def _connect_to_leader(self) -> list[RankSocket]:
         if self._rank == 0:
             return self._listener.admit(range(1, len(self._infos)))
-        return [connect(self._infos[0].key, self._rank, 0, far=self.machines[self._rank] != self.machines[0])]
+        is_far = self.machines[self._rank] != self.machines[0]
+        return [connect(self._infos[0].key, self._rank, 0, far=is_far)]
 
-    def open_route(self, route: Route) -> None:
+    def open_route(self, route: BlockRoute) -> None:
         """Open the links for blocks, and stop listening. Raises JoinError."""
         if route.source is not None:
             self._block_links.append(connect(self._infos[route.source].key, self._rank, route.source, far=True))
@@ -136,8 +148,8 @@ class Connections:
         else:
             self.remote = RemoteBlocks(self._block_links[0], admitted)
 
-    def serve(self, layout: Layout, payload: str, memory: Buffers) -> None:
-        """Serve the ranks of this one's route from the agent's memory, in the background."""
+    def serve(self, layout: Layout, payload: str, memory: TransferBuffers) -> None:
+        """Start copying between the agent's memory and the remote ranks that this rank serves."""
         serve({link: Share(layout, blocks) for link, blocks in self._served.items()}, payload, memory)
 
     def close(self) -> None:

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Sequence
 import numpy as np
 
 from atoll.errors import ConfigError
-from atoll.learner.ranks.messages import Samples
+from atoll.learner.ranks.messages import ReplicaSamples
 from atoll.learner.ranks.model import PendingSamples, RankModel
 from atoll.learner.ranks.regions import Block
 from atoll.learner.ranks.union import KEEP_NAMES
@@ -19,6 +19,7 @@ from atoll.protocol.codec import Shape, encode
 
 _CHANGES = Shape(list[tuple[str, bytes]])
 VALUES = 32
+"""Values that are sampled from each block."""
 KEY_STRIDE = 31
 TOLERANCE = 0.01
 """Largest distance of two replicas, relative to their change since `join`. Under tensor parallelism each rank computes
@@ -26,7 +27,7 @@ the gradient of a replicated weight by itself, and some GPU kernels are not dete
 
 
 class ReplicaSampler:
-    """Samples one rank's replicated blocks at each capture. Never waits for the GPU after `joined`."""
+    """Samples one rank's replicated blocks at each capture. Only `record_baseline` waits for the GPU."""
 
     def __init__(self, model: RankModel) -> None:
         self._model = model
@@ -37,29 +38,34 @@ class ReplicaSampler:
         self._captures = 0
         self._unreported: deque[tuple[int, list[Block], PendingSamples]] = deque()
 
-    def joined(self) -> None:
-        """Remember the run's values, which all ranks hold now."""
-        self._at_join = dict(zip((block.key for block in self._all), self._sample(self._all).get(), strict=True))
+    def record_baseline(self) -> None:
+        """Remember the run's values, which all ranks hold right after joining."""
+        samples = self._sample(self._all).get()
+        self._at_join = {block.key: values for block, values in zip(self._all, samples, strict=True)}
 
     def take(self, fragment: int) -> PendingSamples | None:
-        """Begin a sample. In the first round it covers the whole model, so that no other fragment is merged either."""
+        """Begin a sample for the capture of a fragment; None if there is nothing to sample."""
         self._captures += 1
-        if not (blocks := self._all if self._captures <= len(self._blocks) else self._blocks[fragment]):
+        # The first round checks the whole model, so that a wrong setup fails before any of its work is merged.
+        is_first_round = self._captures <= len(self._blocks)
+        blocks = self._all if is_first_round else self._blocks[fragment]
+        if not blocks:
             return None
-        self._unreported.append((self._captures, blocks, samples := self._sample(blocks)))
+        samples = self._sample(blocks)
+        self._unreported.append((self._captures, blocks, samples))
         return samples
 
     def _sample(self, blocks: Sequence[Block]) -> PendingSamples:
         return self._model.sample([block.key for block in blocks], VALUES)
 
-    def arrived(self) -> list[Samples]:
+    def take_arrived(self) -> list[ReplicaSamples]:
         """Return the samples that have reached the host since the last call."""
         found = []
         while self._unreported and self._unreported[0][-1].ready():
             capture, blocks, samples = self._unreported.popleft()
             values = zip(blocks, samples.get(), strict=True)
             changes = encode_changes((block, now - self._at_join[block.key]) for block, now in values)
-            found.append(Samples(capture, changes))
+            found.append(ReplicaSamples(capture, changes))
         return found
 
 
@@ -77,12 +83,12 @@ class ReplicaCheck:
 
     def __init__(self) -> None:
         self._first: dict[int, dict[str, tuple[int, bytes]]] = defaultdict(dict)
-        """The first rank that has reported each block, and its values; by capture."""
+        """For each capture and block: the first rank that has reported it, and that rank's values."""
         self._checked: dict[int, dict[bytes, bytes]] = defaultdict(dict)
-        """Samples that were compared; by capture, then by a few of their bytes, because hashing all is slow."""
+        """For each capture: the samples that were compared. The key is a part of their bytes, which hashes faster."""
         self._ended = 0
 
-    def add(self, rank: int, samples: Sequence[Samples]) -> None:
+    def add(self, rank: int, samples: Sequence[ReplicaSamples]) -> None:
         """Raise ConfigError if this rank's values differ from those of another."""
         for capture, changes in samples:
             checked = self._checked[capture]
@@ -94,9 +100,10 @@ class ReplicaCheck:
             for label, change in _CHANGES.decode(changes):
                 other, expected = first.setdefault(label, (rank, change))
                 if change != expected and _differ(change, expected):
-                    raise _different_values(label.partition("\n")[0], *sorted((rank, other)))
+                    name = label.partition("\n")[0]
+                    raise _different_values(name, min(rank, other), max(rank, other))
 
-    def capture_ended(self) -> None:
+    def forget_oldest_capture(self) -> None:
         """Forget the oldest capture, which all ranks have reported."""
         self._ended += 1
         self._first.pop(self._ended, None)
@@ -104,8 +111,9 @@ class ReplicaCheck:
 
 
 def _differ(one: bytes, other: bytes) -> bool:
-    first, second = (np.frombuffer(each, dtype=np.float32).astype(np.float64) for each in (one, other))
-    with np.errstate(invalid="ignore"):  # the syncer refuses values that are not finite
+    first = np.frombuffer(one, dtype=np.float32).astype(np.float64)
+    second = np.frombuffer(other, dtype=np.float32).astype(np.float64)
+    with np.errstate(invalid="ignore"):  # Values that are not finite pass here, because the syncer refuses them.
         return bool(np.linalg.norm(first - second) > TOLERANCE * np.linalg.norm(first))
 
 

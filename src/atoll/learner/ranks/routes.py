@@ -1,4 +1,4 @@
-"""Decides the way of each rank's blocks to and from the agent's memory, which only the ranks on its machine can map.
+"""Routes each rank's blocks to and from the agent's memory, which only the ranks on the agent's machine can map.
 
     agent's memory ── a rank there ── first replica ─┬─ replica ── the next one on its machine
                                                      └─ replica ─┬─ ...
@@ -18,25 +18,26 @@ from atoll.learner.ranks.regions import Block
 
 
 @dataclass(slots=True)
-class Route:
+class BlockRoute:
     """The ranks with which one rank exchanges blocks."""
 
     source: int | None = None
-    """Gives it its updates, and takes its uploads. None if it maps the agent's memory."""
+    """The rank that sends it updates and receives its uploads; None if it maps the agent's memory itself."""
     replicas: list[int] = field(default_factory=list)
-    """It passes its updates on to these."""
+    """The ranks to which it forwards its updates."""
     served: dict[int, tuple[Block, ...]] = field(default_factory=dict)
-    """It copies the blocks of these ranks to and from the agent's memory."""
+    """The remote ranks whose blocks it copies to and from the agent's memory, with these blocks."""
 
 
-def routes_of(blocks: Sequence[tuple[Block, ...]], machines: Sequence[str]) -> list[Route]:
+def routes_of(blocks: Sequence[tuple[Block, ...]], machines: Sequence[str]) -> list[BlockRoute]:
     """Return the route of each rank, given its blocks and its machine. The agent is on that of rank 0."""
-    routes = [Route() for _ in blocks]
-    # Rank 0 has enough to do with the messages of all ranks.
-    servers = cycle([rank for rank, machine in enumerate(machines) if rank and machine == machines[0]] or [0])
+    routes = [BlockRoute() for _ in blocks]
+    local_followers = [rank for rank, machine in enumerate(machines) if rank and machine == machines[0]]
+    servers = cycle(local_followers or [0])  # Rank 0 is busy with the messages of all ranks, so it is the last choice.
     for ranks in _remote_replicas(blocks, machines):
-        first = ranks[0]  # the others upload nothing, because the lowest rank that holds a block does
-        routes[first].source = server = next(servers)
+        first = ranks[0]  # Of all replicas, only the lowest rank uploads.
+        server = next(servers)
+        routes[first].source = server
         routes[server].served[first] = blocks[first]
         for parent, child in _tree(ranks, machines):
             routes[child].source = parent
@@ -53,12 +54,13 @@ def _remote_replicas(blocks: Sequence[tuple[Block, ...]], machines: Sequence[str
 
 
 def _tree(ranks: Sequence[int], machines: Sequence[str]) -> Iterator[tuple[int, int]]:
-    """Yield (parent, child). An update enters each machine once."""
+    """Yield the (parent, child) edges of a binary tree of machines, and of a chain of ranks within each machine."""
     by_machine = defaultdict(list)
     for rank in ranks:
         by_machine[machines[rank]].append(rank)
     groups = list(by_machine.values())
     for index, group in enumerate(groups):
         if index:
-            yield groups[(index - 1) // 2][0], group[0]
+            parent_group = groups[(index - 1) // 2]
+            yield parent_group[0], group[0]
         yield from pairwise(group)

@@ -29,7 +29,7 @@ class Holding:
     """Its tensors, with their names and shapes in the whole model."""
     blocks: tuple[Block, ...]
     peers: tuple[int, ...] = ()
-    """Numbers that it has in common with the ranks that share its batch by tensor parallelism."""
+    """Labels of its tensor-parallel groups. Ranks with a label in common see the same batch."""
     data_place: tuple[int, int] | None = None
     """Its position in the script's `data_group`, and the size of that group."""
     tied: tuple[tuple[str, bool], ...] = ()
@@ -52,12 +52,17 @@ def unite(holdings: Sequence[Holding]) -> list[Role]:
     """Return the role of each rank. Raises ConfigError if the ranks contradict each other, or leave a gap."""
     _check_tied(holdings)
     by_name = _united_specs(holdings)
-    stacked = {block.name for holding in holdings for block in holding.blocks if any(block.region.starts)}
-    specs = (spec for name, spec in sorted(by_name.items()) if name == spec.name)
-    tensors = tuple(_stack(spec, holdings) if spec.value and spec.name in stacked else spec for spec in specs)
+    split_names = {block.name for holding in holdings for block in holding.blocks if any(block.region.starts)}
+    tensors = []
+    for name, spec in sorted(by_name.items()):
+        if name != spec.name:
+            continue  # This is an alias of a tied tensor.
+        is_split_constant = bool(spec.value) and name in split_names
+        tensors.append(_stack_constant(spec, holdings) if is_split_constant else spec)
+    model = tuple(tensors)
     data_ranks = _data_ranks(holdings)
     return [
-        Role(tensors, blocks, data_rank, max(data_ranks) + 1)
+        Role(model, blocks, data_rank, max(data_ranks) + 1)
         for blocks, data_rank in zip(_assigned_blocks(holdings, by_name), data_ranks, strict=True)
     ]
 
@@ -66,19 +71,25 @@ def unite(holdings: Sequence[Holding]) -> list[Role]:
 
 
 def _check_tied(holdings: Sequence[Holding]) -> None:
-    declared = {each for holding in holdings for each in holding.tied}
-    if unknown := sorted(name for name, _ in declared if (name, True) not in declared):
+    declared = {name for holding in holdings for name, _ in holding.tied}
+    held = {name for holding in holdings for name, is_held in holding.tied if is_held}
+    unknown = sorted(declared - held)
+    if unknown:
         raise ConfigError(f"tied= names {unknown[0]!r}, which no rank has; use names from named_parameters()")
 
 
-def _stack(spec: TensorSpec, holdings: Sequence[Holding]) -> TensorSpec:
+def _stack_constant(spec: TensorSpec, holdings: Sequence[Holding]) -> TensorSpec:
     """Return an integer buffer of stacked experts, with the rows of each rank."""
     value = bytearray(spec.value)
     row_bytes = len(spec.value) // spec.shape[0]
-    for holding in reversed(holdings):
-        if block := next((block for block in holding.blocks if block.name == spec.name), None):
-            rows = slice(*(row_bytes * edge for edge in _edges(block.region, 0)))
-            value[rows] = next(own.value for own in holding.tensors if own.name == spec.name)[rows]
+    for holding in reversed(holdings):  # Of several replicas, the lowest rank writes last.
+        block = next((block for block in holding.blocks if block.name == spec.name), None)
+        if block is None:
+            continue
+        first_row, stop_row = _edges(block.region, 0)
+        rows = slice(first_row * row_bytes, stop_row * row_bytes)
+        own_value = next(own.value for own in holding.tensors if own.name == spec.name)
+        value[rows] = own_value[rows]
     return replace(spec, value=bytes(value))
 
 
@@ -89,7 +100,8 @@ def _united_specs(holdings: Sequence[Holding]) -> dict[str, TensorSpec]:
         for spec in holding.tensors:
             ranks.setdefault(spec, rank)
     united: dict[str, TensorSpec] = {}
-    for spec in sorted(ranks, key=lambda spec: -len(spec.aliases)):
+    most_names_first = sorted(ranks, key=lambda spec: -len(spec.aliases))
+    for spec in most_names_first:
         names = (spec.name, *spec.aliases)
         first = next((united[name] for name in names if name in united), spec)
         if _format(first) != _format(spec) or not {first.name, *first.aliases}.issuperset(names):
@@ -119,43 +131,51 @@ def _assigned_blocks(holdings: Sequence[Holding], by_name: dict[str, TensorSpec]
         for block in holding.blocks:
             holders[by_name[block.name].name][block.region].append((rank, block.key))
     assigned: list[list[Block]] = [[] for _ in holdings]
-    cover = cache(_cover)  # most layers are split alike
+    cover = cache(_cover)  # Most layers are split alike.
     for name, spec in by_name.items():
         if name != spec.name or spec.kind == CONSTANT:
             continue
-        if (needed := cover(spec.shape, tuple(holders[name]))) is None:
+        needed = cover(spec.shape, tuple(holders[name]))
+        if needed is None:
             raise ConfigError(
                 f"the ranks of this learner hold only a part of {spec.describe()}; process_group= must contain all "
                 "ranks of its mesh or its expert group"
             )
-        for region, places in holders[name].items():
-            for index, (rank, key) in enumerate(places):
-                is_replicated = len(places) > 1 and spec.kind == PARAMETER  # each replica has statistics of its own
-                assigned[rank].append(Block(key, name, region, not index and region in needed, is_replicated))
+        for region, copies in holders[name].items():
+            # Buffers do not count as replicated, because each rank has statistics of its own.
+            is_replicated = len(copies) > 1 and spec.kind == PARAMETER
+            for index, (rank, key) in enumerate(copies):
+                uploads = index == 0 and region in needed
+                assigned[rank].append(Block(key, name, region, uploads, is_replicated))
     return list(map(tuple, assigned))
 
 
 def _cover(shape: tuple[int, ...], regions: tuple[Region, ...]) -> set[Region] | None:
     """Return regions that contain every value of a tensor, or None if there is a gap.
 
-    The regions may overlap, because two stages may split a tied tensor in different ways.
+    The regions may overlap, because two stages may split a tied tensor in different ways. Their edges cut the tensor
+    into a grid of cells, and a region is needed if it covers a cell that no earlier one does.
     """
     if regions == (Region.whole(shape),):
         return set(regions)
-    edges = [
-        sorted({0, size, *(edge for region in regions for edge in _edges(region, dim))})
-        for dim, size in enumerate(shape)
-    ]
-    covered = np.zeros([len(each) - 1 for each in edges], dtype=bool)
+    grid = [_grid_lines(regions, dim, size) for dim, size in enumerate(shape)]
+    covered = np.zeros([len(lines) - 1 for lines in grid], dtype=bool)
     needed = set()
     for region in regions:
-        cells = tuple(
-            slice(*(bisect_left(each, edge) for edge in _edges(region, dim))) for dim, each in enumerate(edges)
-        )
+        cells = tuple(_cell_range(lines, *_edges(region, dim)) for dim, lines in enumerate(grid))
         if not covered[cells].all():
             covered[cells] = True
             needed.add(region)
     return needed if covered.all() else None
+
+
+def _grid_lines(regions: Iterable[Region], dim: int, size: int) -> list[int]:
+    inner_edges = {edge for region in regions for edge in _edges(region, dim)}
+    return sorted(inner_edges | {0, size})
+
+
+def _cell_range(lines: list[int], start: int, stop: int) -> slice:
+    return slice(bisect_left(lines, start), bisect_left(lines, stop))
 
 
 def _edges(region: Region, dim: int) -> tuple[int, int]:
@@ -171,11 +191,14 @@ def _data_ranks(holdings: Sequence[Holding]) -> list[int]:
         return _declared_data_ranks([holding.data_place for holding in holdings])
     stages = _components(map(_stage_marks, holdings))
     replicas = _components(holding.peers for holding in holdings)
-    numbers: dict[int, dict[int, int]] = defaultdict(dict)
-    data_ranks = [
-        numbers[stage].setdefault(replica, len(numbers[stage])) for stage, replica in zip(stages, replicas, strict=True)
-    ]
-    if len(counts := sorted({len(each) for each in numbers.values()})) > 1:
+    # Within each pipeline stage, the replicas are numbered in the order of their first ranks.
+    numbers_by_stage: dict[int, dict[int, int]] = defaultdict(dict)
+    data_ranks = []
+    for stage, replica in zip(stages, replicas, strict=True):
+        numbers = numbers_by_stage[stage]
+        data_ranks.append(numbers.setdefault(replica, len(numbers)))
+    counts = sorted({len(numbers) for numbers in numbers_by_stage.values()})
+    if len(counts) > 1:
         raise ConfigError(
             f"one pipeline stage has {counts[0]} data-parallel ranks and another {counts[-1]}; pass the group of ranks "
             "with different batches as data_group="
@@ -202,11 +225,14 @@ def _stage_marks(holding: Holding) -> list[Hashable]:
 
 
 def _components(marks: Iterable[Iterable[Hashable]]) -> list[int]:
-    """Return a label for each rank, which is equal for ranks that are connected by common marks."""
+    """Label the connected components of the ranks. Two ranks are connected if they have a mark in common."""
     labels: list[int] = []
     first_rank: dict[Hashable, int] = {}
     for rank, own in enumerate(marks):
         labels.append(rank)
-        joined = {labels[first_rank.setdefault(mark, rank)] for mark in own} | {rank}
+        joined = {rank}
+        for mark in own:
+            neighbor = first_rank.setdefault(mark, rank)
+            joined.add(labels[neighbor])
         labels = [rank if label in joined else label for label in labels]
     return labels

@@ -17,6 +17,7 @@ from atoll.errors import ConfigError
 from atoll.learner.join import check_framework, has_lora
 from atoll.learner.notes import note_local_state, note_waste
 from atoll.learner.pytorch.names import has_address, identity_of, local_names
+from atoll.learner.pytorch.optim.optimizers import tensors_in
 from atoll.learner.pytorch.parallel import zero
 from atoll.learner.pytorch.parallel.declared import shard_of
 from atoll.tensors.layout import DTYPES, TensorSpec
@@ -36,8 +37,20 @@ def _ranks() -> int:
 
 
 def check_model(model: Any) -> None:
-    """Raise ConfigError if the model is no module, or cannot be merged: lazy, on the meta device, or of another
-    dtype."""
+    """Raise ConfigError unless the model is a module whose trainable parameters can be read and written."""
+    _check_is_module(model)
+    if torch.is_inference_mode_enabled():
+        raise ConfigError("join was called inside torch.inference_mode(), where nothing trains; call it outside")
+    _check_wrappers(model)
+    parameters = dict(model.named_parameters())
+    for name, parameter in parameters.items():
+        _check_is_materialized(name, parameter)
+        if parameter.requires_grad:
+            _check_values(name, parameter)
+    _check_memory({name: parameter for name, parameter in parameters.items() if parameter.requires_grad})
+
+
+def _check_is_module(model: Any) -> None:
     check_framework(model)
     if not isinstance(model, nn.Module):
         if "jax" in sys.modules and any(map(_is_jax_array, sys.modules["jax"].tree.leaves(model))):
@@ -47,31 +60,27 @@ def check_model(model: Any) -> None:
         raise ConfigError(f"model={given} is not a torch.nn.Module{hint}")
     if isinstance(model, torch.jit.ScriptModule):
         raise ConfigError("model is a TorchScript module; join with the module it was made of, which has its tensors")
-    if torch.is_inference_mode_enabled():
-        raise ConfigError("join was called inside torch.inference_mode(), where nothing trains; call it outside")
-    _check_wrappers(model)
-    parameters = dict(model.named_parameters())
-    for name, parameter in parameters.items():
-        if isinstance(parameter, nn.parameter.UninitializedParameter):
-            raise ConfigError(f"parameter {name!r} is lazy and has no shape yet; run one forward pass before join")
-        if parameter.is_inference():
-            raise ConfigError(
-                f"parameter {name!r} was made inside torch.inference_mode() and can never be trained; build the model "
-                "outside of it"
-            )
-        if parameter.is_meta and parameter.requires_grad:  # frozen layers are there while they are offloaded
-            raise ConfigError(
-                f"trainable parameter {name!r} is on the meta device; load or initialize it before join, and "
-                "do not let device_map offload it"
-            )
-        if parameter.requires_grad:
-            _check_values(name, parameter)
-    _check_memory({name: parameter for name, parameter in parameters.items() if parameter.requires_grad})
+
+
+def _check_is_materialized(name: str, parameter: Tensor) -> None:
+    if isinstance(parameter, nn.parameter.UninitializedParameter):
+        raise ConfigError(f"parameter {name!r} is lazy and has no shape yet; run one forward pass before join")
+    if parameter.is_inference():
+        raise ConfigError(
+            f"parameter {name!r} was made inside torch.inference_mode() and can never be trained; build the model "
+            "outside of it"
+        )
+    if parameter.is_meta and parameter.requires_grad:  # Frozen layers may be on that device while they are offloaded.
+        raise ConfigError(
+            f"trainable parameter {name!r} is on the meta device; load or initialize it before join, and "
+            "do not let device_map offload it"
+        )
 
 
 def _check_wrappers(model: nn.Module) -> None:
     """Raise ConfigError for a kind of parallelism that hides which values a rank holds."""
-    for kind in {base for each in set(map(type, model.modules())) for base in each.__mro__}:
+    classes = {type(module) for module in model.modules()}
+    for kind in {base for module_class in classes for base in module_class.__mro__}:
         if kind.__name__ == FSDP1:
             raise ConfigError(
                 f"{FSDP1} flattens parameters; use FSDP2: fully_shard, `fsdp_version: 2` in Accelerate, or "
@@ -93,7 +102,8 @@ def _check_values(name: str, parameter: Tensor) -> None:
     if dtype not in DTYPES or parameter.is_sparse:
         what = "sparse" if parameter.is_sparse else dtype
         raise ConfigError(f"parameter {name!r} is {what}; what is trained must be dense and one of {', '.join(DTYPES)}")
-    if hasattr(getattr(parameter, "_local_tensor", parameter), "int_data"):  # torchao's, which claims a float dtype
+    local = getattr(parameter, "_local_tensor", parameter)
+    if hasattr(local, "int_data"):  # torchao's int8 tensors report a float dtype.
         raise ConfigError(
             f"parameter {name!r} is stored in int8, which cannot hold a merged value; freeze it, or use torchao's "
             "mixed-precision training"
@@ -105,8 +115,8 @@ def _check_values(name: str, parameter: Tensor) -> None:
 
 
 @dataclass(frozen=True, slots=True)
-class _Place:
-    """The bytes that a parameter occupies, from `start` to `stop`, possibly with gaps between its values."""
+class _Extent:
+    """The addresses that a parameter spans, from `start` to `stop`, possibly with gaps between its values."""
 
     name: str
     parameter: Tensor
@@ -114,55 +124,59 @@ class _Place:
     stop: int
 
     @property
-    def dense(self) -> bool:
+    def is_dense(self) -> bool:
         return bool(self.stop - self.start == self.parameter.nbytes)
 
 
-def _place(name: str, parameter: Tensor) -> _Place:
-    values = parameter.numel()
+def _extent_of(name: str, parameter: Tensor) -> _Extent:
+    spanned_values = parameter.numel()
     if not parameter.is_contiguous():
-        values = 1 + sum((size - 1) * step for size, step in zip(parameter.shape, parameter.stride(), strict=True))
-    if values < parameter.numel():
+        last_offset = sum((size - 1) * step for size, step in zip(parameter.shape, parameter.stride(), strict=True))
+        spanned_values = last_offset + 1
+    if spanned_values < parameter.numel():
         raise ConfigError(f"parameter {name!r} has values that share memory, as after `expand`; clone() it")
     start = parameter.data_ptr()
-    return _Place(name, parameter, start, start + values * parameter.element_size())
+    return _Extent(name, parameter, start, start + spanned_values * parameter.element_size())
 
 
 def _check_memory(trainable: dict[str, Tensor]) -> None:
-    """Raise ConfigError if parameters overlap in memory, unless they are tied: the same values in the same shape."""
-    places = [_place(name, parameter) for name, parameter in trainable.items() if has_address(parameter)]
-    before: dict[torch.device, list[_Place]] = {}
-    for place in sorted(places, key=lambda place: (place.start, place.name)):
-        reaching = [other for other in before.get(place.parameter.device, []) if other.stop > place.start]
+    """Raise ConfigError if parameters overlap in memory, unless they are tied: the same values in the same shape.
+
+    This sweeps over the addresses, and compares each parameter only with the earlier ones that reach into it.
+    """
+    extents = [_extent_of(name, parameter) for name, parameter in trainable.items() if has_address(parameter)]
+    earlier: dict[torch.device, list[_Extent]] = {}
+    for extent in sorted(extents, key=lambda extent: (extent.start, extent.name)):
+        device = extent.parameter.device
+        reaching = [other for other in earlier.get(device, []) if other.stop > extent.start]
         for other in reaching:
-            if identity_of(other.parameter) != identity_of(place.parameter) and _overlap(other, place):
+            if identity_of(other.parameter) != identity_of(extent.parameter) and _share_a_byte(other, extent):
                 raise ConfigError(
-                    f"parameters {other.name!r} and {place.name!r} share memory, but are not equal in shape and "
+                    f"parameters {other.name!r} and {extent.name!r} share memory, but are not equal in shape and "
                     "strides; tie them as one Parameter, or clone() one"
                 )
-        before[place.parameter.device] = [*reaching, place]
+        earlier[device] = [*reaching, extent]
 
 
-def _overlap(first: _Place, second: _Place) -> bool:
-    """Whether two parameters with overlapping ranges share a byte."""
-    if first.dense and second.dense:
+def _share_a_byte(first: _Extent, second: _Extent) -> bool:
+    """Return whether two parameters whose extents overlap really do, or only lie in each other's gaps."""
+    if first.is_dense and second.is_dense:
         return True
     start = min(first.start, second.start)
-    taken = torch.zeros(max(first.stop, second.stop) - start, dtype=torch.bool, device="cpu")
-    _bytes_of(first, taken, start).fill_(True)
-    return bool(_bytes_of(second, taken, start).any())
+    is_taken = torch.zeros(max(first.stop, second.stop) - start, dtype=torch.bool, device="cpu")
+    _flags_of(first, is_taken, start).fill_(True)
+    return bool(_flags_of(second, is_taken, start).any())
 
 
-def _bytes_of(place: _Place, memory: Tensor, start: int) -> Tensor:
-    """View the bytes of a parameter in `memory`, which stands for the addresses from `start` on."""
-    size = place.parameter.element_size()
-    strides = [step * size for step in place.parameter.stride()]
-    return memory.as_strided([*place.parameter.shape, size], [*strides, 1], place.start - start)
+def _flags_of(extent: _Extent, flags: Tensor, start: int) -> Tensor:
+    """Return a view of a parameter's bytes in `flags`, which has one entry per address from `start` on."""
+    size = extent.parameter.element_size()
+    strides = [step * size for step in extent.parameter.stride()]
+    return flags.as_strided([*extent.parameter.shape, size], [*strides, 1], extent.start - start)
 
 
 def optimizers_of(optimizer: Any) -> list[Any]:
-    """Return the optimizers as a list: one or several objects with `param_groups`. Raises ConfigError for anything
-    else."""
+    """Return one optimizer, or several, as a list. Raises ConfigError for anything without `param_groups`."""
     check_framework(optimizer)
     if _has_groups(optimizer):
         return [optimizer]
@@ -188,13 +202,13 @@ def check_optimizers(model: nn.Module, optimizers: list[Any]) -> None:
     if any(map(zero.is_deepspeed, optimizers)) or any(map(zero.has_master, model.parameters())):
         _check_masters(model)
         return
-    held = [p for optimizer in optimizers for group in optimizer.param_groups for p in group["params"]]
+    held = tensors_in(optimizers)
     held_ids = {id(parameter) for parameter in held}
-    own = {id(p): (name, p) for name, p in model.named_parameters()}
+    own = {id(parameter): (name, parameter) for name, parameter in model.named_parameters()}
     for identity, (name, parameter) in own.items():
         if parameter.requires_grad and identity not in held_ids:
             raise ConfigError(f"parameter {name!r} is trainable but not in the optimizer; add it, or freeze it")
-    for parameter in held:  # an optimizer may hold frozen parameters, which torch skips
+    for parameter in held:  # These may include frozen parameters, which torch skips.
         if id(parameter) not in own:
             shape = list(parameter.shape)
             raise ConfigError(
@@ -225,7 +239,7 @@ def warn_of_optimizers(optimizers: list[Any]) -> None:
 
 def has_peft_adapter(model: nn.Module) -> bool:
     """Return whether the `peft` library has adapted any part of the model."""
-    return any("peft_config" in vars(each) for each in model.modules())
+    return any("peft_config" in vars(module) for module in model.modules())
 
 
 def warn_of_local_state(model: nn.Module, tensors: tuple[TensorSpec, ...]) -> None:
@@ -267,7 +281,7 @@ def limit_threads() -> None:
 
 def warn_of_environment() -> None:
     """Warn about ranks without a process group, which may be meant as one learner."""
-    if _started_ranks() > 1 == _ranks():
+    if _started_ranks() > 1 and _ranks() == 1:
         message = (
             "WORLD_SIZE=%d is set, but torch.distributed is not initialized: each process becomes a learner of its "
             "own. To make them one learner, call torch.distributed.init_process_group() before atoll.join"

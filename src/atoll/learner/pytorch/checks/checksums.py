@@ -15,9 +15,11 @@ from atoll.learner.pytorch.flat import sample
 BATCHES = 8
 """Number of batches during which hooks record the modules that the model calls."""
 TENSORS = 1024
+"""Approximate limit on the number of sampled tensors."""
 VALUES = 64
-"""Number of tensors that are sampled, and of values in each."""
+"""Values that are sampled from each tensor."""
 FROZEN_SUMS = 16
+"""The signatures are summed into this many buckets, to keep the reports small."""
 QUANTIZED_TOLERANCE = 0.6
 """Five times the typical change of a signature by quantization to 4 bits."""
 UNREADABLE_TOLERANCE = math.sqrt(VALUES)
@@ -28,7 +30,8 @@ class _Use:
     """Records whether a module has been called. Its hook only assigns, so a compiled model stays one graph."""
 
     def __init__(self, module: nn.Module) -> None:
-        self.seen = self.compiled = False
+        self.seen = False
+        self.compiled = False
         self.hook = module.register_forward_pre_hook(self._see)
 
     def _see(self, module: nn.Module, args: tuple[Any, ...]) -> None:
@@ -39,7 +42,7 @@ class _Use:
 class FrozenChecksums:
     """Signatures of the frozen parameters that a model uses, nearly equal for equal weights, in any precision.
 
-    Unused are adapters that are switched off, and a head that PEFT has replaced: they may differ.
+    Unused parameters may differ, such as those of a disabled adapter, or of a head that PEFT has replaced.
     """
 
     def __init__(self, model: nn.Module) -> None:
@@ -47,31 +50,36 @@ class FrozenChecksums:
         self._uses = {model: _Use(model)} if self._signatures else {}
         self._steps = 0
         self.checksums: tuple[float, ...] = ()
-        """A checksum that says which parameters are used, then pairs of a sum of signatures and its tolerance. Empty
-        while unknown, or if the model is compiled or has no frozen tensors."""
+        """A checksum of which parameters are used, followed by the sum and the tolerance of each bucket.
 
-    def stepped(self) -> None:
-        """Watch which modules are called, from the second step on: then it is known whether the model is compiled."""
+        It is empty while unknown, and if the model is compiled or has no frozen tensors.
+        """
+
+    def after_batch(self) -> None:
+        """Watch which modules are called. That begins at the second batch, once the model is known not to compile."""
         if not self._signatures:
             return
         self._steps += 1
-        compiled = any(use.compiled for use in self._uses.values())
-        if compiled or any(_is_compiled(each.module) for each in self._signatures):
-            self._signatures = []  # the hooks stay, or the model would be compiled again
+        was_traced = any(use.compiled for use in self._uses.values())
+        if was_traced or any(_is_compiled(signature.module) for signature in self._signatures):
+            self._signatures = []  # The hooks stay, because removing one would compile the model again.
         elif self._steps == 1:
-            modules = {each.module for each in self._signatures} - self._uses.keys()
+            modules = {signature.module for signature in self._signatures} - self._uses.keys()
             self._uses |= {module: _Use(module) for module in modules}
         elif self._steps > BATCHES:
             self.checksums = self._sum_up()
             self.close()
 
     def _sum_up(self) -> tuple[float, ...]:
-        used = [index for index, each in enumerate(self._signatures) if self._uses[each.module].seen]
-        figures = [float(zlib.crc32(repr(used).encode()))]
+        used = [index for index, signature in enumerate(self._signatures) if self._uses[signature.module].seen]
+        if not used:
+            return ()
+        checksums = [float(zlib.crc32(repr(used).encode()))]
         for bucket in range(FROZEN_SUMS):
-            members = [self._signatures[index] for index in used if index % FROZEN_SUMS == bucket]
-            figures += sum(each.value for each in members), math.hypot(*(each.tolerance for each in members))
-        return tuple(figures) if used else ()
+            signatures = [self._signatures[index] for index in used if index % FROZEN_SUMS == bucket]
+            checksums.append(sum(signature.value for signature in signatures))
+            checksums.append(math.hypot(*(signature.tolerance for signature in signatures)))
+        return tuple(checksums)
 
     def close(self) -> None:
         """Remove the hooks."""
@@ -82,12 +90,12 @@ class FrozenChecksums:
 
 
 def _is_compiled(module: nn.Module) -> bool:
-    is_script = isinstance(module, torch.jit.ScriptModule)  # a ScriptModule takes no hooks
+    is_script = isinstance(module, torch.jit.ScriptModule)  # A ScriptModule accepts no hooks.
     return is_script or getattr(module, "_compiled_call_impl", None) is not None
 
 
 class _Signature(NamedTuple):
-    """A number that depends on the values of a frozen parameter; about 1 apart for unrelated values."""
+    """A number that depends on the values of a frozen parameter. Those of unrelated parameters differ by about 1."""
 
     module: nn.Module
     value: float = 0.0
@@ -97,18 +105,22 @@ class _Signature(NamedTuple):
 
 def _frozen_signatures(model: nn.Module) -> list[_Signature]:
     """Return a signature for each of up to TENSORS frozen parameters."""
-    frozen = [p for _, p in sorted(model.named_parameters(), key=lambda one: one[0]) if not p.requires_grad]
+    by_name = dict(model.named_parameters())
+    frozen = [by_name[name] for name in sorted(by_name) if not by_name[name].requires_grad]
     if not frozen:
         return []
-    owners = {id(p): module for module in model.modules() for p in module.parameters(recurse=False)}
-    signatures = [_signature(owners[id(p)], p) for p in frozen[:: max(1, len(frozen) // TENSORS)]]
-    return signatures if any(each.tolerance < UNREADABLE_TOLERANCE for each in signatures) else []
+    owners = {id(parameter): module for module in model.modules() for parameter in module.parameters(recurse=False)}
+    stride = max(1, len(frozen) // TENSORS)
+    signatures = [_signature(owners[id(parameter)], parameter) for parameter in frozen[::stride]]
+    is_any_readable = any(signature.tolerance < UNREADABLE_TOLERANCE for signature in signatures)
+    return signatures if is_any_readable else []
 
 
 def _signature(module: nn.Module, parameter: Tensor) -> _Signature:
+    """Return the alternating sum of a normalized sample, which rounding and quantization hardly change."""
     try:
         whole = _dequantized(module, parameter)
-    except Exception:  # a comparison must not end a run, whatever another library does
+    except Exception:  # A failure in a quantization library must not end the run.
         whole = None
     if whole is None:
         return _Signature(module, tolerance=UNREADABLE_TOLERANCE)
@@ -130,7 +142,9 @@ def _dequantized(module: nn.Module, parameter: Tensor) -> Tensor | None:
         return parameter.dequantize()
     if type(parameter.data) is Tensor and parameter.is_floating_point() and parameter.element_size() > 1:
         return parameter
-    for owner in (parameter, getattr(module, "state", None)):  # bitsandbytes, 8 bits, before and after the first call
-        if (scale := getattr(owner, "SCB", None)) is not None and parameter.dtype == torch.int8:
-            return parameter.data * scale[:, None]  # a signature ignores the missing factor of 127
+    # With 8 bits, bitsandbytes keeps the scales in the parameter, and moves them to the module at its first call.
+    for owner in (parameter, getattr(module, "state", None)):
+        scale = getattr(owner, "SCB", None)
+        if scale is not None and parameter.dtype == torch.int8:
+            return parameter.data * scale[:, None]  # This is 127 times too large, which normalizing undoes.
     return None

@@ -25,7 +25,7 @@ Result = TypeVar("Result")
 
 
 class Guarded(Generic[Check]):
-    """A check that ends training only on purpose, with a ConfigError."""
+    """Runs a check, and switches it off if it raises anything but a ConfigError."""
 
     def __init__(self, topic: str, create: Callable[[], Check], *, enabled: bool = True) -> None:
         self._topic = topic
@@ -63,37 +63,40 @@ class Diagnostics:
 
     def __init__(self, backend: TorchBackend, layout: Layout, optimizers: Sequence[Any], *, leads: bool) -> None:
         model = backend.model
-        self._samples = samples = leads and backend.reads_without_waiting
-        plain = samples and not backend.tensors.has_masters
-        has_base = samples and not backend.has_frozen
+        self._may_sample = leads and backend.reads_without_waiting
+        steps_model_weights = self._may_sample and not backend.tensors.has_masters
+        has_local_base = self._may_sample and not backend.has_frozen
         self._monitor = Guarded("changes to the model", lambda: ModelMonitor(model, layout, optimizers))
-        self._frozen = Guarded("different frozen weights", lambda: FrozenChecksums(model), enabled=has_base)
-        self._optimizer = Guarded("weights in the optimizer", lambda: OptimizerWeights(optimizers), enabled=plain)
+        self._frozen = Guarded("different frozen weights", lambda: FrozenChecksums(model), enabled=has_local_base)
+        self._optimizer = Guarded(
+            "weights in the optimizer", lambda: OptimizerWeights(optimizers), enabled=steps_model_weights
+        )
         self._copies = Guarded("copies of the model", lambda: EarlyCopies(model))
-        self._batches = Guarded("identical batches", lambda: FirstBatches(model), enabled=samples)
+        self._batches = Guarded("identical batches", lambda: FirstBatches(model), enabled=self._may_sample)
 
-    def joined(self, progress: float) -> None:
-        """Note that the model holds the run's parameters."""
-        self._copies(lambda check: check.joined(at_the_start=not progress))
+    def after_join(self, progress: float) -> None:
+        """Record that the model holds the run's parameters."""
+        self._copies(lambda check: check.after_join(at_the_start=progress == 0))
 
     def after_batch(self, *, is_divided: bool = False) -> None:
-        """is_divided: the syncer leases this learner's data, so its batches need no check."""
+        """Run the checks of a batch. Data that the syncer divides cannot equal another learner's, and needs none."""
         if is_divided:
             self._batches.close()
         self._batches(FirstBatches.after_batch)
-        self._frozen(FrozenChecksums.stepped)
+        self._frozen(FrozenChecksums.after_batch)
 
     def after_optimizer_step(self, step: int) -> None:
-        self._optimizer(OptimizerWeights.stepped)
-        self._monitor(lambda check: check.stepped(step))
-        self._copies(lambda check: check.stepped(step))
+        """Run the checks of an optimizer step."""
+        self._optimizer(OptimizerWeights.after_step)
+        self._monitor(lambda check: check.after_step(step))
+        self._copies(lambda check: check.after_step(step))
 
     def watch_update(self, fragment: int, write: Callable[[], None]) -> None:
         """Call `write`, which changes this fragment of the model."""
-        if self._samples:
-            self._monitor(lambda check: check.before_update(fragment))
+        if self._may_sample:
+            self._monitor(lambda check: check.updates.before_update(fragment))
         write()
-        self._monitor(lambda check: check.after_update(fragment))
+        self._monitor(lambda check: check.updates.after_update(fragment))
 
     def add_to(self, report: Report) -> Report:
         """Return the report with the checksums that the syncer compares between learners."""

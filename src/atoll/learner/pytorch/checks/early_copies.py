@@ -28,136 +28,187 @@ from atoll.learner.pytorch.parallel.local_tensors import local_of
 VALUES = 32
 CHECK_EVERY_STEPS = 4
 TOWARD_MIN = 0.9
-"""Least cosine between the change of a moving average and its way to the model."""
+"""A copy counts as a moving average if its change points toward the model with at least this cosine."""
 FROZEN_STEPS = 128
 """Steps after which a copy that has not changed is taken for a reference model."""
 Signature = tuple[tuple[int, ...], tuple[float, ...]]
 """A tensor's shape, and some of its values in the precision in which the run sends them."""
 
 
+Pairs = list[tuple[Tensor, Tensor]]
+"""Each tensor of a copy, with the model's tensor from which it was made."""
+
+
 @dataclass
 class _Copy:
+    """A copy of the model. Only one of its tensors, the *probe*, is watched."""
+
     pairs: list[tuple[weakref.ref[Tensor], Tensor]]
     """Each of its tensors, which the script may free, with the model's."""
     probe: int
-    """Index of the pair that is watched."""
+    """Index of the probe in `pairs`."""
     before: Tensor
     """Values of the probe at the last check."""
     pending: tuple[AsyncHostCopy, AsyncHostCopy] | None = None
+    """Samples of the probe and of the model's tensor that are on their way to the host."""
+
+    def check(self) -> bool:
+        """Overwrite the copy if it has turned out to be a moving average. Returns whether it needs no more checks."""
+        probe_ref, original = self.pairs[self.probe]
+        probe = probe_ref()
+        if probe is None:
+            return True
+        if self.pending is None:
+            self.pending = (AsyncHostCopy(_values(probe)), AsyncHostCopy(_values(original)))
+        probe_sample, model_sample = self.pending
+        if not (probe_sample.ready and model_sample.ready):
+            return False
+        self.pending = None
+        before = self.before
+        now = probe_sample.get()
+        model = model_sample.get()
+        self.before = now
+        if torch.cosine_similarity(now - before, model - before, dim=0, eps=1e-20) < TOWARD_MIN:
+            return False  # It has not changed, or it was cast or trained.
+        is_nearer_to_old_weights = (now - before).norm() < (now - model).norm()
+        if is_nearer_to_old_weights:
+            self._overwrite()
+        return True
+
+    def _overwrite(self) -> None:
+        with torch.no_grad():
+            for tensor_ref, original in self.pairs:
+                tensor = tensor_ref()
+                if tensor is not None:
+                    local_of(tensor).copy_(local_of(original))
+        note("a moving average that the script made before atoll.join now continues from the run's weights")
 
 
 class EarlyCopies:
-    """Create this before the model receives the run's weights, and call `joined` after that."""
+    """Create this before the model receives the run's weights, and call `after_join` after that."""
 
     def __init__(self, model: nn.Module) -> None:
-        self._signatures: dict[int, Signature] = {}
-        self._trained = [each for each in model.parameters() if each.requires_grad]
-        self._orders = [self._trained, list(model.parameters()), _state(model)]
-        self._shapes = {each.shape for each in self._orders[-1]}
-        readable = all(has_address(local_of(each)) for each in self._trained)
-        # A sleeping vLLM has unmapped its copy of the weights, and reading those would ruin the CUDA context.
-        self._found = self._find() if readable and "vllm" not in sys.modules else []
-        self._signatures = {}
-        self._orders = []
+        self._found = _CopyFinder(model).find()
         self._copies: list[_Copy] = []
         self._reports_frozen = False
 
-    def joined(self, *, at_the_start: bool) -> None:
-        """Watch the copies whose weights `join` has replaced. at_the_start: the model has the run's first weights."""
+    def after_join(self, *, at_the_start: bool) -> None:
+        """Watch the copies that now differ from the model. `at_the_start` is True if the run has not trained yet."""
         for pairs in self._found:
-            distances = [float((_rounded(copy) - _rounded(own)).norm()) * (own.ndim > 1) for copy, own in pairs]
+            distances = [_matrix_distance(copy, original) for copy, original in pairs]
             if any(distances):
                 probe = distances.index(max(distances))
-                weak = [(weakref.ref(copy), own) for copy, own in pairs]
-                self._copies.append(_Copy(weak, probe, _values(pairs[probe][0]).cpu().clone()))
+                probe_tensor, _ = pairs[probe]
+                weak_pairs = [(weakref.ref(copy), original) for copy, original in pairs]
+                self._copies.append(_Copy(weak_pairs, probe, _values(probe_tensor).cpu().clone()))
         self._found = []
         self._reports_frozen = at_the_start
 
-    def stepped(self, step: int) -> None:
-        """Overwrite each copy that has begun to follow the model, but is still nearer to the replaced weights."""
+    def after_step(self, step: int) -> None:
+        """Check the copies if that is due."""
         if step % CHECK_EVERY_STEPS == 0:
-            self._copies = [copy for copy in self._copies if not self._settle(copy)]
+            self._copies = [copy for copy in self._copies if not copy.check()]
         if self._copies and self._reports_frozen and step == FROZEN_STEPS:
             note(
                 "the script copied the model before atoll.join, and that copy has not received the run's "
                 "weights; if it is a reference or a teacher, copy the model after join"
             )
 
-    def _settle(self, copy: _Copy) -> bool:
-        """Return whether a copy needs no more watching."""
-        if (probe := copy.pairs[copy.probe][0]()) is None:
-            return True
-        if copy.pending is None:
-            copy.pending = AsyncHostCopy(_values(probe)), AsyncHostCopy(_values(copy.pairs[copy.probe][1]))
-        if not all(each.ready for each in copy.pending):
-            return False
-        (now, model) = (each.get() for each in copy.pending)
-        copy.pending = None
-        before = copy.before
-        copy.before = now
-        if torch.cosine_similarity(now - before, model - before, dim=0, eps=1e-20) < TOWARD_MIN:
-            return False  # it has not changed, or it was cast or trained
-        if (now - before).norm() < (now - model).norm():
-            with torch.no_grad():
-                for theirs, ours in copy.pairs:
-                    if (tensor := theirs()) is not None:
-                        local_of(tensor).copy_(local_of(ours))
-            note("a moving average that the script made before atoll.join now continues from the run's weights")
-        return True
 
-    def _find(self) -> list[list[tuple[Tensor, Tensor]]]:
-        """Return each copy as pairs. Tensors that are the model's own, or that an optimizer trains, are no copies."""
+class _CopyFinder:
+    """Searches all objects of the process for modules, lists and dictionaries whose tensors equal the model's."""
+
+    def __init__(self, model: nn.Module) -> None:
+        self._trained = [parameter for parameter in model.parameters() if parameter.requires_grad]
+        self._state = _state(model)
+        self._orders = [self._trained, list(model.parameters()), self._state]
+        """The orders in which a script may have listed the model's tensors."""
+        self._shapes = {tensor.shape for tensor in self._state}
+        self._signatures: dict[int, Signature] = {}
+
+    def find(self) -> list[Pairs]:
+        """Return all copies. Tensors that are the model's own, or that an optimizer trains, are no copies."""
+        is_readable = all(has_address(local_of(parameter)) for parameter in self._trained)
+        # A sleeping vLLM has unmapped its copy of the weights, and reading those would ruin the CUDA context.
+        if not is_readable or "vllm" in sys.modules:
+            return []
         objects = _objects_except_tuples()
-        optimizers = (each for each in objects if issubclass(type(each), torch.optim.Optimizer))
-        groups = (group for each in optimizers for group in vars(each).get("param_groups", ()))
-        taken = {_address(each) for each in (*self._trained, *(p for group in groups for p in group["params"]))}
-        trained = set(map(id, self._trained))
-        found = []
+        taken = {_address(tensor) for tensor in (*self._trained, *_optimized_tensors(objects))}
+        trained_ids = set(map(id, self._trained))
+        copies = []
         for tensors in sorted(self._containers(objects), key=len, reverse=True):
-            if all(_address(each) in taken for each in tensors):
+            if all(_address(tensor) in taken for tensor in tensors):
                 continue
-            pairs = [pair for pair in self._match(tensors) if id(pair[1]) in trained and _address(pair[0]) not in taken]
-            if any(len(set(self._signature(own)[1])) > 1 for _, own in pairs):  # any norm layer has ones and zeros
-                found.append(pairs)
+            pairs = [
+                (copy, original)
+                for copy, original in self._match(tensors)
+                if id(original) in trained_ids and _address(copy) not in taken
+            ]
+            # Constant tensors prove nothing: all fresh norm layers are equal.
+            if any(self._has_varied_values(original) for _, original in pairs):
+                copies.append(pairs)
                 taken.update(_address(copy) for copy, _ in pairs)
-        return found
+        return copies
 
     def _containers(self, objects: list[Any]) -> Iterator[list[Tensor]]:
         """Yield the tensors of each module, list and dictionary whose shapes all occur in the model."""
-        for each in objects:
-            if type(each) is list or issubclass(type(each), dict):
-                items = each if type(each) is list else dict.values(each)
-                if not issubclass(type(next(iter(items), None)), Tensor) or len(items) > len(self._orders[-1]):
+        for candidate in objects:
+            # `isinstance` is avoided throughout, because it runs code in proxy objects.
+            kind: type[Any] = type(candidate)
+            if kind is list or issubclass(kind, dict):
+                items = candidate if kind is list else dict.values(candidate)
+                first = next(iter(items), None)
+                if not issubclass(type(first), Tensor) or len(items) > len(self._state):
                     continue
                 tensors = list(items)
-            elif issubclass(type(each), nn.Module) and "_parameters" in vars(each):
-                tensors = list(nn.Module.parameters(each))
+            elif issubclass(kind, nn.Module) and "_parameters" in vars(candidate):
+                tensors = list(nn.Module.parameters(candidate))
             else:
                 continue
-            # A data set may have millions of vectors in the shape of a bias.
+            # A matrix is required, because a data set may have millions of vectors in the shape of a bias.
             if all(map(self._may_be_a_copy, tensors)) and any(tensor.ndim > 1 for tensor in tensors):
                 yield tensors
 
     def _may_be_a_copy(self, tensor: Any) -> bool:
         return issubclass(type(tensor), Tensor) and not nn.parameter.is_lazy(tensor) and tensor.shape in self._shapes
 
-    def _match(self, tensors: Sequence[Tensor]) -> list[tuple[Tensor, Tensor]]:
+    def _match(self, tensors: Sequence[Tensor]) -> Pairs:
         """Return the tensors with their originals, if they equal consecutive tensors of the model."""
         for order in self._orders:
             for start in range(len(order) - len(tensors) + 1):
-                if all(self._equal(each, order[start + index]) for index, each in enumerate(tensors)):
+                if all(self._are_equal(tensor, order[index]) for index, tensor in enumerate(tensors, start)):
                     return list(zip(tensors, order[start:], strict=False))
         return []
 
-    def _equal(self, copy: Tensor, own: Tensor) -> bool:
-        return copy.shape == own.shape and (copy is own or self._signature(copy) == self._signature(own))
+    def _are_equal(self, copy: Tensor, original: Tensor) -> bool:
+        if copy.shape != original.shape:
+            return False
+        return copy is original or self._signature(copy) == self._signature(original)
+
+    def _has_varied_values(self, tensor: Tensor) -> bool:
+        _, values = self._signature(tensor)
+        return len(set(values)) > 1
 
     def _signature(self, tensor: Tensor) -> Signature:
         if id(tensor) not in self._signatures:
-            readable = tensor.is_floating_point() and has_address(local_of(tensor))
-            values = tuple(_rounded(tensor).tolist()) if readable else ()
-            self._signatures[id(tensor)] = tuple(local_of(tensor).shape), values
+            is_readable = tensor.is_floating_point() and has_address(local_of(tensor))
+            values = tuple(_rounded(tensor).tolist()) if is_readable else ()
+            self._signatures[id(tensor)] = (tuple(local_of(tensor).shape), values)
         return self._signatures[id(tensor)]
+
+
+def _optimized_tensors(objects: list[Any]) -> Iterator[Tensor]:
+    for candidate in objects:
+        if issubclass(type(candidate), torch.optim.Optimizer):
+            for group in vars(candidate).get("param_groups", ()):
+                yield from group["params"]
+
+
+def _matrix_distance(copy: Tensor, original: Tensor) -> float:
+    """Return the distance between samples of two tensors; 0 for vectors, which make poor probes."""
+    if original.ndim <= 1:
+        return 0.0
+    return float((_rounded(copy) - _rounded(original)).norm())
 
 
 def _objects_except_tuples() -> list[Any]:
@@ -168,13 +219,14 @@ def _objects_except_tuples() -> list[Any]:
     """
     everything = list[Any]()
     kept = list[Any]()
-    listed = chain.from_iterable(starmap(gc.get_objects, [()]))
-    others = compress(everything, map(operator.is_not, map(type, everything), repeat(tuple)))
-    steps = partial(everything.extend, listed), partial(kept.extend, others), everything.clear
+    # These two iterators are lazy. They do their work only within the call of `list` below.
+    all_objects = chain.from_iterable(starmap(gc.get_objects, [()]))
+    non_tuples = compress(everything, map(operator.is_not, map(type, everything), repeat(tuple)))
+    steps = partial(everything.extend, all_objects), partial(kept.extend, non_tuples), everything.clear
     list(map(operator.methodcaller("__call__"), steps))
-    # it contains itself, and would keep everything alive
+    # `kept` is itself among the objects, and that cycle would keep all of them alive.
     found = kept.copy()
-    kept[:] = []
+    kept.clear()
     return found
 
 
@@ -182,8 +234,8 @@ def _state(model: nn.Module) -> list[Tensor]:
     """Return the model's tensors in the order of its `state_dict`, without the hooks that this would run."""
     found = []
     for _, module in model.named_modules(remove_duplicate=False):
-        buffers = (each for name, each in module._buffers.items() if name not in module._non_persistent_buffers_set)
-        found += [each for each in (*module._parameters.values(), *buffers) if each is not None]
+        buffers = [buffer for name, buffer in module._buffers.items() if name not in module._non_persistent_buffers_set]
+        found += [tensor for tensor in (*module._parameters.values(), *buffers) if tensor is not None]
     return found
 
 

@@ -31,8 +31,10 @@ class FirstBatches:
         self._hook: Any = None
 
     def after_batch(self) -> None:
-        tensors = (each for each in tree_leaves(self._inputs) if type(each) is Tensor and each.layout == torch.strided)
-        self._samples += [AsyncHostCopy(sample(each, VALUES)) for each in tensors]
+        """Sample the inputs of the batch that has just ended."""
+        for leaf in tree_leaves(self._inputs):
+            if type(leaf) is Tensor and leaf.layout == torch.strided:
+                self._samples.append(AsyncHostCopy(sample(leaf, VALUES)))
         self._inputs.clear()
         self._batches += 1
         if self._batches == 1 and not isinstance(self._model, torch.jit.ScriptModule):
@@ -41,11 +43,14 @@ class FirstBatches:
             self.close()
 
     def checksum(self) -> int:
-        """Return 0 while it is unknown, or if the inputs never change, so that the data must be elsewhere."""
-        if self._batches <= BATCHES or not all(each.ready for each in self._samples):
+        """Return the checksum of the sampled inputs; 0 if it is not known."""
+        if self._batches <= BATCHES or not all(copy.ready for copy in self._samples):
             return 0
-        samples = [each.get().numpy().tobytes() for each in self._samples]
-        return zlib.crc32(b"".join(samples)) if BATCHES * len(set(samples)) > len(samples) else 0
+        samples = [copy.get().numpy().tobytes() for copy in self._samples]
+        samples_per_batch = len(samples) / BATCHES
+        if len(set(samples)) <= samples_per_batch:
+            return 0  # All batches look alike, so the data must reach the model in another way.
+        return zlib.crc32(b"".join(samples))
 
     def close(self) -> None:
         if self._hook is not None:

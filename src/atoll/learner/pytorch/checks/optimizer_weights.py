@@ -13,18 +13,19 @@ from torch import Tensor
 from atoll.learner.notes import note_waste
 from atoll.learner.pytorch.flat import sample
 from atoll.learner.pytorch.gpu.streams import AsyncHostCopy
+from atoll.learner.pytorch.optim.optimizers import tensors_in
 
 FIRST_STEP = 12
+"""First step that is watched. Optimizers have created their state by then."""
 LAST_STEP = 64
-"""Steps that are watched. Before the first of them, optimizers create their state."""
 VALUES = 256
 
 
 class OptimizerWeights:
     """Compares the largest parameter with the optimizer's other tensors of its shape.
 
-    A tensor that differs from it and equals it later was written into the model. Momenta never equal it; the average of
-    torch's ASGD, which is not written back, does so from the start.
+    If such a tensor first differs from the parameter and later equals it, it was written into the model. Harmless state
+    does neither: a momentum is never equal, and the average of torch's ASGD is equal from the start.
     """
 
     def __init__(self, optimizers: Sequence[Any]) -> None:
@@ -35,15 +36,16 @@ class OptimizerWeights:
         self._comparisons: deque[tuple[int, AsyncHostCopy]] = deque()
         self._differed: set[int] = set()
 
-    def stepped(self) -> None:
-        """Look at the parameter as the optimizer left it."""
+    def after_step(self) -> None:
+        """Compare the parameter as the optimizer has left it."""
         if self._steps > LAST_STEP:
             return
         self._steps += 1
         if self._steps == FIRST_STEP:
             self._find()
         for index, other in enumerate(self._others):
-            if self._parameter is not None and (tensor := other()) is not None:
+            tensor = other()
+            if self._parameter is not None and tensor is not None:
                 self._comparisons.append((index, AsyncHostCopy(_equal(tensor, self._parameter))))
         while self._comparisons and self._comparisons[0][1].ready:
             index, comparison = self._comparisons.popleft()
@@ -52,14 +54,17 @@ class OptimizerWeights:
             self._end()
 
     def _find(self) -> None:
-        groups = (group["params"] for optimizer in self._optimizers for group in optimizer.param_groups)
-        parameters = [p for params in groups for p in params if p.requires_grad and _is_plain(p)]
-        if parameters:
-            largest = self._parameter = max(parameters, key=Tensor.numel)
-            known = {p.data_ptr() for p in parameters}
-            found = {id(tensor): tensor for tensor in _tensors(self._optimizers, set())}.values()
-            alike = (tensor for tensor in found if _is_plain(tensor) and tensor.shape == largest.shape)
-            self._others = [weakref.ref(t) for t in alike if t.device == largest.device and t.data_ptr() not in known]
+        parameters = [tensor for tensor in tensors_in(self._optimizers) if tensor.requires_grad and _is_plain(tensor)]
+        if not parameters:
+            return
+        largest = max(parameters, key=Tensor.numel)
+        self._parameter = largest
+        parameter_addresses = {parameter.data_ptr() for parameter in parameters}
+        held = {id(tensor): tensor for tensor in _tensors(self._optimizers, set())}
+        for tensor in held.values():
+            is_alike = _is_plain(tensor) and tensor.shape == largest.shape and tensor.device == largest.device
+            if is_alike and tensor.data_ptr() not in parameter_addresses:
+                self._others.append(weakref.ref(tensor))
 
     def _record(self, index: int, *, equal: bool) -> None:
         if not equal:
@@ -85,7 +90,7 @@ def _is_plain(tensor: Tensor) -> bool:
 
 
 def _equal(one: Tensor, other: Tensor) -> Tensor:
-    """Whether a sample of their values is equal, as a tensor: nothing waits for the GPU."""
+    """Return whether samples of two tensors are equal. The result is a tensor, so that nothing waits for the GPU."""
     return (sample(one, VALUES).to(other.dtype) == sample(other, VALUES)).all()
 
 
@@ -97,5 +102,6 @@ def _tensors(parts: Any, seen: set[int]) -> Iterator[Tensor]:
         yield from _tensors(vars(parts), seen)
     elif isinstance(parts, Mapping | list | tuple) and id(parts) not in seen:
         seen.add(id(parts))
-        for part in parts.values() if isinstance(parts, Mapping) else parts:
+        children = parts.values() if isinstance(parts, Mapping) else parts
+        for part in children:
             yield from _tensors(part, seen)

@@ -15,7 +15,7 @@ MEANINGFUL = re.compile(
     r"|(^|_)(act|activation|activation_function|heads?|sliding_window|experts_per_tok|id2label|pooling_mode)$"
     r"|(^|_)(parallel_residual|is_decoder|topk_prob|attn_scalar|max_distance|pooling|layer_types|model_type)$"
 )
-"""Names that count. Sites may differ in all others, such as paths, dropout, precision and attention kernels."""
+"""Names of settings that must agree. Sites may differ in all others, such as paths, dropout and attention kernels."""
 
 
 def settings_of(model: nn.Module) -> dict[str, object]:
@@ -25,18 +25,21 @@ def settings_of(model: nn.Module) -> dict[str, object]:
         for name in ("peft_config", "config", "pooling_mode", "_hparams"):
             value = vars(module).get(name)
             if value is not None and (name != "config" or hasattr(value, "model_type")):
-                found.setdefault(id(value), (prefix + name.lstrip("_"), value))  # layers refer to their model's config
-    return dict(setting for name, value in found.values() for setting in _flattened(name, value))
+                # Layers refer to their model's config, which counts only under its first name.
+                found.setdefault(id(value), (prefix + name.lstrip("_"), value))
+    return dict(setting for name, value in found.values() for setting in _flatten(name, value))
 
 
-def _flattened(path: str, value: Any, *, counts: bool = False) -> Iterator[tuple[str, object]]:
+def _flatten(path: str, value: Any, *, is_meaningful: bool = False) -> Iterator[tuple[str, object]]:
+    """Yield the meaningful settings in `value`. Everything below a meaningful name is meaningful too."""
     name = path.rpartition(".")[2]
-    value = value.to_dict() if hasattr(value, "to_dict") else value
-    counts = counts or bool(MEANINGFUL.search(name))
-    if name in ("id2label", "alpha_pattern") and isinstance(value, Mapping):  # their keys matter too
-        yield path, sorted((str(key), each) for key, each in value.items())
+    if hasattr(value, "to_dict"):
+        value = value.to_dict()
+    is_meaningful = is_meaningful or MEANINGFUL.search(name) is not None
+    if name in ("id2label", "alpha_pattern") and isinstance(value, Mapping):  # Their keys matter too.
+        yield path, sorted((str(key), entry) for key, entry in value.items())
     elif isinstance(value, Mapping) and name != "quantization_config":
-        for key, each in value.items():
-            yield from _flattened(f"{path}.{key}", each, counts=counts)
-    elif counts and isinstance(value, str | float | int | list | tuple | None):
+        for key, entry in value.items():
+            yield from _flatten(f"{path}.{key}", entry, is_meaningful=is_meaningful)
+    elif is_meaningful and isinstance(value, str | float | int | list | tuple | None):
         yield path, list(value) if isinstance(value, tuple) else value

@@ -19,6 +19,7 @@ import numpy as np
 import torch
 from torch.utils.data import DataLoader
 
+from atoll.learner.model_fragments import odd_stride
 from atoll.learner.pytorch.data.replay import global_seed
 from atoll.learner.pytorch.flat import sample
 from atoll.protocol.fingerprint_rows import fingerprint_rows
@@ -39,26 +40,32 @@ class Field(NamedTuple):
 
 def data_fingerprint(loader: Any) -> Fingerprint:
     """Return the fingerprint of a few rows of the loader's data set; empty if no field is stable or readable."""
-    count = len(indices := fingerprint_rows(len(loader.dataset)))
+    indices = fingerprint_rows(len(loader.dataset))
     try:
         with global_seed(0):
-            reads = list(_reader(loader, 2 * indices))
-    except Exception:  # it may only accept batches of indices; a real fault shows when the script reads it
+            reads = list(_field_loader(loader, indices + indices))
+    except Exception:  # The data set may accept only batches of indices. A real fault shows when the script reads it.
         return ()
-    columns = {name: [row[name] for row in reads] for name in sorted(reads[0]) if all(name in row for row in reads)}
-    stable = [(name, _min_hashes(each[:count])) for name, each in columns.items() if each[:count] == each[count:]]
+    common_names = [name for name in sorted(reads[0]) if all(name in row for row in reads)]
+    stable = []
+    for name in common_names:
+        column = [row[name] for row in reads]
+        first_reads = column[: len(indices)]
+        if first_reads == column[len(indices) :]:
+            stable.append((name, _min_hashes(first_reads)))
     return tuple(stable[:FIELDS_MAX])
 
 
 def sample_checksum(sample: Any) -> int:
-    """Return a checksum of a raw sample's integers and text. WebDataset's own fields hold its URL."""
-    fields = [value for name, value in _parts(sample) or [(0, sample)] if not str(name).startswith("__")]
-    return _checksum([each for each in itertools.islice(_values(fields), VALUES_MAX) if not isinstance(each, float)])
+    """Return a checksum of a raw sample's integers and text, without fields such as WebDataset's `__url__`."""
+    fields = [value for name, value in _named_fields(sample) if not str(name).startswith("__")]
+    values = itertools.islice(_values(fields), VALUES_MAX)
+    return _checksum([value for value in values if not isinstance(value, float)])
 
 
-def _reader(loader: Any, indices: list[int]) -> Any:
-    """Use a worker if the script does, because a data set may open its files on first use."""
-    inner = getattr(loader, "loader", loader)  # timm wraps its DataLoader
+def _field_loader(loader: Any, indices: list[int]) -> Any:
+    """Return a loader of these rows' fields. It has a worker if the script's does, because files may open there."""
+    inner = getattr(loader, "loader", loader)  # timm wraps its DataLoader.
     workers = {name: getattr(inner, name, None) for name in ("multiprocessing_context", "worker_init_fn")}
     workers["num_workers"] = min(1, getattr(inner, "num_workers", 0))
     return DataLoader(loader.dataset, None, sampler=indices, collate_fn=_fields, **workers)
@@ -66,14 +73,19 @@ def _reader(loader: Any, indices: list[int]) -> Any:
 
 def _min_hashes(column: list[Field]) -> bytes:
     """Return one byte per row. The more shingles two rows share, the more likely are their bytes equal (MinHash)."""
-    common = frozenset.intersection(*(each.shingles for each in column))
-    return bytes(min(each.shingles - common, default=0) % 256 for each in column)
+    common = frozenset.intersection(*(field.shingles for field in column))
+    return bytes(min(field.shingles - common, default=0) % 256 for field in column)
 
 
 def _fields(row: Any) -> dict[str, Field]:
     """Return the fields of a row, and change torch's seed, from which some data sets derive their augmentation."""
     torch.default_generator.manual_seed(random.getrandbits(32))
-    return dict(itertools.starmap(_field, _parts(row) or [(0, row)]))
+    return dict(_field(name, value) for name, value in _named_fields(row))
+
+
+def _named_fields(row: Any) -> list[tuple[Any, Any]]:
+    """Return the parts of a row. A row without parts is its own only field."""
+    return _parts(row) or [(0, row)]
 
 
 def _parts(value: Any) -> list[tuple[Any, Any]]:
@@ -83,18 +95,20 @@ def _parts(value: Any) -> list[tuple[Any, Any]]:
     if _is_array(value):
         return []
     if isinstance(value, Mapping) or hasattr(value, "to_dict"):
-        return sorted((value if isinstance(value, Mapping) else value.to_dict()).items(), key=lambda part: str(part[0]))
+        mapping = value if isinstance(value, Mapping) else value.to_dict()
+        return sorted(mapping.items(), key=lambda part: str(part[0]))
     names = getattr(value, "__slots__", ()) or getattr(value, "__dict__", ())
     return [(name, getattr(value, name, None)) for name in sorted(names) if not name.startswith("_")]
 
 
 def _field(name: Any, value: Any) -> tuple[str, Field]:
     values = list(itertools.islice(_values(value), VALUES_MAX))
-    exact = [each for each in values if not isinstance(each, float)]
-    floats = np.array([each for each in values if isinstance(each, float)])
+    exact = [item for item in values if not isinstance(item, float)]
+    floats = np.array([item for item in values if isinstance(item, float)])
     shingles = [*itertools.pairwise([None, *exact]), _summary(floats[np.isfinite(floats)])]
-    name = f"{FLOATS if values and not exact else ''}{name}"[:FIELD_LENGTH_MAX]
-    return name, Field(_checksum(values), frozenset(map(_checksum, shingles)))
+    has_only_floats = bool(values) and not exact
+    label = f"{FLOATS}{name}" if has_only_floats else str(name)
+    return label[:FIELD_LENGTH_MAX], Field(_checksum(values), frozenset(map(_checksum, shingles)))
 
 
 def _summary(floats: np.ndarray) -> str:
@@ -104,19 +118,27 @@ def _summary(floats: np.ndarray) -> str:
 
 
 def _values(value: Any) -> Iterator[Any]:
+    """Yield the words, numbers and bytes in a value."""
     if isinstance(value, str):
         is_path = os.path.isabs(value) or (" " not in value and value.isascii())
-        yield from [os.path.basename(value)] if is_path else value.split()  # machines keep files in different places
+        yield from [os.path.basename(value)] if is_path else value.split()  # Folders differ between machines.
     elif isinstance(value, int | float | bytes):
         yield value
     elif _is_array(value):
-        is_exact = str(getattr(value, "dtype", "")).endswith(("int32", "int64"))  # narrower ones may be decoded media
-        array = (sample(value, VALUES_MAX).cpu().numpy() if torch.is_tensor(value) else np.asarray(value)).ravel()
-        array = array[:: len(array) // VALUES_MAX | 1]
-        is_numeric = array.dtype.kind in "biuf"
-        yield from _values((array.astype(int if is_exact else float) if is_numeric else array).tolist())
+        yield from _values(_sample_array(value))
     else:
-        yield from (each for _, part in _parts(value) for each in _values(part))
+        for _, part in _parts(value):
+            yield from _values(part)
+
+
+def _sample_array(value: Any) -> list[Any]:
+    """Return some entries of an array. Narrow integers become floats, because they may be decoded images or sound."""
+    is_exact = str(getattr(value, "dtype", "")).endswith(("int32", "int64"))
+    array = sample(value, VALUES_MAX).cpu().numpy() if torch.is_tensor(value) else np.asarray(value)
+    array = array.ravel()[:: odd_stride(array.size, VALUES_MAX)]
+    if array.dtype.kind in "biuf":
+        array = array.astype(int if is_exact else float)
+    return list(array.tolist())
 
 
 def _is_array(value: Any) -> bool:

@@ -16,11 +16,12 @@ import operator
 import random
 import zlib
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
 import numpy as np
 import torch
+from torch.utils.data import BatchSampler
 
 from atoll.learner.data.leases import Leases
 from atoll.learner.data.sampler import FIRST_ROWS, leased_positions
@@ -32,6 +33,9 @@ WHOLE_ROWS_MAX = 2**22
 """Up to this size, a custom batch sampler is drawn whole, because its `len` may be missing or only an estimate."""
 DRAWN_ROWS_MAX = 2**22
 """Limit on a chunk of a sampler that draws far more rows than the data set has."""
+ORDER_BATCHES = 16
+"""Batches in the checksum by which the syncer compares the orders of two learners."""
+SEED_BITS = 30
 Group = list[Any]
 """Consecutive batches that one learner must read."""
 
@@ -40,14 +44,15 @@ class Replay:
     """The epochs of a sampler.
 
     Args:
-        seed: Text from which the seed of each epoch is made. If it is empty, the sampler keeps its own seeds.
+        seed: Text from which the seed of each epoch is made. With None, the sampler keeps its own seeds.
         accumulation: Batches per optimizer step.
     """
 
-    def __init__(self, seed: str, accumulation: int = 1) -> None:
+    def __init__(self, seed: str | None, accumulation: int = 1) -> None:
         self._seed = seed
         self._accumulation = accumulation
         self._next_chunk = 0
+        """Number of the next chunk that the sampler yields. Chunks are numbered over all epochs."""
         self._sampler: Any = None
         self._chunks: dict[int, list[Group]] = {}
         self._source: Iterator[Any] | None = None
@@ -61,131 +66,180 @@ class Replay:
         """Let new passes over the loader take their batches from `draw`. Returns a function that undoes this."""
         name = "sampler" if getattr(loader, "batch_sampler", None) is None else "batch_sampler"
         self._rows = batch_count(getattr(loader, "dataset", None))
-        is_regular = name == "sampler" or any(
-            type(each) is torch.utils.data.BatchSampler for each in samplers_of(loader)
-        )
-        self._parts = math.ceil(self._rows / CHUNK_ROWS) if self._rows > WHOLE_ROWS_MAX * (not is_regular) else 1
-        if (sampler := getattr(loader, name)) is not self._sampler:  # a new one may have other rows or batch sizes
+        is_regular = name == "sampler" or any(type(part) is BatchSampler for part in samplers_of(loader))
+        is_drawn_whole = self._rows <= (0 if is_regular else WHOLE_ROWS_MAX)
+        self._chunks_per_epoch = 1 if is_drawn_whole else math.ceil(self._rows / CHUNK_ROWS)
+        sampler = getattr(loader, name)
+        if sampler is not self._sampler:  # A new sampler may have other rows or batch sizes.
             self._chunks = {}
             self._rewind(self._next_chunk)
         self._loader = loader
         self._sampler = sampler
-        self._kind = type(sampler)
-        try:  # wrappers of the loader and its persistent workers refer to this very object
+        self._sampler_class = type(sampler)
+        try:  # The sampler is changed in place, because wrappers and persistent workers refer to this very object.
             return replace_iter(sampler, draw)
-        except TypeError:  # the class of a list or a generator cannot change
+        except TypeError:  # The class of a list or a generator cannot change, so it gets a wrapper whose class can.
             methods = {"__iter__": lambda _: iter(sampler), "__len__": lambda _: len(sampler)}
-            vars(getattr(loader, "base_dataloader", loader))[name] = type("Batches", (), methods)()
+            wrapper = type("Batches", (), methods)()
+            vars(getattr(loader, "base_dataloader", loader))[name] = wrapper
             return self.install(loader, draw)
 
-    def leased(self, reader: Leases) -> Iterator[Any]:
-        """Yield the batches in a learner's leases, without end."""
-        if not reader.rows.order:
-            reader.rows.order = zlib.crc32(repr([each[0] for each in self._groups(0)[:16]]).encode())
-        for index, position in leased_positions(reader, self._rows, FIRST_ROWS):
-            chunk = position * self._parts // self._rows
-            first, stop = (-(-each * self._rows // self._parts) for each in (chunk, chunk + 1))
-            row = position - first
-            width = (stop - first) / len(groups := self._groups(chunk))
-            # A group belongs to a single position, so no lease can cut it in two.
-            for group in groups[round(row / width) : round((row + 1) / width)]:
+    def leased(self, leases: Leases) -> Iterator[Any]:
+        """Yield the batches in a learner's leases, without end.
+
+        With 1,000 rows and 100 groups, each group spans 10 positions. It belongs to the one in its middle, so that no
+        lease can cut it in two.
+        """
+        if not leases.rows.order:
+            first_batches = [group[0] for group in self._groups(0)[:ORDER_BATCHES]]
+            leases.rows.order = zlib.crc32(repr(first_batches).encode())
+        for index, position in leased_positions(leases, self._rows, FIRST_ROWS):
+            chunk = position * self._chunks_per_epoch // self._rows
+            groups = self._groups(chunk)
+            chunk_start = self._first_position(chunk)
+            group_rows = (self._first_position(chunk + 1) - chunk_start) / len(groups)
+            offset = position - chunk_start
+            for group in groups[round(offset / group_rows) : round((offset + 1) / group_rows)]:
                 for number, batch in enumerate(group, 1):
-                    reader.drawn = max(reader.drawn, index + 1 - round(width * (1 - number / len(group))))
+                    undrawn_rows = round(group_rows * (1 - number / len(group)))
+                    leases.drawn = max(leases.drawn, index + 1 - undrawn_rows)
                     yield batch
 
-    def whole(self, epochs: Iterator[int], chance: random.Random) -> Iterator[Any]:
+    def _first_position(self, chunk: int) -> int:
+        """Return the first position of a chunk: chunk * rows / chunks per epoch, rounded up."""
+        return (chunk * self._rows + self._chunks_per_epoch - 1) // self._chunks_per_epoch
+
+    def whole_epoch(self, epochs: Iterator[int], chance: random.Random) -> Iterator[Any]:
         """Yield the next epoch. It begins anywhere, so that restarts do not repeat the start of a fixed order."""
-        first = self._next_chunk = next(epochs) * self._parts
-        if self._parts > 1:  # the last epoch has ended in the middle of a pass
+        first = next(epochs) * self._chunks_per_epoch
+        self._next_chunk = first
+        if self._chunks_per_epoch > 1:  # The previous epoch began at a random chunk, so its pass is still open.
             self._rewind(first)
-        chunks = range(first, first + self._parts)
-        for chunk in rotated(chunks, chance) if self._seed else chunks:  # only a seeded pass can be drawn again
-            yield from itertools.chain.from_iterable(rotated(self._groups(chunk), chance))
+        chunks: Iterable[int] = range(first, first + self._chunks_per_epoch)
+        if self._seed is not None:  # Going back to an earlier chunk needs a pass that can be drawn again.
+            chunks = rotated(chunks, chance)
+        for chunk in chunks:
+            for group in rotated(self._groups(chunk), chance):
+                yield from group
 
     def _groups(self, chunk: int) -> list[Group]:
         """Return a chunk. Earlier epochs are drawn too, because a sampler may shuffle in place."""
         if chunk not in self._chunks:
             if chunk < self._next_chunk:
                 self._rewind(chunk)
-            for each in range(self._next_chunk, chunk + 1):
-                if batches := self._build(each, keep=each >= chunk - 1):
-                    # The last step must be whole.
-                    batches += random.Random(each).choices(batches, k=-len(batches) % self._accumulation)
-                    self._chunks = dict(list(self._chunks.items())[-1:]) | {each: _grouped(batches, self._accumulation)}
+            for number in range(self._next_chunk, chunk + 1):
+                batches = self._draw_chunk(number, keep=number >= chunk - 1)
+                if batches:
+                    self._store_chunk(number, batches)
             self._next_chunk = chunk + 1
         return self._chunks[chunk]
 
+    def _store_chunk(self, number: int, batches: list[Any]) -> None:
+        """Keep a chunk in memory, together with the one that was stored before it."""
+        missing_in_last_step = -len(batches) % self._accumulation
+        batches += random.Random(number).choices(batches, k=missing_in_last_step)
+        self._chunks = dict(list(self._chunks.items())[-1:])
+        self._chunks[number] = _grouped(batches, self._accumulation)
+
     def _rewind(self, chunk: int) -> None:
         """Go back to the start of this chunk's epoch."""
-        self._next_chunk = chunk - chunk % self._parts
+        self._next_chunk = chunk - chunk % self._chunks_per_epoch
         self._source = None
         self._ahead = []
 
-    def _build(self, chunk: int, *, keep: bool) -> list[Any]:
+    def _draw_chunk(self, chunk: int, *, keep: bool) -> list[Any]:
         """Return the batches of the next chunk, or skip them."""
-        with self._seeded(chunk), contextlib.ExitStack() as stack:
-            stack.callback(_set_class, self._sampler, type(self._sampler))
-            _set_class(self._sampler, self._kind)
+        with self._seeded(chunk), self._original_sampler():
             if self._source is None:
                 self._source = iter(self._sampler)
                 self._look_ahead(1)
             if not self._ahead:
                 raise no_batches(self._loader)
             claimed = batch_count(self._sampler)
-            size, total = self._size(chunk % self._parts, claimed)
+            size, total = self._chunk_size(chunk % self._chunks_per_epoch, claimed)
             # A wrapper of the loader may make one batch of several items of the sampler.
-            self.length = total // max(1, round(claimed / (batch_count(self._loader) or 1)))
+            items_per_batch = max(1, round(claimed / (batch_count(self._loader) or 1)))
+            self.length = total // items_per_batch
             if keep:
                 self._look_ahead(size)
             batches = self._ahead[:size]
             self._ahead = self._ahead[size:]
-            deque(itertools.islice(self._source, size - len(batches)), maxlen=0)
-            self._source = self._source if self._look_ahead(1) else None
+            _skip(self._source, size - len(batches))
+            if not self._look_ahead(1):
+                self._source = None
         return batches if keep else []
 
-    def _size(self, part: int, claimed: int) -> tuple[int, int]:
-        """Return the number of batches in this part of an epoch, and in all of it. claimed: the sampler's `len`, or 0.
+    @contextlib.contextmanager
+    def _original_sampler(self) -> Iterator[None]:
+        """Give the sampler its own `__iter__` back within this block."""
+        installed_class = type(self._sampler)
+        _set_class(self._sampler, self._sampler_class)
+        try:
+            yield
+        finally:
+            _set_class(self._sampler, installed_class)
 
-        That may be an estimate, so the last part takes the rest of the pass. A sampler that does not end soon after is
-        endless, and continues in the next epoch.
+    def _chunk_size(self, part: int, claimed: int) -> tuple[int, int]:
+        """Return the number of batches in this part of an epoch, and in all of it.
+
+        `claimed` is the sampler's `len`, or 0. That may be an estimate, so the last part takes the rest of the pass.
+        A sampler that does not end soon after is endless, and continues in the next epoch.
         """
-        step = self._accumulation
         batch_rows = batch_count(self._ahead[0]) or 1
         total = claimed or math.ceil((self._rows or CHUNK_ROWS) / batch_rows)
-        start, stop = (each * total // self._parts // step for each in (part, part + 1))
-        size = step * max(1, min(stop - start, DRAWN_ROWS_MAX // batch_rows // step))
-        unsized = max(8 * size, CHUNK_ROWS // batch_rows)  # later batches may be far smaller than the first
-        if part == self._parts - 1 and not self._look_ahead(2 * (size if claimed else unsized) + step):
-            return len(self._ahead), total if part else len(self._ahead)
-        return size, total
+        first_step = part * total // self._chunks_per_epoch // self._accumulation
+        stop_step = (part + 1) * total // self._chunks_per_epoch // self._accumulation
+        steps_max = DRAWN_ROWS_MAX // batch_rows // self._accumulation
+        size = self._accumulation * max(1, min(stop_step - first_step, steps_max))
+        if part < self._chunks_per_epoch - 1:
+            return size, total
+        # Without a `len`, the estimate comes from the first batch, and later ones may be far smaller.
+        expected = size if claimed else max(8 * size, CHUNK_ROWS // batch_rows)
+        is_endless = self._look_ahead(2 * expected + self._accumulation)
+        if is_endless:
+            return size, total
+        rest = len(self._ahead)
+        return rest, rest if part == 0 else total
 
     def _look_ahead(self, count: int) -> bool:
         """Draw until this many batches are waiting. Returns False if the pass ends first."""
-        missing = itertools.islice(self._source or (), max(0, count - len(self._ahead)))
-        self._ahead += (batch[:] if isinstance(batch, list) else batch for batch in missing)  # it may reuse its list
+        missing = max(0, count - len(self._ahead))
+        for batch in itertools.islice(self._source or (), missing):
+            self._ahead.append(batch[:] if isinstance(batch, list) else batch)  # A sampler may reuse its list.
         return len(self._ahead) >= count
 
     @contextlib.contextmanager
     def _seeded(self, chunk: int) -> Iterator[None]:
         """Seed the global generators. Before an epoch or a pass, also seed the sampler and all samplers in it."""
+        epoch, part = divmod(chunk, self._chunks_per_epoch)
+        continues_pass = part > 0 and bool(self._ahead)
+        samplers = [] if continues_pass else samplers_of(self._loader)
         chance = random.Random(f"{self._seed} {chunk}")
-        (epoch, is_within) = divmod(chunk, self._parts)
-        with global_seed(chance.getrandbits(30)) if self._seed else contextlib.nullcontext():
-            for part in () if is_within and self._ahead else samplers_of(self._loader):
-                if hasattr(part, "set_epoch"):
-                    part.set_epoch(epoch)
-                for name, value in list(getattr(part, "__dict__", {}).items()) if self._seed else ():
-                    if isinstance(value, torch.Generator):
-                        value.manual_seed(chance.getrandbits(30))
-                    elif isinstance(value, random.Random | np.random.RandomState):
-                        value.seed(chance.getrandbits(30))
-                    elif isinstance(value, np.random.Generator):
-                        object.__setattr__(part, name, np.random.default_rng(chance.getrandbits(30)))
-                    elif (
-                        name == "initial_seed"
-                    ):  # Accelerate's; a `seed` stays, because it may choose the held-out rows
-                        object.__setattr__(part, name, chance.getrandbits(30))
+        seeding = contextlib.nullcontext() if self._seed is None else global_seed(chance.getrandbits(SEED_BITS))
+        with seeding:
+            for sampler in samplers:
+                if hasattr(sampler, "set_epoch"):
+                    sampler.set_epoch(epoch)
+                if self._seed is not None:
+                    _seed_generators(sampler, chance)
             yield
+
+
+def _seed_generators(sampler: Any, chance: random.Random) -> None:
+    """Seed the generators among a sampler's attributes. Its `seed` stays, because that may choose held-out rows."""
+    for name, value in list(getattr(sampler, "__dict__", {}).items()):
+        if isinstance(value, torch.Generator):
+            value.manual_seed(chance.getrandbits(SEED_BITS))
+        elif isinstance(value, random.Random | np.random.RandomState):
+            value.seed(chance.getrandbits(SEED_BITS))
+        elif isinstance(value, np.random.Generator):
+            object.__setattr__(sampler, name, np.random.default_rng(chance.getrandbits(SEED_BITS)))
+        elif name == "initial_seed":  # Accelerate's sampler seeds its generator from this attribute.
+            object.__setattr__(sampler, name, chance.getrandbits(SEED_BITS))
+
+
+def _skip(items: Iterator[Any], count: int) -> None:
+    deque(itertools.islice(items, count), maxlen=0)
 
 
 def replace_iter(part: Any, draw: Callable[[], Iterator[Any]]) -> Callable[[], None]:
@@ -196,11 +250,12 @@ def replace_iter(part: Any, draw: Callable[[], Iterator[Any]]) -> Callable[[], N
 
 
 def _set_class(part: Any, kind: type) -> None:
-    vars(object)["__class__"].__set__(part, kind)  # frozen dataclasses and Accelerate's loaders refuse an assignment
+    # This is `part.__class__ = kind`, which frozen dataclasses and Accelerate's loaders would refuse.
+    vars(object)["__class__"].__set__(part, kind)
 
 
 def _grouped(batches: list[Any], accumulation: int) -> list[Group]:
-    """Group the batches of each step, and those that repeat the previous one, as GRPO's do."""
+    """Group the batches of each step. A step that repeats the previous batch, as in GRPO, joins the previous group."""
     steps = range(accumulation, len(batches), accumulation)
     is_equal = operator.eq if isinstance(batches[0], list | int) else np.array_equal
     starts = [index for index in steps if not is_equal(batches[index - 1], batches[index])]
@@ -215,8 +270,11 @@ def rotated(items: Any, chance: random.Random) -> Iterator[Any]:
 
 def samplers_of(part: Any) -> list[Any]:
     """Return the samplers of a loader, from the outermost inward."""
-    found = (getattr(part, name, None) for name in ("batch_sampler", "sampler"))
-    return next(([inner, *samplers_of(inner)] for inner in found if inner is not None and inner is not part), [])
+    for name in ("batch_sampler", "sampler"):
+        inner = getattr(part, name, None)
+        if inner is not None and inner is not part:
+            return [inner, *samplers_of(inner)]
+    return []
 
 
 @contextlib.contextmanager

@@ -24,9 +24,10 @@ def rebase(theta: Tensor, anchor: Tensor, anchor_new: Tensor, sent: Tensor | Non
 def rebase_buffers(theta: Tensor, base: Tensor, anchor_new: Tensor) -> Tensor:
     """A' + (theta - base), clamped elementwise between A' and theta, so that statistics continue smoothly (R29).
 
-    base: `sent` if A' contains the contribution, otherwise A. This keeps what the learner has observed since then,
-    which plain A' would discard with every update. The clamp is needed because a sum of differences can make a variance
+    `base` is `sent` if A' contains the contribution, and otherwise A. So the result keeps what the learner has observed
+    since then, which A' alone would discard. The clamp is needed because a sum of differences can make a variance
     negative, while A' and theta are both valid statistics.
     """
     moved = torch.add(anchor_new, torch.sub(theta, base))
-    return torch.maximum(torch.minimum(moved, torch.maximum(anchor_new, theta)), torch.minimum(anchor_new, theta))
+    below_upper_bound = torch.minimum(moved, torch.maximum(anchor_new, theta))
+    return torch.maximum(below_upper_bound, torch.minimum(anchor_new, theta))

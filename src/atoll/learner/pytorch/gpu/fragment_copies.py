@@ -16,8 +16,8 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from atoll.learner.action_executor import Event, PendingCopy
-from atoll.learner.machine.events import KEEP
+from atoll.learner.action_executor import Completion, PendingCopy
+from atoll.learner.machine.events import KEPT_SHARE, ApplyMode
 from atoll.learner.pytorch.flat import PIECE_VALUES, pieces, tensors_of
 from atoll.learner.pytorch.gpu.arithmetic import rebase, rebase_buffers
 from atoll.learner.pytorch.gpu.streams import Accelerator
@@ -32,7 +32,7 @@ WORKSPACE_BYTES_PER_VALUE = 64
 """Upper bound for the temporary tensors of a piece, on both streams together."""
 
 
-class Piece(NamedTuple):
+class FragmentPiece(NamedTuple):
     """Some consecutive values of a fragment."""
 
     theta: Tensor
@@ -48,41 +48,49 @@ class Piece(NamedTuple):
         raw = payload[self.span]
         # fp32 buffers are misaligned after an odd number of bf16 values.
         misaligned = raw.storage_offset() % self.dtype.itemsize != 0
-        return raw.to(self.theta.device, non_blocking=True, copy=misaligned).view(self.dtype).view(self.theta.shape)
+        on_device = raw.to(self.theta.device, non_blocking=True, copy=misaligned)
+        return on_device.view(self.dtype).view(self.theta.shape)
 
     def store(self, payload: Tensor, values: Tensor) -> None:
         """Write values into a payload."""
-        payload[self.span].copy_(values.to(self.dtype).reshape(-1).view(torch.uint8), non_blocking=True)
+        raw = values.to(self.dtype).reshape(-1).view(torch.uint8)
+        payload[self.span].copy_(raw, non_blocking=True)
 
 
 class GpuCopies:
     """The `FastCopies` of a model on one GPU. All copies together take at most `budget_bytes` of its memory.
 
-    spare_share: if above 0, buffers also stay below this share of the memory that training leaves unused.
+    With a `spare_share`, the buffers also stay below that share of the memory that training leaves unused.
     """
 
     def __init__(
-        self, accelerator: Accelerator, tensors: ModelTensors, payload: str, budget_bytes: int, spare_share: float = 0.0
+        self,
+        accelerator: Accelerator,
+        tensors: ModelTensors,
+        payload: str,
+        budget_bytes: int,
+        spare_share: float | None = None,
     ) -> None:
         self.budget_bytes = budget_bytes
         self.piece_values = min(PIECE_VALUES, int(WORKSPACE_SHARE * budget_bytes) // WORKSPACE_BYTES_PER_VALUE)
         self._used_bytes = WORKSPACE_BYTES_PER_VALUE * self.piece_values
         self._spare_share = spare_share
         self._steps = 0
-        self._limit_bytes = 0 if spare_share else budget_bytes
+        self._limit_bytes = budget_bytes if spare_share is None else 0
+        """Limit on `_used_bytes`. No buffers are allowed until the spare memory has been measured."""
         self._accelerator = accelerator
         self._training = accelerator.training
         self._side = accelerator.side
         self._tensors = tensors
         self._dtype = PAYLOADS[payload]
 
-    def stepped(self) -> None:
-        """Limit the buffers so that training has enough memory. They stay allocated during the next step.
+    def after_step(self) -> None:
+        """Measure the spare memory from time to time, because buffers stay allocated during the next step.
 
-        The second step is the first to hold both activations and optimizer state. Later batches may be longer.
+        The first measurement follows step 2, which is the first to hold both activations and optimizer state.
         """
         self._steps += 1
-        if self._spare_share and self._steps % MEASURE_EVERY_STEPS == 2:
+        if self._spare_share is not None and self._steps % MEASURE_EVERY_STEPS == 2:
             self._limit_bytes = min(self.budget_bytes, int(self._spare_share * self._accelerator.free_bytes()))
 
     def allocate(self, size_bytes: int) -> np.ndarray:
@@ -101,38 +109,42 @@ class GpuCopies:
         flat = buffers[0].view(torch.float32).split([piece.theta.numel() for piece in model])
         snapshot = [piece._replace(theta=own.view(piece.theta.shape)) for piece, own in zip(model, flat, strict=True)]
         self._training.do(partial(_copy, [piece.theta for piece in snapshot], [piece.theta for piece in model]))
-        return PendingCopy(self._in_background(partial(encode, snapshot)), partial(self._release, buffers))
+        encoded = self._in_background(partial(encode, snapshot))
+        return PendingCopy(encoded, partial(self._release, buffers))
 
     def apply(
-        self, fragment: Fragment, update: np.ndarray, anchor: np.ndarray, sent: np.ndarray | None, how: str
+        self, fragment: Fragment, update: np.ndarray, anchor: np.ndarray, sent: np.ndarray | None, mode: ApplyMode
     ) -> PendingCopy:
-        host = [torch.from_numpy(raw) for raw in (update, anchor, sent) if raw is not None]
-        buffers = self._reserve(len(host), len(update))
+        on_host = [torch.from_numpy(raw) for raw in (update, anchor, sent) if raw is not None]
+        buffers = self._reserve(len(on_host), len(update))
         if not buffers:
-            return PendingCopy(None, partial(self._apply_now, fragment, host, how))
-        # The device writes the update back as the new anchor, which saves the host a copy.
-        event = self._in_background(partial(_copy, [*buffers, host[1]], [*host, buffers[0]]))
+            return PendingCopy(None, partial(self._apply_now, fragment, on_host, mode))
+        # After the uploads, the device writes the update back as the new anchor, which saves the host a copy.
+        host_anchor = on_host[1]
+        targets = [*buffers, host_anchor]
+        sources = [*on_host, buffers[0]]
+        event = self._in_background(partial(_copy, targets, sources))
 
         def end() -> None:
             self._training.wait(event)
-            self._training.do(partial(_update, list(self._pieces(fragment)), how, *buffers))
+            self._training.do(partial(_update, list(self._pieces(fragment)), mode, *buffers))
             self._release(buffers)
 
         return PendingCopy(event, end)
 
-    def _apply_now(self, fragment: Fragment, host: list[Tensor], how: str) -> None:
-        self._training.do(partial(_update, list(self._pieces(fragment)), how, *host, store_anchor=True))
-        self._training.record().synchronize()  # the inbox is reused after this
+    def _apply_now(self, fragment: Fragment, on_host: list[Tensor], mode: ApplyMode) -> None:
+        self._training.do(partial(_update, list(self._pieces(fragment)), mode, *on_host, store_anchor=True))
+        self._training.record().synchronize()  # The inbox is reused after this.
 
-    def _pieces(self, fragment: Fragment) -> Iterator[Piece]:
+    def _pieces(self, fragment: Fragment) -> Iterator[FragmentPiece]:
         start = 0
         for part, dtype in ((fragment.parameters, self._dtype), (fragment.buffers, torch.float32)):
             for theta in pieces(tensors_of(self._tensors, part), self.piece_values):
                 stop = start + theta.numel() * dtype.itemsize
-                yield Piece(theta, slice(start, stop), dtype, part is fragment.parameters)
+                yield FragmentPiece(theta, slice(start, stop), dtype, part is fragment.parameters)
                 start = stop
 
-    def _in_background(self, work: Callable[[], object]) -> Event:
+    def _in_background(self, work: Callable[[], object]) -> Completion:
         """Queue work on the second stream, behind everything that is queued on the training stream."""
         self._side.wait(self._training.record())
         self._side.do(work)
@@ -160,15 +172,15 @@ def _copy(targets: list[Tensor], sources: list[Tensor]) -> None:
         target.copy_(source, non_blocking=True)
 
 
-def _encode(model: list[Piece], anchor: Tensor, upload: Tensor) -> None:
+def _encode(model: list[FragmentPiece], anchor: Tensor, upload: Tensor) -> None:
     for piece in model:
         theta = piece.theta.float()
         piece.store(upload, theta - piece.load(anchor) if piece.is_parameter else theta)
 
 
 def _update(
-    model: list[Piece],
-    how: str,
+    model: list[FragmentPiece],
+    mode: ApplyMode,
     update: Tensor,
     anchor: Tensor,
     sent: Tensor | None = None,
@@ -178,12 +190,13 @@ def _update(
     for piece in model:
         theta = piece.theta
         new = piece.load(update)
-        if how == "overwrite":
+        if mode is ApplyMode.OVERWRITE:
             theta.copy_(new)
         elif piece.is_parameter:
             merged = None if sent is None else piece.load(sent)
-            theta.copy_(rebase(theta.float(), piece.load(anchor), new, merged, KEEP[how]))
+            theta.copy_(rebase(theta.float(), piece.load(anchor), new, merged, KEPT_SHARE[mode]))
         else:
-            theta.copy_(rebase_buffers(theta.float(), piece.load(anchor if sent is None else sent), new))
+            base = piece.load(anchor if sent is None else sent)
+            theta.copy_(rebase_buffers(theta.float(), base, new))
         if store_anchor:
             piece.store(anchor, new)

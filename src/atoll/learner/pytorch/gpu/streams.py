@@ -1,6 +1,6 @@
 """CUDA streams, events and pinned memory.
 
-The rest of this folder uses only `Stream` and `Event`, so tests can replace them with streams that are late on purpose.
+The rest of this folder uses only `DeviceStream`, so tests can replace CUDA with streams that are late on purpose.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from atoll.learner.action_executor import Event
+from atoll.learner.action_executor import Completion
 
 _log = logging.getLogger("atoll")
 CUDA = "cuda"
@@ -27,17 +27,17 @@ PORTABLE = 1
 """cudaHostRegisterPortable: usable by all devices of the process."""
 
 
-class Stream(Protocol):
+class DeviceStream(Protocol):
     """Does work in the order in which it was queued, possibly long after `do` has returned."""
 
     def do(self, work: Callable[[], object]) -> None:
         """Queue work."""
 
-    def record(self) -> Event:
-        """Return the point behind all work that has been queued so far."""
+    def record(self) -> Completion:
+        """Return an event that completes after all work that has been queued so far."""
 
-    def wait(self, event: Event) -> None:
-        """Let work that is queued from now on start after a point of another stream. Does not block the caller."""
+    def wait(self, event: Completion) -> None:
+        """Let work that is queued from now on start after an event of another stream. Does not block the caller."""
 
     def stall(self) -> None:
         """Queue about a millisecond of idling, for the self-check."""
@@ -48,9 +48,9 @@ class Accelerator:
     """One device, with the streams that a learner uses."""
 
     device: torch.device
-    training: Stream
+    training: DeviceStream
     """The stream of the script's own work."""
-    side: Stream
+    side: DeviceStream
     """A stream for copies."""
     register: Callable[[memoryview], object]
     """Makes host memory accessible to the device while the result exists."""
@@ -65,7 +65,10 @@ class Accelerator:
         """Allocate uint8 [size_bytes] on the CPU, which the device can access until the array is freed."""
         memory = memoryview(mmap.mmap(-1, max(1, size_bytes)))
         array = np.frombuffer(memory, dtype=np.uint8)
-        weakref.finalize(array, id, self.register(memory)).atexit = False  # this only keeps the registration alive
+        registration = self.register(memory)
+        # The finalizer does nothing, but its argument keeps the registration alive for as long as the array.
+        finalizer = weakref.finalize(array, lambda _: None, registration)
+        finalizer.atexit = False
         return array[:size_bytes]
 
 
@@ -73,7 +76,7 @@ class Accelerator:
 
 
 class CudaStream:
-    """A CUDA stream. None: the one that is current when a method is called."""
+    """A CUDA stream. Without `stream`, it stands for the one that is current when a method is called."""
 
     def __init__(self, device: torch.device, stream: Any = None) -> None:
         self._device = device
@@ -88,13 +91,13 @@ class CudaStream:
         with torch.no_grad(), torch.cuda.stream(self._stream):
             work()
 
-    def record(self) -> Event:
+    def record(self) -> Completion:
         """Record an event."""
-        event: Any = torch.cuda.Event(blocking=True)  # otherwise a thread that waits for it spins on a core
+        event: Any = torch.cuda.Event(blocking=True)  # Otherwise a thread that waits for it spins on a core.
         event.record(self._stream)
         return event  # type: ignore[no-any-return]
 
-    def wait(self, event: Event) -> None:
+    def wait(self, event: Completion) -> None:
         """Make the stream wait for an event."""
         self._stream.wait_event(event)
 
@@ -110,21 +113,22 @@ class PinnedMemory:
 
     def __init__(self, device: torch.device, memory: memoryview) -> None:
         array = np.frombuffer(memory, dtype=np.uint8)
-        with torch.cuda.device(device):  # otherwise every rank would create a context on GPU 0
+        with torch.cuda.device(device):  # Otherwise every rank would create a context on GPU 0.
             status = int(torch.cuda.cudart().cudaHostRegister(array.ctypes.data, array.nbytes, PORTABLE))
         if status == 0:
             PinnedMemory.total_bytes += array.nbytes
             weakref.finalize(self, _unregister, device, array).atexit = False
             return
-        with contextlib.suppress(RuntimeError):  # CUDA keeps the error until the next kernel launch raises it
+        # CUDA would raise the error at the script's next kernel launch, so a launch here consumes it.
+        with contextlib.suppress(RuntimeError):
             torch.ones(1, dtype=torch.float32, device=device)
         _warn_unpinned(status)
 
 
 def _unregister(device: torch.device, array: np.ndarray) -> None:
-    """Unregister the memory. `array` has kept it alive, because copies may still be running."""
+    """Unregister the memory once no copy uses it anymore."""
     PinnedMemory.total_bytes -= array.nbytes
-    with contextlib.suppress(RuntimeError), torch.cuda.device(device):  # the device may have failed
+    with contextlib.suppress(RuntimeError), torch.cuda.device(device):  # The device may have failed.
         torch.cuda.synchronize(device)
         torch.cuda.cudart().cudaHostUnregister(array.ctypes.data)
 
@@ -138,18 +142,25 @@ def _warn_unpinned(status: int) -> None:
 
 def accelerator_of(devices: Collection[torch.device]) -> Accelerator | None:
     """Return the GPU with a stream for copies; None if the model is not on exactly one GPU."""
-    [device, *others] = devices or [torch.device("cpu")]
-    if others or device.type != CUDA:
+    if len(devices) != 1:
         return None
-    streams = CudaStream(device), CudaStream(device, torch.cuda.Stream(device))
-    register = functools.partial(PinnedMemory, device)
-    return Accelerator(device, *streams, register, functools.partial(_spare_bytes, device))
+    [device] = devices
+    if device.type != CUDA:
+        return None
+    return Accelerator(
+        device,
+        training=CudaStream(device),
+        side=CudaStream(device, torch.cuda.Stream(device)),
+        register=functools.partial(PinnedMemory, device),
+        free_bytes=functools.partial(_spare_bytes, device),
+    )
 
 
 def _spare_bytes(device: torch.device) -> int:
     """Return the memory that was unused even at this process's peak. PyTorch's cache counts as free."""
     reserved_bytes = torch.cuda.memory_reserved(device)
-    usable_bytes = torch.cuda.mem_get_info(device)[0] + reserved_bytes - _graph_bytes(device, reserved_bytes)
+    free_bytes, _ = torch.cuda.mem_get_info(device)
+    usable_bytes = free_bytes + reserved_bytes - _graph_bytes(device, reserved_bytes)
     return max(0, int(usable_bytes - torch.cuda.max_memory_allocated(device)))
 
 
@@ -157,12 +168,13 @@ def _spare_bytes(device: torch.device) -> int:
 def _graph_bytes(device: torch.device, _reserved_bytes: int) -> int:
     """Return the memory in private pools that looks unused. A CUDA graph replays there without allocating.
 
-    A snapshot is slow, so it is repeated only if the reserved memory has changed.
+    A snapshot is slow. The second argument is only the cache's key, so that it is repeated when that has changed.
     """
-    if torch.cuda.get_allocator_backend() != "native":  # the others have no snapshots
+    if torch.cuda.get_allocator_backend() != "native":  # The other allocators have no snapshots.
         return 0
-    segments = (each for each in torch.cuda.memory_snapshot() if each["device"] == device.index)
-    return sum(each["total_size"] - each["allocated_size"] for each in segments if any(each["segment_pool_id"]))
+    segments = [segment for segment in torch.cuda.memory_snapshot() if segment["device"] == device.index]
+    private = [segment for segment in segments if any(segment["segment_pool_id"])]
+    return sum(segment["total_size"] - segment["allocated_size"] for segment in private)
 
 
 class AsyncHostCopy:

@@ -23,12 +23,12 @@ from atoll.learner.pytorch.parallel.declared import shard_of
 from atoll.protocol.messages import Report
 
 FLAGS = ("decoupled_weight_decay", "adam_w_mode", "adamw_mode")
-"""Attributes of an optimizer that say which kind its decay is. Users set the first, DeepSpeed and Apex the others."""
+"""Attributes by which an optimizer declares decoupled decay. Users set the first, DeepSpeed and Apex the others."""
 PACKAGES = ("torch", "torchao", "bitsandbytes", "transformers", "lion_pytorch")
 DECOUPLED = re.compile(r"adamw|muon|lion|adafactor|ademamix|bitsandbytes\.optim\.adam\.", re.IGNORECASE)
 """The optimizers of PACKAGES that multiply weights by 1 - lr * weight_decay."""
 PRECISE = (torch.float32, torch.float64)
-"""In 16 bits, the decay of one step is rounded away."""
+"""The dtypes in which decay has an effect. In 16 bits, the decay of one step is rounded away."""
 
 
 class _Numbers:
@@ -40,15 +40,17 @@ class _Numbers:
         self._values: dict[tuple[int, str], float] = {}
 
     def get(self, group: dict[str, Any], name: str) -> float:
-        if not _is_on_gpu(value := group.get(name)):
+        value = group.get(name)
+        if not _is_on_gpu(value):
             return _number(value)
         self._tensors[id(group), name] = value
         return self._values.get((id(group), name), 0.0)
 
     def refresh(self) -> None:
-        """Call this between steps. A copy within a step could become part of a CUDA graph."""
+        """Read the finished copies, and start new ones. Within a step, a copy could become part of a CUDA graph."""
         for key, tensor in self._tensors.items():
-            if (copy := self._copies.get(key)) is None or copy.ready:
+            copy = self._copies.get(key)
+            if copy is None or copy.ready:
                 self._values[key] = 0.0 if copy is None else float(copy.get())
                 self._copies[key] = streams.AsyncHostCopy(tensor)
 
@@ -56,28 +58,37 @@ class _Numbers:
 class DecayReader:
     """Watches the optimizers' steps. Create it after `Hyperparameters`, so that it sees the script's values.
 
-    parameters: those to report, with their names in the run.
+    `parameters` lists the (name in the run, tensor) pairs whose decay this rank reports.
     """
 
     def __init__(self, optimizers: Sequence[Any], parameters: Iterable[tuple[str, Tensor]]) -> None:
-        self._names = {id(getattr(shard_of(each), "master", each)): [name] for name, each in parameters}
+        self._names: dict[int, list[str]] = {}
+        """By the id of a tensor that an optimizer steps: the names of the parameters that it stands for."""
+        for name, parameter in parameters:
+            shard = shard_of(parameter)
+            self._names[id(parameter if shard is None else shard.master)] = [name]
         for optimizer in optimizers:
             for master, members in zero.flat_masters(optimizer):
-                self._names[id(master)] = [name for each in members for name in self._names.get(id(each), ())]
+                self._names[id(master)] = [name for member in members for name in self._names.get(id(member), ())]
         self._decay: dict[str, float] = {}
         self._lrs: dict[int, float] = {}
         self._numbers = _Numbers()
-        watched = with_hooks(optimizers)
-        self._hooks = [each.register_step_post_hook(torch.compiler.disable(self._stepped)) for each in watched]
+        hook = torch.compiler.disable(self._after_step)
+        self._hooks = [optimizer.register_step_post_hook(hook) for optimizer in with_hooks(optimizers)]
 
-    def _stepped(self, optimizer: Any, *_: object) -> None:
+    def _after_step(self, optimizer: Any, *_: object) -> None:
         self._lrs[id(optimizer)] = max(self._numbers.get(group, "lr") for group in optimizer.param_groups)
         for group in optimizer.param_groups:
             decay = self._numbers.get(group, "lr") * self._numbers.get(group, "weight_decay")
             if 0 < decay < 1 and is_decoupled(optimizer, group):
-                stepped = (each for each in group["params"] if each.grad is not None and each.dtype in PRECISE)
-                # This is no sum, because the hook runs twice for a subclass that calls super().step().
-                self._decay.update((name, decay) for each in stepped for name in self._names.get(id(each), ()))
+                self._record(group["params"], decay)
+
+    def _record(self, tensors: Iterable[Tensor], decay: float) -> None:
+        for tensor in tensors:
+            if tensor.grad is not None and tensor.dtype in PRECISE:
+                # This overwrites instead of adding, because the hook runs twice if a subclass calls super().step().
+                for name in self._names.get(id(tensor), ()):
+                    self._decay[name] = decay
 
     def take(self, factor: float = 1.0) -> dict[str, float]:
         """Return factor * lr * weight_decay by name, for the parameters that have stepped since the last call."""
@@ -119,13 +130,14 @@ def _number(value: Any) -> float:
 def is_decoupled(optimizer: Any, group: dict[str, Any]) -> bool | None:
     """Return whether a group's decay multiplies its weights by 1 - lr * weight_decay; None if that is unknown."""
     for flag in FLAGS:
-        if (value := getattr(optimizer, flag, None)) is not None:
+        value = getattr(optimizer, flag, None)
+        if value is not None:
             return bool(value)
     if type(optimizer).step.__module__.partition(".")[0] not in PACKAGES:
         return None
     if "decoupled_weight_decay" in group:
         return bool(group["decoupled_weight_decay"])
-    if group.get("scale_parameter"):  # Adafactor of transformers then has a learning rate per tensor
+    if group.get("scale_parameter"):  # With this option, Adafactor of transformers has a learning rate per tensor.
         return False
     kinds = (kind for kind in type(optimizer).__mro__ if kind.__module__.partition(".")[0] in PACKAGES)
     return any(DECOUPLED.search(f"{kind.__module__}.{kind.__name__}") for kind in kinds)

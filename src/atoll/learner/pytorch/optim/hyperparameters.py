@@ -1,4 +1,4 @@
-"""Applies Atoll's changes to the optimizers' hyperparameters. method/inner_lr.py and translation.py have the reasons.
+"""Applies the changes of learner/hyperparameter_policy.py to PyTorch's optimizers.
 
 The changes hold only during a step. So schedulers and checkpoints keep the script's own values, and neither a restart
 nor a resumed checkpoint can apply a change twice.
@@ -16,7 +16,7 @@ from torch import Tensor
 from atoll.errors import ConfigError
 from atoll.learner.notes import note
 from atoll.learner.pytorch.optim.decay import is_decoupled
-from atoll.learner.pytorch.optim.optimizers import innermost, unwrapped, with_hooks
+from atoll.learner.pytorch.optim.optimizers import all_innermost, unwrapped, with_hooks
 from atoll.method.translation import UNTRANSLATED, Translation
 
 Group: TypeAlias = dict[str, Any]
@@ -27,14 +27,15 @@ OTHER_NAMES = frozenset({"wd", "adamw_wd", "adamw_lr", "adamw_betas", "mu"})
 def is_scalable(optimizers: Sequence[Any]) -> bool:
     """Return whether all optimizers are of Adam's kind."""
     return all(
-        _is_named(each, "adam") and hasattr(each, "register_step_pre_hook") and _has_plain_lr(each)
-        for each in map(unwrapped, optimizers)
+        _is_named(optimizer, "adam") and hasattr(optimizer, "register_step_pre_hook") and _has_plain_lr(optimizer)
+        for optimizer in map(unwrapped, optimizers)
     )
 
 
 def warn_of_lr_in_tensor(optimizers: Sequence[Any]) -> None:
-    """Say what such a learning rate costs."""
-    if any(isinstance(group.get("lr"), Tensor) for each in with_hooks(optimizers) for group in each.param_groups):
+    """Warn if a learning rate is a tensor, and so cannot be warmed up."""
+    groups = [group for optimizer in with_hooks(optimizers) for group in optimizer.param_groups]
+    if any(isinstance(group.get("lr"), Tensor) for group in groups):
         note(
             "the learning rate is a tensor, which Atoll cannot change, so a fresh optimizer gets no warm-up when it "
             "joins in mid-run; use a Python number, or restore the optimizer's state after a restart"
@@ -43,16 +44,17 @@ def warn_of_lr_in_tensor(optimizers: Sequence[Any]) -> None:
 
 def check_translatable(optimizers: Sequence[Any]) -> None:
     """Raise ConfigError unless all optimizers can follow the translation of the recipe."""
-    for optimizer in (inner for each in optimizers for inner in innermost(unwrapped(each))):
-        if problem := _untranslatable(optimizer):
+    for optimizer in all_innermost(optimizers):
+        problem = _translation_problem(optimizer)
+        if problem is not None:
             raise ConfigError(
                 f"this run has --recipe-batch-tokens, but {type(optimizer).__name__} {problem}, or start a new run "
                 "without the option"
             )
 
 
-def _untranslatable(optimizer: Any) -> str:
-    """Return why an optimizer cannot follow the translation, with a remedy; "" if it can."""
+def _translation_problem(optimizer: Any) -> str | None:
+    """Return why an optimizer cannot follow the translation, with a remedy; None if it can."""
     groups = optimizer.param_groups
     if not all(_is_adam(optimizer, group) or _is_muon(optimizer, group) for group in groups):
         return "has a parameter group without Adam's betas or Muon's momentum; use AdamW or Muon"
@@ -66,7 +68,7 @@ def _untranslatable(optimizer: Any) -> str:
             return "keeps a hyperparameter in a tensor, which Atoll cannot change; use Python numbers"
         if group.get("capturable"):
             return "has capturable=True, and Atoll cannot change the steps of a CUDA graph; set it to False"
-    return ""
+    return None
 
 
 def _is_named(optimizer: Any, word: str) -> bool:
@@ -74,7 +76,7 @@ def _is_named(optimizer: Any, word: str) -> bool:
 
 
 def _is_adam(optimizer: Any, group: Group) -> bool:
-    """Lion has betas too, with another meaning. Muon often comes with groups of Adam."""
+    # The class matters, because Lion has betas with another meaning. A Muon often has groups that use Adam.
     return len(group.get("betas") or ()) == 2 and (_is_named(optimizer, "adam") or _is_named(optimizer, "muon"))
 
 
@@ -83,7 +85,7 @@ def _is_muon(optimizer: Any, group: Group) -> bool:
 
 
 def _is_plain(value: Any) -> bool:
-    """A value in a tensor may belong to a CUDA graph, so it is never changed."""
+    """Return whether a value may be changed. One in a tensor may belong to a CUDA graph."""
     return isinstance(value, int | float)
 
 
@@ -132,7 +134,10 @@ class _ChangedGroup:
         # Another hook may have replaced a changed value. Undo the change in it, or that would compound every step.
         replaced = [name for name, value in self._changed.items() if self._group[name] != value]
         undone = self._change.inverse().values(self._optimizer, self._group) if replaced else {}
-        self._group.update(self._own | {name: undone.get(name, self._group[name]) for name in replaced})
+        restored = dict(self._own)
+        for name in replaced:
+            restored[name] = undone.get(name, self._group[name])
+        self._group.update(restored)
 
 
 class Hyperparameters:
@@ -141,12 +146,15 @@ class Hyperparameters:
     def __init__(self, optimizers: Sequence[Any]) -> None:
         hooked = with_hooks(optimizers)
         self._optimizers = hooked if all(map(_has_plain_lr, hooked)) else []
-        self._run_factor = self._warmup = 1.0
+        self._run_factor = 1.0
+        self._warmup = 1.0
         self._translation = UNTRANSLATED
-        self._is_fresh = not any(each.state for each in self._optimizers)
+        self._is_fresh = not any(optimizer.state for optimizer in self._optimizers)
         self._changed: list[_ChangedGroup] = []
-        self._hooks = self._hooked()
-        self._load_hooks = [each.register_load_state_dict_post_hook(self._loaded) for each in self._optimizers]
+        self._hooks = self._register_step_hooks()
+        self._load_hooks = [
+            optimizer.register_load_state_dict_post_hook(self._after_load) for optimizer in self._optimizers
+        ]
 
     @property
     def can_change(self) -> bool:
@@ -156,7 +164,10 @@ class Hyperparameters:
     @property
     def lr_factor(self) -> float:
         """Factor on the learning rate."""
-        return self._run_factor * (self._warmup if self._is_fresh else 1.0) if self._optimizers else 1.0
+        if not self.can_change:
+            return 1.0
+        warmup = self._warmup if self._is_fresh else 1.0
+        return self._run_factor * warmup
 
     @property
     def step_decay_factor(self) -> float:
@@ -166,26 +177,31 @@ class Hyperparameters:
     def follow(self, lr_factor: float, warmup: float = 1.0, translation: Translation = UNTRANSLATED) -> None:
         """Use these changes from the next step on.
 
-        lr_factor: includes that of the translation. warmup: applies unless the optimizers' state was restored.
+        Args:
+            lr_factor: Factor on the learning rate, including that of the translation.
+            warmup: A further factor, which applies unless the optimizers' state was restored.
+            translation: The changes to the other hyperparameters.
         """
         self._run_factor = lr_factor
         self._warmup = warmup
         self._translation = translation
         if not self._hooks:
-            self._hooks = self._hooked()
-            for hook in self._hooks:  # the hooks that were added since `join` must still come after these
+            self._hooks = self._register_step_hooks()
+            for hook in self._hooks:  # Hooks that were added since `join` must still run after these.
                 hook.hooks_dict_ref().move_to_end(hook.id, last=False)
 
-    def _hooked(self) -> list[Any]:
-        before = [each.register_step_pre_hook(self._before_step) for each in self._optimizers]
-        return before + [each.register_step_post_hook(self._restore) for each in self._optimizers]
+    def _register_step_hooks(self) -> list[Any]:
+        before = [optimizer.register_step_pre_hook(self._before_step) for optimizer in self._optimizers]
+        after = [optimizer.register_step_post_hook(self._restore) for optimizer in self._optimizers]
+        return before + after
 
-    def restarted(self) -> None:
-        """Record that the optimizers' state is fresh again."""
+    def mark_fresh(self) -> None:
+        """Record that the optimizers' state has been reset."""
         self._is_fresh = True
 
-    def _loaded(self, optimizer: Any) -> None:
-        self._is_fresh &= not optimizer.state
+    def _after_load(self, optimizer: Any) -> None:
+        if optimizer.state:
+            self._is_fresh = False
 
     def _before_step(self, _: object, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         """Apply the changes, and wrap the step's closure if it has one. `args` starts with the optimizer."""
@@ -204,11 +220,11 @@ class Hyperparameters:
         return loss
 
     def _apply(self) -> None:
-        self._restore()  # the last step may have raised an error
-        # Optimizers may share a group.
-        groups = {id(group): (each, group) for each in self._optimizers for group in each.param_groups}.values()
+        self._restore()  # The last step may have raised an error, and skipped its post hook.
+        # Optimizers may share a group, which must be changed only once.
+        groups = {id(group): (optimizer, group) for optimizer in self._optimizers for group in optimizer.param_groups}
         change = _Change(self.lr_factor, self._translation)
-        self._changed = [_ChangedGroup(optimizer, group, change) for optimizer, group in groups]
+        self._changed = [_ChangedGroup(optimizer, group, change) for optimizer, group in groups.values()]
 
     def _restore(self, *_: object) -> None:
         while self._changed:
@@ -225,13 +241,13 @@ class Hyperparameters:
 
     def close(self) -> None:
         """Give the optimizers their own values back for good."""
-        self.rest()
+        self.suspend()
         self._optimizers = []
         while self._load_hooks:
             self._load_hooks.pop().remove()
 
-    def rest(self) -> None:
-        """Change nothing until the next `follow`, and spare the steps the hooks."""
+    def suspend(self) -> None:
+        """Change nothing until the next `follow`. This removes the step hooks, which cost time."""
         self._restore()
         self._run_factor = 1.0
         self._warmup = 1.0

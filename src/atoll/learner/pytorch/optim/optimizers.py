@@ -20,7 +20,7 @@ ACCUMULATION_MAX = 256
 
 
 class OptimizerSteps:
-    """Tells optimizer steps from batches whose gradients are still being accumulated.
+    """Distinguishes optimizer steps from batches whose gradients are still being accumulated.
 
     Loops of Accelerate call everything once per batch, and an accumulating optimizer does nothing for most of them.
     If the optimizers cannot be watched, each call counts as a step.
@@ -29,19 +29,20 @@ class OptimizerSteps:
     def __init__(self, optimizers: Sequence[Any] = ()) -> None:
         self.batches = 0
         """Number of calls of `ends_step`."""
-        self._steps = self._seen = 0
-        self._calls = 0
+        self._steps = 0
+        self._steps_at_last_batch = 0
+        self._batches_in_step = 0
         self._gradient_versions: list[tuple[int, int]] = []
         self.has_deepspeed = any(map(is_deepspeed, optimizers))
         self._optimizers = [unwrapped(optimizer) for optimizer in optimizers]
-        self._watched = [each for each in self._optimizers if hasattr(each, "register_step_post_hook")]
+        self._watched = [optimizer for optimizer in self._optimizers if hasattr(optimizer, "register_step_post_hook")]
         for optimizer in self._watched:
-            optimizer.register_step_post_hook(self._stepped)
+            optimizer.register_step_post_hook(self._after_step)
 
-    def _stepped(self, *_: object) -> None:
+    def _after_step(self, *_: object) -> None:
         self._steps += 1
         if not torch.compiler.is_compiling() and _is_capturing():
-            self._watched = []  # replays of this CUDA graph will call no hook
+            self._watched = []  # Replays of this CUDA graph will call no hook.
 
     @contextlib.contextmanager
     def paused(self) -> Iterator[list[Any]]:
@@ -52,26 +53,33 @@ class OptimizerSteps:
         yield self._optimizers
         self._steps = steps
 
-    def _accumulates(self) -> bool:
-        """Return whether a backward pass has added to the gradients, before the optimizer's first step.
+    def _is_accumulating(self) -> bool:
+        """Return whether the script is accumulating gradients for the optimizer's first step.
 
-        A CUDA graph that was recorded before `join` calls no hook, but it does not change any tensor's version either.
+        The other explanation for a missing step is a CUDA graph that was recorded before `join`, and calls no hook.
+        Its replays leave the gradients' version counters unchanged, whereas a backward pass raises them.
         """
-        parameters = (p for optimizer in self._watched for group in optimizer.param_groups for p in group["params"])
-        gradients = [parameter.grad for parameter in parameters if parameter.grad is not None]
-        versions = [(id(each), each._version) for each in gradients if type(each) is Tensor and each.is_cuda]
-        replayed = versions and versions == self._gradient_versions
+        gradients = [tensor.grad for tensor in tensors_in(self._watched) if tensor.grad is not None]
+        on_gpu = [gradient for gradient in gradients if type(gradient) is Tensor and gradient.is_cuda]
+        versions = [(id(gradient), gradient._version) for gradient in on_gpu]
+        was_replayed = bool(versions) and versions == self._gradient_versions
         self._gradient_versions = versions
-        return self.has_deepspeed or bool(gradients and not replayed)  # DeepSpeed keeps the gradients elsewhere
+        if self.has_deepspeed:
+            return True  # DeepSpeed keeps the gradients elsewhere.
+        return bool(gradients) and not was_replayed
+
+    def _has_stepped(self) -> bool:
+        if self._steps == 0:
+            return not self._is_accumulating()
+        return self._steps != self._steps_at_last_batch
 
     def ends_step(self, *, skipped: bool = False) -> bool:
         """Count a batch. Returns whether the optimizer has stepped since the previous one."""
-        stepped = self._steps != self._seen or not (self._steps or self._accumulates())
-        is_step = skipped or stepped or not self._watched
-        self._seen = self._steps
-        self._calls += 1
+        is_step = self._has_stepped() or skipped or not self._watched
+        self._steps_at_last_batch = self._steps
+        self._batches_in_step += 1
         self.batches += 1
-        if not is_step and self._calls < ACCUMULATION_MAX:
+        if not is_step and self._batches_in_step < ACCUMULATION_MAX:
             return False
         if not is_step:
             note(
@@ -81,7 +89,7 @@ class OptimizerSteps:
                 "optimizer.step()"
             )
             self._watched = []
-        self._calls = 0
+        self._batches_in_step = 0
         return True
 
 
@@ -100,21 +108,33 @@ def innermost(optimizer: Any, seen: frozenset[int] = frozenset()) -> list[Any]:
     """Return the optimizers that do the work of a wrapper, or the optimizer itself if it wraps none."""
     seen |= {id(optimizer)}
     parts = getattr(optimizer, "__dict__", {}).values()
-    inner = [each for each in parts if isinstance(each, torch.optim.Optimizer) and id(each) not in seen]
-    return [found for each in inner for found in innermost(each, seen)] or [optimizer]
+    found = []
+    for part in parts:
+        if isinstance(part, torch.optim.Optimizer) and id(part) not in seen:
+            found += innermost(part, seen)
+    return found or [optimizer]
+
+
+def all_innermost(optimizers: Sequence[Any]) -> list[Any]:
+    """Return the optimizers that do the work of all these, without any wrappers."""
+    return [inner for optimizer in optimizers for inner in innermost(unwrapped(optimizer))]
 
 
 def with_hooks(optimizers: Sequence[Any]) -> list[Any]:
     """Return the innermost optimizers that accept hooks. Some subclasses skip `Optimizer.__init__`, and do not."""
-    found = (inner for each in optimizers for inner in innermost(unwrapped(each)))
-    return [each for each in found if hasattr(each, "_optimizer_step_post_hooks")]
+    return [optimizer for optimizer in all_innermost(optimizers) if hasattr(optimizer, "_optimizer_step_post_hooks")]
+
+
+def tensors_in(optimizers: Sequence[Any]) -> list[Tensor]:
+    """Return the tensors in all parameter groups of these optimizers."""
+    return [tensor for optimizer in optimizers for group in optimizer.param_groups for tensor in group["params"]]
 
 
 class OptimizerState:
     """The part of a learner that `torch.distributed.checkpoint` saves and loads.
 
     Each rank has its share; the names are those of the model's parameters, so another number of ranks can load it.
-    The imports are below because they take most of a second, and few scripts need them.
+    The methods import that package themselves, because it takes most of a second, and few scripts need it.
     """
 
     def __init__(self, model: nn.Module, optimizer_steps: OptimizerSteps, name: str, run_id: str) -> None:
@@ -143,7 +163,7 @@ class OptimizerState:
         optimizer = state["optimizer"]
         names = (name for group in optimizer["param_groups"] for name in group["params"])
         # torch expects a state even for parameters without a gradient.
-        without: dict[str, Any] = {name: {} for name in names}
-        optimizer = {**optimizer, "state": without | optimizer["state"]}
+        empty_states: dict[str, Any] = {name: {} for name in names}
+        optimizer = {**optimizer, "state": empty_states | optimizer["state"]}
         with self._optimizer_steps.paused() as optimizers:
             set_optimizer_state_dict(self._model, optimizers, optimizer)

@@ -15,7 +15,7 @@ from torch import Tensor
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau, SequentialLR
 
 from atoll.errors import ConfigError
-from atoll.learner.driver import Status
+from atoll.learner.driver import BoundaryStatus
 from atoll.learner.notes import note
 from atoll.learner.pytorch.data.order import DataOrder
 from atoll.learner.pytorch.optim.optimizers import unwrapped
@@ -46,7 +46,10 @@ class Schedule:
         self._kind = type(scheduler)
         self.total: float | None = None
         """Number of positions in the whole run; None while it is unknown, or if the scheduler counts epochs."""
-        self.calls = self.called_at_step = 0
+        self.calls = 0
+        """The script's calls of `step` since the learner's first step."""
+        self.called_at_step = 0
+        """The learner's steps at the last such call."""
         self.fractional = False
         """Whether the script passes fractions of epochs to `step`, as is usual for warm restarts."""
         self._optimizer = unwrapped(scheduler.optimizer)
@@ -54,12 +57,14 @@ class Schedule:
         scheduler.optimizer._opt_called = True
         if zero.is_scheduler(scheduler):
             scheduler.step(0)
-        elif self._optimizer.state or getattr(scheduler, "last_epoch", 0):  # the script has loaded a checkpoint
+        elif self._optimizer.state or getattr(scheduler, "last_epoch", 0):  # The script has loaded a checkpoint.
             for group in self._optimizer.param_groups:
                 _assign(group, "lr", group["initial_lr"])
             _restart(scheduler)
         self._holding: list[Any] = []
-        self._initial = copy.deepcopy((scheduler.state_dict(), [_settings(g) for g in self._optimizer.param_groups]))
+        """The hooks of `hold`."""
+        group_settings = [_settings(group) for group in self._optimizer.param_groups]
+        self._initial = copy.deepcopy((scheduler.state_dict(), group_settings))
         self._position = 0
         self._optimizer.register_load_state_dict_post_hook(lambda _: self._reload())
         # The override goes into a subclass, because `state_dict` would include attributes of the instance.
@@ -73,6 +78,7 @@ class Schedule:
 
     @property
     def is_held(self) -> bool:
+        """Whether `hold` is in effect."""
         return bool(self._holding)
 
     def seek(self, position: int) -> None:
@@ -122,11 +128,11 @@ class Schedule:
 
 
 def _restart(scheduler: Any, *, first: bool = True) -> None:
-    """Return a scheduler to position 0, as its constructor does. first: False for the later parts of a sequence."""
+    """Return a scheduler to position 0, as its constructor does. Only one that runs `first` sets the learning rate."""
     if parts := getattr(scheduler, "_schedulers", None):
-        sequential = isinstance(scheduler, SequentialLR)
         for index, part in enumerate(parts):
-            _restart(part, first=first and not (sequential and index))
+            waits_for_its_turn = isinstance(scheduler, SequentialLR) and index > 0
+            _restart(part, first=first and not waits_for_its_turn)
         scheduler.last_epoch = 0
         return
     scheduler.last_epoch = -1
@@ -142,34 +148,36 @@ def _settings(group: dict[str, Any]) -> dict[str, Any]:
 
 
 def _assign(group: dict[str, Any], name: str, value: Any) -> None:
-    if isinstance(group[name], Tensor):  # a compiled or captured optimizer holds on to this tensor
+    if isinstance(group[name], Tensor):  # A compiled or captured optimizer keeps using this very tensor.
         group[name].fill_(value)
     else:
         group[name] = value
 
 
 class Schedules:
-    """The schedulers of one learner. script: the length that was passed to `join`."""
+    """The schedulers of one learner. `script` is the length that was passed to `join`."""
 
     def __init__(
-        self, optimizers: Sequence[Any], script: Length, data: DataOrder, status: Callable[[], Status]
+        self, optimizers: Sequence[Any], script: Length, data: DataOrder, status: Callable[[], BoundaryStatus]
     ) -> None:
         self._script = script
         self._data = data
         self._status = status
         self._schedules: list[Schedule] = []
-        self._steps = self._first_batches = 0
+        self._steps = 0
+        self._batches_per_step = 0
         self._rates: list[float] = []
         """Learning rates as the followed schedulers left them."""
         self._warned = False
-        # Schedules that read `learner.progress` are created after `join`, so they do not count here.
-        steps = (getattr(each, "step", None) for each in (*optimizers, *map(unwrapped, optimizers)))
+        # torch marks the `step` of an optimizer that has a scheduler. One that reads `learner.progress` needs no
+        # following, but is created only after this.
+        steps = (getattr(optimizer, "step", None) for optimizer in (*optimizers, *map(unwrapped, optimizers)))
         self._unfollowed = any(hasattr(step, "_wrapped_by_lr_sched") for step in steps)
 
     @property
     def is_held(self) -> bool:
         """Whether a schedule sets the learning rate to 0 during steps, because its position is still unknown."""
-        return any(each.is_held for each in self._schedules)
+        return any(schedule.is_held for schedule in self._schedules)
 
     def follow(self, scheduler: Any, total: int | None) -> None:
         """Implement `Learner.follow`."""
@@ -179,61 +187,74 @@ class Schedules:
             raise ConfigError(f"total={total!r:.60} must be the number of scheduler steps in the whole schedule")
         if isinstance(scheduler, ReduceLROnPlateau):
             return
-        self.release(scheduler)  # it may have followed another learner
-        self._schedules.append(schedule := Schedule(scheduler, self._called))
-        horizon = None if any(self._script) else getattr(scheduler, "T_max", None)
-        schedule.total = total or getattr(scheduler, "total_steps", getattr(scheduler, "total_num_steps", horizon))
+        self.release(scheduler)  # It may have followed another learner.
+        schedule = Schedule(scheduler, self._on_script_call)
+        self._schedules.append(schedule)
+        schedule.total = total or self._declared_total(scheduler)
         if schedule.total is not None or self._steps >= OBSERVED_STEPS:
             self._move(schedule)
-        elif self._status().progress:  # a schedule's first rate would be far too high for the model of a late learner
+        elif self._status().progress:  # A schedule's first rate would be far too high for the model of a late learner.
             schedule.hold()
+
+    def _declared_total(self, scheduler: Any) -> Any:
+        """Return the length that a scheduler states itself, if any."""
+        for name in ("total_steps", "total_num_steps"):
+            if hasattr(scheduler, name):
+                return getattr(scheduler, name)
+        # A cosine may be meant to end before or after the script does, so its period is only the last resort.
+        return None if any(self._script) else getattr(scheduler, "T_max", None)
 
     def release(self, scheduler: Any) -> None:
         """Stop moving a scheduler, and let the script's calls move it again."""
         self._rates = []
-        self._schedules = [each for each in self._schedules if each.scheduler is not scheduler]
+        self._schedules = [schedule for schedule in self._schedules if schedule.scheduler is not scheduler]
         scheduler.__class__ = getattr(scheduler, "_atoll_kind", type(scheduler))
 
-    def stepped(self) -> None:
+    def after_step(self) -> None:
         """Move all schedulers after an optimizer step."""
         self._steps += 1
         if self._rates and self._rates != self._current_rates():
             self._warn_of_other_changes()
         if self._steps == 1:
-            self._first_batches = self._data.batch_count
+            self._batches_per_step = self._data.batch_count
             self._warn_if_unfollowed()
         for schedule in self._schedules:
             if self._steps == 1:
                 schedule.calls = 0
             if self._steps == OBSERVED_STEPS and schedule.calls:
-                self._count_steps(schedule, schedule.calls)
+                self._infer_total(schedule, calls_per_step=schedule.calls)
             if schedule.total is not None or self._steps >= OBSERVED_STEPS:
                 self._move(schedule)
         self._rates = self._current_rates()
 
     def _current_rates(self) -> list[float]:
-        groups = (group for each in self._schedules for group in each.scheduler.optimizer.param_groups)
-        return [group["lr"] for group in groups if not isinstance(group["lr"], Tensor)]  # reading a tensor would wait
+        groups = (group for schedule in self._schedules for group in schedule.scheduler.optimizer.param_groups)
+        return [group["lr"] for group in groups if not isinstance(group["lr"], Tensor)]  # Reading a tensor would wait.
 
-    def _called(self, schedule: Schedule, epoch: float | None = None) -> None:
+    def _on_script_call(self, schedule: Schedule, epoch: float | None = None) -> None:
         """Count a call by the script. Calls between two epochs count epochs, and all others count steps."""
-        schedule.fractional |= isinstance(epoch, float)
+        if isinstance(epoch, float):
+            schedule.fractional = True
         if self._data.between_epochs or schedule.fractional:
             return
         schedule.calls += 1
-        earlier = schedule.called_at_step
+        previous_call_step = schedule.called_at_step
         schedule.called_at_step = self._steps
-        # The script changes the rate only every few steps, or after a warm-up of its own.
-        if OBSERVED_STEPS <= earlier < self._steps:
-            period = self._steps - earlier
-            self._count_steps(schedule, 1 / period, idle_steps=earlier if period == 1 else 0)
+        if OBSERVED_STEPS <= previous_call_step < self._steps:
+            # The first steps had no calls. The script calls either every few steps, or after a warm-up of its own.
+            period = self._steps - previous_call_step
+            warmup_steps = previous_call_step if period == 1 else 0
+            self._infer_total(schedule, calls_per_step=1 / period, idle_steps=warmup_steps)
 
-    def _count_steps(self, schedule: Schedule, calls_per_step: float, idle_steps: int = 0) -> None:
+    def _infer_total(self, schedule: Schedule, *, calls_per_step: float, idle_steps: int = 0) -> None:
+        """Set `schedule.total` to the number of calls that the script would make by itself, unless it is known."""
         if schedule.total is not None:
             return
         length = self._script if any(self._script) else self._status().length
-        steps = length.steps or length.epochs * math.ceil(self._data.batches_per_pass / max(1, self._first_batches))
-        schedule.total = calls_per_step * max(0, steps - idle_steps) or getattr(schedule.scheduler, "T_max", None)
+        steps_per_epoch = math.ceil(self._data.batches_per_pass / max(1, self._batches_per_step))
+        steps = length.steps or length.epochs * steps_per_epoch
+        calls = calls_per_step * max(0, steps - idle_steps)
+        schedule.total = calls or getattr(schedule.scheduler, "T_max", None)
         if schedule.total is None:
             raise ConfigError(
                 f"Atoll cannot tell how many steps of {type(schedule.scheduler).__name__} make {length}; call "
@@ -243,7 +264,10 @@ class Schedules:
     def _move(self, schedule: Schedule) -> None:
         status = self._status()
         total = schedule.total or self._script.epochs or status.length.epochs
-        position = min(status.progress * total + ROUNDING, total - ROUNDING) if total else status.epochs
+        if total:
+            position = min(status.progress * total + ROUNDING, total - ROUNDING)
+        else:  # The scheduler counts epochs, and the run has no fixed number of them.
+            position = status.epochs
         if schedule.fractional:
             schedule.seek_epoch(position)
         else:

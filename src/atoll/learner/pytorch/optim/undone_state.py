@@ -1,4 +1,4 @@
-"""Resets optimizer state from before a rollback, which may hold the very spike that the rollback undid (R40).
+"""Resets optimizer state from before a rollback, because it may hold the gradients that made the loss spike (R40).
 
 The parameter groups carry the number of rollbacks that their state has seen. Every kind of checkpoint saves them, so a
 resumed state is recognized just like that of a learner that kept training.
@@ -39,13 +39,19 @@ def expect_rollbacks(optimizers: Sequence[Any], checkpoint: str | os.PathLike[st
 
 
 class UndoneState:
-    """Watches these optimizers. rollbacks: returns the run's count. on_reset: is called after each reset."""
+    """Resets outdated state, also when the script loads it later.
+
+    Args:
+        optimizers: The script's optimizers.
+        rollbacks: Returns how often the run was rolled back.
+        on_reset: Is called after each reset.
+    """
 
     def __init__(self, optimizers: Sequence[Any], rollbacks: Callable[[], int], on_reset: Callable[[], None]) -> None:
         self._optimizers = with_hooks(optimizers)
         self._rollbacks = rollbacks
         self._on_reset = on_reset
-        self._hooks = [each.register_load_state_dict_post_hook(self._check) for each in self._optimizers]
+        self._hooks = [optimizer.register_load_state_dict_post_hook(self._check) for optimizer in self._optimizers]
 
     def check(self) -> None:
         """Reset all state that is older than the run's newest rollback."""
@@ -61,20 +67,26 @@ class UndoneState:
         if seen >= rollbacks:
             return
         name = type(optimizer).__name__
-        states = [each for each in optimizer.state.values() if each]
+        states = [state for state in optimizer.state.values() if state]
         if not all(map(_can_reset, states)):
             note(f"Atoll cannot reset the state of {name} after the rollback; restart this site without its checkpoint")
         elif states:
             _report_reset(name, has_count=has_count)
-            for state in states:
-                state.update({key: _zeroed(state[key]) for key in MOMENTS & state.keys()})
-            for group in (group for group in optimizer.param_groups if "step" in group):  # as in FusedAdam
-                group["step"] = _zeroed(group["step"])
+            _reset(optimizer, states)
             self._on_reset()
 
     def close(self) -> None:
         for hook in self._hooks:
             hook.remove()
+
+
+def _reset(optimizer: Any, states: list[dict[str, Any]]) -> None:
+    for state in states:
+        for key in MOMENTS & state.keys():
+            state[key] = _zeroed(state[key])
+    for group in optimizer.param_groups:
+        if "step" in group:  # FusedAdam counts its steps there.
+            group["step"] = _zeroed(group["step"])
 
 
 def _report_reset(name: str, *, has_count: bool) -> None:
@@ -88,10 +100,12 @@ def _report_reset(name: str, *, has_count: bool) -> None:
 
 
 def _can_reset(state: dict[str, Any]) -> bool:
-    """Other state, such as Schedule-Free's copy of the weights, may not start at zero. Nor may quantized state."""
+    """Return whether zero is the initial value of all its tensors, unlike in quantized or Schedule-Free state."""
     tensors = {key: getattr(value, "_local_tensor", value) for key, value in state.items() if isinstance(value, Tensor)}
     return all(key in MOMENTS and type(value) is Tensor for key, value in tensors.items())
 
 
 def _zeroed(value: Any) -> Any:
-    return value.zero_() if isinstance(value, Tensor) else value and 0
+    if isinstance(value, Tensor):
+        return value.zero_()
+    return None if value is None else 0

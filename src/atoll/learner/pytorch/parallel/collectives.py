@@ -17,7 +17,7 @@ class Group:
     """The ranks of one learner."""
 
     group: Any
-    """None: all ranks of torch.distributed."""
+    """Their process group; None for all ranks of torch.distributed."""
     rank: int
     count: int
     device: torch.device
@@ -28,14 +28,18 @@ class Group:
         mine = torch.frombuffer(bytearray(data), dtype=torch.uint8).to(self.device)
         gathered = [torch.empty_like(mine) for _ in range(self.count)]
         dist.all_gather(gathered, mine, group=self.group)
-        return [each.cpu().numpy().tobytes() for each in gathered]
+        return [tensor.cpu().numpy().tobytes() for tensor in gathered]
 
 
 def group_of(ranks: Any, model: Any = None) -> Group | None:
     """Return the ranks of this learner, or None if this process is the only one.
 
-    ranks: a process group or a mesh of one dimension; None: all of torch.distributed. Raises ConfigError if it is
-    neither, or does not contain this process.
+    Args:
+        ranks: A process group or a mesh of one dimension; None for all ranks of torch.distributed.
+        model: The model, whose device serves for collectives if the CPU cannot.
+
+    Raises:
+        ConfigError: `ranks` is something else, or does not contain this process.
     """
     group = process_group_of("process_group", ranks)
     rank, count = place_in("process_group", group)
@@ -45,7 +49,7 @@ def group_of(ranks: Any, model: Any = None) -> Group | None:
 def collective_device(group: Any, model: Any) -> torch.device:
     """Return the CPU if the group serves it, otherwise the model's device.
 
-    The backend's name does not tell: it is "undefined" after a plain `init_process_group()`. The current device is
+    The backend's name cannot decide this: it is "undefined" after a plain `init_process_group()`. The current device is
     only the last resort, because without `set_device` it is GPU 0 on every rank.
     """
     served = [device.type for device in (group or dist.group.WORLD)._device_types]

@@ -1,4 +1,8 @@
-"""The one interface to all kinds of parallelism: the blocks that this rank holds of the weights that are trained."""
+"""The one interface to all kinds of parallelism: the blocks that this rank holds of the trained weights.
+
+A *block* is a rectangle of one of the whole model's tensors. Under FSDP2, a rank holds one block of each tensor. Under
+ZeRO, it holds a range of the flattened tensor, which makes up several blocks.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +26,7 @@ View = Callable[[Tensor], Tensor]
 
 
 class HeldBlocks(LocalTensors):
-    """Key of a block -> its values. A block that is all of a local tensor has that tensor's name as its key."""
+    """Maps the key of each block to its values. A block that is a whole local tensor has its name as the key."""
 
     def __init__(self, model: nn.Module, names: GlobalNames | None = None) -> None:
         super().__init__(model)
@@ -38,14 +42,16 @@ class HeldBlocks(LocalTensors):
         names = set(map(self.names.name, (local.name, *local.aliases)))
         name, *aliases = sorted(names.union(*map(self.names.tied_to, names)), key=self._name_order)
         if local.kind == CONSTANT:
-            local = replace(local, value=local.value * self.names.stack_of(local.name).ranks)  # `unite` picks the rows
-        elif self.has_masters:  # the model may have 16 bits, but the run trains its master weights
+            # Repeating the local values gives the whole size. `unite` then takes each rank's rows from that rank.
+            local = replace(local, value=local.value * self.names.stack_of(local.name).ranks)
+        elif self.has_masters:  # The model may have 16 bits, but the run trains its master weights.
             local = replace(local, dtype="float32")
         return replace(local, name=name, aliases=tuple(aliases), shape=self.whole_shape(local.name))
 
     def whole_shape(self, local: str) -> tuple[int, ...]:
         """Return the shape that a local tensor has in the whole model."""
-        if (shard := shard_of(self.tensor(local))) is not None:
+        shard = shard_of(self.tensor(local))
+        if shard is not None:
             return shard.shape
         shape = zero.shape_of(self.tensor(local))
         ranks = self.names.stack_of(local).ranks
@@ -56,17 +62,18 @@ class HeldBlocks(LocalTensors):
     def blocks(self, local: str, name: str) -> list[Block]:
         """Return the blocks of a local tensor, whose name in the whole model is `name`."""
         tensor = self.tensor(local)
-        place = self.names.stack_of(local).rank
+        experts_rank = self.names.stack_of(local).rank
+        rows_of_lower_ranks = experts_rank * zero.shape_of(tensor)[0] if experts_rank else 0
         blocks = []
         for index, (region, view) in enumerate(_parts_of(local, tensor)):
             key = local if view is None else f"{local} (part {index})"
             if view is not None:
                 self._parts[key] = local, view
-            blocks.append(Block(key, name, region.shifted(place and place * zero.shape_of(tensor)[0])))
+            blocks.append(Block(key, name, region.shifted(rows_of_lower_ranks)))
         return blocks
 
     def release(self, written: Iterable[str] = ()) -> None:
-        """End an access to the blocks. written: names of the local tensors that changed, on this rank or another."""
+        """End an access to the blocks. `written` names the local tensors that have changed, on any rank."""
         if self.has_masters:
             self._masters.release(filter(zero.is_managed, map(self.tensor, written)))
 
@@ -82,11 +89,15 @@ class HeldBlocks(LocalTensors):
             return super().__getitem__(key)
         local, view = self._parts[key]
         tensor = self.tensor(local)
-        return view(self._masters[tensor] if zero.is_managed(tensor) else local_of(tensor).detach())
+        values = self._masters[tensor] if zero.is_managed(tensor) else local_of(tensor).detach()
+        return view(values)
 
 
 def _parts_of(name: str, tensor: Tensor) -> list[tuple[Region, View | None]]:
-    """Return this rank's regions of a tensor, each with its view into the local values; None: all of them."""
+    """Return this rank's regions of the whole tensor, each with a function that selects its local values.
+
+    The function is None if the region is the entire local tensor.
+    """
     regions = regions_of(name, tensor)
     if not zero.is_managed(tensor):
         return [(region, local.of if len(regions) > 1 else None) for region, local in regions]
@@ -95,12 +106,14 @@ def _parts_of(name: str, tensor: Tensor) -> list[tuple[Region, View | None]]:
     start = 0
     for flat in flat_regions(zero.shape_of(tensor), held.start, held.stop):
         for region, local in regions:
-            if (common := flat.common(local)).size:
+            common = flat.common(local)
+            if common.size:
                 parts.append((common.relative_to(local, region), partial(_unflattened, start, flat, common)))
         start += flat.size
     return parts
 
 
 def _unflattened(start: int, flat: Region, part: Region, values: Tensor) -> Tensor:
-    """Return a part of the region `flat`, which begins at `start` of the values."""
-    return part.relative_to(flat).of(values[start : start + flat.size].view(flat.shape))
+    """Return a view of `part`, which lies within the region `flat`. That region's values begin at `values[start]`."""
+    flat_values = values[start : start + flat.size].view(flat.shape)
+    return part.relative_to(flat).of(flat_values)

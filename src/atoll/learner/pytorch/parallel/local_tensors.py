@@ -15,7 +15,7 @@ def local_of(tensor: Tensor) -> Tensor:
     """Return the values that this process holds: a DTensor's local part (same memory), or the tensor itself."""
     if not hasattr(tensor, "to_local"):
         return tensor
-    with torch.no_grad():  # otherwise the result is a view that must not be written to
+    with torch.no_grad():  # Otherwise the result is a view that must not be written to.
         return cast(Tensor, tensor.to_local())
 
 
@@ -54,7 +54,7 @@ class LocalTensors(ModelTensors):
         whole = super().several(specs)
         if set(map(type, whole)) == {nn.Parameter}:
             return whole
-        return [each if each is None or type(each) is nn.Parameter else local_of(each) for each in whole]
+        return [None if tensor is None else local_of(tensor) for tensor in whole]
 
     def __getitem__(self, name: str) -> Tensor:
         return local_of(super().__getitem__(name))

@@ -68,9 +68,10 @@ class GlobalNames:
         self._tied = _mapping("tied", tied, '{"lm_head.weight": "embed.weight"}')
         if not all(isinstance(name, str) for name in self._tied.values()):
             raise ConfigError(f"tied={tied!r:.60} must map names of parameters to names of parameters")
-        self._declared = {local: shard.name for local, ref in refs_of(model) if (shard := shard_of(ref.tensor))}
+        shards = {local: shard_of(ref.tensor) for local, ref in refs_of(model)}
+        self._declared = {local: shard.name for local, shard in shards.items() if shard is not None}
         self._renumbered: dict[str, str] = {}
-        """New prefix of each expert in a list."""
+        """For each expert in a list: its prefix in the whole model, by its local prefix."""
         self._list_lengths: dict[str, int] = {}
         """Number of experts in each list of the whole model, by its prefix."""
         self._stacked: dict[str, Place] = {}
@@ -87,7 +88,8 @@ class GlobalNames:
             if isinstance(module, nn.ModuleList):
                 first = place.rank * len(module)
                 self._list_lengths[prefix] = place.ranks * len(module)
-                self._renumbered |= {f"{prefix}{index}.": f"{prefix}{first + index}." for index in range(len(module))}
+                for index in range(len(module)):
+                    self._renumbered[f"{prefix}{index}."] = f"{prefix}{first + index}."
             else:
                 self._stacked[prefix] = place
 
@@ -98,7 +100,8 @@ class GlobalNames:
 
     def may_be_elsewhere(self, name: str) -> bool:
         """Whether a tensor that this rank lacks may belong to another stage, or to an expert of another rank."""
-        if (prefix := _prefix_in(self._list_lengths, name)) is None:
+        prefix = _prefix_in(self._list_lengths, name)
+        if prefix is None:
             return self._has_stages
         index = name[len(prefix) :].partition(".")[0]
         return index.isdecimal() and int(index) < self._list_lengths[prefix]
@@ -113,10 +116,10 @@ class GlobalNames:
         return name if prefix is None else self._renumbered[prefix] + name[len(prefix) :]
 
     def tied_to(self, name: str) -> set[str]:
-        """Return all names that the script has declared to be one tensor with this one, including itself if any."""
+        """Return all names of a tensor that the script has declared in `tied`; empty for any other tensor."""
         target = self._tied.get(name, name)
         sources = {source for source, other in self._tied.items() if other == target}
-        return sources and sources | {target}
+        return sources | {target} if sources else set()
 
     def stack_of(self, local: str) -> Place:
         """Return the position of a tensor among those that are concatenated along their first dimension."""
@@ -140,24 +143,32 @@ def _matches(name: str, pattern: str) -> bool:
 
 
 def _prefix_in(prefixes: Mapping[str, Any], name: str) -> str | None:
+    """Return the shortest prefix of a name that is among `prefixes`: for "a.b", one of "a." and "a.b."."""
     if not prefixes:
         return None
-    ends = (index + 1 for index, letter in enumerate(f"{name}.") if letter == ".")
-    return next((prefix for end in ends if (prefix := f"{name}."[:end]) in prefixes), None)
+    prefix = ""
+    for part in name.split("."):
+        prefix += f"{part}."
+        if prefix in prefixes:
+            return prefix
+    return None
 
 
 def batch_peers(model: nn.Module) -> set[int]:
-    """Return ranks of `torch.distributed` that see this rank's batch, because tensor parallelism joins them.
+    """Return a label for each tensor-parallel group of this rank: its lowest rank. Such a group shares its batch.
 
     FSDP2 and experts also split tensors, but over ranks with different batches.
     """
-    in_fsdp = {id(each) for module in model.modules() if is_fsdp(module) for each in module.parameters()}
-    splits = {
-        (tensor.device_mesh, mesh_dim)
-        for name, tensor in model.named_parameters()
-        if hasattr(tensor, "placements") and "expert" not in name.lower()
-        for mesh_dim in list(_splitting_dims(tensor))[id(tensor) in in_fsdp :]
-    }
+    fsdp_modules = [module for module in model.modules() if is_fsdp(module)]
+    in_fsdp = {id(parameter) for module in fsdp_modules for parameter in module.parameters()}
+    splits: set[int] = set()
+    for name, tensor in model.named_parameters():
+        if not hasattr(tensor, "placements") or "expert" in name.lower():
+            continue
+        mesh_dims = list(_splitting_dims(tensor))
+        if id(tensor) in in_fsdp:
+            mesh_dims = mesh_dims[1:]  # The first one is FSDP2's own.
+        splits.update((tensor.device_mesh, mesh_dim) for mesh_dim in mesh_dims)
     return {min(dist.get_process_group_ranks(mesh.get_group(dim))) for mesh, dim in splits if mesh.get_coordinate()}
 
 

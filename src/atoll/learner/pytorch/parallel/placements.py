@@ -1,10 +1,15 @@
-"""Which blocks of a DTensor one rank holds, given its placements. Nothing here communicates with other ranks."""
+"""Computes which blocks of a DTensor one rank holds, from its placements and without communication.
+
+Along each dimension, a rank holds some *runs* of consecutive indices. A plain `Shard` leaves it one run: of 8 rows,
+rank 1 of 2 has 4-7. A strided shard with a split factor of 2 first cuts the rows in halves, and so leaves it 2-3 and
+6-7. Each combination of one run per dimension is a block.
+"""
 
 from __future__ import annotations
 
 import itertools
 from collections.abc import Sequence
-from math import prod
+from math import ceil, prod
 from typing import Any
 
 from atoll.errors import ConfigError
@@ -13,10 +18,10 @@ from atoll.learner.pytorch.parallel.declared import shard_of
 from atoll.learner.pytorch.parallel.local_tensors import local_of
 from atoll.learner.ranks.regions import Region
 
+# These are the class names of torch's placements. Importing the classes would take most of a second.
 SHARD = "Shard"
 STRIDED = "_StridedShard"
 REPLICATE = "Replicate"
-"""Class names of torch's placements. Importing the classes takes most of a second."""
 
 
 def regions_of(name: str, tensor: Any) -> list[tuple[Region, Region]]:
@@ -24,27 +29,49 @@ def regions_of(name: str, tensor: Any) -> list[tuple[Region, Region]]:
 
     Raises ConfigError for partial sums, which are no blocks.
     """
-    if (shard := shard_of(tensor)) is not None:
+    shard = shard_of(tensor)
+    if shard is not None:
         return shard.regions
     if not hasattr(tensor, "placements"):
-        return [(Region.whole(zero.shape_of(tensor)),) * 2]
-    local_shape = local_of(tensor).shape
+        whole = Region.whole(zero.shape_of(tensor))
+        return [(whole, whole)]
+    if tensor.device_mesh.get_coordinate() is None:
+        return []  # This rank is not part of the tensor's mesh.
+    runs_by_dim = _held_runs(name, tensor)
+    _check_local_shape(name, tensor, [sum(map(len, runs)) for runs in runs_by_dim])
+    placed_runs = [_with_local_starts(runs) for runs in runs_by_dim]
+    return [_regions(combination) for combination in itertools.product(*placed_runs)]
+
+
+def _held_runs(name: str, tensor: Any) -> list[list[range]]:
+    """Return the runs of indices that this rank holds along each dimension."""
     mesh = tensor.device_mesh
-    indices = [[range(size)] for size in tensor.shape]
-    if (coordinate := mesh.get_coordinate()) is None:
-        return []
+    coordinate = mesh.get_coordinate()
+    runs_by_dim = [[range(size)] for size in tensor.shape]
     for mesh_dim, split_factor in _splits(name, tensor):
         dim = tensor.placements[mesh_dim].dim
-        count = mesh.size(mesh_dim)
-        parts = (_chunk(indices[dim], split_factor, part) for part in range(split_factor))
-        indices[dim] = [run for part in parts for run in _chunk(part, count, coordinate[mesh_dim])]
-    if (shape := [sum(map(len, runs)) for runs in indices]) != list(local_shape) and prod(shape) + prod(local_shape):
+        held = []
+        for part in range(split_factor):
+            part_runs = _chunk(runs_by_dim[dim], split_factor, part)
+            held += _chunk(part_runs, mesh.size(mesh_dim), coordinate[mesh_dim])
+        runs_by_dim[dim] = held
+    return runs_by_dim
+
+
+def _check_local_shape(name: str, tensor: Any, expected: list[int]) -> None:
+    actual = list(local_of(tensor).shape)
+    are_both_empty = prod(actual) == 0 and prod(expected) == 0
+    if actual != expected and not are_both_empty:
         raise ConfigError(
-            f"parameter {name!r} has shape {list(local_shape)} on this rank, but its placements imply {shape}; split "
+            f"parameter {name!r} has shape {actual} on this rank, but its placements imply {expected}; split "
             "it as torch.chunk does"
         )
-    starts = [zip(runs, itertools.accumulate(map(len, runs), initial=0), strict=False) for runs in indices]
-    return [_regions(corner) for corner in itertools.product(*starts)]
+
+
+def _with_local_starts(runs: list[range]) -> list[tuple[range, int]]:
+    """Pair each run with its start in the local tensor, which has the runs one after another."""
+    starts = itertools.accumulate(map(len, runs), initial=0)
+    return list(zip(runs, starts, strict=False))
 
 
 def _splits(name: str, tensor: Any) -> list[tuple[int, int]]:
@@ -57,9 +84,10 @@ def _splits(name: str, tensor: Any) -> list[tuple[int, int]]:
         if kind not in (SHARD, STRIDED):
             raise ConfigError(f"parameter {name!r} is placed as {placement}; redistribute it to Shard or Replicate")
         split_factor = placement.split_factor if kind == STRIDED else 1
-        later = [each for each, _ in splits if tensor.placements[each].dim == placement.dim]
+        later = [other for other, _ in splits if tensor.placements[other].dim == placement.dim]
         if split_factor > 1 and split_factor == prod(map(tensor.device_mesh.size, later)):
-            splits.append((mesh_dim, 1))  # FSDP2 splits what tensor parallelism has left, even if that is uneven
+            # This is FSDP2 on top of tensor parallelism. It splits the result of that, even if it is uneven.
+            splits.append((mesh_dim, 1))
         else:
             splits.insert(0, (mesh_dim, split_factor))
     return splits
@@ -67,17 +95,19 @@ def _splits(name: str, tensor: Any) -> list[tuple[int, int]]:
 
 def _chunk(runs: list[range], count: int, index: int) -> list[range]:
     """Return one of `count` chunks of these indices, as `torch.chunk` cuts them."""
-    size = -(-sum(map(len, runs)) // count)
+    size = ceil(sum(map(len, runs)) / count)
     start = index * size
     stop = (index + 1) * size
     found = []
     for run in runs:
         found.append(run[max(0, start) : max(0, stop)])
-        start = start - len(run)
-        stop = stop - len(run)
+        start -= len(run)
+        stop -= len(run)
     return [run for run in found if run]
 
 
-def _regions(corner: Sequence[tuple[range, int]]) -> tuple[Region, Region]:
-    shape = tuple(len(run) for run, _ in corner)
-    return Region(tuple(run.start for run, _ in corner), shape), Region(tuple(start for _, start in corner), shape)
+def _regions(placed_runs: Sequence[tuple[range, int]]) -> tuple[Region, Region]:
+    shape = tuple(len(run) for run, _ in placed_runs)
+    whole_starts = tuple(run.start for run, _ in placed_runs)
+    local_starts = tuple(start for _, start in placed_runs)
+    return Region(whole_starts, shape), Region(local_starts, shape)

@@ -100,14 +100,16 @@ class MasterWeights:
 
     def release(self, written: Iterable[Any] = ()) -> None:
         """Store the parameters that were written, and refresh the model. All ranks name the same ones, in order."""
-        for parameter in (each for each in written if shard_of(each) is None):
+        for parameter in written:
+            if shard_of(parameter) is not None:
+                continue  # Megatron's master weights were written in place.
             with torch.no_grad(), self._accessible(parameter):
                 self._store(parameter)
         self._fetched.clear()
 
     @contextmanager
     def _accessible(self, parameter: Tensor) -> Iterator[None]:
-        """DeepSpeed's accessors skip a parameter that the script has frozen since, although it has master weights."""
+        """Restore `requires_grad` as it was at `join` within this block, or DeepSpeed would hide the master weights."""
         before = parameter.requires_grad
         parameter.requires_grad = id(parameter) in self._trained
         try:
@@ -123,8 +125,8 @@ class MasterWeights:
         if has_master(parameter):
             accessors.safe_set_local_fp32_param(parameter, self[parameter])
         parameter.ds_tensor.copy_(self[parameter])
-        parameter.ds_secondary_tensor = None  # ZeRO++ would gather this cache
-        if parameter.numel() and has_master(parameter):  # small parameters stay gathered between steps
+        parameter.ds_secondary_tensor = None  # ZeRO++ would gather the old values from this cache.
+        if parameter.numel() and has_master(parameter):  # Small parameters stay gathered between steps.
             parameter.copy_(accessors.safe_get_full_fp32_param(parameter))
         elif parameter.numel():
             parameter.partition()

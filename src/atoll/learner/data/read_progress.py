@@ -1,0 +1,109 @@
+"""How far a reader of files has come: the offsets from which another can continue, and its share of the epoch."""
+
+from __future__ import annotations
+
+from collections import deque
+from typing import NamedTuple
+
+from atoll.learner.data.feed import Feed
+from atoll.learner.data.sources import SampleChunk
+
+BUFFERED_SHARE = 0.5
+"""Share of a lease's outputs that counts before their offsets are published. After a kill, it would count twice."""
+UNFINISHED_SHARE_MAX = 0.95
+"""Limit on the counted share of a lease until it has really ended, because that share is only an estimate."""
+SURPLUS_WEIGHT = 0.25
+"""Weight of leases beyond the run's last epoch. They must not end the run while others still read that epoch."""
+
+
+class _BufferedChunk(NamedTuple):
+    entered: int
+    """Samples that had entered the stages, up to the end of this chunk."""
+    piece: int
+    offset: int
+
+
+class BufferedSamples:
+    """Publishes a chunk's offset once its samples have most likely left the shuffle buffers.
+
+    With a `capacity` of 1,000 samples, that is the case when 1,000 more have entered after it.
+    """
+
+    def __init__(self, feed: Feed, capacity: int) -> None:
+        self.entered = 0
+        """Samples that have entered the source's stages."""
+        self._feed = feed
+        self._capacity = capacity
+        self._chunks: deque[_BufferedChunk] = deque()
+
+    def raise_capacity(self, samples: int) -> None:
+        """Record that the buffers hold at least this many samples."""
+        self._capacity = max(self._capacity, samples)
+
+    def add(self, piece: int, chunk: SampleChunk) -> None:
+        """Record that a chunk of the piece with this index enters the stages."""
+        self.entered += chunk.samples
+        self._chunks.append(_BufferedChunk(self.entered, piece, chunk.end))
+
+    def publish_offsets(self) -> int:
+        """Write the offsets into the feed, and return the number of samples that have left the buffers."""
+        released = self.entered - self._capacity
+        while self._chunks and self._chunks[0].entered <= released:
+            chunk = self._chunks.popleft()
+            self._feed.offsets[chunk.piece] = chunk.offset
+        return released
+
+    def clear(self) -> None:
+        """Forget the chunks in the buffers, because the stages have ended."""
+        self._chunks.clear()
+
+
+class EpochCounter:
+    """Measures the mean size of a file, and publishes in `Feed.read_files` how many the reader has read."""
+
+    def __init__(self, feed: Feed) -> None:
+        self._feed = feed
+        self._weight = 1.0
+        self._counted_files = 0.0
+        """The value of `Feed.read_files` without the current lease."""
+        self._measured_files = 0
+        self._measured_samples = 0
+        self._finished_files = 0.0
+        self._finished_outputs = 0
+
+    def add_file_length(self, samples: int) -> None:
+        """Record the length of a file that was read to its end."""
+        self._measured_files += 1
+        self._measured_samples += samples
+        self._feed.file_samples = self._measured_samples / self._measured_files
+
+    def begin_lease(self, *, is_surplus: bool) -> None:
+        """Start counting a lease."""
+        self._weight = SURPLUS_WEIGHT if is_surplus else 1.0
+
+    def advance_lease(self, leased_files: float, released_samples: int, outputs: int) -> None:
+        """Estimate the read part of the current lease, from its samples that have left the buffers and its outputs."""
+        feed = self._feed
+        if not feed.file_outputs:
+            return
+        released_files = released_samples / feed.file_samples
+        output_files = min(leased_files, outputs / feed.file_outputs)
+        read_files = min(max(released_files, BUFFERED_SHARE * output_files), UNFINISHED_SHARE_MAX * leased_files)
+        feed.read_files = self._counted_files + self._weight * read_files
+
+    def end_lease(self, read_files: float, outputs: int) -> None:
+        """Count a finished lease in full."""
+        self._finished_files += read_files
+        self._finished_outputs += outputs
+        is_measured = self._finished_files > 0 and self._feed.file_samples > 0
+        self._feed.file_outputs = self._finished_outputs / self._finished_files if is_measured else 0.0
+        self._count(self._weight * read_files)
+
+    def count_unleased_output(self) -> None:
+        """Count one output that was read without a lease, if the outputs per file are known."""
+        if self._feed.file_outputs:
+            self._count(self._weight / self._feed.file_outputs)
+
+    def _count(self, files: float) -> None:
+        self._counted_files += files
+        self._feed.read_files = self._counted_files

@@ -1,0 +1,47 @@
+"""Everything that a running learner reports to its user and to its launcher."""
+
+from __future__ import annotations
+
+import math
+import time
+
+from atoll.common.script_events import ActivityReporter
+from atoll.learner.machine.learner import LearnerMachine
+from atoll.learner.process.agent_client import AgentClient
+from atoll.learner.process.log_lines import ConnectionLog, ProblemLog, ProgressLog
+
+ACTIVITY_EVERY_S = 0.5
+SHARD_NOTICE_S = 12.0
+"""Seconds without a connection to a shard before the learner logs that."""
+
+
+class LearnerLog:
+    """The logs of one learner, over all its sessions."""
+
+    def __init__(self, address: str, client: AgentClient) -> None:
+        self.connection = ConnectionLog(address)
+        self.problems = ProblemLog()
+        self.has_merged = False
+        """Whether any work of the session had been merged at the last report of activity."""
+        self._client = client
+        self._progress = ProgressLog()
+        self._activity = ActivityReporter()
+        self._active_s = -math.inf
+
+    def record_step(self, progress: float, tokens: int, loss: float | None) -> None:
+        """Count a step for the next line about the progress."""
+        self._progress.update(progress, tokens, loss, time.monotonic(), is_offline=self.connection.is_offline)
+
+    def report_activity_if_due(self, machine: LearnerMachine) -> None:
+        """Call `report_activity`, at most twice a second."""
+        if time.monotonic() >= self._active_s + ACTIVITY_EVERY_S:
+            self.report_activity(machine)
+
+    def report_activity(self, machine: LearnerMachine) -> None:
+        """Show the launcher that the script does not hang, and log a shard that stays unreachable."""
+        self._active_s = time.monotonic()
+        self.has_merged = any(fragment.merged for fragment in machine.ledger.fragments)
+        self._activity.report(was_merged=self.has_merged)
+        trouble = self._client.bulk_trouble
+        is_lasting = trouble is not None and trouble.lasted_s >= SHARD_NOTICE_S
+        self.connection.log_shard_trouble(trouble if is_lasting else None)

@@ -1,0 +1,208 @@
+"""Adapts the streams of Hugging Face to leased files.
+
+Such a stream is a tree of *stages*, with lists of files as its leaves and mixes as its branches. Each subtree without a
+mix becomes one `HubSource`, which a reader runs over its leases. `HubStream` rebuilds the rest of the tree on top of
+these readers. Samples of other readers are dropped right after the file is read, before anything tokenizes them.
+"""
+
+from __future__ import annotations
+
+import functools
+import re
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any
+
+import numpy as np
+from torch.utils.data import get_worker_info
+
+from atoll.learner.data.sources import FileSource, Raw, SampleChunk, Slice, chunks_of
+from atoll.learner.pytorch.data.adapting import copy_with, file_label
+from atoll.learner.pytorch.data.fingerprint import sample_checksum
+
+HUB_SOURCES = {"ExamplesIterable", "ArrowExamplesIterable"}
+HUB_STAGES = re.compile(
+    r"RebatchedArrow|SelectColumns|Mapped|Filtered|Formatted|InterleavedShards|BufferShuffled|(Randomly)?Cycling"
+)
+"""Stages of a Hugging Face stream that work on any part of it. Others, such as `skip`, need all of it."""
+CHUNK_ROWS = 16
+"""Tables are cut into chunks of this size, because an offset can only lie between two."""
+
+
+class HubSource(FileSource):
+    """The stages of a Hugging Face stream above one list of files.
+
+    Args:
+        stage: The topmost of these stages.
+        weight: Its share of the whole stream.
+        shuffles: Whether these or later stages shuffle.
+    """
+
+    def __init__(self, stage: Any, weight: float, *, shuffles: bool) -> None:
+        self.stage = stage
+        self.weight = weight
+        self.shuffles = shuffles
+        *stages, self._files = _stages(stage)
+        self.width = max((getattr(above, "max_input_shards", 1) for above in stages), default=1)
+        labels = _file_labels(self._files)
+        count = len(labels)
+        # `shuffle` has reordered the files, perhaps differently on each learner.
+        self._order = sorted(range(count), key=labels.__getitem__) if shuffles else range(count)
+        self.labels = [labels[index] for index in self._order]
+
+    def _file(self, file: int) -> Any:
+        return self._files.shard_data_sources(len(self._order), self._order[file])
+
+    def chunks(self, part: Slice) -> Iterator[SampleChunk]:
+        if not self._files.iter_arrow:
+            yield from chunks_of(iter(self._file(part.file)), part)
+            return
+        end = 0
+        for key, table in self._file(part.file).iter_arrow():
+            first = end
+            end += len(table)
+            held = np.flatnonzero(part.holds(np.arange(first, end)))
+            for start in range(0, len(held), CHUNK_ROWS):
+                rows = held[start : start + CHUNK_ROWS]
+                yield SampleChunk(first + int(rows[-1]) + 1, len(rows), (f"{key}_{start}", table.take(rows)))
+        yield SampleChunk(end)
+
+    def process(self, raws: list[Raw], seed: int) -> Iterator[Any]:
+        stage = _rebuild(self.stage, seed, lambda below: below is self._files, lambda _: _stage_over(self._files, raws))
+        return stage.iter_arrow() if stage.iter_arrow else iter(stage)
+
+    def checksum(self, file: int) -> int | None:
+        return next((sample_checksum(sample) for _, sample in self._file(file)), None)
+
+
+def _file_labels(files: Any) -> list[str]:
+    """Return a label for each file. The leaf stage has them in those of its arguments that list one entry per file."""
+    count = files.num_shards
+    lists = [value for value in files.kwargs.values() if isinstance(value, list) and len(value) == count]
+    labels = []
+    for index in range(count):
+        parts = [file_label(entries[index]) for entries in lists]
+        labels.append(" ".join(part for part in parts if part))
+    return labels
+
+
+def _stage_over(files: Any, raws: list[Raw]) -> Any:
+    """Return a leaf stage of the same kind as `files` that yields the items of these pieces."""
+    return type(files)(lambda raws: (item for raw in raws for item in raw()), {"raws": raws})
+
+
+class HubStream:
+    """An `IterableDataset` of Hugging Face, with one source for each input of its mixes."""
+
+    def __init__(self, dataset: Any) -> None:
+        self._dataset = dataset
+        self.sources: Sequence[HubSource] = list(_sources(dataset._ex_iterable, 1.0, []))
+
+    @classmethod
+    def of(cls, dataset: Any) -> HubStream | None:
+        """Return None for other data sets, and for streams that cannot be read in pieces."""
+        for stage in _stages(getattr(dataset, "_ex_iterable", None)):
+            name = type(stage).__name__
+            is_known = HUB_STAGES.match(name) or name in HUB_SOURCES
+            runs_out = "without_replacement" in getattr(stage, "stopping_strategy", "")
+            if not is_known or runs_out or getattr(stage, "with_indices", False):
+                return None
+        return cls(dataset)
+
+    def samples(self, inputs: Callable[[int], Iterator[Any]], seed: int) -> Iterator[Any]:
+        """Return the samples of the data set, given those of each source."""
+        numbers = iter(range(len(self.sources)))
+        endless = _endless_stage()
+
+        def next_source(_: Any) -> Any:
+            number = next(numbers)
+            return endless(self.sources[number].stage, inputs(number))
+
+        stage = _rebuild(self._dataset._ex_iterable, seed, lambda below: not _has_mix(below), next_source)
+        fresh = {"_distributed": None, "_epoch": 0, "_starting_state_dict": None}
+        return iter(copy_with(self._dataset, _ex_iterable=stage, **fresh))
+
+
+def _sources(stage: Any, weight: float, above: list[Any]) -> Iterator[HubSource]:
+    """Yield the sources below a stage that has this weight, and these stages above it."""
+    if _has_mix(stage):
+        inputs = _inputs(stage)
+        weights = getattr(stage, "probabilities", None)
+        for index, below in enumerate(inputs):
+            share = 1 / len(inputs) if weights is None else float(weights[index])
+            yield from _sources(below, weight * share, [*above, stage])
+        return
+    # A stage that reads several files at once needs those of one source, so it moves from above the mix to below it.
+    for interleaver in filter(_interleaves, above):
+        stage = copy_with(interleaver, ex_iterable=stage)
+    shuffles = any("Shuffled" in type(other).__name__ for other in above + _stages(stage))
+    yield HubSource(stage, weight, shuffles=shuffles)
+
+
+def _rebuild(stage: Any, seed: int, is_input: Callable[[Any], bool], replacement: Callable[[Any], Any]) -> Any:
+    """Return a copy of a tree of stages with this seed, in which `replacement` replaces each stage that `is_input`."""
+    if is_input(stage):
+        return replacement(stage)
+    inputs = [_rebuild(below, seed, is_input, replacement) for below in _inputs(stage)]
+    if _interleaves(stage) and _has_mix(stage):
+        return inputs[0]  # `_sources` has moved this stage below the mix.
+    changes = {"ex_iterable": inputs[0], "ex_iterables": inputs, "generator": np.random.default_rng(seed)}
+    applicable = {name: value for name, value in changes.items() if hasattr(stage, name)}
+    return copy_with(stage, _state_dict=None, **applicable)
+
+
+@functools.cache
+def _endless_stage() -> type:
+    from datasets.iterable_dataset import _BaseExamplesIterable
+
+    class Endless(_BaseExamplesIterable):  # type: ignore[misc]
+        """Yields a reader's outputs in place of a stage. Each worker has its own, so the library must not divide it."""
+
+        is_typed = None
+        features = None
+        iter_arrow: Any = None
+        num_shards = 1
+        sleep_on_threads_shutdown = False
+
+        def __init__(self, stage: Any, outputs: Iterator[Any]) -> None:
+            super().__init__()
+            self.is_typed = stage.is_typed
+            self.features = stage.features
+            self._outputs = outputs
+            if stage.iter_arrow:
+                self.iter_arrow = lambda: outputs
+            worker = get_worker_info()
+            self.num_shards = 1 if worker is None else worker.num_workers
+
+        def __iter__(self) -> Iterator[Any]:
+            if not self.iter_arrow:
+                return self._outputs
+            return ((key, row) for key, table in self._outputs for row in table.to_pylist())
+
+        def shard_data_sources(self, *_: Any, **__: Any) -> Any:
+            return self
+
+        def _init_state_dict(self) -> dict[str, Any]:
+            self._state_dict = {"type": "Endless"}  # Older releases mistake an empty dictionary for a missing one.
+            return self._state_dict
+
+    return Endless
+
+
+def _inputs(stage: Any) -> list[Any]:
+    return [stage.ex_iterable] if hasattr(stage, "ex_iterable") else getattr(stage, "ex_iterables", [])
+
+
+def _stages(stage: Any) -> list[Any]:
+    """Return a stage and all stages below it."""
+    stages = [stage]
+    for below in _inputs(stage):
+        stages += _stages(below)
+    return stages
+
+
+def _has_mix(stage: Any) -> bool:
+    return any(hasattr(below, "ex_iterables") for below in _stages(stage))
+
+
+def _interleaves(stage: Any) -> bool:
+    return hasattr(stage, "max_input_shards")

@@ -1,0 +1,103 @@
+"""Recognizes the samplers of a script's loader, and replaces their order for one pass."""
+
+from __future__ import annotations
+
+import itertools
+import random
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+from typing import Any
+
+import torch
+from torch.utils.data import BatchSampler, IterableDataset, SequentialSampler
+from torch.utils.data.distributed import DistributedSampler
+
+from atoll.learner.data.leases import Leases
+from atoll.learner.data.permutation import rows_at
+from atoll.learner.data.sampler import CHUNK_ROWS, Sampler
+from atoll.learner.data.streams import batch_count
+from atoll.learner.pytorch.data.replay import Replay, replace_iter, samplers_of
+
+PLAIN = {"RandomSampler", "SeedableRandomSampler", "SequentialSampler", "DistributedSampler"}
+"""Samplers of PyTorch and Accelerate that can draw each row once. Their subclasses may do anything."""
+
+
+def is_stream(loader: Any) -> bool:
+    """Return whether a loader lacks random access to its data."""
+    if isinstance(loader, Sequence):
+        return False
+    return not samplers_of(loader) or isinstance(getattr(loader, "dataset", None), IterableDataset)
+
+
+def counts_own_rank_only(loader: Any) -> bool:
+    """Return whether a loader divides its data among the ranks, so that its length counts only this rank's batches."""
+    is_distributed = any(isinstance(sampler, DistributedSampler) for sampler in samplers_of(loader))
+    return is_distributed or _is_accelerated(loader)
+
+
+def rows_of(loader: Any) -> int:
+    """Return the length of a loader's data set; 0 if it has none."""
+    return batch_count(getattr(loader, "dataset", None))
+
+
+def share(loader: Any, leases: Leases) -> Callable[[], None] | None:
+    """Let the next pass draw this learner's rows. Returns a function that undoes this; None for a custom sampler."""
+    for owner, sampler in itertools.pairwise([loader, *samplers_of(loader)]):
+        if _is_plain(loader, owner, sampler):
+            owner.sampler = Sampler(loader.dataset, shuffle=_shuffles(sampler))
+            _connect(owner.sampler, loader, leases)
+            return partial(setattr, owner, "sampler", sampler)
+        if isinstance(getattr(owner, "sampler", None), Sampler):  # The script uses `atoll.Sampler` itself.
+            _connect(owner.sampler, loader, leases)
+            return lambda: None
+    return None
+
+
+def reorder(loader: Any, seed: int, ranks: int, accumulation: int = 1, epoch: int = 0) -> Callable[[], None]:
+    """Let passes over a loader follow this learner's seed, from this epoch on. Returns a function that undoes this."""
+    samplers = samplers_of(loader)
+    if not samplers or is_stream(loader) or isinstance(samplers[-1], Sampler):
+        return lambda: None
+    owner, innermost = [loader, *samplers][-2:]
+    # Ranks need the same order if the sampler divides it among them, and different orders otherwise.
+    has_common_order = ranks == 1 or counts_own_rank_only(loader)
+    if _is_plain(loader, owner, innermost):
+        rank_seed = True if has_common_order else torch.initial_seed()
+        chance = random.Random(f"{seed} {epoch} {rank_seed}")
+        return replace_iter(innermost, partial(_plain_rows, innermost, rows_of(loader), chance))
+    replay = Replay(str(seed) if has_common_order else None, accumulation)
+    return replay.install(loader, partial(replay.whole_epoch, itertools.count(epoch), random.Random(seed)))
+
+
+def _connect(sampler: Sampler, loader: Any, leases: Leases) -> None:
+    sampler.leases = leases
+    sampler.split_again = _is_accelerated(loader)
+
+
+def _is_accelerated(loader: Any) -> bool:
+    return type(loader).__module__.startswith("accelerate.")
+
+
+def _is_plain(loader: Any, owner: Any, sampler: Any) -> bool:
+    """Return whether `sampler` draws each row once, and its `owner` only batches them."""
+    is_whole = isinstance(sampler, DistributedSampler) or batch_count(sampler) == rows_of(loader)
+    is_known = type(sampler).__name__ in PLAIN and type(owner).__iter__ is BatchSampler.__iter__
+    return is_known and is_whole and not getattr(sampler, "replacement", False)
+
+
+def _shuffles(plain: Any) -> bool:
+    return getattr(plain, "shuffle", not isinstance(plain, SequentialSampler))
+
+
+def _plain_rows(plain: Any, rows: int, chance: random.Random) -> Iterator[int]:
+    """Yield a pass of a plain sampler chunk by chunk, because its own `__iter__` would list all rows at once."""
+    rank = getattr(plain, "rank", 0)
+    ranks = getattr(plain, "num_replicas", 1)
+    key = chance.getrandbits(48)
+    total = len(plain) * ranks
+    for start in range(0, total, CHUNK_ROWS * ranks):
+        stop = min(start + CHUNK_ROWS * ranks, total)
+        # A fixed order begins at a random row, so that learners and restarts do not all read its start.
+        order = rows_at(start, stop, rows, str(key)) if _shuffles(plain) else range(key + start, key + stop)
+        for row in order[rank::ranks]:
+            yield int(row) % rows
