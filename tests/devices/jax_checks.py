@@ -120,6 +120,10 @@ def check_errors(learner: atoll.jax.Learner, params: dict) -> None:
     with pytest.raises(ConfigError, match=r"has not read the current learner\.translation"):
         learner.step(params, 1)
     assert (learner.translation.lr_factor, learner.lr_factor) == (0.5, 1)
+    translated = learner.adamw_hyperparams(learning_rate=0.01, b2=0.95, weight_decay=0.1)
+    assert translated["learning_rate"] == 0.005
+    assert translated["b2"] == learner.translation.beta2(0.95)
+    assert translated["weight_decay"] == 0.1 * learner.translation.decay_factor
     with pytest.raises(ConfigError, match=r"outside jax\.jit"):
         jax.jit(lambda params: learner.step(params, 1))(params)
     with pytest.raises(LayoutError, match="structure differs"):
