@@ -36,11 +36,11 @@ demo: install
 PYTEST := $(BIN)/python -m pytest -q -n logical --maxprocesses 4 --dist loadfile --no-loadscope-reorder
 OLDEST_TORCH = $(shell sed -n 's/^torch = \["torch>=\(.*\)"\]/\1/p' pyproject.toml)
 
-QUICK := agent common learner network protocol reference storage syncer tensors simulation/test_fuzz.py test_architecture.py
+QUICK := agent common learner network protocol method/test_merge_laws.py storage syncer tensors simulation/test_fuzz.py test_architecture.py
 
 # A test that is skipped halfway may leave sockets open.
 quick: dev
-	$(PYTEST) -m "not slow" -p tests.no_processes -W ignore::ResourceWarning -rfE $(addprefix tests/,$(QUICK))
+	$(PYTEST) -m "not slow" -p tests.support.no_processes -W ignore::ResourceWarning -rfE $(addprefix tests/,$(QUICK))
 
 test: dev
 	$(MAKE) --no-print-directory --jobs 2 --output-sync lint docs
@@ -81,9 +81,10 @@ oldest-torch:
 	$(PYTHON) -m venv build/oldest
 	build/oldest/bin/pip install --quiet $(PIP_ARGS) "torch==$(OLDEST_TORCH).*" -e . pytest pytest-timeout hypothesis
 	build/oldest/bin/python -m pytest -q -m "not slow" tests/learner tests/tensors tests/end_to_end \
+		--ignore tests/learner/jax --ignore-glob "*/gpu/test_tra*" --ignore-glob "*/test_cuda_faults.py" \
 		-W "ignore:The epoch parameter" -W "ignore:You are using:FutureWarning"
 
-# torchtitan's tensor, pipeline and expert parallelism fail on the pinned PyTorch. `make slow-large` tests them with this.
+# torchtitan's tensor, pipeline and expert parallelism fail on the pinned PyTorch. With this, their slow tests run too.
 newer-torch: dev
 	$(BIN)/pip install --quiet --disable-pip-version-check $(PIP_ARGS) --upgrade --target $(VENV)/newer-torch torch==2.16.0
 

@@ -45,7 +45,7 @@ def circumstances() -> dict[str, Any]:
 @contextmanager
 def running_job(*words: Any) -> Iterator[tuple[Path, subprocess.Popen[bytes]]]:
     """Yield the directory and the launcher of a small run that goes on until it is stopped. words: more arguments."""
-    from tests.launcher.looking import FAST, SCRIPT
+    from tests.support.launched_runs import FAST, SCRIPT
 
     with tempfile.TemporaryDirectory(prefix="atoll-benchmark-") as folder:
         run = Path(folder) / "run"

@@ -6,11 +6,14 @@ import subprocess
 import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 from hypothesis import HealthCheck, settings
 
+from atoll.common.script_events import EVENTS_FILE
 from tests.groups import GROUPS, group_of
+from tests.support.processes.child import Process, Start
 
 # Several processes with several threads each wait for one another.
 os.environ.setdefault("OMP_NUM_THREADS", "1")
@@ -23,29 +26,49 @@ settings.load_profile("atoll")
 
 TESTS = Path(__file__).parent
 LONG = (
-    "integrations/test_contract.py",
+    "integrations/contract/test_contract.py",
     "launcher/test_endings.py",
-    "integrations/test_slow_sites.py",
-    "devices/test_trainer.py",
-    "wan/test_internet.py",
-    "end_to_end/test_ranks.py",
+    "integrations/attach/test_slow_sites.py",
+    "learner/pytorch/gpu/test_trainer.py",
+    "end_to_end/wan/test_internet.py",
+    "end_to_end/ranks/test_ranks.py",
     "integrations/test_transformers.py",
-    "launcher/test_bucket.py",
-    "launcher/test_longer_and_back.py",
-    "integrations/test_libraries.py",
+    "launcher/buckets/test_bucket.py",
+    "launcher/test_extend_and_roll_back.py",
+    "integrations/attach/test_libraries.py",
     "end_to_end/test_restart.py",
     "end_to_end/test_attacks.py",
     "end_to_end/test_shards.py",
     "launcher/test_damage.py",
-    "clusters/test_slurm.py",
-    "clusters/test_ray.py",
+    "examples/clusters/test_slurm.py",
+    "examples/clusters/test_ray.py",
     "benchmarks/test_goodput_slots.py",
     "simulation/test_scenarios.py",
     "simulation/test_found_by_search.py",
     "audit/test_audit.py",
-    "devices/test_without_torch.py",
+    "learner/jax/test_jax_learners.py",
 )
 """The files that take longest. Started first, they leave no worker alone at the end."""
+
+
+@pytest.fixture
+def start(tmp_path: Path) -> Iterator[Start]:
+    """start("syncer", settings={...}) | start("learner", address=..., name=...)."""
+    started: list[Process] = []
+
+    def begin(kind: str, environ: dict[str, str] | None = None, **options: Any) -> Process:
+        if kind == "syncer":
+            options.setdefault("run_dir", str(tmp_path / "run"))
+        state = {EVENTS_FILE: str(tmp_path / "logs" / "state")}  # a learner without a syncer saves its model above it
+        process = Process(kind, state | (environ or {}), **options)
+        started.append(process)
+        return process
+
+    yield begin
+    for process in started:
+        ended = process.popen.poll()
+        process.kill()
+        print(f"{process.kind}: exit status {ended}\n{process.errors[-3000:]}")  # pytest shows it where a test failed
 
 
 @pytest.fixture
@@ -59,7 +82,7 @@ def start_python(tmp_path: Path) -> Iterator[Callable[..., subprocess.Popen[str]
             [sys.executable, *words],
             cwd=tmp_path,
             env=inherited
-            | {"PYTHONPATH": os.pathsep.join([str(TESTS / "startup"), *filter(None, sys.path)])}
+            | {"PYTHONPATH": os.pathsep.join([str(TESTS / "support" / "startup"), *filter(None, sys.path)])}
             | environ,
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
@@ -85,7 +108,7 @@ def start_atoll(start_python: Callable[..., subprocess.Popen[str]]) -> Callable[
 def s3(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[subprocess.Popen[bytes]]:
     """A real S3 server, which this process and those of `start_python` reach. Name it before that fixture."""
     from atoll.common import bucket
-    from tests.s3 import minio, s3_server
+    from tests.support.s3 import minio, s3_server
 
     if minio() is None:
         pytest.skip("needs minio or micromamba")
@@ -102,10 +125,11 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
     """Leave out files and folders without tests of the chosen group, and so spare their imports."""
-    if not (group := config.getoption("group")) or not collection_path.is_relative_to(TESTS):
+    group = config.getoption("group")
+    if group is None or not collection_path.is_relative_to(TESTS):
         return None
     files = collection_path.rglob("*.py") if collection_path.is_dir() else [collection_path]
-    return all(group_of(file.relative_to(TESTS).as_posix()) != group for file in files) or None
+    return all(group_of(file.relative_to(TESTS)) != group for file in files) or None
 
 
 @pytest.hookimpl(trylast=True)  # this hook must run after -m and -k

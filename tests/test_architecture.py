@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from atoll.cli.main import COMMANDS
+from tests.support.paths import ROOT
 
-ROOT = Path(__file__).parent.parent
 SOURCE = ROOT / "src" / "atoll"
 
 BASE = {"protocol", "method", "tensors", "common"}
@@ -148,6 +148,16 @@ def test_no_import_cycles__not_even_for_annotations() -> None:
     paths = [*modules(), *(ROOT / "simulator").glob("*.py")]
     graph = {path: set(filter(None, map(file_of, imports(path)))) for path in paths if path.name != "__init__.py"}
     graphlib.TopologicalSorter(graph).prepare()
+
+
+@pytest.mark.parametrize("folder", ["tests", "benchmarks"])
+def test_shared_test_code__is_in_the_support_package(folder: str) -> None:
+    allowed = ("tests.support", "tests.scripts", "tests.simulation", "tests.groups")
+    for path in (ROOT / folder).rglob("*.py"):
+        for name in imports(path):
+            if name.startswith("tests."):
+                assert name.startswith(allowed), f"{path} imports {name}"
+                assert ".test_" not in name, f"{path} imports the test file {name}"
 
 
 def test_no_orphan_modules() -> None:

@@ -50,9 +50,9 @@ from atoll.storage.directory.operator_requests import ask_to_stop
 from atoll.storage.directory.site_tickets import REVOKED, VALID, SiteTicket, digest_of, write_site_ticket
 from atoll.syncer.serving.credentials import new_token
 from benchmarks.common import circumstances, running_job, write
-from tests.launcher.looking import merges, pid_of
-from tests.ports import free_port
-from tests.waiting import wait_for
+from tests.support.launched_runs import merges, pid_of
+from tests.support.ports import free_port
+from tests.support.waiting import wait_for
 
 CONNECTIONS = 1000
 SLOTS = 60

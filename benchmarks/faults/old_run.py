@@ -25,7 +25,7 @@ from atoll.storage.tape import records
 from atoll.storage.tape.files import FILE_BYTES_MAX, TapeReader, encode_line, past_of, tape_file
 from benchmarks.common import circumstances, write
 from benchmarks.faults.takeover import ATOLL, URL, Run
-from tests.launcher.looking import SCRIPT
+from tests.support.launched_runs import SCRIPT
 
 MERGES = 1_300_000
 SLOT_NS = 2 * 10**9

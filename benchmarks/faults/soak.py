@@ -22,8 +22,8 @@ import psutil
 
 from atoll.storage.directory.operator_requests import ask_to_stop
 from benchmarks.common import circumstances, running_job, write
-from tests.launcher.looking import merges
-from tests.waiting import wait_for
+from tests.support.launched_runs import merges
+from tests.support.waiting import wait_for
 
 SAMPLE_S = 15.0
 WARM_UP = 0.1

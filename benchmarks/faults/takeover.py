@@ -28,12 +28,12 @@ from atoll.storage.directory.terms import newest_number
 from atoll.storage.tape.files import TapeReader
 from atoll.storage.tape.records import GrantLine, Record, RecoveredLine, SlotLine
 from benchmarks.common import circumstances, write
-from tests.launcher.looking import SCRIPT, pid_of
-from tests.ports import free_port
-from tests.s3 import BUCKET, FaultyProxy, s3_server
-from tests.tapes import AUDIT
-from tests.wan.links import HUB, LINKS, environment, network
-from tests.wan.runs import STAND_IN
+from tests.support.launched_runs import SCRIPT, pid_of
+from tests.support.ports import free_port
+from tests.support.s3 import BUCKET, FaultyProxy, s3_server
+from tests.support.tapes import AUDIT
+from tests.support.wan.links import HUB, LINKS, environment, network
+from tests.support.wan.runs import STAND_IN
 
 URL = f"{BUCKET}/first"
 ATOLL = (sys.executable, "-m", "atoll")

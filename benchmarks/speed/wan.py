@@ -1,4 +1,4 @@
-"""What Atoll gets out of long-distance links, with real TCP (tests/wan/links.py). Needs root.
+"""What Atoll gets out of long-distance links, with real TCP (tests/support/wan/links.py). Needs root.
 
     python -m benchmarks.speed.wan region --values 100e6 --step 0.2   # participation of one stand-in learner per link
     python -m benchmarks.speed.wan region ocean --rates               # rates beside iperf; needs iperf3, nginx
@@ -19,10 +19,10 @@ import psutil
 
 from atoll.storage.directory.run_directory import read_settings
 from benchmarks.common import circumstances, write
-from tests.tapes import tape_lines
-from tests.wan.links import HUB, LINKS, Link, network
-from tests.wan.runs import STAND_IN, WanRun
-from tests.wan.servers import nginx, wait_for_port
+from tests.support.tapes import tape_lines
+from tests.support.wan.links import HUB, LINKS, Link, network
+from tests.support.wan.runs import STAND_IN, WanRun
+from tests.support.wan.servers import nginx, wait_for_port
 
 SPEED_TEST = """
 import asyncio, os, sys

@@ -35,9 +35,9 @@ from atoll.launcher.environment import hooked_path
 from atoll.monitor.view.reader import fold_run
 from benchmarks.cli import run_module
 from benchmarks.common import ROOT, circumstances, write
-from tests.launcher.looking import merges, pid_of, sessions
-from tests.waiting import wait_for
-from tests.wan import links
+from tests.support.launched_runs import merges, pid_of, sessions
+from tests.support.waiting import wait_for
+from tests.support.wan import links
 
 MODEL = "distilbert/distilgpt2"
 LIGHTNING = (sys.executable, str(ROOT / "tests/scripts/unchanged.py"), "lightning")

@@ -34,7 +34,7 @@ from benchmarks.speedup.faults import Fault
 from benchmarks.speedup.tasks import Batch, Task
 from simulator.specs import MS, LearnerSpec, S
 from simulator.world import World
-from tests.reference.tensor_models import ModelBody, TensorMerger
+from tests.support.reference.tensor_models import ModelBody, TensorMerger
 
 STEP_NS = 100 * MS
 """Step time of a machine of speed 1."""

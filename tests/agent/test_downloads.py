@@ -10,8 +10,8 @@ from atoll.agent.machine.events import StartDownload
 from atoll.protocol.messages import Version
 from atoll.syncer.shard.versions import Published, Update
 from atoll.tensors.hashing import identity, range_digests
-from tests.agent.rig import GRID, SIZE, VALUES, Rig, served
-from tests.protocol.test_quantized import NOISE, bf16, encoded
+from tests.support.agent_rig import GRID, SIZE, VALUES, Rig, served
+from tests.support.payloads import NOISE, bf16, encoded
 
 
 class Quantized:

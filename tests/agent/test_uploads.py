@@ -16,8 +16,8 @@ from atoll.agent.uploads import Uploads
 from atoll.network.pool import ConnectionPool
 from atoll.tensors.layout import TensorSpec, make_layout
 from atoll.tensors.ranges import Grid
-from tests.agent.rig import SIZE, Rig, served
-from tests.protocol.test_quantized import NOISE, bf16
+from tests.support.agent_rig import SIZE, Rig, served
+from tests.support.payloads import NOISE, bf16
 
 LIMIT_S = 20.0
 

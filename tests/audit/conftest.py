@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-SCRIPT = Path(__file__).parent.parent / "scripts/train.py"
+from tests.support.launched_runs import SCRIPT
 
 
 @pytest.fixture(scope="package")

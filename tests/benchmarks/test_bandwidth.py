@@ -13,9 +13,10 @@ from benchmarks.paper.bandwidth import main
 from benchmarks.paper.bandwidth_model import GRID, Method, Network, needed, steady_gbit_per_s, utilisation
 from benchmarks.paper.bandwidth_table import cells
 from benchmarks.paper.goodput.command import main as goodput_main
+from tests.support.paths import ROOT
 
 Said = pytest.CaptureFixture[str]
-DOCS = Path(__file__).parent.parent.parent / "docs/images"
+DOCS = ROOT / "docs/images"
 ONE_LAYER = Network(parameters=1e9, layers=1, step_s=1.0)
 
 

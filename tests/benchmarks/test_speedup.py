@@ -12,8 +12,7 @@ import pytest
 from benchmarks.paper import fleets
 from benchmarks.speedup import published, short_runs, study
 from benchmarks.speedup.trial import Outcome
-
-ROOT = Path(__file__).parents[2]
+from tests.support.paths import ROOT
 
 
 @pytest.mark.parametrize(("loss", "expected"), [(3.0, 1), (2.5, 2**0.5), (1.75, 8**0.5), (4.0, 0.5), (1.0, 8)])

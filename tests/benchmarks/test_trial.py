@@ -14,8 +14,8 @@ from atoll.errors import ConfigError
 from benchmarks.recipe.data import Corpus
 from benchmarks.speedup.tasks import Batch, Classification, Example, GpuText, Languages, Text
 from benchmarks.speedup.trial import Machine, Trial, data_parallel, decoupled
-from tests.devices import stand_in
-from tests.forked import run_forked
+from tests.support.devices import stand_in
+from tests.support.forked import run_forked
 
 ONE = Machine()
 

@@ -13,7 +13,7 @@ from atoll.cli.run_end import closing_lines
 from atoll.monitor.analysis.status import status
 from atoll.monitor.analysis.summary import fold, summarise
 from atoll.storage.tape.records import NoticeLine, Record
-from tests.monitor.worlds import equal, tape_of, world
+from tests.support.world_tapes import equal, tape_of, world
 
 KNOWN = "said before the start"
 NEW = "something is wrong"

@@ -18,7 +18,7 @@ from atoll.launcher.preflight import check_run_dir
 from atoll.storage.directory.run_directory import read_toml, toml_bytes
 from atoll.storage.tape.files import decode_line, encode_line
 from atoll.storage.tape.records import NoticeLine
-from tests.monitor.worlds import equal, tape_of, world, write_tape
+from tests.support.world_tapes import equal, tape_of, world, write_tape
 
 ODD = os.fsdecode(b"caf\xe9-\xff")
 NAMES = {"letters": "d\u00e9j\u00e0 \u5dde \U0001f3dd", "no UTF-8": ODD}

@@ -20,8 +20,7 @@ from atoll.integrations.trackers import TensorBoardTracker
 from atoll.monitor.view.reader import TapeFollower, fold_run
 from atoll.storage.logs.evaluations import EvalLine, append_eval
 from atoll.storage.tape.records import MetricsLine, Record, ReportLine
-from tests.monitor.test_page import crashed
-from tests.monitor.worlds import tape_of, write_tape
+from tests.support.world_tapes import crashed, tape_of, write_tape
 
 NAMES = {"l0", "l1", "l2", "merged"}
 EVALS = {4: 3.0, 12: 2.0, 999: 1.5}

@@ -4,17 +4,15 @@ from __future__ import annotations
 
 import grpc
 import pytest
-import torch
 
-import atoll
-from atoll.errors import JoinError
 from atoll.protocol import bulk_messages
 from atoll.protocol.channel import credentials_of
 from atoll.protocol.codec import encode
 from atoll.protocol.messages import SessionId
 from atoll.syncer.serving.access import LINGER_S, LINGERING_MAX, Sessions
-from tests.end_to_end.conftest import Start
-from tests.tls import TLS_FOLDER, credentials
+from tests.support.processes.child import Start
+from tests.support.real_runs import join_error
+from tests.support.tls import TLS_FOLDER, credentials
 
 SETTINGS = {"run_id": "r", "steps": 100_000, "interval": 4, "fragments": 2, "learners": 1}
 METHODS = ("Control/Session", "Control/Observe", "Bulk/Transfer", "Bulk/Fetch", "Bulk/Measure")
@@ -37,14 +35,6 @@ def test_token__is_asked_for_by_every_method(start: Start) -> None:
             assert refused == (grpc.StatusCode.UNAUTHENTICATED, "the token is missing or wrong"), method
         assert ask(where["port"], method, b"", "site/lab/right")[0] is grpc.StatusCode.PERMISSION_DENIED
     assert "was refused, because the token is missing or wrong" in syncer.expect("notice")["text"]
-
-
-def join_error(address: str, timeout_s: float) -> str:
-    model = torch.nn.Sequential(torch.nn.Linear(4, 4), torch.nn.Linear(4, 4))
-    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-    with pytest.raises(JoinError) as caught:
-        atoll.join(model, optimizer, address=address, name="a", timeout_s=timeout_s)
-    return str(caught.value)
 
 
 @pytest.mark.slow

@@ -13,12 +13,11 @@ import pytest
 
 from atoll.storage.directory.operator_requests import ask_to_stop
 from atoll.storage.tape.files import newest_file
-from tests.end_to_end.conftest import Process, Start
-from tests.end_to_end.test_reconnect import FAST, counts_add_up
-from tests.end_to_end.test_restart import merged_slots, nothing_counts_twice
-from tests.ports import free_port
-from tests.tapes import audit
-from tests.waiting import wait_for
+from tests.support.ports import free_port
+from tests.support.processes.child import Process, Start
+from tests.support.real_runs import FAST, counts_add_up, merged_slots, nothing_counts_twice
+from tests.support.tapes import audit
+from tests.support.waiting import wait_for
 
 pytestmark = pytest.mark.slow
 SETTINGS = {**FAST, "learners": 2, "fragments": 4, "steps": 1_000_000}

@@ -13,7 +13,8 @@ from torch import nn
 
 import atoll
 from atoll.errors import JoinError
-from tests.end_to_end.conftest import ROOT, Process, Start
+from tests.support.paths import ROOT
+from tests.support.processes.child import Process, Start
 
 SETTINGS = {"run_id": "r", "steps": 96, "interval": 4, "fragments": 2, "learners": 2}
 

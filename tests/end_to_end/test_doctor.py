@@ -16,9 +16,9 @@ from atoll.network.endpoint import Endpoint
 from atoll.protocol.channel import BULK
 from atoll.protocol.ticket import Access, Ticket
 from atoll.syncer.serving.link_meter import LinkMeter
-from tests.end_to_end.test_real_run import FAST, address_of
-from tests.relay import Relay
-from tests.tls import TLS_FOLDER
+from tests.support.real_runs import FAST, address_of
+from tests.support.relay import Relay
+from tests.support.tls import TLS_FOLDER
 
 THIN_BYTES_PER_S = 1_600_000
 

@@ -39,10 +39,10 @@ from atoll.syncer.machine.syncer import Syncer
 from atoll.syncer.options import SyncerOptions
 from atoll.syncer.persistence.bootstrap import Bootstrap, Opened
 from atoll.tensors.layout import TensorSpec
-from tests.end_to_end.conftest import Start
-from tests.protocol import lies
-from tests.protocol.lies import TOKENS, Lie
-from tests.tapes import summarise_run, tape_lines
+from tests.support.processes.child import Start
+from tests.support.tapes import summarise_run, tape_lines
+from tests.support.wire import lies
+from tests.support.wire.lies import TOKENS, Lie
 
 PATIENCE_S = 0.1
 """Seconds after which the liar hangs up. Many lies make the syncer wait for something that never comes."""

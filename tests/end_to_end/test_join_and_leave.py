@@ -13,20 +13,9 @@ from atoll.errors import ConfigError, RunError
 from atoll.learner.process.connection import Connection, connect
 from atoll.learner.step_timers import Timers
 from atoll.protocol.agent_pipe import Setup
-from tests.end_to_end.conftest import Start
-from tests.relay import Relay
-
-SETTINGS = {"steps": 10_000, "interval": 4, "fragments": 2, "heartbeat_interval_ns": 100_000_000}
-
-
-def serving(start: Start) -> str:
-    """The address of a new syncer."""
-    return f"127.0.0.1:{start('syncer', settings=SETTINGS).expect('listening')['port']}"
-
-
-def small_model() -> tuple[torch.nn.Module, torch.optim.Optimizer]:
-    model = torch.nn.Sequential(torch.nn.Linear(8, 8), torch.nn.Linear(8, 8))
-    return model, torch.optim.SGD(model.parameters(), lr=0.1)
+from tests.support.joining import SETTINGS, serving, small_model
+from tests.support.processes.child import Start
+from tests.support.relay import Relay
 
 
 @pytest.mark.parametrize(

@@ -7,10 +7,9 @@ import pytest
 from atoll.cli.main import main
 from atoll.storage.directory.operator_requests import REQUEST_FILE, asked
 from atoll.storage.tape import records
-from tests.end_to_end.test_reconnect import FAST, lines_of
-from tests.end_to_end.test_restart import merged_slots
-from tests.tapes import audit
-from tests.waiting import wait_for
+from tests.support.real_runs import FAST, lines_of, merged_slots
+from tests.support.tapes import audit
+from tests.support.waiting import wait_for
 
 
 @pytest.mark.slow

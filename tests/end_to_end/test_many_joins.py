@@ -15,7 +15,7 @@ import pytest
 import torch
 
 import atoll
-from tests.end_to_end.conftest import DEADLINE_S, Start
+from tests.support.processes.child import DEADLINE_S, Start
 
 SETTINGS = {"steps": 1_000_000, "interval": 4, "fragments": 2, "heartbeat_interval_ns": 100_000_000}
 JOINS = 20

@@ -30,16 +30,10 @@ from atoll.syncer.driver import serve
 from atoll.syncer.options import SyncerOptions
 from atoll.tensors.hashing import digest_text
 from atoll.tensors.layout import fingerprint
-from tests.relay import Relay
-from tests.tapes import tape_lines
-from tests.tls import TLS_FOLDER, credentials
-
-SECOND_NS = 1_000_000_000
-FAST = {"heartbeat_interval_ns": SECOND_NS // 10, "liveness_timeout_ns": SECOND_NS, "interval": 4, "overlap": 1}
-
-
-def address_of(syncer: Any) -> str:
-    return f"127.0.0.1:{syncer.expect('listening')['port']}"
+from tests.support.real_runs import FAST, address_of
+from tests.support.relay import Relay
+from tests.support.tapes import tape_lines
+from tests.support.tls import TLS_FOLDER, credentials
 
 
 def tape_of(tmp_path: Path, kind: type) -> list[Any]:

@@ -19,17 +19,11 @@ from atoll.protocol.agent_messages import AgentHistory, StreamLost
 from atoll.protocol.agent_pipe import Setup
 from atoll.storage.directory.operator_requests import ask_to_stop
 from atoll.storage.tape import records
-from atoll.storage.tape.files import read_tape
-from tests.end_to_end.conftest import Process
-from tests.waiting import wait_for
+from tests.support.processes.child import Process
+from tests.support.real_runs import FAST, counts_add_up, lines_of
+from tests.support.waiting import wait_for
 
-SECOND_NS = 1_000_000_000
-FAST = {"heartbeat_interval_ns": SECOND_NS // 10, "liveness_timeout_ns": SECOND_NS, "interval": 4, "overlap": 1}
 ENDLESS = 100_000
-
-
-def lines_of(run: Path, kind: type) -> list[Any]:
-    return [e.record for e in read_tape(run / "tape") if isinstance(e.record, kind)]
 
 
 def agents_step(learner: Process, other_than: int, count: int = 1) -> dict[str, Any]:
@@ -42,12 +36,6 @@ def is_back(run: Path, name: str) -> bool:
     """It was away, and is ready again."""
     states = [line.state for line in lines_of(run, records.MemberLine) if line.session.name == name]
     return "away" in states and states[-1] == "ready"
-
-
-def counts_add_up(run: Path) -> None:
-    for end in lines_of(run, records.SessionEndLine):
-        rows = zip(end.merged, end.overwritten, end.lost, strict=True)
-        assert all(sum(row) == end.tokens for row in rows)
 
 
 # ---------------------------------------------------------------- the agent

@@ -10,7 +10,7 @@ import pytest
 from safetensors.numpy import load_file
 
 from atoll.learner.rescue import command_of
-from tests.end_to_end.conftest import Start
+from tests.support.processes.child import Start
 
 SETTINGS = {"fragments": 2, "interval": 8, "steps": 10**6, "learners": 1}
 

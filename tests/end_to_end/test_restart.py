@@ -4,46 +4,18 @@ from __future__ import annotations
 
 import shutil
 import signal
-from pathlib import Path
 
 import pytest
 
-from atoll.protocol.messages import Version
 from atoll.storage.directory.operator_requests import ask_to_stop
 from atoll.storage.directory.run_directory import RunDir
 from atoll.storage.tape import records
 from atoll.storage.tape.files import read_tape
 from atoll.storage.tape.run_snapshot import RunSnapshot
-from tests.end_to_end.test_reconnect import FAST, counts_add_up, lines_of
-from tests.ports import free_port
-from tests.tapes import audit
-from tests.waiting import wait_for
-
-
-def merged_slots(run: Path) -> list[records.SlotLine]:
-    return [line for line in lines_of(run, records.SlotLine) if line.merged]
-
-
-def nothing_counts_twice(run: Path) -> None:
-    """Versions of each fragment follow one another, and no contribution is merged twice."""
-    newest: dict[int, Version] = {}
-    seen = set()
-    for line in lines_of(run, records.SlotLine | records.RecoveredLine | records.ReopenedLine):
-        if isinstance(line, records.ReopenedLine):
-            newest.clear()
-            continue
-        if isinstance(line, records.RecoveredLine):
-            newest[line.fragment] = line.continues.version
-            continue
-        base = newest.get(line.fragment)
-        newest[line.fragment] = line.version
-        if not line.merged:
-            continue
-        assert base in (None, line.base)
-        assert line.version.n == line.base.n + 1
-        ids = {each.id for each in line.merged}
-        assert not ids & seen
-        seen |= ids
+from tests.support.ports import free_port
+from tests.support.real_runs import FAST, counts_add_up, lines_of, merged_slots, nothing_counts_twice
+from tests.support.tapes import audit
+from tests.support.waiting import wait_for
 
 
 def test_syncer__killed_and_resumed__with_a_learner_that_joins_late(start, tmp_path) -> None:

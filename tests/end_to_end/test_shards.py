@@ -13,15 +13,13 @@ from safetensors.numpy import load_file
 from atoll.monitor.remote.remote_model import NetworkReader
 from atoll.protocol.config import SECOND_NS
 from atoll.storage.checkpoints.merged_model import MergedReader
-from tests.end_to_end.test_access import join_error
-from tests.end_to_end.test_reconnect import FAST, counts_add_up
-from tests.end_to_end.test_restart import merged_slots, nothing_counts_twice
-from tests.launcher.looking import pulled
-from tests.ports import free_port
-from tests.relay import Relay
-from tests.storage.fake_run import exported
-from tests.tapes import audit
-from tests.waiting import wait_for
+from tests.support.fake_run import exported
+from tests.support.launched_runs import pulled
+from tests.support.ports import free_port
+from tests.support.real_runs import FAST, counts_add_up, join_error, merged_slots, nothing_counts_twice
+from tests.support.relay import Relay
+from tests.support.tapes import audit
+from tests.support.waiting import wait_for
 
 WIDE = 1200
 """A matrix of it has two ranges, which stay together; so two of them can lie on two shards."""

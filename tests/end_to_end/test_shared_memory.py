@@ -17,8 +17,9 @@ from atoll.common.memory_limits import FreeSpace, free_memory
 from atoll.errors import JoinError
 from atoll.protocol import shared_memory
 from atoll.protocol.shared_memory import SharedMemory, create_file, make_plan
-from tests.end_to_end.conftest import ROOT, Start
-from tests.end_to_end.test_join_and_leave import serving, small_model
+from tests.support.joining import serving, small_model
+from tests.support.paths import ROOT
+from tests.support.processes.child import Start
 
 GIB = 2**30
 

@@ -9,8 +9,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.end_to_end.conftest import Start
-from tests.tls import credentials
+from tests.support.processes.child import Start
+from tests.support.tls import credentials
 
 FEW = 256
 CROWD = 300

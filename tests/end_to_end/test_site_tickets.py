@@ -22,9 +22,10 @@ from atoll.protocol.ticket import access_to
 from atoll.storage.directory.run_directory import open_rundir
 from atoll.storage.tape.files import is_written
 from atoll.syncer.serving.credentials import Credentials, credentials_of, write_ticket
-from tests.launcher.looking import FAST, SCRIPT, merges, pulled, sessions
-from tests.ports import free_port
-from tests.waiting import wait_for
+from tests.support.launched_runs import FAST, SCRIPT, merges, pulled, sessions
+from tests.support.ports import free_port
+from tests.support.real_runs import first_answer
+from tests.support.waiting import wait_for
 
 DENIED = grpc.StatusCode.PERMISSION_DENIED
 
@@ -40,14 +41,6 @@ def ticket(tmp_path: Path, capsys: pytest.CaptureFixture[str]):
         return (error if status else out).strip()
 
     return command
-
-
-def first_answer(endpoint: Endpoint, method: str, message: bytes) -> bytes | grpc.StatusCode:
-    with endpoint.blocking_channel(BULK_OPTIONS) as channel:
-        try:
-            return next(channel.unary_stream(f"/atoll.{method}")(message, metadata=endpoint.metadata, timeout=60))
-        except grpc.RpcError as error:
-            return error.code()
 
 
 def shards_of(ticket: str) -> list[Endpoint]:

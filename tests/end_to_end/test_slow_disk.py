@@ -8,10 +8,9 @@ import pytest
 from safetensors import safe_open
 
 from atoll.syncer.shard.checkpointer import HELD_BYTES_MIN, STATE_BYTES
-from tests.end_to_end.test_reconnect import FAST, counts_add_up
-from tests.end_to_end.test_restart import merged_slots, nothing_counts_twice
-from tests.tapes import tape_lines
-from tests.waiting import wait_for
+from tests.support.real_runs import FAST, counts_add_up, merged_slots, nothing_counts_twice
+from tests.support.tapes import tape_lines
+from tests.support.waiting import wait_for
 
 
 @pytest.mark.slow

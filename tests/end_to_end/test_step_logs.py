@@ -18,7 +18,8 @@ from atoll.learner.process.agent_client import AgentClient
 from atoll.protocol.agent_messages import FromLearner
 from atoll.protocol.agent_pipe import Setup
 from atoll.protocol.messages import Counters, Report, Welcome
-from tests.end_to_end.conftest import DEADLINE_S, ROOT
+from tests.support.paths import ROOT
+from tests.support.processes.child import DEADLINE_S
 
 STEPS = 40
 INTERVAL = 4

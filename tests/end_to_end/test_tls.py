@@ -11,10 +11,9 @@ from atoll.errors import JoinError
 from atoll.monitor.remote.remote_model import NetworkReader
 from atoll.protocol.tls import CREDENTIALS
 from atoll.storage.directory.operator_requests import ask_to_stop
-from tests.end_to_end.test_access import join_error
-from tests.end_to_end.test_reconnect import FAST, counts_add_up
-from tests.launcher.looking import pulled
-from tests.tls import credentials
+from tests.support.launched_runs import pulled
+from tests.support.real_runs import FAST, counts_add_up, join_error
+from tests.support.tls import credentials
 
 SETTINGS = {**FAST, "steps": 40, "learners": 2, "fragments": 4}
 

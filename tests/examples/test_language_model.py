@@ -13,7 +13,8 @@ import torch
 import torch.nn.functional as F
 from safetensors.torch import save_file
 
-ROOT = Path(__file__).parent.parent.parent
+from tests.support.paths import ROOT
+
 EXAMPLE = ROOT / "examples" / "language_model"
 sys.path.insert(0, str(EXAMPLE))  # the example's files import each other as siblings
 

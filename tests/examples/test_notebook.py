@@ -10,10 +10,11 @@ import nbformat
 import pytest
 from nbclient import NotebookClient
 
-from tests.launcher.looking import FAST, SCRIPT, merges
-from tests.waiting import wait_for
+from tests.support.launched_runs import FAST, SCRIPT, merges
+from tests.support.paths import ROOT
+from tests.support.waiting import wait_for
 
-NOTEBOOK = Path(__file__).parent.parent.parent / "examples" / "cloud_gpu.ipynb"
+NOTEBOOK = ROOT / "examples" / "cloud_gpu.ipynb"
 
 
 @pytest.mark.slow

@@ -13,7 +13,7 @@ import pytest
 
 from atoll.cli.main import main
 from atoll.storage.logs.evaluations import read_evals
-from tests.integrations.programs import EXAMPLE, Lab
+from tests.support.programs import EXAMPLE, Lab
 
 COMPARE = """
 import sys, recipes, torch, atoll

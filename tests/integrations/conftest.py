@@ -12,9 +12,9 @@ from tokenizers import Tokenizer, models, pre_tokenizers
 from transformers import PreTrainedTokenizerFast
 
 from atoll.learner.pytorch.api import Learner
-from tests.end_to_end.conftest import Start, start  # noqa: F401  (a fixture)
-from tests.end_to_end.test_real_run import address_of
 from tests.scripts.tiny_gpt2 import VOCABULARY, tiny_gpt2
+from tests.support.processes.child import Start
+from tests.support.real_runs import address_of
 
 
 class Step(NamedTuple):
@@ -27,7 +27,7 @@ class Step(NamedTuple):
 
 
 @pytest.fixture
-def run(start: Start, monkeypatch: pytest.MonkeyPatch) -> Callable[..., None]:  # noqa: F811
+def run(start: Start, monkeypatch: pytest.MonkeyPatch) -> Callable[..., None]:
     """run(SETTING=...): start the syncer that learners in this process join, under the name "a"."""
 
     def begin(**settings: Any) -> None:

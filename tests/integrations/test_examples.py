@@ -12,8 +12,9 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from atoll.cli.main import main
 from atoll.storage.models.initial_model import check_model_file
+from tests.support.paths import ROOT
 
-EXAMPLES = Path(__file__).parent.parent.parent / "examples" / "huggingface"
+EXAMPLES = ROOT / "examples" / "huggingface"
 RUN = ("run", "--run", "run", "--set", "interval=8", "--listen", "127.0.0.1:0")
 
 

@@ -15,7 +15,7 @@ from torch.utils.data import DataLoader
 import atoll
 from atoll.errors import ConfigError, OptimizerError
 from atoll.integrations.lightning import AtollCallback
-from tests.integrations.test_lightning import BATCH, BATCHES, DATA, IGNORE_TIPS, QUIET, Module, fit
+from tests.support.lightning_module import BATCH, BATCHES, DATA, IGNORE_TIPS, QUIET, Module, fit
 
 pytestmark = [pytest.mark.slow, IGNORE_TIPS]
 

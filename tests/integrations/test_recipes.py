@@ -13,9 +13,10 @@ from lightning.pytorch.loggers import CSVLogger
 import atoll
 from atoll.integrations.transformers import AtollCallback
 from atoll.learner.machine.learner import LearnerMachine
-from tests.integrations.test_lightning import BATCHES, IGNORE_TIPS, Module, fit
-from tests.integrations.test_transformers import StopAt, logged
 from tests.scripts.tiny_gpt2 import LENGTH, trainer_of
+from tests.support.hf_trainer import StopAt, logged
+from tests.support.lightning_module import BATCHES, IGNORE_TIPS, Module, fit
+from tests.support.paths import SCRIPTS
 
 pytestmark = pytest.mark.slow
 
@@ -94,7 +95,7 @@ def test_lightning__divides_its_batch__and_logs_the_real_rate(rates, tmp_path: P
 def test_pretrained_classifier__is_as_good_on_two_learners_as_alone(
     start_atoll, start_python, tmp_path, merge, pause_s
 ) -> None:
-    script = str(Path(__file__).parent.parent / "scripts/classifier.py")
+    script = str(SCRIPTS / "classifier.py")
     assert start_python(script).communicate(timeout=400)
     options = "--listen", "127.0.0.1:0", "--learners", "2", "--set", f"merge={merge}"
     print(out := start_atoll("run", *options, script, PAUSE_S=str(pause_s)).communicate(timeout=400)[0])

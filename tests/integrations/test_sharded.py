@@ -14,8 +14,8 @@ from transformers import AutoModelForCausalLM
 
 from atoll.launcher.environment import HOOK
 from atoll.launcher.trial_runs import trial_run
-from tests.integrations.test_libraries import assert_is_merged
 from tests.scripts import sharded
+from tests.support.trainer_runs import assert_is_merged
 
 pytestmark = pytest.mark.slow
 TORCHRUN = (sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2")

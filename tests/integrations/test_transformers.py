@@ -20,23 +20,13 @@ from atoll.errors import ConfigError, JoinError
 from atoll.integrations.transformers import AtollCallback
 from atoll.protocol.ticket import Ticket
 from tests.scripts.tiny_gpt2 import LENGTH, loss_of, rows, tiny_gpt2, trainer_of
+from tests.support.hf_trainer import StopAt, logged
+from tests.support.paths import SCRIPTS
 
 EPOCH_STEPS = 16
-SCRIPT = Path(__file__).parent.parent / "scripts" / "trainer.py"
+SCRIPT = SCRIPTS / "trainer.py"
 RUN = ("run", "--run", "run", "--set", "interval=8", "--set", "fragments=2", "--listen", "127.0.0.1:0")
 TORCHRUN = ("--", sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2")
-
-
-class StopAt(TrainerCallback):
-    def __init__(self, step: int) -> None:
-        self.step = step
-
-    def on_step_end(self, args, state, control, **_):
-        control.should_training_stop |= state.global_step == self.step
-
-
-def logged(trainer: Trainer, name: str, field: str = "") -> list[float]:
-    return [entry[field or name] for entry in trainer.state.log_history if name in entry]
 
 
 def test_epochs__end_with_those_of_the_run(run, steps, tmp_path: Path, caplog) -> None:

@@ -15,9 +15,9 @@ from atoll.common import script_events, script_state
 from atoll.integrations.hook import sitecustomize
 from atoll.launcher.child import Child
 from atoll.launcher.environment import hooked_path
+from tests.support.paths import SCRIPTS
 
 RUN = ("run", "--run", "run", "--set", "interval=8", "--set", "fragments=2", "--listen", "127.0.0.1:0")
-SCRIPTS = Path(__file__).parent.parent / "scripts"
 LOOP = """
 import time, torch
 model = torch.nn.Linear(2, 2)

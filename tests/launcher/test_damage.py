@@ -13,11 +13,11 @@ import pytest
 
 from atoll.cli.rollback import checkpoints_of
 from atoll.storage.checkpoints.files import file_of
-from tests.end_to_end.test_restart import nothing_counts_twice
-from tests.launcher.looking import FAST, SCRIPT, merges, pid_of
-from tests.ports import free_port
-from tests.tapes import audit
-from tests.waiting import wait_for
+from tests.support.launched_runs import FAST, SCRIPT, merges, pid_of
+from tests.support.ports import free_port
+from tests.support.real_runs import nothing_counts_twice
+from tests.support.tapes import audit
+from tests.support.waiting import wait_for
 
 
 @pytest.mark.slow

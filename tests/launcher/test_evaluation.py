@@ -24,14 +24,28 @@ from atoll.protocol.codec import encode
 from atoll.storage.checkpoints.merged_model import MergedReader, write_merged
 from atoll.storage.logs.evaluations import EvalLog, read_evals
 from atoll.syncer.serving import report_service
-from tests.launcher.looking import FAST, SCRIPT
-from tests.ports import free_port
-from tests.storage.test_rollback import Run, run  # noqa: F401  (a fixture)
-from tests.waiting import wait_for
+from tests.support.checkpointed_run import Run
+from tests.support.launched_runs import FAST, SCRIPT
+from tests.support.ports import free_port
+from tests.support.waiting import wait_for
 
 
 @pytest.fixture
-def store(run: Run) -> Path:  # noqa: F811
+def run(tmp_path, monkeypatch) -> Run:
+    """Paused after slot 15, with checkpoints of slots 0, 3, 6 and 15."""
+    monkeypatch.setattr("atoll.cli.rollback.refresh_summary", lambda run: None)  # this tape has no RunLine
+    run = Run(tmp_path / "run")
+    for first in (1, 4):
+        run.train(first, first + 2)
+        run.save()
+    run.train(7, 15)
+    run.save()
+    run.tape.close()
+    return run
+
+
+@pytest.fixture
+def store(run: Run) -> Path:
     return run.path
 
 
@@ -106,7 +120,7 @@ def test_reset__discards_the_best_model_of_a_wrong_command(store: Path) -> None:
     assert choose(checkpoints_of(store), "best").slot == 15
 
 
-def test_evaluation__explains_each_wait_once(run: Run, monkeypatch) -> None:  # noqa: F811
+def test_evaluation__explains_each_wait_once(run: Run, monkeypatch) -> None:
     warnings = []
     run.file(15).unlink()
     monkeypatch.setattr(MergedReader, "over", True)

@@ -10,11 +10,12 @@ import pytest
 
 from atoll.cli.main import main
 from atoll.storage.tape.records import FleetLine, SimilarityLine, SlotLine
-from tests.end_to_end.test_reconnect import lines_of
-from tests.tapes import audit
-from tests.waiting import wait_for
+from tests.support.paths import SCRIPTS
+from tests.support.real_runs import lines_of
+from tests.support.tapes import audit
+from tests.support.waiting import wait_for
 
-SCRIPT = Path(__file__).parents[1] / "scripts" / "faulty_site.py"
+SCRIPT = SCRIPTS / "faulty_site.py"
 
 
 @pytest.mark.slow

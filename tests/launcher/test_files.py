@@ -9,10 +9,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.launcher.looking import FAST
-from tests.waiting import wait_for
+from tests.support.launched_runs import FAST
+from tests.support.paths import SCRIPTS
+from tests.support.waiting import wait_for
 
-SCRIPT = str(Path(__file__).parent.parent / "scripts" / "files.py")
+SCRIPT = str(SCRIPTS / "files.py")
 RUN = ("run", "--run", "run", "--listen", "127.0.0.1:0", "--learners", "2", *FAST)
 FILES = 60
 FILE_ROWS = 80

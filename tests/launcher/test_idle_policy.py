@@ -34,7 +34,8 @@ from atoll.launcher.idle.probes import CommandProbe, GpuProbe, ProbeError
 from atoll.launcher.idle.reclaim import RECLAIM_FILE, borrowing_processes, reclaim_file
 from atoll.launcher.script import Script
 from atoll.monitor.remote.run_watch import SyncerOutage
-from tests.waiting import wait_for
+from tests.support.paths import ROOT
+from tests.support.waiting import wait_for
 
 GB = 10**9
 
@@ -284,7 +285,7 @@ def test_reclaim__names_a_learner_that_stays__whatever_its_xdg_state_home(tmp_pa
 def test_systemd_unit__is_valid(tmp_path: Path) -> None:
     (tmp_path / "project").mkdir()
     (tmp_path / "project/.venv").symlink_to(sys.prefix)
-    unit = Path(__file__).parents[2] / "examples/atoll-idle.service"
+    unit = ROOT / "examples/atoll-idle.service"
     environ = {**os.environ, "HOME": str(tmp_path), "XDG_RUNTIME_DIR": str(tmp_path)}
     command = ["systemd-analyze", "--user", "verify", str(unit)]
     done = subprocess.run(command, env=environ, capture_output=True, text=True, check=False)

@@ -20,9 +20,9 @@ from atoll.launcher.local_run import LocalRun
 from atoll.launcher.script import JOIN_SLOW_S, Script
 from atoll.monitor.view.reader import fold_run
 from atoll.protocol.ticket import read_ticket
-from tests.launcher.looking import FAST, SCRIPT, merges, pid_of, sessions
-from tests.tapes import audit
-from tests.waiting import wait_for
+from tests.support.launched_runs import FAST, SCRIPT, merges, pid_of, sessions
+from tests.support.tapes import audit
+from tests.support.waiting import wait_for
 
 STAND_IN = """
 import json

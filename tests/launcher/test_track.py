@@ -16,7 +16,7 @@ from atoll.launcher.child import Child
 from atoll.launcher.local_run import LocalRun
 from atoll.launcher.processes import Processes
 from atoll.monitor.view.reader import fold_run
-from tests.launcher.looking import FAST, SCRIPT
+from tests.support.launched_runs import FAST, SCRIPT
 
 
 @pytest.mark.slow

@@ -10,11 +10,12 @@ from pathlib import Path
 
 import pytest
 
-from tests.launcher.looking import FAST, SCRIPT, merges, pid_of
-from tests.waiting import wait_for
+from tests.support.launched_runs import FAST, SCRIPT, merges, pid_of
+from tests.support.paths import ROOT
+from tests.support.waiting import wait_for
 
 SITES = str(SCRIPT.with_name("sites.py"))
-AUDIT = Path(__file__).parents[2] / "tools" / "audit.py"
+AUDIT = ROOT / "tools" / "audit.py"
 
 
 @pytest.mark.slow

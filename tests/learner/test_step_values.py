@@ -11,14 +11,8 @@ from hypothesis import strategies as st
 
 from atoll.errors import ConfigError
 from atoll.learner.backend import DeviceScalar
-from atoll.learner.pytorch.backend import TorchBackend
-from atoll.learner.step_values import StepMetrics, StepValues
-
-SCALAR = TorchBackend(torch.nn.Linear(1, 1)).scalar
-
-
-def step_values() -> StepValues:
-    return StepValues(SCALAR)
+from atoll.learner.step_values import StepMetrics
+from tests.support.step_values import SCALAR, step_values
 
 
 def test_report__has_the_newest_value_of_each_metric_once() -> None:

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from atoll.errors import LayoutError
 from atoll.method.bands import BAND_VALUES_MAX, bands_of, matrices_of
 from atoll.tensors.layout import BUFFER, Fragment, TensorSpec, make_layout
-from tests.method.test_orthogonalize import AUDIT
+from tests.support.audit_tool import AUDIT
 
 
 def sides(tensor: TensorSpec) -> tuple[int, int] | None:

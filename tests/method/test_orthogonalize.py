@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-import runpy
-from pathlib import Path
-
 import numpy as np
 import pytest
 import torch
@@ -13,8 +10,8 @@ from hypothesis import strategies as st
 
 from atoll.method.orthogonalize import orthogonalize, strength
 from atoll.tensors.kernels_numpy import narrowed, widened
+from tests.support.audit_tool import AUDIT
 
-AUDIT = runpy.run_path(str(Path(__file__).parents[2] / "tools" / "audit.py"))
 POWER = 1.0
 SIDES = st.integers(2, 70)
 

@@ -17,7 +17,7 @@ from atoll.method.weight_decay import StepDecay
 from atoll.tensors.layout import make_layout
 from simulator.specs import MS, LearnerSpec, S
 from simulator.world import World
-from tests.reference.tensor_models import ModelBody, TensorMerger
+from tests.support.reference.tensor_models import ModelBody, TensorMerger
 
 STEPS = 480
 LR = 0.01

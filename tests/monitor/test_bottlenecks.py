@@ -13,7 +13,7 @@ from atoll.monitor.analysis.status import status
 from atoll.monitor.analysis.summary import fold, summarise
 from atoll.monitor.display.page_data import page_data
 from simulator.specs import MS, LearnerSpec, S
-from tests.monitor.worlds import equal, tape_of, world
+from tests.support.world_tapes import equal, tape_of, world
 
 NEED = 400_000 / 2.4
 """Bytes per second of a learner that takes part in every merge."""

@@ -34,7 +34,7 @@ from atoll.syncer.machine.syncer import Syncer
 from atoll.tensors.layout import TensorSpec, make_layout
 from simulator.specs import S
 from simulator.world import World
-from tests.monitor.worlds import equal, tape_of, work, world
+from tests.support.world_tapes import equal, tape_of, work, world
 
 FAR = Reason(ReasonCode.NORM_TOO_LARGE, "31")
 

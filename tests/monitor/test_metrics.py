@@ -24,14 +24,14 @@ from atoll.storage.logs.evaluations import EvalLine
 from atoll.storage.tape.records import Record
 from simulator.specs import S
 from simulator.world import World
-from tests.launcher.looking import FAST, SCRIPT
-from tests.monitor.test_page import crashed
-from tests.monitor.worlds import equal, tape_of, world, write_tape
-from tests.ports import free_port
-from tests.tapes import tape_path
-from tests.waiting import wait_for
+from tests.support.launched_runs import FAST, SCRIPT
+from tests.support.paths import ROOT
+from tests.support.ports import free_port
+from tests.support.tapes import tape_path
+from tests.support.waiting import wait_for
+from tests.support.world_tapes import crashed, equal, tape_of, world, write_tape
 
-MONITORING = Path(__file__).parent.parent.parent / "examples" / "monitoring"
+MONITORING = ROOT / "examples" / "monitoring"
 OF_PROMETHEUS = {"up"}
 
 Samples = dict[tuple[str, str], float]

@@ -14,9 +14,9 @@ from atoll.monitor.view.reader import fold_run
 from atoll.storage.tape.files import Tape
 from atoll.storage.tape.records import Record
 from simulator.specs import S
-from tests.monitor.worlds import tape_of
 from tests.simulation.helpers import equal
 from tests.simulation.world import World
+from tests.support.world_tapes import tape_of
 
 
 @pytest.fixture(scope="module")

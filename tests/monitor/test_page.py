@@ -37,8 +37,8 @@ from atoll.storage.logs.evaluations import EvalLine, append_eval, read_evals
 from atoll.storage.tape.records import GrantLine, MemberLine, NoticeLine
 from simulator.specs import LearnerSpec, S
 from simulator.world import World
-from tests.monitor.worlds import equal, tape_of, world, write_tape
-from tests.tapes import tape_path
+from tests.support.tapes import tape_path
+from tests.support.world_tapes import crashed, equal, tape_of, world, write_tape
 
 
 class Tags(HTMLParser):
@@ -56,14 +56,6 @@ class Tags(HTMLParser):
 
     def handle_endtag(self, tag: str) -> None:
         assert self.open.pop() == tag
-
-
-def crashed(back_after_ns: int | None = 3 * S) -> World:
-    """A run of three learners, of which l1 is killed."""
-    made = World(seed=5, learners=equal(3), fragments=4, interval=8, steps=160)
-    made.at(6 * S, lambda: made.crash("l1", back_after_ns=back_after_ns))
-    made.run()
-    return made
 
 
 def saved(*runs: Path) -> Any:

@@ -19,7 +19,7 @@ from atoll.storage.directory.operator_requests import ask_to_note, asked
 from atoll.storage.tape.records import Record, RunLine
 from atoll.syncer.machine.events import Saved, SaveFailed, ShardBack, ShardLost, StopRequested, StreamClosed
 from atoll.syncer.machine.lifecycle.checkpoints import RETRY_NS
-from tests.syncer.helpers import Bench, S
+from tests.support.syncer_bench import Bench, S
 
 
 def after_one_merge(shards: int = 1) -> Bench:

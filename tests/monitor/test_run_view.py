@@ -22,9 +22,9 @@ from atoll.protocol.messages import SessionId
 from atoll.protocol.reasons import Reason, ReasonCode
 from atoll.storage.tape.records import ClosedLine, MemberLine, OutcomeLine, SessionEndLine, SlotLine
 from simulator.specs import MS, LearnerSpec, S
-from tests.monitor.worlds import equal, tape_of, work, world
 from tests.simulation.faults import FaultWorld
 from tests.simulation.random_plans import draw
+from tests.support.world_tapes import equal, tape_of, work, world
 
 
 def text_of(view: RunView, width: int) -> str:

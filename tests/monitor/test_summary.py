@@ -32,8 +32,8 @@ from atoll.storage.tape.records import (
     SlotLine,
     StartLine,
 )
-from tests.monitor.worlds import work
-from tests.tapes import write_tape
+from tests.support.tapes import write_tape
+from tests.support.world_tapes import work
 
 SECOND = 1_000_000_000
 A = 1

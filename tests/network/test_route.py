@@ -21,9 +21,9 @@ from atoll.protocol.channel import BULK_OPTIONS, parse_target
 from atoll.protocol.ticket import Access
 from atoll.protocol.tls import load_tls
 from atoll.syncer.serving import gateway
-from tests.ports import free_port
-from tests.relay import Relay
-from tests.tls import credentials
+from tests.support.ports import free_port
+from tests.support.relay import Relay
+from tests.support.tls import credentials
 
 TLS = load_tls(credentials("run"), listens=True)
 LOGIN = "ada:s3cret@/x"

@@ -19,9 +19,9 @@ from atoll.protocol.reasons import Reason, ReasonCode
 from atoll.protocol.validation import WireError
 from atoll.syncer.machine.learners.ledger import SessionAccount
 from atoll.tensors.layout import TensorSpec
-from tests.protocol import samples
-from tests.protocol.samples import EXAMPLES, FOLDER, KINDS, SHAPES
-from tests.protocol.strategies import values_of
+from tests.support.wire import samples
+from tests.support.wire.samples import EXAMPLES, FOLDER, KINDS, SHAPES
+from tests.support.wire.strategies import values_of
 
 FRAGMENTS = 3
 TYPES = {type(example).__name__: type(example) for example in EXAMPLES}
@@ -51,7 +51,7 @@ def test_envelope__keeps_the_order_and_is_bounded() -> None:
 
 def test_every_kind_has_an_example_and_its_bytes_of_this_version() -> None:
     found = {path.stem for path in (FOLDER / f"v{core.PROTOCOL_VERSION}").iterdir()}
-    assert found == {*KINDS, *SHAPES} == TYPES.keys(), "python -m tests.protocol.samples"
+    assert found == {*KINDS, *SHAPES} == TYPES.keys(), "python -m tests.support.wire.samples"
 
 
 @pytest.mark.parametrize("example", EXAMPLES, ids=lambda example: type(example).__name__)

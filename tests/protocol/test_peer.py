@@ -10,10 +10,10 @@ from atoll.protocol.messages import SessionId
 from atoll.storage.directory.operator_requests import ask_to_stop
 from atoll.storage.tape import records
 from atoll.storage.tape.files import read_tape
-from tests.end_to_end.conftest import Start, start
+from tests.support.paths import SCRIPTS
+from tests.support.processes.child import Start
 
-__all__ = ["start"]
-PEER = Path(__file__).parent / "peer.py"
+PEER = SCRIPTS / "wire_peer.py"
 SETTINGS = {"steps": 100_000, "interval": 4, "fragments": 1, "learners": 1, "payload": "fp32"}
 LIMIT_S = 90.0
 LINES_MAX = 60

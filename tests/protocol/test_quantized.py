@@ -11,15 +11,15 @@ import zstandard
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from atoll.protocol.quantized import decode, encode_range
+from atoll.protocol.quantized import encode_range
 from atoll.protocol.validation import WireError
 from atoll.tensors.bits import LEVELS, wire_bytes
-from atoll.tensors.kernels_numpy import narrowed, widened
+from atoll.tensors.kernels_numpy import widened
 from atoll.tensors.layout import BUFFER, TensorSpec, make_layout
 from atoll.tensors.ranges import RANGE_VALUES, Grid
+from tests.support.payloads import NOISE, bf16, decoded, encoded
 
 SIZE = 4099
-NOISE = np.random.default_rng(0).standard_normal(RANGE_VALUES + 200_000, dtype=np.float32)
 
 
 def grid_of(*sizes: int) -> Grid:
@@ -27,26 +27,8 @@ def grid_of(*sizes: int) -> Grid:
     return Grid(make_layout(specs, 1).fragments[0], "bf16")
 
 
-def bf16(values: np.ndarray) -> bytes:
-    return narrowed(values.astype(np.float32), np.dtype(np.uint16)).tobytes()
-
-
 def fp32(data: bytes) -> np.ndarray:
     return widened(np.frombuffer(data, dtype=np.uint16))
-
-
-def encoded(data: bytes, base: bytes | None, grid: Grid, bits: int) -> tuple[bytes, bytes]:
-    """Return the code of a payload, and what the sender expects it to decode to."""
-    spans = [grid.bytes_of(index) for index in range(len(grid))]
-    rows = [encode_range(data[at], base and base[at], r, bits) for at, r in zip(spans, grid.ranges, strict=True)]
-    codes, values = zip(*rows, strict=True)
-    return b"".join(codes), b"".join(values)
-
-
-def decoded(code: bytes, base: bytes | None, grid: Grid, chain_max: int = 1) -> bytes:
-    target = bytearray(grid.cuts[-1])
-    decode(memoryview(code), base, grid, memoryview(target), chain_max=chain_max)
-    return bytes(target)
 
 
 def framed(frame: bytes) -> bytes:

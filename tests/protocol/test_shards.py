@@ -10,7 +10,7 @@ from atoll.protocol import codec
 from atoll.protocol.validation import WireError
 from atoll.syncer.machine.events import MergeDone, Saved
 from atoll.syncer.shard.stream_messages import FROM_SHARD, TO_SHARD
-from tests.protocol.strategies import values_of
+from tests.support.wire.strategies import values_of
 
 KINDS = [(kinds, name) for kinds in (FROM_SHARD, TO_SHARD) for name in kinds.names]
 

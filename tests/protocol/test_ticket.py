@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from atoll.errors import ConfigError, JoinError
 from atoll.protocol.ticket import PREFIX, TICKET_FILE, Access, Ticket, access_to, read_ticket, source_of
-from tests.tls import credentials
+from tests.support.tls import credentials
 
 TICKET = Ticket("10.0.0.7:7700", "run-1a2b3c4d", "secret-token", b"\x30\x03abc")
 

@@ -13,12 +13,12 @@ from atoll.launcher.options import RunOptions
 from atoll.protocol.channel import load_token
 from atoll.protocol.tls import CREDENTIALS, load_tls
 from atoll.syncer.serving.credentials import environment_credentials
-from tests.ports import free_port
-from tests.tls import TLS_FOLDER, credentials
+from tests.support.ports import free_port
+from tests.support.tls import TLS_FOLDER, credentials
 
 
 def folder_with(path: Path, files: dict[str, str | bytes]) -> dict[str, str]:
-    """Write files, each with these bytes or a copy of one in tests/tls; return the environment."""
+    """Write files, each with these bytes or a copy of one in tests/support/tls; return the environment."""
     for name, content in files.items():
         (path / name).write_bytes(content if isinstance(content, bytes) else (TLS_FOLDER / content).read_bytes())
     return {CREDENTIALS: str(path)}

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import torch
 
-from tests.waiting import wait_for
+from tests.support.waiting import wait_for
 
 
 def wait_for_the_others():

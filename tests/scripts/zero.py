@@ -6,8 +6,8 @@ from pathlib import Path
 from accelerate import DistributedType, PartialState
 from transformers import training_args
 
-from tests.end_to_end.cluster_jobs import import_deepspeed
 from tests.scripts.tiny_gpt2 import tiny_gpt2, trainer_of
+from tests.support.processes.cluster_jobs import import_deepspeed
 
 import_deepspeed()
 # Without a GPU, several ranks and bf16 need `use_cpu`, but that switches DeepSpeed off.

@@ -6,8 +6,8 @@ import itertools
 from collections import defaultdict
 from typing import Any
 
-from atoll.storage.tape.records import SessionEndLine, SlotLine
-from simulator.specs import LearnerSpec
+from atoll.storage.tape.records import NoticeLine, QuorumLine, SessionEndLine, SlotLine
+from simulator.specs import LearnerSpec, S
 from tests.simulation.world import World
 
 
@@ -49,3 +49,12 @@ def ends(world: World) -> list[SessionEndLine]:
 def yield_of(world: World) -> float:
     computed = sum(e.tokens * world.config.fragments for e in ends(world))
     return sum(sum(e.merged) for e in ends(world)) / computed
+
+
+def notices(world: World) -> str:
+    return "\n".join(line.text for line in world.records(NoticeLine))
+
+
+def training_s(world: World) -> float:
+    world.run()
+    return world.records(QuorumLine)[-1].now_ns / S

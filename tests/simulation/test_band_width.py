@@ -12,7 +12,7 @@ from atoll.method.bands import work_of
 from atoll.storage.tape.records import SlotLine, TrafficLine
 from atoll.tensors.layout import TensorSpec, make_layout
 from simulator.specs import MS, LearnerSpec, S
-from tests.simulation.test_recipes import notices
+from tests.simulation.helpers import notices
 from tests.simulation.world import World
 
 

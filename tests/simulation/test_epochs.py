@@ -9,7 +9,7 @@ import pytest
 
 from atoll.storage.tape.records import NoticeLine, ReportLine
 from simulator.specs import MS, LearnerSpec, S
-from tests.simulation.test_unequal_fleets import training_s
+from tests.simulation.helpers import training_s
 from tests.simulation.world import World
 
 A = LearnerSpec(name="a", batches=200)

@@ -22,12 +22,12 @@ from atoll.storage.tape.records import (
 )
 from atoll.tensors.kernels_numpy import SKETCH_VALUES
 from simulator.specs import MS, LearnerSpec, S
-from tests.monitor.worlds import tape_of
 from tests.simulation.faults import FaultWorld
 from tests.simulation.helpers import equal
 from tests.simulation.plan import CHANGES, Fault, Plan
 from tests.simulation.random_plans import FAULTY_SEEDS, draw
 from tests.simulation.search import run_plan
+from tests.support.world_tapes import tape_of
 
 ROUND_NS = 800 * MS
 SETTINGS = {"fragments": 2, "interval": 8, "steps": 160}

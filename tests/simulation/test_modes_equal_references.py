@@ -16,8 +16,8 @@ from atoll.learner.pytorch.names import specs_of
 from atoll.protocol.messages import SessionId
 from atoll.tensors.layout import make_layout
 from simulator.specs import LearnerSpec
-from tests.reference.tensor_models import ModelBody, TensorMerger
 from tests.simulation.world import World
+from tests.support.reference.tensor_models import ModelBody, TensorMerger
 
 SIZE = 12
 LEARNERS = 3

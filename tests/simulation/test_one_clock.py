@@ -16,9 +16,9 @@ from atoll.storage.tape.records import NoticeLine, SlotLine, TrafficLine
 from atoll.tensors.layout import TensorSpec
 from simulator.specs import MS, LearnerSpec, S
 from simulator.world import World
-from tests.monitor.worlds import equal
 from tests.simulation.plan import Fault, Plan
 from tests.simulation.search import run_plan
+from tests.support.world_tapes import equal
 
 FEW = settings(max_examples=settings.default.max_examples // 20, derandomize=True)
 """Each example simulates whole runs."""

@@ -10,9 +10,10 @@ import pytest
 
 from atoll.protocol.config import Length, RunConfig
 from atoll.protocol.recipe import Recipe, adapted
-from atoll.storage.tape.records import NoticeLine, TrafficLine
+from atoll.storage.tape.records import TrafficLine
 from atoll.tensors.layout import TensorSpec
 from simulator.specs import MS, LearnerSpec, S
+from tests.simulation.helpers import notices
 from tests.simulation.world import World
 
 EPOCH = Length(epochs=1)
@@ -51,10 +52,6 @@ def world_of(batches: int, *others: dict[str, Any], private: bool = False, **set
 def changes(world: World) -> list[tuple[float, int]]:
     world.run()
     return [(1.0, 6), *((line.lr_factor, 6 * line.stretch) for line in world.records(TrafficLine))]
-
-
-def notices(world: World) -> str:
-    return "\n".join(line.text for line in world.records(NoticeLine))
 
 
 @pytest.mark.parametrize(

@@ -14,9 +14,9 @@ from atoll.syncer.machine.events import PauseRequested
 from atoll.syncer.machine.lifecycle.checkpoints import KEPT, wait_ns
 from simulator import shard
 from simulator.specs import MS, LearnerSpec, S
-from tests.monitor.worlds import tape_of
 from tests.simulation.faults import FaultWorld
 from tests.simulation.plan import Fault, Plan
+from tests.support.world_tapes import tape_of
 
 THREE = tuple(LearnerSpec(name=name) for name in "abc")
 

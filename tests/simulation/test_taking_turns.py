@@ -12,7 +12,7 @@ from atoll.syncer.machine.slots import merging
 from atoll.tensors.layout import make_layout
 from simulator.specs import MS, LearnerSpec
 from simulator.world import World
-from tests.reference.tensor_models import ModelBody, TensorMerger
+from tests.support.reference.tensor_models import ModelBody, TensorMerger
 
 
 class Bowl(ModelBody):

@@ -13,7 +13,7 @@ from atoll.syncer.machine.events import SettingsRequested
 from atoll.tensors.layout import TensorSpec
 from simulator.specs import MS, LearnerSpec, S
 from simulator.world import World as UncheckedWorld
-from tests.simulation.test_recipes import notices
+from tests.simulation.helpers import notices
 from tests.simulation.world import World
 
 

@@ -13,8 +13,9 @@ from atoll.monitor.analysis.summary import fold
 from atoll.storage.tape.records import FleetLine, QuorumLine, SessionEndLine, SlotLine
 from atoll.syncer.machine.events import SettingsRequested
 from simulator.specs import MS, LearnerSpec, S
-from tests.monitor.worlds import equal, tape_of
+from tests.simulation.helpers import training_s
 from tests.simulation.world import World
+from tests.support.world_tapes import equal, tape_of
 
 STRONG = LearnerSpec(name="strong")
 OTHER_UNIT = LearnerSpec(name="other", tokens=500_000, step_ns=99 * MS)
@@ -34,11 +35,6 @@ def world_of(*learners: LearnerSpec, **settings: Any) -> World:
     return World(
         seed=1, learners=learners, expected=1, **{"fragments": 4, "fragment_values": 100_000, **length, **settings}
     )
-
-
-def training_s(world: World) -> float:
-    world.run()
-    return world.records(QuorumLine)[-1].now_ns / S
 
 
 def merged_tokens(world: World) -> float:

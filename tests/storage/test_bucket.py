@@ -1,4 +1,4 @@
-"""A run's store in a bucket, here in memory. tests/launcher/test_bucket.py uses a real server."""
+"""A run's store in a bucket, here in memory. tests/launcher/buckets/test_bucket.py uses a real server."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from atoll.storage.tape import segments
 from atoll.storage.tape.files import Tape, TapeReader, past_of, read_tape
 from atoll.storage.tape.records import NoticeLine
 from atoll.syncer.persistence.takeover import check_races
-from tests.storage.fake_run import FakeRun
+from tests.support.fake_run import FakeRun
 
 RUN = bucket.BucketPath("s3", "bucket", "runs/first")
 

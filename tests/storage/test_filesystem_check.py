@@ -14,7 +14,7 @@ from atoll.common.atomic_files import write_atomic
 from atoll.errors import RunError
 from atoll.storage.directory.filesystem_check import look_at
 from atoll.syncer.persistence.takeover import TermWatch
-from tests.storage.fake_run import FakeRun
+from tests.support.fake_run import FakeRun
 
 
 @pytest.fixture

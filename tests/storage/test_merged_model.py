@@ -18,8 +18,8 @@ from atoll.storage.directory import run_directory
 from atoll.storage.tape.files import newest_file
 from atoll.storage.tape.records import PhaseLine
 from atoll.tensors.layout import TensorSpec, make_layout
-from tests.reference.codec import decode, encode
-from tests.storage.fake_run import FRAGMENTS, SPECS, FakeRun, exported, spoil
+from tests.support.fake_run import FRAGMENTS, SPECS, FakeRun, exported, spoil
+from tests.support.reference.codec import decode, encode
 
 
 @pytest.fixture

@@ -6,7 +6,6 @@ import itertools
 import os
 import shutil
 from contextlib import closing
-from pathlib import Path
 
 import pytest
 from safetensors.numpy import load_file
@@ -18,41 +17,16 @@ from atoll.monitor.analysis.diagnostics import evaluation_rise
 from atoll.monitor.view.evaluations import EvaluationView
 from atoll.monitor.view.run_view import RunView
 from atoll.protocol.config import Length
-from atoll.protocol.messages import RowRange, RowsRead, SessionId
+from atoll.protocol.messages import RowRange
 from atoll.protocol.reasons import NO_REASON
 from atoll.storage.checkpoints.merged_model import MergedReader
 from atoll.storage.checkpoints.reader import candidate, keep_best, read_best
-from atoll.storage.checkpoints.rollback import IdleRun
 from atoll.storage.directory.terms import take_term
 from atoll.storage.logs.evaluations import EvalLine, read_evals
-from atoll.storage.tape.data_state import RowSource
 from atoll.storage.tape.files import Tape, past_of
-from atoll.storage.tape.records import DataLine, DataReadLine, PhaseLine, QuorumLine, RowSourceLine, RunState
-from tests.storage.fake_run import FakeRun, spoil
-
-SESSION = SessionId("a", 1)
-
-
-class Run(FakeRun):
-    """Has 30 slots, and reads a row in each."""
-
-    def __init__(self, path: Path) -> None:
-        super().__init__(path)
-        self.begin(0)
-        self.tape.append(RowSourceLine(0, RowSource(1, 100)))
-        self.tape.append(DataLine(0, SESSION, 1, 1, (RowRange(0, 50),)))
-
-    def train(self, first: int, last: int) -> None:
-        for slot in range(first, last + 1):
-            self.tape.append(DataReadLine(slot, SESSION, RowsRead(slot)))
-            self.commit(slot, save=False)
-            self.tape.append(QuorumLine(slot, slot, 1, 1, 0, 0, 0, 0, 0, slot / 30), sync=True)
-
-    def idle(self) -> IdleRun:
-        return IdleRun(self.path, self.config, self.layout)
-
-    def state(self) -> RunState:
-        return past_of(self.path / "tape", 100).standing.record()
+from atoll.storage.tape.records import PhaseLine
+from tests.support.checkpointed_run import Run
+from tests.support.fake_run import spoil
 
 
 @pytest.fixture

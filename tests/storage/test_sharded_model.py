@@ -28,7 +28,7 @@ from atoll.storage.models.initial_model import check_model_file, load_fragment
 from atoll.storage.models.weight_files import BEST_FILE, INDEX_FILE, open_weights
 from atoll.tensors.hashing import digest_text
 from atoll.tensors.layout import CONSTANT, TensorSpec, make_layout
-from tests.storage.fake_run import FakeRun, spoil, tensors_in
+from tests.support.fake_run import FakeRun, spoil, tensors_in
 
 LAYOUT = make_layout([TensorSpec(name, (2, 3), "float32") for name in "abc"], 2)
 SHARDS = [f"model-0000{number}-of-00003.safetensors" for number in "123"]

@@ -35,8 +35,8 @@ from atoll.storage.tape.records import (
     SlotLine,
     TapeFile,
 )
-from tests.storage.fake_run import checkpoint_of
-from tests.tapes import write_tape
+from tests.support.fake_run import checkpoint_of
+from tests.support.tapes import write_tape
 
 SESSION = SessionId("l1", 1 << 32)
 GRANT = GrantLine(now_ns=5, session=SESSION)

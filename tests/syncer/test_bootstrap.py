@@ -19,7 +19,7 @@ from atoll.syncer.options import SyncerOptions
 from atoll.syncer.persistence.bootstrap import Bootstrap, Opened
 from atoll.syncer.shard import buffers
 from atoll.tensors.layout import TensorSpec, fingerprint
-from tests.storage.fake_run import FakeRun
+from tests.support.fake_run import FakeRun
 
 
 @pytest.mark.parametrize(("asked", "steps"), [(150, 150), (100, 102)])

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from atoll.errors import ConfigError
 from atoll.tensors.hashing import digest_text
-from tests.reference.codec import PAYLOADS, decode, encode, payload_bytes
+from tests.support.reference.codec import PAYLOADS, decode, encode, payload_bytes
 
 floats = st.lists(st.floats(width=32, min_value=-(2.0**127), max_value=2.0**127), max_size=40)
 

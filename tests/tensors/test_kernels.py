@@ -15,9 +15,9 @@ from atoll.method.weighting import normalized
 from atoll.tensors import kernels, kernels_numpy
 from atoll.tensors.kernels_numpy import BLOCK_VALUES
 from atoll.tensors.layout import TensorSpec, make_layout
-from tests.reference.codec import decode, encode
-from tests.reference.merge import fragment_norm, merge_fragment
-from tests.reference.outer import nesterov
+from tests.support.reference.codec import decode, encode
+from tests.support.reference.merge import fragment_norm, merge_fragment
+from tests.support.reference.outer import nesterov
 
 SIZES = st.sampled_from(
     [1, 2, 63, 64, 65, 1000, BLOCK_VALUES - 1, BLOCK_VALUES, BLOCK_VALUES + 1, 2 * BLOCK_VALUES + 17]

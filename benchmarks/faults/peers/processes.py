@@ -18,8 +18,8 @@ import psutil
 from atoll.errors import RunError
 from benchmarks.common import ROOT
 from benchmarks.faults.peers.train import SITES, Site
-from tests.waiting import wait_for
-from tests.wan import links
+from tests.support.waiting import wait_for
+from tests.support.wan import links
 
 PACKAGES = ROOT / "build" / "torchft"
 """torchft and the packages that it needs, apart from Atoll's own."""

@@ -24,7 +24,7 @@ from benchmarks.recipe.schedule import rate_factor
 from benchmarks.recipe.training import CLIP, WARMUP, set_rate
 from benchmarks.speedup.results import PRETRAINING, task_of
 from benchmarks.speedup.trial import Machine, Reader, Trainee, Trial
-from tests.waiting import wait_for
+from tests.support.waiting import wait_for
 
 SITES = 4
 CURVE_POINTS = 40

@@ -6,7 +6,7 @@
     the end      The program's last checkpoint and last validation use the merged model.
     optimizer    Weight decay, the translated recipe and rollbacks work.
 
-tests/integrations/test_contract.py checks these for each program.
+tests/integrations/contract/test_contract.py checks these for each program.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The recipe of tests/integrations/test_contract.py, and a record of what a program really does with it.
+"""The recipe of tests/integrations/contract/test_contract.py, and a record of what a program really does with it.
 
 Each rank appends its events to NAME.RANK.events. The environment's SPLIT=1 doubles the batch.
 """

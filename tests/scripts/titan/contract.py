@@ -1,4 +1,4 @@
-"""The recipe of tests/integrations/test_contract.py in torchtitan."""
+"""The recipe of tests/integrations/contract/test_contract.py in torchtitan."""
 
 import os
 from dataclasses import replace

@@ -1,1 +1,0 @@
-"""Learners on other devices and frameworks than PyTorch on a CPU."""

@@ -1,0 +1,204 @@
+"""examples/clusters/slurm on a real Slurm: two virtual nodes on this machine.
+
+Needs Debian's package slurm-wlm and root.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+import socket
+import subprocess
+import sys
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+import psutil
+import pytest
+
+from tests.support.launched_runs import SCRIPT, merges, sessions
+from tests.support.paths import ROOT, SCRIPTS
+from tests.support.ports import free_port
+from tests.support.tapes import tape_lines
+from tests.support.waiting import wait_for
+
+NODE_SCRIPT = SCRIPTS / "two_nodes.py"
+HERE = Path(__file__).parent
+JOBS = ROOT / "examples" / "clusters" / "slurm"
+
+
+class Slurm:
+    """A cluster of two nodes, n0 and n1."""
+
+    def __init__(self, folder: Path) -> None:
+        self.folder = folder
+        values = {
+            "HOST": socket.gethostname(),
+            "CONTROL_PORT": free_port(),
+            "PORT_0": free_port(),
+            "PORT_1": free_port(),
+        }
+        text = (HERE / "slurm.conf").read_text()
+        for word, value in {**values, "FOLDER": folder}.items():
+            text = text.replace(word, str(value))
+        (folder / "slurm.conf").write_text(text + (JOBS / "partitions.conf").read_text())
+        (folder / "gres.conf").write_text("Name=gpu File=/dev/tty[1-2]\n")
+        (folder / "state").mkdir()
+        path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
+        self.environ = {**os.environ, "SLURM_CONF": str(folder / "slurm.conf"), "PATH": path}
+        self.daemons: dict[str, subprocess.Popen[bytes]] = {}
+
+    def start(self) -> None:
+        self.daemons["control"] = self._daemon("slurmctld", "-D", "-c")
+        for node in ("n0", "n1"):
+            self.start_node(node)
+        wait_for(lambda: self.call("sinfo", "-h", "-o", "%D %t") == "2 idle", "both nodes are ready")
+
+    def _daemon(self, *words: str) -> subprocess.Popen[bytes]:
+        with (self.folder / "daemons.log").open("ab") as log:
+            return subprocess.Popen(words, env=self.environ, stdout=log, stderr=log)
+
+    def start_node(self, node: str) -> None:
+        (self.folder / node).mkdir(exist_ok=True)
+        self.daemons[node] = self._daemon("slurmd", "-D", "-N", node)
+
+    def call(self, *words: str, **environ: str) -> str:
+        done = subprocess.run(
+            words, env=self.environ | environ, cwd=self.folder, capture_output=True, text=True, check=False
+        )
+        assert done.returncode == 0, done.stderr
+        return done.stdout.strip()
+
+    def node_of(self, job: str) -> str:
+        """The node on which a job runs, or nothing."""
+        return self.call("squeue", "-h", "-t", "RUNNING", "-o", "%N", "-j", job)
+
+    def processes_on(self, node: str) -> list[psutil.Process]:
+        """All that Slurm has started on a node; processes of a job know its name."""
+        found = []
+        for process in psutil.process_iter():
+            try:
+                environ = process.environ()
+            except psutil.Error:
+                continue
+            if environ.get("SLURM_CONF") == self.environ["SLURM_CONF"] and environ.get("SLURMD_NODENAME") == node:
+                found.append(process)
+        return found
+
+    def unplug(self, node: str) -> None:
+        """Kill everything on a node, and let Slurm notice."""
+        self._kill(node)
+        self.call("scontrol", "update", f"nodename={node}", "state=down", "reason=unplugged")
+
+    def _kill(self, node: str) -> None:
+        self.daemons[node].kill()
+        self.daemons[node].wait()
+        processes = self.processes_on(node)
+        managers = {parent for each in processes for parent in each.parents() if parent.name() == "slurmstepd"}
+        for process in [*managers, *processes]:  # the managers go first, or they would report that the jobs have ended
+            process.kill()
+
+    def close(self) -> None:
+        self.daemons["control"].kill()
+        self.daemons["control"].wait()
+        for node in self.daemons.keys() - {"control"}:
+            self._kill(node)
+
+
+@pytest.fixture
+def slurm(tmp_path: Path) -> Iterator[Slurm]:
+    if shutil.which("slurmctld") is None or os.getuid():
+        pytest.skip("needs slurm-wlm and root")
+    cluster = Slurm(tmp_path)
+    try:
+        cluster.start()
+        yield cluster
+    finally:
+        cluster.close()
+
+
+@pytest.mark.slow
+@pytest.mark.alone  # the example's syncer takes the default port
+def test_lost_nodes_and_requeued_jobs__do_not_stop_the_run(slurm: Slurm) -> None:
+    run = slurm.folder / "run"
+    given = {"RUN": str(run), "STEPS": "4000"}
+    syncer = slurm.call("sbatch", "--parsable", str(JOBS / "syncer.sbatch"), **given)
+    options = ("--parsable", "--array=0-1", "--gpus-per-node=1", str(JOBS / "learners.sbatch"))
+    learners = slurm.call("sbatch", *options, str(SCRIPT), "--step-s", "0.05", **given)
+
+    def merged_again(name: str) -> None:
+        before = len(merges(run))
+        wait_for(
+            lambda: any(c.id.session.name == name for line in merges(run)[before:] for c in line.merged),
+            f"{name} takes part",
+        )
+
+    for name in ("l0", "l1"):
+        merged_again(name)
+
+    began_s = time.monotonic()
+    lost = slurm.node_of(f"{learners}_1")
+    slurm.unplug(lost)
+    slurm.start_node(lost)
+    merged_again("l1")
+    assert sessions(run, "l1") >= 2
+    print(f"{time.monotonic() - began_s:.1f} s from the loss of a node to the next merge of its learner")
+
+    before = sessions(run, "l0")
+    slurm.call("scancel", "--batch", "--signal=USR1", f"{learners}_0")  # Slurm sends this signal at a job's time limit
+    wait_for(lambda: sessions(run, "l0") > before, "the learner's job has started again")
+    merged_again("l0")
+
+    before = slurm.node_of(syncer)
+    slurm.unplug(before)
+    wait_for(lambda: slurm.node_of(syncer) not in ("", before), "the syncer is on the other node")
+    merged_again("l0")
+
+
+@pytest.mark.slow
+@pytest.mark.alone  # the example's syncer takes the default port
+def test_job_with_priority__takes_the_node__and_the_learner_comes_back(slurm: Slurm) -> None:
+    run = slurm.folder / "run"
+    given = {"RUN": str(run), "STEPS": "1000000"}
+    slurm.call("sbatch", "--nodelist=n0", str(JOBS / "syncer.sbatch"), **given)
+    options = ("--partition=idle", "--nodelist=n1", "--array=0", "--gpus-per-node=1", str(JOBS / "learners.sbatch"))
+    slurm.call("sbatch", *options, str(SCRIPT), "--step-s", "0.05", **given)
+    wait_for(lambda: len(merges(run)) > 8, "the learner takes part")
+
+    wait = "until [ -e done ]; do sleep 0.1; done"
+    owner = slurm.call("sbatch", "--parsable", "--nodelist=n1", "--gpus-per-node=2", "--wrap", wait)
+    wait_for(lambda: slurm.node_of(owner) == "n1", "the job with priority runs")
+    assert slurm.call("squeue", "-h", "-n", "learner", "-o", "%T") == "PENDING"
+
+    (slurm.folder / "done").touch()
+    wait_for(lambda: tape_lines(run, "sessionendline"), "the learner is back, and its earlier work is merged")
+    [end] = tape_lines(run, "sessionendline")
+    assert (end["reason"][0], sum(end["lost"])) == ("interrupted", 0)
+    wait_for(lambda: any(c.id.session != tuple(end["session"]) for c in merges(run)[-1].merged), "its next merge")
+
+
+@pytest.mark.slow
+@pytest.mark.alone  # the example's syncer takes the default port
+def test_learner_on_two_nodes__survives_a_rank_a_node_and_its_time_limit(slurm: Slurm) -> None:
+    run = slurm.folder / "run"
+    given = {"RUN": str(run), "STEPS": "1000000", "MASTER_ADDR": "127.0.0.1"}  # virtual nodes have no DNS names
+    slurm.call("sbatch", "--nodelist=n0", str(JOBS / "syncer.sbatch"), **given)
+    options = ("--parsable", "--array=0", "--nodes=2", "--gpus-per-node=1", str(JOBS / "learners.sbatch"))
+    job = slurm.call("sbatch", *options, str(NODE_SCRIPT), **given)
+
+    def merges_in_session(number: int) -> None:
+        wait_for(
+            lambda: len({c.id.session for line in merges(run) for c in line.merged}) >= number,
+            f"merges of session {number}",
+        )
+
+    merges_in_session(1)
+    next(each for each in slurm.processes_on("n1") if "RANK" in each.environ()).kill()
+    merges_in_session(2)
+    slurm.unplug("n1")
+    slurm.start_node("n1")
+    merges_in_session(3)
+    slurm.call("scancel", "--batch", "--signal=USR1", f"{job}_0")
+    merges_in_session(4)
+    assert {line["session"][0] for line in tape_lines(run, "grantline")} == {"l0"}

@@ -1,0 +1,223 @@
+"""An unchanged torchtitan under `atoll run`. examples/pretraining/on_cpu.py lets it run without a GPU."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import signal
+import sys
+from collections import Counter
+from pathlib import Path
+
+import psutil
+import pytest
+import torch
+from safetensors.torch import load_file
+from tokenizers import Tokenizer, models, pre_tokenizers
+from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
+
+from atoll.cli.rollback import checkpoints_of
+from atoll.launcher.environment import HOOK
+from tests.support.launched_runs import merges
+from tests.support.ports import free_port
+from tests.support.programs import EXAMPLE, SCRIPTS
+from tests.support.waiting import wait_for
+
+PACKAGES = Path(sys.prefix, "titan")
+ON_CPU = EXAMPLE / "on_cpu.py"
+ONE_NODE = "--standalone --local-addr 127.0.0.1"
+ROW_TOKENS = 16
+PEAK_LR = 8e-4
+
+
+@pytest.fixture
+def titan(start_atoll, tmp_path: Path):
+    """titan(RECIPE, OPTIONS, ranks=, steps=): start `atoll run`. Each row of data begins with its file and line."""
+    if not PACKAGES.exists():
+        pytest.skip("`make slow` installs torchtitan")
+    for folder in ("data", "tokenizer"):
+        (tmp_path / folder).mkdir()
+    tokenizer = Tokenizer(models.WordLevel({str(number): number for number in range(2000)}, unk_token="0"))
+    tokenizer.pre_tokenizer = pre_tokenizers.WhitespaceSplit()
+    tokenizer.add_special_tokens(["<s>", "</s>"])
+    tokenizer.save(str(tmp_path / "tokenizer/tokenizer.json"))
+    (tmp_path / "tokenizer/tokenizer_config.json").write_text('{"bos_token": "<s>", "eos_token": "</s>"}')
+    for file in range(20):
+        texts = (" ".join(map(str, [file, line, *range(ROW_TOKENS - 3)])) for line in range(200))
+        (tmp_path / f"data/{file:02}.jsonl").write_text("\n".join(json.dumps({"text": text}) for text in texts))
+
+    def start(recipe: str, *options: str, ranks: int = 1, steps: int = 100, nodes: str = ONE_NODE, **more: str):
+        torchrun = f"-m torch.distributed.run {nodes} --nproc-per-node {ranks}".split()
+        command = sys.executable, *torchrun, str(ON_CPU), "--module", "mixes", "--config", recipe
+        environ = {
+            "PYTHONPATH": os.pathsep.join([str(PACKAGES), str(SCRIPTS / "titan"), *sys.path]),
+            "STEPS": str(steps),
+            "HF_HUB_OFFLINE": "1",
+        }
+        own = () if "ATOLL_JOIN" in more else ("--run", "run", "--listen", "127.0.0.1:0")
+        return start_atoll("run", *own, *options, "--", *command, **environ, **more)
+
+    return start
+
+
+def steps_of(folder: Path, rank: str = "*") -> list[dict]:
+    return [json.loads(line) for file in folder.glob(f"{rank}.steps") for line in file.read_text().split("\n")[:-1]]
+
+
+def rows_of(folder: Path) -> list[tuple[int, int]]:
+    return [tuple(row) for step in steps_of(folder) for row in step["rows"]]
+
+
+def output_of(process) -> str:
+    output = process.communicate(timeout=600)[0]
+    assert process.returncode == 0, output
+    return output
+
+
+@pytest.mark.slow
+@pytest.mark.alone
+def test_two_learners_with_two_ranks__train_one_model_through_a_kill(titan, tmp_path: Path) -> None:
+    process = titan("indexed", "--learners", "2", ranks=2, steps=240)
+    wait_for(lambda: len(steps_of(tmp_path, "l2.0")) > 50, "a checkpoint", of=process, deadline_s=400)
+    survivor, killed = (steps_of(tmp_path, rank)[0]["pid"] for rank in ("l1.0", "l2.0"))
+    os.kill(killed, signal.SIGKILL)
+    wait_for(lambda: len(steps_of(tmp_path, "l1.0")) > 120, "half of the run", of=process)
+    psutil.Process(survivor).suspend()  # or it would finish while the other one imports torchtitan
+    wait_for(lambda: steps_of(tmp_path, "l2.0")[-1]["pid"] != killed, "the restart", of=process)
+    psutil.Process(survivor).resume()
+    assert "attached to torchtitan" in output_of(process)
+
+    first, *_, last = (step for step in steps_of(tmp_path, "l2.0") if step["pid"] != killed)
+    assert first["adam_steps"] in (40, 60)
+    assert last["lr"] < 0.05 * PEAK_LR < first["lr"] < 0.9 * PEAK_LR, "the schedule follows the run"
+    assert len(set(rows := rows_of(tmp_path))) > 0.85 * len(rows), "only the interrupted leases repeat"
+    merged = load_file(tmp_path / "run/model/model.safetensors")
+    for name in ("l1", "l2"):
+        newest = max(tmp_path.glob(f"outputs/{name}/checkpoint/*/step-*"), key=lambda path: int(path.name[5:]))
+        dcp_to_torch_save(newest, tmp_path / "saved.pt")
+        saved = torch.load(tmp_path / "saved.pt")
+        assert torch.equal(saved["lm_head.weight"].bfloat16(), merged["lm_head.weight"].bfloat16())
+
+
+@pytest.mark.slow
+@pytest.mark.alone
+@pytest.mark.timeout(900)
+def test_hsdp_on_two_nodes__trains_beside_another_site__through_the_replacement_of_a_node(
+    titan, start_atoll, tmp_path: Path
+) -> None:
+    run = tmp_path / "run"
+    port = free_port()
+    steps = 100_000
+    other = titan("indexed", "--expected-learners", "2", "--set", "quorum=1", steps=steps)
+    wait_for((run / "listening.json").exists, "the syncer listens", of=other)
+
+    def start(node: int):
+        nodes = f"--nnodes 2 --node-rank {node} --master-port {port}"
+        site = {"ATOLL_JOIN": (run / "ticket").read_text(), "ATOLL_NAME": "paris", "ATOLL_MACHINE": str(node)}
+        return titan("hybrid", ranks=2, steps=steps, nodes=nodes, **site)
+
+    def merged(name: str, start: int = 0) -> int:
+        """Count the merged contributions of a learner's first start, or of a later one."""
+        counts = Counter(each.id.session for line in merges(run) for each in line.merged if each.id.session[0] == name)
+        return [*counts.values(), 0, 0][start]
+
+    first = start(0)
+    second = start(1)
+    wait_for(lambda: merged("paris") > 24, "merges of both nodes", of=first, deadline_s=400)
+    for process in [psutil.Process(second.pid), *psutil.Process(second.pid).children(recursive=True)]:
+        with contextlib.suppress(psutil.NoSuchProcess):
+            process.kill()
+    second = start(1)
+    before = merged("l1")
+    wait_for(lambda: merged("paris", 1) > 24, "merges after the replacement", of=first, deadline_s=400)
+    assert merged("l1") > before
+    assert start_atoll("stop", "run").wait(200) == 0
+    for process in (first, second, other):
+        output_of(process)
+    newest = max(tmp_path.glob("outputs/paris/checkpoint/*/step-*"), key=lambda path: int(path.name[5:]))
+    dcp_to_torch_save(newest, tmp_path / "saved.pt")
+    saved = torch.load(tmp_path / "saved.pt")
+    final = load_file(run / "model/model.safetensors")
+    assert torch.equal(saved["lm_head.weight"].bfloat16(), final["lm_head.weight"].bfloat16())
+
+
+@pytest.mark.slow
+def test_tokens_and_loss__are_those_of_all_ranks(titan, tmp_path: Path) -> None:
+    output_of(titan("indexed", "--keep-contributions", ranks=2, steps=24))
+    summary = json.loads((tmp_path / "run/summary.json").read_text())
+    assert summary["tokens"]["computed"] == ROW_TOKENS * len(rows_of(tmp_path))
+    losses = [
+        a["loss"] + b["loss"] for a, b in zip(steps_of(tmp_path, "l1.0"), steps_of(tmp_path, "l1.1"), strict=True)
+    ]
+    assert min(losses) <= summary["train_loss"] <= sum(losses) / len(losses) * 1.1
+
+
+@pytest.mark.slow
+def test_a_translated_recipe__logs_the_real_learning_rate__on_all_ranks(titan, tmp_path: Path) -> None:
+    output = output_of(titan("indexed", "--recipe-batch-tokens", "512", "--set", "batch-tokens=64", ranks=2, steps=24))
+    assert output.count("multiplies the learning rate by 0.5 ") == 1
+    for rank in ("l1.0", "l1.1"):
+        last = steps_of(tmp_path, rank)[-1]
+        assert last["logged_lr"] == pytest.approx(last["lr"] / 2)
+        assert last["lr"] > 0
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("recipe", "share"), [("mixed", 0.75), ("unknown", 0.5)])
+def test_other_data__is_divided__and_keeps_its_weights(titan, tmp_path: Path, recipe: str, share: float) -> None:
+    output_of(titan(recipe, "--learners", "2"))
+    assert min(len(steps_of(tmp_path, rank)) for rank in ("l1.0", "l2.0")) > 20
+    assert len(set(rows := rows_of(tmp_path))) > 0.98 * len(rows)
+    assert sum(file < 10 for file, _ in rows) / len(rows) == pytest.approx(share, abs=0.08)
+
+
+@pytest.mark.slow
+def test_a_damaged_file__is_named_and_skipped(titan, tmp_path: Path) -> None:
+    for path in (tmp_path / "data").iterdir():
+        path.write_text("\n".join(path.read_text().splitlines()[:12]))
+    (tmp_path / "data/05.jsonl").write_text('{"text": "1 2"}\n{"te\0\0')
+    assert "the run skips data/05.jsonl" in output_of(titan("mixed"))
+
+
+@pytest.mark.slow
+@pytest.mark.alone
+def test_two_sites__roll_back__skip_data__lower_the_rate__and_anneal(titan, start_atoll, tmp_path: Path) -> None:
+    process = titan("mixed", "--learners", "2", steps=160)
+    wait_for(lambda: min(len(steps_of(tmp_path, f"l{n}.0")) for n in "12") > 60, "steps", of=process, deadline_s=400)
+    assert start_atoll("pause", "run").wait(200) == 0
+    process.communicate(timeout=200)
+    before = rows_of(tmp_path)
+    for file in tmp_path.glob("*.steps"):
+        file.unlink()
+    oldest = str(checkpoints_of(tmp_path / "run")[0].slot)
+    output_of(start_atoll("rollback", "run", "--to", oldest, "--skip-data", "--lr-scale", "0.5"))
+    output = output_of(titan("annealed", "--learners", "2", steps=160))
+    assert output.count("reads a new source") == 1
+    for name in ("l1.0", "l2.0"):
+        first, *_, last = steps_of(tmp_path, name)
+        assert (first["adam_steps"], last["logged_lr"]) == (0, pytest.approx(last["lr"] / 2))
+    old = [row for row in rows_of(tmp_path) if row[0] not in (8, 9)]
+    assert len(old) / len(rows_of(tmp_path)) == pytest.approx(0.5, abs=0.02)
+    assert len({row for row in old if row[0] >= 10} & set(before)) < 0.1 * len(before)
+
+
+@pytest.mark.slow
+def test_a_damaged_checkpoint__costs_one_more_start(titan, tmp_path: Path) -> None:
+    process = titan("indexed")
+    wait_for(lambda: len(steps_of(tmp_path)) > 50, "a checkpoint", of=process)
+    os.kill(steps_of(tmp_path)[0]["pid"], signal.SIGKILL)
+    for file in tmp_path.glob("outputs/**/*.distcp"):
+        file.write_bytes(b"")
+    assert "uses a fresh optimizer" in output_of(process)
+
+
+@pytest.mark.parametrize("module", ["train", "trainer"])
+def test_another_release__gets_one_line(start_python, tmp_path: Path, module: str) -> None:
+    (tmp_path / "torchtitan").mkdir()
+    (tmp_path / "torchtitan/__init__.py").write_text("__version__ = '0.9'")
+    (tmp_path / f"torchtitan/{module}.py").write_text("class Trainer: ...")
+    path = os.pathsep.join([HOOK, *sys.path])
+    [line] = start_python("-c", f"import torchtitan.{module}", PYTHONPATH=path, ATOLL_ATTACH="1").stdout
+    assert "cannot attach to torchtitan 0.9" in line
+    assert "pip install torchtitan==0.4.0" in line

@@ -1,0 +1,211 @@
+"""The laws of shared data (docs/guide/pretraining.md), through the real lease code in virtual time."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from types import SimpleNamespace
+from typing import Any, NamedTuple
+
+import pytest
+from hypothesis import HealthCheck, Phase, given, settings
+from hypothesis import strategies as st
+from torch.utils.data import DataLoader
+
+import atoll
+from atoll.errors import ConfigError
+from atoll.protocol.file_messages import Access
+from tests.support.corpus import STEP_S, Corpus, IndexedCorpus, repeats, site_of, train
+from tests.support.data_fleet import Fleet, Site
+
+BATCH = 8
+FLEETS = settings(
+    max_examples=settings().max_examples // 5,
+    derandomize=True,
+    phases=[Phase.generate],  # Shrinking a whole fleet takes minutes.
+    suppress_health_check=[HealthCheck.function_scoped_fixture],
+)
+
+
+class Plan(NamedTuple):
+    """One site. It joins and is killed when the fleet has trained on these shares of the source."""
+
+    ranks: int = 4
+    joins_at: float = 0.0
+    ticks_per_step: int = 1
+    killed_at: float | None = None
+
+
+def run_fleet(sources: list[Corpus], plans: list[Plan], until: float, clock: SimpleNamespace) -> tuple[Fleet, list]:
+    """Train on this share of the first source. Returns the fleet, and the samples of that source."""
+
+    def join(fleet: Fleet, plan: Plan) -> Site:
+        return site_of(fleet, sources, plan.ranks, BATCH)
+
+    def step(site: Site) -> list[Any]:
+        return [sample for batch in site.step() for sample in batch if sample[0] == sources[0].name]
+
+    return follow_plans(plans, join, step, sources[0].samples, until, clock)
+
+
+def follow_plans(
+    plans: list[Plan], join: Callable, step: Callable, total: int, until: float, clock: SimpleNamespace
+) -> tuple[Fleet, list]:
+    fleet = Fleet(sum(plan.joins_at == 0 for plan in plans))
+    sites: dict[int, Site] = {}
+    samples: list[Any] = []
+    tick = 0
+    while len(samples) < until * total:
+        share = len(samples) / total
+        clock.s += STEP_S
+        for index, plan in enumerate(plans):
+            if index not in sites and share >= plan.joins_at:
+                sites[index] = join(fleet, plan)
+            site = sites.get(index)
+            if site is None or not site.is_online:
+                continue
+            if plan.killed_at is not None and share >= plan.killed_at:
+                site.kill()
+            elif tick % plan.ticks_per_step == 0:
+                samples += step(site)
+        tick += 1
+    return fleet, samples
+
+
+FEW_FILES = [(24, 8, 0, 0.10), (23, 8, 0, 0.14), (16, 4, 1, 0.25), (8, 2, 2, 0.25), (200, 4, 1, 0.02), (8, 1, 7, 0.5)]
+
+
+@pytest.mark.parametrize("kind", [Corpus, IndexedCorpus])
+@pytest.mark.parametrize(("files", "first", "late", "until"), FEW_FILES)
+def test_about_one_file_per_reader__repeats_nothing(kind, files, first, late, until, clock) -> None:
+    plans = [Plan()] * first + [Plan(joins_at=until / 10)] * late
+    fleet, samples = run_fleet([kind("web", range(files), 8000)], plans, until, clock)
+    print(f"{kind.__name__}, {files} files, {first} + {late} sites: {repeats(samples):.2%} repeat")
+    assert repeats(samples) < 0.01
+    assert fleet.problems == []
+
+
+@st.composite
+def fleets(draw: st.DrawFn, *, kills: bool = False) -> list[Plan]:
+    """The first site is there from the start to the end."""
+    ranks = st.integers(1, 4)
+    ticks = st.sampled_from([1, 1, 2, 5])
+    joins_at = st.sampled_from([0.0, 0.0, 0.01, 0.2, 0.4, 0.7])
+    killed_at = st.sampled_from([None, 0.1, 0.3, 0.45]) if kills else st.none()
+    first = Plan(draw(ranks), ticks_per_step=draw(ticks))
+    return [first, *draw(st.lists(st.builds(Plan, ranks, joins_at, ticks, killed_at), min_size=1, max_size=3))]
+
+
+def corpus_for(plans: list[Plan], files: int, kind: type[Corpus] = Corpus, steps: int = 400) -> Corpus:
+    """Return a source that lasts this many steps if all sites train."""
+    readers = sum(plan.ranks for plan in plans)
+    return kind("web", range(files), steps * BATCH * readers // files)
+
+
+@FLEETS
+@given(fleets(kills=True), st.integers(1, 40), st.sampled_from([0.0, 0.2, 0.9]))
+def test_law__with_any_files__nothing_repeats_in_the_first_half(clock, plans, files, spread) -> None:
+    corpus = corpus_for(plans, files)
+    corpus.spread = spread
+    _, samples = run_fleet([corpus], plans, 0.5, clock)
+    assert repeats(samples) < 0.01
+
+
+@FLEETS
+@given(fleets(kills=True), st.integers(1, 40))
+def test_law__with_random_access__nothing_repeats_until_nine_tenths_are_read(clock, plans, files) -> None:
+    _, samples = run_fleet([corpus_for(plans, files, IndexedCorpus)], plans, 0.9, clock)
+    assert repeats(samples) < 0.01
+
+
+@FLEETS
+@given(fleets(kills=True), st.integers(0, 20))
+def test_law__with_ten_files_per_reader__nothing_repeats_until_nine_tenths_are_read(clock, plans, extra_files) -> None:
+    files = 10 * sum(plan.ranks for plan in plans) + extra_files
+    fleet, samples = run_fleet([corpus_for(plans, files)], plans, 0.9, clock)
+    assert repeats(samples) < 0.01
+    assert fleet.notices == []
+
+
+@FLEETS
+@given(fleets(), st.integers(1, 40))
+def test_law__early_repeats__are_reported(clock, plans, files) -> None:
+    fleet, samples = run_fleet([corpus_for(plans, files)], plans, 0.85, clock)
+    assert repeats(samples) < 0.01 or any("repeat" in notice for notice in fleet.notices)
+
+
+@FLEETS
+@given(fleets(kills=True), st.integers(1, 40), st.sampled_from([Corpus, IndexedCorpus]))
+def test_law__no_sample_is_lost(clock, plans, files, kind) -> None:
+    corpus = corpus_for(plans, files, kind, steps=60)
+    _, samples = run_fleet([corpus], plans, 3, clock)
+    assert len(set(samples)) == corpus.samples
+
+
+@FLEETS
+@given(fleets(), st.integers(1, 40))
+def test_law__each_source_of_a_mix__obeys_the_laws_by_itself(clock, plans, files) -> None:
+    sources = [corpus_for(plans, files), Corpus("tiny", range(2), 300, weight=0.2)]
+    _, samples = run_fleet(sources, plans, 0.5, clock)
+    assert repeats(samples) < 0.01
+
+
+def test_files_that_cannot_be_divided__are_a_problem__with_the_share_and_the_cause(clock) -> None:
+    corpus = Corpus("web", range(6), 800)
+    corpus.access = Access.WHOLE
+    fleet = Fleet(3)
+    sites = [site_of(fleet, [corpus], 4) for _ in range(3)]
+    assert repeats(train(sites, 20, clock)) == 0.5
+    [problem] = fleet.problems
+    assert "about 50% of the samples" in problem.cause
+    assert "cannot be divided" in problem.cause
+    assert "12 readers" in problem.remedy
+    train(sites, 150, clock)
+    assert fleet.problems == [], "a source that is used up has to repeat"
+
+
+def test_samples_without_a_lease__are_a_problem__with_their_share(clock) -> None:
+    fleet = Fleet()
+    site = site_of(fleet, [Corpus("web", range(100), 100)], 2)
+    train([site], 200, clock)
+    assert fleet.problems == []
+    site.is_online = False
+    train([site], 200, clock)
+    site.is_online = True
+    train([site], 20, clock)
+    [problem] = fleet.problems
+    assert re.match("about [45]0% of the samples of learner s0 may repeat", problem.cause)
+
+
+@FLEETS
+@given(fleets())
+def test_law__rows__do_not_repeat_until_nine_tenths_are_read(clock, plans) -> None:
+    rows = 400 * BATCH * sum(plan.ranks for plan in plans)
+
+    def join(fleet: Fleet, plan: Plan) -> Site:
+        return Site(fleet, lambda: DataLoader(range(rows), BATCH, shuffle=True, collate_fn=list), plan.ranks)
+
+    _, samples = follow_plans(plans, join, Site.rows, rows, 0.9, clock)
+    assert repeats(samples) < 0.01
+
+
+def test_wrong_data_at_the_first_site__is_noticed__and_corrected_by_a_restart(clock) -> None:
+    fleet = Fleet(2)
+    right = Corpus("right", range(12), 400)
+    first = site_of(fleet, [Corpus("wrong", range(8), 400)])
+    train([first], 100, clock)
+    with pytest.raises(ConfigError, match="s1 streams 12 files, but learner s0 streams 8"):
+        site_of(fleet, [right]).step()
+    for site in fleet.sites:
+        site.kill()
+    samples = train([site_of(fleet, [right])], right.samples // BATCH, clock)
+    assert repeats(samples) == 0
+
+
+def test_atoll_files__with_more_sites_than_files__reports_its_repeats(clock) -> None:
+    fleet = Fleet(4)
+    for _ in range(4):
+        site = Site(fleet, list)
+        site.loops = [atoll.files(["0.bin", "1.bin"])]
+        site.step()
+    assert "cannot be divided" in fleet.problems[0].cause

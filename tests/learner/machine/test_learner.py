@@ -1,0 +1,348 @@
+"""The learner machine, by hand."""
+
+from __future__ import annotations
+
+import pytest
+
+from atoll.learner.machine.events import (
+    AgentRestarted,
+    ApplyUpdate,
+    Capture,
+    Captured,
+    End,
+    Free,
+    Revert,
+    SendMessage,
+    UpdateApplied,
+)
+from atoll.protocol.agent_messages import StreamLost, UpdateArrived
+from atoll.protocol.messages import (
+    Announce,
+    FinalRound,
+    Finished,
+    Finishing,
+    Leave,
+    Merged,
+    Outcome,
+    Pace,
+    Refuse,
+    Report,
+    Version,
+    Welcome,
+)
+from atoll.protocol.reasons import Reason, ReasonCode
+from tests.support.learner_bench import MS, Hand, P, S, captures, only
+
+
+def test_birth__waits_for_all_fragments_then_reports_that_it_is_ready() -> None:
+    hand = Hand(adopt=False)
+    assert hand.core.waiting == "parameters"
+    assert only(hand.update(0, 0), ApplyUpdate) == [ApplyUpdate(0, Version(1, 0), 0, "adopt", False)]
+    assert hand.core.waiting == "parameters"
+    actions = hand.update(1, 0)
+    [send] = only(actions, SendMessage)
+    assert isinstance(send.message, Report)
+    assert send.message.counters.steps == 0
+    assert hand.core.waiting is None
+
+
+def test_report__every_s_steps_after_the_captures_of_that_boundary() -> None:
+    hand = Hand()
+    assert only(hand.step(), SendMessage) == []
+    actions = hand.step()
+    assert [type(a) for a in actions] == [Capture, SendMessage, SendMessage], "announced before the clock moves"
+    assert captures(actions) == [(1, 1)]
+
+
+@pytest.mark.parametrize(("seq", "contains"), [(1, True), (0, False)])
+def test_take__rebase_subtracts_what_was_sent_only_if_the_update_contains_it(seq: int, contains: bool) -> None:
+    hand = Hand()
+    hand.step()
+    hand.step()
+    hand.update(1, 1, seq=seq, slot=1)
+    [take] = only(hand.step(), ApplyUpdate)
+    assert (take.mode, take.subtract_sent) == ("rebase", contains)
+    ledger = hand.core.ledger.fragments[1]
+    assert (ledger.merged, ledger.in_flight_tokens) == ((200, 0) if contains else (0, 200))
+
+
+def test_take__a_seq_of_another_session_is_not_mine() -> None:
+    hand = Hand()
+    hand.step()
+    hand.step()
+    hand.feed(UpdateArrived(1, Version(1, 1), 1, 0, Merged(6, 99)))
+    [take] = only(hand.step(), ApplyUpdate)
+    assert not take.subtract_sent
+
+
+def test_take__what_is_not_newer_is_freed_and_updates_coalesce() -> None:
+    hand = Hand()
+    assert hand.update(0, 0) == []
+    assert hand.step() == [Free(0)]
+    hand.update(0, 1)
+    assert hand.update(0, 2) == [Free(1)]
+    assert [a.version.n for a in only(hand.step(), ApplyUpdate)] == [2]
+
+
+def test_unsettled__a_fragment_is_not_captured_again_until_the_update_that_contains_it_is_taken() -> None:
+    """An earlier capture would merge the same work twice."""
+    hand = Hand()
+    hand.step()
+    hand.step()
+    for slot in (1, 2, 3):
+        hand.receive(Pace(slot, 200 * MS, 0))
+        actions = [a for _ in range(2) for a in hand.step()]
+        assert all(fragment != 1 for fragment, _ in captures(actions))
+    hand.update(1, 1, seq=1, slot=1)
+    actions = [a for _ in range(4) for a in hand.step()]
+    assert 1 in [fragment for fragment, _ in captures(actions)]
+
+
+def test_missed__the_work_is_local_again_and_goes_with_the_next_one() -> None:
+    hand = Hand()
+    hand.step()
+    hand.step()
+    hand.receive(Outcome(1, 1, 1, "missed", Reason(ReasonCode.SLOT_CLOSED)))
+    hand.step()
+    assert hand.core.ledger.fragments[1].pending == 300
+    assert hand.core.fragments[1].unsettled is None
+
+
+def test_refused__theta_goes_back_and_the_step_in_progress_is_booked_as_lost_too() -> None:
+    hand = Hand()
+    hand.step()
+    hand.step()
+    assert only(hand.receive(Outcome(1, 1, 1, "refused", Reason(ReasonCode.NOT_FINITE))), Revert) == [], (
+        "not in mid-step"
+    )
+    actions = hand.step()
+    assert only(actions, Revert) == [Revert(1)]
+    assert hand.core.ledger.fragments[1].lost == 300
+
+
+def test_without_a_syncer__it_trains_on_and_captures_nothing() -> None:
+    hand = Hand()
+    hand.feed(StreamLost("reset"))
+    actions = [a for _ in range(10) for a in hand.step()]
+    assert captures(actions) == []
+    assert hand.core.waiting is None
+    again = Welcome(7, 1, True, (), 0, 0, "running", (Merged(), Merged()))
+    hand.receive(again)
+    assert captures(hand.step()) != []
+
+
+def test_without_a_syncer__the_end_of_the_run_is_an_error_that_says_so() -> None:
+    hand = Hand(steps=6)
+    hand.feed(StreamLost("reset"))
+    actions = [a for _ in range(599) for a in hand.step()]
+    assert only(actions, End) == [], "a standby may still take over, and would need this learner's values"
+    [end] = only(hand.step(), End)
+    assert not end.ok
+    assert (end.kind, end.is_at_end) == ("syncer lost", True)
+    assert "has reached the end of the run" in end.reason
+    assert "may have finished without it; 600 steps that this learner trained meanwhile are not merged" in end.reason
+
+
+def test_without_a_syncer__nobody_waits_longer_than_its_timeout() -> None:
+    hand = Hand(offline_timeout_ns=2 * S)
+    hand.feed(StreamLost("reset"))
+    actions = [a for _ in range(19) for a in hand.step()]
+    assert only(actions, End) == []
+    [end] = only(hand.step(), End)
+    assert "away for 2 s (offline_timeout_s)" in end.reason
+
+
+def test_progress__goes_on_without_a_syncer_and_waits_for_the_slots_when_it_is_back() -> None:
+    """R22: a schedule that follows it froze at its rate for the rest of the run."""
+    hand = Hand()
+    hand.step()
+    hand.feed(StreamLost("reset"))
+    seen = []
+    for _ in range(60):
+        hand.step()
+        seen.append(hand.core.progress)
+    assert seen[20] == 22 / 40
+    assert seen == sorted(seen)
+    assert seen[-1] == 1.0
+    hand = Hand(steps=100)
+    hand.feed(StreamLost("reset"))
+    for _ in range(51):
+        hand.step()
+    alone = round(hand.core.progress * hand.config.steps)
+    assert alone == 51
+    hand.receive(Welcome(7, 1, True, (), 3, 0, "running", (Merged(), Merged())))
+    hand.step()
+    assert round(hand.core.progress * hand.config.steps) == alone, "it never falls"
+    hand.receive(Welcome(7, 1, True, (), 25, 0, "running", (Merged(), Merged())))
+    hand.step()
+    assert hand.core.progress == 0.51
+
+
+def test_new_agent__is_told_what_is_unsettled_and_which_places_are_free() -> None:
+    hand = Hand()
+    told = [a for _ in range(3) for a in hand.step()]
+    before = [a.announce for a in only(told, Capture)]
+    assert before
+    hand.feed(UpdateArrived(1, Version(1, 1), 1, 2, Merged()))
+    past = hand.core.agent_history()
+    assert past.generation == 7
+    assert dict(past.held) == {0: Version(1, 0), 1: Version(1, 1)}
+    assert past.inboxes == (0, 1, 3)
+    hand.feed(StreamLost("the agent ended"))
+    hand.step()
+    again = [a.message for a in only(hand.feed(AgentRestarted()), SendMessage)]
+    announced = [m for m in again if isinstance(m, Announce)]
+    assert [(m.seq, m.fragment, m.c_tokens) for m in announced] == [(m.seq, m.fragment, m.c_tokens) for m in before]
+    assert all(m.counters.steps == 4 for m in announced), "older counters would run backwards"
+    assert isinstance(again[-1], Report)
+
+
+def test_session_in_place__trains_on_and_counts_from_its_first_parameters() -> None:
+    """R28: the syncer did not know the session any more. Nobody waits, and no work is counted twice."""
+    hand = Hand(adopt=False, is_rejoining=True)
+    assert hand.core.waiting is None
+    assert not hand.core.counts_steps
+    hand.step()
+    assert hand.core.ledger.steps == 0
+    hand.feed(UpdateArrived(0, Version(1, 3), 6, 0, Merged()))
+    [take] = only(hand.step(), ApplyUpdate)
+    assert take.mode == "adopt"
+    hand.feed(UpdateArrived(1, Version(1, 4), 7, 1, Merged()))
+    told = hand.step()
+    assert any(isinstance(a.message, Report) for a in only(told, SendMessage))
+    assert hand.core.counts_steps
+    hand.step()
+    assert hand.core.ledger.steps == 1
+
+
+def test_finish__takes_all_sends_each_fragment_once_and_leaves_with_the_final_version() -> None:
+    hand = Hand()
+    hand.step()
+    hand.receive(Finishing(1))
+    hand.step()
+    assert hand.core.waiting == "finish"
+    actions = hand.receive(FinalRound((Version(1, 0), Version(1, 0))))
+    assert captures(actions) == [(0, 2), (1, 3)], "slots N+1..N+P in this order"
+    hand.receive(Finished((Version(1, 1), Version(1, 1))))
+    hand.update(0, 1, seq=1, slot=2)
+    actions = hand.update(1, 1, seq=2, slot=3)
+    leave = only(actions, SendMessage)[-1].message
+    assert isinstance(leave, Leave)
+    assert only(actions, Revert) == [Revert(0), Revert(1)], "the codec's rounding goes too"
+    assert hand.core.ended == End(True, "finished", "finished")
+    assert [b.merged for b in hand.core.ledger.fragments] == [200, 200]
+
+
+def test_finish__missed_work_is_lost_and_said_to_the_syncer() -> None:
+    hand = Hand()
+    hand.step()
+    hand.receive(Finishing(1))
+    hand.step()
+    hand.receive(FinalRound((Version(1, 0), Version(1, 0))))
+    hand.receive(Outcome(0, 1, 2, "missed", Reason(ReasonCode.SLOT_CLOSED)))
+    hand.receive(Outcome(1, 2, 3, "missed", Reason(ReasonCode.SLOT_CLOSED)))
+    actions = hand.receive(Finished((Version(1, 0), Version(1, 0))))
+    [leave] = [a.message for a in only(actions, SendMessage)]
+    assert leave.counters.lost == (200, 200)
+
+
+def test_lock_mode__waits_at_capture_plus_overlap_and_no_longer_than_its_slot() -> None:
+    hand = Hand(mode="streaming", overlap=1)
+    hand.step()
+    assert captures(hand.step()) == [(1, 1)]
+    assert hand.core.waiting is None
+    hand.update(1, 1, seq=1, slot=1)
+    assert only(hand.step(), ApplyUpdate) == [ApplyUpdate(1, Version(1, 1), 1, "rebase", True)]
+    hand.step()
+    hand.step()
+    assert hand.core.waiting == "lock"
+    hand.receive(Outcome(0, 2, 2, "missed", Reason(ReasonCode.SLOT_CLOSED)))
+    assert hand.core.waiting is None
+
+
+def test_refusal_ends_it_with_the_syncers_words() -> None:
+    hand = Hand(adopt=False)
+    [end] = hand.receive(Refuse("replaced", "another learner joined as 'a'"))
+    assert end == End(False, "another learner joined as 'a'", "evicted")
+    [end] = Hand().receive(Refuse("finished", "the run is over"))
+    assert end == End(True, "the run is over", "run over")
+
+
+def test_progress_is_global() -> None:
+    """Otherwise a late learner would train at warm-up rates, or for a whole interval at rate 0."""
+    hand = Hand(adopt=False)
+    hand.receive(Welcome(7, 1, True, (), 10, 0, "running", (Merged(), Merged())))
+    for fragment in range(P):
+        hand.update(fragment, 0)
+    assert hand.core.progress == 0.5
+    for expected in (21, 22, 23):
+        hand.step()
+        assert hand.core.progress == expected / 40
+
+
+def test_delay__the_way_to_the_syncer_and_back_is_measured() -> None:
+    """It stayed at the first guess of 2 ms: who was 80 ms away announced too late for slot after slot."""
+    hand = Hand()
+    hand.now_ns = 191_001_000
+    hand.receive(Pace(1, 400 * MS, 0, echo_ns=1_000, echo_age_ns=30 * MS))
+    assert hand.core._planner()._horizon.delay_ns == 161 * MS
+
+
+def test_joining__parameters_that_come_in_the_finish_are_not_trained_on() -> None:
+    hand = Hand(adopt=False)
+    hand.receive(Finishing(4))
+    for fragment in range(P):
+        hand.update(fragment, 0)
+    assert hand.core.waiting == "finish"
+    assert hand.core.ledger.steps == 0
+
+
+def test_lock__what_is_heard_in_the_middle_of_a_step_does_not_begin_the_finish() -> None:
+    """The step in progress is booked first; an assert forbade it after the finish had begun."""
+    hand = Hand(mode="streaming", interval=2, overlap=1)
+    hand.step()
+    assert hand.core.waiting is None
+    hand.feed(StreamLost("cut"))
+    hand.step()
+    assert hand.core.waiting is None, "without a stream it trains on"
+    hand.receive(Finishing(1))
+    hand.receive(Welcome(7, 1, True, (), 1, 0, "running", (Merged(), Merged())))
+    assert hand.core.state == "training"
+    hand.step()
+    assert hand.core.state == "finishing"
+
+
+def test_background_copies__leave_the_fragment_alone_until_they_are_done() -> None:
+    """On an accelerator: neither captured, taken nor reverted meanwhile, and announced only when it can be sent."""
+    hand = Hand(adopt=False, async_copies=True)
+    for fragment in range(P):
+        assert only(hand.update(fragment, 0), ApplyUpdate)
+        assert hand.core.waiting == "parameters"
+        assert only(hand.feed(UpdateApplied(fragment)), Free) == [Free(0)]
+    assert hand.core.waiting is None
+    told = hand.step() + hand.step()
+    [(fragment, _)] = captures(told)
+    assert not [a for a in only(told, SendMessage) if isinstance(a.message, Announce)]
+    hand.update(fragment, 1, slot=2)
+    hand.receive(Outcome(fragment, 1, 2, "refused", Reason(ReasonCode.NOT_FINITE)))
+    during = hand.step()
+    assert not only(during, ApplyUpdate)
+    assert not only(during, Revert)
+    after = hand.feed(Captured(fragment))
+    [announced] = only(after, SendMessage)
+    assert announced.message.seq == 1
+    assert only(after, Revert) == [Revert(fragment)]
+    assert [a.fragment for a in only(after, ApplyUpdate)] == [fragment]
+
+
+def test_background_copies__first_parameters_that_are_newer_already_are_waited_for() -> None:
+    """Found by search: training began, and then what it had trained was adopted away."""
+    hand = Hand(adopt=False, async_copies=True)
+    hand.update(0, 0)
+    hand.feed(UpdateApplied(0))
+    assert only(hand.update(0, 1, slot=2), ApplyUpdate), "a newer one has come"
+    hand.update(1, 0)
+    hand.feed(UpdateApplied(1))
+    assert hand.core.waiting == "parameters"
+    hand.feed(UpdateApplied(0))
+    assert hand.core.waiting is None

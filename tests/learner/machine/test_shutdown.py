@@ -1,0 +1,157 @@
+"""SIGTERM: the last upload of a learner, decided by the machine, and the signal itself."""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+
+from atoll.errors import ConfigError
+from atoll.learner.machine.events import Capture, Captured, Divert, End, ShutdownRequested, UpdateApplied
+from atoll.learner.process.signals import SHUTDOWN_TIMEOUT, Termination
+from atoll.protocol.agent_messages import Handover, StreamLost
+from atoll.protocol.messages import Finishing, Leave
+from atoll.protocol.reasons import Reason, ReasonCode
+from tests.support.learner_bench import Hand, S, captures, only
+
+
+def terminated(*, yielding: bool = False, **settings: Any) -> tuple[Hand, list[Any]]:
+    """A learner that received SIGTERM in its first step, and what it does at the end of that step."""
+    hand = Hand(**settings)
+    assert hand.feed(ShutdownRequested(hand.now_ns + 8 * S, yielding)) == [], "nothing happens in the middle of a step"
+    return hand, hand.step()
+
+
+@pytest.mark.parametrize(("yielding", "code"), [(False, ReasonCode.INTERRUPTED), (True, ReasonCode.YIELDED)])
+def test_sigterm__all_work_is_handed_over_at_the_next_boundary(yielding: bool, code: ReasonCode) -> None:
+    hand, actions = terminated(yielding=yielding)
+    *_, handover, end = actions
+    assert [(each.fragment, each.c_tokens) for each in handover.captures] == [(0, 100), (1, 100)]
+    assert [each.announce for each in only(actions, Capture)] == list(handover.captures)
+    assert (handover.leave.reason, handover.leave.uploading) == (Reason(code), True)
+    assert (handover.deadline_ns > hand.now_ns + 8 * S) == yielding, "only a borrowed machine's agent lives on"
+    assert end == End(True, "terminated by SIGTERM", "terminated")
+
+
+@pytest.mark.parametrize("apply", ["rebase", "overwrite"])
+def test_sigterm__steps_after_an_unsettled_contribution_go_to_the_spare_buffer(apply: str) -> None:
+    hand = Hand(apply=apply)
+    while not (sent := only(hand.step(), Capture)):
+        pass
+    hand.feed(ShutdownRequested(hand.now_ns + 8 * S))
+    actions = hand.step()
+    [handover] = only(actions, Handover)
+    first = sent[0].announce
+    assert first in handover.unsettled
+    spare = [each.c_steps for each in handover.captures if each.fragment == first.fragment]
+    assert spare == ([first.c_steps + 1] if apply == "rebase" else []), "an overwrite would drop these steps"
+    assert (Divert(first.fragment) in actions) == bool(spare)
+
+
+@pytest.mark.parametrize("yielding", [False, True])
+def test_sigterm__without_a_syncer__only_an_agent_that_lives_on_gets_the_work(yielding: bool) -> None:
+    hand = Hand()
+    hand.feed(StreamLost("gone"))
+    hand.feed(ShutdownRequested(hand.now_ns + 8 * S, yielding))
+    actions = hand.step()
+    assert only(actions, End)
+    assert bool(only(actions, Handover)) == yielding
+
+
+def test_sigterm__at_the_end_of_the_run_it_takes_part_in_the_final_round() -> None:
+    hand = Hand()
+    hand.receive(Finishing(1))
+    hand.feed(ShutdownRequested(hand.now_ns + 8 * S))
+    hand.step()
+    assert hand.core.waiting == "finish"
+    hand.now_ns += 8 * S
+    assert [type(a.message) for a in hand.feed(StreamLost("gone"))[:1]] == [Leave]
+
+
+@pytest.mark.parametrize("adopt", [False, True], ids=["joining", "finishing"])
+def test_yield__does_not_wait_for_the_first_or_last_parameters(adopt: bool) -> None:
+    hand = Hand(adopt=adopt)
+    if adopt:
+        hand.receive(Finishing(1))
+        hand.step()
+    leave, end = hand.feed(ShutdownRequested(hand.now_ns + 8 * S, yielding=True))
+    assert (leave.message.reason.code, end.kind) == (ReasonCode.YIELDED, "terminated")
+
+
+def test_sigterm__background_copies_end_first__and_no_update_is_applied_meanwhile() -> None:
+    hand = Hand(async_copies=True, adopt=False)
+    for fragment in range(2):
+        hand.update(fragment, 0)
+    for fragment in range(2):
+        hand.feed(UpdateApplied(fragment))
+    hand.feed(ShutdownRequested(hand.now_ns + 8 * S))
+    assert len(captures(hand.step())) == 2
+    assert hand.feed(Captured(0)) == []
+    assert hand.update(0, 1, slot=2) == []
+    assert hand.core.waiting == "shutdown"
+    assert only(hand.feed(Captured(1)), Handover)
+
+
+# ---------------------------------------------------------------- the signal
+
+
+@pytest.fixture
+def handler() -> Iterator[list[int]]:
+    """A script's own handler, and the signals that it has received."""
+    received: list[int] = []
+    before = signal.signal(signal.SIGTERM, lambda number, frame: received.append(number))
+    yield received
+    signal.signal(signal.SIGTERM, before)
+
+
+def test_the_handler_of_the_script__is_called__and_back_in_place_after_the_end(handler: list[int]) -> None:
+    own = signal.getsignal(signal.SIGTERM)
+    termination = Termination()
+    termination.watch()
+    assert termination.deadline_ns is None
+    signal.raise_signal(signal.SIGTERM)
+    assert termination.deadline_ns is not None
+    assert handler == [signal.SIGTERM]
+    termination.close()
+    assert signal.getsignal(signal.SIGTERM) is own
+
+
+def test_an_ignored_sigterm__stays_ignored(handler: list[int]) -> None:
+    signal.signal(signal.SIGTERM, signal.SIG_IGN)
+    termination = Termination()
+    termination.watch()
+    signal.raise_signal(signal.SIGTERM)
+    assert termination.deadline_ns is None
+
+
+def test_notice__that_is_no_number__is_named(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv(SHUTDOWN_TIMEOUT, "soon")
+    with pytest.raises(ConfigError, match="ATOLL_SHUTDOWN_TIMEOUT='soon' must be a number"):
+        Termination()
+
+
+HANGS = """
+import signal, time
+from atoll.learner.process.signals import Termination
+termination = Termination()
+termination.watch()
+print("ready", flush=True)
+while True:
+    time.sleep(60)
+"""
+
+
+def test_no_step_boundary_within_the_notice__the_process_ends_by_sigterm() -> None:
+    process = subprocess.Popen(
+        [sys.executable, "-c", HANGS], stdout=subprocess.PIPE, env={**os.environ, SHUTDOWN_TIMEOUT: "0.2"}
+    )
+    assert process.stdout is not None
+    with process.stdout as lines:
+        assert lines.readline() == b"ready\n"
+    process.terminate()
+    assert process.wait(60) == -signal.SIGTERM

@@ -1,0 +1,149 @@
+"""Copies beside the training, on simulated streams that are late in every way a GPU's may be."""
+
+from __future__ import annotations
+
+import random
+from types import SimpleNamespace
+
+import numpy as np
+import pytest
+import torch
+from torch import nn
+
+from atoll.learner.action_executor import ActionExecutor
+from atoll.learner.machine.events import ApplyMode, ApplyUpdate, Capture, Captured
+from atoll.learner.model_fragments import LocalBuffers, ModelFragments
+from atoll.learner.pytorch.backend import TorchBackend
+from atoll.learner.pytorch.gpu.fragment_copies import GpuCopies
+from atoll.learner.pytorch.names import specs_of
+from atoll.learner.step_timers import Timers
+from atoll.tensors.layout import make_layout
+from tests.support.devices.stand_in import LateLane, late_accelerator
+from tests.support.reference.codec import PAYLOADS
+
+FRAGMENTS = 3
+
+
+def model(seed: int, dtype: torch.dtype) -> nn.Module:
+    """With buffers, an odd number of parameters, and a tensor that no flat view can be had of."""
+    torch.manual_seed(seed)
+    made = nn.Sequential(nn.Conv2d(3, 4, 3), nn.BatchNorm2d(4), nn.Linear(5, 7), nn.Linear(7, 3))
+    return made.to(dtype).to(memory_format=torch.channels_last)
+
+
+class Twin:
+    """A model on the CPU, and the same on an accelerator that is late."""
+
+    def __init__(self, seed: int, payload: str, dtype: torch.dtype, budget_bytes: int) -> None:
+        self.chance = random.Random(seed)
+        self.accelerator = late_accelerator(seed, prompt=seed % 2 == 1)
+        self.models = [model(seed, dtype) for _ in range(2)]
+        layout = make_layout(specs_of(self.models[0]), FRAGMENTS)
+        self.layout = layout
+        self.payload = payload
+        self.heaps = [LocalBuffers(layout, payload) for _ in range(2)]
+        passes = GpuCopies(self.accelerator, TorchBackend(self.models[1]).tensors, payload, budget_bytes)
+        self.host = ModelFragments(TorchBackend(self.models[0]), layout, payload, self.heaps[0])
+        self.device = ModelFragments(TorchBackend(self.models[1]), layout, payload, self.heaps[1], passes)
+        self.copies = ActionExecutor(self.device.begin, Timers(), async_copies=True)
+        self.busy: dict[int, str] = {}
+        self.sent: set[int] = set()
+
+    def noise(self, scale: float) -> list[torch.Tensor]:
+        generator = torch.Generator().manual_seed(self.chance.getrandbits(30))
+        return [scale * torch.randn(p.shape, generator=generator) for p in self.models[0].parameters()]
+
+    def train(self) -> None:
+        """The training lane does all that it was given before the next step, as a real one."""
+        lane = self.accelerator.training
+        assert isinstance(lane, LateLane)
+        lane.run()
+        step = self.noise(0.1)
+        with torch.no_grad():
+            for trained in self.models:
+                for parameter, change in zip(trained.parameters(), step, strict=True):
+                    parameter.add_(change.to(parameter.dtype))
+                trained[1].running_var.mul_(1.01)
+
+    def deliver(self, fragment: int) -> None:
+        whole = self.layout.fragments[fragment]
+        size = whole.payload_bytes(self.payload)
+        values = torch.randn(size, generator=torch.Generator().manual_seed(self.chance.getrandbits(30)))
+        trained = values[: whole.parameters.size].to(PAYLOADS[self.payload])
+        raw = torch.cat((trained.view(torch.uint8), values[: whole.buffers.size].abs().view(torch.uint8)))
+        for heap in self.heaps:
+            torch.frombuffer(heap.inbox(0, size), dtype=torch.uint8).copy_(raw)
+
+    def adopt(self) -> None:
+        for fragment in range(FRAGMENTS):
+            self.deliver(fragment)
+            self.host.apply(fragment, 0, ApplyMode.ADOPT, subtract_sent=False)
+            self.copies.start(ApplyUpdate(fragment, None, 0, ApplyMode.ADOPT, False))
+            assert self.copies.ready == 1
+            self.end(1)
+
+    def begin(self, inbox_full: bool) -> None:
+        """A capture, or an update, for a fragment without a pending copy. There is one inbox."""
+        free = [fragment for fragment in range(FRAGMENTS) if fragment not in self.busy]
+        if not free:
+            return
+        fragment = self.chance.choice(free)
+        if self.chance.random() < 0.5 or inbox_full:
+            self.host.capture(fragment)
+            self.copies.start(Capture(SimpleNamespace(fragment=fragment, bits=16)))
+            self.busy[fragment] = "captured"
+            return
+        mode = self.chance.choice([ApplyMode.REBASE, ApplyMode.DAMPED, ApplyMode.OVERWRITE])
+        less = fragment in self.sent
+        self.deliver(fragment)
+        if self.chance.random() < 0.5:  # the host does not wait for what the device has to wait for
+            self.device.begin_apply(fragment, 0, mode, subtract_sent=less).end()
+            self.host.apply(fragment, 0, mode, subtract_sent=less)
+            self.sent.discard(fragment)
+            assert np.array_equal(self.host.anchor(fragment), self.device.anchor(fragment)), "a revert would be stale"
+            return
+        self.busy[fragment] = mode
+        self.copies.start(ApplyUpdate(fragment, None, 0, mode, less))
+
+    def end(self, count: int) -> None:
+        for done in self.copies.end(count):
+            mode = self.busy.pop(done.fragment, None)
+            if isinstance(done, Captured):
+                uploads = [bytes(heap.upload(done.fragment)) for heap in self.heaps]
+                assert uploads[0] == uploads[1]
+                self.sent.add(done.fragment)
+            elif mode:
+                self.host.apply(done.fragment, 0, mode, subtract_sent=done.fragment in self.sent)
+                self.sent.discard(done.fragment)
+
+    def check(self) -> None:
+        lane = self.accelerator.training
+        assert isinstance(lane, LateLane)
+        lane.run()
+        for fragment in range(FRAGMENTS):
+            assert np.array_equal(self.host.theta(fragment), self.device.theta(fragment)), (
+                f"theta of {fragment}: CPU != GPU"
+            )
+            if fragment not in self.busy:
+                same = np.array_equal(self.host.anchor(fragment), self.device.anchor(fragment))
+                assert same, f"anchor of {fragment}: CPU != GPU"
+
+
+@pytest.mark.parametrize("budget_bytes", [10**6, 1000, 512], ids=["ample", "room for one", "scarce"])
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16], ids=["fp32 model", "bf16 model"])
+@pytest.mark.parametrize("payload", ["bf16", "fp32"])
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 5))])
+def test_late_lanes__change_no_bit(seed: int, payload: str, dtype: torch.dtype, budget_bytes: int) -> None:
+    twin = Twin(seed, payload, dtype, budget_bytes)
+    twin.adopt()
+    twin.check()
+    for _ in range(60):
+        twin.train()
+        twin.end(twin.copies.ready)
+        for _ in range(twin.chance.randint(0, 2)):
+            twin.begin(inbox_full=any(mode != "captured" for mode in twin.busy.values()))
+        if twin.chance.random() < 0.3:
+            twin.check()
+    twin.end(twin.copies.pending)
+    twin.check()
+    assert not twin.busy

@@ -1,0 +1,203 @@
+"""Rank 0 with many other ranks, which are threads here, and a real syncer."""
+
+from __future__ import annotations
+
+import threading
+from collections import Counter
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from typing import Any, ClassVar
+
+import pytest
+import torch
+from torch import nn
+
+from atoll.errors import ConfigError, RunError
+from atoll.learner.join import JoinArguments
+from atoll.learner.pytorch.backend import TorchBackend
+from atoll.learner.pytorch.checks.arguments import check_model
+from atoll.learner.pytorch.local_model import LocalModel
+from atoll.learner.ranks import remote_ranks
+from atoll.learner.ranks.follower import FollowerRank
+from atoll.learner.ranks.leader import LeaderRank
+from atoll.learner.ranks.messages import RankSocket
+from atoll.learner.ranks.rendezvous import Connections
+from atoll.protocol.reasons import Reason, ReasonCode
+from tests.support.real_runs import address_of
+from tests.support.tapes import tape_lines
+from tests.support.waiting import wait_for
+
+RANKS = 12
+MACHINE_RANKS = 2
+Change = Callable[[int, nn.ParameterList], Any]
+
+
+class Traffic:
+    """What was sent on each link."""
+
+    frames: ClassVar[Counter[RankSocket]] = Counter()
+    block_bytes: ClassVar[Counter[RankSocket]] = Counter()
+
+
+@pytest.fixture(autouse=True)
+def count_traffic(monkeypatch: pytest.MonkeyPatch) -> None:
+    send_frame = RankSocket.send_frame
+    send_bytes = RankSocket.send_bytes
+
+    def frame(link: RankSocket, *args: Any) -> None:
+        Traffic.frames[link] += 1
+        send_frame(link, *args)
+
+    def blocks(link: RankSocket, data: memoryview) -> None:
+        Traffic.block_bytes[link] += len(data)
+        send_bytes(link, data)
+
+    monkeypatch.setattr(RankSocket, "send_frame", frame)
+    monkeypatch.setattr(RankSocket, "send_bytes", blocks)
+    monkeypatch.setattr(remote_ranks, "PIECE_BYTES", 50)
+    monkeypatch.setenv("MASTER_ADDR", "127.0.0.1")
+
+
+def train(
+    address: str,
+    change: Change,
+    weight: Callable[[], torch.Tensor] = lambda: torch.zeros(64),
+    connections: dict[int, Connections] | None = None,
+    leaves: Callable[[int, int], bool] = lambda rank, steps: False,
+) -> list[Any]:
+    """Train to the end of the run. Returns for each rank its error, or its model and the frames that each step sent."""
+    gathered = [b""] * RANKS
+    barrier = threading.Barrier(RANKS)
+    connections = {} if connections is None else connections
+
+    def all_gather(number: int, data: bytes) -> list[bytes]:
+        barrier.wait()
+        gathered[number] = data
+        barrier.wait()
+        return list(gathered)
+
+    def work(number: int) -> Any:
+        connections[number] = Connections(number, partial(all_gather, number), str(number // MACHINE_RANKS))
+        model = nn.ParameterList(weight() for _ in range(4))
+        create = lambda: LocalModel(TorchBackend(model), [], None)  # noqa: E731
+        rank = (FollowerRank if number else LeaderRank)(create, JoinArguments(address, "a"), connections[number])
+        link = connections[number].links[0]
+        frames = []
+        end = None
+        try:
+            while end is None:
+                with torch.no_grad():
+                    change(number, model)
+                before = Traffic.frames[link]
+                end = rank.step(1, 1.0, False, {})
+                frames.append(Traffic.frames[link] - before)
+                if leaves(number, len(frames)):
+                    end = rank.hand_over()
+        except (ConfigError, RunError) as error:
+            return error
+        finally:
+            rank.close(Reason(ReasonCode.LEFT))
+        return torch.stack([torch.empty(each.shape).copy_(each) for each in model]), frames
+
+    with ThreadPoolExecutor(RANKS) as pool:
+        return list(pool.map(work, range(RANKS)))
+
+
+@pytest.fixture
+def address(start) -> str:
+    return address_of(start("syncer", settings={"steps": 96, "interval": 16, "fragments": 4}))
+
+
+def test_step__costs_one_message_each_way__and_rounding_is_no_drift(address: str, tmp_path) -> None:
+    results = train(address, lambda rank, model: [each.add_(0.01 + 1e-7 * rank) for each in model])
+    for values, frames in results:
+        assert set(frames[:-1]) == {1}
+        assert torch.equal(values, results[0][0])
+    assert sum(bool(line["merged"]) for line in tape_lines(tmp_path / "run", "slotline")) >= 4
+
+
+def add_a_little(rank: int, model: nn.ParameterList) -> None:
+    for weight in model:
+        weight.add_(0.01)
+
+
+def test_ranks_that_leave_together__upload_all_their_work(address: str, tmp_path) -> None:
+    train(address, add_a_little, leaves=lambda rank, steps: steps == 7)
+    wait_for(lambda: tape_lines(tmp_path / "run", "sessionendline"), "the last merge")
+    [end] = tape_lines(tmp_path / "run", "sessionendline")
+    assert (end["reason"][0], end["steps"], end["lost"]) == ("job_ended", 7, [0] * 4)
+
+
+@pytest.mark.parametrize("leaver", [0, 5])
+def test_a_rank_that_leaves_alone__ends_all_with_an_error(address: str, leaver: int) -> None:
+    results = train(address, add_a_little, leaves=lambda rank, steps: rank == leaver)
+    assert all("only some ranks" in str(result) for result in results)
+
+
+@pytest.mark.parametrize("bits", [16, 4])
+@pytest.mark.slow
+def test_replicas__pass_updates_on__so_that_the_first_machine_sends_each_once(start, bits: int) -> None:
+    address = address_of(start("syncer", settings={"steps": 48, "interval": 16, "fragments": 4, "bits": bits}))
+    ranks: dict[int, Connections] = {}
+    results = train(address, lambda _, model: [each.add_(torch.arange(64) / 99) for each in model], connections=ranks)
+    assert all(torch.equal(values, results[0][0]) and values.max() > 1 for values, _ in results)
+    sent = [sum(Traffic.block_bytes[link] for link in ranks[rank]._block_links) for rank in range(RANKS)]
+    assert [each / sent[1] for each in sent] == [0, 1, 3, 0, 3, 0, 1, 0, 1, 0, 1, 0]
+
+
+@pytest.mark.parametrize("victim", [2, 4, 11])
+def test_replica_that_dies_in_the_middle_of_an_update__ends_all(address: str, monkeypatch, victim: int) -> None:
+    ranks: dict[int, Connections] = {}
+    receive_into = RankSocket.receive_into
+    steps = Counter[int]()
+
+    def die(link: RankSocket, data: Any) -> None:
+        receive_into(link, data)
+        if steps[victim] and link is ranks[victim]._block_links[0]:
+            ranks[victim].close()
+
+    monkeypatch.setattr(RankSocket, "receive_into", die)
+    results = train(address, lambda rank, _: steps.update([rank]), connections=ranks)
+    assert all(isinstance(each, RunError) for each in results)
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore")  # from importing torchao
+@pytest.mark.parametrize("kind", ["float8", "int8", "bitnet"])
+def test_replicas_of_torchaos_training_weights__train(address: str, kind: str) -> None:
+    pytest.importorskip("torchao")
+    from torchao.float8.float8_training_tensor import LinearMMConfig
+    from torchao.float8.fsdp_utils import WeightWithDynamicFloat8CastTensor
+    from torchao.prototype.quantized_training import bitnet
+    from torchao.prototype.quantized_training import int8_mixed_precision as int8
+
+    wrap, *settings = {
+        "float8": (WeightWithDynamicFloat8CastTensor, LinearMMConfig(), torch.float8_e4m3fn),
+        "int8": (int8.Int8MixedPrecisionTrainingLinearWeight, int8.Int8MixedPrecisionTrainingConfig()),
+        "bitnet": (bitnet.BitNetTrainingLinearWeight,),
+    }[kind]
+    results = train(
+        address, lambda _, model: [each.add_(0.01) for each in model], lambda: wrap(torch.zeros(8, 8), *settings)
+    )
+    assert all(torch.equal(values, results[0][0]) and values.min() > 0.5 for values, _ in results)
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore")
+def test_weights_that_torchao_stores_in_int8__are_refused() -> None:
+    kind = pytest.importorskip("torchao.prototype.quantized_training.int8").Int8QuantizedTrainingLinearWeight
+    with pytest.raises(ConfigError, match="'0' is stored in int8"):
+        check_model(nn.ParameterList([nn.Parameter(kind.from_float(torch.ones(8, 8)))]))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("tensor", range(4))
+def test_one_tensor_differs_on_one_rank__no_fragment_is_merged(address: str, tmp_path, tensor: int) -> None:
+    def change(rank: int, model: nn.ParameterList) -> None:
+        for index, each in enumerate(model):
+            each.add_(0.011 if (rank, index) == (7, tensor) else 0.01)
+
+    [text] = set(map(str, train(address, change)))
+    assert f"rank 0 and rank 7 of this learner hold different values of '{tensor}'" in text
+    assert not any(line["merged"] for line in tape_lines(tmp_path / "run", "slotline"))

@@ -1,0 +1,1 @@
+"""The code that tests and benchmarks share. tests/README.md lists its parts."""

@@ -1,0 +1,15 @@
+"""Runs whose store is a bucket of a real S3 server."""
+
+from __future__ import annotations
+
+from atoll.common.bucket import Location
+from tests.support.launched_runs import SCRIPT, merges
+from tests.support.waiting import wait_for
+
+URL = "s3://runs/first"
+TRAIN = (str(SCRIPT), "--step-s", "0.05")
+
+
+def merges_go_on(run: Location, term: int, *, of) -> None:
+    before = len(merges(run))
+    wait_for(lambda: sum(x.version.term == term for x in merges(run)[before:]) > 4, f"merges of term {term}", of=of)

@@ -1,0 +1,36 @@
+"""A stored run with checkpoints, and without a syncer."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from atoll.protocol.messages import RowRange, RowsRead, SessionId
+from atoll.storage.checkpoints.rollback import IdleRun
+from atoll.storage.tape.data_state import RowSource
+from atoll.storage.tape.files import past_of
+from atoll.storage.tape.records import DataLine, DataReadLine, QuorumLine, RowSourceLine, RunState
+from tests.support.fake_run import FakeRun
+
+SESSION = SessionId("a", 1)
+
+
+class Run(FakeRun):
+    """Has 30 slots, and reads a row in each."""
+
+    def __init__(self, path: Path) -> None:
+        super().__init__(path)
+        self.begin(0)
+        self.tape.append(RowSourceLine(0, RowSource(1, 100)))
+        self.tape.append(DataLine(0, SESSION, 1, 1, (RowRange(0, 50),)))
+
+    def train(self, first: int, last: int) -> None:
+        for slot in range(first, last + 1):
+            self.tape.append(DataReadLine(slot, SESSION, RowsRead(slot)))
+            self.commit(slot, save=False)
+            self.tape.append(QuorumLine(slot, slot, 1, 1, 0, 0, 0, 0, 0, slot / 30), sync=True)
+
+    def idle(self) -> IdleRun:
+        return IdleRun(self.path, self.config, self.layout)
+
+    def state(self) -> RunState:
+        return past_of(self.path / "tape", 100).standing.record()

@@ -1,0 +1,159 @@
+"""Learners that lease their data from the syncer's state machine, in virtual time. An answer takes one step."""
+
+from __future__ import annotations
+
+import contextlib
+import heapq
+from collections import Counter
+from collections.abc import Callable
+from types import SimpleNamespace
+from typing import Any
+
+import numpy as np
+
+from atoll.learner.data import leases
+from atoll.learner.data.leases import Answers, FollowerData, LeasedData
+from atoll.learner.pytorch.data.order import DataOrder
+from atoll.protocol.agent_messages import MessageReceived
+from atoll.protocol.file_messages import FilesGranted
+from atoll.protocol.messages import Leave, RowsGranted, Timings
+from atoll.protocol.problems import Problem
+from atoll.protocol.reasons import Reason, ReasonCode
+from atoll.storage.tape.records import NoticeLine, ProblemsLine
+from tests.support.syncer_bench import Bench
+
+LIVES = {
+    "one": [(0, 1, np.inf)],
+    "three": [(0, 1, np.inf)] * 3,
+    "unequal": [(0, 1, np.inf), (0, 2, np.inf), (0, 3, np.inf)],
+    "late": [(0, 1, np.inf), (0, 1, np.inf), (110, 1, np.inf)],
+    "killed": [(0, 1, np.inf), (0, 1, np.inf), (0, 1, 63), (90, 1, np.inf)],
+}
+
+
+class Site:
+    """A learner. make(): returns a rank's loader. peers: ranks that share each batch."""
+
+    def __init__(self, fleet: Fleet, make: Callable[[], Any], ranks: int = 1, peers: int = 1) -> None:
+        self.fleet = fleet
+        self.name = f"s{len(fleet.sites)}"
+        self.is_online = True
+        fleet.sites.append(self)
+        fleet.bench.join(self.name)
+        self._inbox: list[Any] = []
+        self._first: tuple[Answers, int] = Answers(), 0
+        self.leader = LeasedData("r", SimpleNamespace(send=self._send, wait=self._wait, put_back=list))
+        self.leader.ranks = ranks
+        self._followers = [FollowerData("r", n // peers, ranks, lambda: self._first) for n in range(1, ranks * peers)]
+        if self._followers:
+            self.leader.has_one_process = False
+            self.leader.send_first = lambda *first: setattr(self, "_first", first)
+        seed = len(fleet.sites)
+        self.orders = [
+            DataOrder(each, seed=lambda: seed, epochs=lambda: fleet.epochs) for each in (self.leader, *self._followers)
+        ]
+        self.loops: list[Any] = []
+        self.read(make)
+
+    def read(self, make: Callable[[], Any]) -> None:
+        """Switch to another loader."""
+        for loop in self.loops:
+            loop.close()
+        self.loops = [order.batches(make(), by_epoch=bool(self.fleet.epochs)) for order in self.orders]
+
+    def _send(self, item: Any) -> None:
+        if self.is_online:
+            sent = self.fleet.bench.sent[self.fleet.bench.streams[self.name]]
+            before = len(sent)
+            self.fleet.bench.say(self.name, item.message)
+            self._inbox += [each for each in sent[before:] if isinstance(each, FilesGranted | RowsGranted)]
+
+    def _wait(self, timeout_s: float) -> list[MessageReceived]:
+        has_lease = any(isinstance(answer, RowsGranted) or any(answer.leases) for answer in self._inbox)
+        if not has_lease and isinstance(leases.time, SimpleNamespace):
+            leases.time.s += timeout_s
+        self.fleet.waits += self.leader.steps > 0
+        inbox = self._inbox
+        self._inbox = []
+        return [MessageReceived(message, 0) for message in inbox]
+
+    def step(self) -> list[Any]:
+        """Return the batch of each rank."""
+        batches = [next(loop) for loop in self.loops]
+        for answer in self._inbox:
+            self.leader.receive(answer)
+        self._inbox = []
+        with contextlib.ExitStack() as holds:
+            for rank, each in enumerate(self._followers, 1):
+                holds.enter_context(each.feeds.held())
+                each.record_step()
+                self.leader.files.update(each.feeds.collect_states(each.steps, leases.time.monotonic()), rank)
+            self.leader.record_step()
+            answers = self.leader.take_answers()
+            for each in self._followers:
+                each.follow(answers)
+        self.fleet.passes += self.leader.take_passes()
+        return batches
+
+    def poll(self) -> None:
+        """Do what a learner does while it waits for its data."""
+        self.leader.poll()
+        for item in self._wait(0):
+            self.leader.receive(item.message)
+
+    def rows(self, steps: int = 1) -> list[int]:
+        """Return the rows of some steps."""
+        batches = (batch for _ in range(steps) for batch in self.step())
+        return [int(row) for batch in batches for row in (batch["row"] if isinstance(batch, dict) else batch)]
+
+    def kill(self) -> None:
+        """End the session without another word about the data."""
+        self.is_online = False
+        self.fleet.bench.say(self.name, Leave(Reason(ReasonCode.LEFT), self.fleet.bench.counters(0), Timings()))
+        self.close()
+
+    def close(self) -> None:
+        """End the loaders' workers."""
+        for loop, order in zip(self.loops, self.orders, strict=True):
+            loop.close()
+            order.close_files()
+
+
+class Fleet:
+    """A run. sites: the number with which it begins. epochs: its length, or 0."""
+
+    def __init__(self, sites: int = 1, epochs: float = 0.0) -> None:
+        self.bench = Bench(learners=sites)
+        self.epochs = epochs
+        self.sites: list[Site] = []
+        self.passes = 0.0
+        self.waits = 0
+
+    @property
+    def notices(self) -> list[str]:
+        return [line.text for line in self.bench.written(NoticeLine)]
+
+    @property
+    def problems(self) -> list[Problem]:
+        """The lasting problems that the status shows."""
+        lines = self.bench.written(ProblemsLine)
+        return list(lines[-1].problems) if lines else []
+
+    def train(self, make: Callable[[], Any], lives: list[tuple[int, int, float]], **site: int) -> Counter[int]:
+        """Return how often each row was trained on. lives: start, duration of a step, and death of each session."""
+        due = [(start, index) for index, (start, *_) in enumerate(lives)]
+        rows = Counter()
+        running = {}
+        heapq.heapify(due)
+        while self.passes < self.epochs - 1e-9:
+            now, index = heapq.heappop(due)
+            if index not in running:
+                running[index] = Site(self, make, **site)
+            if now >= lives[index][2]:
+                running[index].kill()
+                continue
+            rows.update(running[index].rows())
+            heapq.heappush(due, (now + lives[index][1], index))
+        for each in running.values():
+            each.close()
+        return rows

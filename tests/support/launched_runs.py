@@ -1,0 +1,63 @@
+"""What tests of whole runs look at."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+from pathlib import Path
+from typing import Any
+
+from atoll.common.bucket import Location
+from atoll.errors import OvertakenError
+from atoll.monitor.remote.remote_model import NetworkReader
+from atoll.storage.tape.files import read_tape
+from atoll.storage.tape.records import GrantLine, SlotLine
+from tests.support.paths import SCRIPTS
+from tests.support.waiting import wait_for
+
+SCRIPT = SCRIPTS / "train.py"
+FAST = ("--set", "interval=8", "--set", "fragments=2")
+MARK = "ATOLL_TEST_MARK"
+
+
+def merges(run: Location) -> list[SlotLine]:
+    """The merges so far."""
+    lines = (entry.record for entry in read_tape(run / "tape")) if (run / "tape").is_dir() else ()
+    return [line for line in lines if isinstance(line, SlotLine) and line.merged]
+
+
+def sessions(run: Path, name: str) -> int:
+    """How often a learner of this name has joined."""
+    lines = (entry.record for entry in read_tape(run / "tape"))
+    return sum(isinstance(line, GrantLine) and line.session.name == name for line in lines)
+
+
+def pid_of(run: Path, name: str) -> int:
+    wait_for(lambda: name in json.loads((run / "processes.json").read_text()), f"{name} is in processes.json")
+    return int(json.loads((run / "processes.json").read_text())[name]["pid"])
+
+
+def pulled(reader: NetworkReader, wait_s: float = 0.0) -> tuple[Any, bool]:
+    """Read the model, and try again if merges overtake the reader, as `atoll export --every` does."""
+    found = []
+
+    def read() -> bool:
+        with contextlib.suppress(OvertakenError):
+            found.append(reader.read(wait_s))
+        return bool(found)
+
+    wait_for(read, "equal versions on all shards")
+    return found[0]
+
+
+def processes(mark: str) -> dict[int, str]:
+    """All processes that inherited the mark, with their commands."""
+    found = {}
+    for entry in filter(str.isdigit, os.listdir("/proc")):
+        try:
+            if f"{MARK}={mark}".encode() in Path("/proc", entry, "environ").read_bytes():
+                found[int(entry)] = Path("/proc", entry, "cmdline").read_bytes().replace(b"\0", b" ").decode()[:200]
+        except OSError:
+            continue
+    return found

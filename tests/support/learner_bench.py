@@ -1,0 +1,73 @@
+"""A learner machine that a test feeds event by event."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+from atoll.learner.machine.events import Capture, Stepped
+from atoll.learner.machine.learner import LearnerMachine
+from atoll.protocol.agent_messages import MessageReceived, UpdateArrived
+from atoll.protocol.config import RunConfig
+from atoll.protocol.messages import Merged, Pace, Progress, Version, Welcome
+from atoll.tensors.layout import TensorSpec, make_layout
+
+MS = 1_000_000
+S = 1_000 * MS
+P = 2
+
+
+class Hand:
+    """A learner with P = 2, s = 2, fed by hand; steps take 100 ms."""
+
+    def __init__(
+        self,
+        *,
+        adopt: bool = True,
+        offline_timeout_ns: int = 10**18,
+        is_rejoining: bool = False,
+        async_copies: bool = False,
+        **settings: Any,
+    ) -> None:
+        values: dict[str, Any] = {"run_id": "r", "steps": 40, "fragments": P, "interval": 4, **settings}
+        self.config = RunConfig(**values)
+        layout = make_layout([TensorSpec(f"t{i}", (10,), "float32") for i in range(P)], P)
+        self.core = LearnerMachine(
+            self.config,
+            layout,
+            7,
+            offline_timeout_ns=offline_timeout_ns,
+            is_rejoining=is_rejoining,
+            async_copies=async_copies,
+        )
+        self.now_ns = 1
+        self.receive(Welcome(7, 1, False, (), 0, 0, "running", (Merged(), Merged())))
+        self.receive(Pace(0, 200 * MS, 80 * MS))
+        if adopt:
+            for fragment in range(P):
+                self.update(fragment, 0)
+
+    def feed(self, event: Any) -> list[Any]:
+        return self.core.handle(event, now_ns=self.now_ns)
+
+    def receive(self, message: Any) -> list[Any]:
+        if isinstance(message, Welcome | Pace):
+            slots = self.config.slots
+            message = replace(message, progress=Progress(message.slot / slots, 1 / self.config.steps))
+        return self.feed(MessageReceived(message, self.now_ns))
+
+    def update(self, fragment: int, n: int, seq: int = 0, slot: int = 0) -> list[Any]:
+        merged = Merged(7, seq) if seq else Merged()
+        return self.feed(UpdateArrived(fragment, Version(1, n), slot, n, merged))
+
+    def step(self) -> list[Any]:
+        self.now_ns += 100 * MS
+        return self.feed(Stepped(100, 2.0))
+
+
+def only(actions: list[Any], kind: type) -> list[Any]:
+    return [a for a in actions if isinstance(a, kind)]
+
+
+def captures(actions: list[Any]) -> list[tuple[int, int]]:
+    return [(a.announce.fragment, a.announce.slot) for a in only(actions, Capture)]

@@ -1,0 +1,119 @@
+"""A real S3 server on loopback: MinIO from conda-forge."""
+
+from __future__ import annotations
+
+import contextlib
+import random
+import secrets
+import shutil
+import subprocess
+import threading
+import time
+import urllib.request
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from http.client import HTTPConnection
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
+from typing import ClassVar
+
+from tests.support.paths import ROOT
+from tests.support.ports import free_port
+from tests.support.waiting import wait_for
+
+PREFIX = ROOT / "build" / "s3"
+BUCKET = "s3://runs"
+
+
+def minio() -> str | None:
+    """Return the program, which micromamba installs if necessary; None if that is missing too."""
+    own = PREFIX / "bin" / "minio"
+    if not (shutil.which("minio") or own.exists()) and shutil.which("micromamba"):
+        subprocess.run(["micromamba", "create", "-qy", "-c", "conda-forge", "-p", PREFIX, "minio-server"], check=True)
+    return shutil.which("minio") or shutil.which(own)
+
+
+@contextlib.contextmanager
+def s3_server(folder: Path) -> Iterator[tuple[subprocess.Popen[bytes], dict[str, str]]]:
+    """Yield the process, and the variables with which Atoll reaches BUCKET."""
+    (folder / "runs").mkdir(parents=True)
+    address = f"127.0.0.1:{free_port()}"
+    user = secrets.token_hex(8)
+    password = secrets.token_hex(16)
+    own = {"MINIO_ROOT_USER": user, "MINIO_ROOT_PASSWORD": password, "MINIO_BROWSER": "off", "MINIO_UPDATE": "off"}
+
+    def is_ready() -> bool:
+        with contextlib.suppress(OSError), urllib.request.urlopen(f"http://{address}/minio/health/cluster"):
+            return True
+        return False
+
+    command = [str(minio()), "server", "--quiet", "--address", address, str(folder)]
+    with subprocess.Popen(command, env=own | {"HOME": str(folder.parent)}, stderr=subprocess.DEVNULL) as server:
+        try:
+            wait_for(is_ready, "the S3 server", of=server)
+            keys = {"AWS_ACCESS_KEY_ID": user, "AWS_SECRET_ACCESS_KEY": password, "AWS_REGION": "us-east-1"}
+            yield server, keys | {"AWS_ENDPOINT": f"http://{address}"}
+        finally:
+            server.kill()
+
+
+class FaultyProxy(ThreadingHTTPServer):
+    """Passes requests on to an S3 server, and spoils a `share` of them with one of `faults`. Use it with `with`."""
+
+    CODES: ClassVar = {
+        "expired": (400, "ExpiredToken"),
+        "403": (403, "AccessDenied"),
+        "409": (409, "ConditionalRequestConflict"),
+        "503": (503, "SlowDown"),
+    }
+    request_queue_size = 128  # with the default of 5, parallel reads wait a second for TCP to retry
+
+    def __init__(self, endpoint: str) -> None:
+        super().__init__(("127.0.0.1", 0), _Relay)
+        self.target = endpoint.removeprefix("http://")
+        self.url = f"http://127.0.0.1:{self.server_address[1]}"
+        self.faults: Sequence[str] = ()
+        """Keys of CODES, "stall" for `stall_s`, or "lost": the request succeeds, but gets no answer."""
+        self.share = 1.0
+        self.stall_s = 600.0
+        self.chance = random.Random(0)
+        self.counts = Counter[str]()
+        """Requests by kind, and faults."""
+        threading.Thread(target=self.serve_forever, daemon=True).start()
+
+    def __exit__(self, *_: object) -> None:
+        self.shutdown()
+        self.server_close()
+
+
+class _Relay(BaseHTTPRequestHandler):
+    server: FaultyProxy
+
+    def relay(self) -> None:
+        proxy = self.server
+        body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
+        faults = [each for each in proxy.faults if each != "409" or "If-None-Match" in self.headers]
+        fault = proxy.chance.choice(faults) if faults and proxy.chance.random() < proxy.share else "sound"
+        if "409" in faults and proxy.chance.random() < 5 * proxy.share:  # conditional writes are rare
+            fault = "409"
+        proxy.counts.update(["LIST" if "list-type" in self.path else self.command, fault])
+        time.sleep(proxy.stall_s * (fault == "stall"))
+        with contextlib.suppress(OSError), contextlib.closing(HTTPConnection(proxy.target)) as server:
+            if fault in proxy.CODES:
+                status, code = proxy.CODES[fault]
+                self._answer(status, [], f"<Error><Code>{code}</Code></Error>".encode())
+                return
+            server.request(self.command, self.path, body, dict(self.headers))
+            with server.getresponse() as reply:
+                if fault != "lost":
+                    self._answer(reply.status, reply.getheaders(), reply.read())
+
+    def _answer(self, status: int, headers: list[tuple[str, str]], body: bytes) -> None:
+        self.send_response_only(status)
+        for name, value in headers:
+            if name.lower() not in ("transfer-encoding", "connection"):
+                self.send_header(name, value)
+        self.end_headers()
+        self.wfile.write(body)
+
+    do_GET = do_PUT = do_POST = do_HEAD = do_DELETE = relay

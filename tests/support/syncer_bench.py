@@ -1,0 +1,207 @@
+"""A syncer machine with a hand on every event, for rules that a whole world shows only by chance."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from atoll.common.state_machine import Wake
+from atoll.protocol.config import RunConfig
+from atoll.protocol.initial_weights import UNKNOWN_WEIGHTS
+from atoll.protocol.messages import (
+    PROTOCOL_VERSION,
+    AnchorQuery,
+    AnchorRequest,
+    Anchors,
+    Announce,
+    ContributionId,
+    Counters,
+    Heartbeat,
+    Hello,
+    Report,
+    SessionId,
+    Version,
+    Welcome,
+)
+from atoll.storage.tape.records import SlotLine
+from atoll.storage.tape.run_snapshot import RunSnapshot
+from atoll.syncer.machine.events import (
+    Accept,
+    Commit,
+    CommitDone,
+    ContributionArrived,
+    ExpectValues,
+    FromShard,
+    Load,
+    Loaded,
+    Merge,
+    MergeDone,
+    Received,
+    Save,
+    Saved,
+    Send,
+    Started,
+    StreamOpened,
+    ValuesArrived,
+    Write,
+)
+from atoll.syncer.machine.syncer import Syncer
+from atoll.tensors.layout import TensorSpec, make_layout
+
+MS = 1_000_000
+S = 1_000 * MS
+HASH = "0" * 32
+
+
+class Bench:
+    """Feeds a Syncer; merges and commits are answered by hand or at once (`auto`)."""
+
+    def __init__(self, *, auto: bool = True, fragments: int = 2, interval: int = 4, steps: int = 40, **kw: Any) -> None:
+        kw.setdefault("learners", 1)
+        has_init = kw.pop("has_init", True)
+        limits = {name: kw.pop(name) for name in ("learners_max", "memory_bytes", "shards", "join") if name in kw}
+        self.shards = limits.get("shards", 1)
+        self.config = RunConfig(run_id="r", steps=steps, fragments=fragments, interval=interval, **kw)
+        self.layout = make_layout([TensorSpec(f"t{i}", (10,), "float32") for i in range(fragments)], fragments)
+        self.core = Syncer(self.config, self.layout, **limits)
+        self.auto = auto
+        self.now_ns = 0
+        self.streams: dict[str, int] = {}
+        self.sessions: dict[str, SessionId] = {}
+        self.sent: dict[int, list[Any]] = {}
+        self.actions: list[Any] = []
+        self.feed(Started(1, has_init=has_init))
+
+    def answer(self, event: Any) -> None:
+        """Every shard says the same."""
+        for shard in range(self.shards):
+            self.feed(event if self.shards == 1 else FromShard(shard, event))
+
+    def feed(self, event: Any) -> list[Any]:
+        actions = self.core.handle(event, now_ns=self.now_ns)
+        self.actions += actions
+        for action in actions:
+            if isinstance(action, Send):
+                self.sent.setdefault(action.stream, []).append(action.message)
+            elif self.auto and isinstance(action, Merge):
+                self.answer(MergeDone(action.slot, True, HASH, 20, 1.0))
+            elif isinstance(action, Commit) and (self.auto or not isinstance(action.record, SlotLine)):
+                self.feed(CommitDone(action.record))
+            elif isinstance(action, ExpectValues) and action.session is None:
+                self.answer(ValuesArrived(action.fragment, action.turn, True, HASH))
+            elif isinstance(action, Save):
+                self.answer(Saved(action.name, (HASH,) * self.config.fragments))
+            elif isinstance(action, Load):
+                self.answer(Loaded(action.turn))
+        return actions
+
+    def commit_done(self, slot: int) -> list[Any]:
+        return self.feed(CommitDone(next(line for line in self.written(SlotLine) if line.slot == slot)))
+
+    def pass_ns(self, ns: int) -> None:
+        self.now_ns += ns
+        self.feed(Wake())
+
+    def hello(self, name: str, **kw: Any) -> Any:
+        """The answer: Welcome or Refuse."""
+        stream = len(self.sent) + len(self.streams) + 1000
+        hello = Hello(
+            kw.get("protocol", PROTOCOL_VERSION),
+            kw.get("run_id", ""),
+            name,
+            kw.get("generation", 0),
+            kw.get("fingerprint", self.layout.fingerprint),
+            kw.get("tensors", self.layout.tensors()),
+            kw.get("extra", ""),
+            weights=kw.get("weights", UNKNOWN_WEIGHTS),
+        )
+        self.feed(StreamOpened(stream, hello))
+        answer = self.sent[stream][0]
+        if isinstance(answer, Welcome):
+            self.streams[name] = stream
+            self.sessions[name] = SessionId(name, answer.generation)
+        return answer
+
+    def say(self, name: str, message: Any) -> list[Any]:
+        return self.feed(Received(self.streams[name], message))
+
+    def counters(self, steps: int) -> Counters:
+        zeros = (0,) * self.config.fragments
+        return Counters(steps, steps * 100, steps * 100.0, zeros, zeros)
+
+    def join(self, name: str) -> None:
+        self.hello(name)
+        self.report(name, 0)
+
+    def report(self, name: str, steps: int) -> None:
+        self.say(name, Report(self.counters(steps)))
+
+    def beat(self, name: str, steps: int, waiting: bool = False) -> None:
+        self.say(name, Heartbeat(steps, waiting))
+
+    def announce(self, name: str, seq: int, slot: int, *, steps: int, c_steps: int = 2, **kw: Any) -> Announce:
+        message = Announce(
+            seq,
+            kw.get("fragment", slot % self.config.fragments),
+            slot,
+            kw.get("anchor", Version(1, 0)),
+            steps,
+            c_steps,
+            kw.get("c_tokens", c_steps * 100),
+            kw.get("counters", self.counters(steps)),
+            kw.get("size_bytes", 20),
+        )
+        self.say(name, message)
+        return message
+
+    def arrive(self, name: str, message: Announce, **kw: Any) -> None:
+        self.answer(
+            ContributionArrived(
+                ContributionId(self.sessions[name], message.fragment, message.seq),
+                "hash",
+                kw.get("hash_ok", True),
+                kw.get("finite", True),
+                kw.get("norm", 1.0),
+                kw.get("admission", self._admission_of(name, message)),
+            )
+        )
+
+    def _admission_of(self, name: str, message: Announce) -> int:
+        """As of its newest Accept."""
+        key = ContributionId(self.sessions[name], message.fragment, message.seq)
+        return max((a.admission for a in self.actions if isinstance(a, Accept) and a.id == key), default=0)
+
+    def told(self, name: str, kind: type) -> list[Any]:
+        return [m for m in self.sent.get(self.streams[name], []) if isinstance(m, kind)]
+
+    def written(self, kind: type) -> list[Any]:
+        records = [a.record for a in self.actions if isinstance(a, Write | Commit)]
+        return [r for r in records if isinstance(r, kind)]
+
+
+def restarted(bench: Bench) -> None:
+    """The syncer is gone; the next one has its tape, and nothing else."""
+    standing = RunSnapshot()
+    for record in [a.record for a in bench.actions if isinstance(a, Write | Commit)]:
+        standing.feed(record)
+    bench.core = Syncer(bench.config, bench.layout)
+    bench.actions.clear()
+    committed = standing.committed
+    bench.feed(Started(2, False, standing.record(), committed.rows(), committed.checkpoints))
+
+
+def back(bench: Bench, name: str) -> Welcome:
+    """The same session on a new stream. It holds the newest model."""
+    welcome = bench.hello(name, generation=bench.sessions[name].generation)
+    assert isinstance(welcome, Welcome)
+    for query in bench.told(name, AnchorQuery):
+        bench.say(name, Anchors(query.turn, bench.core.fragments.versions()))
+    for request in bench.told(name, AnchorRequest):
+        bench.answer(ValuesArrived(request.fragment, request.turn, True, HASH))
+    return welcome
+
+
+def two() -> Bench:
+    bench = Bench(learners=2)
+    for name in ("a", "b"):
+        bench.join(name)
+    return bench

@@ -1,0 +1,136 @@
+"""One example of everything that travels, and its bytes as this version of the protocol first wrote them.
+
+`python -m tests.support.wire.samples` writes the bytes of what has none yet. Existing ones are never written anew:
+they are what peers of that version send.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any, get_args
+
+from atoll.protocol import bulk_messages, codec
+from atoll.protocol import messages as core
+from atoll.protocol.config import Length
+from atoll.protocol.eval_faults import EvalFault, FaultKind
+from atoll.protocol.file_messages import FilesGranted, FilesRequest, Piece, Source, UnreadableFile, Want
+from atoll.protocol.problems import Problem, Problems
+from atoll.protocol.reasons import Reason, ReasonCode
+from atoll.tensors.layout import TensorSpec
+
+FOLDER = Path(__file__).parent / "samples"
+FRAGMENTS = 2
+KINDS: dict[str, codec.Kinds] = {
+    **{kind.__name__: codec.FROM_LEARNER for kind in get_args(core.LearnerMessage)},
+    **{kind.__name__: codec.FROM_SYNCER for kind in get_args(core.SyncerMessage)},
+}
+"""Messages of a control stream, and from which side they come."""
+SHAPES: dict[str, codec.Shape[Any]] = {
+    shape.kind.__name__: shape for shape in vars(bulk_messages).values() if isinstance(shape, codec.Shape)
+}
+"""What the other calls ask and answer."""
+
+HASH = "0123456789abcdef" * 2
+DIGESTS = bytes(range(32))
+SESSION = core.SessionId("berlin-1", 2**32 + 5)
+V1 = core.Version(1, 8)
+V2 = core.Version(1, 9)
+MERGED = core.Merged(SESSION.generation, 6)
+COUNTERS = core.Counters(40, 81920, 245760.5, (0, 512), (1024, 0), core.RowsRead(320, 8), True, 2.5)
+TIMINGS = core.Timings((("parameters", 5_000_000), ("apply", 70_000)), 900_000, 50_000, 120_000_000)
+TENSORS = (
+    TensorSpec("embed.weight", (16, 4), "float32", True, ("head.weight",)),
+    TensorSpec("steps", (), "int64", False, (), "constant", bytes(8)),
+)
+PIECE = Piece(1, 0, 2**47, 0, 2**19, 4000)
+CHUNK = bulk_messages.Chunk(memoryview(b"\x00\x01\x02\xff"))
+
+EXAMPLES: tuple[Any, ...] = (
+    core.Hello(10, "run-1", "berlin-1", 0, HASH, TENSORS, "relu", "berlin", 1e6, Length(600)),
+    core.Report(COUNTERS, TIMINGS, 123_456_789, (0.5, -1.25), (("train/grad_norm", 1.5),)),
+    core.Heartbeat(41, True, 10**9),
+    core.Announce(7, 1, 12, V1, 40, 4, 8192, COUNTERS, 128, True, 4, bytes(4)),
+    core.Declare(),
+    core.RowsRequest(3, 10_000, 640, 64, (("ids", b"rows"),)),
+    core.Leave(Reason(ReasonCode.FAILED, "ValueError"), COUNTERS, TIMINGS),
+    core.Welcome(
+        *(SESSION.generation, 1, False, (("run_id", "run-1"), ("steps", 100), ("momentum", 0.9)), 11, 10**8, "running"),
+        merged=(MERGED, core.Merged()),
+        constants=(("steps", bytes(8)),),
+    ),
+    core.ShardsAt((":7702", "[::1]:7703", "")),
+    core.Refuse("name", "the name 'berlin-1' is in use"),
+    core.SeedRequest(),
+    core.AnchorQuery(1, (True, False)),
+    core.Anchors(1, (core.Version(1, 3), core.Version(0, 0))),
+    core.AnchorRequest(0, core.Version(1, 3), 2),
+    core.SeedProgress("berlin-1", 1),
+    core.Pace(12, 10**8, 10**6, 123_456_789, 2000, core.Progress(0.48, 0.01, Length(600), 2.5, 1.25, True)),
+    core.Outcome(1, 7, 12, "missed", Reason(ReasonCode.BYTES_LATE)),
+    core.Admitted(1, 7),
+    core.UpdateReady(1, V2, 12, 128, HASH, MERGED, 40),
+    core.Finishing(25),
+    core.FinalRound((V1, V2)),
+    core.Finished((V2, V2)),
+    core.Advice("learners a and b read the same batches"),
+    Problems((Problem("shard 1 is offline", "start it again", is_blocking=True),)),
+    core.RowsGranted(3, (core.RowRange(128, 640), core.RowRange(9000, 10_010)), growth=(core.Growth(0, 9000, 64),)),
+    FilesRequest(
+        2,
+        (Want(0, 2**20, 64),),
+        (PIECE,),
+        (PIECE,),
+        (Source(0, bytes(range(12)), ((5, 77),), 8, 0.25),),
+        (UnreadableFile(0, 5, "web/13.tar", "ReadError: empty file", is_damaged=True),),
+    ),
+    FilesGranted(2, ((PIECE,), ())),
+    core.Replaced("a newer session has this name"),
+    bulk_messages.OpenTransfer("run-1", SESSION),
+    bulk_messages.Request(
+        bulk_messages.UploadPiece(1, 7, 2, 4, CHUNK, DIGESTS, 40), bulk_messages.DownloadPiece(1, V2, 64, 32, 3, HASH)
+    ),
+    bulk_messages.Answer(
+        bulk_messages.UploadState(missing=(bulk_messages.Interval(0, 4),)),
+        bulk_messages.DownloadHeader(V2, 12, 128, HASH, DIGESTS, MERGED),
+        CHUNK,
+        32,
+    ),
+    bulk_messages.ObserveQuery(4),
+    bulk_messages.Observed("run-1", "bf16", 2, HASH, TENSORS, "relu", (), (("interval", 30),), 10**9),
+    bulk_messages.Evaluated("run-1", 12, 0.5, 2.25, 3.0, HASH),
+    bulk_messages.EvaluationFailed("run-1", EvalFault(12, FaultKind.FAILED, 1, 300)),
+    bulk_messages.WatchQuery(10, "run-1"),
+    bulk_messages.ConfirmStop(SESSION),
+    bulk_messages.Watched(over=True),
+    bulk_messages.FetchQuery("run-1", (HASH, ""), 10**9),
+    bulk_messages.FetchPart(
+        bulk_messages.FetchHeader((bulk_messages.PublishedFragment(V2, 12, 128, HASH),) * 2, True), CHUNK
+    ),
+)
+
+
+def encode(message: Any) -> bytes:
+    """As it travels: on a control stream in an envelope, else alone."""
+    return codec.seal([message]) if type(message).__name__ in KINDS else codec.encode(message)
+
+
+def decode(name: str, data: bytes, fragments: int = FRAGMENTS) -> Any:
+    """The inverse; `name` of its class."""
+    if name in SHAPES:
+        return SHAPES[name].read(data, fragments)
+    [(kind, body)] = codec.unseal(data)
+    assert kind == name
+    return KINDS[name].read(kind, body, fragments)
+
+
+def main() -> None:
+    folder = FOLDER / f"v{core.PROTOCOL_VERSION}"
+    folder.mkdir(parents=True, exist_ok=True)
+    for message in EXAMPLES:
+        path = folder / f"{type(message).__name__}.msgpack"
+        if not path.exists():
+            path.write_bytes(encode(message))
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,177 @@
+"""When a syncer counts as gone, and when a standby takes its run (R13)."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+from collections.abc import Callable
+from pathlib import Path
+from unittest.mock import Mock
+
+import pytest
+
+from atoll.cli import syncer
+from atoll.errors import FencedError, RunError
+from atoll.monitor.view import reader
+from atoll.monitor.view.run_view import RunView
+from atoll.storage.directory import terms
+from atoll.storage.directory.run_directory import open_rundir
+from atoll.storage.directory.site_tickets import SiteTicket, write_site_ticket
+from atoll.storage.tape.files import past_of
+from atoll.syncer.persistence import takeover
+from atoll.syncer.serving.ticket_watch import TicketWatch
+from tests.support.fake_run import FakeRun
+
+
+class Clock:
+    """Replaces the module `time`. Calls `on_sleep`, and ends a wait of over a minute."""
+
+    def __init__(self) -> None:
+        self.now_s = 0.0
+        self.on_sleep: Callable[[], object] = lambda: None
+
+    def monotonic(self) -> float:
+        return self.now_s
+
+    time = monotonic
+
+    def sleep(self, _: float) -> None:
+        self.now_s += 1
+        if self.now_s > 60:
+            raise RunError("still waiting")
+        self.on_sleep()
+
+
+@pytest.fixture
+def clock(monkeypatch) -> Clock:
+    monkeypatch.setattr(takeover, "time", Clock())
+    return takeover.time
+
+
+@pytest.fixture
+def run(tmp_path):
+    run = FakeRun(tmp_path / "run")
+    run.begin(0)
+    yield run
+    run.tape.close()
+
+
+def stand_by(run: FakeRun, *, over: bool = False) -> int | None:
+    return takeover.stand_by(run.path, lambda: over, print)
+
+
+def test_silent_syncer__is_replaced_after_the_quiet_time(run, clock) -> None:
+    assert (stand_by(run), clock.now_s) == (1, takeover.QUIET_S)
+
+
+def test_dead_syncer_of_this_machine__is_replaced_at_once(run, clock) -> None:
+    run.tape.close()
+    assert (stand_by(run), takeover.wait_for_last_syncer(run.path, print), clock.now_s) == (1, 1, 0)
+
+
+def test_idle_syncer__keeps_its_run(run, clock) -> None:
+    clock.on_sleep = lambda: terms.os.utime(run.path / "terms/0000000001", (clock.now_s + 1, clock.now_s + 1))
+    with pytest.raises(RunError, match="is alive: its syncer is on"):
+        takeover.wait_for_last_syncer(run.path, print)
+    with pytest.raises(RunError, match="still waiting"):
+        stand_by(run)
+
+
+def test_store_with_another_clock__makes_no_syncer_look_dead(run, clock, monkeypatch) -> None:
+    """The heartbeats are dated 1970, and the syncer's lock is on another machine."""
+    monkeypatch.setattr(takeover, "lock_of", lambda _: None)
+    monkeypatch.setattr(takeover, "is_written", lambda _: False)
+    clock.on_sleep = lambda: terms.os.utime(run.path / "terms/0000000001", (clock.now_s, clock.now_s))
+    clock.sleep(1)
+    assert takeover.is_running(run.path)
+    assert not takeover.keep_paused(run.path)
+    assert terms.newest_number(run.path) == 1
+
+
+def test_keep_paused__fences_a_frozen_syncer__and_no_standby_takes_over(run, clock) -> None:
+    assert takeover.keep_paused(run.path)
+    with pytest.raises(FencedError):
+        terms.check_term(run.path, terms.Term(1))
+    with pytest.raises(RunError, match="still waiting"):
+        stand_by(run)
+
+
+def test_keep_paused__loses_the_race_with_a_standby(run, clock, monkeypatch) -> None:
+    monkeypatch.setattr(takeover, "ended_term", lambda _: terms.Term(1))
+    terms.take_term(run.path, 2)
+    assert not takeover.keep_paused(run.path)
+
+
+def test_run_without_a_model__is_left_to_its_own_command(tmp_path, clock, capsys) -> None:
+    open_rundir(tmp_path, "new").take_term()
+    with pytest.raises(RunError, match="still waiting"):
+        takeover.stand_by(tmp_path, lambda: False, print)
+    assert capsys.readouterr().out.count("repeat the command that started it") == 1
+
+
+@pytest.mark.parametrize("wrapped", [False, True])
+def test_store_fails_during_a_takeover__the_standby_tries_again(run, clock, monkeypatch, wrapped: bool) -> None:
+    error: Exception = OSError(errno.EAGAIN, "the store is unreachable")
+    if wrapped:
+        cause = error
+        error = RunError("layout.json cannot be read")
+        error.__cause__ = cause
+    monkeypatch.setattr(syncer, "serve_term", Mock(side_effect=[error, 0]))
+    assert syncer.serve_as_standby(syncer.SyncerCommand(run=run.path, standby=True), None) == 0
+
+
+def test_store_fails_at_the_start__no_site_is_locked_out(run, monkeypatch) -> None:
+    write_site_ticket(run.path, SiteTicket("lab", "0" * 64, False, 0.0, "valid"))
+    monkeypatch.setattr(Path, "open", Mock(side_effect=OSError(errno.EAGAIN, "the store is unreachable")))
+    watch = TicketWatch(run.path, pytest.fail, pytest.fail)
+    with pytest.raises(BlockingIOError):
+        watch.load()
+    asyncio.run(watch.look_up("lab"))
+
+
+def test_open_view__follows_the_run_through_a_takeover(run, monkeypatch) -> None:
+    follower = reader.TapeFollower(run.path)
+    view = RunView(live=True)
+    phases = []
+    for written in (True, False, False, True):
+        monkeypatch.setattr(reader, "is_written", lambda _, written=written: written)
+        follower.follow_into(lambda _: None, view)
+        phases.append(view.phase)
+    assert phases == ["waiting", "interrupted", "interrupted", "waiting"]
+
+
+def test_paused_finished_or_missing_run__is_not_taken(run, clock, tmp_path) -> None:
+    terms.release(run.path, terms.Term(1))
+    assert stand_by(run, over=True) is None
+    for path in (run.path, tmp_path / "none"):
+        run.path = path
+        clock.now_s = 0
+        with pytest.raises(RunError, match="still waiting"):
+            stand_by(run)
+
+
+def test_unreachable_store__does_not_count_as_silence(run, clock, monkeypatch) -> None:
+    def newest_term(path, known):
+        if 1 < clock.now_s < 30:
+            raise OSError(errno.EAGAIN, "the store does not answer")
+        return terms.newest_term(path)
+
+    monkeypatch.setattr(takeover, "newest_term", newest_term)
+    assert (stand_by(run), clock.now_s) == (1, 30 + takeover.QUIET_S)
+
+
+def test_syncer_that_recovers_while_the_standby_reads_the_tape__keeps_its_run(run, clock, monkeypatch) -> None:
+    def read_slowly(*arguments):
+        terms.os.utime(run.path / "terms/0000000001", (clock.now_s, clock.now_s))
+        return past_of(*arguments)
+
+    monkeypatch.setattr(takeover, "past_of", read_slowly)
+    with pytest.raises(RunError, match="still waiting"):
+        stand_by(run)
+
+
+def test_an_offer__is_taken_by_a_standby_that_waits__but_not_by_a_later_one(run, clock) -> None:
+    clock.on_sleep = lambda: terms.release(run.path, terms.Term(1), offered=True)
+    assert (stand_by(run), clock.now_s) == (1, 1)
+    with pytest.raises(RunError, match="still waiting"):
+        stand_by(run)

@@ -1,1 +1,0 @@
-"""Real TCP over long-distance links, and the proxies in between, for slow tests and benchmarks."""
