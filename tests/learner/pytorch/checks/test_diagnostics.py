@@ -18,15 +18,23 @@ from atoll.protocol.messages import Counters, Report
 from atoll.tensors.layout import make_layout
 from tests.support.real_runs import address_of
 
-CHECKS = ("ModelMonitor", "FrozenChecksums", "OptimizerWeights")
-METHODS = [f"{check}.{method}" for check in CHECKS for method in ("__init__", "stepped")]
+METHODS = (
+    "diagnostics.ModelMonitor.__init__",
+    "diagnostics.ModelMonitor.after_step",
+    "diagnostics.FrozenChecksums.__init__",
+    "diagnostics.FrozenChecksums.after_batch",
+    "diagnostics.OptimizerWeights.__init__",
+    "diagnostics.OptimizerWeights.after_step",
+    "undone_updates.UndoneUpdates.before_update",
+    "undone_updates.UndoneUpdates.after_update",
+)
 
 
-@pytest.mark.parametrize("method", [*METHODS, "ModelMonitor.before_update", "ModelMonitor.after_update"])
+@pytest.mark.parametrize("method", METHODS)
 def test_check_that_crashes__is_switched_off_with_one_warning(method: str, caplog) -> None:
     backend = TorchBackend(nn.Linear(2, 2))
     write = mock.Mock()
-    with mock.patch(f"{diagnostics.__name__}.{method}", side_effect=NotImplementedError("aten::view\nmore")):
+    with mock.patch(f"{diagnostics.__package__}.{method}", side_effect=NotImplementedError("aten::view\nmore")):
         checks = diagnostics.Diagnostics(backend, make_layout(backend.specs(), 1), [], leads=True)
         for step in range(3):
             checks.after_batch()

@@ -118,12 +118,12 @@ def test_scan__does_not_disturb_a_thread_that_is_building_a_tuple(monkeypatch: p
         scanning.wait()
         yield from range(100)
 
-    def containers(_: EarlyCopies, objects: list[Any]) -> list[list[Tensor]]:
+    def containers(_: Any, objects: list[Any]) -> list[list[Tensor]]:
         scanning.set()
         assert len(built.result()) == 100
         return []
 
-    monkeypatch.setattr(EarlyCopies, "_containers", containers)
+    monkeypatch.setattr(f"{EarlyCopies.__module__}._CopyFinder._containers", containers)
     with ThreadPoolExecutor(1) as pool:
         built = pool.submit(tuple, items())
         building.wait()

@@ -22,7 +22,7 @@ def frozen_marks(model: nn.Module, call: Callable[[], object] | None = None) -> 
                     hook(module, ())
         else:
             call()
-        marks.after_step()
+        marks.after_batch()
     assert not any(module._forward_pre_hooks for module in model.modules())
     return marks.checksums
 
@@ -134,5 +134,5 @@ def test_a_model_that_is_compiled_later__is_compiled_once() -> None:
     compiled = torch.compile(model, backend=backend, fullgraph=True)
     for _ in range(2 * BATCHES):
         compiled(torch.randn(2, 4)).sum().backward()
-        marks.after_step()
+        marks.after_batch()
     assert len(graphs) == 1

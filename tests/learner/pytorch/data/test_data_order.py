@@ -67,10 +67,10 @@ class Prompts(Sampler[int]):
 class Session(DataOrder):
     data_seed = BaseLearner.data_seed
 
-    def __init__(self, name: str, generation: int = 1) -> None:
+    def __init__(self, name: str, generation: int = 1, leases: Leases | None = None) -> None:
         self.name = name
         self.generation = generation
-        super().__init__(Leases(), seed=lambda: self.data_seed)
+        super().__init__(leases or Leases(), seed=lambda: self.data_seed)
 
 
 def loaders() -> dict[str, DataLoader]:
@@ -155,8 +155,8 @@ def test_stream_with_a_seed__differs_between_learners_and_sessions() -> None:
 
 @pytest.mark.parametrize("ranks", [1, 2])
 def test_stream_without_a_seed__is_divided_by_leases__and_read_on_without_one(ranks: int) -> None:
-    session = Session("a")
-    session._leases = reader = Reader(ranks=ranks)
+    reader = Reader(ranks=ranks)
+    session = Session("a", leases=reader)
     leases = (RowRange(3, 5), RowRange(20, 21), RowRange(10**9 + 7, 10**9 + 9), RowRange(1, 2))
     reader.wait_for_rows = lambda: reader.rows.receive(RowsGranted(1, leases))
     found = [int(batch) for batch in islice(session.batches(DataLoader(Numbers())), 8)]
@@ -190,8 +190,7 @@ def test_two_loops_over_one_loader__both_continue__and_count_once() -> None:
 
 @pytest.mark.parametrize(("kind", "passes"), [("shuffle", 2 / 8), ("distributed", 1 / 4), ("fixed order", 1 / 8)])
 def test_batch__counts_for_all_ranks__and_a_second_loader_does_not_count(kind: str, passes: float) -> None:
-    session = Session("a")
-    session._leases = Reader(leased=32, ranks=2)
+    session = Session("a", leases=Reader(leased=32, ranks=2))
     next(zip(session.batches(loaders()[kind]), session.batches([1, 2]), strict=True))
     assert session._leases.take_passes() == passes
 
@@ -211,8 +210,7 @@ def test_a_generator_that_has_ended__is_an_error_that_says_so() -> None:
 def test_batches__replace_only_a_plain_sampler() -> None:
     for kind, loader in loaders().items():
         reader = Reader(leased=32)
-        session = Session("a")
-        session._leases = reader
+        session = Session("a", leases=reader)
         found = torch.cat(list(islice(session.batches(loader), 4))).tolist()
         shared = kind not in ("own batch sampler", "weighted", "fixed order", "fixed batches") and "'s gen" not in kind
         assert (found == rows_at(0, 16, 32, "r").tolist()) == shared, kind
@@ -220,8 +218,7 @@ def test_batches__replace_only_a_plain_sampler() -> None:
 
 
 def test_another_loop_over_persistent_workers__does_not_end_training() -> None:
-    session = Session("a")
-    session._leases = Reader(leased=320)
+    session = Session("a", leases=Reader(leased=320))
     loader = DataLoader(ROWS, batch_size=4, shuffle=True, num_workers=1, persistent_workers=True)
     batches = session.batches(loader)
     next(batches)
@@ -231,8 +228,7 @@ def test_another_loop_over_persistent_workers__does_not_end_training() -> None:
 
 @pytest.mark.parametrize("workers", [0, 1])
 def test_other_loops_over_a_shared_loader__see_each_row_once(workers: int) -> None:
-    session = Session("a")
-    session._leases = Reader(leased=320)
+    session = Session("a", leases=Reader(leased=320))
     loader = DataLoader(ROWS, batch_size=4, shuffle=True, num_workers=workers)
     batches = session.batches(loader)
     read = [next(batches).tolist()]
@@ -243,15 +239,13 @@ def test_other_loops_over_a_shared_loader__see_each_row_once(workers: int) -> No
 
 
 def test_a_loader_without_shuffling__is_shared_in_its_order() -> None:
-    session = Session("a")
-    session._leases = Reader(leased=48)
+    session = Session("a", leases=Reader(leased=48))
     found = torch.cat(list(islice(session.batches(DataLoader(ROWS, batch_size=4)), 12))).tolist()
     assert found == [*range(32), *range(16)]
 
 
 def test_two_loaders_at_once__have_different_orders() -> None:
-    session = Session("a")
-    session._leases = Reader(leased=320)
+    session = Session("a", leases=Reader(leased=320))
     first, second = (session.batches(DataLoader(ROWS, batch_size=8, shuffle=True)) for _ in range(2))
     pairs = [(a.tolist(), b.tolist()) for a, b in islice(zip(first, second, strict=True), 4)]
     assert all(a != b for a, b in pairs)
