@@ -154,9 +154,9 @@ class _CopyFinder:
         """Yield the tensors of each module, list and dictionary whose shapes all occur in the model."""
         for candidate in objects:
             # `isinstance` is avoided throughout, because it runs code in proxy objects.
-            kind: type[Any] = type(candidate)
+            kind = type(candidate)
             if kind is list or issubclass(kind, dict):
-                items = candidate if kind is list else dict.values(candidate)
+                items = dict.values(candidate) if issubclass(kind, dict) else candidate
                 first = next(iter(items), None)
                 if not issubclass(type(first), Tensor) or len(items) > len(self._state):
                     continue

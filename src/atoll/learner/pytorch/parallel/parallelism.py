@@ -161,7 +161,7 @@ def batch_peers(model: nn.Module) -> set[int]:
     """
     fsdp_modules = [module for module in model.modules() if is_fsdp(module)]
     in_fsdp = {id(parameter) for module in fsdp_modules for parameter in module.parameters()}
-    splits: set[int] = set()
+    splits: set[tuple[Any, int]] = set()
     for name, tensor in model.named_parameters():
         if not hasattr(tensor, "placements") or "expert" in name.lower():
             continue
