@@ -15,7 +15,7 @@ import sys
 import time
 from pathlib import Path
 
-from atoll.common.atomic_files import is_claimed
+from atoll.common.atomic_files import is_locked
 from atoll.storage.directory.run_directory import read_settings
 from atoll.storage.logs.evaluations import read_evals
 from atoll.storage.tape.files import newest_file, read_tape
@@ -60,7 +60,7 @@ def keep_aside(run: Path) -> Path | None:
     if not (run / "run.toml").is_file() or run.is_symlink():
         return None
     newest = newest_file(run / "tape")
-    if newest is not None and is_claimed(newest):
+    if newest is not None and is_locked(newest):
         return None
     number = 1
     while (aside := run.with_name(f"{run.name}-{number}")).exists():

@@ -37,4 +37,5 @@ def __getattr__(name: str) -> Any:
         raise AttributeError(f"module 'atoll' has no attribute {name!r}")
     if _MODULES[name].startswith("pytorch."):
         require("torch", f"atoll.{name} (for JAX, use atoll.jax.{name})")
-    return getattr(import_module(f"atoll.learner.{_MODULES[name]}"), name)
+    module = import_module(f"atoll.learner.{_MODULES[name]}")
+    return getattr(module, name)

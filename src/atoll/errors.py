@@ -16,7 +16,7 @@ from typing import Any
 BITS_MAX = 63
 SHOWN_MAX = 60
 SCHEME = re.compile(r"[a-z][a-z0-9+.-]*://|(s3|gs|az)(:|//)", re.IGNORECASE)
-"""The start of a URL. A mistyped bucket matches too, or it would silently become a local directory."""
+"""The start of a URL. A typo such as `s3:/bucket` matches too, so that it does not silently name a local directory."""
 DOWNLOAD_FIRST = "download the model first: atoll export URL --to DIR"
 EXIT_NO_GPU = 3
 """Exit status of a self-check of `atoll doctor` that has passed, but has found only the CPU."""
@@ -75,7 +75,7 @@ class RunError(AtollError):
 
     @property
     def damage(self) -> str:
-        """What is wrong, without the remedy."""
+        """The description of the problem, without the remedy."""
         return str(self)
 
 
@@ -95,7 +95,7 @@ class DamagedError(RunError):
 
     @property
     def damage(self) -> str:
-        """What is wrong, without the remedy."""
+        """The description of the problem, without the remedy."""
         return self._damage
 
 
@@ -104,7 +104,7 @@ class FencedError(RunError):
 
 
 class NothingMergedError(RunError):
-    """A run has no version 0 yet: nobody has joined it, or the first learner is still uploading its weights."""
+    """A run has no model yet: nobody has joined it, or the first learner is still uploading its weights."""
 
 
 class OvertakenError(RunError):
@@ -143,8 +143,10 @@ def shown(value: Any) -> str:
     """Format a value from a file for a one-line message."""
     if isinstance(value, bool | str):
         text = literal(value)
-    elif isinstance(value, dict | list):
-        text = "a table" if isinstance(value, dict) else "a list"
+    elif isinstance(value, dict):
+        text = "a table"
+    elif isinstance(value, list):
+        text = "a list"
     elif isinstance(value, int) and value.bit_length() > BITS_MAX:
         text = "a number of more than 63 bits"
     else:
@@ -154,7 +156,8 @@ def shown(value: Any) -> str:
 
 def check_local(name: str, path: object, remedy: str = "give a path on this machine") -> None:
     """Raise ConfigError if a path is a URL. The rest of the URL is not quoted, because it may hold a password."""
-    if isinstance(path, str) and (url := SCHEME.match(path)):
+    url = SCHEME.match(path) if isinstance(path, str) else None
+    if url is not None:
         raise ConfigError(f"{name}={url[0]}... is a URL, which is not supported here; {remedy}")
 
 
@@ -177,7 +180,7 @@ def require(package: str, purpose: str) -> None:
 
 
 def nearest(word: str, known: Iterable[str]) -> str:
-    """A remedy for an unknown word."""
+    """Return advice for a misspelled word: the most similar known one, or else a list of all."""
     words = list(known)
     close = get_close_matches(word, words, n=1)
     return f"did you mean {close[0]!r}?" if close else f"use one of {', '.join(words)}"

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from atoll.common.stdio import EndRequests, PatientOutput, SafeCallbacks
+from atoll.common.stdio import EndRequests, LossyOutput, SafeCallbacks
 
 ATOLL = [sys.executable, "-m", "atoll"]
 
@@ -28,8 +28,8 @@ def test_streams__descriptors_that_were_closed_are_not_given_to_files(tmp_path):
     done = python(
         f"""
         import os, sys
-        from atoll.common.stdio import settle
-        settle(lasting=True)
+        from atoll.common.stdio import make_streams_safe
+        make_streams_safe(is_long_running=True)
         with open({str(path)!r}, "w") as tape:
             assert tape.fileno() > 2
             print("for people"); print("and more", file=sys.stderr); sys.stdout.isatty()
@@ -48,8 +48,8 @@ def test_streams__that_take_nothing_do_not_end_a_run(shell, tmp_path):
         f"""
         import sys, time
         from pathlib import Path
-        from atoll.common.stdio import settle
-        settle(lasting=True)
+        from atoll.common.stdio import make_streams_safe
+        make_streams_safe(is_long_running=True)
         for _ in range(3):
             time.sleep(0.05)
             print("for people" * 1000)
@@ -62,13 +62,13 @@ def test_streams__that_take_nothing_do_not_end_a_run(shell, tmp_path):
     assert (tmp_path / "end").exists()
 
 
-@pytest.mark.parametrize("lasting", [True, False])
-def test_streams__another_encoding_is_no_error(lasting):
+@pytest.mark.parametrize("is_long_running", [True, False])
+def test_streams__another_encoding_is_no_error(is_long_running):
     done = python(
         f"""
         import sys
-        from atoll.common.stdio import settle
-        settle(lasting={lasting})
+        from atoll.common.stdio import make_streams_safe
+        make_streams_safe(is_long_running={is_long_running})
         print("runs/\\u00e9t\\u00e9 \\u2192 \\udcff")
         print("\\u00fc", file=sys.stderr)
         """,
@@ -80,7 +80,7 @@ def test_streams__another_encoding_is_no_error(lasting):
 def test_patient__a_reader_that_does_not_read_is_not_waited_for(monkeypatch):
     monkeypatch.setattr("atoll.common.stdio.READER_WAIT_S", 0.05)
     reader, writer = os.pipe()
-    stream = PatientOutput(writer)
+    stream = LossyOutput(writer)
     started = time.monotonic()
     for _ in range(200):
         assert stream.write(b"x" * 1023 + b"\n") == 1024

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from atoll.common import atomic_files
-from atoll.common.atomic_files import remove_asides, retry_write, write_atomic, write_first
+from atoll.common.atomic_files import create_exclusively, remove_temporary_files, retry_write, write_atomic
 from atoll.errors import RunError
 from atoll.storage.directory import run_directory
 from atoll.storage.directory.run_directory import open_rundir, owner_of, remove_run
@@ -50,8 +50,8 @@ def test_write_first__where_the_file_system_has_no_links(tmp_path, monkeypatch):
         raise OSError(errno.EPERM, "Operation not permitted")
 
     monkeypatch.setattr(atomic_files.os, "link", no_links)
-    assert write_first(tmp_path / "a", b"one")
-    assert not write_first(tmp_path / "a", b"two")
+    assert create_exclusively(tmp_path / "a", b"one")
+    assert not create_exclusively(tmp_path / "a", b"two")
     assert (tmp_path / "a").read_bytes() == b"one"
 
 
@@ -86,9 +86,9 @@ def test_asides__of_writers_that_were_killed_are_removed_and_fresh_ones_stay(tmp
         path.write_bytes(b"half")
     os.utime(old, (time.time() - 3600,) * 2)
     os.utime(foreign, (time.time() - 3600,) * 2)
-    assert remove_asides(tmp_path) == 1
+    assert remove_temporary_files(tmp_path) == 1
     assert sorted(path.name for path in tmp_path.iterdir()) == [".mine.aside", ".x.89abcdef.aside"]
-    assert remove_asides(tmp_path / "missing") == 0
+    assert remove_temporary_files(tmp_path / "missing") == 0
 
 
 def test_open_rundir__a_directory_with_nothing_but_an_aside_is_empty(tmp_path):

@@ -280,4 +280,4 @@ def test_any_order_of_lines_syncs_and_failures__reads_as_it_was_written(tmp_path
     *before, last = tape.tape_files(folder)
     assert last == TapeFile(last.name, -1)
     assert all(file.size_bytes > 0 for file in before)
-    assert atomic_files.is_claimed(folder / last.name) is False
+    assert atomic_files.is_locked(folder / last.name) is False

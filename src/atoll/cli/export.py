@@ -20,7 +20,7 @@ from typing import NamedTuple
 from atoll.cli.arguments import command
 from atoll.cli.console import warn
 from atoll.cli.pretrained import Pretrained
-from atoll.common.atomic_files import remove_asides
+from atoll.common.atomic_files import remove_temporary_files
 from atoll.common.options import argument, option, required
 from atoll.common.stdio import interrupted_by_signals
 from atoll.common.units import interval_s, quantity
@@ -218,7 +218,7 @@ class Exporter:
         self._is_syncer_gone = False
 
     def next_request(self) -> ModelRequest:
-        remove_asides(self._folder.path)
+        remove_temporary_files(self._folder.path)
         if not self._is_syncer_gone:
             self._due_s = time.monotonic() + self._wait_s
         return ModelRequest(wait_s=self._wait_s, is_current=self._folder.has_model)

@@ -10,10 +10,11 @@ from __future__ import annotations
 import contextlib
 import ctypes
 
+# These are options of mallopt(3).
 M_TRIM_THRESHOLD = -1
 M_MMAP_THRESHOLD = -3
 M_ARENA_MAX = -8
-"""Options of mallopt(3)."""
+
 MESSAGE_BYTES_MAX = 4 * 2**20
 KEPT_BYTES_MAX = 16 * 2**20
 

@@ -1,4 +1,8 @@
-"""Atomic, durable writes, to a directory or a bucket."""
+"""Atomic, durable writes to a directory or a bucket, and file locks.
+
+In a directory, a write goes to a temporary file, `.NAME.RANDOM.aside`. That file is synced and renamed, and then the
+directory is synced, so that the new name survives a power failure too. In a bucket, a single request does all of that.
+"""
 
 from __future__ import annotations
 
@@ -17,54 +21,59 @@ from atoll.common.bucket import BucketPath, Location, local_folder
 
 Data = bytes | bytearray | memoryview
 QUIET_S = 10.0
-"""A tape written to within this many seconds is assumed to have a writer."""
-CLAIM_S = 1.0
-"""How long `claim` retries, because `is_claimed` holds the lock for an instant."""
-PASSING = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EIO, errno.EAGAIN, errno.EINTR, errno.ESTALE})
+"""A file that was modified within this many seconds is assumed to have a writer."""
+LOCK_WAIT_S = 1.0
+"""Seconds for which `try_lock` retries, because `is_locked` holds the lock for an instant."""
+TRANSIENT_ERRORS = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EIO, errno.EAGAIN, errno.EINTR, errno.ESTALE})
 """Disk errors that may be temporary."""
 END_WAIT_S = 300.0
-"""How long the last files of a run wait for disk space."""
+"""Seconds for which the last files of a run wait for disk space."""
 RETRY_S = 1.0
 LARGE_BYTES = 16 * 1024 * 1024
 """`write_large` syncs after each chunk of this size."""
-ASIDE = re.compile(r"\..+\.[0-9a-f]{8}\.aside")
-ASIDE_AGE_S = 600.0
-CANNOT = frozenset(
+TEMPORARY_NAME = re.compile(r"\..+\.[0-9a-f]{8}\.aside")
+TEMPORARY_AGE_S = 600.0
+"""Age at which a temporary file is assumed to have lost its writer."""
+UNSUPPORTED_ERRORS = frozenset(
     {errno.EINVAL, errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOSYS, errno.ENOLCK, errno.EBADF, errno.ENODEV, errno.ENOTTY}
 )
 """Errors of a file system that does not support a call."""
-NO_LINKS = frozenset({errno.EPERM, errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOSYS, errno.EMLINK})
+NO_LINK_ERRORS = frozenset({errno.EPERM, errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOSYS, errno.EMLINK})
+"""Errors of a file system that has no hard links."""
 
 
-class Patience:
-    """Decides whether to retry a failed write: for `wait_s` seconds, if the error may pass. `warn` gets the first
-    error.
+class WriteRetry:
+    """Decides whether to retry a failed write.
+
+    Args:
+        warn: Is called with the first error that is retried.
+        wait_s: Seconds after which no error is retried.
     """
 
     def __init__(self, warn: Callable[[OSError], object], *, wait_s: float = END_WAIT_S) -> None:
         self._warn = warn
         self._deadline_s = time.monotonic() + wait_s
-        self._warned = False
+        self._has_warned = False
 
-    def again(self, error: OSError) -> bool:
-        """Return whether to try again after RETRY_S."""
-        if error.errno not in PASSING or time.monotonic() >= self._deadline_s:
+    def should_retry(self, error: OSError) -> bool:
+        """Return whether the error may be temporary, and there is time left."""
+        if error.errno not in TRANSIENT_ERRORS or time.monotonic() >= self._deadline_s:
             return False
-        if not self._warned:
-            self._warned = True
+        if not self._has_warned:
+            self._has_warned = True
             self._warn(error)
         return True
 
 
 def retry_write(work: Callable[[], object], warn: Callable[[OSError], object], *, wait_s: float = END_WAIT_S) -> None:
-    """Call `work` until it succeeds or `Patience` runs out; then raise its OSError."""
-    patience = Patience(warn, wait_s=wait_s)
+    """Call `work` until it succeeds. Raises its OSError if that is permanent, or after `wait_s` seconds."""
+    retry = WriteRetry(warn, wait_s=wait_s)
     while True:
         try:
             work()
             return
         except OSError as error:
-            if not patience.again(error):
+            if not retry.should_retry(error):
                 raise
         time.sleep(RETRY_S)
 
@@ -77,7 +86,7 @@ def sync_directory(path: Location) -> bool:
     try:
         os.fsync(fd)
     except OSError as error:
-        if error.errno not in CANNOT:
+        if error.errno not in UNSUPPORTED_ERRORS:
             raise
         return False
     finally:
@@ -89,19 +98,25 @@ def write_all(fd: int, data: Data) -> None:
     """Write every byte. Raises OSError if the disk is full."""
     view = memoryview(data).cast("B")
     while len(view):
-        view = view[os.write(fd, view) :]
+        written = os.write(fd, view)
+        view = view[written:]
 
 
 def write_atomic(path: Location, data: Data, *, sync: bool = True, private: bool = False) -> None:
-    """Replace `path` with `data`, completely or not at all. Without `sync` it is atomic but not yet durable.
+    """Replace `path` with `data`, completely or not at all.
 
-    private: only the owner can read the file. In a bucket, its own rules decide that.
+    Args:
+        path: The file.
+        data: Its new content.
+        sync: Wait until the file would survive a power failure.
+        private: Let only the owner read the file. This has no effect in a bucket, which has its own access rules.
     """
     if isinstance(path, BucketPath):
         path.put(bytes(data))
         return
-    with _temporary_file(path, data, sync=sync, mode=0o600 if private else 0o644) as aside:
-        os.replace(aside, path)
+    mode = 0o600 if private else 0o644
+    with _temporary_file(path, data, sync=sync, mode=mode) as temporary_path:
+        os.replace(temporary_path, path)
     if sync:
         sync_directory(path.parent)
 
@@ -110,20 +125,23 @@ def write_atomic(path: Location, data: Data, *, sync: bool = True, private: bool
 def replacing(path: Location, *, sync: bool = True, beside: Location | None = None) -> Iterator[Path]:
     """Yield a temporary path that replaces `path` if the block succeeds, and is removed otherwise.
 
-    beside: the temporary file is next to this path instead of `path`.
+    Args:
+        path: The file to replace.
+        sync: Sync its directory afterward. The block must sync the file itself.
+        beside: Put the temporary file next to this path, for example because the folder of `path` does not exist yet.
     """
-    aside = _temporary_name(local_folder(beside or path))
+    temporary_path = _temporary_name(local_folder(beside or path))
     try:
         if isinstance(path, BucketPath):
-            aside.parent.mkdir(parents=True, exist_ok=True)
-            yield aside
-            path.put(aside)
+            temporary_path.parent.mkdir(parents=True, exist_ok=True)
+            yield temporary_path
+            path.put(temporary_path)
         else:
-            yield aside
-            os.replace(aside, path)
+            yield temporary_path
+            os.replace(temporary_path, path)
     finally:
         with contextlib.suppress(OSError):
-            aside.unlink(missing_ok=True)
+            temporary_path.unlink(missing_ok=True)
     if sync:
         sync_directory(path.parent)
 
@@ -132,17 +150,17 @@ def _temporary_name(path: Path) -> Path:
     return path.with_name(f".{path.name}.{secrets.token_hex(4)}.aside")
 
 
-def write_first(path: Location, data: Data) -> bool:
+def create_exclusively(path: Location, data: Data) -> bool:
     """Create `path` with `data`, atomically and durably. Returns False, without changes, if it exists."""
     if isinstance(path, BucketPath):
         return path.create(bytes(data))
-    with _temporary_file(path, data, sync=True) as aside:
+    with _temporary_file(path, data, sync=True) as temporary_path:
         try:
-            os.link(aside, path)
+            os.link(temporary_path, path)
         except FileExistsError:
             return False
         except OSError as error:
-            if error.errno not in NO_LINKS:
+            if error.errno not in NO_LINK_ERRORS:
                 raise
             if not _write_new(path, data):
                 return False
@@ -151,7 +169,10 @@ def write_first(path: Location, data: Data) -> bool:
 
 
 def write_large(path: Location, chunks: Iterable[Data]) -> None:
-    """Write a file durably, but not atomically, without filling the disk's queue: other syncs would wait behind it."""
+    """Write a file durably, but not atomically.
+
+    Each large chunk is synced at once. Otherwise the file would fill the disk's queue, and delay the tape's syncs.
+    """
     if isinstance(path, BucketPath):
         path.put(chunks)
         return
@@ -167,7 +188,7 @@ def write_large(path: Location, chunks: Iterable[Data]) -> None:
 
 
 def remove_tree(path: Location) -> None:
-    """Remove a folder with its files, as far as that is possible."""
+    """Remove a folder with its files, ignoring errors."""
     if isinstance(path, Path):
         shutil.rmtree(path, ignore_errors=True)
         return
@@ -178,7 +199,10 @@ def remove_tree(path: Location) -> None:
 def link_or_copy(source: Location, to: Location) -> None:
     """Create `to` as a hard link to `source`, or as a synced copy where that is impossible."""
     if isinstance(to, BucketPath):
-        to.put(source) if isinstance(source, Path) else source.copy_to(to)
+        if isinstance(source, BucketPath):
+            source.copy_to(to)
+        else:
+            to.put(source)
         return
     assert isinstance(source, Path)
     to.parent.mkdir(parents=True, exist_ok=True)
@@ -186,14 +210,15 @@ def link_or_copy(source: Location, to: Location) -> None:
     try:
         os.link(source, to)
     except OSError as error:
-        if error.errno not in {*NO_LINKS, errno.EXDEV}:
+        if error.errno not in {*NO_LINK_ERRORS, errno.EXDEV}:
             raise
-        with shutil.copyfile(source, to).open("rb") as file:
+        shutil.copyfile(source, to)
+        with to.open("rb") as file:
             os.fsync(file.fileno())
 
 
 def _write_new(path: Path, data: Data) -> bool:
-    """`write_first` for file systems without hard links; readers may see an incomplete file."""
+    """Create a file unless it exists, without using a hard link. Readers may see an incomplete file."""
     try:
         fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o644)
     except FileExistsError:
@@ -209,27 +234,27 @@ def _write_new(path: Path, data: Data) -> bool:
 @contextlib.contextmanager
 def _temporary_file(path: Path, data: Data, *, sync: bool, mode: int = 0o644) -> Iterator[Path]:
     """Write `data` to a temporary file beside `path`, which is removed after the block."""
-    aside = _temporary_name(path)
+    temporary_path = _temporary_name(path)
     try:
-        fd = os.open(aside, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode)
+        fd = os.open(temporary_path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode)
         try:
             write_all(fd, data)
             if sync:
                 os.fsync(fd)
         finally:
             os.close(fd)
-        yield aside
+        yield temporary_path
     finally:
         with contextlib.suppress(OSError):
-            aside.unlink(missing_ok=True)
+            temporary_path.unlink(missing_ok=True)
 
 
 def is_vacant(directory: Location) -> bool:
-    """Whether the directory is empty, apart from temporary files of killed writers."""
-    return all(ASIDE.fullmatch(entry.name) for entry in directory.iterdir())
+    """Return whether the directory is empty, apart from temporary files of killed writers."""
+    return all(TEMPORARY_NAME.fullmatch(entry.name) for entry in directory.iterdir())
 
 
-def remove_asides(directory: Path, *, age_s: float = ASIDE_AGE_S) -> int:
+def remove_temporary_files(directory: Path, *, age_s: float = TEMPORARY_AGE_S) -> int:
     """Remove temporary files that killed writers left; return how many.
 
     Files modified within `age_s` may still have a writer and are kept.
@@ -238,34 +263,37 @@ def remove_asides(directory: Path, *, age_s: float = ASIDE_AGE_S) -> int:
     limit_s = time.time() - age_s
     with contextlib.suppress(OSError), os.scandir(directory) as entries:
         for entry in entries:
-            leftover = ASIDE.fullmatch(entry.name) and entry.is_file(follow_symlinks=False)
-            if leftover and entry.stat(follow_symlinks=False).st_mtime <= limit_s:
+            is_temporary = TEMPORARY_NAME.fullmatch(entry.name) and entry.is_file(follow_symlinks=False)
+            if is_temporary and entry.stat(follow_symlinks=False).st_mtime <= limit_s:
                 os.unlink(entry.path)
                 removed += 1
     return removed
 
 
-def claim(fd: int) -> bool:
+def try_lock(fd: int) -> bool:
     """Lock a file exclusively until `fd` is closed; return False if another process holds the lock.
 
     Returns True if the file system has no locks.
     """
-    deadline = time.monotonic() + CLAIM_S
+    deadline = time.monotonic() + LOCK_WAIT_S
     while True:
         try:
             fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
             if time.monotonic() > deadline:
                 return False
-            time.sleep(CLAIM_S / 50)
+            time.sleep(LOCK_WAIT_S / 50)
         except OSError:
             return True
         else:
             return True
 
 
-def is_claimed(path: Path) -> bool:
-    """Whether a process has locked the file; without lock support, whether it was modified within QUIET_S."""
+def is_locked(path: Path) -> bool:
+    """Return whether a process has locked the file. True if it cannot be opened.
+
+    On a file system without locks, a file counts as locked if it was modified within QUIET_S.
+    """
     try:
         fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     except OSError:
@@ -273,7 +301,10 @@ def is_claimed(path: Path) -> bool:
     try:
         fcntl.flock(fd, fcntl.LOCK_SH | fcntl.LOCK_NB)
     except OSError as error:
-        return error.errno not in CANNOT or time.time() - os.fstat(fd).st_mtime < QUIET_S
+        if error.errno in UNSUPPORTED_ERRORS:
+            age_s = time.time() - os.fstat(fd).st_mtime
+            return age_s < QUIET_S
+        return True
     else:
         return False
     finally:

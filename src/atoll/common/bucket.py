@@ -1,7 +1,11 @@
 """Objects in S3, GCS or Azure, with the part of `pathlib.Path` that a run's store needs.
 
-Objects cannot grow. A `.jsonl` file is therefore a folder of segments named `<start>-<stop>`, by their offsets. They
-may overlap, which makes it safe to repeat a write, and to join small segments while others read.
+Objects cannot grow. A `.jsonl` file is therefore a folder of segments, each named `<start>-<stop>` after the offsets
+of its bytes. Segments may overlap, which makes it safe to repeat a write, and to join small segments while others read:
+
+    0-100, 100-130           after two writes
+    0-100, 100-130, 0-130    while they are joined; a reader prefers the longest
+    0-130                    afterward
 """
 
 from __future__ import annotations
@@ -36,10 +40,14 @@ HEADER_VARIABLES = {
     "s3": ("AWS_ACCESS_KEY_ID", "AWS_SESSION_TOKEN", "AWS_REGION", "AWS_DEFAULT_REGION"),
     "az": ("AZURE_STORAGE_ACCOUNT_NAME", "AZURE_STORAGE_TOKEN"),
 }
+"""The variables whose values become part of an HTTP request."""
 URL = re.compile(r"(s3|gs|az)://([\w.-]+)((?:/(?!\.\.?(?:/|$))[\w.=+-]+)*)/?", re.ASCII)
+"""Matches a scheme, a bucket, and a key in which no name is `.` or `..`."""
 ENDPOINT = re.compile(r"https?://(?:[\w.-]+|\[[\da-f:.]+\])(?::(\d{1,5}))?(?:/[\w./~%:-]*)?", re.ASCII | re.IGNORECASE)
 SEGMENT = re.compile(r"(\d{12})-(\d{12})")
-CODE = re.compile(r"<Code>([A-Za-z]{1,60})</Code>|\b([45]\d\d [A-Z][A-Za-z ]{1,30})")
+ERROR_CODE = re.compile(r"<Code>([A-Za-z]{1,60})</Code>|\b([45]\d\d [A-Z][A-Za-z ]{1,30})")
+"""Matches a store's error code, such as AccessDenied, or an HTTP status, such as 403 Forbidden."""
+READ_BUFFER_BYTES_MAX = 1024 * 1024
 PIECE_BYTES = 16 * 1024 * 1024
 """Size of one request of a large transfer. Each has its own timeout."""
 COPY_BYTES_MAX = 5 * 10**9
@@ -67,20 +75,45 @@ class _Piece(NamedTuple):
     mtime_s: float
 
 
+class _Span(NamedTuple):
+    """The bytes to read from one piece. The offsets are those in the whole file."""
+
+    piece: _Piece
+    start: int
+    stop: int
+
+
 @cache
 def _store(root: str) -> Any:
+    """Return the obstore client of a bucket."""
     from obstore.store import from_url
 
     retries: Any = {"max_retries": 3, "retry_timeout": timedelta(seconds=10)}
-    # As in Amazon's own tools, an endpoint with this scheme needs no further permission.
-    is_plain = any(os.environ.get(name, "").startswith("http://") for name in ("AWS_ENDPOINT", "AWS_ENDPOINT_URL"))
-    client: Any = {"timeout": timedelta(seconds=TIMEOUT_S), "allow_http": is_plain}
+    # As in Amazon's own tools, an http:// endpoint is enough to allow unencrypted requests.
+    endpoints = [os.environ.get(name, "") for name in ("AWS_ENDPOINT", "AWS_ENDPOINT_URL")]
+    allow_http = any(endpoint.startswith("http://") for endpoint in endpoints)
+    client: Any = {"timeout": timedelta(seconds=TIMEOUT_S), "allow_http": allow_http}
     return from_url(root, retry_config=retries, client_options=client)
+
+
+def _describe_failure(error: Exception) -> str:
+    """Describe a failed request by its error code only. The full text can hold signed requests and key IDs."""
+    matches = ERROR_CODE.findall(str(error))
+    if not matches:
+        return "the store is unreachable, or no credentials are set"
+    store_codes = [code for code, _ in matches if code]
+    _, first_status = matches[0]
+    answer = store_codes[0] if store_codes else first_status.strip()
+    reason = f"the store returned {answer}"
+    # The answer to a HEAD request has no details, so a bare 400 or 403 may mean expired credentials too.
+    if answer.startswith(("400", "403", "Expired")):
+        reason += MAYBE_EXPIRED
+    return reason
 
 
 @dataclass(frozen=True, order=True)
 class BucketPath:
-    """An object or a prefix. Methods raise OSError; EAGAIN if the store may answer later."""
+    """An object or a prefix. Methods raise OSError, which is a BlockingIOError if the store may answer later."""
 
     scheme: str
     bucket: str
@@ -104,8 +137,8 @@ class BucketPath:
         return self
 
     @contextlib.contextmanager
-    def _asking(self) -> Iterator[Any]:
-        """Yield the store. Its errors are not quoted, because they can hold signed requests and key IDs."""
+    def _client(self) -> Iterator[Any]:
+        """Yield the bucket's client, and translate its errors to OSError."""
         from obstore import exceptions
 
         try:
@@ -115,54 +148,55 @@ class BucketPath:
         except exceptions.AlreadyExistsError:
             raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST), str(self)) from None
         except (exceptions.BaseError, ValueError, OSError) as error:
-            codes = CODE.findall(str(error))
-            answer = next((code for code, _ in codes if code), codes[0][1].strip() if codes else "")
-            reason = f"the store returned {answer}" if answer else "the store is unreachable, or no credentials are set"
-            if answer.startswith(("400", "403", "Expired")):  # the answer to a HEAD request has no details
-                reason += MAYBE_EXPIRED
-            raise OSError(errno.EAGAIN, reason, str(self)) from None
+            raise OSError(errno.EAGAIN, _describe_failure(error), str(self)) from None
 
     def _query(self, read: Callable[[Any], Any], retries: int = REFUSED_RETRIES) -> Any:
-        """Return `read(store)`. A stray 403, which the library never retries, must not end a standby."""
+        """Return `read(store)`. Retries after a 403: obstore never does, and a single one must not end a standby."""
         try:
-            with self._asking() as store:
+            with self._client() as store:
                 return read(store)
         except BlockingIOError as error:
             if not retries or not re.search("403|AccessDenied", str(error.strerror)):
                 raise
         return self._query(read, retries - 1)
 
-    # ------------------------------------------------------------ looking
+    # ------------------------------------------------------------ listings and metadata
 
     def _listing(self) -> Any:
         return self._query(lambda store: store.list_with_delimiter(self.key or None))
 
     def iterdir(self) -> Iterator[BucketPath]:
-        found = self._listing()
-        keys = {*found["common_prefixes"], *(each["path"] for each in found["objects"])} - {self.key}
+        listing = self._listing()
+        keys = {item["path"] for item in listing["objects"]}
+        keys.update(listing["common_prefixes"])
+        keys.discard(self.key)
         return (replace(self, key=key) for key in sorted(keys))
 
     def glob(self, pattern: str) -> Iterator[BucketPath]:
         """Yield the matching entries of this folder only."""
-        return (each for each in self.iterdir() if fnmatchcase(each.name, pattern))
+        return (path for path in self.iterdir() if fnmatchcase(path.name, pattern))
 
     def _pieces(self) -> list[_Piece]:
+        """Return the objects that make up this file: its complete segments, or the one object of a plain file."""
         if not self.key.endswith(".jsonl"):
-            found = self._query(lambda store: store.head(self.key))
-            return [_Piece(0, found["size"], self.key, found["last_modified"].timestamp())]
-        pieces = [
-            _Piece(int(span[1]), int(span[2]), each["path"], each["last_modified"].timestamp())
-            for each in self._listing()["objects"]
-            if (span := SEGMENT.fullmatch(each["path"].rpartition("/")[2]))
-            and each["size"] == int(span[2]) - int(span[1])
-        ]
+            item = self._query(lambda store: store.head(self.key))
+            return [_Piece(0, item["size"], self.key, item["last_modified"].timestamp())]
+        pieces = []
+        for item in self._listing()["objects"]:
+            name = item["path"].rpartition("/")[2]
+            offsets = SEGMENT.fullmatch(name)
+            if offsets is None:
+                continue
+            start, stop = map(int, offsets.groups())
+            if item["size"] == stop - start:
+                pieces.append(_Piece(start, stop, item["path"], item["last_modified"].timestamp()))
         if not pieces:
             raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), str(self))
         return pieces
 
     def stat(self) -> Stat:
         pieces = self._pieces()
-        return Stat(max(each.stop for each in pieces), max(each.mtime_s for each in pieces))
+        return Stat(st_size=max(piece.stop for piece in pieces), st_mtime=max(piece.mtime_s for piece in pieces))
 
     def is_file(self) -> bool:
         try:
@@ -179,16 +213,18 @@ class BucketPath:
     # ------------------------------------------------------------ reading
 
     def open(self, mode: Literal["rb"], buffering: int = PIECE_BYTES) -> BinaryIO:
-        """Open the file as far as it is written now."""
-        return io.BufferedReader(_Reader(self), min(buffering, 1024 * 1024))
+        """Open the file for reading. Bytes that are appended later may not be visible."""
+        return io.BufferedReader(_Reader(self), min(buffering, READ_BUFFER_BYTES_MAX))
 
     def read_bytes(self) -> bytes:
         with self.open("rb") as file:
             return file.read()
 
-    def _read(self, piece: _Piece, start: int, stop: int) -> memoryview:
-        span = {"start": start - piece.start, "end": stop - piece.start}
-        return memoryview(self._query(lambda store: store.get_range(piece.key, **span)))
+    def _read(self, span: _Span) -> memoryview:
+        start = span.start - span.piece.start
+        end = span.stop - span.piece.start
+        data = self._query(lambda store: store.get_range(span.piece.key, start=start, end=end))
+        return memoryview(data)
 
     # ------------------------------------------------------------ writing
 
@@ -197,16 +233,16 @@ class BucketPath:
 
     def put(self, content: bytes | Path | Iterable[Any]) -> None:
         """Replace the object with bytes, a local file or chunks. It changes completely or not at all."""
-        with self._asking() as store:
+        with self._client() as store:
             store.put(self.key, content, chunk_size=PIECE_BYTES, max_concurrency=4)
 
     def create(self, data: bytes, attempts: int = 3) -> bool:
         """Create the object unless it exists; return whether it holds `data` now."""
         try:
-            with self._asking() as store:
+            with self._client() as store:
                 store.put(self.key, data, mode="create", use_multipart=False)
         except OSError as error:
-            # A write that timed out may have succeeded, and the library's retry then finds it.
+            # A write that timed out may have succeeded, so the existing object may be our own.
             try:
                 return self.read_bytes() == data
             except FileNotFoundError:
@@ -232,11 +268,11 @@ class BucketPath:
                 # The library cannot read from within its own upload, so another thread does.
                 other.put(iter(lambda: pool.submit(file.read, PIECE_BYTES).result(), b""))
             return
-        with self._asking() as store:
+        with self._client() as store:
             store.copy(self.key, other.key)
 
     def unlink(self, missing_ok: bool = True) -> None:
-        with contextlib.suppress(FileNotFoundError), self._asking() as store:
+        with contextlib.suppress(FileNotFoundError), self._client() as store:
             store.delete(self.key)
 
     def rmdir(self) -> None:
@@ -244,13 +280,13 @@ class BucketPath:
 
     def remove(self, objects: Sequence[BucketPath]) -> None:
         """Remove many objects of this bucket at once."""
-        with contextlib.suppress(FileNotFoundError), self._asking() as store:
-            store.delete([each.key for each in objects])
+        with contextlib.suppress(FileNotFoundError), self._client() as store:
+            store.delete([path.key for path in objects])
 
     def remove_tree(self) -> None:
         """Remove all objects below this prefix."""
-        with self._asking() as store:
-            keys = [each["path"] for each in store.list(self.key).collect()]
+        with self._client() as store:
+            keys = [item["path"] for item in store.list(self.key).collect()]
         self.remove([replace(self, key=key) for key in keys])
 
 
@@ -262,6 +298,7 @@ class _Reader(io.RawIOBase):
         self._pieces = path._pieces()
         self._offset = 0
         self._fetched = memoryview(b"")
+        """Bytes from `_offset` on that are already downloaded."""
 
     def readable(self) -> bool:
         return True
@@ -271,8 +308,10 @@ class _Reader(io.RawIOBase):
 
     def seek(self, offset: int, whence: int = os.SEEK_SET) -> int:
         assert whence != os.SEEK_END
-        if (wanted := offset + self._offset * (whence == os.SEEK_CUR)) != self._offset:
-            self._offset = wanted
+        if whence == os.SEEK_CUR:
+            offset += self._offset
+        if offset != self._offset:
+            self._offset = offset
             self._fetched = memoryview(b"")
         return self._offset
 
@@ -290,70 +329,91 @@ class _Reader(io.RawIOBase):
         return count
 
     def _fetch(self) -> memoryview:
-        if self._offset == 0 and (only := self._pieces[0]).key == self._path.key and 0 < only.stop < PIECE_BYTES:
-            # A small object may have been replaced since its size was read. One request sees only one version.
-            data = self._path._read(only, 0, PIECE_BYTES)
-            self._pieces = [only._replace(stop=len(data))]
+        """Download the next bytes. The result is empty at the end of the file."""
+        first = self._pieces[0]
+        is_small_object = first.key == self._path.key and 0 < first.stop < PIECE_BYTES
+        if self._offset == 0 and is_small_object:
+            # The object may have been replaced since its size was read. A single request sees only one version.
+            data = self._path._read(_Span(first, 0, PIECE_BYTES))
+            self._pieces = [first._replace(stop=len(data))]
             return data
-        spans = list[tuple[_Piece, int, int]]()
-        at = self._offset
-        limit = self._offset + PIECE_BYTES
-        for piece in sorted(self._pieces, key=lambda each: (each.start, -each.stop)):
-            if piece.start <= at < min(piece.stop, limit) and len(spans) < REQUESTS_AT_ONCE:
-                spans.append((piece, at, min(piece.stop, limit)))
-                at = spans[-1][2]
-        if not spans and any(piece.start > at for piece in self._pieces):
-            self._refuse_gap()
+        spans = self._next_spans()
+        if not spans and any(piece.start > self._offset for piece in self._pieces):
+            self._recheck_gap()
             return self._fetch()
         if len(spans) == 1:
-            return self._path._read(*spans[0])
+            return self._path._read(spans[0])
         with ThreadPoolExecutor(REQUESTS_AT_ONCE) as pool:
-            return memoryview(b"".join(pool.map(lambda span: self._path._read(*span), spans)))
+            return memoryview(b"".join(pool.map(self._path._read, spans)))
 
-    def _refuse_gap(self) -> None:
-        """Raise OSError if a segment is missing. A listing can also miss one while segments are joined."""
+    def _next_spans(self) -> list[_Span]:
+        """Return consecutive spans from the current offset on, with at most PIECE_BYTES in all."""
+        spans: list[_Span] = []
+        start = self._offset
+        limit = self._offset + PIECE_BYTES
+        # Of the pieces with the same start, the longest comes first.
+        for piece in sorted(self._pieces, key=lambda piece: (piece.start, -piece.stop)):
+            stop = min(piece.stop, limit)
+            if piece.start <= start < stop and len(spans) < REQUESTS_AT_ONCE:
+                spans.append(_Span(piece, start, stop))
+                start = stop
+        return spans
+
+    def _recheck_gap(self) -> None:
+        """List the segments again, and raise OSError if the gap remains. A listing during a join can miss one."""
         self._pieces = self._path._pieces()
         if not any(piece.start <= self._offset < piece.stop for piece in self._pieces):
             raise OSError(errno.EIO, f"its bytes from {self._offset} on are missing", str(self._path))
 
 
 Location = Path | BucketPath
-"""A place in a run's store."""
+"""A file or folder in a run's store."""
 
 
 def location_of(text: str, name: str = "run") -> Location:
     """Return the directory or bucket that a user has named. Raises ConfigError, or RunError if it cannot be read."""
-    if not (scheme := SCHEME.match(text)):
+    url_start = SCHEME.match(text)
+    if url_start is None:
         return Path(text)
-    if not (url := URL.fullmatch(text)):  # the text is not quoted, because it may hold a password
+    url = URL.fullmatch(text)
+    if url is None:  # The error does not quote the text, because it may hold a password.
         raise ConfigError(
-            f"{name}={scheme[0]}... must be a directory, or s3://, gs:// or az://BUCKET/PATH with only letters, "
+            f"{name}={url_start[0]}... must be a directory, or s3://, gs:// or az://BUCKET/PATH with only letters, "
             "digits and ._=+- in its names"
         )
     if not is_installed("obstore"):
         raise RunError(f"{name}={text} needs obstore: pip install obstore")
-    _check_variables(url[1])
-    path = BucketPath(url[1], url[2], url[3].lstrip("/"))
+    scheme, bucket, key = url.groups()
+    _check_variables(scheme)
+    path = BucketPath(scheme, bucket, key.lstrip("/"))
     try:
         path.is_dir()
     except OSError as error:
         remedy = "renew them, and set" if "Expired" in str(error.strerror) else "check its name, and"
-        raise RunError(f"{path} cannot be read: {error.strerror}; {remedy} {CREDENTIALS[url[1]]}") from None
+        raise RunError(f"{path} cannot be read: {error.strerror}; {remedy} {CREDENTIALS[scheme]}") from None
     return path
 
 
 def _check_variables(scheme: str) -> None:
     """Raise ConfigError for variables that would make obstore panic. Errors omit the values, which may be secret."""
     for name in sorted(os.environ.keys() & ENDPOINT_VARIABLES.get(scheme, ())):
-        if not (url := ENDPOINT.fullmatch(os.environ[name])) or int(url[1] or 0) > 65_535:
+        if not _is_endpoint(os.environ[name]):
             raise ConfigError(f"{name} must be a URL such as https://example.org:9000; correct it, or unset it")
     for name in HEADER_VARIABLES.get(scheme, ()):
         if re.search(r'[^!-~]|[<>"]', os.environ.get(name, "")):
             raise ConfigError(f"{name} must be printable ASCII without spaces, quotes or angle brackets; set it again")
 
 
+def _is_endpoint(text: str) -> bool:
+    url = ENDPOINT.fullmatch(text)
+    if url is None:
+        return False
+    port = url[1]
+    return port is None or int(port) <= 65_535
+
+
 def local_folder(path: Location) -> Path:
-    """Return the place for logs, locks and other files of this machine that belong to `path`."""
+    """Return where this machine keeps the logs and locks that belong to `path`. For a directory, that is `path`."""
     if isinstance(path, Path):
         return path
     state = Path(os.environ.get("XDG_STATE_HOME") or Path.home() / ".local/state")
@@ -367,9 +427,11 @@ def is_bucket(text: str) -> bool:
 
 def is_unreachable(error: BaseException) -> bool:
     """Return whether an error, or its cause, comes from a store that may work again later."""
-    return isinstance(error, BlockingIOError) or (error.__cause__ is not None and is_unreachable(error.__cause__))
+    if isinstance(error, BlockingIOError):
+        return True
+    return error.__cause__ is not None and is_unreachable(error.__cause__)
 
 
 def poll_s(path: Location, usual_s: float) -> float:
-    """Return the polling interval for a store. Each request to a bucket costs money."""
+    """Return the polling interval for a store. A bucket is polled less often, because each request costs money."""
     return usual_s if isinstance(path, Path) else max(usual_s, POLL_MIN_S)

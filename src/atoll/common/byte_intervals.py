@@ -7,7 +7,11 @@ from collections.abc import Iterator
 
 
 class ByteIntervals:
-    """A set of bytes, stored as sorted borders: intervals start at even indices and end at odd ones."""
+    """A set of byte offsets, stored as the sorted borders of its intervals.
+
+    The borders [0, 10, 30, 40] stand for the bytes 0 to 9 and 30 to 39. So an offset is in the set if an odd number
+    of borders is at or below it.
+    """
 
     def __init__(self) -> None:
         self._borders: list[int] = []
@@ -22,33 +26,45 @@ class ByteIntervals:
         return self._borders[1] if self._borders and self._borders[0] == 0 else 0
 
     def add(self, start: int, stop: int) -> None:
-        """Add the bytes from `start` to before `stop`; start < stop."""
-        self._set(start, stop, bisect_left(self._borders, start), bisect_right(self._borders, stop), outside=0)
+        """Add the bytes from `start` to before `stop`. The range must not be empty."""
+        self._set(start, stop, is_present=True)
 
     def remove(self, start: int, stop: int) -> None:
         """Remove the bytes from `start` to before `stop`."""
         if start < stop:
-            self._set(start, stop, bisect_left(self._borders, start), bisect_right(self._borders, stop), outside=1)
+            self._set(start, stop, is_present=False)
 
-    def _set(self, start: int, stop: int, first: int, last: int, *, outside: int) -> None:
-        """Replace the borders in the range. `start` and `stop` become borders where membership changes."""
-        before = [start] if first % 2 == outside else []
-        after = [stop] if last % 2 == outside else []
-        self._borders[first:last] = before + after
+    def _set(self, start: int, stop: int, *, is_present: bool) -> None:
+        """Drop all borders within the range. Each of its ends becomes a border if its neighbor differs from it."""
+        first = bisect_left(self._borders, start)
+        last = bisect_right(self._borders, stop)
+        is_present_before = first % 2 == 1
+        is_present_after = last % 2 == 1
+        new_borders = []
+        if is_present_before != is_present:
+            new_borders.append(start)
+        if is_present_after != is_present:
+            new_borders.append(stop)
+        self._borders[first:last] = new_borders
 
     def has(self, start: int, stop: int) -> bool:
         """Return whether all bytes from `start` to before `stop` are in the set."""
+        if start >= stop:
+            return True
         index = bisect_right(self._borders, start)
-        return start >= stop or (index % 2 == 1 and stop <= self._borders[index])
+        starts_inside = index % 2 == 1
+        return starts_inside and stop <= self._borders[index]
 
     def gaps(self, start: int, stop: int) -> Iterator[tuple[int, int]]:
         """Yield the missing intervals between `start` and `stop`, in order."""
         index = bisect_right(self._borders, start)
-        if index % 2:
+        if index % 2 == 1:  # `start` is in an interval, so the first gap begins at that interval's end.
             start = self._borders[index]
             index += 1
         while start < stop:
-            inside = index < len(self._borders)
-            yield start, min(self._borders[index], stop) if inside else stop
-            start = self._borders[index + 1] if inside else stop
+            if index >= len(self._borders):
+                yield start, stop
+                return
+            yield start, min(self._borders[index], stop)
+            start = self._borders[index + 1]
             index += 2

@@ -13,7 +13,7 @@ from atoll.common.control_groups import CGROUPS, PROC, groups_of, lines_of
 SAMPLE_NS = 100_000_000
 STARVED_NS = 5_000_000_000
 STARVED_SHARE = 0.02
-"""Share of a sample that a thread has waited for a core if it is starved. It then counts as such for STARVED_NS."""
+"""A thread that waits for a core for more than this share of the time counts as starved for the next STARVED_NS."""
 
 
 def usable_cores(proc: Path = PROC, cgroups: Path = CGROUPS) -> int:
@@ -21,34 +21,52 @@ def usable_cores(proc: Path = PROC, cgroups: Path = CGROUPS) -> int:
 
     More threads would be slower, because the kernel pauses all of them when the container's CPU quota is used up.
     """
-    cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
-    return max(1, min([cores, *(int(quota) for quota in _quotas(proc, cgroups))]))
+    cores = _available_cores()
+    for quota in _quotas(proc, cgroups):
+        cores = min(cores, int(quota))
+    return max(1, cores)
+
+
+def _available_cores() -> int:
+    if hasattr(os, "sched_getaffinity"):  # macOS lacks this call
+        return len(os.sched_getaffinity(0))
+    return os.cpu_count() or 1
 
 
 class Starvation:
-    """Follows how long one thread waits for a core. Only Linux reports that; elsewhere it is never starved."""
+    """Measures how long one thread waits for a core. Only Linux reports that; elsewhere the wait counts as zero."""
 
     def __init__(self) -> None:
-        self._sampled_ns = self._waited_ns = 0
-        self._until_ns = time.monotonic_ns() + STARVED_NS  # nothing is known yet, and starts are busy
+        self._sampled_ns = 0
+        self._waited_ns = 0
+        # The thread counts as starved at first, because there is no sample yet, and a starting machine is busy.
+        self._starved_until_ns = time.monotonic_ns() + STARVED_NS
 
     def is_starved(self, now_ns: int) -> bool:
-        """Return whether the calling thread has recently waited for long. now_ns: from time.monotonic_ns()."""
-        if (span_ns := now_ns - self._sampled_ns) >= SAMPLE_NS:
-            waited_ns = sum(int(line.split()[1]) for line in lines_of(PROC / "thread-self/schedstat"))
-            if waited_ns - self._waited_ns > STARVED_SHARE * span_ns:
-                self._until_ns = now_ns + STARVED_NS
+        """Return whether the calling thread has recently waited long for a core. `now_ns` is time.monotonic_ns()."""
+        elapsed_ns = now_ns - self._sampled_ns
+        if elapsed_ns >= SAMPLE_NS:
+            waited_ns = _total_wait_ns()
+            if waited_ns - self._waited_ns > STARVED_SHARE * elapsed_ns:
+                self._starved_until_ns = now_ns + STARVED_NS
             self._sampled_ns = now_ns
             self._waited_ns = waited_ns
-        return now_ns < self._until_ns
+        return now_ns < self._starved_until_ns
+
+
+def _total_wait_ns() -> int:
+    """Return the time that the calling thread has spent in the kernel's run queue."""
+    return sum(int(line.split()[1]) for line in lines_of(PROC / "thread-self/schedstat"))
 
 
 def _quotas(proc: Path, cgroups: Path) -> Iterator[float]:
+    """Yield the number of cores that each control group of this process allows."""
     for version, group in groups_of("cpu", proc, cgroups):
         with contextlib.suppress(ValueError, IndexError, ZeroDivisionError):  # "max" means no limit
             if version == 2:
                 quota, period = lines_of(group / "cpu.max")[0].split()
             else:
-                quota, period = (lines_of(group / f"cpu.cfs_{name}_us")[0] for name in ("quota", "period"))
+                quota = lines_of(group / "cpu.cfs_quota_us")[0]
+                period = lines_of(group / "cpu.cfs_period_us")[0]
             if int(quota) > 0:
                 yield int(quota) / int(period)

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import NamedTuple
 
 TPU_COORDINATOR_PORT = 8482
-"""JAX's own choice on TPUs."""
+"""The port that JAX uses by default on TPUs."""
 
 
 class JaxHosts(NamedTuple):
@@ -19,13 +19,16 @@ class JaxHosts(NamedTuple):
 
 
 def find_jax_hosts(environ: Mapping[str, str]) -> JaxHosts | None:
-    """Return the hosts by MaxText's variables, or else by those of a TPU pod. None if neither are set."""
+    """Return the hosts that MaxText's variables describe, or else those of a TPU pod. None if there are neither."""
     nodes = _read_number(environ, "NNODES")
     coordinator = environ.get("JAX_COORDINATOR_IP")
     if nodes is None or not coordinator:
         return _find_tpu_hosts(environ)
     return JaxHosts(
-        nodes, _read_number(environ, "NODE_RANK"), coordinator, _read_number(environ, "JAX_COORDINATOR_PORT")
+        nodes=nodes,
+        node_rank=_read_number(environ, "NODE_RANK"),
+        coordinator=coordinator,
+        port=_read_number(environ, "JAX_COORDINATOR_PORT"),
     )
 
 

@@ -18,7 +18,7 @@ SITE_RULE = "1 to 32 lowercase letters, digits, '.', '_' or '-' (first a letter 
 METRIC_PATTERN = r"[A-Za-z0-9._/-]{1,64}"
 METRIC_RULE = "1 to 64 letters, digits, '.', '_', '/' or '-'"
 COUNT_MAX = 2**53
-"""Largest number of tokens or steps: above it, floats are not exact. No run gets there."""
+"""Largest number of tokens or steps. Floats cannot represent every integer above it."""
 FRAGMENTS_MAX = 100_000
 
 Count = Annotated[int, Meta(le=COUNT_MAX)]
@@ -32,7 +32,7 @@ Hash = Annotated[str, Meta(pattern="^([0-9a-f]{32})?$")]
 Hashes = Annotated[str, Meta(pattern="^([0-9a-f]{32})*$")]
 """Digests of all ranges in one shard's part, concatenated."""
 FragmentIndex = Annotated[int, Meta(lt=FRAGMENTS_MAX, title="fragment")]
-"""Index of one of the run's P fragments."""
+"""Index of one of the run's fragments."""
 ONE_PER_FRAGMENT = Meta(max_length=FRAGMENTS_MAX, title="one per fragment")
 PerFragment = Annotated[tuple[T, ...], ONE_PER_FRAGMENT]
-"""P entries, or none."""
+"""One entry per fragment, or empty."""

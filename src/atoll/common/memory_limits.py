@@ -1,4 +1,4 @@
-"""Free memory, by machine and control group.
+"""Measures the free memory of this machine, and of the control groups that limit this process.
 
 Shared memory is allocated page by page at first access. If a page cannot be allocated, the kernel kills the process in
 the middle of training, with a bus error or as out of memory. Learners therefore check before they join.
@@ -11,15 +11,26 @@ import os
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
+from typing import NamedTuple
 
 from atoll.common.control_groups import CGROUPS, PROC, groups_of, lines_of
 
-NAMES = {
-    1: ("memory.limit_in_bytes", "memory.usage_in_bytes", ("total_inactive_file ", "total_active_file ")),
-    2: ("memory.max", "memory.current", ("inactive_file ", "active_file ")),
-}
-"""Limit, usage and reclaimable cache, by version of control groups."""
 GIB = 2**30
+
+
+class _GroupNames(NamedTuple):
+    """The names under which one version of control groups reports memory."""
+
+    limit_file: str
+    usage_file: str
+    cache_prefixes: tuple[str, ...]
+    """Beginnings of the lines in memory.stat that count cached files."""
+
+
+NAMES_BY_VERSION = {
+    1: _GroupNames("memory.limit_in_bytes", "memory.usage_in_bytes", ("total_inactive_file ", "total_active_file ")),
+    2: _GroupNames("memory.max", "memory.current", ("inactive_file ", "active_file ")),
+}
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,7 +43,8 @@ class FreeSpace:
 
 def free_memory(proc: Path = PROC, cgroups: Path = CGROUPS) -> FreeSpace | None:
     """Return the tightest limit, or None if the system reports none."""
-    return min([*_of_machine(proc), *_of_groups(proc, cgroups)], key=lambda memory: memory.free_bytes, default=None)
+    limits = [*_free_in_machine(proc), *_free_in_groups(proc, cgroups)]
+    return min(limits, key=lambda limit: limit.free_bytes, default=None)
 
 
 def free_disk(fd: int) -> FreeSpace:
@@ -41,27 +53,29 @@ def free_disk(fd: int) -> FreeSpace:
     return FreeSpace(stat.f_bavail * stat.f_frsize, "the temporary folder (TMPDIR)")
 
 
-def _of_machine(proc: Path) -> Iterator[FreeSpace]:
-    free = {line.split(":")[0]: line.split()[1] for line in lines_of(proc / "meminfo") if ":" in line}
-    if "MemAvailable" in free:
-        kib = int(free["MemAvailable"]) + int(free.get("SwapFree", 0))
-        yield FreeSpace(1024 * kib, "this machine's memory")
+def _free_in_machine(proc: Path) -> Iterator[FreeSpace]:
+    """Yield the machine's free memory and swap space, if the system reports them."""
+    meminfo = {line.split(":")[0]: line.split()[1] for line in lines_of(proc / "meminfo") if ":" in line}
+    if "MemAvailable" in meminfo:
+        free_kib = int(meminfo["MemAvailable"]) + int(meminfo.get("SwapFree", 0))
+        yield FreeSpace(1024 * free_kib, "this machine's memory")
 
 
-def _of_groups(proc: Path, cgroups: Path) -> Iterator[FreeSpace]:
+def _free_in_groups(proc: Path, cgroups: Path) -> Iterator[FreeSpace]:
+    """Yield the free memory of each group with a limit. Cached files, such as a loaded model's, count as free."""
     for version, group in groups_of("memory", proc, cgroups):
-        yield from _of_group(group, *NAMES[version])
-
-
-def _of_group(group: Path, limit: str, usage: str, cache: tuple[str, ...]) -> Iterator[FreeSpace]:
-    """Yield one group's limit. Cached files, such as a model that was just loaded, count as free memory."""
-    with contextlib.suppress(ValueError, IndexError):  # "max" means no limit; the file may also be missing
-        limit_bytes = int(lines_of(group / limit)[0])
-        used_bytes = int(lines_of(group / usage)[0])
-        idle = [int(line.split()[1]) for line in lines_of(group / "memory.stat") if line.startswith(cache)]
-        yield FreeSpace(max(0, limit_bytes - used_bytes + sum(idle)), f"the memory limit of this job ({limit})")
+        names = NAMES_BY_VERSION[version]
+        with contextlib.suppress(ValueError, IndexError):  # "max" means no limit; the file may also be missing
+            limit_bytes = int(lines_of(group / names.limit_file)[0])
+            used_bytes = int(lines_of(group / names.usage_file)[0])
+            cache_lines = [line for line in lines_of(group / "memory.stat") if line.startswith(names.cache_prefixes)]
+            cached_bytes = sum(int(line.split()[1]) for line in cache_lines)
+            free_bytes = max(0, limit_bytes - used_bytes + cached_bytes)
+            yield FreeSpace(free_bytes, f"the memory limit of this job ({names.limit_file})")
 
 
 def gib(size_bytes: int) -> str:
-    """Format a size."""
-    return f"{size_bytes / GIB:.2f} GiB" if size_bytes >= GIB / 100 else f"{size_bytes / 2**20:.1f} MiB"
+    """Format a size in GiB, or in MiB if it is tiny."""
+    if size_bytes >= GIB / 100:
+        return f"{size_bytes / GIB:.2f} GiB"
+    return f"{size_bytes / 2**20:.1f} MiB"

@@ -18,6 +18,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 PR_SET_PDEATHSIG = 1
+# The child's first code. Its arguments: the standard library's paths, the separator, the parent's paths, the module.
 _BOOT = (
     "import sys; standard = sys.argv[1].split(sys.argv[2]); sys.path.sort(key=lambda p: p not in standard); "
     "sys.path += [p for p in sys.argv[3].split(sys.argv[2]) if p not in sys.path]; del sys.argv[1:4]; "
@@ -27,36 +28,35 @@ _BOOT = (
 
 def python_command(module: str, *words: str) -> list[str]:
     """Return the command that runs `module` in a child process. There, sys.argv is [..., module, *words]."""
-    ours = [str(Path(__file__).resolve().parents[2]), *filter(os.path.isabs, sys.path)]
-    paths = [os.pathsep.join(_standard_library()), os.pathsep, os.pathsep.join(ours)]
-    return [sys.executable, "-P", "-c", _BOOT, *paths, module, *words]
+    package_root = str(Path(__file__).resolve().parents[2])
+    parent_paths = os.pathsep.join([package_root, *filter(os.path.isabs, sys.path)])
+    standard_paths = os.pathsep.join(_standard_library())
+    return [sys.executable, "-P", "-c", _BOOT, standard_paths, os.pathsep, parent_paths, module, *words]
 
 
 def _standard_library() -> Sequence[str]:
     """Return the entries of sys.path for the standard library."""
     folders = {sysconfig.get_path(name) for name in ("stdlib", "platstdlib")}
-    packed = f"python{sys.version_info.major}{sys.version_info.minor}.zip"
-    inside = {os.path.join(home, "lib-dynload") for home in folders}
-    beside = {os.path.join(os.path.dirname(home), packed) for home in folders}
-    return sorted(folders | inside | beside)
+    archive_name = f"python{sys.version_info.major}{sys.version_info.minor}.zip"
+    extension_folders = {os.path.join(folder, "lib-dynload") for folder in folders}
+    archives = {os.path.join(os.path.dirname(folder), archive_name) for folder in folders}
+    return sorted(folders | extension_folders | archives)
 
 
-KEPT = {signal.SIGKILL, signal.SIGSTOP, signal.SIGCONT, signal.SIGCHLD, signal.SIGABRT, signal.SIGPIPE}
+UNTOUCHED_SIGNALS = {signal.SIGKILL, signal.SIGSTOP, signal.SIGCONT, signal.SIGCHLD, signal.SIGABRT, signal.SIGPIPE}
 """Signals that cannot be caught, or that must keep their effect. Python ignores SIGPIPE anyway."""
-FAULTS = {signal.SIGSEGV, signal.SIGBUS, signal.SIGFPE, signal.SIGILL, signal.SIGTRAP, signal.SIGSYS}
+FAULT_SIGNALS = {signal.SIGSEGV, signal.SIGBUS, signal.SIGFPE, signal.SIGILL, signal.SIGTRAP, signal.SIGSYS}
 
 
-def others_signals() -> set[int]:
-    """Return the signals that are sent to a whole process group, and that only the user's main process should
-    handle.
-    """
-    return {int(number) for number in signal.valid_signals() - KEPT - FAULTS}
+def group_signals() -> set[int]:
+    """Return the signals that may reach a whole process group, but that only the user's main process should handle."""
+    return {int(number) for number in signal.valid_signals() - UNTOUCHED_SIGNALS - FAULT_SIGNALS}
 
 
 @contextlib.contextmanager
 def held_signals() -> Iterator[None]:
-    """Block these signals for a child started in this block, until it calls `ignore_signals`."""
-    before = signal.pthread_sigmask(signal.SIG_BLOCK, others_signals())
+    """Block the group's signals. A child that starts in this block inherits that, until it calls `ignore_signals`."""
+    before = signal.pthread_sigmask(signal.SIG_BLOCK, group_signals())
     try:
         yield
     finally:
@@ -65,18 +65,19 @@ def held_signals() -> Iterator[None]:
 
 def ignore_signals() -> None:
     """Ignore group signals in a child process; its parent decides whether to stop."""
-    for number in others_signals():
+    for number in group_signals():
         # The C library reserves some real-time signals.
         with contextlib.suppress(OSError, ValueError):
             signal.signal(number, signal.SIG_IGN)
-    signal.pthread_sigmask(signal.SIG_UNBLOCK, others_signals())
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, group_signals())
 
 
 def die_with_parent(parent: int) -> None:
     """End this process at once when its parent dies. launcher/keeper.py has a copy, because it imports nothing."""
-    if hasattr(libc := ctypes.CDLL(None), "prctl"):  # macOS lacks this call
+    libc = ctypes.CDLL(None)
+    if hasattr(libc, "prctl"):  # macOS lacks this call
         libc.prctl(PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
-    if os.getppid() != parent:
+    if os.getppid() != parent:  # The parent has died already.
         os._exit(1)
 
 

@@ -46,23 +46,23 @@ class Ending(Enum):
         return self in (Ending.STOPPED, Ending.PLANNED)
 
 
-class Event(msgspec.Struct, frozen=True, tag=True):
+class ScriptEvent(msgspec.Struct, frozen=True, tag=True):
     """One line of the file."""
 
 
-class Joining(Event, frozen=True):
+class Joining(ScriptEvent, frozen=True):
     """The script has called `atoll.join`."""
 
 
-class Trained(Event, frozen=True):
+class Trained(ScriptEvent, frozen=True):
     """The learner has made its first step."""
 
 
-class Merged(Event, frozen=True):
+class WorkMerged(ScriptEvent, frozen=True, tag="Merged"):
     """The syncer has merged work of this learner."""
 
 
-class Ended(Event, frozen=True):
+class Ended(ScriptEvent, frozen=True):
     """The learner has ended, or could not join."""
 
     ending: Ending
@@ -72,28 +72,31 @@ class Ended(Event, frozen=True):
     """After an early stop, the learner's name and generation."""
 
 
-class TrainsAlone(Event, frozen=True):
-    """An optimizer has stepped, perhaps outside the run. integrations/hook writes this line without importing Atoll."""
+class TrainsAlone(ScriptEvent, frozen=True):
+    """An optimizer has stepped, perhaps in a script that has not joined.
+
+    integrations/hook writes this line by hand, because it must not import Atoll.
+    """
 
     advice: str
     """How the script could join."""
 
 
-class StageDone(Event, frozen=True):
+class StageDone(ScriptEvent, frozen=True):
     """The command has completed a training that comes before the one of `--stage`."""
 
     stage: int
 
 
-class Message(Event, frozen=True):
+class Message(ScriptEvent, frozen=True):
     """A line for the launcher's console."""
 
     text: str
     is_local: bool = False
-    """Whether to show it even beside the syncer, whose tape has the run's other warnings."""
+    """Whether the tape lacks this warning. A launcher that shows the tape's warnings skips the other messages."""
 
 
-_DECODER = msgspec.json.Decoder(Joining | Trained | Merged | Ended | TrainsAlone | StageDone | Message)
+_DECODER = msgspec.json.Decoder(Joining | Trained | WorkMerged | Ended | TrainsAlone | StageDone | Message)
 
 
 @dataclass(slots=True)
@@ -115,7 +118,7 @@ class StartRecord:
     def is_run_over(self) -> bool:
         return self.ending is Ending.RUN_OVER
 
-    def add(self, event: Event) -> None:
+    def add(self, event: ScriptEvent) -> None:
         """Update the record with the next event."""
         match event:
             case Joining():
@@ -124,7 +127,7 @@ class StartRecord:
                     self.ended = None  # A script may try again, for example with a smaller batch.
             case Trained():
                 self.has_trained = True
-            case Merged():
+            case WorkMerged():
                 self.was_merged = True
             case Ended():
                 # The first rank's error is the cause of the later ones.
@@ -204,13 +207,13 @@ def own_record() -> StartRecord:
     return StartRecord() if path is None else EventReader(path).read()
 
 
-def append_event(path: Path, event: Event) -> None:
+def append_event(path: Path, event: ScriptEvent) -> None:
     """Append an event with a single write, so that the lines of several ranks do not mix."""
     with contextlib.suppress(OSError), path.open("ab", buffering=0) as file:
         file.write(msgspec.json.encode(event) + b"\n")
 
 
-def report_event(event: Event) -> None:
+def report_event(event: ScriptEvent) -> None:
     """Send an event to the launcher, if there is one."""
     path = own_events_file()
     if path is not None:
@@ -246,7 +249,7 @@ class ActivityReporter:
         self._was_merged = False
 
     def report(self, *, was_merged: bool) -> None:
-        """Touch the file. Its time of change is the sign of life, so it does not grow with each step."""
+        """Touch the events' file as a heartbeat. An event per step would make the file grow without limit."""
         path = own_events_file()
         if path is None:
             return
@@ -254,7 +257,7 @@ class ActivityReporter:
             os.utime(path)
         if was_merged and not self._was_merged:
             self._was_merged = True
-            report_event(Merged())
+            report_event(WorkMerged())
 
 
 def _one_line(text: str) -> str:

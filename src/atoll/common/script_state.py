@@ -7,10 +7,12 @@ from pathlib import Path
 
 ATTACH = "ATOLL_ATTACH"
 """Environment variable with the stage in which a Trainer joins, counted from 1. `atoll.join` removes it."""
+
+# These environment variables carry --private-data, --data-weight and --gpu-buffer-limit.
 PRIVATE_DATA = "ATOLL_PRIVATE_DATA"
 DATA_WEIGHT = "ATOLL_DATA_WEIGHT"
 GPU_BUFFER_LIMIT = "ATOLL_GPU_BUFFER_LIMIT"
-"""Environment variables with the options of these names."""
+
 OWN_GPUS = "ATOLL_OWN_GPUS"
 """Environment variable with this learner's share of the GPUs, such as "CUDA_VISIBLE_DEVICES=2,3"."""
 LENDER = "ATOLL_LENDER"
@@ -18,11 +20,16 @@ LENDER = "ATOLL_LENDER"
 
 
 def lender_pid() -> int:
-    """Return the PID of the `atoll run --when-idle` that started this script; 0 if none did, or it is hidden."""
+    """Return the PID of the `atoll run --when-idle` that started this script.
+
+    The result is 0 if there is none, or if this process cannot see it, as from within a container.
+    """
     text = os.environ.get(LENDER, "")
     return int(text) if text.isdecimal() and os.path.exists(f"/proc/{text}") else 0
 
 
 def own_folder(folder: str | os.PathLike[str], name: str) -> str:
     """Return `folder/name`, or `folder` unchanged if it or its parent is already called `name`."""
-    return os.fspath(folder) if name in Path(folder).parts[-2:] else os.path.join(folder, name)
+    if name in Path(folder).parts[-2:]:
+        return os.fspath(folder)
+    return os.path.join(folder, name)

@@ -40,7 +40,7 @@ class Table(Generic[StateT, CauseT]):
 YOUNG = 8
 """Number of values below which an average is not trusted."""
 STEADY_FACTOR = 4
-"""Largest multiple of the average that `add_steady` lets in."""
+"""`add_steady` caps a value at this multiple of the average."""
 
 
 class Average:
@@ -56,35 +56,33 @@ class Average:
     def add(self, value: float) -> None:
         """Add one value."""
         self.count += 1
-        self.value = value if self.value is None else self.value + self.rate * (value - self.value)
-
-    @property
-    def young(self) -> bool:
-        """Whether there are too few values to trust the average."""
-        return self.count < YOUNG
+        if self.value is None:
+            self.value = value
+        else:
+            self.value += self.rate * (value - self.value)
 
     def add_steady(self, value: float, least: float = 0.0) -> None:
-        """Like `add`, but cap the value at 4 times the average (or at `least`), so that an outage does not look like a
-        new pace.
+        """Add a value, but cap an outlier, so that an outage does not look like a new pace.
 
-        Not capped while `young`: a first value that is far too small would hold the average down for long.
+        The cap is STEADY_FACTOR times the average, or `least` if that is more. The first few values are not capped,
+        because a first value that is far too small would hold the average down for a long time.
         """
-        if not self.young:
+        if self.count >= YOUNG:
             value = min(value, max(STEADY_FACTOR * self.get(), least))
         self.add(value)
 
     def get(self, default: float = 0.0) -> float:
-        """The average, or `default` before the first value."""
+        """Return the average, or `default` before the first value."""
         return default if self.value is None else self.value
 
 
 @dataclass(frozen=True, slots=True)
 class Wake:
-    """The time requested by SetTimer has come. Extra ones are harmless."""
+    """The event for the time that SetTimer requested. A Wake at any other time is harmless."""
 
 
 @dataclass(frozen=True, slots=True)
 class SetTimer:
-    """Send Wake at this time. Replaces the previous timer."""
+    """The action that asks the driver for a Wake at this time. It replaces the previous timer."""
 
     at_ns: int

@@ -1,4 +1,4 @@
-"""stdout and stderr that never raise.
+"""Keeps a process alive when its output fails, and handles the signals that ask it to end.
 
 A closed terminal, a pipe without a reader, a log on a full disk, a missing descriptor or an unsupported encoding would
 each make `print` fail in the middle of a run.
@@ -27,17 +27,17 @@ T = TypeVar("T")
 CHUNK_BYTES = 4096
 """Bytes that a writable pipe accepts at once (PIPE_BUF)."""
 READER_WAIT_S = 1.0
-"""How long to wait for a stalled reader, such as a pager or a terminal after Ctrl-S; later output is dropped."""
+"""Seconds to wait for a stalled reader, such as a pager or a terminal after Ctrl-S, before output is dropped."""
 
 _logger = logging.getLogger("atoll")
 
 
-class PatientOutput(io.RawIOBase):
+class LossyOutput(io.RawIOBase):
     """A descriptor that drops output it cannot write. Never raises and never blocks for long."""
 
     def __init__(self, fd: int) -> None:
         self._fd = fd
-        self._behind = False
+        self._is_dropping = False
         mode = os.fstat(fd).st_mode
         self._can_block = not stat.S_ISREG(mode)
 
@@ -54,18 +54,21 @@ class PatientOutput(io.RawIOBase):
         """Write what is possible, but report all bytes as written."""
         rest = bytes(data)
         size = len(rest)
-        if self._behind and self._is_writable(0.0):
-            rest = b"\n" + rest  # the newline ends the line that was cut off
-            self._behind = False
+        if self._is_dropping and self._is_writable(0.0):
+            rest = b"\n" + rest  # The newline ends the line that was cut off.
+            self._is_dropping = False
         while rest:
-            if not self._is_writable(0.0 if self._behind else READER_WAIT_S):
-                self._behind = True
+            wait_s = 0.0 if self._is_dropping else READER_WAIT_S
+            if not self._is_writable(wait_s):
+                self._is_dropping = True
                 break
             try:
-                rest = rest[os.write(self._fd, rest[:CHUNK_BYTES]) :]
+                written = os.write(self._fd, rest[:CHUNK_BYTES])
             except OSError as error:
-                self._behind |= error.errno in (errno.ENOSPC, errno.EDQUOT, errno.EAGAIN)
+                if error.errno in (errno.ENOSPC, errno.EDQUOT, errno.EAGAIN):
+                    self._is_dropping = True
                 break
+            rest = rest[written:]
         return size
 
     def _is_writable(self, wait_s: float) -> bool:
@@ -76,8 +79,11 @@ class PatientOutput(io.RawIOBase):
         return bool(poll.poll(1000 * wait_s))
 
 
-def open_missing() -> None:
-    """Open descriptors 0, 1 and 2 if they are closed; otherwise the next file would get the number, and any output."""
+def open_standard_descriptors() -> None:
+    """Open descriptors 0, 1 and 2 if they are closed.
+
+    Otherwise the next file that is opened would get one of these numbers, and `print` would write into it.
+    """
     for fd in (0, 1, 2):
         try:
             os.fstat(fd)
@@ -86,14 +92,14 @@ def open_missing() -> None:
             os.set_inheritable(fd, True)
 
 
-def settle(*, lasting: bool) -> None:
+def make_streams_safe(*, is_long_running: bool) -> None:
     """Make stdout and stderr safe. Call it once when a process starts.
 
-    lasting: the process does more than print, and continues even if its output fails. Otherwise a closed pipe ends it.
+    A long-running process continues even if its output fails. Any other process is ended by a closed pipe, as usual.
     """
-    open_missing()
-    sys.stdout = _safe_stream(sys.stdout, 1, lasting=lasting)
-    sys.stderr = _safe_stream(sys.stderr, 2, lasting=lasting)
+    open_standard_descriptors()
+    sys.stdout = _safe_stream(sys.stdout, 1, is_long_running=is_long_running)
+    sys.stderr = _safe_stream(sys.stderr, 2, is_long_running=is_long_running)
 
 
 def silence(stream: TextIO) -> None:
@@ -103,12 +109,13 @@ def silence(stream: TextIO) -> None:
     os.close(devnull)
 
 
-def _safe_stream(stream: TextIO | None, fd: int, *, lasting: bool) -> TextIO:
+def _safe_stream(stream: TextIO | None, fd: int, *, is_long_running: bool) -> TextIO:
     encoding = getattr(stream, "encoding", None) or "utf-8"
-    if lasting or stream is None:
-        raw = PatientOutput(fd)
+    if is_long_running or stream is None:
+        buffer = io.BufferedWriter(LossyOutput(fd))
+        is_stderr = fd == 2
         return io.TextIOWrapper(
-            io.BufferedWriter(raw), encoding, errors="backslashreplace", line_buffering=True, write_through=fd == 2
+            buffer, encoding, errors="backslashreplace", line_buffering=True, write_through=is_stderr
         )
     if isinstance(stream, io.TextIOWrapper):
         stream.reconfigure(errors="backslashreplace")
@@ -131,27 +138,31 @@ class SafeCallbacks:
 
 
 def ending_signals() -> tuple[signal.Signals, ...]:
-    """Return the signals that ask a process to end: without SIGHUP if it is ignored, as under nohup."""
-    hung_up = signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN
-    return (signal.SIGINT, signal.SIGTERM, *((signal.SIGHUP,) if hung_up else ()))
+    """Return the signals that ask a process to end. SIGHUP is left out if it is ignored, as under nohup."""
+    if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:
+        return (signal.SIGINT, signal.SIGTERM)
+    return (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 
 @contextmanager
 def interrupted_by_signals() -> Iterator[None]:
     """Treat every request to end like Ctrl-C, so that the block deletes its temporary files."""
-    numbers = ending_signals() if threading.current_thread() is threading.main_thread() else ()
-    before = {number: signal.signal(number, signal.default_int_handler) for number in numbers}
+    previous_handlers = {}
+    if threading.current_thread() is threading.main_thread():  # Other threads cannot set handlers.
+        for number in ending_signals():
+            previous_handlers[number] = signal.signal(number, signal.default_int_handler)
     try:
         yield
     finally:
-        for number, handler in before.items():
+        for number, handler in previous_handlers.items():
             signal.signal(number, handler)
 
 
 class EndRequests:
     """Counts requests to end the process.
 
-    Only Ctrl-C counts again: a service manager sends SIGTERM to every process, and some of them pass it on.
+    After the first request, only Ctrl-C counts. One SIGTERM can arrive several times, because a service manager sends
+    it to every process, and some of them pass it on.
     """
 
     def __init__(self) -> None:

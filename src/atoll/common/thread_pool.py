@@ -55,15 +55,16 @@ class ThreadPool:
         for item in items:
             if len(running) >= self._running_max:
                 done, running = wait(running, return_when=FIRST_COMPLETED)
-                if any(each.exception() for each in done):
+                if any(future.exception() for future in done):
                     break
-            futures.append(self._threads.submit(work, item))
-            running.add(futures[-1])
+            future = self._threads.submit(work, item)
+            futures.append(future)
+            running.add(future)
         wait(running)
-        return [each.result() for each in futures]
+        return [future.result() for future in futures]
 
     def begin(self, work: Callable[[], Result]) -> asyncio.Future[Result]:
-        """Run `work` in the pool; call it from the event loop."""
+        """Start `work` in the pool. Call this from the event loop."""
         return asyncio.get_running_loop().run_in_executor(self._threads, work)
 
     def close(self) -> None:

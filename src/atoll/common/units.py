@@ -1,4 +1,4 @@
-"""Quantities as people write them: 1 Gbit/s, 1.3B, 20 ms."""
+"""Parses and formats quantities as people write them: 1 Gbit/s, 1.3B, 20 ms."""
 
 from __future__ import annotations
 
@@ -11,13 +11,17 @@ from atoll.errors import ConfigError, nearest, shown
 
 COUNTS = {"": 1.0, "k": 1e3, "M": 1e6, "B": 1e9, "G": 1e9, "T": 1e12}
 PREFIXES = {"": 1.0, "k": 1e3, "M": 1e6, "G": 1e9, "T": 1e12}
-BINARY = {"Ki": 2.0**10, "Mi": 2.0**20, "Gi": 2.0**30, "Ti": 2.0**40}
-SIZES = {f"{p}B": k for p, k in (PREFIXES | BINARY | {"K": 1e3}).items()} | {p[0]: k for p, k in BINARY.items()}
-"""GB is 1e9 bytes and GiB is 2**30. A bare G is 2**30 too, as in Slurm, Docker and systemd."""
+SIZES = {
+    "B": 1.0, "kB": 1e3, "MB": 1e6, "GB": 1e9, "TB": 1e12,
+    "KiB": 2.0**10, "MiB": 2.0**20, "GiB": 2.0**30, "TiB": 2.0**40,
+    "KB": 1e3,
+    "K": 2.0**10, "M": 2.0**20, "G": 2.0**30, "T": 2.0**40,
+}  # fmt: skip
+"""Bytes per unit. A bare G means GiB, as in Slurm, Docker and systemd."""
 RATES = {"bit/s": 1 / 8, "bps": 1 / 8, "B/s": 1.0}
 UNITS: dict[str, dict[str, float]] = {
     "count": COUNTS,
-    "rate": {f"{p}{unit}": k * factor for p, k in PREFIXES.items() for unit, factor in RATES.items()},
+    "rate": {prefix + unit: scale * factor for prefix, scale in PREFIXES.items() for unit, factor in RATES.items()},
     "size": SIZES,
     "time": {"ms": 1e-3, "s": 1.0, "m": 60.0, "min": 60.0, "h": 3600.0, "d": 86_400.0, "day": 86_400.0,
              "days": 86_400.0, "years": 365 * 86_400.0, "year": 365 * 86_400.0},
@@ -26,26 +30,37 @@ UNITS: dict[str, dict[str, float]] = {
 EXAMPLES = {"count": "1.3B", "rate": "1 Gbit/s", "size": "80 GB", "time": "30 s"}
 INTERVAL_MAX_S = 366 * 86_400.0
 AMBIGUOUS = "Bps"
-"""Used for both bits and bytes, so the user must be explicit."""
+"""A unit that people use for both bits and bytes, and that is therefore refused."""
 NUMBER = re.compile(r"\s*([+-]?[0-9][0-9_,]*(?:\.[0-9]*)?(?:[eE][+-]?[0-9]+)?|[+-]?\.[0-9]+)\s*(.*?)\s*")
+"""Splits a text such as "1,500.5 MB" into its number and its unit."""
 
 
 def quantity(value: Any, kind: str, name: str, *, zero: bool = False) -> float:
-    """Convert a value from a file or command line to the base unit of `kind`. ConfigError refers to it as `name`.
+    """Convert a value from a file or command line to its base unit. Only counts and 0 need no unit.
 
-    zero: whether 0 is allowed. Only counts and 0 need no unit.
+    Args:
+        value: A text such as "80 GB", or a number.
+        kind: A key of UNITS.
+        name: The option's name, for error messages.
+        zero: Whether 0 is allowed.
+
+    Raises:
+        ConfigError: The value is malformed, has a wrong unit, or is out of range.
     """
     if isinstance(value, bool) or not isinstance(value, str | int | float):
         raise ConfigError(f"{name}={shown(value)} must be text like {EXAMPLES[kind]!r}")
-    found = NUMBER.fullmatch(value if isinstance(value, str) else repr(value))
-    if found is None:
+    text = value if isinstance(value, str) else repr(value)
+    match = NUMBER.fullmatch(text)
+    if match is None:
         raise ConfigError(f"{name}={shown(value)} must be a number with a unit, like {EXAMPLES[kind]!r}")
-    number = float(found[1].replace("_", "").replace(",", ""))
-    unit = found[2]
-    factor = UNITS[kind].get(unit)
-    if factor is None and not (number == 0 and not unit):
-        raise ConfigError(f"{name}={shown(value)}: {_remedy(found[1], unit, kind)}")
-    result = number * (factor or 0.0)
+    digits, unit = match.groups()
+    number = float(digits.replace("_", "").replace(",", ""))
+    if unit in UNITS[kind]:
+        result = number * UNITS[kind][unit]
+    elif number == 0 and not unit:
+        result = number
+    else:
+        raise ConfigError(f"{name}={shown(value)}: {_explain_wrong_unit(digits, unit, kind)}")
     if not isfinite(result):
         raise ConfigError(f"{name}={shown(value)} is too large")
     if result < 0 or (result == 0 and not zero):
@@ -61,45 +76,45 @@ def interval_s(name: str, text: str, *, least_s: float = 1.0) -> float:
     return seconds
 
 
-def _remedy(number: str, unit: str, kind: str) -> str:
-    units = UNITS[kind]
+def _explain_wrong_unit(number: str, unit: str, kind: str) -> str:
     if not unit:
         return f"a unit is missing; write it like {EXAMPLES[kind]!r}"
     prefix = unit.removesuffix(AMBIGUOUS)
     if kind == "rate" and unit.endswith(AMBIGUOUS) and prefix in PREFIXES:
         return f"unit {unit!r} can mean bits or bytes; write '{number} {prefix}B/s' or '{number} {prefix}bit/s'"
-    alike = [u for u in units if u[:1].lower() == unit[:1].lower() and get_close_matches(unit, [u])]
-    return f"unit {unit!r} is not a {kind} unit; {nearest(unit, alike or [u for u in units if u])}"
+    units = [known for known in UNITS[kind] if known]
+    same_initial = [known for known in units if known[0].lower() == unit[0].lower()]
+    similar = [known for known in same_initial if get_close_matches(unit, [known])]
+    suggestions = similar if similar else units
+    return f"unit {unit!r} is not a {kind} unit; {nearest(unit, suggestions)}"
 
 
 def format_quantity(value: float, kind: str) -> str:
     """Format a quantity with three digits and a unit. Rates are in bit/s, as links are sold."""
     if kind == "time":
-        return _time(value)
+        return _format_time(value)
     if kind == "rate":
-        return f"{_prefixed(value * 8)}bit/s"
+        number, prefix = _number_and_prefix(value * 8)
+        return f"{number} {prefix}bit/s"
+    number, prefix = _number_and_prefix(value)
     if kind == "size":
-        return f"{_prefixed(value)}B"
-    number, prefix = _scaled(value)
-    return f"{number}{prefix.replace('G', 'B')}"
+        return f"{number} {prefix}B"
+    return number + prefix.replace("G", "B")  # Counts use B for billions.
 
 
-def _prefixed(value: float) -> str:
-    number, prefix = _scaled(value)
-    return f"{number} {prefix}"
-
-
-def _scaled(value: float) -> tuple[str, str]:
+def _number_and_prefix(value: float) -> tuple[str, str]:
+    """Return ("1.5", "M") for 1,500,000."""
     for prefix in ("T", "G", "M", "k"):
-        if value >= 0.9995 * PREFIXES[prefix]:
+        if value >= 0.9995 * PREFIXES[prefix]:  # With three digits, 999.5k rounds to 1M.
             return f"{value / PREFIXES[prefix]:.3g}", prefix
     return f"{value:.3g}", ""
 
 
-def _time(value_s: float) -> str:
-    for unit, above in (("years", 2.0), ("days", 2.0), ("h", 2.0), ("min", 2.0), ("s", 1.0)):
-        if value_s >= above * UNITS["time"][unit]:
-            return f"{value_s / UNITS['time'][unit]:.3g} {unit}"
+def _format_time(value_s: float) -> str:
+    for unit, smallest_count in (("years", 2.0), ("days", 2.0), ("h", 2.0), ("min", 2.0), ("s", 1.0)):
+        unit_s = UNITS["time"][unit]
+        if value_s >= smallest_count * unit_s:
+            return f"{value_s / unit_s:.3g} {unit}"
     return f"{value_s * 1e3:.3g} ms"
 
 

@@ -6,19 +6,19 @@ from collections.abc import Callable
 
 
 class WaitNotice:
-    """Prints the cause of a wait and its way out, once per cause. warn: prints a line."""
+    """Passes the explanation of a wait to `warn`, once for each new cause."""
 
     def __init__(self, warn: Callable[[str], None]) -> None:
         self._warn = warn
         self._cause: object = None
 
     def show(self, text: str, cause: object = None) -> None:
-        """Print the text if its cause is new. cause: identifies it if the text varies."""
+        """Print the text if its cause is new. Give `cause` if the text varies; by default, the text is the cause."""
         cause = cause or text
         if cause != self._cause:
             self._cause = cause
             self._warn(text)
 
     def clear(self) -> None:
-        """End the wait."""
+        """Forget the cause, so that the next wait is explained again."""
         self._cause = None

@@ -17,7 +17,7 @@ from tempfile import TemporaryDirectory
 
 import msgspec
 
-from atoll.common.atomic_files import claim, is_claimed
+from atoll.common.atomic_files import is_locked, try_lock
 from atoll.common.bucket import Location, local_folder, poll_s
 from atoll.errors import DamagedError, JoinError, NothingMergedError, RunError
 from atoll.launcher.evaluator import Evaluator, RecordFault, Score
@@ -159,7 +159,7 @@ def _exclusive_folder(run: Location) -> Iterator[None]:
     logs = local_folder(run) / "logs"
     logs.mkdir(parents=True, exist_ok=True)
     with (logs / "eval.lock").open("w") as lock:
-        if not claim(lock.fileno()):
+        if not try_lock(lock.fileno()):
             raise RunError(f"the run in {run} is already being evaluated on this machine; stop that `atoll eval` first")
         yield
 
@@ -211,12 +211,12 @@ def _keep_if_best(run: Location, saved: Checkpoint, model: Path) -> None:
 def _scratch_folder() -> Iterator[Path]:
     """Yield a folder in the current one, because /tmp may be small. Remove those of killed evaluations."""
     for lock in Path().glob(".eval-*/lock"):
-        if not is_claimed(lock):
+        if not is_locked(lock):
             shutil.rmtree(lock.parent, ignore_errors=True)
     with TemporaryDirectory(prefix=".eval-", dir=Path.cwd()) as name:
         folder = Path(name)
         with (folder / "new").open("w") as lock_file:
-            claim(lock_file.fileno())
+            try_lock(lock_file.fileno())
             (folder / "new").rename(folder / "lock")  # Another evaluation would delete the folder of an unlocked file.
             yield folder
 

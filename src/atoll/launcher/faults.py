@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from enum import Enum, auto
 from pathlib import Path
 
-from atoll.common.script_events import Merged, append_event, events_file_of
+from atoll.common.script_events import WorkMerged, append_event, events_file_of
 from atoll.launcher.keeper import descendants, send_signal
 from atoll.launcher.process_registry import SYNCER, registered
 
@@ -76,7 +76,7 @@ class FaultInjector:
             return None
         if kind.target is FaultTarget.LEARNER:
             # This event keeps the launcher from counting the fault as a failure of the script.
-            append_event(events_file_of(self._run_dir / "logs" / f"{name}.log"), Merged())
+            append_event(events_file_of(self._run_dir / "logs" / f"{name}.log"), WorkMerged())
         if kind.stop_max_s is None:
             for pid in pids:
                 send_signal(pid, signal.SIGKILL)

@@ -17,7 +17,7 @@ from typing import NamedTuple
 from atoll.common.limits import NAME_PATTERN
 from atoll.common.script_events import Joining, report_event, report_warning
 from atoll.common.script_state import ATTACH, DATA_WEIGHT, PRIVATE_DATA, lender_pid
-from atoll.common.stdio import open_missing
+from atoll.common.stdio import open_standard_descriptors
 from atoll.common.units import format_quantity
 from atoll.errors import ConfigError, JoinError, check_assertions
 from atoll.learner.action_executor import ActionExecutor
@@ -126,7 +126,8 @@ def prepare_process() -> None:
             "atoll.join was called in a worker that multiprocessing started, which runs the script again; put the "
             'script below `if __name__ == "__main__":`'
         )
-    open_missing()  # A daemon may have closed the standard streams, and the agent's pipe would get their numbers.
+    # A daemon may have closed the standard streams, and the agent's pipe would get their numbers.
+    open_standard_descriptors()
     report_event(Joining())
     os.environ.pop(ATTACH, None)  # Other trainers of this process and of its children must not join too.
     forget_notes()

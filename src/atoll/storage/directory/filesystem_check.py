@@ -13,7 +13,7 @@ import secrets
 from collections.abc import Iterator
 from pathlib import Path
 
-from atoll.common.atomic_files import CANNOT, sync_directory, write_all
+from atoll.common.atomic_files import UNSUPPORTED_ERRORS, sync_directory, write_all
 from atoll.errors import RunError
 
 
@@ -49,7 +49,7 @@ def _check_required(folder: Path, path: Path) -> None:
         finally:
             os.close(fd)
     except OSError as error:
-        if error.errno not in CANNOT:
+        if error.errno not in UNSUPPORTED_ERRORS:
             raise
         raise RunError(
             f"the file system of {folder} cannot hold a run: creating or syncing a file failed "
@@ -70,5 +70,5 @@ def _locks(path: Path) -> bool:
         try:
             fcntl.flock(file.fileno(), fcntl.LOCK_EX | fcntl.LOCK_NB)
         except OSError as error:
-            return error.errno not in CANNOT
+            return error.errno not in UNSUPPORTED_ERRORS
     return True

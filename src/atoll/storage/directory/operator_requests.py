@@ -11,7 +11,7 @@ import secrets
 
 import msgspec
 
-from atoll.common.atomic_files import write_first
+from atoll.common.atomic_files import create_exclusively
 from atoll.common.bucket import Location
 from atoll.errors import RunError
 
@@ -36,7 +36,7 @@ class Request(msgspec.Struct, frozen=True):
 def ask(run_dir: Location, changes: dict[str, int | float]) -> Request:
     """Request other settings. Raises RunError if another request is pending."""
     request = Request(secrets.token_hex(8), changes)
-    if not write_first(run_dir / REQUEST_FILE, msgspec.json.encode(request) + b"\n"):
+    if not create_exclusively(run_dir / REQUEST_FILE, msgspec.json.encode(request) + b"\n"):
         raise RunError(f"another change of run {run_dir} is pending; try again in a few seconds")
     return request
 
@@ -44,7 +44,7 @@ def ask(run_dir: Location, changes: dict[str, int | float]) -> Request:
 def ask_to_stop(run_dir: Location, *, pause: bool = False) -> bool:
     """Request the end of the run or a pause. Returns False while a request of another kind is pending."""
     request = Request(secrets.token_hex(8), stop=not pause, pause=pause)
-    if write_first(run_dir / REQUEST_FILE, msgspec.json.encode(request) + b"\n"):
+    if create_exclusively(run_dir / REQUEST_FILE, msgspec.json.encode(request) + b"\n"):
         return True
     pending = asked(run_dir)
     return pending is not None and (pending.stop or (pause and pending.pause))
@@ -52,7 +52,7 @@ def ask_to_stop(run_dir: Location, *, pause: bool = False) -> bool:
 
 def ask_to_note(run_dir: Location, text: str) -> None:
     """Request that the syncer writes a line to the tape. If another request is pending, the line is dropped."""
-    write_first(run_dir / REQUEST_FILE, msgspec.json.encode(Request(secrets.token_hex(8), note=text)) + b"\n")
+    create_exclusively(run_dir / REQUEST_FILE, msgspec.json.encode(Request(secrets.token_hex(8), note=text)) + b"\n")
 
 
 def asked(run_dir: Location) -> Request | None:

@@ -25,12 +25,12 @@ from typing import Any
 import msgspec
 
 from atoll.common.atomic_files import (
+    create_exclusively,
     is_vacant,
-    remove_asides,
+    remove_temporary_files,
     remove_tree,
     sync_directory,
     write_atomic,
-    write_first,
 )
 from atoll.common.bucket import Location, local_folder
 from atoll.errors import AtollError, RunError
@@ -130,7 +130,7 @@ def open_rundir(path: Location, run_id: str) -> RunDir:
             (path / name).mkdir(exist_ok=True)
         local_folder(path).mkdir(parents=True, exist_ok=True)
         for folder in (path, path / TERMS_FOLDER, path / "model"):
-            remove_asides(local_folder(folder))
+            remove_temporary_files(local_folder(folder))
         sync_directory(path)
     except OSError as error:
         raise RunError(f"directory {path} cannot be used: {error}; choose another") from error
@@ -148,7 +148,7 @@ def _claim(path: Location, settings: Mapping[str, Value]) -> None:
         owner = owner_of(path)  # another run may have started here since the first check
         holds = "is not empty and holds no run" if owner is None else f"holds run {owner!r}"
         raise RunError(f"directory {path} {holds}; choose another directory")
-    if not write_first(path / "run.toml", toml_bytes(settings)):
+    if not create_exclusively(path / "run.toml", toml_bytes(settings)):
         raise RunError(f"another run just started in directory {path}; choose another directory")
 
 
@@ -168,7 +168,7 @@ def remove_run(path: Location, *, keep: bool) -> None:
     """
     if not path.is_dir():
         return
-    remove_asides(local_folder(path), age_s=0.0)
+    remove_temporary_files(local_folder(path), age_s=0.0)
     for name in (*RUN_FILES[1:], RUN_FILES[0]):
         found = path / name
         remove_tree(found)

@@ -9,7 +9,7 @@ import contextlib
 import os
 from pathlib import Path
 
-from atoll.common.atomic_files import claim, is_claimed, write_atomic
+from atoll.common.atomic_files import is_locked, try_lock, write_atomic
 from atoll.common.bucket import Location, local_folder
 from atoll.errors import FencedError, RunError
 from atoll.storage.directory.run_directory import SHARDS_FOLDER, RunDir, open_rundir, owner_of
@@ -34,7 +34,7 @@ class ShardFiles:
         """Return the first shard number that has files here and no process."""
         shards = local_folder(self._path) / SHARDS_FOLDER
         numbers = sorted(int(path.name) for path in shards.iterdir() if path.name.isdigit()) if shards.is_dir() else []
-        return next((number for number in numbers if not is_claimed(self._folder(number) / LOCK)), None)
+        return next((number for number in numbers if not is_locked(self._folder(number) / LOCK)), None)
 
     def lock(self, run_id: str, number: int, term: int) -> RunDir:
         """Lock the directory for this shard of this run.
@@ -46,7 +46,7 @@ class ShardFiles:
         folder.mkdir(parents=True, exist_ok=True)
         if self._lock < 0:
             self._lock = os.open(folder / LOCK, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
-            if not claim(self._lock):
+            if not try_lock(self._lock):
                 self.close()
                 raise RunError(f"shard {number} of the run in {self._path} is already running; give another --number")
         newest = 0

@@ -17,7 +17,7 @@ from pathlib import Path
 
 import msgspec
 
-from atoll.common.atomic_files import write_atomic, write_first
+from atoll.common.atomic_files import create_exclusively, write_atomic
 from atoll.common.bucket import Location, local_folder
 from atoll.errors import FencedError
 
@@ -74,7 +74,7 @@ def newest_term(run: Location, known: int = 0) -> tuple[Term, float] | None:
 def take_term(run: Location, number: int, *, released: bool = False) -> Term:
     """Take this term. released: the run stays paused. Raises FencedError if another process was faster."""
     term = Term(number, secrets.token_hex(8), socket.gethostname(), released)
-    if not write_first(_file(run, number), msgspec.json.encode(term)):
+    if not create_exclusively(_file(run, number), msgspec.json.encode(term)):
         raise FencedError(f"another syncer has just taken over the run in {run}; add --standby to wait for its end")
     return term
 

@@ -87,7 +87,7 @@ def _write(path: Location, tensors: Mapping[str, tuple[str, Data]], metadata: Ma
         dtype, width = TYPES[kind]
         entries[name] = Entry(dtype, (len(data) // width,), len(data))
     memory_bytes = sum(len(text) for text in metadata.values()) * 2
-    with replacing(path, sync=False) as aside, TensorFile(aside, entries, memory_bytes) as file:
+    with replacing(path, sync=False) as temporary_path, TensorFile(temporary_path, entries, memory_bytes) as file:
         for name, (_, data) in tensors.items():
             file.write(name, data)
         file.finish(metadata, sync=False)

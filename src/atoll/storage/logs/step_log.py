@@ -19,7 +19,7 @@ from typing import Self
 
 import msgspec
 
-from atoll.common.atomic_files import PASSING, write_all
+from atoll.common.atomic_files import TRANSIENT_ERRORS, write_all
 from atoll.errors import ConfigError, RunError, check_local
 
 ROWS_MAX = 200_000
@@ -62,7 +62,7 @@ class StepLog:
         try:
             self._open()
         except OSError as error:
-            if error.errno not in PASSING:
+            if error.errno not in TRANSIENT_ERRORS:
                 why = error.strerror or error
                 raise RunError(f"step log {path} cannot be written: {why}; choose another") from error
             self._warn(error)

@@ -80,13 +80,13 @@ def writing_model(file: Location, layout: Layout, metadata: Mapping[str, str], *
     entries_of = dict(zip(names if is_split else [file.name], groups, strict=True))
     metadata = {"format": "pt", "fingerprint": layout.fingerprint, "settings": layout.extra, **metadata}
     metadata_bytes = len(msgspec.json.encode(metadata)) + HEADER_BYTES
-    with _replacing_model(file, names if is_split else ()) as asides, ExitStack() as stack:
+    with _replacing_model(file, names if is_split else ()) as temporary_paths, ExitStack() as stack:
         files = {
-            name: stack.enter_context(TensorFile(asides[name], entries, metadata_bytes))
+            name: stack.enter_context(TensorFile(temporary_paths[name], entries, metadata_bytes))
             for name, entries in entries_of.items()
         }
         if is_split:
-            _write_index(asides[INDEX_FILE], entries_of)
+            _write_index(temporary_paths[INDEX_FILE], entries_of)
         writer = ModelWriter(_folder_of(file) if is_split else file, files, metadata)
         for spec in layout.constants:
             writer.write_constant(spec)
@@ -96,9 +96,9 @@ def writing_model(file: Location, layout: Layout, metadata: Mapping[str, str], *
 def copy_model(source: Path, file: Location) -> None:
     """Replace the model `file` with a file or folder that `writing_model` wrote, by hard links where possible."""
     numbered = [each.name for each in files_of(source)] if source.is_dir() else []
-    with _replacing_model(file, numbered) as asides:
-        for name, aside in asides.items():
-            link_or_copy(source / name if numbered else source, aside)
+    with _replacing_model(file, numbered) as temporary_paths:
+        for name, temporary_path in temporary_paths.items():
+            link_or_copy(source / name if numbered else source, temporary_path)
     if not numbered and file.name != FILE:  # a model can need several files in fp32 and only one in bf16
         remove_tree(_folder_of(file))
 

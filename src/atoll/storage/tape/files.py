@@ -22,7 +22,7 @@ from typing import Any, NamedTuple, get_args
 
 import msgspec
 
-from atoll.common.atomic_files import QUIET_S, claim, is_claimed, sync_directory, write_all
+from atoll.common.atomic_files import QUIET_S, is_locked, sync_directory, try_lock, write_all
 from atoll.common.bucket import BucketPath, Location, local_folder
 from atoll.errors import DamagedError, RunError
 from atoll.storage.directory.terms import newest_term
@@ -280,7 +280,7 @@ def _last_sign_s(folder: Location) -> float:
 def is_written(folder: Location) -> bool:
     """Whether a running syncer has this tape open or is about to. True if that cannot be determined."""
     # Locks of other machines may be invisible on a network file system, but their writes are not.
-    if (lock := lock_of(folder)) is not None and is_claimed(lock):
+    if (lock := lock_of(folder)) is not None and is_locked(lock):
         return True
     return time.time() - _last_sign_s(folder) < QUIET_S and not is_closed(folder)
 
@@ -529,7 +529,7 @@ def _begin(path: Path, data: bytes) -> int:
     """Create a file with `data`, lock and sync it, and return its descriptor."""
     fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o644)
     try:
-        if not claim(fd):
+        if not try_lock(fd):
             raise RunError(f"another syncer is writing {path}; stop it, or choose another directory")
         write_all(fd, data)
         os.fsync(fd)

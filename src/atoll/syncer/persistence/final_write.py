@@ -9,7 +9,7 @@ from typing import TypeVar
 
 import numpy as np
 
-from atoll.common.atomic_files import END_WAIT_S, RETRY_S, Patience
+from atoll.common.atomic_files import END_WAIT_S, RETRY_S, WriteRetry
 from atoll.common.bucket import Location, local_folder
 from atoll.errors import RunError
 from atoll.protocol.config import RunConfig, rest_of
@@ -25,12 +25,12 @@ async def write_at_last(
     what: str, work: Callable[[], Awaitable[T]], run_dir: Location, show: Callable[[str], None]
 ) -> T:
     """Repeat `work` for up to END_WAIT_S while its store is full or unreachable. Then it raises RunError."""
-    patience = Patience(lambda error: show(f"{_failed(what, error)}; waiting up to {END_WAIT_S:.0f} s for the store"))
+    retry = WriteRetry(lambda error: show(f"{_failed(what, error)}; waiting up to {END_WAIT_S:.0f} s for the store"))
     while True:
         try:
             return await work()
         except OSError as error:
-            if not patience.again(error):
+            if not retry.should_retry(error):
                 rescue = f"`atoll export {run_dir} --to DIR` writes the model from its checkpoint"
                 raise RunError(f"{_failed(what, error)}; {rescue}") from error
         await asyncio.sleep(RETRY_S)

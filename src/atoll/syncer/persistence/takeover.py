@@ -13,7 +13,7 @@ import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 
-from atoll.common.atomic_files import QUIET_S, is_claimed
+from atoll.common.atomic_files import QUIET_S, is_locked
 from atoll.common.bucket import BucketPath, Location, local_folder, poll_s
 from atoll.common.limits import COUNT_MAX
 from atoll.errors import FencedError, RunError
@@ -68,7 +68,7 @@ class TermWatch:
         if self.term.host != socket.gethostname():
             return False
         lock = lock_of(local_folder(self._run) / TAPE_FOLDER)
-        return lock is not None and lock.name.startswith(f"{self.term.number:010d}") and not is_claimed(lock)
+        return lock is not None and lock.name.startswith(f"{self.term.number:010d}") and not is_locked(lock)
 
     def sleep(self) -> None:
         """Wait until the next poll is due."""

@@ -224,8 +224,8 @@ def test_children__see_the_standard_library_first(tmp_path) -> None:
 
 def test_agent__ignores_what_is_sent_to_the_whole_group() -> None:
     code = (
-        "import os, signal; from atoll.common.python_process import ignore_signals, others_signals; ignore_signals(); "
-        "[os.kill(os.getpid(), n) for n in others_signals() if n < 32]; print('alive')"
+        "import os, signal; from atoll.common.python_process import ignore_signals, group_signals; ignore_signals(); "
+        "[os.kill(os.getpid(), n) for n in group_signals() if n < 32]; print('alive')"
     )
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=False)
     assert done.stdout == "alive\n", done
