@@ -161,7 +161,7 @@ class SimSyncer:
         if not self.die(for_ns):
             return False
         snapshot = self.snapshot()
-        length = in_force(self._world.config, snapshot.record().changes).length
+        length = in_force(self._world.config, snapshot.run_state().changes).length
         for line in reopening_lines(snapshot, target, length, term, self._world.clock.now_ns, code):
             self.disk.append("tape", line)
         self.disk.sync_now("tape")
@@ -178,7 +178,7 @@ class SimSyncer:
         self.disk.sync_now("tape")
         records = self.disk.read("tape")
         snapshot = self.snapshot()
-        if snapshot.record().phase == "over":  # a real syncer refuses to start
+        if snapshot.run_state().phase == "over":  # a real syncer refuses to start
             self.over = True
             return
         stored = set(map(id, records))
@@ -196,7 +196,7 @@ class SimSyncer:
         for shard in self.shards:
             shard.go_on()
         committed = snapshot.committed
-        self.feed(Started(self._term, False, snapshot.record(), committed.rows(), committed.checkpoints))
+        self.feed(Started(self._term, False, snapshot.run_state(), committed.fragments(), committed.checkpoints))
 
     def living(self, act: Callable[..., object]) -> Callable[..., Any]:
         """Wrap a callback so that it does nothing if the syncer has died since."""

@@ -47,7 +47,7 @@ from atoll.protocol.codec import encode
 from atoll.protocol.sites import site_token
 from atoll.protocol.ticket import access_to
 from atoll.storage.directory.operator_requests import ask_to_stop
-from atoll.storage.directory.site_tickets import REVOKED, VALID, SiteTicket, digest_of, write_site_ticket
+from atoll.storage.directory.site_tickets import SiteTicket, TicketState, digest_of, write_site_ticket
 from atoll.syncer.serving.credentials import new_token
 from benchmarks.common import circumstances, running_job, write
 from tests.support.launched_runs import merges, pid_of
@@ -167,14 +167,14 @@ class Attack:
         """Keep a call open while its ticket is revoked, and then send large messages with that ticket: refused."""
         token = site_token("evil", new_token())
         ended = threading.Event()
-        ticket = SiteTicket("evil", digest_of(token), False, 0.0, VALID)
+        ticket = SiteTicket("evil", digest_of(token), False, 0.0, TicketState.VALID)
         write_site_ticket(self._run, ticket)
         endpoint = self._endpoint(token)
         with endpoint.blocking_channel(BULK_OPTIONS) as channel, contextlib.suppress(grpc.RpcError):
             ping_and_wait = itertools.chain([encode(Request())], iter(ended.wait, True))
             call = channel.stream_stream("/atoll.Bulk/Measure")(ping_and_wait, metadata=endpoint.metadata)
             next(call)
-            write_site_ticket(self._run, replace(ticket, state=REVOKED))
+            write_site_ticket(self._run, replace(ticket, state=TicketState.REVOKED))
             revoked_s = time.monotonic()
             assert call.code() is grpc.StatusCode.PERMISSION_DENIED
             self.revocations_s.append(time.monotonic() - revoked_s)

@@ -22,7 +22,7 @@ from atoll.common.limits import COUNT_MAX
 from atoll.monitor.view.overview import update_overview
 from atoll.storage.directory.terms import newest_number
 from atoll.storage.tape import records
-from atoll.storage.tape.files import FILE_BYTES_MAX, TapeReader, encode_line, past_of, tape_file
+from atoll.storage.tape.files import FILE_BYTES_MAX, TapeReader, encode_line, load_past, tape_file
 from benchmarks.common import circumstances, write
 from benchmarks.faults.takeover import ATOLL, URL, Run
 from tests.support.launched_runs import SCRIPT
@@ -48,13 +48,13 @@ def age(run: Run, merges: int) -> int:
     """Append files to the tape of a paused run, and return its size."""
     tape = run.path / "tape"
     assert isinstance(tape, BucketPath)
-    past = past_of(tape, COUNT_MAX)
+    past = load_past(tape, COUNT_MAX)
     term = newest_number(run.path)
     files = list(past.files)
     number = past.lines
-    saved = past.standing.committed
+    saved = past.snapshot.committed
     now_ns = past.last_ns + merges * SLOT_NS
-    state = (saved.rows(), past.standing.record(), saved.checkpoints)
+    state = (saved.fragments(), past.snapshot.run_state(), saved.checkpoints)
 
     def add_file(lines: Iterator[records.Record], segment_bytes: int) -> bool:
         nonlocal number

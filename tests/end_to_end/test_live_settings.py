@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from atoll.cli.main import main
-from atoll.storage.directory.operator_requests import REQUEST_FILE, asked
+from atoll.storage.directory.operator_requests import REQUEST_FILE, pending_request
 from atoll.storage.tape import records
 from tests.support.real_runs import FAST, lines_of, merged_slots
 from tests.support.tapes import audit
@@ -38,5 +38,5 @@ def test_set__a_live_run__outlives_its_syncer__and_its_merges_are_audited(start,
 
 def test_request__that_nobody_can_read__is_removed(tmp_path) -> None:
     (tmp_path / REQUEST_FILE).write_text('{"name": "x", "changes": {"outer_lr": "much"}}')
-    assert asked(tmp_path) is None
+    assert pending_request(tmp_path) is None
     assert not (tmp_path / REQUEST_FILE).exists()

@@ -30,7 +30,7 @@ def test_syncer__paused_by_a_signal__resumed__and_stopped_for_good(start: Start,
     before = model.read_bytes()
     cause = "(SIGTERM)" if number == signal.SIGTERM else "(as requested)"
     assert any(cause in line["text"] for line in tape_lines(run, "noticeline"))
-    assert not MergedReader(run).ended
+    assert not MergedReader(run).has_ended
     merged = len(merged_slots(run))
 
     syncer = start("syncer", settings=SETTINGS, port=port, resume=True)
@@ -40,6 +40,6 @@ def test_syncer__paused_by_a_signal__resumed__and_stopped_for_good(start: Start,
     assert syncer.wait() == 0
     learner.expect("done")
     assert learner.wait() == 0
-    assert MergedReader(run).ended
+    assert MergedReader(run).has_ended
     assert merged >= 4
     assert model.read_bytes() != before

@@ -91,7 +91,7 @@ def test_syncer__killed_at_each_fail_point__costs_no_merge_that_anyone_has_seen(
     for entry in read_tape(run / "tape"):
         if entry.record is not None:
             fold.feed(entry.record)
-    assert fold.record().phase == "over"
+    assert fold.run_state().phase == "over"
     assert not lines_of(run, records.ReopenedLine)
     audit(run)
 

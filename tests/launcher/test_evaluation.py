@@ -123,7 +123,7 @@ def test_reset__discards_the_best_model_of_a_wrong_command(store: Path) -> None:
 def test_evaluation__explains_each_wait_once(run: Run, monkeypatch) -> None:
     warnings = []
     run.file(15).unlink()
-    monkeypatch.setattr(MergedReader, "over", True)
+    monkeypatch.setattr(MergedReader, "is_inactive", True)
     found = MergedReader(run.path).checkpoints()
     outage = BlockingIOError(11, "no route")
     # Two polls find the checkpoint, and the first of them lists the checkpoints again. Then two polls fail.

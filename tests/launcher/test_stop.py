@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from atoll.cli.main import main
-from atoll.storage.directory.operator_requests import ask_to_stop, asked
+from atoll.storage.directory.operator_requests import ask_to_stop, pending_request
 from atoll.storage.directory.terms import Term, release
 from tests.support.fake_run import FakeRun
 from tests.support.launched_runs import FAST, SCRIPT, merges
@@ -110,8 +110,8 @@ def test_stop__what_cannot_be_stopped_is_refused_with_what_to_do(tmp_path, capsy
 
 def test_stop__several_requests_are_one(tmp_path) -> None:
     ask_to_stop(tmp_path)
-    request = asked(tmp_path)
+    request = pending_request(tmp_path)
     ask_to_stop(tmp_path)
     assert request is not None
     assert request.stop
-    assert asked(tmp_path) == request
+    assert pending_request(tmp_path) == request

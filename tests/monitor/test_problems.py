@@ -15,7 +15,7 @@ from atoll.monitor.view.run_view import RunView
 from atoll.protocol.messages import Heartbeat, Leave, Timings
 from atoll.protocol.problems import Problem, Problems
 from atoll.protocol.reasons import Reason, ReasonCode
-from atoll.storage.directory.operator_requests import ask_to_note, asked
+from atoll.storage.directory.operator_requests import ask_to_note, pending_request
 from atoll.storage.tape.records import Record, RunLine
 from atoll.syncer.machine.events import Saved, SaveFailed, ShardBack, ShardLost, StopRequested, StreamClosed
 from atoll.syncer.machine.lifecycle.checkpoints import RETRY_NS
@@ -117,4 +117,4 @@ def test_a_site__logs_a_problem_at_once__and_repeats_it_until_it_is_over(caplog:
 def test_stop__does_not_wait_for_a_request_that_no_syncer_will_answer(tmp_path: Path) -> None:
     ask_to_note(tmp_path, "left behind")
     request_stop(StoredRun(tmp_path), print)
-    assert asked(tmp_path).stop
+    assert pending_request(tmp_path).stop

@@ -204,7 +204,7 @@ def test_pause__skips_no_more_steps_than_usual__and_keeps_the_norms(monkeypatch:
     snapshot = RunSnapshot(world.config.norm_steps_max)
     for record in world.syncer.tape:
         snapshot.feed(record)
-    assert min(len(each.norms) for each in snapshot.record().seen) >= 4
+    assert min(len(each.norms) for each in snapshot.run_state().seen) >= 4
 
 
 def test_lock_modes__quantize_only_uploads() -> None:

@@ -18,7 +18,7 @@ from atoll.storage.directory import terms
 from atoll.storage.models.final_model import final_model_of
 from atoll.storage.models.weight_files import INDEX_FILE
 from atoll.storage.tape import segments
-from atoll.storage.tape.files import Tape, TapeReader, past_of, read_tape
+from atoll.storage.tape.files import Tape, TapeReader, load_past, read_tape
 from atoll.storage.tape.records import NoticeLine
 from atoll.syncer.persistence.takeover import check_races
 from tests.support.fake_run import FakeRun
@@ -114,7 +114,7 @@ def test_superseded_syncer__commits_nothing_more(store, tmp_path, in_bucket: boo
     with closing(FakeRun(run, fence=partial(terms.check_term, run, terms.Term(1))).tape) as old:
         old.append(NoticeLine(0, "before"), sync=True)
         terms.take_term(run, 2)
-        with closing(Tape(run / "tape", 2, "", past_of(run / "tape", 1))) as new:
+        with closing(Tape(run / "tape", 2, "", load_past(run / "tape", 1))) as new:
             with pytest.raises(FencedError):
                 old.append(NoticeLine(0, "void"), sync=True)
             new.append(NoticeLine(0, "after"))
@@ -127,7 +127,7 @@ def test_missing_segment__is_an_error__not_the_end_of_the_tape(store) -> None:
             tape.append(NoticeLine(0, text), sync=True)
         store.delete([name for name in store.names() if "/tape/" in name][-2])
         with pytest.raises(OSError, match="are missing"):
-            past_of(RUN / "tape", 1)
+            load_past(RUN / "tape", 1)
 
 
 @pytest.mark.parametrize("key", ["runs/first", "runs/first/photo.jpg"])

@@ -12,7 +12,7 @@ import pytest
 
 from atoll.common.atomic_files import write_atomic
 from atoll.errors import RunError
-from atoll.storage.directory.filesystem_check import look_at
+from atoll.storage.directory.filesystem_check import check_filesystem
 from atoll.syncer.persistence.takeover import TermWatch
 from tests.support.fake_run import FakeRun
 
@@ -38,12 +38,12 @@ def no_locks(monkeypatch) -> None:
 
 
 def test_look__a_usual_file_system_has_all_and_keeps_nothing_of_it(tmp_path) -> None:
-    assert look_at(tmp_path) == []
+    assert check_filesystem(tmp_path) == []
     assert list(tmp_path.iterdir()) == []
 
 
 def test_look__directories_that_cannot_be_synced__are_said_and_runs_are_kept(tmp_path, no_directory_sync) -> None:
-    [text] = look_at(tmp_path)
+    [text] = check_filesystem(tmp_path)
     assert text.endswith("so a power failure may lose the newest merges")
     run = FakeRun(tmp_path / "run")  # this writes terms, checkpoints and the tape
     run.begin(3)
@@ -51,7 +51,7 @@ def test_look__directories_that_cannot_be_synced__are_said_and_runs_are_kept(tmp
 
 
 def test_look__without_locks__a_syncer_is_gone_only_once_it_is_silent(tmp_path, no_locks) -> None:
-    [text] = look_at(tmp_path)
+    [text] = check_filesystem(tmp_path)
     assert "it has no locks" in text
     run = FakeRun(tmp_path / "run")
     run.begin(1)
@@ -68,9 +68,9 @@ def test_look__what_no_run_can_do_without__is_refused_with_its_reason(tmp_path, 
     with monkeypatch.context() as patch:
         patch.setattr(os, "fsync", unsupported)
         with pytest.raises(RunError, match=r"creating or syncing a file failed \(No such device\); choose a directory"):
-            look_at(tmp_path)
+            check_filesystem(tmp_path)
     real = os.open
     monkeypatch.setattr(os, "open", lambda path, flags, *mode: real(path, flags & ~os.O_EXCL, *mode))
     with pytest.raises(RunError, match="two syncers could take the same term"):
-        look_at(tmp_path)
+        check_filesystem(tmp_path)
     assert list(tmp_path.iterdir()) == []

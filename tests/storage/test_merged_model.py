@@ -151,12 +151,12 @@ def test_read__of_damaged_settings__says_so(run, damage) -> None:
 def test_over__once_its_syncer_has_ended__and_ended_only_if_it_was_not_paused(run, phase: str) -> None:
     reader = merged_model.MergedReader(run.path)
     run.tape.append(PhaseLine(1, phase, 1, NO_REASON), sync=True)
-    assert not reader.over
+    assert not reader.is_inactive
     run.tape.close()
     for path in (newest_file(run.path / "tape"), *(run.path / "terms").iterdir()):
         os.utime(path, (0, 0))
-    assert reader.over
-    assert reader.ended == (phase == "over")
+    assert reader.is_inactive
+    assert reader.has_ended == (phase == "over")
 
 
 def test_written__is_a_model_file_that_says_what_it_is(run, tmp_path) -> None:

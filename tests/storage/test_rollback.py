@@ -23,7 +23,7 @@ from atoll.storage.checkpoints.merged_model import MergedReader
 from atoll.storage.checkpoints.reader import candidate, keep_best, read_best
 from atoll.storage.directory.terms import take_term
 from atoll.storage.logs.evaluations import EvalLine, read_evals
-from atoll.storage.tape.files import Tape, past_of
+from atoll.storage.tape.files import Tape, load_past
 from atoll.storage.tape.records import PhaseLine
 from tests.support.checkpointed_run import Run
 from tests.support.fake_run import spoil
@@ -115,7 +115,7 @@ def test_rollback__of_a_run_in_progress__is_refused(tmp_path, capsys) -> None:
 
 
 def test_finished_run__is_extended__and_checkpoints_follow_the_new_length(run) -> None:
-    with closing(Tape(run.path / "tape", take_term(run.path, 2).number, "", past_of(run.path / "tape", 100))) as tape:
+    with closing(Tape(run.path / "tape", take_term(run.path, 2).number, "", load_past(run.path / "tape", 100))) as tape:
         tape.append(PhaseLine(99, "over", 15, NO_REASON))
     assert run.idle().extend(Length(steps=60)) == 0.25
     state = run.state()

@@ -11,14 +11,14 @@ from atoll.storage.tape.records import NoticeLine
 
 def test_lines_that_arrive_while_a_file_begins__are_kept_in_order(tmp_path: Path, monkeypatch) -> None:
     tape = files.Tape(tmp_path / "tape", 1, "", file_bytes_max=1)
-    begin = files._begin
+    begin = files._create_file
 
     def stall(*arguments) -> int:
         monkeypatch.undo()
         pool.submit(tape.append, NoticeLine(2, "during")).result(timeout=30)
         return begin(*arguments)
 
-    monkeypatch.setattr(files, "_begin", stall)
+    monkeypatch.setattr(files, "_create_file", stall)
     with ThreadPoolExecutor() as pool:
         tape.append(NoticeLine(1, "before"), sync=True)
     tape.append(NoticeLine(3, "after"))

@@ -19,7 +19,7 @@ from atoll.errors import RunError
 from atoll.protocol.messages import ContributionId, SessionId, Version
 from atoll.protocol.reasons import Reason, ReasonCode
 from atoll.storage.tape import files as tape
-from atoll.storage.tape.files import Tape, past_of
+from atoll.storage.tape.files import Tape, load_past
 from atoll.storage.tape.records import (
     Computed,
     FragmentVersion,
@@ -245,7 +245,7 @@ def test_a_syncer_that_died_at_once_after_a_reboot__has_not_turned_the_clock_of_
     with closing(Tape(tmp_path, 1, "h")) as tape:
         tape.append(NoticeLine(late_ns, "before the reboot"))
     for term in (2, 3):
-        past = past_of(tmp_path, 1)
+        past = load_past(tmp_path, 1)
         assert past.last_ns == late_ns
         Tape(tmp_path, term, "h", past).close()  # this syncer writes only its head
 

@@ -7,7 +7,7 @@ from pathlib import Path
 from atoll.protocol.messages import RowRange, RowsRead, SessionId
 from atoll.storage.checkpoints.rollback import IdleRun
 from atoll.storage.tape.data_state import RowSource
-from atoll.storage.tape.files import past_of
+from atoll.storage.tape.files import load_past
 from atoll.storage.tape.records import DataLine, DataReadLine, QuorumLine, RowSourceLine, RunState
 from tests.support.fake_run import FakeRun
 
@@ -33,4 +33,4 @@ class Run(FakeRun):
         return IdleRun(self.path, self.config, self.layout)
 
     def state(self) -> RunState:
-        return past_of(self.path / "tape", 100).standing.record()
+        return load_past(self.path / "tape", 100).snapshot.run_state()

@@ -89,7 +89,7 @@ class FakeRun:
     def write_files(self) -> Checkpoint:
         rows = self.tape.stored.committed.model() or (FragmentVersion(Version(1, 0), 0, ""),) * FRAGMENTS
         slot = max(row.slot for row in rows)
-        state = self.tape.stored.record()
+        state = self.tape.stored.run_state()
         name = checkpoint_name(1, slot)
         hashes = tuple(
             write_tensors(file_of(self.path, name, index, 0), Tensors(self.theta(index, row.slot).numpy()))

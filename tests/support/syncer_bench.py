@@ -186,7 +186,7 @@ def restarted(bench: Bench) -> None:
     bench.core = Syncer(bench.config, bench.layout)
     bench.actions.clear()
     committed = standing.committed
-    bench.feed(Started(2, False, standing.record(), committed.rows(), committed.checkpoints))
+    bench.feed(Started(2, False, standing.run_state(), committed.fragments(), committed.checkpoints))
 
 
 def back(bench: Bench, name: str) -> Welcome:

@@ -17,7 +17,7 @@ from atoll.monitor.display.console_lines import ConsoleLines
 from atoll.monitor.view.overview import load_overview
 from atoll.monitor.view.run_view import RunView
 from atoll.storage.directory.run_directory import TAPE_FOLDER, read_settings
-from atoll.storage.tape.files import printable, read_past
+from atoll.storage.tape.files import printable, read_tape_skipping_damage
 from atoll.storage.tape.records import HeadLine, NoticeLine, Record
 
 
@@ -161,7 +161,7 @@ def replay_tape(run_dir: Location, console: Console, init: Path | None) -> int:
     read_settings(run_dir)  # This raises an error unless it is a run of this version.
     lines = 0
     covered_files = load_overview(run_dir, console.view)
-    for entry in read_past(run_dir / TAPE_FOLDER, warn, covered_files):
+    for entry in read_tape_skipping_damage(run_dir / TAPE_FOLDER, warn, covered_files):
         # The head of a file carries the number of the line after it.
         lines = entry.i if isinstance(entry.record, HeadLine) else entry.i + 1
         if entry.record is not None:

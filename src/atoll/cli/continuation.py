@@ -17,7 +17,7 @@ from atoll.protocol.ticket import is_over as is_ticket_over
 from atoll.storage.checkpoints.merged_model import MergedReader
 from atoll.storage.directory.run_directory import TAPE_FOLDER
 from atoll.storage.directory.terms import newest_number, newest_term
-from atoll.storage.tape.files import past_of
+from atoll.storage.tape.files import load_past
 from atoll.syncer.machine.slots.tuning import RESCALED, tuned
 from atoll.syncer.persistence.bootstrap import resumed_run
 from atoll.syncer.serving.credentials import (
@@ -57,8 +57,8 @@ def greater_length(options: RunOptions, run: Location) -> Length | None:
     length = opened.config.with_length(given).length
     if length == opened.config.length:
         return None
-    past = past_of(run / TAPE_FOLDER, COUNT_MAX, until_damage=True)
-    config = in_force(opened.config, past.standing.record().changes)
+    past = load_past(run / TAPE_FOLDER, COUNT_MAX, until_damage=True)
+    config = in_force(opened.config, past.snapshot.run_state().changes)
     if length == config.length or not past.lines:
         return None
     return tuned(config, {given.unit: max(given)}).length

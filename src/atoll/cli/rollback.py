@@ -20,8 +20,8 @@ from atoll.storage.checkpoints.reader import read_best
 from atoll.storage.checkpoints.rollback import IdleRun
 from atoll.storage.directory.run_directory import TAPE_FOLDER
 from atoll.storage.logs.evaluations import EvalLine, read_evals
-from atoll.storage.tape.files import past_of
-from atoll.storage.tape.records import BEST, UNDO, Checkpoint
+from atoll.storage.tape.files import load_past
+from atoll.storage.tape.records import Checkpoint, CheckpointKind
 from atoll.syncer.persistence.bootstrap import Opened, resumed_run
 from atoll.syncer.persistence.takeover import TermWatch, is_running
 from atoll.tensors.hashing import whole_hash
@@ -81,13 +81,13 @@ def report(options: Rollback, target: Checkpoint, progress: float) -> None:
         print(f"all learners multiply their learning rate by {options.lr_scale:g}; `atoll set` can change that")
     more = " and a greater length" if progress >= 1 else ""
     print(f"to continue, give --run {run}{more} to the command that started it")
-    if target.kind != UNDO:
+    if target.kind != CheckpointKind.UNDO:
         print(f"to undo this: atoll rollback {run} --to undo")
 
 
 def checkpoints_of(run: Location) -> list[Checkpoint]:
     """Return the checkpoints of the tape and the best one, by slot, each with its own evaluation."""
-    on_tape = past_of(run / TAPE_FOLDER, COUNT_MAX).standing.committed.checkpoints
+    on_tape = load_past(run / TAPE_FOLDER, COUNT_MAX).snapshot.committed.checkpoints
     loss_by_hash = {result.hash: result.loss for result in read_evals(run)}
     checkpoints = []
     for checkpoint in on_tape:
@@ -101,13 +101,13 @@ def checkpoints_of(run: Location) -> list[Checkpoint]:
 
 def name_of(checkpoint: Checkpoint) -> str:
     """Return the value of `--to` for a checkpoint."""
-    return checkpoint.kind if checkpoint.kind in (BEST, UNDO) else str(checkpoint.slot)
+    return checkpoint.kind if checkpoint.kind in (CheckpointKind.BEST, CheckpointKind.UNDO) else str(checkpoint.slot)
 
 
 def choose(checkpoints: Sequence[Checkpoint], to: str) -> Checkpoint:
     """Return the checkpoint with this name, or else with this slot. Raises ConfigError if there is none."""
     names = ", ".join(map(name_of, checkpoints))
-    if to == BEST:
+    if to == CheckpointKind.BEST:
         evaluated = [checkpoint for checkpoint in reversed(checkpoints) if checkpoint.loss is not None]
         if not evaluated:
             raise ConfigError(f"no stored checkpoint was evaluated (`atoll eval`); choose one of {names}")

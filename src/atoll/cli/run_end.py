@@ -25,7 +25,7 @@ from atoll.storage.logs.evaluations import EvalLog
 from atoll.storage.models.final_model import final_model_of
 from atoll.storage.models.model_writer import find_model
 from atoll.storage.models.weight_files import BEST_FILE
-from atoll.storage.tape.files import read_past
+from atoll.storage.tape.files import read_tape_skipping_damage
 
 UNMERGED = "not merged"
 """Label of unmerged work. It is lost if its learner has left; other learners can still upload it."""
@@ -45,7 +45,7 @@ def close_run(run_dir: Location, view: RunView, *, is_paused: bool) -> dict[str,
 def _whole_view(run_dir: Location) -> RunView:
     view = RunView()
     covered_files = load_overview(run_dir, view)
-    for entry in read_past(run_dir / TAPE_FOLDER, warn, covered_files):
+    for entry in read_tape_skipping_damage(run_dir / TAPE_FOLDER, warn, covered_files):
         if entry.record is not None:
             view.feed(entry.record)
     return view

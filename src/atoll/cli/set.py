@@ -13,7 +13,7 @@ from atoll.errors import ConfigError, RunError
 from atoll.launcher.handles.control import request_changes
 from atoll.launcher.handles.stored_run import StoredRun
 from atoll.protocol.config import RunConfig, in_force
-from atoll.storage.tape.files import past_of
+from atoll.storage.tape.files import load_past
 from atoll.syncer.machine.slots.tuning import RESCALED, SWITCH, TUNABLE, described, length_in, tuned
 from atoll.syncer.persistence.bootstrap import resumed_run
 
@@ -57,7 +57,7 @@ def change_settings(run: StoredRun, changes: dict[str, int | float]) -> None:
         )
     if run.is_over() or not run.has_syncer():
         raise RunError(f"the run in {run.location} has no running syncer; {_remedy_without_syncer(run, changes)}")
-    earlier_changes = past_of(run.tape, opened.config.norm_steps_max).standing.record().changes
+    earlier_changes = load_past(run.tape, opened.config.norm_steps_max).snapshot.run_state().changes
     tuned(in_force(opened.config, earlier_changes), changes)  # This raises an error before anything is sent.
     answer = request_changes(run, changes)
     if answer.refused:

@@ -19,10 +19,9 @@ from atoll.protocol.sites import OWNER, site_token
 from atoll.protocol.ticket import JOIN, TICKET_FILE, ticket_in
 from atoll.storage.directory.run_directory import TAPE_FOLDER, owner_of
 from atoll.storage.directory.site_tickets import (
-    REVOKED,
     SITES_MAX,
-    VALID,
     SiteTicket,
+    TicketState,
     digest_of,
     read_site_tickets,
     write_site_ticket,
@@ -83,12 +82,12 @@ def add(options: Add) -> int:
         raise ConfigError(f"site={site[:40]!r} must be {SITE_RULE}, and not {OWNER!r}")
     expires_s = 0.0 if options.expires is None else time.time() + interval_s("expires", options.expires)
     owner_ticket = ticket_in(run)
-    if site in tickets and tickets[site].state == VALID:
+    if site in tickets and tickets[site].state == TicketState.VALID:
         raise RunError(f"site {site} already has a ticket; to replace it, first run: atoll ticket revoke {run} {site}")
     if len(tickets.keys() - {site}) >= SITES_MAX:
         raise RunError(f"the run already has {SITES_MAX} sites, its limit; reuse the name of a revoked one")
     token = site_token(site, new_token())
-    write_site_ticket(run, SiteTicket(site, digest_of(token), options.read_only, expires_s, VALID))
+    write_site_ticket(run, SiteTicket(site, digest_of(token), options.read_only, expires_s, TicketState.VALID))
     print(
         f"send this ticket to {site} privately; on each machine there, set {JOIN} to it:", file=sys.stderr, flush=True
     )
@@ -99,7 +98,7 @@ def add(options: Add) -> int:
 @command(List)
 def show(options: List) -> int:
     """Print one line per site."""
-    rows = [("site", "access", "state", "expires"), (OWNER, "full", VALID, "never")]
+    rows = [("site", "access", "state", "expires"), (OWNER, "full", TicketState.VALID, "never")]
     for ticket in tickets_of(options.run).values():
         expires = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(ticket.expires_s)) if ticket.expires_s else "never"
         rows.append((ticket.site, "read" if ticket.read_only else "train", ticket.state, expires))
@@ -119,12 +118,12 @@ def revoke(options: Revoke) -> int:
         replace_owner_ticket(run, key=options.key)
         if options.key:  # The tickets of all sites trust the old key.
             for ticket in tickets.values():
-                write_site_ticket(run, replace(ticket, state=REVOKED))
+                write_site_ticket(run, replace(ticket, state=TicketState.REVOKED))
                 print(f"site {ticket.site} needs a new ticket: atoll ticket add {run} {ticket.site}")
     elif options.key:
         raise ConfigError(f"--key is for the whole run, not for site {site[:40]!r}; use it with the site {OWNER}")
     elif site in tickets:
-        write_site_ticket(run, replace(tickets[site], state=REVOKED))
+        write_site_ticket(run, replace(tickets[site], state=TicketState.REVOKED))
         print(f"the ticket of site {site} is revoked")
     else:
         raise ConfigError(f"site={site[:40]!r} has no ticket; `atoll ticket list {run}` shows the sites")

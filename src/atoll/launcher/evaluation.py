@@ -41,7 +41,7 @@ from atoll.storage.logs.evaluations import EvalLine, ResetLine, append_eval, rea
 from atoll.storage.models.final_model import final_model_of
 from atoll.storage.models.model_writer import copy_model, remove_model
 from atoll.storage.models.weight_files import BEST_FILE
-from atoll.storage.tape.records import BEST, Checkpoint
+from atoll.storage.tape.records import Checkpoint, CheckpointKind
 
 POLL_S = 1.0
 COPIED_BYTES_MAX = 10**9
@@ -199,7 +199,7 @@ def _keep_if_best(run: Location, saved: Checkpoint, model: Path) -> None:
     """Keep a model and its checkpoint unless an earlier one has a lower loss."""
     best = read_best(run)
     if best is None or best.loss is None or saved.loss is None or saved.loss <= best.loss:
-        with contextlib.nullcontext(saved) if saved.kind == BEST else candidate(run, saved) as kept:
+        with contextlib.nullcontext(saved) if saved.kind == CheckpointKind.BEST else candidate(run, saved) as kept:
             copy_model(model, run / "model" / BEST_FILE)
             keep_best(run, kept)
 

@@ -20,7 +20,7 @@ from atoll.errors import RunError
 from atoll.launcher.options import RunOptions
 from atoll.protocol.config import Length
 from atoll.storage.directory.run_directory import OPTIONS_FILE, TAPE_FOLDER, layout_file
-from atoll.storage.tape.files import past_of
+from atoll.storage.tape.files import load_past
 
 Options = TypeVar("Options", bound=RunOptions)
 MACHINE_OPTIONS = ("memory", "shard_threads", "listen", "address", "metrics")
@@ -61,8 +61,8 @@ def _has_begun(run: Location) -> bool:
 
 
 def _has_model(run: Location) -> bool:
-    past = past_of(run / TAPE_FOLDER, COUNT_MAX, until_damage=True)
-    return bool(past.standing.committed.model())
+    past = load_past(run / TAPE_FOLDER, COUNT_MAX, until_damage=True)
+    return bool(past.snapshot.committed.model())
 
 
 def _read_options(run: Location) -> dict[str, Any]:

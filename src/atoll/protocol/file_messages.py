@@ -47,6 +47,11 @@ class Piece(NamedTuple):
     stop: Part = PARTS
     offset: Annotated[int, Meta(le=READ)] = 0
 
+    @property
+    def key(self) -> tuple[int, int, int, int]:
+        """The fields that identify the piece while it is read."""
+        return self.source, self.epoch, self.file, self.start
+
 
 PieceKey = tuple[int, int, int, int]
 """The first four fields of a piece, which identify it."""

@@ -431,10 +431,10 @@ class SyncerServer:
 
     def _resume(self, opened: Opened) -> None:
         """Resume a run whose syncer has ended, starting from the state on its tape."""
-        snapshot = self._bootstrap.past.standing
+        snapshot = self._bootstrap.past.snapshot
         self._runner.resume_clock(self._bootstrap.resumes_ns)
         self._begin(opened)
-        run_state = snapshot.record()
+        run_state = snapshot.run_state()
         self._notice(f"syncer {self.held.term.number} of this run resumes at slot {run_state.reached}")
         lr_scale = dict(run_state.changes).get("lr_scale", 1)
         if lr_scale != 1:
@@ -443,7 +443,7 @@ class SyncerServer:
             self.held.term.number,
             has_init=self._options.init is not None,
             run_state=run_state,
-            committed=snapshot.committed.rows(),
+            committed=snapshot.committed.fragments(),
             checkpoints=snapshot.committed.checkpoints,
             missing_shards=self._shards.missing,
         )
@@ -492,7 +492,7 @@ class SyncerServer:
         while not self._tape_writer.is_hopeless:
             await asyncio.sleep(POLL_S)
             self._tape_writer.store_soon()
-        run_state = self._tape_writer.tape.stored.record()
+        run_state = self._tape_writer.tape.stored.run_state()
         config = in_force(self._opened.config, run_state.changes)
         layout = self._opened.layout
         advice = save_locally(self._options.run_dir, config, layout, self._shards.published, run_state.progress)
@@ -516,7 +516,7 @@ class SyncerServer:
         assert self._opened is not None
         await self._tape_writer.all_stored()
         snapshot = self._tape_writer.tape.stored
-        length = in_force(self._opened.config, snapshot.record().changes).length
+        length = in_force(self._opened.config, snapshot.run_state().changes).length
         now_ns = self._runner.now_ns()
         for line in reopening_lines(snapshot, target, length, self.held.term.number, now_ns, ReasonCode.ALL_LOST):
             self._write(line)

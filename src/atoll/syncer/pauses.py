@@ -49,9 +49,9 @@ class Pauses:
     def conclude(self, exit_status: int) -> bool:
         """Remove a pending request for a pause as the syncer exits. Return whether a standby should take over."""
         was_announced = terms.announced_pause(self._run_dir) is terms.PauseCause.REQUESTED
-        request = operator_requests.asked(self._run_dir)
+        request = operator_requests.pending_request(self._run_dir)
         if request is not None and request.pause:
-            operator_requests.answered(self._run_dir)
+            operator_requests.remove_request(self._run_dir)
             self.is_requested = True
         return exit_status == SIGNAL_STATUS + signal.SIGTERM and not (was_announced or self.is_requested)
 
@@ -94,7 +94,7 @@ class RequestFile:
 
     async def poll(self) -> None:
         """Handle the pending request, if any. It is removed only once its answer is stored, so no crash loses it."""
-        request = await asyncio.to_thread(operator_requests.asked, self._run_dir)
+        request = await asyncio.to_thread(operator_requests.pending_request, self._run_dir)
         if request is None:
             return
         if request.pause:
@@ -108,7 +108,7 @@ class RequestFile:
             await self._remove_request()
             self._lifetime.finish(0)
 
-    def _apply(self, request: operator_requests.Request) -> None:
+    def _apply(self, request: operator_requests.OperatorRequest) -> None:
         if request.note:
             self._notice(one_line(request.note))
         elif request.stop:
@@ -118,4 +118,4 @@ class RequestFile:
             self._runner.dispatch(SettingsRequested(request.name, tuple(request.changes.items())))
 
     async def _remove_request(self) -> None:
-        await asyncio.to_thread(operator_requests.answered, self._run_dir)
+        await asyncio.to_thread(operator_requests.remove_request, self._run_dir)

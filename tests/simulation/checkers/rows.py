@@ -30,7 +30,7 @@ class Rows:
     def _open(self) -> list[range]:
         """Ranges that are free, or leased and not read."""
         ledger = self._world.syncer.core.data.ledger
-        leased = [each for share in ledger.shares.values() for each in share.unread if not each.withdrawn]
+        leased = [each for share in ledger.held.values() for each in share.unread if not each.withdrawn]
         return [range(start, stop) for start, stop, *_ in [*self._source.free, *leased]]
 
     def check(self) -> None:

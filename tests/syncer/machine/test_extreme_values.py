@@ -118,7 +118,7 @@ def check_output(bench: Bench) -> None:
     snapshot = RunSnapshot(bench.config.norm_steps_max)
     for record in records:
         snapshot.feed(record)
-    snapshot.record()
+    snapshot.run_state()
     status(fold(records[: len(records) // 2]))
     summarise(fold(records))
 

@@ -151,12 +151,14 @@ def test_standing__of_a_head_is_that_of_all_lines_before_it(seed: int) -> None:
         rest = RunSnapshot(world.config.norm_steps_max)
         for record in tape[:cut]:
             whole.feed(record)
-        rest.feed(HeadLine(2, 0, 1, "", (), whole.committed.rows(), whole.record(), whole.committed.checkpoints))
+        rest.feed(
+            HeadLine(2, 0, 1, "", (), whole.committed.fragments(), whole.run_state(), whole.committed.checkpoints)
+        )
         for record in tape[cut:]:
             whole.feed(record)
             rest.feed(record)
-        assert rest.record() == whole.record()
-        assert rest.committed.rows() == whole.committed.rows()
+        assert rest.run_state() == whole.run_state()
+        assert rest.committed.fragments() == whole.committed.fragments()
 
 
 def test_restart__work_that_was_refused__gets_no_second_outcome() -> None:

@@ -11,14 +11,7 @@ import pytest
 
 from atoll.protocol.messages import Leave, Refuse, SessionId, Timings
 from atoll.protocol.reasons import Reason, ReasonCode
-from atoll.storage.directory.site_tickets import (
-    DAMAGED,
-    REVOKED,
-    VALID,
-    SiteTicket,
-    read_site_tickets,
-    write_site_ticket,
-)
+from atoll.storage.directory.site_tickets import SiteTicket, TicketState, read_site_tickets, write_site_ticket
 from atoll.storage.tape.records import OutcomeLine, SessionEndLine, SlotLine
 from atoll.syncer.machine.events import MergeDone, SiteLockedOut, StreamClosed
 from atoll.syncer.open_files import DescriptorReserve
@@ -29,7 +22,7 @@ from tests.simulation.world import World
 from tests.support.syncer_bench import Bench, S
 
 NAMES = ("a", "a@lab", "a@lab2")
-TICKET = SiteTicket("lab", "0" * 64, False, 0.0, VALID)
+TICKET = SiteTicket("lab", "0" * 64, False, 0.0, TicketState.VALID)
 
 
 @pytest.mark.parametrize("slot_closed", [False, True])
@@ -87,7 +80,11 @@ def test_every_end_of_a_ticket__locks_out_that_site_once(tmp_path: Path, how: st
     for site in ("lab", "other"):
         write_site_ticket(tmp_path, replace(TICKET, site=site))
     watch.load()
-    changes = {"revoked": {"state": REVOKED}, "expired": {"expires_s": 1.0}, "replaced": {"digest": "1" * 64}}
+    changes = {
+        "revoked": {"state": TicketState.REVOKED},
+        "expired": {"expires_s": 1.0},
+        "replaced": {"digest": "1" * 64},
+    }
     write_site_ticket(tmp_path, replace(TICKET, **changes.get(how, {})))
     if how == "deleted":
         file.unlink()
@@ -136,11 +133,15 @@ def test_lock_out__at_any_moment_of_a_simulated_run__keeps_every_rule(shards: in
 
 
 def test_file_with_an_io_error__neither_locks_its_site_out_nor_hides_a_revocation(tmp_path: Path) -> None:
-    write_site_ticket(tmp_path, replace(TICKET, site="evil", state=REVOKED))
+    write_site_ticket(tmp_path, replace(TICKET, site="evil", state=TicketState.REVOKED))
     write_site_ticket(tmp_path, replace(TICKET, site="far", expires_s=1e18))
     (tmp_path / "sites/lab.json").symlink_to("/proc/self/mem")
-    assert [each.state for each in read_site_tickets(tmp_path, 0, {"lab": TICKET})] == [REVOKED, DAMAGED, VALID]
-    assert read_site_tickets(tmp_path, 0)[-1].state == DAMAGED
+    assert [each.state for each in read_site_tickets(tmp_path, 0, {"lab": TICKET})] == [
+        TicketState.REVOKED,
+        TicketState.DAMAGED,
+        TicketState.VALID,
+    ]
+    assert read_site_tickets(tmp_path, 0)[-1].state == TicketState.DAMAGED
 
 
 def test_file_with_any_byte_damaged__does_not_crash_the_reader(tmp_path: Path) -> None:
@@ -149,4 +150,4 @@ def test_file_with_any_byte_damaged__does_not_crash_the_reader(tmp_path: Path) -
     whole = file.read_bytes()
     for index in range(len(whole)):
         file.write_bytes(whole[:index] + b"\xff" + whole[index + 1 :])
-        assert [each.state for each in read_site_tickets(tmp_path, 0)] == [DAMAGED]
+        assert [each.state for each in read_site_tickets(tmp_path, 0)] == [TicketState.DAMAGED]

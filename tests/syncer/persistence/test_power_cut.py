@@ -14,7 +14,7 @@ import pytest
 
 from atoll.errors import RunError
 from atoll.storage.checkpoints.reader import CheckpointReader
-from atoll.storage.tape.files import past_of
+from atoll.storage.tape.files import load_past
 from atoll.storage.tape.records import CheckpointLine
 from tests.support.fake_run import FakeRun
 from tests.support.forgetful_disk import ForgetfulDisk
@@ -28,7 +28,7 @@ def cut_everywhere(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, forgets: Cal
     def look(published: int) -> None:
         for found in (tmp_path / f"after-{next(numbers)}" for _ in range(4)):
             disk.crash(found, chance)
-            committed = past_of(found / "tape", 100).standing.committed
+            committed = load_past(found / "tape", 100).snapshot.committed
             assert max(row.slot for row in committed.model()) >= published
             for checkpoint in committed.checkpoints:
                 CheckpointReader(found, run.config, run.layout).for_training(checkpoint)

@@ -17,7 +17,7 @@ from atoll.monitor.view.run_view import RunView
 from atoll.storage.directory import terms
 from atoll.storage.directory.run_directory import open_rundir
 from atoll.storage.directory.site_tickets import SiteTicket, write_site_ticket
-from atoll.storage.tape.files import past_of
+from atoll.storage.tape.files import load_past
 from atoll.syncer.persistence import takeover
 from atoll.syncer.serving.ticket_watch import TicketWatch
 from tests.support.fake_run import FakeRun
@@ -163,9 +163,9 @@ def test_unreachable_store__does_not_count_as_silence(run, clock, monkeypatch) -
 def test_syncer_that_recovers_while_the_standby_reads_the_tape__keeps_its_run(run, clock, monkeypatch) -> None:
     def read_slowly(*arguments):
         terms.os.utime(run.path / "terms/0000000001", (clock.now_s, clock.now_s))
-        return past_of(*arguments)
+        return load_past(*arguments)
 
-    monkeypatch.setattr(takeover, "past_of", read_slowly)
+    monkeypatch.setattr(takeover, "load_past", read_slowly)
     with pytest.raises(RunError, match="still waiting"):
         stand_by(run)
 

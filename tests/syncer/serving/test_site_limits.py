@@ -21,7 +21,7 @@ from atoll.protocol.channel import credentials_of
 from atoll.protocol.messages import PROTOCOL_VERSION, Counters, Hello, Leave, Report, RowsRequest, Timings
 from atoll.protocol.reasons import Reason, ReasonCode
 from atoll.protocol.sites import OWNER, name_at, site_token
-from atoll.storage.directory.site_tickets import VALID, SiteTicket, digest_of, write_site_ticket
+from atoll.storage.directory.site_tickets import SiteTicket, TicketState, digest_of, write_site_ticket
 from atoll.storage.tape.files import encode_line
 from atoll.syncer.driver import SyncerServer
 from atoll.syncer.options import SyncerOptions
@@ -117,7 +117,9 @@ class Served:
         task = asyncio.create_task(self._server.run())
         await self._listening.wait()
         for site in ("evil", "lab"):
-            write_site_ticket(self._run, SiteTicket(site, digest_of(site_token(site, "x")), False, 0.0, VALID))
+            write_site_ticket(
+                self._run, SiteTicket(site, digest_of(site_token(site, "x")), False, 0.0, TicketState.VALID)
+            )
         try:
             async with grpc.aio.insecure_channel(f"127.0.0.1:{self._server.port}") as self._channel:
                 yield

@@ -14,7 +14,7 @@ from atoll.errors import RunError
 from atoll.launcher.handles.stored_run import POLL_S, StoredRun
 from atoll.launcher.keeper import send_signal
 from atoll.launcher.process_registry import LAUNCHER, registered
-from atoll.storage.directory.operator_requests import answered, ask, ask_to_stop
+from atoll.storage.directory.operator_requests import ask_to_change, ask_to_stop, remove_request
 from atoll.storage.directory.run_directory import layout_file
 from atoll.storage.directory.terms import PauseCause, announce_pause
 from atoll.storage.tape.files import TapeReader, is_closed, is_written
@@ -30,7 +30,7 @@ def request_stop(run: StoredRun, warn: Warn, *, pause: bool = False) -> None:
     has_begun = layout_file(run.location).exists()
     can_be_answered = has_begun and (run.has_local_processes() or is_written(run.tape))
     if not can_be_answered:
-        answered(run.location)
+        remove_request(run.location)
     run.wait_while(lambda: not ask_to_stop(run.location, pause=pause), warn)
 
 
@@ -45,7 +45,7 @@ def pause_run(run: StoredRun, warn: Warn) -> None:
     if not is_paused:
         request_stop(run, warn, pause=True)
         run.wait_while(lambda: not keep_paused(run.location), warn)
-        answered(run.location)  # A syncer that has died must not leave the request to the next one.
+        remove_request(run.location)  # A syncer that has died must not leave the request to the next one.
     run.wait_while(run.has_local_processes, warn)
 
 
@@ -59,7 +59,7 @@ def finish_paused_run(run: StoredRun, warn: Warn) -> None:
     run.wait_while(lambda: not syncer.done(), warn)
     result = syncer.result()
     if result.returncode:
-        answered(run.location)
+        remove_request(run.location)
         lines = result.stdout.splitlines()
         raise RunError(lines[-1] if lines else f"the syncer ended with status {result.returncode}")
 
@@ -67,14 +67,14 @@ def finish_paused_run(run: StoredRun, warn: Warn) -> None:
 def request_changes(run: StoredRun, changes: dict[str, int | float]) -> SettingsLine:
     """Ask the syncer to change settings, and return its answer from the tape. Raises RunError if there is none."""
     reader = TapeReader(run.tape, first=-1)
-    request = ask(run.location, changes)
+    request = ask_to_change(run.location, changes)
     deadline_s = time.monotonic() + RESPONSE_TIMEOUT_S
     while time.monotonic() < deadline_s:
         for entry in reader.entries():
             if isinstance(entry.record, SettingsLine) and entry.record.request == request.name:
                 return entry.record
         time.sleep(poll_s(run.location, POLL_S))
-    answered(run.location)
+    remove_request(run.location)
     raise RunError(
         f"the syncer of run {run.location} did not respond in {RESPONSE_TIMEOUT_S:.0f} s; nothing changed; is it "
         "suspended?"

@@ -18,7 +18,7 @@ from atoll.monitor.view.states import ObservedPhase
 from atoll.storage.checkpoints.merged_model import MergedReader
 from atoll.storage.directory.run_directory import TAPE_FOLDER, read_settings
 from atoll.storage.models.final_model import final_model_of
-from atoll.storage.tape.files import past_of
+from atoll.storage.tape.files import load_past
 from atoll.storage.tape.records import Checkpoint
 from atoll.syncer.persistence.takeover import is_running
 
@@ -44,7 +44,7 @@ class StoredRun:
 
     def is_over(self) -> bool:
         """Return whether the run has ended, so that only a greater length can continue it."""
-        return past_of(self.tape, COUNT_MAX).standing.record().phase == ObservedPhase.OVER
+        return load_past(self.tape, COUNT_MAX).snapshot.run_state().phase == ObservedPhase.OVER
 
     def has_syncer(self) -> bool:
         """Return whether a syncer on any machine serves the run, or is about to."""
@@ -92,7 +92,7 @@ class StoredModels:
 
     def next_model(self, request: ModelRequest) -> Reading:
         deadline_s = time.monotonic() + request.wait_s
-        while time.monotonic() < deadline_s and not self.reader.over:
+        while time.monotonic() < deadline_s and not self.reader.is_inactive:
             remaining_s = max(0.0, deadline_s - time.monotonic())
             time.sleep(min(poll_s(self._location, MODEL_POLL_S), remaining_s))
         self.activity = self._read_activity()  # This comes before the read, so that the last model is not missed.
@@ -103,6 +103,6 @@ class StoredModels:
         return Reading(self.activity, self.reader.read)
 
     def _read_activity(self) -> RunActivity:
-        if not self.reader.over:
+        if not self.reader.is_inactive:
             return RunActivity.RUNNING
-        return RunActivity.OVER if self.reader.ended else RunActivity.SUSPENDED
+        return RunActivity.OVER if self.reader.has_ended else RunActivity.SUSPENDED

@@ -19,7 +19,7 @@ from atoll.common.version import __version__
 from atoll.errors import RunError
 from atoll.monitor.view.run_view import RunView
 from atoll.storage.directory.run_directory import TAPE_FOLDER
-from atoll.storage.tape.files import FILE_BYTES_MAX, read_past, tape_files
+from atoll.storage.tape.files import FILE_BYTES_MAX, read_tape_skipping_damage, tape_files
 from atoll.storage.tape.records import TapeFile
 
 OVERVIEW_FILE = "overview.msgpack"
@@ -56,7 +56,7 @@ def update_overview(run: Location) -> None:
     covered_count = load_overview(run, view)
     if sum(file.size_bytes for file in closed_files[covered_count:]) < BEHIND_BYTES:
         return
-    for entry in read_past(run / TAPE_FOLDER, lambda _: None, covered_count, len(closed_files)):
+    for entry in read_tape_skipping_damage(run / TAPE_FOLDER, lambda _: None, covered_count, len(closed_files)):
         if entry.record is not None:
             view.feed(entry.record)
     overview = Overview(__version__, closed_files, view)

@@ -1,10 +1,11 @@
 """The files of a checkpoint: `checkpoints/<name>/<fragment>-<shard>.safetensors`, with flat tensors.
 
-The tape has the hash of each file, and files that it does not list are ignored. Derivable tensors are omitted:
+The tape has the hash of each file, and files that it does not list are ignored. A file has up to three tensors:
 
-    theta      fp32; without it, the parameters are the published values
-    momentum   fp32; without it, zero
-    update     the published payload, as bytes; without it, the rounded parameters. Quantized updates lag behind theta.
+    theta      The parameters in fp32. If it is missing, they are decoded from `update`.
+    momentum   The outer momentum in fp32. If it is missing, it is zero.
+    update     The payload that learners have received, as bytes. If it is missing, it is `theta`, rounded. It cannot
+               be derived like that if updates are quantized, because they then lag behind `theta`.
 """
 
 from __future__ import annotations
@@ -23,11 +24,11 @@ from atoll.common.atomic_files import LARGE_BYTES, Data, sync_directory, write_l
 from atoll.common.bucket import Location
 from atoll.errors import DamagedError
 from atoll.storage.directory.run_directory import CHECKPOINTS_FOLDER
-from atoll.storage.models.tensor_file import HEADER_BYTES, Entry, header_of
+from atoll.storage.models.tensor_file import HEADER_BYTES, LENGTH_BYTES, TensorEntry, header_of, pad_header
 from atoll.tensors.hashing import DIGEST_BYTES
 
 NAME = re.compile(r"\d{10}-\d{6,}")
-"""Matches the checkpoints of the tape."""
+"""Matches the names of the syncer's checkpoints, but not those of the evaluation's copies."""
 
 
 class Tensors(NamedTuple):
@@ -38,7 +39,7 @@ class Tensors(NamedTuple):
     update: np.ndarray | None = None
 
 
-class _Row(msgspec.Struct):
+class _HeaderEntry(msgspec.Struct):
     data_offsets: tuple[int, int] = (0, 0)
 
 
@@ -49,16 +50,18 @@ def file_of(run: Location, name: str, fragment: int, shard: int) -> Location:
 
 def write_tensors(path: Location, tensors: Tensors) -> str:
     """Store a file, and return its hash. Raises OSError."""
-    present = {name: each for name, each in tensors._asdict().items() if each is not None}
-    header = header_of({name: Entry(str(each.dtype), each.shape, each.nbytes) for name, each in present.items()}, {})
+    present = {name: tensor for name, tensor in tensors._asdict().items() if tensor is not None}
+    entries = {name: TensorEntry(str(tensor.dtype), tensor.shape, tensor.nbytes) for name, tensor in present.items()}
+    header = pad_header(header_of(entries, {}), HEADER_BYTES)
     hasher = blake3()
 
     def chunks() -> Iterator[Data]:
-        for data in ((HEADER_BYTES - 8).to_bytes(8, "little") + header.ljust(HEADER_BYTES - 8), *present.values()):
+        for data in (header, *present.values()):
             view = memoryview(data).cast("B")
             for start in range(0, len(view), LARGE_BYTES):
-                hasher.update(view[start : start + LARGE_BYTES])
-                yield view[start : start + LARGE_BYTES]
+                chunk = view[start : start + LARGE_BYTES]
+                hasher.update(chunk)
+                yield chunk
 
     path.parent.mkdir(exist_ok=True)
     sync_directory(path.parent.parent)
@@ -68,49 +71,67 @@ def write_tensors(path: Location, tensors: Tensors) -> str:
 
 def read_tensors(
     path: Location,
-    expected: str,
-    values: int,
-    allocate: Callable[[int], np.ndarray] = lambda size: np.empty(size, "u1"),
+    expected_hash: str,
+    values_max: int,
+    allocate: Callable[[int], np.ndarray] = lambda size: np.empty(size, np.uint8),
 ) -> Tensors:
-    """Read a file with at most `values` per tensor into memory from `allocate`, and check it against its hash.
+    """Read a file, and check it against its hash.
 
-    Raises DamagedError, or OSError if another attempt may succeed.
+    Args:
+        path: The file.
+        expected_hash: Its hash according to the tape.
+        values_max: The most values that a tensor can have, so that a damaged header cannot exhaust the memory.
+        allocate: Returns a buffer with the given number of bytes.
+
+    Raises:
+        DamagedError: The file is missing or damaged.
+        OSError: The store has failed, and another attempt may succeed.
     """
     try:
         with path.open("rb") as file:
-            found = _read(file, expected, values, allocate)
+            tensors = _read_if_intact(file, expected_hash, values_max, allocate)
     except OSError as error:
         if error.errno not in (errno.ENOENT, errno.EIO, errno.EISDIR, errno.ENOTDIR):
             raise
         raise DamagedError(f"{path} cannot be read: {error.strerror}") from error
-    if found is None:
+    if tensors is None:
         raise DamagedError(f"{path} is truncated or damaged")
-    return found
+    return tensors
 
 
-def _read(file: BinaryIO, expected: str, values: int, allocate: Callable[[int], np.ndarray]) -> Tensors | None:
+def _read_if_intact(
+    file: BinaryIO, expected_hash: str, values_max: int, allocate: Callable[[int], np.ndarray]
+) -> Tensors | None:
     header = file.read(HEADER_BYTES)
     try:
-        rows = msgspec.json.decode(header[8:], type=dict[str, _Row])
+        entries = msgspec.json.decode(header[LENGTH_BYTES:], type=dict[str, _HeaderEntry])
     except (msgspec.DecodeError, UnicodeDecodeError):
         return None
     hasher = blake3(header)
-    found = {}
-    for name in (name for name in Tensors._fields if name in rows):
-        start, stop = rows[name].data_offsets
-        if not 0 < stop - start <= 4 * values:
+    buffers = {}
+    for name in Tensors._fields:
+        if name not in entries:
+            continue
+        start, stop = entries[name].data_offsets
+        size_bytes = stop - start
+        if not 0 < size_bytes <= 4 * values_max:
             return None
-        found[name] = allocate(stop - start)
-        if file.readinto(found[name].data) < stop - start:  # type: ignore[attr-defined]
+        buffer = allocate(size_bytes)
+        read_bytes = file.readinto(buffer.data)  # type: ignore[attr-defined]
+        if read_bytes < size_bytes:
             return None
-        hasher.update(found[name].data)
-    if hasher.digest(length=DIGEST_BYTES).hex() != expected:
+        hasher.update(buffer.data)
+        buffers[name] = buffer
+    if hasher.digest(length=DIGEST_BYTES).hex() != expected_hash:
         return None
-    return Tensors(**{name: each if name == "update" else each.view(np.float32) for name, each in found.items()})
+    for name in ("theta", "momentum"):
+        if name in buffers:
+            buffers[name] = buffers[name].view(np.float32)
+    return Tensors(**buffers)
 
 
 def remove_files(run: Location, name: str, shard: int) -> None:
-    """Remove one shard's files of a checkpoint, as far as that is possible."""
+    """Remove one shard's files of a checkpoint, ignoring errors."""
     with contextlib.suppress(OSError):
         for path in (run / CHECKPOINTS_FOLDER / name).glob(f"*-{shard}.safetensors"):
             path.unlink(missing_ok=True)

@@ -26,8 +26,9 @@ from atoll.storage.directory.run_directory import TAPE_FOLDER, layout_file, read
 from atoll.storage.models.model_writer import writing_model
 from atoll.storage.models.weight_files import open_weights
 from atoll.storage.tape.committed import Committed
-from atoll.storage.tape.files import Past, TapeReader, is_written, past_of
+from atoll.storage.tape.files import Past, TapeReader, is_written, load_past
 from atoll.storage.tape.records import Checkpoint
+from atoll.storage.tape.states import Phase
 from atoll.tensors.codec import decode_fragment
 from atoll.tensors.hashing import payload_identity, whole_hash
 from atoll.tensors.layout import Fragment, Layout
@@ -49,7 +50,7 @@ class MergedModel:
     """Version of each fragment."""
     layout: Layout
     payload: str
-    """bf16 | fp32, the run's format. The last updates of a run are always fp32."""
+    """The run's format: "bf16" or "fp32". The last updates of a run are always fp32."""
     read_payload: Callable[[int], memoryview]
     """Reads one fragment, as on the wire. Raises DamagedError or OSError."""
     damage: tuple[str, ...] = ()
@@ -62,7 +63,7 @@ class Written(NamedTuple):
     path: Path
     """Its file or folder."""
     hash: str
-    """Hash of all payload hashes in fragment order: equal for equal published bits."""
+    """The hash of its fragments' hashes, in order. Two models have the same hash if learners receive the same bytes."""
 
 
 # ------------------------------------------------------------------------------------------------ reading a run
@@ -82,17 +83,17 @@ class MergedReader:
         self.run_id = str(read_settings(run_dir).get("run_id"))
 
     @property
-    def over(self) -> bool:
-        """Whether the run or its syncer has ended, so that nothing newer will come."""
+    def is_inactive(self) -> bool:
+        """Whether the run has no syncer, so that no newer model will come."""
         return not is_written(self._path / TAPE_FOLDER)
 
     @property
-    def ended(self) -> bool:
+    def has_ended(self) -> bool:
         """Whether the run has ended for good, rather than paused."""
-        return self.over and self._past().standing.record().phase == "over"
+        return self.is_inactive and self._past().snapshot.run_state().phase == Phase.OVER
 
     def _past(self) -> Past:
-        return past_of(self._path / TAPE_FOLDER, COUNT_MAX, until_damage=True)
+        return load_past(self._path / TAPE_FOLDER, COUNT_MAX, until_damage=True)
 
     def checkpoints(self) -> list[Checkpoint]:
         """Return the checkpoints that lead to the run's model, oldest first, according to the tape as it is now."""
@@ -101,11 +102,12 @@ class MergedReader:
                 if entry.record is not None:
                     self._committed.feed(entry.record)
         except DamagedError as error:
-            self._committed = self._past().standing.committed
+            self._committed = self._past().snapshot.committed
             self._tape_damage = (f"{error.damage}; later lines are ignored",)
-        if not (found := self._committed.ancestors()):
+        ancestors = self._committed.ancestors()
+        if not ancestors:
             raise NothingMergedError(f"nothing is merged yet in {self._path}: it has no model; try again later")
-        return found
+        return ancestors
 
     def versions(self) -> tuple[Version, ...]:
         """Return the versions that `read` would return now, without reading any tensor."""
@@ -114,13 +116,14 @@ class MergedReader:
     def read(self, use: Callable[[MergedModel], T]) -> T:
         """Pass the model of the newest intact checkpoint to `use`, and return the result.
 
-        Damage shows only while `use` reads the values. It is then called again, with the checkpoint before.
+        Damage shows only while `use` reads the values. In that case, `use` is called again with an older checkpoint.
         Raises OvertakenError if the syncer has removed the checkpoint meanwhile, and RunError if all are damaged.
         """
         damage = list[str]()
         for checkpoint in reversed(self.checkpoints()):
             try:
-                return use(replace(self.model_at(checkpoint), damage=(*self._tape_damage, *damage)))
+                model = replace(self.model_at(checkpoint), damage=(*self._tape_damage, *damage))
+                return use(model)
             except DamagedError as error:
                 if checkpoint not in self.checkpoints():
                     raise OvertakenError(
@@ -131,25 +134,25 @@ class MergedReader:
 
     def model_at(self, checkpoint: Checkpoint) -> MergedModel:
         """Return the model of a checkpoint. Raises RunError if the run's settings are damaged."""
-        layout, config = self._model_of(checkpoint)
+        layout, config = self._read_layout_and_config(checkpoint)
         reader = CheckpointReader(self._path, config, layout)
-        rows = checkpoint.fragments
+        fragments = checkpoint.fragments
         return MergedModel(
             run_id=self.run_id,
-            slot=checkpoint.slot,  # after a rollback, the rows have the slots of the discarded model
-            versions=tuple(row.version for row in rows),
+            slot=checkpoint.slot,  # After a rollback, the fragments have the slots of the discarded model instead.
+            versions=tuple(fragment.version for fragment in fragments),
             layout=layout,
             payload=config.payload,
-            read_payload=lambda index: reader.update(checkpoint, index, exact=rows[index].exact),
+            read_payload=lambda index: reader.update(checkpoint, index, exact=fragments[index].exact),
         )
 
     def export(self) -> None:
         """Write the run's model/ from its newest checkpoint. Raises DamagedError, RunError or OSError."""
         newest = self.checkpoints()[-1]
-        layout, config = self._model_of(newest)
+        layout, config = self._read_layout_and_config(newest)
         CheckpointReader(self._path, config, layout).export(newest)
 
-    def _model_of(self, checkpoint: Checkpoint) -> tuple[Layout, RunConfig]:
+    def _read_layout_and_config(self, checkpoint: Checkpoint) -> tuple[Layout, RunConfig]:
         layout = read_layout(self._path)
         if layout is None or len(layout.fragments) != len(checkpoint.fragments):
             raise RunError(f"{layout_file(self._path)} is missing, or belongs to another run; restore it from a copy")
@@ -168,7 +171,10 @@ def merged_name(slot: int) -> str:
 
 
 def unused_name(directory: Path, model: MergedModel) -> str:
-    """Return a name under which a model replaces no other one. A recovery can give a slot older values."""
+    """Return a name for a model under which it does not overwrite a different model.
+
+    After a recovery, one slot can have two different models. The second then gets the suffix `_2`.
+    """
     name = merged_name(model.slot)
     number = 1
     while any(_holds_another_model(directory / f"{name}{suffix}", model) for suffix in (FILE_SUFFIX, "")):
@@ -184,16 +190,20 @@ def _holds_another_model(path: Path, model: MergedModel) -> bool:
         with open_weights(path) as weights:
             metadata = weights.metadata
     except (OSError, SafetensorError):
-        return (path / "config.json").exists()  # Unless `--like` has written it, it is damaged or incomplete.
+        # A folder that `--like` has written is worth keeping. Anything else is damaged or incomplete.
+        return (path / "config.json").exists()
     if "versions" not in metadata:
         return True
     saved_versions = [Version(*version) for version in json.loads(metadata["versions"])]
-    return not _only_adds_merges(saved_versions, model.versions) and metadata.get("hash") != hash_of(model)
+    if _only_adds_merges(saved_versions, model.versions):
+        return False
+    return metadata.get("hash") != hash_of(model)
 
 
-def _only_adds_merges(saved: Sequence[Version], new: Sequence[Version]) -> bool:
-    """Whether the new model is the saved one, completed by late merges of earlier slots."""
-    return all(old.term == now.term and old.n <= now.n for old, now in zip(saved, new, strict=False))
+def _only_adds_merges(saved_versions: Sequence[Version], new_versions: Sequence[Version]) -> bool:
+    """Return whether the new model is the saved one, completed by late merges of earlier slots."""
+    pairs = zip(saved_versions, new_versions, strict=False)
+    return all(saved.term == new.term and saved.n <= new.n for saved, new in pairs)
 
 
 def write_merged(directory: Path, model: MergedModel) -> Written:
@@ -210,20 +220,27 @@ def write_merged(directory: Path, model: MergedModel) -> Written:
     with writing_model(file, layout, metadata, fp32=False) as writer:
         for fragment in layout.fragments:
             data = model.read_payload(fragment.index)
-            hashes.append(_identity(data, fragment, model.payload))
-            writer.write(fragment, decode_fragment(data, fragment, fragment.payload_of(len(data), model.payload)))
-        writer.finish(whole_hash(hashes))
+            hashes.append(_payload_hash(data, fragment, model.payload))
+            values = decode_fragment(data, fragment, fragment.payload_of(len(data), model.payload))
+            writer.write(fragment, values)
+        model_hash = whole_hash(hashes)
+        writer.finish(model_hash)
     assert isinstance(writer.path, Path)
-    return Written(writer.path, whole_hash(hashes))
+    return Written(writer.path, model_hash)
 
 
 def hash_of(model: MergedModel) -> str:
     """Return the hash that `write_merged` would return."""
-    return whole_hash(_identity(model.read_payload(each.index), each, model.payload) for each in model.layout.fragments)
+    hashes = []
+    for fragment in model.layout.fragments:
+        data = model.read_payload(fragment.index)
+        hashes.append(_payload_hash(data, fragment, model.payload))
+    return whole_hash(hashes)
 
 
-def _identity(data: memoryview, fragment: Fragment, payload: str) -> str:
-    return payload_identity(data, Grid(fragment, fragment.payload_of(len(data), payload)).cuts)
+def _payload_hash(data: memoryview, fragment: Fragment, run_format: str) -> str:
+    data_format = fragment.payload_of(len(data), run_format)
+    return payload_identity(data, Grid(fragment, data_format).cuts)
 
 
 def newest_written(directory: Path) -> tuple[Path, dict[str, str]] | None:

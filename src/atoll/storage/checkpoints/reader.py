@@ -1,7 +1,7 @@
 """Reads whole fragments from checkpoints, and keeps a copy of the best one.
 
-The tape names all checkpoints except the best, which the evaluation keeps by itself: `checkpoints/best.json` describes
-it, and its files are hard links where that is possible.
+The tape lists all checkpoints except the best one, which belongs to the evaluation. `checkpoints/best.json` describes
+that copy, and its files are hard links where possible.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from atoll.protocol.config import RunConfig
 from atoll.storage.checkpoints.files import file_of, read_tensors
 from atoll.storage.directory.run_directory import CHECKPOINTS_FOLDER
 from atoll.storage.models.final_model import FinalFragment, export_model
-from atoll.storage.tape.records import BEST, Checkpoint
+from atoll.storage.tape.records import Checkpoint, CheckpointKind
 from atoll.tensors.codec import decode_fragment, encode_fragment
 from atoll.tensors.hashing import payload_identity
 from atoll.tensors.layout import Layout
@@ -44,7 +44,10 @@ class CheckpointReader:
         self._pieces = pieces_of(layout, config.shards)
 
     def values(self, checkpoint: Checkpoint, fragment: int, *, published: bool) -> np.ndarray:
-        """Return the parameters of a fragment, or the values that learners hold before rounding. fp32 [size]."""
+        """Return a fragment's values in fp32, shape [fragment.size].
+
+        These are the syncer's parameters, or with `published` the values that it has sent to learners.
+        """
         whole = np.empty(self._layout.fragments[fragment].size, dtype=np.float32)
         for shard, part in self._pieces[fragment]:
             path = file_of(self._run, checkpoint.name, fragment, shard)
@@ -53,44 +56,53 @@ class CheckpointReader:
                 values = decode_fragment(update, part, part.payload_of(len(update), self._config.payload))
             if values is None or len(values) != part.size:
                 raise DamagedError(f"{path} does not fit the run's layout")
-            at = 0
+            offset = 0
             for start, stop in part.values:
-                whole[start:stop] = values[at : at + stop - start]
-                at += stop - start
+                count = stop - start
+                whole[start:stop] = values[offset : offset + count]
+                offset += count
         return whole
 
     def update(self, checkpoint: Checkpoint, fragment: int, *, exact: bool) -> memoryview:
-        """Return the payload that learners receive."""
+        """Return the payload that learners receive: in the run's format, or with `exact` in fp32."""
         values = self.values(checkpoint, fragment, published=True)
-        return encode_fragment(values, self._layout.fragments[fragment], "fp32" if exact else self._config.payload).data
+        payload = "fp32" if exact else self._config.payload
+        return encode_fragment(values, self._layout.fragments[fragment], payload).data
 
     def for_training(self, checkpoint: Checkpoint) -> Checkpoint:
-        """Check all files, and return the checkpoint with updates in the run's payload format instead of fp32."""
-        rows = []
-        for row, fragment in zip(checkpoint.fragments, self._layout.fragments, strict=True):
+        """Check all files, and return the checkpoint with the hashes that its updates have in the run's format.
+
+        The last updates of a run are in fp32, but training continues in the usual format.
+        """
+        versions = []
+        for saved, fragment in zip(checkpoint.fragments, self._layout.fragments, strict=True):
             update = self.update(checkpoint, fragment.index, exact=False)
             cuts = Grid(fragment, self._config.payload).cuts
-            rows.append(row._replace(update_hash=payload_identity(update, cuts), exact=False))
-        return replace(checkpoint, fragments=tuple(rows))
+            versions.append(saved._replace(update_hash=payload_identity(update, cuts), exact=False))
+        return replace(checkpoint, fragments=tuple(versions))
 
     def export(self, checkpoint: Checkpoint, fence: Callable[[], None] = lambda: None) -> Location:
-        """Write model/ and return the path of the model. fence: raises if the old file must not be replaced."""
+        """Write the run's model/ folder, and return the path of the model.
+
+        `fence` is called just before the old model is replaced, and prevents that by raising.
+        """
 
         def finals() -> Iterator[FinalFragment]:
-            for row, fragment in zip(checkpoint.fragments, self._layout.fragments, strict=True):
+            for saved, fragment in zip(checkpoint.fragments, self._layout.fragments, strict=True):
                 theta = self.values(checkpoint, fragment.index, published=False)
                 cuts = Grid(fragment, "fp32").cuts
-                yield FinalFragment(row.version, theta, payload_identity(theta.data.cast("B"), cuts))
+                yield FinalFragment(saved.version, theta, payload_identity(theta.data.cast("B"), cuts))
             fence()
 
         return export_model(self._run / "model", self._config.run_id, self._layout, finals())
 
 
 def copy_checkpoint(run: Location, checkpoint: Checkpoint, name: str) -> Checkpoint:
-    """Give the files of a checkpoint a second name. Raises OSError."""
+    """Copy a checkpoint to another name, by hard links where possible, and return the copy. Raises OSError."""
     for shard, hashes in enumerate(checkpoint.hashes):
-        for fragment in (index for index, found in enumerate(hashes) if found):
-            link_or_copy(file_of(run, checkpoint.name, fragment, shard), file_of(run, name, fragment, shard))
+        for fragment, file_hash in enumerate(hashes):
+            if file_hash:  # A shard has no file for a fragment of which it stores nothing.
+                link_or_copy(file_of(run, checkpoint.name, fragment, shard), file_of(run, name, fragment, shard))
     sync_directory(run / CHECKPOINTS_FOLDER / name)
     sync_directory(run / CHECKPOINTS_FOLDER)
     return replace(checkpoint, name=name)
@@ -107,18 +119,28 @@ def read_best(run: Location) -> Checkpoint | None:
 
 @contextlib.contextmanager
 def candidate(run: Location, checkpoint: Checkpoint) -> Iterator[Checkpoint]:
-    """Yield a copy that the syncer does not prune. It is removed after the block, unless `keep_best` was called."""
-    own = f"{BEST}-{zlib.crc32(socket.gethostname().encode()):08x}"
-    before = read_best(run)
+    """Yield a copy of a checkpoint, so that the syncer cannot prune it during an evaluation.
+
+    The copy is removed after the block. If `keep_best` was called with it, the previous best is removed instead.
+    """
+    host_hash = zlib.crc32(socket.gethostname().encode())
+    own_prefix = f"{CheckpointKind.BEST}-{host_hash:08x}"
+    previous_best = _best_name(run)
     try:
-        yield replace(copy_checkpoint(run, checkpoint, own + secrets.token_hex(4)), kind=BEST)
+        copy = copy_checkpoint(run, checkpoint, own_prefix + secrets.token_hex(4))
+        yield replace(copy, kind=CheckpointKind.BEST)
     finally:
-        best = read_best(run)
-        for folder in (run / CHECKPOINTS_FOLDER).glob(f"{BEST}-*"):
-            # Other machines may be evaluating their own copies.
-            is_ours = folder.name.startswith(own) or (before is not None and folder.name == before.name)
-            if is_ours and (best is None or folder.name != best.name):
+        best = _best_name(run)
+        for folder in (run / CHECKPOINTS_FOLDER).glob(f"{CheckpointKind.BEST}-*"):
+            # Other machines may be evaluating their own copies, so those stay.
+            may_remove = folder.name.startswith(own_prefix) or folder.name == previous_best
+            if may_remove and folder.name != best:
                 remove_tree(folder)
+
+
+def _best_name(run: Location) -> str | None:
+    best = read_best(run)
+    return None if best is None else best.name
 
 
 def keep_best(run: Location, checkpoint: Checkpoint) -> None:
@@ -128,8 +150,8 @@ def keep_best(run: Location, checkpoint: Checkpoint) -> None:
 
 def remove_best(run: Location) -> None:
     """Delete the best checkpoint, if there is one. Raises OSError."""
-    best = read_best(run)
+    best = _best_name(run)
     (run / CHECKPOINTS_FOLDER / BEST_MANIFEST).unlink(missing_ok=True)
-    for folder in (run / CHECKPOINTS_FOLDER).glob(f"{BEST}-*"):
-        if best is not None and folder.name == best.name:
+    for folder in (run / CHECKPOINTS_FOLDER).glob(f"{CheckpointKind.BEST}-*"):
+        if folder.name == best:
             remove_tree(folder)

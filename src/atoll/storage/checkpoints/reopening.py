@@ -14,10 +14,9 @@ from atoll.protocol.messages import Version
 from atoll.protocol.reasons import Reason, ReasonCode
 from atoll.storage.tape.committed import Committed
 from atoll.storage.tape.records import (
-    ABANDONED,
-    TIMED,
-    UNDO,
+    NO_LAST_SLOT,
     Checkpoint,
+    CheckpointKind,
     KnownSession,
     MemberLine,
     Record,
@@ -27,6 +26,7 @@ from atoll.storage.tape.records import (
     StopLine,
 )
 from atoll.storage.tape.run_snapshot import RunSnapshot
+from atoll.storage.tape.states import MemberState
 
 
 def reopening_lines(
@@ -42,66 +42,97 @@ def reopening_lines(
         now_ns: Time on the run's clock.
         code: Why the sessions end: ROLLED_BACK by an operator, ALL_LOST if nobody holds a newer model, or RUN_OVER.
     """
-    standing = snapshot.record()
-    committed = snapshot.committed
+    state = snapshot.run_state()
+    is_rollback = code == ReasonCode.ROLLED_BACK
     fragments = tuple(
-        then._replace(version=Version(term, now.version.n + 1), slot=now.slot)
-        for now, then in zip(committed.model(), target.fragments, strict=True)
+        saved._replace(version=Version(term, newest.version.n + 1), slot=newest.slot)
+        for newest, saved in zip(snapshot.committed.model(), target.fragments, strict=True)
     )
-    others = _others(committed, target, undo=code == ReasonCode.ROLLED_BACK)
-    line = ReopenedLine(
-        now_ns,
-        standing.reached,
-        None if code == ReasonCode.RUN_OVER else target.slot,
-        tuple(each.version for each in target.fragments),
-        fragments,
-        (*others, replace(target, kind=TIMED, fragments=fragments)),
-        target.length.rescaled(target.progress, length),
-        target.epochs,
-        target.tokens,
-        target.data._replace(catalog=standing.data.catalog),
-        standing.rollbacks + (code == ReasonCode.ROLLED_BACK),
+    others = _other_checkpoints(snapshot.committed, target, is_rollback=is_rollback)
+    restored = replace(target, kind=CheckpointKind.TIMED, fragments=fragments)
+    reopened = ReopenedLine(
+        now_ns=now_ns,
+        slot=state.reached,
+        checkpoint=None if code == ReasonCode.RUN_OVER else target.slot,
+        sources=tuple(saved.version for saved in target.fragments),
+        fragments=fragments,
+        checkpoints=(*others, restored),
+        progress=target.length.rescaled(target.progress, length),
+        epochs=target.epochs,
+        ended_tokens=target.tokens,
+        data=target.data._replace(catalog=state.data.catalog),
+        rollbacks=state.rollbacks + 1 if is_rollback else state.rollbacks,
     )
-    stays_stopped = code == ReasonCode.ALL_LOST and standing.last >= 0 and standing.progress < 1
-    stop = [StopLine(now_ns, standing.reached)] if stays_stopped else []
-    return [*end_sessions(standing, now_ns, code), line, *stop]
+    lines = [*end_sessions(state, now_ns, code), reopened]
+    # An automatic return to a checkpoint must not revive a run that was stopped early.
+    was_stopped_early = state.last != NO_LAST_SLOT and state.progress < 1
+    if code == ReasonCode.ALL_LOST and was_stopped_early:
+        lines.append(StopLine(now_ns, state.reached))
+    return lines
 
 
-def _others(committed: Committed, target: Checkpoint, *, undo: bool) -> Iterator[Checkpoint]:
-    """Yield the other checkpoints with their new kinds. undo: mark the current state as the UNDO checkpoint."""
-    ancestors = [each.name for each in committed.ancestors()]
-    earlier = ancestors[: ancestors.index(target.name)] if target.name in ancestors else []
-    present = _present(committed.ancestors(), target) if undo else ""
-    for each in committed.checkpoints:
-        if each.name == present or (each.kind == UNDO and not present and each.name != target.name):
-            yield replace(each, kind=UNDO)
-        elif each.name != target.name:
-            leads_there = each.name in earlier and not any(row.exact for row in each.fragments)
-            yield replace(each, kind=TIMED if leads_there else ABANDONED)
+def _other_checkpoints(committed: Committed, target: Checkpoint, *, is_rollback: bool) -> Iterator[Checkpoint]:
+    """Yield all checkpoints except the target, with the kinds that they have after the return to it."""
+    ancestors = committed.ancestors()
+    names = [checkpoint.name for checkpoint in ancestors]
+    before_target = names[: names.index(target.name)] if target.name in names else []
+    new_undo = _new_undo_name(ancestors, target) if is_rollback else None
+    for checkpoint in committed.checkpoints:
+        if checkpoint.name == target.name:
+            continue
+        stays_undo = checkpoint.kind == CheckpointKind.UNDO and new_undo is None
+        # A recovery cannot use a checkpoint from the end of a run, because its updates are in fp32.
+        has_final_updates = any(fragment.exact for fragment in checkpoint.fragments)
+        if checkpoint.name == new_undo or stays_undo:
+            kind = CheckpointKind.UNDO
+        elif checkpoint.name in before_target and not has_final_updates:
+            kind = CheckpointKind.TIMED
+        else:
+            kind = CheckpointKind.ABANDONED
+        yield replace(checkpoint, kind=kind)
 
 
-def _present(ancestors: Sequence[Checkpoint], target: Checkpoint) -> str:
-    """Return the name of the newest checkpoint, or "" if it is a rollback's target, so that the older undo is kept."""
-    for newest in ancestors[-1:]:
-        if newest.name != target.name and newest.slot == max(row.slot for row in newest.fragments):
-            return newest.name
-    return ""
+def _new_undo_name(ancestors: Sequence[Checkpoint], target: Checkpoint) -> str | None:
+    """Return the name of the checkpoint that can undo this rollback, which is the newest one.
+
+    The result is None if that is the target of this rollback or of an earlier one. So after several rollbacks in a
+    row, an undo returns to the state before the first.
+    """
+    if not ancestors:
+        return None
+    newest = ancestors[-1]
+    # A rollback gives the fragments of its target the later slots of the discarded model.
+    was_restored = newest.slot != max(fragment.slot for fragment in newest.fragments)
+    if newest.name == target.name or was_restored:
+        return None
+    return newest.name
 
 
-def end_sessions(standing: RunState, now_ns: int, code: ReasonCode) -> Iterator[Record]:
-    """End all sessions, so that a learner that returns must drop its work and download the model."""
-    for each in standing.sessions:
-        if each.state != "ended":
-            yield MemberLine(now_ns, each.session, each.state, "ended", Reason(code))
-        yield _end_line(now_ns, each, Reason(code))
+def end_sessions(state: RunState, now_ns: int, code: ReasonCode) -> Iterator[Record]:
+    """Yield lines that end all sessions, so that a learner that returns must drop its work and download the model."""
+    reason = Reason(code)
+    for known in state.sessions:
+        if known.state != MemberState.ENDED:
+            yield MemberLine(now_ns, known.session, known.state, MemberState.ENDED, reason)
+        yield _end_line(now_ns, known, reason)
 
 
 def _end_line(now_ns: int, known: KnownSession, reason: Reason) -> SessionEndLine:
     """Return the final token counts of a session. Its unmerged work is lost."""
-    merged = known.merged
-    lost = tuple(known.computed.tokens - tokens for tokens in merged)
-    overwritten = (0,) * len(merged)
-    budget_tokens = sum(merged) / max(1, len(merged))
+    fragment_count = len(known.merged)
     return SessionEndLine(
-        now_ns, known.session, reason, *known.computed, merged, overwritten, lost, (), 0, 0, 0, budget_tokens
+        now_ns=now_ns,
+        session=known.session,
+        reason=reason,
+        steps=known.computed.steps,
+        tokens=known.computed.tokens,
+        loss_sum=known.computed.loss_sum,
+        merged=known.merged,
+        overwritten=(0,) * fragment_count,
+        lost=tuple(known.computed.tokens - merged for merged in known.merged),
+        blocked_ns=(),
+        step_ns=0,
+        step_ns_max=0,
+        gap_ns_max=0,
+        budget_tokens=sum(known.merged) / max(1, fragment_count),
     )

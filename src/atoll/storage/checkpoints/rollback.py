@@ -19,13 +19,22 @@ from atoll.storage.checkpoints.reopening import reopening_lines
 from atoll.storage.directory.run_directory import KEY_FILE, open_rundir
 from atoll.storage.directory.terms import Term, check_term, newest_number
 from atoll.storage.tape.data_ledger import DataLedger
-from atoll.storage.tape.files import Tape, past_of
-from atoll.storage.tape.records import BEST, Checkpoint, Record, ReopenedLine, SettingsLine, checkpoint_name
+from atoll.storage.tape.files import Tape, load_past
+from atoll.storage.tape.records import (
+    NO_LAST_SLOT,
+    Checkpoint,
+    CheckpointKind,
+    Record,
+    ReopenedLine,
+    SettingsLine,
+    checkpoint_name,
+)
+from atoll.storage.tape.states import Phase
 from atoll.tensors.layout import Layout
 
 
 class IdleRun:
-    """A run without a syncer. Each object makes one change.
+    """A run without a syncer. Use a new object for each change.
 
     Args:
         run_dir: Directory or bucket of the run.
@@ -38,8 +47,8 @@ class IdleRun:
         self._reader = CheckpointReader(run_dir, config, layout)
         self._last_term = newest_number(run_dir)
         self._config = config
-        self._past = past_of(self._dir.tape, config.norm_steps_max)
-        self._length = in_force(config, self._past.standing.record().changes).length
+        self._past = load_past(self._dir.tape, config.norm_steps_max)
+        self._length = in_force(config, self._past.snapshot.run_state().changes).length
 
     def roll_back(self, target: Checkpoint, *, skip_data: bool = False, lr_scale: float | None = None) -> float:
         """Return the run to a checkpoint, keep its newest one for an undo, and write model/.
@@ -57,25 +66,29 @@ class IdleRun:
         """
         target = self._checked(target)
         term = self._take_term()
-        if target.kind == BEST:  # the evaluation may replace its files
+        if target.kind == CheckpointKind.BEST:  # the evaluation may replace its files
             target = copy_checkpoint(self._dir.path, target, checkpoint_name(term.number, 1))
-        target = self._with_present_data(target) if skip_data else target
-        lines = self._reopening(target, term, ReasonCode.ROLLED_BACK)
-        line = lines.pop()
-        assert isinstance(line, ReopenedLine)
-        if lr_scale is not None:  # it comes first, so that no crash leaves a rollback without it
-            lines.append(SettingsLine(line.now_ns, line.slot + 1, (("lr_scale", lr_scale),), ""))
-        self._write(term, [*lines, line])
-        self._reader.export(line.checkpoints[-1])
-        return line.progress
+        if skip_data:
+            target = self._with_present_data(target)
+        *lines, reopened = self._reopening(target, term, ReasonCode.ROLLED_BACK)
+        assert isinstance(reopened, ReopenedLine)
+        if lr_scale is not None:
+            # The setting is written first, so that a crash cannot leave the rollback without it.
+            lines.append(SettingsLine(reopened.now_ns, reopened.slot + 1, (("lr_scale", lr_scale),), request=""))
+        self._write(term, [*lines, reopened])
+        self._reader.export(reopened.checkpoints[-1])
+        return reopened.progress
 
     def _with_present_data(self, target: Checkpoint) -> Checkpoint:
-        """Move the checkpoint's position in the data. Otherwise a return to it after a crash would undo the skip."""
-        standing = self._past.standing.record()
-        target = replace(target, data=DataLedger(standing.data).release())
+        """Return the checkpoint with the run's present position in the data.
+
+        The checkpoint itself must change, or a return to it after a crash would read the skipped data again.
+        """
+        state = self._past.snapshot.run_state()
+        target = replace(target, data=DataLedger(state.data).release())
         if not self._length.epochs:
             return target
-        return replace(target, epochs=standing.epochs, progress=standing.progress, length=self._length)
+        return replace(target, epochs=state.epochs, progress=state.progress, length=self._length)
 
     def extend(self, length: Length) -> float:
         """Give the run a greater length, rounded to whole slots, and reopen it if it has reached its end.
@@ -86,24 +99,24 @@ class IdleRun:
         Raises:
             RunError: The run's last checkpoint is damaged or missing.
         """
-        standing = self._past.standing.record()
-        final = self._final_checkpoint() if standing.last >= 0 or standing.phase == "over" else None
+        state = self._past.snapshot.run_state()
+        has_reached_end = state.last != NO_LAST_SLOT or state.phase == Phase.OVER
+        final = self._final_checkpoint() if has_reached_end else None
         term = self._take_term()
-        progress = self._length.rescaled(standing.progress, length)
+        progress = self._length.rescaled(state.progress, length)
         lines = [] if final is None else self._reopening(final, term, ReasonCode.RUN_OVER)
         changes = tuple((unit, value) for unit, value in length._asdict().items() if value)
-        self._write(
-            term, [*lines, SettingsLine(self._past.last_ns, standing.reached + 1, changes, "", progress=progress)]
-        )
+        lines.append(SettingsLine(self._past.last_ns, state.reached + 1, changes, request="", progress=progress))
+        self._write(term, lines)
         return progress
 
     def _final_checkpoint(self) -> Checkpoint:
         """Return the checkpoint of the newest model, with the run's present progress."""
-        committed = self._past.standing.committed
-        standing = self._past.standing.record()
-        for newest in committed.ancestors()[-1:]:
-            if not committed.merges_since(newest):
-                return replace(self._checked(newest), length=self._length, progress=standing.progress)
+        committed = self._past.snapshot.committed
+        ancestors = committed.ancestors()
+        if ancestors and committed.merges_since(ancestors[-1]) == 0:
+            progress = self._past.snapshot.run_state().progress
+            return replace(self._checked(ancestors[-1]), length=self._length, progress=progress)
         raise RunError(
             f"the run in {self._dir.path} was interrupted at its end; let it finish with its old length, and then "
             "extend it"
@@ -117,20 +130,22 @@ class IdleRun:
             raise RunError(f"{error.damage}; {remedy}") from error
 
     def _take_term(self) -> Term:
-        """Take the next term, then reread the tape, because an old syncer could commit lines until now."""
+        """Take the next term. Then read the tape again, because an old syncer may have committed lines until now."""
         term = self._dir.take_term(self._last_term, released=True)
-        self._past = past_of(self._dir.tape, self._config.norm_steps_max)
+        self._past = load_past(self._dir.tape, self._config.norm_steps_max)
         return term
 
     def _reopening(self, target: Checkpoint, term: Term, code: ReasonCode) -> list[Record]:
-        return reopening_lines(self._past.standing, target, self._length, term.number, self._past.last_ns, code)
+        return reopening_lines(self._past.snapshot, target, self._length, term.number, self._past.last_ns, code)
 
     def _write(self, term: Term, lines: list[Record]) -> None:
         run = self._dir.path
-        if is_over(run):  # the run's token is gone, so the next syncer creates new credentials
+        if is_over(run):
+            # The token was erased at the run's end. Without these files, the next syncer creates new credentials.
             (run / KEY_FILE).unlink(missing_ok=True)
             (run / TICKET_FILE).unlink()
         fence = partial(check_term, run, term)
         with closing(Tape(self._dir.tape, term.number, term.holder, self._past, fence=fence)) as tape:
             for line in lines:
-                tape.append(line, sync=isinstance(line, ReopenedLine) or line is lines[-1])
+                is_commit = isinstance(line, ReopenedLine) or line is lines[-1]
+                tape.append(line, sync=is_commit)

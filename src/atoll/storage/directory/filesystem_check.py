@@ -17,16 +17,18 @@ from atoll.common.atomic_files import UNSUPPORTED_ERRORS, sync_directory, write_
 from atoll.errors import RunError
 
 
-def look_at(folder: Path) -> list[str]:
+def check_filesystem(folder: Path) -> list[str]:
     """Return warnings for the user. Raises RunError if `folder` cannot hold a run."""
     with _probe_file(folder) as path:
         _check_required(folder, path)
         warnings = []
-        if not _locks(path):
+        if not _supports_locks(path):
             warnings.append("it has no locks, so a second syncer of this run is detected only when it merges")
         if not sync_directory(folder):
             warnings.append("it cannot sync new files at once, so a power failure may lose the newest merges")
-    return [f"the file system of {folder}: {'; '.join(warnings)}"] if warnings else []
+    if not warnings:
+        return []
+    return [f"the file system of {folder}: {'; '.join(warnings)}"]
 
 
 @contextlib.contextmanager
@@ -65,7 +67,7 @@ def _check_required(folder: Path, path: Path) -> None:
     )
 
 
-def _locks(path: Path) -> bool:
+def _supports_locks(path: Path) -> bool:
     with path.open("rb") as file:
         try:
             fcntl.flock(file.fileno(), fcntl.LOCK_EX | fcntl.LOCK_NB)

@@ -19,55 +19,66 @@ REQUEST_FILE = "request.json"
 REQUEST_BYTES_MAX = 4096
 
 
-class Request(msgspec.Struct, frozen=True):
-    """Settings that apply from the next slot on, a pause, or the end of the run.
-
-    name: random, identifies the answer on the tape.
-    """
+class OperatorRequest(msgspec.Struct, frozen=True):
+    """A request for other settings, a pause, the end of the run, or a note on the tape."""
 
     name: str
+    """A random name that identifies the syncer's answer on the tape."""
     changes: dict[str, int | float] = {}
+    """Settings that apply from the next slot on."""
     stop: bool = False
     pause: bool = False
     note: str = ""
     """A line for the tape, about something that was done to the run."""
 
 
-def ask(run_dir: Location, changes: dict[str, int | float]) -> Request:
+def ask_to_change(run_dir: Location, changes: dict[str, int | float]) -> OperatorRequest:
     """Request other settings. Raises RunError if another request is pending."""
-    request = Request(secrets.token_hex(8), changes)
-    if not create_exclusively(run_dir / REQUEST_FILE, msgspec.json.encode(request) + b"\n"):
+    request = OperatorRequest(_random_name(), changes)
+    if not _submit(run_dir, request):
         raise RunError(f"another change of run {run_dir} is pending; try again in a few seconds")
     return request
 
 
 def ask_to_stop(run_dir: Location, *, pause: bool = False) -> bool:
     """Request the end of the run or a pause. Returns False while a request of another kind is pending."""
-    request = Request(secrets.token_hex(8), stop=not pause, pause=pause)
-    if create_exclusively(run_dir / REQUEST_FILE, msgspec.json.encode(request) + b"\n"):
+    request = OperatorRequest(_random_name(), stop=not pause, pause=pause)
+    if _submit(run_dir, request):
         return True
-    pending = asked(run_dir)
-    return pending is not None and (pending.stop or (pause and pending.pause))
+    pending = pending_request(run_dir)
+    if pending is None:
+        return False
+    # A pending stop also satisfies a request to pause.
+    return pending.stop or (pause and pending.pause)
 
 
 def ask_to_note(run_dir: Location, text: str) -> None:
     """Request that the syncer writes a line to the tape. If another request is pending, the line is dropped."""
-    create_exclusively(run_dir / REQUEST_FILE, msgspec.json.encode(Request(secrets.token_hex(8), note=text)) + b"\n")
+    _submit(run_dir, OperatorRequest(_random_name(), note=text))
 
 
-def asked(run_dir: Location) -> Request | None:
+def pending_request(run_dir: Location) -> OperatorRequest | None:
     """Return the pending request, or None. An unreadable one is removed."""
     try:
         with (run_dir / REQUEST_FILE).open("rb") as file:
-            return msgspec.json.decode(file.read(REQUEST_BYTES_MAX), type=Request)
+            return msgspec.json.decode(file.read(REQUEST_BYTES_MAX), type=OperatorRequest)
     except (FileNotFoundError, BlockingIOError):  # BlockingIOError: the store is unreachable
         return None
     except (OSError, msgspec.DecodeError):
-        answered(run_dir)
+        remove_request(run_dir)
         return None
 
 
-def answered(run_dir: Location) -> None:
+def remove_request(run_dir: Location) -> None:
     """Remove the request, once it is processed or the caller gives up."""
     with contextlib.suppress(OSError):
         (run_dir / REQUEST_FILE).unlink(missing_ok=True)
+
+
+def _submit(run_dir: Location, request: OperatorRequest) -> bool:
+    """Write the request's file. Returns False if another request is pending."""
+    return create_exclusively(run_dir / REQUEST_FILE, msgspec.json.encode(request) + b"\n")
+
+
+def _random_name() -> str:
+    return secrets.token_hex(8)

@@ -42,6 +42,7 @@ Value = str | int | float | bool | tuple[str, ...]
 SETTINGS_BYTES_MAX = 1024 * 1024
 LAYOUT_BYTES_MAX = 256 * 1024 * 1024
 LAYOUT_SCHEMA = 1
+SETTINGS_FILE = "run.toml"
 OPTIONS_FILE = "options.json"
 SITES_FOLDER = "sites"
 KEY_FILE = "key.pem"
@@ -53,10 +54,17 @@ EVALUATED_FOLDER = "evaluated"
 """A copy of the model while `--eval` runs."""
 CHECKPOINTS_FOLDER = "checkpoints"
 SHARDS_FOLDER = "shards"
+MODEL_FOLDER = "model"
+RUN_FILES = (
+    "layout.json", TAPE_FOLDER, "listening.json", "processes.json", TICKET_FILE, KEY_FILE,
+    "request.json", "evals.jsonl", SHARDS_FOLDER, CONTRIBUTIONS_FOLDER, TERMS_FOLDER, "steps", "logs",
+    MODEL_FOLDER, SUMMARY_FILE, EVALUATED_FOLDER, SITES_FOLDER, CHECKPOINTS_FOLDER, OPTIONS_FILE, SETTINGS_FILE,
+)  # fmt: skip
+"""Everything that a run creates in its directory, in the order in which `remove_run` removes it."""
 
 
 class LayoutFile(msgspec.Struct, frozen=True, kw_only=True):
-    """layout.json. New fields must have defaults."""
+    """The content of layout.json. New fields must have defaults."""
 
     schema: int = LAYOUT_SCHEMA
     fingerprint: str
@@ -82,11 +90,11 @@ class RunDir:
 
     @property
     def model(self) -> Location:
-        return self.path / "model"
+        return self.path / MODEL_FOLDER
 
     @property
     def settings_file(self) -> Location:
-        return self.path / "run.toml"
+        return self.path / SETTINGS_FILE
 
     def write_settings(self, settings: Mapping[str, Value]) -> None:
         """Write run.toml; its `run_id` must match."""
@@ -107,11 +115,22 @@ class RunDir:
         write_atomic(layout_file(self.path), msgspec.json.encode(file) + b"\n")
 
     def take_term(self, after: int | None = None, *, released: bool = False) -> Term:
-        """Take the term after this one, or after the newest. Raises FencedError if another process was faster."""
-        after = newest_number(self.path) if after is None else after
-        # The folder of terms may have lost files.
-        on_tape = (int(path.name[:10]) for path in self.tape.glob("*.jsonl") if path.name[:10].isdigit())
-        return take_term(self.path, 1 + (after or max(on_tape, default=0)), released=released)
+        """Take the next term.
+
+        Args:
+            after: The term to succeed; by default, the newest.
+            released: Leave the run paused.
+
+        Raises:
+            FencedError: Another process was faster.
+        """
+        if after is None:
+            after = newest_number(self.path)
+        # If the folder of terms has lost its files, the names of the tape's files still show which terms were used.
+        prefixes = (path.name[:10] for path in self.tape.glob("*.jsonl"))
+        if after == 0:
+            after = max((int(prefix) for prefix in prefixes if prefix.isdigit()), default=0)
+        return take_term(self.path, after + 1, released=released)
 
 
 def open_rundir(path: Location, run_id: str) -> RunDir:
@@ -129,7 +148,7 @@ def open_rundir(path: Location, run_id: str) -> RunDir:
         for name in (CHECKPOINTS_FOLDER, CONTRIBUTIONS_FOLDER, TERMS_FOLDER):
             (path / name).mkdir(exist_ok=True)
         local_folder(path).mkdir(parents=True, exist_ok=True)
-        for folder in (path, path / TERMS_FOLDER, path / "model"):
+        for folder in (path, path / TERMS_FOLDER, path / MODEL_FOLDER):
             remove_temporary_files(local_folder(folder))
         sync_directory(path)
     except OSError as error:
@@ -144,43 +163,39 @@ def keeps_contributions(path: Location) -> bool:
 
 
 def _claim(path: Location, settings: Mapping[str, Value]) -> None:
+    """Claim an empty directory by creating run.toml, which only one process can do."""
     if not is_vacant(path):
         owner = owner_of(path)  # another run may have started here since the first check
         holds = "is not empty and holds no run" if owner is None else f"holds run {owner!r}"
         raise RunError(f"directory {path} {holds}; choose another directory")
-    if not create_exclusively(path / "run.toml", toml_bytes(settings)):
+    if not create_exclusively(path / SETTINGS_FILE, toml_bytes(settings)):
         raise RunError(f"another run just started in directory {path}; choose another directory")
 
 
-RUN_FILES = (
-    "run.toml", "layout.json", TAPE_FOLDER, "listening.json", "processes.json", TICKET_FILE, KEY_FILE,
-    "request.json", "evals.jsonl", SHARDS_FOLDER, CONTRIBUTIONS_FOLDER, TERMS_FOLDER, "steps", "logs",
-    "model", SUMMARY_FILE, EVALUATED_FOLDER, SITES_FOLDER, CHECKPOINTS_FOLDER, OPTIONS_FILE,
-)  # fmt: skip
-"""Everything that a run creates in its directory."""
-
-
 def remove_run(path: Location, *, keep: bool) -> None:
-    """Remove the files of a run that failed to start; only its owner may call this.
+    """Remove the files of a run that failed to start. Only the process that created the run may call this.
 
-    keep: leave the directory itself, because it existed before. Foreign files stay, and with them the directory.
-    run.toml is removed last, so that no other run can start here before.
+    run.toml is removed last, so that no other run can start here too early. Files of others stay.
+
+    Args:
+        path: The run's directory.
+        keep: Leave the directory itself, even if it is empty.
     """
     if not path.is_dir():
         return
     remove_temporary_files(local_folder(path), age_s=0.0)
-    for name in (*RUN_FILES[1:], RUN_FILES[0]):
-        found = path / name
-        remove_tree(found)
+    for name in RUN_FILES:
+        file_or_folder = path / name
+        remove_tree(file_or_folder)
         with contextlib.suppress(OSError):
-            found.unlink(missing_ok=True)
+            file_or_folder.unlink(missing_ok=True)
     if not keep:
         with contextlib.suppress(OSError):
             path.rmdir()
 
 
 def is_gone(path: Path, inode: int) -> bool:
-    """Whether the directory with this inode was removed or moved away."""
+    """Return whether the directory with this inode was removed or moved away."""
     try:
         return path.stat().st_ino != inode
     except (FileNotFoundError, NotADirectoryError):
@@ -195,39 +210,43 @@ def gone_text(path: Location) -> str:
 
 
 def _check_file(file: Location, bytes_max: int) -> None:
-    """Raise RunError if reading might not end: a pipe, a device, or a huge file."""
-    found = file.stat()
-    if isinstance(found, os.stat_result) and not stat.S_ISREG(found.st_mode):
+    """Raise RunError if the file is a pipe, a device, or huge, because reading it might never end."""
+    stored = file.stat()
+    if isinstance(stored, os.stat_result) and not stat.S_ISREG(stored.st_mode):
         raise RunError(f"{file} is not a regular file; give the directory of a run")
-    if found.st_size > bytes_max:
-        raise RunError(f"{file} has {found.st_size} bytes; the limit is {bytes_max}")
+    if stored.st_size > bytes_max:
+        raise RunError(f"{file} has {stored.st_size} bytes; the limit is {bytes_max}")
 
 
 def check_version(path: Location) -> None:
-    """Raise RunError if `path` holds a run that a version before 0.8 has begun."""
+    """Raise RunError if `path` holds a run from a version before 0.8."""
+    file = path / SETTINGS_FILE
     with contextlib.suppress(OSError, ValueError):
-        _check_file(file := path / "run.toml", SETTINGS_BYTES_MAX)
-        _current(read_toml(file), path)
+        _check_file(file, SETTINGS_BYTES_MAX)
+        _refuse_old_run(read_toml(file), path)
 
 
-def _current(settings: dict[str, Value], path: Location) -> dict[str, Value]:
-    """Return a run's settings, unless they lack one that every run has had since 0.8."""
-    if "stale_max" in settings and "recipe_batch_tokens" not in settings:
-        step = "" if isinstance(path, Path) else f"download {path}/model and "
-        raise RunError(
-            f"run {path} is from Atoll 0.7 or older, which this version cannot read. If it is paused or over, "
-            f"{step}continue with another `--run` and `--init {'model' if step else path / 'model'}`; otherwise get "
-            f"its newest model with the old `atoll export {path} --to DIR` (before 0.5: `atoll pull`)"
-        )
-    return settings
+def _refuse_old_run(settings: Mapping[str, Value], path: Location) -> None:
+    """Raise RunError if the settings lack one that every run has had since 0.8."""
+    is_complete = "stale_max" in settings  # Until a learner joins, run.toml may hold only the run's ID.
+    if not is_complete or "recipe_batch_tokens" in settings:
+        return
+    if isinstance(path, Path):
+        remedy = f"continue with another `--run` and `--init {path / MODEL_FOLDER}`"
+    else:
+        remedy = f"download {path}/model and continue with another `--run` and `--init model`"
+    raise RunError(
+        f"run {path} is from Atoll 0.7 or older, which this version cannot read. If it is paused or over, {remedy}; "
+        f"otherwise get its newest model with the old `atoll export {path} --to DIR` (before 0.5: `atoll pull`)"
+    )
 
 
 def read_settings(path: Location) -> dict[str, Value]:
     """Read run.toml of the run in `path`. Raises RunError if it is missing, damaged or of an older version."""
-    file = path / "run.toml"
+    file = path / SETTINGS_FILE
     try:
         _check_file(file, SETTINGS_BYTES_MAX)
-        return _current(read_toml(file), path)
+        settings = read_toml(file)
     except FileNotFoundError as error:
         if not path.exists():
             raise RunError(f"directory '{path}' does not exist; give the directory of a run") from error
@@ -236,6 +255,8 @@ def read_settings(path: Location) -> dict[str, Value]:
         ) from error
     except (OSError, UnicodeDecodeError, tomllib.TOMLDecodeError) as error:
         raise RunError(f"{file} cannot be read: {' '.join(str(error).split())}") from error
+    _refuse_old_run(settings, path)
+    return settings
 
 
 def layout_file(path: Location) -> Location:
@@ -248,26 +269,26 @@ def read_layout(path: Location) -> Layout | None:
     file = layout_file(path)
     try:
         _check_file(file, LAYOUT_BYTES_MAX)
-        found = msgspec.json.decode(file.read_bytes(), type=LayoutFile)
-        layout = make_layout(found.tensors, found.fragments, found.extra)
+        stored = msgspec.json.decode(file.read_bytes(), type=LayoutFile)
+        layout = make_layout(stored.tensors, stored.fragments, stored.extra)
     except FileNotFoundError:
         return None
     except RunError:
         raise
     except (OSError, msgspec.DecodeError, AtollError) as error:
         raise RunError(f"{file} cannot be read: {' '.join(str(error).split())}") from error
-    if layout.fingerprint != found.fingerprint:
+    if layout.fingerprint != stored.fingerprint:
         raise RunError(f"{file} is damaged: its fingerprint does not match its tensors")
     return layout
 
 
 def owner_of(path: Location) -> str | None:
     """Return the run id of the run in `path`, or None without one."""
-    if not (path / "run.toml").exists():
+    if not (path / SETTINGS_FILE).exists():
         return None
     run_id = read_settings(path).get("run_id")
     if not isinstance(run_id, str):
-        raise RunError(f"{path / 'run.toml'} has no run_id; choose another directory")
+        raise RunError(f"{path / SETTINGS_FILE} has no run_id; choose another directory")
     return run_id
 
 

@@ -19,13 +19,18 @@ TERM = "term"
 
 
 class ShardFiles:
-    """Directory of one shard process. number: None to take it from existing files, or from the syncer."""
+    """The directory of one shard process.
+
+    Args:
+        path: The run's directory or bucket, as this shard sees it.
+        number: The shard's number. If None, it is taken from existing files, or later from the syncer.
+    """
 
     def __init__(self, path: Location, number: int | None) -> None:
         self._path = path
-        self.run_id = owner_of(path) or "" if path.exists() else ""
+        self.run_id = owner_of(path) if path.exists() else None
         self.number = self._find_number() if number is None else number
-        self._lock = -1
+        self._lock_fd: int | None = None
 
     def _folder(self, number: int) -> Path:
         return local_folder(self._path) / SHARDS_FOLDER / str(number)
@@ -33,8 +38,13 @@ class ShardFiles:
     def _find_number(self) -> int | None:
         """Return the first shard number that has files here and no process."""
         shards = local_folder(self._path) / SHARDS_FOLDER
-        numbers = sorted(int(path.name) for path in shards.iterdir() if path.name.isdigit()) if shards.is_dir() else []
-        return next((number for number in numbers if not is_locked(self._folder(number) / LOCK)), None)
+        if not shards.is_dir():
+            return None
+        numbers = [int(path.name) for path in shards.iterdir() if path.name.isdigit()]
+        for number in sorted(numbers):
+            if not is_locked(self._folder(number) / LOCK):
+                return number
+        return None
 
     def lock(self, run_id: str, number: int, term: int) -> RunDir:
         """Lock the directory for this shard of this run.
@@ -44,9 +54,9 @@ class ShardFiles:
         rundir = open_rundir(self._path, run_id)
         folder = self._folder(number)
         folder.mkdir(parents=True, exist_ok=True)
-        if self._lock < 0:
-            self._lock = os.open(folder / LOCK, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
-            if not try_lock(self._lock):
+        if self._lock_fd is None:
+            self._lock_fd = os.open(folder / LOCK, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
+            if not try_lock(self._lock_fd):
                 self.close()
                 raise RunError(f"shard {number} of the run in {self._path} is already running; give another --number")
         newest = 0
@@ -61,6 +71,6 @@ class ShardFiles:
 
     def close(self) -> None:
         """Release the lock."""
-        if self._lock >= 0:
-            os.close(self._lock)
-            self._lock = -1
+        if self._lock_fd is not None:
+            os.close(self._lock_fd)
+            self._lock_fd = None

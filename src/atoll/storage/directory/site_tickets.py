@@ -9,6 +9,7 @@ import hashlib
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
+from enum import StrEnum
 from pathlib import Path
 from typing import Annotated
 
@@ -24,10 +25,16 @@ from atoll.storage.directory.run_directory import SITES_FOLDER
 SITES_MAX = 4096
 FILE_BYTES_MAX = 4096
 EXPIRES_MAX_S = 2**35
-VALID = "valid"
-REVOKED = "revoked"
-EXPIRED = "expired"
-DAMAGED = "damaged"
+
+
+class TicketState(StrEnum):
+    """The states of a ticket. Only a valid one admits its site."""
+
+    VALID = "valid"
+    REVOKED = "revoked"
+    EXPIRED = "expired"
+    DAMAGED = "damaged"
+    """Its file cannot be read."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,13 +45,16 @@ class SiteTicket:
     digest: Annotated[str, Meta(max_length=64)]
     read_only: bool
     expires_s: float
-    """Unix time; 0: never."""
+    """Unix time at which the ticket expires; 0 if it never does."""
     state: Word
-    """valid, revoked, expired, or damaged for a file that cannot be read."""
+    """A value of `TicketState`."""
 
     def at(self, now_s: float) -> SiteTicket:
         """Return the ticket with its state at this Unix time."""
-        return replace(self, state=EXPIRED) if self.state == VALID and 0 < self.expires_s <= now_s else self
+        has_expired = 0 < self.expires_s <= now_s
+        if self.state == TicketState.VALID and has_expired:
+            return replace(self, state=TicketState.EXPIRED)
+        return self
 
 
 def digest_of(token: str) -> str:
@@ -60,34 +70,44 @@ def write_site_ticket(run_dir: Location, ticket: SiteTicket) -> None:
 
 
 def read_site_ticket(run_dir: Location, site: str, now_s: float, known: SiteTicket | None = None) -> SiteTicket | None:
-    """Return a site's ticket with its state at Unix time `now_s`, or None if it has none.
+    """Return a site's ticket, or None if it has none.
 
-    known: the ticket as last read. It stands in during an I/O error, which must not lock a site out. Without it,
-    an unreachable store raises BlockingIOError.
+    Args:
+        run_dir: The run's directory or bucket.
+        site: The site's name.
+        now_s: The Unix time, which decides whether the ticket has expired.
+        known: The ticket as it was last read. It is used during an I/O error, which must not lock a site out.
+
+    Raises:
+        BlockingIOError: The store is unreachable, and there is no `known` ticket.
     """
-    damaged = SiteTicket(site, "", True, 0.0, DAMAGED)
+    damaged = SiteTicket(site, digest="", read_only=True, expires_s=0.0, state=TicketState.DAMAGED)
     path = run_dir / SITES_FOLDER / f"{site}.json"
     try:
         if not re.fullmatch(SITE_PATTERN, site) or not path.is_file():
             return None
         with path.open("rb") as file:
-            ticket = replace(msgspec.json.decode(file.read(FILE_BYTES_MAX), type=SiteTicket), site=site)
+            ticket = msgspec.json.decode(file.read(FILE_BYTES_MAX), type=SiteTicket)
+        ticket = replace(ticket, site=site)  # The file's name decides, in case the file was copied.
         check(ticket)
     except (msgspec.DecodeError, WireError, RecursionError, PermissionError):
         return damaged
     except OSError as error:
         if known is None and isinstance(error, BlockingIOError):
             raise
-        ticket = known or damaged
-    return ticket.at(now_s) if 0 <= ticket.expires_s <= EXPIRES_MAX_S else damaged
+        ticket = damaged if known is None else known
+    if not 0 <= ticket.expires_s <= EXPIRES_MAX_S:
+        return damaged
+    return ticket.at(now_s)
 
 
 def read_site_tickets(run_dir: Location, now_s: float, known: Mapping[str, SiteTicket] = {}) -> tuple[SiteTicket, ...]:
     """Return all tickets, sorted by site. Raises OSError, also if the run's directory is gone."""
     folder = run_dir / SITES_FOLDER
-    names = [each.name for each in folder.iterdir()] if folder.is_dir() else []
+    names = [path.name for path in folder.iterdir()] if folder.is_dir() else []
     sites = sorted(name.removesuffix(".json") for name in names if name.endswith(".json"))
     tickets = [read_site_ticket(run_dir, site, now_s, known.get(site)) for site in sites[:SITES_MAX]]
     if isinstance(run_dir, Path):
-        run_dir.stat()  # if the directory was moved meanwhile, the files only seemed to be deleted
-    return tuple(filter(None, tickets))
+        # This raises if the directory was moved meanwhile. Otherwise its tickets would seem to have been deleted.
+        run_dir.stat()
+    return tuple(ticket for ticket in tickets if ticket is not None)

@@ -1,7 +1,9 @@
-"""Term files in `terms/`. Each is created exclusively, so that only one syncer can hold a term (R13).
+"""Terms, which ensure that only one syncer at a time can commit to a run (R13).
 
-The syncer with the highest term holds the run. It touches its file as a heartbeat, and marks it when it pauses or ends
-the run.
+A syncer takes a term by creating the next numbered file in `terms/`, which only one process can do. The syncer with
+the highest term holds the run. An older one finds the new file at its next commit or heartbeat, and ends: it is fenced.
+
+The holder touches its file as a heartbeat, and marks it as released when it pauses or ends the run.
 """
 
 from __future__ import annotations
@@ -26,19 +28,20 @@ TERM_NAME = re.compile(r"[0-9]{1,18}")
 FILE_BYTES_MAX = 4096
 STANDBY_FILE = "standby"
 STANDBY_BEAT_S = 10.0
-"""Time between two heartbeats of a standby. It counts as gone after three."""
+"""Time between two heartbeats of a standby. It counts as gone when it has missed three."""
 
 
 class Term(msgspec.Struct, frozen=True):
-    """The period in which one syncer process holds the run. holder: a random name for that process."""
+    """The period in which one syncer process holds the run."""
 
     number: int
     holder: str = "unknown"
+    """A random name for that process."""
     host: str = ""
     released: bool = False
-    """Whether it has paused or ended the run."""
+    """Whether the holder has paused or ended the run."""
     offered: bool = False
-    """Whether it has paused because of SIGTERM, so that a waiting standby should take over."""
+    """Whether the holder has paused because of SIGTERM, so that a waiting standby should take over."""
 
 
 def _file(run: Location, number: int) -> Location:
@@ -48,11 +51,13 @@ def _file(run: Location, number: int) -> Location:
 def newest_number(run: Location, known: int = 0) -> int:
     """Return the highest term; 0 without one. Raises OSError if the run's folder of terms is gone.
 
-    known: a term that exists. Terms have no gaps, and a bucket charges far less for a lookup than for a listing.
+    `known` is a term that exists, or 0. Terms have no gaps, so it is the highest if its successor is missing. A bucket
+    charges far less for that lookup than for a listing.
     """
     if known and not isinstance(run, Path) and not _file(run, known + 1).is_file():
         return known
-    return max((int(each.name) for each in (run / TERMS_FOLDER).iterdir() if TERM_NAME.fullmatch(each.name)), default=0)
+    names = [path.name for path in (run / TERMS_FOLDER).iterdir()]
+    return max((int(name) for name in names if TERM_NAME.fullmatch(name)), default=0)
 
 
 def newest_term(run: Location, known: int = 0) -> tuple[Term, float] | None:
@@ -66,13 +71,14 @@ def newest_term(run: Location, known: int = 0) -> tuple[Term, float] | None:
     except (FileNotFoundError, NotADirectoryError):
         return None
     try:
-        return msgspec.structs.replace(msgspec.json.decode(data, type=Term), number=number), beat_s
+        term = msgspec.json.decode(data, type=Term)
     except msgspec.DecodeError:
         return Term(number), beat_s
+    return msgspec.structs.replace(term, number=number), beat_s
 
 
 def take_term(run: Location, number: int, *, released: bool = False) -> Term:
-    """Take this term. released: the run stays paused. Raises FencedError if another process was faster."""
+    """Take this term. With `released`, the run stays paused. Raises FencedError if another process was faster."""
     term = Term(number, secrets.token_hex(8), socket.gethostname(), released)
     if not create_exclusively(_file(run, number), msgspec.json.encode(term)):
         raise FencedError(f"another syncer has just taken over the run in {run}; add --standby to wait for its end")
@@ -81,15 +87,20 @@ def take_term(run: Location, number: int, *, released: bool = False) -> Term:
 
 def check_term(run: Location, term: Term) -> None:
     """Raise FencedError if another syncer has taken over the run, or OSError if that cannot be known."""
-    if newest_number(run, term.number) > term.number and (found := newest_term(run)) is not None:
-        raise FencedError(
-            f"another syncer has taken over this run: term {found[0].number}, held by {found[0].holder} on "
-            f"{found[0].host}; this one ({term.number}, held by {term.holder}) ends, and its later merges do not count"
-        )
+    if newest_number(run, term.number) <= term.number:
+        return
+    newest = newest_term(run)
+    if newest is None:
+        return
+    successor, _ = newest
+    raise FencedError(
+        f"another syncer has taken over this run: term {successor.number}, held by {successor.holder} on "
+        f"{successor.host}; this one ({term.number}, held by {term.holder}) ends, and its later merges do not count"
+    )
 
 
 def heartbeat(run: Location, term: Term) -> None:
-    """Show that the holder of a term is alive. Raises as `check_term`."""
+    """Show that the holder of a term is alive. Raises FencedError if it has been replaced, or OSError."""
     check_term(run, term)
     path = _file(run, term.number)
     if isinstance(path, Path):
@@ -100,9 +111,8 @@ def heartbeat(run: Location, term: Term) -> None:
 
 def release(run: Location, term: Term, *, offered: bool = False) -> None:
     """Record that the run is paused or over, so that no standby takes it unless it is offered. Raises OSError."""
-    write_atomic(
-        _file(run, term.number), msgspec.json.encode(msgspec.structs.replace(term, released=True, offered=offered))
-    )
+    released_term = msgspec.structs.replace(term, released=True, offered=offered)
+    write_atomic(_file(run, term.number), msgspec.json.encode(released_term))
 
 
 def announce_standby(run: Location, *, is_waiting: bool) -> None:
@@ -116,9 +126,10 @@ def announce_standby(run: Location, *, is_waiting: bool) -> None:
 def has_standby(run: Location) -> bool:
     """Return whether a standby is waiting. Raises OSError."""
     try:
-        return time.time() - (run / TERMS_FOLDER / STANDBY_FILE).stat().st_mtime < 3 * STANDBY_BEAT_S
+        age_s = time.time() - (run / TERMS_FOLDER / STANDBY_FILE).stat().st_mtime
     except (FileNotFoundError, NotADirectoryError):
         return False
+    return age_s < 3 * STANDBY_BEAT_S
 
 
 class PauseCause(Enum):

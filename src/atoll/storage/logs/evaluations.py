@@ -1,4 +1,4 @@
-"""evals.jsonl: held-out losses during the run.
+"""Writes and reads evals.jsonl, which holds the held-out losses of a run.
 
 An evaluator beside the run appends whole lines and never changes them. Readers ignore an incomplete last line.
 """
@@ -8,6 +8,7 @@ from __future__ import annotations
 import bisect
 import contextlib
 import os
+from pathlib import Path
 
 import msgspec
 
@@ -32,11 +33,13 @@ class EvalLine(msgspec.Struct, frozen=True, kw_only=True):
     hash: str = ""
     """Hash of the whole model."""
     progress: float = 0.0
+    """The run's progress at that model, from 0 to 1."""
     length: Length = NO_LENGTH
-    """Progress at that model, from 0 to 1, and the run's length at that time."""
+    """The run's length at that time."""
 
     def __str__(self) -> str:
-        return f"{self.loss:g} at {self.progress:.0%} of {str(self.length) or 'the run'} (slot {self.slot})"
+        length = str(self.length) or "the run"
+        return f"{self.loss:g} at {self.progress:.0%} of {length} (slot {self.slot})"
 
 
 class FaultLine(msgspec.Struct, frozen=True):
@@ -46,7 +49,7 @@ class FaultLine(msgspec.Struct, frozen=True):
 
 
 class ResetLine(msgspec.Struct, frozen=True):
-    """All earlier lines are void."""
+    """A marker after which readers ignore all earlier lines."""
 
     reset_at_s: float
 
@@ -57,8 +60,13 @@ def append_eval(run_dir: Location, outcome: EvalLine | EvalFault | ResetLine) ->
     path = run_dir / NAME
     data = msgspec.json.encode(line) + b"\n"
     if isinstance(path, BucketPath):
-        path.write_segment(path.stat().st_size if path.exists() else 0, data)
-        return
+        size_bytes = path.stat().st_size if path.exists() else 0
+        path.write_segment(size_bytes, data)
+    else:
+        _append_to_file(path, data)
+
+
+def _append_to_file(path: Path, data: bytes) -> None:
     with path.open("a+b", buffering=0) as file:
         stop_bytes = file.seek(0, os.SEEK_END)
         if stop_bytes and os.pread(file.fileno(), 1, stop_bytes - 1) != b"\n":  # a crash has cut off the last line
@@ -86,7 +94,9 @@ class EvalLog:
         if self._path.exists() and self._path.stat().st_size > self._offset_bytes:
             with self._path.open("rb") as file:
                 file.seek(self._offset_bytes)
-                while (line := file.readline(LINE_BYTES_MAX)).endswith(b"\n"):
+                while line := file.readline(LINE_BYTES_MAX):
+                    if not line.endswith(b"\n"):
+                        break
                     self._offset_bytes += len(line)
                     self._feed(line)
         return list(self._lines)

@@ -4,8 +4,11 @@ contributions/slot-00000007/<name>-<generation>-<seq>.safetensors   "sent": [n] 
 contributions/slot-00000007/orthogonalized-<term>.safetensors       "delta": fp32 [n]
 contributions/slot-00000007/base-<term>.safetensors                 "theta", "momentum": fp32 [n + k]
 
-The base is kept for the first merge into values that came from a file, a learner or a checkpoint. Names
-include the term, because a syncer that was frozen may still write its own merge of a slot.
+A base is the state from which a merge starts. It is kept only if the audit cannot compute it from earlier merges,
+because it came from a file, a learner or a checkpoint. Names include the term, because a syncer that was frozen may
+still write its own merge of a slot.
+
+The files are written atomically, but not synced. So after a power failure, an audit may lack the newest ones.
 """
 
 from __future__ import annotations
@@ -19,10 +22,10 @@ import numpy as np
 from atoll.common.atomic_files import Data, replacing
 from atoll.common.bucket import Location
 from atoll.protocol.messages import Announce, ContributionId
-from atoll.storage.models.tensor_file import Entry, TensorFile
+from atoll.storage.models.tensor_file import TensorEntry, TensorFile
 
 TYPES = {"bf16": ("bfloat16", 2), "fp32": ("float32", 4)}
-"""Payload format to safetensors dtype and bytes per value."""
+"""The dtype and the bytes per value of each payload format."""
 
 
 class KeptPart(NamedTuple):
@@ -33,13 +36,13 @@ class KeptPart(NamedTuple):
     """Value ranges within the fragment: (start, stop)."""
 
 
-def _file(stem: str, part: KeptPart | None) -> str:
+def _file_name(stem: str, part: KeptPart | None) -> str:
     return f"{stem}.safetensors" if part is None else f"{stem}.{part.shard}.safetensors"
 
 
 def contribution_path(directory: Location, slot: int, key: ContributionId, part: KeptPart | None = None) -> Location:
     """Return the path of a contribution. Its name is safe: common/limits.py allows only A-Za-z0-9._@- in names."""
-    return directory / f"slot-{slot:08d}" / _file(f"{key.session.name}-{key.session.generation}-{key.seq}", part)
+    return directory / f"slot-{slot:08d}" / _file_name(f"{key.session.name}-{key.session.generation}-{key.seq}", part)
 
 
 def keep_contribution(
@@ -52,30 +55,37 @@ def keep_contribution(
     trained_bytes: int,
     part: KeptPart | None = None,
 ) -> Location:
-    """Write one contribution as received.
+    """Write one contribution as it was received, and return its path.
 
-    kind: bf16 | fp32, the format of the first `trained_bytes`; fp32 buffers follow, if there are any. Atomic but not
-    synced, so an audit may lack the newest ones.
+    Args:
+        directory: The run's folder of contributions.
+        key: The contribution's ID.
+        announce: The message that announced it.
+        payload: The trained values, followed by the fp32 buffers if there are any.
+        kind: The format of the trained values: "bf16" or "fp32".
+        payload_hash: The hash of the payload.
+        trained_bytes: The size of the trained values.
+        part: This shard's part of the fragment, if the run has several shards.
     """
     path = contribution_path(directory, announce.slot, key, part)
     path.parent.mkdir(exist_ok=True)
     tensors = {"sent": (kind, payload[:trained_bytes])}
     if len(payload) > trained_bytes:
         tensors["buffers"] = ("fp32", payload[trained_bytes:])
-    header = {"id": key, "announce": announce, "payload": kind, "hash": payload_hash, "values": _values(part)}
+    header = {"id": key, "announce": announce, "payload": kind, "hash": payload_hash, "values": _value_ranges(part)}
     _write(path, tensors, {"contribution": msgspec.json.encode(header).decode()})
     return path
 
 
 def keep_delta(directory: Location, slot: int, term: int, delta: np.ndarray, part: KeptPart | None = None) -> None:
-    """Write the orthogonalized delta of a merge, fp32. Atomic but not synced."""
-    path = directory / f"slot-{slot:08d}" / _file(f"orthogonalized-{term}", part)
+    """Write the orthogonalized delta of a merge, in fp32."""
+    path = directory / f"slot-{slot:08d}" / _file_name(f"orthogonalized-{term}", part)
     path.parent.mkdir(exist_ok=True)
-    metadata = {"orthogonalized": msgspec.json.encode({"values": _values(part)}).decode()}
+    metadata = {"orthogonalized": msgspec.json.encode({"values": _value_ranges(part)}).decode()}
     _write(path, {"delta": ("fp32", delta.view(np.uint8).data)}, metadata)
 
 
-def _values(part: KeptPart | None) -> tuple[tuple[int, int], ...]:
+def _value_ranges(part: KeptPart | None) -> tuple[tuple[int, int], ...]:
     """Return the shard's value ranges; empty means the whole fragment."""
     return () if part is None else part.values
 
@@ -85,9 +95,9 @@ def _write(path: Location, tensors: Mapping[str, tuple[str, Data]], metadata: Ma
     entries = {}
     for name, (kind, data) in tensors.items():
         dtype, width = TYPES[kind]
-        entries[name] = Entry(dtype, (len(data) // width,), len(data))
-    memory_bytes = sum(len(text) for text in metadata.values()) * 2
-    with replacing(path, sync=False) as temporary_path, TensorFile(temporary_path, entries, memory_bytes) as file:
+        entries[name] = TensorEntry(dtype, (len(data) // width,), len(data))
+    metadata_bytes = 2 * sum(len(text) for text in metadata.values())  # Escaping can double the length of a text.
+    with replacing(path, sync=False) as temporary_path, TensorFile(temporary_path, entries, metadata_bytes) as file:
         for name, (_, data) in tensors.items():
             file.write(name, data)
         file.finish(metadata, sync=False)
@@ -96,8 +106,8 @@ def _write(path: Location, tensors: Mapping[str, tuple[str, Data]], metadata: Ma
 def keep_base(
     directory: Location, slot: int, term: int, theta: np.ndarray, momentum: np.ndarray, part: KeptPart | None = None
 ) -> None:
-    """Write the state from which a merge started, fp32. Atomic but not synced."""
-    path = directory / f"slot-{slot:08d}" / _file(f"base-{term}", part)
+    """Write the state from which a merge started, in fp32."""
+    path = directory / f"slot-{slot:08d}" / _file_name(f"base-{term}", part)
     path.parent.mkdir(exist_ok=True)
     tensors = {"theta": ("fp32", theta.data.cast("B")), "momentum": ("fp32", momentum.data.cast("B"))}
-    _write(path, tensors, {"base": msgspec.json.encode({"values": _values(part)}).decode()})
+    _write(path, tensors, {"base": msgspec.json.encode({"values": _value_ranges(part)}).decode()})

@@ -1,4 +1,4 @@
-"""One line per training step of a learner.
+"""Writes a learner's step log, which has one row per training step.
 
 On a full disk, rows wait in memory, in order, and are written once there is space; a run never fails because of its
 step log. Rows beyond ROWS_MAX, and rows still unwritten CLOSE_WAIT_S after the end, are lost and counted.
@@ -30,13 +30,15 @@ _logger = logging.getLogger("atoll")
 
 
 class StepRow(msgspec.Struct):
-    """One step. t_ns: monotonic time; all_reduce_ns: time spent waiting for other ranks (data-parallel)."""
+    """One step."""
 
     step: int
     tokens: int
     loss: float
     t_ns: int
+    """Time on the monotonic clock."""
     all_reduce_ns: int = 0
+    """Time spent waiting for other data-parallel ranks."""
 
 
 def step_log_path(folder: Path, name: str, generation: int) -> Path:
@@ -56,7 +58,7 @@ class StepLog:
         self._waiting: deque[bytes] = deque()
         self._fd = -1
         self._stop_bytes = 0
-        self._warned = False
+        self._has_warned = False
         self.lost = 0
         """Number of rows that will never be written."""
         try:
@@ -78,7 +80,9 @@ class StepLog:
 
     def close(self, *, wait_s: float | None = None) -> None:
         """Write waiting rows for up to `wait_s` (default CLOSE_WAIT_S), then close. Does nothing when closed."""
-        deadline = time.monotonic() + (CLOSE_WAIT_S if wait_s is None else wait_s)
+        if wait_s is None:
+            wait_s = CLOSE_WAIT_S
+        deadline = time.monotonic() + wait_s
         while not self._write_waiting() and time.monotonic() < deadline:
             time.sleep(0.1)
         self.lost += len(self._waiting)
@@ -103,7 +107,7 @@ class StepLog:
         try:
             self._fd = os.open(self._path, flags, 0o644)
         except FileExistsError:
-            kept = _keep_aside(self._path)
+            kept = _rename_old_log(self._path)
             self._fd = os.open(self._path, flags, 0o644)
             _logger.warning("step log %s of another run exists; it was renamed to %s", self._path, kept.name)
 
@@ -114,8 +118,10 @@ class StepLog:
                 if self._fd < 0:
                     self._open()
                 os.lseek(self._fd, self._stop_bytes, os.SEEK_SET)
-                write_all(self._fd, self._waiting[0])
-                self._stop_bytes += len(self._waiting.popleft())
+                row = self._waiting[0]
+                write_all(self._fd, row)
+                self._waiting.popleft()
+                self._stop_bytes += len(row)
         except OSError as error:
             with contextlib.suppress(OSError):
                 os.ftruncate(self._fd, self._stop_bytes)
@@ -125,17 +131,17 @@ class StepLog:
 
     def _warn(self, error: OSError) -> None:
         """Log the first error only, since writing is retried automatically."""
-        if not self._warned:
+        if not self._has_warned:
             _logger.warning(
                 "step log %s cannot be written (%s); training continues, and rows wait in memory for disk space",
                 self._path,
                 error.strerror or error,
             )
-        self._warned = True
+        self._has_warned = True
 
 
-def _keep_aside(path: Path) -> Path:
-    """Rename the file without overwriting another."""
+def _rename_old_log(path: Path) -> Path:
+    """Rename the file to `<path>.1`, or to the first such name that is free, and return its new path."""
     for number in itertools.count(1):
         kept = path.with_name(f"{path.name}.{number}")
         if not kept.exists():
@@ -145,14 +151,15 @@ def _keep_aside(path: Path) -> Path:
 
 
 def check_folder(folder: object) -> Path | None:
-    """Return the absolute folder for step logs, or None for none. Creates nothing; raises ConfigError if unusable."""
+    """Check the option `step_log_dir`, and return it as an absolute path. Raises ConfigError if it is unusable."""
     if folder is None:
         return None
     if not isinstance(folder, str | os.PathLike):
         raise ConfigError(f"step_log_dir={str(folder)[:80]!r} must be a path, such as 'runs/first/steps'")
     check_local("step_log_dir", folder)
     path = Path(os.path.abspath(os.fspath(folder)))
-    existing = next(above for above in (path, *path.parents) if above.exists() or above.is_symlink())
+    # The folder is created later, so the closest one that exists must be writable.
+    existing = next(ancestor for ancestor in (path, *path.parents) if ancestor.exists() or ancestor.is_symlink())
     if not existing.is_dir() or not os.access(existing, os.W_OK | os.X_OK):
         why = f"{existing} is not a folder that this process can write to"
         raise ConfigError(f"step_log_dir={str(folder)!r} cannot hold step logs: {why}; choose another")
@@ -160,20 +167,21 @@ def check_folder(folder: object) -> Path | None:
 
 
 class SessionLogs:
-    """Writes one step log per session of a learner to `folder`; None disables it."""
+    """Writes one step log per session of a learner. Without a `folder`, it does nothing."""
 
     def __init__(self, folder: Path | None, name: str) -> None:
         self._folder = folder
         self._name = name
         self._log: StepLog | None = None
-        self._sessions = self._step = 0
+        self._sessions = 0
+        self._step = 0
 
     def begin(self, generation: int) -> None:
         """Start the log of a new session. If that fails, raise RunError for the first session, later only warn."""
         if self._folder is None:
             return
         self.close(wait_s=0.0)
-        self._sessions = self._sessions + 1
+        self._sessions += 1
         self._step = 0
         try:
             self._log = StepLog(step_log_path(self._folder, self._name, generation))

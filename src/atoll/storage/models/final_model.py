@@ -22,7 +22,7 @@ class FinalFragment(NamedTuple):
 
     version: Version
     theta: np.ndarray
-    """fp32, shape [fragment.size]."""
+    """The parameters in fp32, shape [fragment.size]."""
     theta_hash: str
 
 

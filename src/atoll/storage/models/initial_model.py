@@ -27,17 +27,19 @@ def _reading(path: Path) -> Iterator[WeightFiles]:
     """Open a safetensors file, or a folder with some; raise RunError if it cannot be read."""
     if path.is_dir() and not any(path.glob("*.safetensors")):
         remedy = "give a folder that save_pretrained wrote"
-        if model := final_model_of(path):
+        model = final_model_of(path)
+        if model is not None:
             remedy = f"it holds a run, so for the model of its last pause or its end, give {model}"
         raise RunError(f"init folder {path} has no *.safetensors file; {remedy}")
     try:
         with open_weights(path) as files:
             yield files
     except (OSError, SafetensorError) as error:
+        reason = " ".join(str(error).split())
         if path.is_dir():
-            raise RunError(f"init folder {path} cannot be read: {' '.join(str(error).split())}") from error
+            raise RunError(f"init folder {path} cannot be read: {reason}") from error
         raise RunError(
-            f"init file {path} cannot be read ({' '.join(str(error).split())}); it must be a safetensors file: write "
+            f"init file {path} cannot be read ({reason}); it must be a safetensors file: write "
             "one with safetensors.torch.save_model(model, FILE)"
         ) from error
 
@@ -47,7 +49,7 @@ def check_fits(path: Path, layout: Layout) -> None:
     with _reading(path) as file:
         for fragment in layout.fragments:
             for spec in fragment.tensors:
-                _name_of(file, spec.whole, path)
+                _checked_name(file, spec.whole, path)
 
 
 def load_fragment(path: Path, fragment: Fragment) -> np.ndarray:
@@ -55,12 +57,15 @@ def load_fragment(path: Path, fragment: Fragment) -> np.ndarray:
     values = np.empty(fragment.size, dtype=np.float32)
     with _reading(path) as file:
         for spec, start, stop in fragment.offsets():
-            values[start:stop] = _values(file, _name_of(file, spec.whole, path), spec).reshape(-1)
+            name = _checked_name(file, spec.whole, path)
+            values[start:stop] = _read_values(file, name, spec).reshape(-1)
     return values
 
 
-def _values(file: WeightFiles, name: str, spec: TensorSpec) -> np.ndarray:
-    return np.asarray(file.get_slice(name)[spec.rows] if isinstance(spec, RowSlice) else file.get_tensor(name))
+def _read_values(file: WeightFiles, name: str, spec: TensorSpec) -> np.ndarray:
+    if isinstance(spec, RowSlice):
+        return np.asarray(file.get_slice(name)[spec.rows])
+    return np.asarray(file.get_tensor(name))
 
 
 def unused_names(path: Path, layout: Layout) -> list[str]:
@@ -71,17 +76,21 @@ def unused_names(path: Path, layout: Layout) -> list[str]:
 
 
 def with_constants_of(path: Path, layout: Layout) -> Layout:
-    """Return the layout with integer tensors from the file where shape and dtype match."""
+    """Return the layout with the file's values for its constants, which are the model's integer tensors."""
     with _reading(path) as file:
-        return replace(layout, constants=tuple(_constant(file, spec) for spec in layout.constants))
+        constants = tuple(_with_stored_value(file, spec) for spec in layout.constants)
+    return replace(layout, constants=constants)
 
 
-def _constant(file: WeightFiles, spec: TensorSpec) -> TensorSpec:
-    matches = [name for name in (spec.name, *spec.aliases) if name in file]
-    found = file.get_tensor(matches[0]) if matches else None
-    if found is None or tuple(found.shape) != spec.shape or str(found.dtype) != spec.dtype:
+def _with_stored_value(file: WeightFiles, spec: TensorSpec) -> TensorSpec:
+    """Return a constant with the file's value, or unchanged if the file has none of this shape and dtype."""
+    name = _find_name(file, spec)
+    if name is None:
         return spec
-    return replace(spec, value=found.tobytes())
+    stored = file.get_tensor(name)
+    if tuple(stored.shape) != spec.shape or str(stored.dtype) != spec.dtype:
+        return spec
+    return replace(spec, value=stored.tobytes())
 
 
 def check_model_file(path: Path) -> None:
@@ -90,15 +99,24 @@ def check_model_file(path: Path) -> None:
         pass
 
 
-def _name_of(file: WeightFiles, spec: TensorSpec, path: Path) -> str:
+def _find_name(file: WeightFiles, spec: TensorSpec) -> str | None:
     """Return the name under which the file holds this tensor: its own or an alias."""
-    matches = [name for name in (spec.name, *spec.aliases) if name in file]
-    if not matches:
-        remedy = "; save it too, or join with buffers='local'" if spec.kind == BUFFER else ""
-        raise RunError(f"init file {path} lacks tensor {spec.describe()}, which the learner has{remedy or REMEDY}")
-    shape = file.shape(matches[0])
+    for name in (spec.name, *spec.aliases):
+        if name in file:
+            return name
+    return None
+
+
+def _checked_name(file: WeightFiles, spec: TensorSpec, path: Path) -> str:
+    """Return the file's name for a tensor. Raises RunError if it is missing, or has a wrong shape or dtype."""
+    name = _find_name(file, spec)
+    if name is None:
+        remedy = "; save it too, or join with buffers='local'" if spec.kind == BUFFER else REMEDY
+        raise RunError(f"init file {path} lacks tensor {spec.describe()}, which the learner has{remedy}")
+    shape = file.shape(name)
     if shape != spec.shape:
-        raise RunError(f"init file {path} has {matches[0]!r} as {list(shape)}, the learner {spec.describe()}{REMEDY}")
-    if (dtype := file.dtype(matches[0])) not in CODES.values():
-        raise RunError(f"init file {path} has {matches[0]!r} as {dtype}; save it in float32, bfloat16 or float16")
-    return matches[0]
+        raise RunError(f"init file {path} has {name!r} as {list(shape)}, the learner {spec.describe()}{REMEDY}")
+    dtype = file.dtype(name)
+    if dtype not in CODES.values():
+        raise RunError(f"init file {path} has {name!r} as {dtype}; save it in float32, bfloat16 or float16")
+    return name

@@ -1,8 +1,8 @@
 """Writes every model file: the final model, exports, the models for `--eval`, and a learner's rescued model.
 
 Callers name a model by its file, `NAME.safetensors`. A model above FILE_BYTES_MAX becomes the folder `NAME` instead,
-with numbered files and an index as `from_pretrained` reads them. The files of `model.safetensors` stay in the
-folder of that file.
+with numbered files and an index as `from_pretrained` reads them. `model.safetensors` is the exception: its numbered
+files take its place in the same folder.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ import numpy as np
 
 from atoll.common.atomic_files import link_or_copy, remove_tree, replacing, sync_directory, write_large
 from atoll.common.bucket import Location
-from atoll.storage.models.tensor_file import HEADER_BYTES, Entry, TensorFile
+from atoll.storage.models.tensor_file import HEADER_BYTES, TensorEntry, TensorFile
 from atoll.storage.models.weight_files import FILE, INDEX_FILE, NUMBERED_FILE, files_of
 from atoll.tensors.hashing import file_digest
 from atoll.tensors.layout import CONSTANT, CONSTANT_BYTES, Fragment, Layout, TensorSpec
@@ -47,7 +47,7 @@ class ModelWriter:
         self._file_of[spec.name].write(spec.name, spec.value)
 
     def finish(self, model_hash: str = "") -> None:
-        """Complete the files. model_hash: lets readers detect files of different versions."""
+        """Complete the files. Each gets `model_hash`, so that readers can detect a mix of different versions."""
         for file in self._files.values():
             file.finish({**self._metadata, "hash": model_hash})
 
@@ -76,11 +76,15 @@ def writing_model(file: Location, layout: Layout, metadata: Mapping[str, str], *
 
     groups = _split([(spec.name, _entry(spec, fp32=fp32)) for spec in layout.tensors()])
     is_split = len(groups) > 1
-    names = [f"model-{i + 1:05d}-of-{len(groups):05d}.safetensors" for i in range(len(groups))]
-    entries_of = dict(zip(names if is_split else [file.name], groups, strict=True))
+    if is_split:
+        numbered = [f"model-{i + 1:05d}-of-{len(groups):05d}.safetensors" for i in range(len(groups))]
+        entries_of = dict(zip(numbered, groups, strict=True))
+    else:
+        numbered = []
+        entries_of = {file.name: groups[0]}
     metadata = {"format": "pt", "fingerprint": layout.fingerprint, "settings": layout.extra, **metadata}
     metadata_bytes = len(msgspec.json.encode(metadata)) + HEADER_BYTES
-    with _replacing_model(file, names if is_split else ()) as temporary_paths, ExitStack() as stack:
+    with _replacing_model(file, numbered) as temporary_paths, ExitStack() as stack:
         files = {
             name: stack.enter_context(TensorFile(temporary_paths[name], entries, metadata_bytes))
             for name, entries in entries_of.items()
@@ -95,11 +99,12 @@ def writing_model(file: Location, layout: Layout, metadata: Mapping[str, str], *
 
 def copy_model(source: Path, file: Location) -> None:
     """Replace the model `file` with a file or folder that `writing_model` wrote, by hard links where possible."""
-    numbered = [each.name for each in files_of(source)] if source.is_dir() else []
+    numbered = [path.name for path in files_of(source)] if source.is_dir() else []
     with _replacing_model(file, numbered) as temporary_paths:
         for name, temporary_path in temporary_paths.items():
             link_or_copy(source / name if numbered else source, temporary_path)
-    if not numbered and file.name != FILE:  # a model can need several files in fp32 and only one in bf16
+    # The old model may have been a folder, because it can need several files in fp32 and only one in bf16.
+    if not numbered and file.name != FILE:
         remove_tree(_folder_of(file))
 
 
@@ -114,21 +119,25 @@ def find_model(file: Location) -> Location | None:
     """Return the file or folder that holds the model `file`; None if there is no complete one."""
     if file.exists():
         return file
-    return _folder_of(file) if (_folder_of(file) / INDEX_FILE).exists() else None
+    folder = _folder_of(file)
+    return folder if (folder / INDEX_FILE).exists() else None
 
 
 def _folder_of(file: Location) -> Location:
-    return file.parent if file.name == FILE else file.parent / file.name.removesuffix(".safetensors")
+    """Return the folder that holds the model `file` if it is split."""
+    if file.name == FILE:
+        return file.parent
+    return file.parent / file.name.removesuffix(".safetensors")
 
 
-def _entry(spec: TensorSpec, *, fp32: bool) -> Entry:
+def _entry(spec: TensorSpec, *, fp32: bool) -> TensorEntry:
     dtype = "float32" if fp32 and spec.kind != CONSTANT else spec.dtype
-    return Entry(dtype, spec.shape, spec.size * VALUE_BYTES[dtype])
+    return TensorEntry(dtype, spec.shape, spec.size * VALUE_BYTES[dtype])
 
 
-def _split(entries: Sequence[tuple[str, Entry]]) -> list[dict[str, Entry]]:
+def _split(entries: Sequence[tuple[str, TensorEntry]]) -> list[dict[str, TensorEntry]]:
     """Split tensors into files. Within a file, wider dtypes come first, so that every tensor is aligned."""
-    groups = [list[tuple[str, Entry]]()]
+    groups = [list[tuple[str, TensorEntry]]()]
     size_bytes = 0
     for name, entry in entries:
         if size_bytes and size_bytes + entry.size_bytes > FILE_BYTES_MAX:
@@ -136,10 +145,15 @@ def _split(entries: Sequence[tuple[str, Entry]]) -> list[dict[str, Entry]]:
             size_bytes = 0
         groups[-1].append((name, entry))
         size_bytes += entry.size_bytes
-    return [dict(sorted(group, key=lambda row: -VALUE_BYTES[row[1].dtype])) for group in groups]
+    return [dict(sorted(group, key=_widest_first)) for group in groups]
 
 
-def _write_index(path: Path, groups: Mapping[str, Mapping[str, Entry]]) -> None:
+def _widest_first(tensor: tuple[str, TensorEntry]) -> int:
+    _, entry = tensor
+    return -VALUE_BYTES[entry.dtype]
+
+
+def _write_index(path: Path, groups: Mapping[str, Mapping[str, TensorEntry]]) -> None:
     total_bytes = sum(entry.size_bytes for entries in groups.values() for entry in entries.values())
     weight_map = {name: file for file, entries in groups.items() for name in entries}
     index = msgspec.json.encode({"metadata": {"total_size": total_bytes}, "weight_map": weight_map})
@@ -155,8 +169,12 @@ def _replacing_model(file: Location, numbered: Sequence[str]) -> Iterator[dict[s
     """
     folder = _folder_of(file)
     targets = [folder / name for name in (INDEX_FILE, *numbered)] if numbered else [file]
-    with ExitStack() as stack:  # it exits in reverse order
-        yield {target.name: stack.enter_context(replacing(target, beside=file)) for target in targets}
+    # The stack replaces the targets in reverse order when it exits, so the index comes last.
+    with ExitStack() as stack:
+        temporary_paths = {}
+        for target in targets:
+            temporary_paths[target.name] = stack.enter_context(replacing(target, beside=file))
+        yield temporary_paths
         if numbered:
             folder.mkdir(parents=True, exist_ok=True)
             _remove_numbered(folder)
@@ -170,7 +188,7 @@ def _remove_numbered(folder: Location) -> None:
     """Remove a model of several files, index first. Other files stay."""
     (folder / INDEX_FILE).unlink(missing_ok=True)
     sync_directory(folder)
-    found: list[Location] = list(folder.glob("model-*"))
-    for each in found:
-        if NUMBERED_FILE.fullmatch(each.name):
-            each.unlink(missing_ok=True)
+    paths: list[Location] = list(folder.glob("model-*"))
+    for path in paths:
+        if NUMBERED_FILE.fullmatch(path.name):
+            path.unlink(missing_ok=True)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Mapping
+from math import ceil
 from pathlib import Path
 from types import TracebackType
 from typing import Any, NamedTuple
@@ -16,6 +17,8 @@ import msgspec
 
 from atoll.common.atomic_files import Data
 
+LENGTH_BYTES = 8
+"""A file begins with the length of its JSON header, as an integer of this size."""
 HEADER_BYTES = 1024
 """Space for the header is a multiple of this; the header is padded with spaces."""
 CODES = {
@@ -24,7 +27,7 @@ CODES = {
 }  # fmt: skip
 
 
-class Entry(NamedTuple):
+class TensorEntry(NamedTuple):
     """One tensor of a file."""
 
     dtype: str
@@ -38,7 +41,7 @@ def write_at(fd: int, data: Data, offset: int) -> None:
     while len(view):
         written = os.pwrite(fd, view, offset)
         view = view[written:]
-        offset = offset + written
+        offset += written
 
 
 def reserve(fd: int, size_bytes: int) -> None:
@@ -48,7 +51,7 @@ def reserve(fd: int, size_bytes: int) -> None:
         os.posix_fallocate(fd, 0, size_bytes)
 
 
-def header_of(entries: Mapping[str, Entry], metadata: Mapping[str, str]) -> bytes:
+def header_of(entries: Mapping[str, TensorEntry], metadata: Mapping[str, str]) -> bytes:
     """Return the JSON that describes these tensors, which follow each other without gaps."""
     rows = dict[str, Any](__metadata__=metadata)
     end = 0
@@ -58,33 +61,42 @@ def header_of(entries: Mapping[str, Entry], metadata: Mapping[str, str]) -> byte
     return msgspec.json.encode(rows)
 
 
+def pad_header(header: bytes, size_bytes: int) -> bytes:
+    """Return the first `size_bytes` of a file: the length of the header, and the header padded with spaces."""
+    length = size_bytes - LENGTH_BYTES
+    return length.to_bytes(LENGTH_BYTES, "little") + header.ljust(length)
+
+
 class TensorFile:
     """A file being written. It has no header until `finish`.
 
-    memory_bytes: space reserved for the metadata passed to `finish`.
+    Args:
+        path: The file.
+        entries: Its tensors, in order.
+        metadata_bytes: Space to reserve for the metadata that is passed to `finish`.
     """
 
-    def __init__(self, path: Path, entries: Mapping[str, Entry], memory_bytes: int = HEADER_BYTES) -> None:
+    def __init__(self, path: Path, entries: Mapping[str, TensorEntry], metadata_bytes: int = HEADER_BYTES) -> None:
         self.path = path
         self.entries = dict(entries)
         self._offsets = {}
-        end = 0
+        tensor_bytes = 0
         for name, entry in self.entries.items():
-            self._offsets[name] = end
-            end += entry.size_bytes
-        least = 8 + len(header_of(self.entries, {})) + memory_bytes
-        self.data_bytes = -(-least // HEADER_BYTES) * HEADER_BYTES
+            self._offsets[name] = tensor_bytes
+            tensor_bytes += entry.size_bytes
+        needed_bytes = LENGTH_BYTES + len(header_of(self.entries, {})) + metadata_bytes
+        self._data_start = ceil(needed_bytes / HEADER_BYTES) * HEADER_BYTES
         """Offset of the first tensor."""
         self._fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
         try:
-            reserve(self._fd, self.data_bytes + end)
+            reserve(self._fd, self._data_start + tensor_bytes)
         except OSError:
             self.close()
             raise
 
     def start_of(self, name: str) -> int:
         """Return the offset of a tensor in the file."""
-        return self.data_bytes + self._offsets[name]
+        return self._data_start + self._offsets[name]
 
     def write(self, name: str, data: Data, offset: int = 0) -> None:
         """Write bytes of a tensor, starting at `offset` within it. Raises OSError if the disk is full."""
@@ -92,9 +104,9 @@ class TensorFile:
 
     def finish(self, metadata: Mapping[str, str], *, sync: bool = True) -> None:
         """Write the header, then sync the file. Can be retried after OSError."""
-        header = header_of(self.entries, metadata).ljust(self.data_bytes - 8)
-        assert len(header) == self.data_bytes - 8, "the metadata exceeds the reserved space"
-        write_at(self._fd, len(header).to_bytes(8, "little") + header, 0)
+        header = pad_header(header_of(self.entries, metadata), self._data_start)
+        assert len(header) == self._data_start, "the metadata exceeds the reserved space"
+        write_at(self._fd, header, 0)
         if sync:
             os.fdatasync(self._fd)
 

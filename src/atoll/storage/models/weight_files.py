@@ -33,7 +33,12 @@ class _Tensor(NamedTuple):
 
 
 class WeightFiles:
-    """Tensors by name. Methods raise OSError or SafetensorError. framework: numpy | pt, as for `safe_open`."""
+    """The tensors of a model's files, by name. Methods raise OSError or SafetensorError.
+
+    Args:
+        paths: The files.
+        framework: "numpy" or "pt", as for `safe_open`.
+    """
 
     def __init__(self, paths: list[Path], framework: str) -> None:
         self._framework = framework
@@ -70,7 +75,8 @@ class WeightFiles:
         return self._file_of(name).get_slice(name)
 
     def close(self) -> None:
-        self._file = self._path = None
+        self._file = None
+        self._path = None
 
     def _file_of(self, name: str) -> Any:
         tensor = self._tensors[name]
@@ -82,8 +88,10 @@ class WeightFiles:
     def _open(self, path: Path) -> Any:
         file: Any = safe_open(os.fspath(path), framework=self._framework)
         metadata = dict(file.metadata() or {})
-        # All files of one of our models have equal metadata, which includes the model's hash.
-        if self._tensors and "run_id" in self.metadata | metadata and metadata != self.metadata:
+        # If Atoll wrote the model, all its files have equal metadata, which includes the model's hash.
+        is_from_atoll = "run_id" in metadata or "run_id" in self.metadata
+        has_read_a_file = bool(self._tensors)
+        if has_read_a_file and is_from_atoll and metadata != self.metadata:
             raise OSError(f"{path.name} is from another version of the model; read it again, or export it again")
         self._file = file
         self._path = path
@@ -109,22 +117,26 @@ def files_of(path: Path) -> list[Path]:
     if not path.is_dir():
         return [path]
     if (path / INDEX_FILE).exists():
-        return _indexed(path / INDEX_FILE)
+        return _files_in_index(path / INDEX_FILE)
     if (path / FILE).exists():
         return [path / FILE]
-    if len(indexes := list(path.glob("*.safetensors.index.json"))) == 1:
-        return _indexed(indexes[0])
-    found = [each for each in path.glob("*.safetensors") if each.name != BEST_FILE]
+    indexes = list(path.glob("*.safetensors.index.json"))
+    if len(indexes) == 1:
+        return _files_in_index(indexes[0])
+    found = [file for file in path.glob("*.safetensors") if file.name != BEST_FILE]
     if len(found) != 1 or NUMBERED_FILE.fullmatch(found[0].name):
         raise OSError(f"it has neither {FILE} nor {INDEX_FILE}; give the file or folder of one complete model")
     return found
 
 
-def _indexed(index: Path) -> list[Path]:
+def _files_in_index(index: Path) -> list[Path]:
+    """Return the files that an index lists. Raises OSError if it is damaged, or one of them is missing."""
     try:
-        names = sorted(set(msgspec.json.decode(index.read_bytes(), type=_Index).weight_map.values()))
+        weight_map = msgspec.json.decode(index.read_bytes(), type=_Index).weight_map
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
         raise OSError(f"{index.name} is damaged; copy the whole folder again") from error
-    if missing := [name for name in names if not (index.parent / name).exists()]:
-        raise OSError(f"{missing[0]} is missing; copy the whole folder again")
+    names = sorted(set(weight_map.values()))
+    for name in names:
+        if not (index.parent / name).exists():
+            raise OSError(f"{name} is missing; copy the whole folder again")
     return [index.parent / name for name in names]

@@ -11,10 +11,9 @@ from dataclasses import replace
 
 from atoll.protocol.messages import SessionId
 from atoll.storage.tape.records import (
-    ABANDONED,
-    TIMED,
     VERSION_HISTORY,
     Checkpoint,
+    CheckpointKind,
     CheckpointLine,
     CommittedFragment,
     FragmentVersion,
@@ -32,15 +31,18 @@ from atoll.storage.tape.records import (
 class Committed:
     """Tracks the commits; `feed` it the records in tape order. It has no fragments before version 0."""
 
-    def __init__(self, rows: Iterable[CommittedFragment] = (), checkpoints: Iterable[Checkpoint] = ()) -> None:
-        self._begin(rows, checkpoints)
+    def __init__(self, fragments: Iterable[CommittedFragment] = (), checkpoints: Iterable[Checkpoint] = ()) -> None:
+        self._reset(fragments, checkpoints)
 
-    def _begin(self, rows: Iterable[CommittedFragment], checkpoints: Iterable[Checkpoint]) -> None:
-        rows = tuple(rows)
-        self._versions = [deque(row.versions, maxlen=VERSION_HISTORY) for row in rows]
-        self._merged = [{work.session: work for work in row.merged} for row in rows]
+    def _reset(self, fragments: Iterable[CommittedFragment], checkpoints: Iterable[Checkpoint]) -> None:
+        fragments = tuple(fragments)
+        self._versions = [deque(fragment.versions, maxlen=VERSION_HISTORY) for fragment in fragments]
+        self._merged = [{work.session: work for work in fragment.merged} for fragment in fragments]
         self.checkpoints = tuple(checkpoints)
-        """In the order of their commits."""
+        """All checkpoints, in the order of their commits."""
+
+    def _reset_to_model(self, model: Iterable[FragmentVersion], checkpoints: Iterable[Checkpoint]) -> None:
+        self._reset([CommittedFragment(versions=(version,)) for version in model], checkpoints)
 
     def feed(self, record: Record) -> None:
         """Process one record; most kinds change nothing."""
@@ -51,43 +53,52 @@ class Committed:
                 for merged in self._merged:
                     merged.pop(record.session, None)
             case CheckpointLine():
-                kept = [each for each in self.checkpoints if each.name not in record.removed]
-                self.checkpoints = (*kept, *filter(None, [record.checkpoint]))
+                self._on_checkpoint(record)
             case RecoveredLine() if record.undone_merges:
                 self._on_undone(record)
             case SeedLine():
-                self._begin((CommittedFragment((each,)) for each in record.checkpoint.fragments), [record.checkpoint])
+                self._reset_to_model(record.checkpoint.fragments, [record.checkpoint])
             case ReopenedLine():
-                self._begin((CommittedFragment((each,)) for each in record.fragments), record.checkpoints)
+                self._reset_to_model(record.fragments, record.checkpoints)
             case HeadLine():
-                self._begin(record.committed, record.checkpoints)
+                self._reset(record.committed, record.checkpoints)
 
     def _on_merge(self, line: SlotLine) -> None:
-        before = self.newest(line.fragment)
-        merges = before.merges + 1
-        tokens = before.tokens + sum(each.c_tokens for each in line.merged)
-        self._versions[line.fragment].append(
-            FragmentVersion(line.version, line.slot, line.update_hash, line.exact, merges, tokens)
-        )
-        for each in line.merged:
-            work = MergedWork(each.id.session, each.id.seq, line.slot, each.c_tokens, line.version, merges)
-            self._merged[line.fragment][work.session] = work
+        previous = self.newest(line.fragment)
+        merges = previous.merges + 1
+        tokens = previous.tokens + sum(contribution.c_tokens for contribution in line.merged)
+        version = FragmentVersion(line.version, line.slot, line.update_hash, line.exact, merges, tokens)
+        self._versions[line.fragment].append(version)
+        for contribution in line.merged:
+            session = contribution.id.session
+            work = MergedWork(session, contribution.id.seq, line.slot, contribution.c_tokens, line.version, merges)
+            self._merged[line.fragment][session] = work
+
+    def _on_checkpoint(self, line: CheckpointLine) -> None:
+        checkpoints = [checkpoint for checkpoint in self.checkpoints if checkpoint.name not in line.removed]
+        if line.checkpoint is not None:
+            checkpoints.append(line.checkpoint)
+        self.checkpoints = tuple(checkpoints)
 
     def _on_undone(self, line: RecoveredLine) -> None:
+        """Forget the merges that a recovery has lost, and abandon the checkpoints that contain them."""
         fragment = line.fragment
-        merges = line.continues.merges
-        kept = [each for each in self._versions[fragment] if each.merges <= merges]
-        self._versions[fragment] = deque([*kept, line.continues], maxlen=VERSION_HISTORY)
-        returned = {outcome.id.session for outcome in line.returned}
+        kept_merges = line.continues.merges
+        kept_versions = [version for version in self._versions[fragment] if version.merges <= kept_merges]
+        self._versions[fragment] = deque([*kept_versions, line.continues], maxlen=VERSION_HISTORY)
+
+        returned_sessions = {outcome.id.session for outcome in line.returned}
         self._merged[fragment] = {
-            session: work._replace(merges=min(work.merges, merges))
+            session: work._replace(merges=min(work.merges, kept_merges))
             for session, work in self._merged[fragment].items()
-            if session not in returned
+            if session not in returned_sessions
         }
-        self.checkpoints = tuple(
-            replace(each, kind=ABANDONED) if each.kind == TIMED and each.fragments[fragment].merges > merges else each
-            for each in self.checkpoints
-        )
+
+        checkpoints = list(self.checkpoints)
+        for index, checkpoint in enumerate(checkpoints):
+            if checkpoint.kind == CheckpointKind.TIMED and checkpoint.fragments[fragment].merges > kept_merges:
+                checkpoints[index] = replace(checkpoint, kind=CheckpointKind.ABANDONED)
+        self.checkpoints = tuple(checkpoints)
 
     def newest(self, fragment: int) -> FragmentVersion:
         """Return the newest version of a fragment."""
@@ -107,20 +118,22 @@ class Committed:
 
     def ancestors(self) -> list[Checkpoint]:
         """Return the checkpoints that lead to the newest versions, oldest first."""
-        return [each for each in self.checkpoints if each.kind == TIMED]
+        return [checkpoint for checkpoint in self.checkpoints if checkpoint.kind == CheckpointKind.TIMED]
 
     def restored(self) -> Checkpoint | None:
-        """Return the checkpoint to which the run last went back. Its rows have the slots of the discarded model."""
+        """Return the checkpoint to which the run last went back, or None."""
         for checkpoint in reversed(self.ancestors()):
-            if checkpoint.slot < max(row.slot for row in checkpoint.fragments):
+            # A rollback keeps the checkpoint's slot, but gives its fragments the later slots of the discarded model.
+            if checkpoint.slot < max(fragment.slot for fragment in checkpoint.fragments):
                 return checkpoint
         return None
 
     def merges_since(self, checkpoint: Checkpoint) -> int:
-        """Return the number of merges that one of the `ancestors` lacks."""
-        return sum(now.merges - then.merges for now, then in zip(self.model(), checkpoint.fragments, strict=True))
+        """Return the number of merges after a checkpoint, which must be one of the `ancestors`."""
+        pairs = zip(self.model(), checkpoint.fragments, strict=True)
+        return sum(newest.merges - saved.merges for newest, saved in pairs)
 
-    def rows(self) -> tuple[CommittedFragment, ...]:
+    def fragments(self) -> tuple[CommittedFragment, ...]:
         """Return the commits of all fragments, for the head of a tape file."""
         return tuple(
             CommittedFragment(tuple(versions), tuple(sorted(merged.values())))

@@ -30,41 +30,60 @@ class _SessionLeases:
     seen: RowsRead = NO_ROWS
     """Rows read, according to its newest line."""
     source: int = 0
+    """Number of the data set that it reads."""
     loader: int = 0
-    """The data set that it reads, and `RowsRequest.loader`."""
+    """Identifies its data loader. A new loader will not read the leases of the old one."""
 
 
-def offer(source: RowSource, wanted: int, least: int, ready: int, run_end: int = 0) -> tuple[RowRange, ...]:
-    """Choose rows for a learner, lowest positions first.
+def choose_rows(source: RowSource, wanted: int, least: int, ready: int, run_end: int = 0) -> tuple[RowRange, ...]:
+    """Choose the rows of a lease, lowest positions first.
 
-    Up to `wanted` rows, and at most 1/(2 * ready) of what is left of the epoch, so that all learners reach its end
-    at about the same time; but never less than `least`. Rows that are unread at the position `run_end` stay unread,
-    so leases shrink sooner there: faster learners may yet join.
+    A lease takes at most 1/(2 * ready) of the rest of the epoch, so that all learners reach the epoch's end at about
+    the same time. Near the end of the run, leases shrink sooner: rows that a slow learner still holds then are never
+    read, and faster learners may yet join.
+
+    Args:
+        source: The data set.
+        wanted: The number of rows that the learner asks for.
+        least: The number of rows that it needs, however little is left of the epoch.
+        ready: The number of learners that share the data.
+        run_end: The position at which the run ends; 0 if it has none.
     """
+    learners = max(1, ready)
     first = source.free[0].start if source.free else source.next
-    share = _free_below(source, (first // source.rows + 1) * source.rows) // (2 * max(1, ready))
+    epoch_end = (first // source.rows + 1) * source.rows
+    fair_share = _count_free_below(source, epoch_end) // (2 * learners)
     if run_end:
-        share = min(share, _free_below(source, run_end) // (8 * max(1, ready)))
-    missing = min(wanted, max(least, share))
-    found: list[RowRange] = []
-    for each in (*source.free[: RANGES_MAX - 1], RowRange(source.next, source.next + missing)):
-        taken = min(missing, each.stop - each.start)
-        if taken:
-            found.append(RowRange(each.start, each.start + taken))
-        missing -= taken
-    return tuple(found)
+        fair_share = min(fair_share, _count_free_below(source, run_end) // (8 * learners))
+    missing = min(wanted, max(least, fair_share))
+
+    never_leased = RowRange(source.next, source.next + missing)
+    candidates = [*source.free[: RANGES_MAX - 1], never_leased]
+    chosen: list[RowRange] = []
+    for start, stop in candidates:
+        count = min(missing, stop - start)
+        if count:
+            chosen.append(RowRange(start, start + count))
+        missing -= count
+    return tuple(chosen)
 
 
-def _free_below(source: RowSource, end: int) -> int:
-    return max(0, end - source.next) + sum(min(stop, end) - start for start, stop in source.free if start < end)
+def _count_free_below(source: RowSource, end: int) -> int:
+    never_leased = max(0, end - source.next)
+    returned = sum(min(stop, end) - start for start, stop in source.free if start < end)
+    return never_leased + returned
 
 
-def _without(source: RowSource, taken: RowRange) -> RowSource:
-    if taken.start >= source.next:
-        return source._replace(next=taken.stop)
-    # `offer` takes ranges from their start on.
-    rest = (each._replace(start=taken.stop) if each.start == taken.start else each for each in source.free)
-    return source._replace(free=tuple(each for each in rest if each.start < each.stop))
+def _without(source: RowSource, leased: RowRange) -> RowSource:
+    """Return the source after a range from `choose_rows` was leased. Such a range begins where a free one does."""
+    if leased.start >= source.next:
+        return source._replace(next=leased.stop)
+    free = []
+    for start, stop in source.free:
+        new_start = leased.stop if start == leased.start else start
+        if new_start < stop:
+            free.append(RowRange(new_start, stop))
+    return source._replace(free=tuple(free))
 
 
 class DataLedger:
@@ -75,43 +94,59 @@ class DataLedger:
         self.files = FileLedger(state.files, state.catalog)
         self.read_once = state.read_once
         self.repeated = state.repeated
-        self.shares = {
-            held.session: _SessionLeases(held.number, held.granted, list(held.unread), *held[4:]) for held in state.held
+        self.held = {
+            rows.session: _SessionLeases(
+                rows.number, rows.granted, list(rows.unread), rows.seen, rows.source, rows.loader
+            )
+            for rows in state.held
         }
 
     def state(self) -> DataState:
-        """Return everything, for the head of a tape file."""
-        held = tuple(
-            HeldRows(session, share.number, share.granted, tuple(share.unread), share.seen, share.source, share.loader)
-            for session, share in sorted(self.shares.items())
+        """Return the whole ledger in its stored form, for the head of a tape file."""
+        held_rows = tuple(
+            HeldRows(session, held.number, held.granted, tuple(held.unread), held.seen, held.source, held.loader)
+            for session, held in sorted(self.held.items())
         )
-        files = self.files.state(), tuple(self.files.catalog.values())
-        return DataState(tuple(self.sources.values()), held, self.read_once, self.repeated, *files)
+        return DataState(
+            sources=tuple(self.sources.values()),
+            held=held_rows,
+            read_once=self.read_once,
+            repeated=self.repeated,
+            files=self.files.state(),
+            catalog=tuple(self.files.catalog.values()),
+        )
 
     def release(self) -> DataState:
-        """Free all that sessions have not read, and return the state for a checkpoint."""
-        for session in self.shares:
-            self._return(session)
-        self.shares.clear()
+        """Free the unread rows and files of all sessions, and return the state for a checkpoint."""
+        for session in self.held:
+            self._free_rows(session)
+        self.held.clear()
         for session in list(self.files.held):
-            self.files.end(session)
+            self.files.end_session(session)
         return self.state()._replace(catalog=())
 
     def unread_below(self, source: RowSource, end: int) -> int:
         """Return the number of positions below `end` that nobody has read."""
-        shares = (share for share in self.shares.values() if share.source == source.number)
-        leased = (each for share in shares for each in share.unread if not each.withdrawn)
-        return _free_below(source, end) + sum(max(0, min(each.stop, end) - each.start) for each in leased)
+        count = _count_free_below(source, end)
+        for held in self.held.values():
+            if held.source != source.number:
+                continue
+            for rows in held.unread:
+                if not rows.withdrawn:  # Withdrawn rows were counted as free.
+                    count += max(0, min(rows.stop, end) - rows.start)
+        return count
 
-    def seen(self, session: SessionId) -> RowsRead:
+    def rows_read(self, session: SessionId) -> RowsRead:
         """Return the rows that a session has read, according to its newest line."""
-        share = self.shares.get(session)
-        return share.seen if share is not None else NO_ROWS
+        held = self.held.get(session)
+        return NO_ROWS if held is None else held.seen
 
     def has_unread(self, session: SessionId, before: int) -> bool:
-        """Whether a session has unread rows at positions below `before`."""
-        share = self.shares.get(session)
-        return share is not None and any(each.start < before and not each.withdrawn for each in share.unread)
+        """Return whether a session has unread rows at positions below `before`."""
+        held = self.held.get(session)
+        if held is None:
+            return False
+        return any(rows.start < before and not rows.withdrawn for rows in held.unread)
 
     # ------------------------------------------------------------ lines of the tape
 
@@ -126,51 +161,58 @@ class DataLedger:
             case DataLine():
                 self._lease(record)
             case DataReadLine():
-                self._read(record.session, record.rows)
+                self._count_read(record.session, record.rows)
             case DataReturnLine():
-                self._return(record.session, record.before)
+                self._free_rows(record.session, record.before)
             case SessionEndLine():
-                self._return(record.session)
-                self.shares.pop(record.session, None)
+                self._free_rows(record.session)
+                self.held.pop(record.session, None)
 
     def _lease(self, line: DataLine) -> None:
-        share = self.shares.setdefault(line.session, _SessionLeases())
-        if (share.source, share.loader) != (line.source, line.loader):
-            self._return(line.session)
-            share.source = line.source
-            share.loader = line.loader
-            share.unread = []
-        for each in line.ranges:
-            self.sources[line.source] = _without(self.sources[line.source], each)
-        share.number = line.number
-        share.granted = line.ranges
-        share.unread += [LeasedRows(each.start, each.stop) for each in line.ranges]
+        held = self.held.setdefault(line.session, _SessionLeases())
+        if held.source != line.source or held.loader != line.loader:
+            self._free_rows(line.session)
+            held.source = line.source
+            held.loader = line.loader
+            held.unread = []
+        for rows in line.ranges:
+            self.sources[line.source] = _without(self.sources[line.source], rows)
+            held.unread.append(LeasedRows(rows.start, rows.stop))
+        held.number = line.number
+        held.granted = line.ranges
 
-    def _read(self, session: SessionId, rows: RowsRead) -> None:
-        """Count what a session has read since its last line, in the order in which it was leased."""
-        share = self.shares.get(session)
-        if share is None or rows.leased < share.seen.leased:
+    def _count_read(self, session: SessionId, totals: RowsRead) -> None:
+        """Count the rows that a session has read since its last line. It reads them in the order of their leases."""
+        held = self.held.get(session)
+        if held is None or totals.leased < held.seen.leased:
             return
-        new = rows.leased - share.seen.leased
-        self.repeated += rows.repeated - share.seen.repeated
-        share.seen = rows
-        while new and share.unread:
-            first = share.unread.pop(0)
-            read = min(new, first.stop - first.start)
-            if first.start + read < first.stop:
-                share.unread.insert(0, first._replace(start=first.start + read))
-            self.repeated += read * first.withdrawn
-            self.read_once += read * (not first.withdrawn)
-            new -= read
+        uncounted = totals.leased - held.seen.leased
+        self.repeated += totals.repeated - held.seen.repeated
+        held.seen = totals
+        while uncounted and held.unread:
+            oldest = held.unread.pop(0)
+            count = min(uncounted, oldest.stop - oldest.start)
+            if oldest.start + count < oldest.stop:
+                held.unread.insert(0, oldest._replace(start=oldest.start + count))
+            if oldest.withdrawn:
+                self.repeated += count
+            else:
+                self.read_once += count
+            uncounted -= count
 
-    def _return(self, session: SessionId, before: int | None = None) -> None:
-        """Free a session's unread rows, or only those at positions below `before`."""
-        share = self.shares.get(session)
-        if share is None or (source := self.sources.get(share.source)) is None:
+    def _free_rows(self, session: SessionId, before: int | None = None) -> None:
+        """Free a session's unread rows, or only the ranges that start below `before`.
+
+        They stay in its list, marked as withdrawn, because an offline learner goes on reading them.
+        """
+        held = self.held.get(session)
+        if held is None or held.source not in self.sources:
             return
+        source = self.sources[held.source]
         free = list(source.free)
-        for index, each in enumerate(share.unread):
-            if not each.withdrawn and (before is None or each.start < before):
-                free.append(RowRange(each.start, each.stop))
-                share.unread[index] = each._replace(withdrawn=True)
-        self.sources[share.source] = source._replace(free=tuple(sorted(free)))
+        for index, rows in enumerate(held.unread):
+            is_selected = before is None or rows.start < before
+            if is_selected and not rows.withdrawn:
+                free.append(RowRange(rows.start, rows.stop))
+                held.unread[index] = rows._replace(withdrawn=True)
+        self.sources[held.source] = source._replace(free=tuple(sorted(free)))

@@ -9,11 +9,12 @@ from atoll.protocol.messages import Fingerprint, Growth, RowRange, RowsRead, Ses
 
 
 class LeasedRows(NamedTuple):
-    """Positions that a session may read. withdrawn: others may read them too."""
+    """Positions that a session may read."""
 
     start: int
     stop: int
     withdrawn: bool = False
+    """Whether they were freed for other learners. If this session still reads them, they count as repeated."""
 
 
 class HeldRows(NamedTuple):
@@ -21,9 +22,12 @@ class HeldRows(NamedTuple):
 
     session: SessionId
     number: int
+    """Number of its newest request."""
     granted: tuple[RowRange, ...]
+    """The answer to that request."""
     unread: tuple[LeasedRows, ...]
     seen: RowsRead
+    """The rows that it has reported as read."""
     source: int
     loader: int
 
@@ -41,12 +45,14 @@ class RowSource(NamedTuple):
     growth: tuple[Growth, ...] = ()
 
 
-class FileSource(NamedTuple):
-    """The files that a source has ever had, as in `protocol.file_messages.Source`. A rollback does not undo this."""
+class CatalogEntry(NamedTuple):
+    """All files that a source has ever had. A rollback does not remove any."""
 
     number: int
     names: bytes
+    """The hashes of the files' names, concatenated."""
     probes: tuple[tuple[int, int], ...]
+    """For a few files, the hash of the name and a checksum of the first sample. They identify the source."""
 
 
 class FilePosition(NamedTuple):
@@ -57,7 +63,7 @@ class FilePosition(NamedTuple):
     taken: bytes = b""
     """One bit for each of the source's files: whether any part of it was leased in this epoch."""
     free: tuple[Piece, ...] = ()
-    """Pieces of taken files that nobody has leased."""
+    """Pieces of those files that are neither leased nor read."""
 
 
 class HeldFiles(NamedTuple):
@@ -70,21 +76,23 @@ class HeldFiles(NamedTuple):
 
 
 class FileState(NamedTuple):
-    """The outcomes of all files up to this line."""
+    """The run's position in each source of files, and each session's leases."""
 
     positions: tuple[FilePosition, ...] = ()
     held: tuple[HeldFiles, ...] = ()
 
 
 class DataState(NamedTuple):
-    """The outcomes of all rows and files up to this line."""
+    """The run's position in all its data, and each session's leases."""
 
     sources: tuple[RowSource, ...] = ()
     held: tuple[HeldRows, ...] = ()
     read_once: int = 0
+    """Number of rows that were read under a valid lease."""
     repeated: int = 0
+    """Number of rows that were read without one, and that another learner may read too."""
     files: FileState = FileState()
-    catalog: tuple[FileSource, ...] = ()
+    catalog: tuple[CatalogEntry, ...] = ()
     """Empty in a checkpoint, because it can be large."""
 
 

@@ -2,7 +2,8 @@
 
     untaken file -> leased piece -> read          or: leased piece -> free piece, with its offset
 
-A source's position is one bit per file and a few pieces. So it survives when files are added or removed.
+A piece is a range of a file's parts. The position in a source is one bit per file, which says whether any of it was
+leased in this epoch, and the list of free pieces. Unlike a counter, that stays valid when files are added or removed.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ from dataclasses import dataclass, field
 
 from atoll.protocol.file_messages import PARTS, READ, Piece, PieceKey, names_in
 from atoll.protocol.messages import SessionId
-from atoll.storage.tape.data_state import FilePosition, FileSource, FileState, HeldFiles
+from atoll.storage.tape.data_state import CatalogEntry, FilePosition, FileState, HeldFiles
 from atoll.storage.tape.records import FilesLine, FileSourceLine, FilesReadLine, Record, SessionEndLine
 
 PROBES_KEPT = 16
@@ -20,132 +21,153 @@ PROBES_KEPT = 16
 
 @dataclass(slots=True)
 class Position:
-    """The run's position in one source. The fields are those of `FilePosition`."""
+    """The run's position in one source. `FilePosition` is its stored form."""
 
     epoch: int = 0
     taken: int = 0
+    """A mask with one bit per file, which is set once any part of the file was leased in this epoch."""
     free: dict[PieceKey, Piece] = field(default_factory=dict)
 
     def take(self, piece: Piece, bit: int) -> None:
-        """Remove a piece from the start of a free one, or of an untaken file. bit: the index of its file."""
+        """Cut a piece from the start of a free piece, or of an untaken file. `bit` is the index of its file."""
         if piece.epoch > self.epoch:
-            self.begin(piece.epoch)
-        if (whole := self.free.pop(piece[:4], None)) is None:
-            whole = piece._replace(stop=PARTS)
-            self.taken = self.taken | 1 << bit
-        if piece.stop < whole.stop:
-            self.give(whole._replace(start=piece.stop))
+            self.begin_epoch(piece.epoch)
+        available = self.free.pop(piece.key, None)
+        if available is None:
+            available = piece._replace(stop=PARTS)
+            self.taken |= 1 << bit
+        if piece.stop < available.stop:
+            self.add_free(available._replace(start=piece.stop))
 
-    def give(self, piece: Piece) -> None:
-        """Make a piece free."""
-        self.free[piece[:4]] = piece
+    def add_free(self, piece: Piece) -> None:
+        self.free[piece.key] = piece
 
-    def begin(self, epoch: int) -> None:
-        """Begin an epoch. Pieces that have been free for a whole epoch belong to files that were removed."""
+    def begin_epoch(self, epoch: int) -> None:
         self.epoch = epoch
         self.taken = 0
+        # A piece that nobody has taken for a whole epoch belongs to a file that was removed.
         self.free = {key: piece for key, piece in self.free.items() if piece.epoch >= epoch - 1}
+
+    def stored(self, source: int) -> FilePosition:
+        mask_bytes = (self.taken.bit_length() + 7) // 8
+        return FilePosition(source, self.epoch, self.taken.to_bytes(mask_bytes), tuple(self.free.values()))
 
 
 @dataclass(slots=True)
 class _SessionFiles:
-    """The fields are those of `HeldFiles`."""
+    """The leases of one session. `HeldFiles` is their stored form."""
 
     number: int = 0
+    """Number of its newest request."""
     granted: tuple[tuple[Piece, ...], ...] = ()
+    """The answer to that request."""
     pieces: dict[PieceKey, Piece] = field(default_factory=dict)
+    """The pieces that it has not read to their end."""
 
 
 class FileLedger:
     """State of every file of every source."""
 
-    def __init__(self, state: FileState, catalog: Iterable[FileSource]) -> None:
+    def __init__(self, state: FileState, catalog: Iterable[CatalogEntry]) -> None:
         self.catalog = {source.number: source for source in catalog}
         self._positions = {
-            each.source: Position(each.epoch, int.from_bytes(each.taken), _by_key(each.free))
-            for each in state.positions
-            if each.source in self.catalog
+            stored.source: Position(stored.epoch, int.from_bytes(stored.taken), _by_key(stored.free))
+            for stored in state.positions
+            if stored.source in self.catalog
         }
         self.held = {
-            each.session: _SessionFiles(each.number, each.granted, _by_key(each.pieces)) for each in state.held
+            stored.session: _SessionFiles(stored.number, stored.granted, _by_key(stored.pieces))
+            for stored in state.held
         }
         self._bits: dict[int, dict[int, int]] = {}
+        """A cache of the results of `bits`."""
 
     def state(self) -> FileState:
-        """Return everything but the catalog."""
-        positions = (
-            FilePosition(source, at.epoch, at.taken.to_bytes((at.taken.bit_length() + 7) // 8), (*at.free.values(),))
-            for source, at in sorted(self._positions.items())
-        )
-        held = (
-            HeldFiles(session, each.number, each.granted, (*each.pieces.values(),))
-            for session, each in sorted(self.held.items())
-        )
+        """Return the positions and leases in their stored form."""
+        positions = [position.stored(source) for source, position in sorted(self._positions.items())]
+        held = [
+            HeldFiles(session, files.number, files.granted, tuple(files.pieces.values()))
+            for session, files in sorted(self.held.items())
+        ]
         return FileState(tuple(positions), tuple(held))
 
     def position(self, source: int) -> Position:
-        """Return the position in a source."""
-        return self._positions.get(source) or Position()
+        """Return the position in a source, which is its start if nothing was leased yet."""
+        return self._positions.get(source, Position())
 
     def bits(self, source: int) -> dict[int, int]:
-        """Return the index of each file of a source, by its name."""
+        """Return the index of each file of a source, by the hash of its name."""
         if source not in self._bits:
-            self._bits[source] = {name: bit for bit, name in enumerate(names_in(self.catalog[source].names))}
+            names = names_in(self.catalog[source].names)
+            self._bits[source] = {name: bit for bit, name in enumerate(names)}
         return self._bits[source]
 
     def pieces_of(self, session: SessionId) -> list[Piece]:
         """Return a session's unread pieces."""
-        return list(self.held[session].pieces.values()) if session in self.held else []
+        return list(self._unread(session).values())
 
     def feed(self, record: Record) -> None:
         """Process one line."""
         match record:
             case FileSourceLine():
-                self._learn(record)
+                self._update_catalog(record)
             case FilesReadLine():
-                self._read(record.session, record.read)
-                self._return(record.session, record.returned)
+                self._advance_offsets(record.session, record.read)
+                self._free_pieces(record.session, record.returned)
             case FilesLine():
                 self._lease(record)
             case SessionEndLine():
-                self.end(record.session)
+                self.end_session(record.session)
 
-    def end(self, session: SessionId) -> None:
+    def end_session(self, session: SessionId) -> None:
         """Free a session's unread pieces, and forget it."""
-        self._return(session, self.pieces_of(session))
+        self._free_pieces(session, self.pieces_of(session))
         self.held.pop(session, None)
 
-    def _learn(self, line: FileSourceLine) -> None:
-        known = self.catalog.get(line.source, FileSource(line.source, b"", ()))
-        probes = tuple((dict(known.probes) | dict(line.probes)).items())[-PROBES_KEPT:]
-        self.catalog[line.source] = FileSource(line.source, known.names + line.names, probes)
+    def _unread(self, session: SessionId) -> dict[PieceKey, Piece]:
+        return self.held[session].pieces if session in self.held else {}
+
+    def _update_catalog(self, line: FileSourceLine) -> None:
+        known = self.catalog.get(line.source, CatalogEntry(line.source, names=b"", probes=()))
+        probes = dict(known.probes) | dict(line.probes)
+        newest_probes = tuple(probes.items())[-PROBES_KEPT:]
+        self.catalog[line.source] = CatalogEntry(line.source, known.names + line.names, newest_probes)
         self._bits.pop(line.source, None)
         for source in line.forgotten:
-            for table in (self.catalog, self._positions, self._bits):
-                table.pop(source, None)
+            self.catalog.pop(source, None)
+            self._positions.pop(source, None)
+            self._bits.pop(source, None)
 
     def _lease(self, line: FilesLine) -> None:
         held = self.held.setdefault(line.session, _SessionFiles())
         held.number = line.number
         held.granted = line.leases
-        for piece in (piece for lease in line.leases for piece in lease):
-            self._positions.setdefault(piece.source, Position()).take(piece, self.bits(piece.source)[piece.file])
-            held.pieces[piece[:4]] = piece
+        for lease in line.leases:
+            for piece in lease:
+                position = self._positions.setdefault(piece.source, Position())
+                position.take(piece, self.bits(piece.source)[piece.file])
+                held.pieces[piece.key] = piece
 
-    def _read(self, session: SessionId, read: Iterable[Piece]) -> None:
-        pieces = self.held[session].pieces if session in self.held else {}
-        for piece in read:
+    def _advance_offsets(self, session: SessionId, reported: Iterable[Piece]) -> None:
+        """Record how far a session has read its pieces, and drop those that it has finished."""
+        unread = self._unread(session)
+        for piece in reported:
+            leased = unread.get(piece.key)
+            if leased is None:
+                continue
             if piece.offset == READ:
-                pieces.pop(piece[:4], None)
-            elif (own := pieces.get(piece[:4])) is not None:
-                pieces[piece[:4]] = own._replace(offset=max(own.offset, piece.offset))
+                del unread[piece.key]
+            else:
+                unread[piece.key] = leased._replace(offset=max(leased.offset, piece.offset))
 
-    def _return(self, session: SessionId, returned: Iterable[Piece]) -> None:
-        pieces = self.held[session].pieces if session in self.held else {}
+    def _free_pieces(self, session: SessionId, returned: Iterable[Piece]) -> None:
+        """Take pieces from a session. They keep their offsets, so the next reader continues there."""
+        unread = self._unread(session)
         for piece in returned:
-            if (own := pieces.pop(piece[:4], None)) is not None and own.source in self._positions:
-                self._positions[own.source].give(own)
+            leased = unread.pop(piece.key, None)
+            if leased is not None and leased.source in self._positions:
+                self._positions[leased.source].add_free(leased)
 
 
 def _by_key(pieces: Iterable[Piece]) -> dict[PieceKey, Piece]:
-    return {piece[:4]: piece for piece in pieces}
+    return {piece.key: piece for piece in pieces}

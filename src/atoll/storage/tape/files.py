@@ -29,20 +29,23 @@ from atoll.storage.directory.terms import newest_term
 from atoll.storage.tape.records import TAPE_SCHEMA, HeadLine, Record, RunState, TapeFile
 from atoll.storage.tape.run_snapshot import RunSnapshot
 from atoll.storage.tape.segments import Segments
+from atoll.storage.tape.states import MemberState
 
 LINE_BYTES_MAX = 64 * 1024 * 1024
 FILE_BYTES_MAX = 8 * 1024 * 1024
 """Size after which a new file begins. A takeover reads the newest file several times."""
+FILE_NAME = re.compile(r"\d{10}-\d{4}\.jsonl")
+STILL_GROWING = -1
+"""The size of the newest file in a list of tape files."""
 KINDS: dict[str, type] = {kind.__name__.lower(): kind for kind in get_args(Record)}
 
 _encoder = msgspec.json.Encoder()
 _decoders: dict[str, msgspec.json.Decoder[Any]] = {name: msgspec.json.Decoder(kind) for name, kind in KINDS.items()}
 
 
-FILE_NAME = re.compile(r"\d{10}-\d{4}\.jsonl")
+class _LinePrefix(msgspec.Struct):
+    """The fields that every line has."""
 
-
-class _Head(msgspec.Struct):
     i: int
     kind: str
 
@@ -53,12 +56,12 @@ class _Schema(msgspec.Struct):
     schema: int | str = "unknown"
 
 
-_head_decoder = msgspec.json.Decoder(_Head)
-_HEAD = re.compile(rb'\{"i":(\d{1,18}),"kind":"([a-z0-9]+)",')
-"""Start of a line as `encode_line` writes it; avoids parsing the line twice."""
+_prefix_decoder = msgspec.json.Decoder(_LinePrefix)
+_LINE_PREFIX = re.compile(rb'\{"i":(\d{1,18}),"kind":"([a-z0-9]+)",')
+"""The start of a line as `encode_line` writes it. Matching it avoids parsing the line twice."""
 
 
-class Entry(NamedTuple):
+class TapeEntry(NamedTuple):
     """One line. `record` is None if this version does not support the kind."""
 
     i: int
@@ -67,6 +70,11 @@ class Entry(NamedTuple):
     stop_bytes: int
     """Offset of the next line in the file."""
 
+    @property
+    def next_i(self) -> int:
+        """The number of the next line. A head shares its number with the next line."""
+        return self.i if isinstance(self.record, HeadLine) else self.i + 1
+
 
 def encode_line(i: int, record: Record) -> bytes:
     """Return a record as a line, including its newline."""
@@ -74,33 +82,37 @@ def encode_line(i: int, record: Record) -> bytes:
         body = _encoder.encode(record)
     except UnicodeEncodeError:  # a string holds a file name that is not UTF-8
         body = _encoder.encode(printable(msgspec.to_builtins(record)))
-    return b'{"i":%d,"kind":"%s",' % (i, type(record).__name__.lower().encode()) + body[1:] + b"\n"
+    kind = type(record).__name__.lower().encode()
+    prefix = b'{"i":%d,"kind":"%s",' % (i, kind)
+    return prefix + body.removeprefix(b"{") + b"\n"
 
 
 def printable(value: Any) -> Any:
     """Recursively escape characters that UTF-8 cannot encode, as in `\\udcff`. File names may hold any bytes."""
     if isinstance(value, dict):
-        return {name: printable(each) for name, each in value.items()}
+        return {name: printable(item) for name, item in value.items()}
     if isinstance(value, list | tuple):
-        return [printable(each) for each in value]
-    return value.encode(errors="backslashreplace").decode() if isinstance(value, str) else value
+        return [printable(item) for item in value]
+    if isinstance(value, str):
+        return value.encode(errors="backslashreplace").decode()
+    return value
 
 
 def decode_line(line: bytes) -> tuple[int, str, Record | None]:
-    """Return (i, kind, record). Raises msgspec.DecodeError if the line is damaged."""
-    found = _HEAD.match(line)
-    if found is not None:
-        i = int(found[1])
-        kind = found[2].decode()
+    """Return (i, kind, record), without a record for an unknown kind. Raises msgspec.DecodeError if it is damaged."""
+    match = _LINE_PREFIX.match(line)
+    if match is not None:
+        i = int(match[1])
+        kind = match[2].decode()
     else:
-        head = _head_decoder.decode(line)
-        i = head.i
-        kind = head.kind
+        prefix = _prefix_decoder.decode(line)
+        i = prefix.i
+        kind = prefix.kind
     decoder = _decoders.get(kind)
-    record: Any = decoder.decode(line) if decoder is not None else None
     if decoder is None:
-        _head_decoder.decode(line)  # lines of unknown kinds may be damaged too
-    return i, kind, record
+        _prefix_decoder.decode(line)  # This only checks that the line is valid JSON.
+        return i, kind, None
+    return i, kind, decoder.decode(line)
 
 
 # ------------------------------------------------------------------------------------------------ reading
@@ -112,16 +124,20 @@ def tape_file(term: int, part: int) -> str:
 
 
 def tape_files(folder: Location, lost: list[str] | None = None) -> list[TapeFile]:
-    """Return the tape's files in order, or none before it begins. The last has size -1, since it may still grow.
+    """Return the tape's files in order, or none before it begins. The size of the last is STILL_GROWING.
 
     Raises DamagedError if the newest file is damaged. If `lost` is given, the error text is added there instead, and
     the previous file ends the tape.
     """
-    found = _newest(folder, lost)
-    return [] if found is None else [*found[1].earlier, TapeFile(found[0], -1)]
+    newest = _newest_head(folder, lost)
+    if newest is None:
+        return []
+    name, head = newest
+    return [*head.earlier, TapeFile(name, STILL_GROWING)]
 
 
-def _newest(folder: Location, lost: list[str] | None) -> tuple[str, HeadLine] | None:
+def _newest_head(folder: Location, lost: list[str] | None) -> tuple[str, HeadLine] | None:
+    """Return the name and the head of the newest file that has a complete one."""
     for name in sorted(_names(folder), reverse=True):
         with (folder / name).open("rb") as file:
             line = file.readline(LINE_BYTES_MAX)
@@ -147,101 +163,108 @@ def _newest(folder: Location, lost: list[str] | None) -> tuple[str, HeadLine] | 
 
 def _names(folder: Location) -> list[str]:
     try:
-        return [each.name for each in folder.iterdir() if FILE_NAME.fullmatch(each.name)]
+        return [path.name for path in folder.iterdir() if FILE_NAME.fullmatch(path.name)]
     except FileNotFoundError:
         return []
 
 
 class TapeReader:
-    """Reads a tape incrementally, across its files."""
+    """Reads a tape incrementally, across its files.
+
+    Args:
+        folder: The tape's folder.
+        first: Index of the file to begin with. -1 is the newest, whose head has the run's state.
+        skip: Number of the first line to yield.
+    """
 
     def __init__(self, folder: Location, *, first: int = 0, skip: int = 0) -> None:
-        """first: index of the file to begin with. -1 is the newest, whose head has the committed fragments.
-
-        skip: number of the first line that `entries` yields.
-        """
         self._first = first
         self._skip = skip
         self._folder = folder
-        self._name = ""
-        self._stop_bytes = 0
-        self._next = -1 if first else 0
         self._files: list[TapeFile] = []
+        self._name = ""
+        """Name of the file that is being read. The empty name sorts before all files."""
+        self._offset_bytes = 0
+        self._expected_i: int | None = 0 if first == 0 else None
+        """Number of the next line; None until the first line is read, if reading begins in a later file."""
 
     @property
-    def at_newest(self) -> bool:
+    def is_at_newest(self) -> bool:
         """Whether it is reading the newest file."""
         return not self._files or self._name == self._files[-1].name
 
     @property
-    def files_begun(self) -> int:
+    def next_file_index(self) -> int:
         """Index of the file after the one that it is reading."""
-        return sum(each.name <= self._name for each in self._files)
+        return len([file for file in self._files if file.name <= self._name])
 
-    def entries(self, stop: int | None = None) -> Iterator[Entry]:
+    def entries(self, stop: int | None = None) -> Iterator[TapeEntry]:
         """Yield the lines since the last call, from the files below index `stop`. Raises DamagedError or OSError."""
-        self._find_files()
+        self._refresh_files()
         for file in self._files[:stop]:
             if file.name < self._name:
                 continue
             if file.name > self._name:
                 self._name = file.name
-                self._stop_bytes = 0
+                self._offset_bytes = 0
             yield from self._read(file)
 
-    def _find_files(self) -> None:
-        """Check for new files."""
-        names = _names(self._folder)
-        if not self._files or max(names, default="") != self._files[-1].name:
-            files = tape_files(self._folder)
-            if self._next < 0 and files:
-                self._name = files[self._first].name
-            self._files = files
+    def _refresh_files(self) -> None:
+        newest_name = max(_names(self._folder), default=None)
+        if self._files and self._files[-1].name == newest_name:
+            return
+        files = tape_files(self._folder)
+        if self._expected_i is None and files:
+            self._name = files[self._first].name
+        self._files = files
 
-    def _read(self, file: TapeFile) -> Iterator[Entry]:
+    def _read(self, file: TapeFile) -> Iterator[TapeEntry]:
+        """Yield the new lines of one file, and check that their numbers have no gaps."""
         path = self._folder / file.name
-        for entry in read_lines(path, self._stop_bytes, file.size_bytes):
-            self._stop_bytes = entry.stop_bytes
-            # A new term reuses the numbers of lines that the last one wrote but never stored.
+        for entry in read_lines(path, self._offset_bytes, file.size_bytes):
+            self._offset_bytes = entry.stop_bytes
+            # A new term reuses the numbers of lines that the previous syncer wrote but never stored.
             is_new_term = isinstance(entry.record, HeadLine) and file.name.endswith("-0000.jsonl")
-            if self._next < 0 or (is_new_term and entry.i < self._next):
-                self._next = entry.i
-            if entry.i < self._next:
-                continue  # this line was repeated after a failed sync
-            if entry.i != self._next:
-                missing = f"{path} jumps from line {self._next - 1} to {entry.i} before byte {entry.stop_bytes}"
-                raise DamagedError(f"{missing}: lines are missing")
-            self._next += not isinstance(entry.record, HeadLine)
+            if self._expected_i is None or (is_new_term and entry.i < self._expected_i):
+                self._expected_i = entry.i
+            if entry.i < self._expected_i:
+                continue  # This line was repeated after a failed sync.
+            if entry.i > self._expected_i:
+                gap = f"{path} jumps from line {self._expected_i - 1} to {entry.i} before byte {entry.stop_bytes}"
+                raise DamagedError(f"{gap}: lines are missing")
+            self._expected_i = entry.next_i
             if entry.i >= self._skip:
                 yield entry
 
 
-def read_lines(path: Location, start_bytes: int = 0, size_bytes: int = -1) -> Iterator[Entry]:
-    """Yield complete lines of one file from `start_bytes` to `size_bytes` (-1: its end)."""
-    stop = start_bytes
+def read_lines(path: Location, start_bytes: int = 0, size_bytes: int = STILL_GROWING) -> Iterator[TapeEntry]:
+    """Yield the complete lines of one file, from the offset `start_bytes` up to `size_bytes` or its end."""
+    offset = start_bytes
     with path.open("rb") as file:
         file.seek(start_bytes)
-        while (size_bytes < 0 or stop < size_bytes) and (line := file.readline(LINE_BYTES_MAX)):
+        while size_bytes < 0 or offset < size_bytes:
+            line = file.readline(LINE_BYTES_MAX)
             if not line.endswith(b"\n"):
                 return
             try:
                 i, kind, record = decode_line(line)
             except msgspec.DecodeError as error:
-                if not file.read(1):
+                is_last_line = not file.read(1)
+                if is_last_line:  # A crash has torn it, so it was never committed.
                     return
-                raise DamagedError(f"{path} is damaged at byte {stop} ({error})") from error
-            stop += len(line)
-            yield Entry(i, kind, record, stop)
+                raise DamagedError(f"{path} is damaged at byte {offset} ({error})") from error
+            offset += len(line)
+            yield TapeEntry(i, kind, record, offset)
 
 
-def read_tape(folder: Location) -> Iterator[Entry]:
+def read_tape(folder: Location) -> Iterator[TapeEntry]:
     """Yield all complete lines, including heads."""
     return TapeReader(folder).entries()
 
 
-def read_past(
+def read_tape_skipping_damage(
     folder: Location, warn: Callable[[str], None], first: int = 0, stop: int | None = None
-) -> Iterator[Entry]:
+) -> Iterator[TapeEntry]:
     """Yield all complete lines of a run in progress, from the file at index `first` to below `stop`.
 
     If an older file is damaged, its rest is skipped and `warn` is called: the newest file begins with the run's state.
@@ -251,10 +274,10 @@ def read_past(
     try:
         yield from reader.entries(stop)
     except RunError as error:
-        if reader.at_newest:
+        if reader.is_at_newest:
             raise
         warn(f"{error.damage}; the run continues, but its figures lack the rest of that file")
-        yield from read_past(folder, warn, reader.files_begun, stop)
+        yield from read_tape_skipping_damage(folder, warn, reader.next_file_index, stop)
 
 
 def newest_file(folder: Location) -> Location | None:
@@ -266,47 +289,64 @@ def newest_file(folder: Location) -> Location | None:
 def lock_of(folder: Location) -> Path | None:
     """Return the file that the newest syncer has locked, if this machine can see it."""
     newest = newest_file(folder)
-    return None if newest is None or not local_folder(newest).exists() else local_folder(newest)
+    if newest is None:
+        return None
+    local_file = local_folder(newest)
+    return local_file if local_file.exists() else None
 
 
-def _last_sign_s(folder: Location) -> float:
+def _last_activity_s(folder: Location) -> float:
     """Return the Unix time of the newest line or heartbeat, or else that of the run's creation."""
-    newest = newest_file(folder)
-    term = newest_term(folder.parent)
-    written = newest or (folder.parent if isinstance(folder, Path) else folder.parent / "run.toml")
-    return max(written.stat().st_mtime, 0.0 if term is None else term[1])
+    run = folder.parent
+    last_written = newest_file(folder)
+    term = newest_term(run)
+    if last_written is None:
+        last_written = run if isinstance(run, Path) else run / "run.toml"  # A prefix in a bucket has no time.
+    written_s = last_written.stat().st_mtime
+    if term is None:
+        return written_s
+    _, heartbeat_s = term
+    return max(written_s, heartbeat_s)
 
 
 def is_written(folder: Location) -> bool:
-    """Whether a running syncer has this tape open or is about to. True if that cannot be determined."""
-    # Locks of other machines may be invisible on a network file system, but their writes are not.
-    if (lock := lock_of(folder)) is not None and is_locked(lock):
+    """Return whether a running syncer has this tape open or is about to. True if that cannot be determined."""
+    lock = lock_of(folder)
+    if lock is not None and is_locked(lock):
         return True
-    return time.time() - _last_sign_s(folder) < QUIET_S and not is_closed(folder)
+    # On a network file system, the locks of other machines may be invisible, but their writes are not.
+    is_recent = time.time() - _last_activity_s(folder) < QUIET_S
+    return is_recent and not is_closed(folder)
 
 
 def is_closed(folder: Location) -> bool:
-    """Whether the run was paused or has ended in good order, and has not continued since."""
-    found = newest_term(folder.parent)
-    return found is not None and found[0].released
+    """Return whether the run was paused or has ended in good order, and has not continued since."""
+    newest = newest_term(folder.parent)
+    if newest is None:
+        return False
+    term, _ = newest
+    return term.released
 
 
-def outage_ns(folder: Location, standing: RunState, *, paused: bool) -> int:
-    """Return for how long a run has had no syncer. Time in which it was paused and nobody trained does not count."""
+def outage_ns(folder: Location, state: RunState, *, paused: bool) -> int:
+    """Return for how long a run has had no syncer. A pause in which nobody trained counts as 0."""
     newest = newest_file(folder)
-    trains_on = any(session.state in ("ready", "excluded") for session in standing.sessions)
-    if newest is None or (paused and not trains_on):
+    has_training_learners = any(
+        session.state in (MemberState.READY, MemberState.EXCLUDED) for session in state.sessions
+    )
+    if newest is None or (paused and not has_training_learners):
         return 0
-    return max(0, time.time_ns() - int(newest.stat().st_mtime * 1e9))
+    last_line_ns = int(newest.stat().st_mtime * 1e9)
+    return max(0, time.time_ns() - last_line_ns)
 
 
 # ------------------------------------------------------------------------------------------------ writing
 
 
 class Past(NamedTuple):
-    """The tape of an existing run, up to the syncer that continues it."""
+    """A summary of an existing tape, with all that a syncer needs to continue it."""
 
-    standing: RunSnapshot
+    snapshot: RunSnapshot
     files: tuple[TapeFile, ...] = ()
     """Tape files with their valid sizes."""
     lines: int = 0
@@ -316,38 +356,51 @@ class Past(NamedTuple):
     """Reason why later lines cannot be read."""
 
 
-def past_of(folder: Location, steps_max: int, *, until_damage: bool = False) -> Past:
-    """Read a tape from its newest head on. steps_max: see `storage.tape.run_snapshot.RunSnapshot`.
+def load_past(folder: Location, steps_max: int, *, until_damage: bool = False) -> Past:
+    """Read a tape from its newest head on.
 
-    Raises RunError if it is damaged. until_damage: return the lines before the damage instead.
+    Args:
+        folder: The tape's folder.
+        steps_max: Contributions with more steps stay out of the norm history.
+        until_damage: If the tape is damaged, return the state before the damage instead of raising RunError.
     """
-    standing = RunSnapshot(steps_max)
-    lines = 0
-    last_ns = 0
-    stop = 0
+    snapshot = RunSnapshot(steps_max)
     lost: list[str] = []
     files = tape_files(folder, lost if until_damage else None)
     if not files:
-        return Past(standing)
+        return Past(snapshot)
+    *earlier, newest = files
+    lines = 0
+    last_ns = 0
+    valid_bytes = 0
     try:
-        for entry in read_lines(folder / files[-1].name):
-            stop = entry.stop_bytes
-            lines = entry.i + (not isinstance(entry.record, HeadLine))
+        for entry in read_lines(folder / newest.name):
+            valid_bytes = entry.stop_bytes
+            lines = entry.next_i
             if entry.record is not None:
-                standing.feed(entry.record)
+                snapshot.feed(entry.record)
                 last_ns = max(last_ns, entry.record.now_ns)
     except RunError as error:
         if not until_damage:
             raise
         lost.append(error.damage)
-    return Past(standing, (*files[:-1], TapeFile(files[-1].name, stop)), lines, last_ns, "; ".join(lost))
+    valid_files = (*earlier, TapeFile(newest.name, valid_bytes))
+    return Past(snapshot, valid_files, lines, last_ns, damage="; ".join(lost))
 
 
 class Tape:
     """Writes the tape for one term. Only one process may write; `flush` and `append` may run in different threads.
 
-    past: the tape of an existing run to continue. fence: raises FencedError if another syncer has taken over the run.
-    For a bucket, the file on this machine is only a lock and a buffer.
+    `append` writes a line to the current file, and keeps it in memory until `flush` has synced it. For a bucket, the
+    file on this machine is only a lock and a buffer, and `flush` uploads its new bytes as a segment.
+
+    Args:
+        folder: The tape's folder.
+        term: The writer's term.
+        holder: The writer's random name.
+        past: The tape to continue, if the run exists already.
+        fence: Raises FencedError if another syncer has taken over the run.
+        file_bytes_max: The size after which a new file begins.
     """
 
     def __init__(
@@ -360,7 +413,8 @@ class Tape:
         fence: Callable[[], None] = lambda: None,
         file_bytes_max: int = FILE_BYTES_MAX,
     ) -> None:
-        past = past or Past(RunSnapshot())
+        if past is None:
+            past = Past(RunSnapshot())
         self._folder = folder
         self._term = term
         self._holder = holder
@@ -372,102 +426,117 @@ class Tape:
         if _names(folder) and not past.files:
             raise RunError(f"{folder} holds the tape of a run that has begun; choose another directory")
         self._lock = threading.Lock()
-        self._flushing = threading.Lock()
+        """Guards the current file and its lines. It is never held during a sync, so `append` does not wait for one."""
+        self._flush_lock = threading.Lock()
         self._fd = -1
-        self._stop_bytes = self._flushed_bytes = 0
-        self._part = self._newest_part = -1
-        self._suspect = False
-        """Whether a sync of the current file has failed. Retrying may falsely succeed, so a new file is needed."""
-        self._next = past.lines
+        self._written_bytes = 0
+        self._flushed_bytes = 0
+        self._part = -1
+        """Number of the current file within this term."""
+        self._last_tried_part = -1
+        self._needs_new_file = False
+        """Whether a sync of the current file has failed. A second sync may falsely succeed, so none is tried."""
+        self._next_i = past.lines
         self._last_ns = past.last_ns
         """Time of the run's last line."""
         self._earlier = list(past.files)
-        self._standing = past.standing
+        self._snapshot = past.snapshot
         """State up to the last synced line."""
         self._unsynced: list[tuple[bytes, Record]] = []
-        """Lines written since then."""
+        """The lines after that one, each encoded and as a record."""
         self._begin_file()
 
     @property
     def lines(self) -> int:
         """Number of lines written so far, without heads."""
-        return self._next
+        return self._next_i
 
     @property
     def stored(self) -> RunSnapshot:
         """The state up to the last stored line. `flush` changes it."""
-        return self._standing
+        return self._snapshot
 
     def _begin_file(self) -> None:
         """Continue in a new, synced file that repeats all unsynced lines. Raises OSError."""
         # A reader may have seen a file whose creation failed, so its name is not reused.
-        self._newest_part += 1
-        if not FILE_NAME.fullmatch(tape_file(self._term, self._newest_part)):  # no reader would find it
+        self._last_tried_part += 1
+        part = self._last_tried_part
+        name = tape_file(self._term, part)
+        if not FILE_NAME.fullmatch(name):  # No reader would find the file.
             raise RunError(f"this syncer has used up its file names in {self._folder}; start it again")
         with self._lock:
-            part = self._newest_part
-            first = self._next - len(self._unsynced)
-            count = len(self._unsynced)
-        earlier = self._earlier
+            repeated_count = len(self._unsynced)
+            first_i = self._next_i - repeated_count
+        earlier = list(self._earlier)
         if self._fd >= 0:
-            earlier = [*earlier, TapeFile(tape_file(self._term, self._part), self._flushed_bytes)]
-        head = HeadLine(
-            TAPE_SCHEMA,
-            self._last_ns,
-            self._term,
-            self._holder,
-            tuple(earlier),
-            self._standing.committed.rows(),
-            self._standing.record(),
-            self._standing.committed.checkpoints,
-        )
-        path = self._folder / tape_file(self._term, part)
-        data = encode_line(first, head) + b"".join(line for line, _ in self._unsynced[:count])
-        # The store may stall, so `append` must go on meanwhile.
-        fd = _begin(path, data) if isinstance(path, Path) else self._begin_in_bucket(path, data)
+            earlier.append(TapeFile(tape_file(self._term, self._part), self._flushed_bytes))
+        data = encode_line(first_i, self._head(earlier))
+        data += b"".join(line for line, _ in self._unsynced[:repeated_count])
+
+        # The store may stall here, so the lock is not held, and `append` goes on writing to the old file.
+        path = self._folder / name
+        fd = _create_file(path, data) if isinstance(path, Path) else self._create_in_bucket(path, data)
+
         with self._lock:
             if self._fd >= 0:
                 os.close(self._fd)
             self._fd = fd
             self._part = part
             self._earlier = earlier
-            self._suspect = True
-            self._stop_bytes = self._flushed_bytes = len(data)
-            self._mark_synced(count)
-            write_all(fd, newer := b"".join(line for line, _ in self._unsynced))
-            self._stop_bytes = len(data) + len(newer)
-            self._suspect = False
+            self._needs_new_file = True  # This stays set if the write below fails.
+            self._written_bytes = len(data)
+            self._flushed_bytes = len(data)
+            self._mark_synced(repeated_count)
+            appended_meanwhile = b"".join(line for line, _ in self._unsynced)
+            write_all(fd, appended_meanwhile)
+            self._written_bytes += len(appended_meanwhile)
+            self._needs_new_file = False
 
-    def _begin_in_bucket(self, path: BucketPath, data: bytes) -> int:
-        self._suspect = True  # a write that fails may still have created the file, which then ends the current one
+    def _head(self, earlier: list[TapeFile]) -> HeadLine:
+        return HeadLine(
+            schema=TAPE_SCHEMA,
+            now_ns=self._last_ns,
+            term=self._term,
+            holder=self._holder,
+            earlier=tuple(earlier),
+            committed=self._snapshot.committed.fragments(),
+            standing=self._snapshot.run_state(),
+            checkpoints=self._snapshot.committed.checkpoints,
+        )
+
+    def _create_in_bucket(self, path: BucketPath, data: bytes) -> int:
+        """Upload the start of a new file, replace the local buffer, and return the buffer's descriptor."""
+        # Even a failed upload may have created the new file. Readers would then ignore further lines in the old one.
+        self._needs_new_file = True
         segments = Segments(path)
         segments.write(0, data)
         self._segments = segments
-        for earlier in local_folder(path.parent).glob("*.jsonl"):
-            earlier.unlink(missing_ok=True)
-        return _begin(local_folder(path), data)
+        for old_buffer in local_folder(path.parent).glob("*.jsonl"):
+            old_buffer.unlink(missing_ok=True)
+        return _create_file(local_folder(path), data)
 
     def _mark_synced(self, count: int) -> None:
+        """Move the oldest unsynced lines into the snapshot."""
         for _, record in self._unsynced[:count]:
-            self._standing.feed(record)
+            self._snapshot.feed(record)
         del self._unsynced[:count]
 
     def append(self, record: Record, *, sync: bool = False) -> None:
         """Write a line, and with `sync` wait until it is on disk. On OSError (disk full) nothing of it remains."""
         with self._lock:
-            line = encode_line(self._next, record)
-            os.lseek(self._fd, self._stop_bytes, os.SEEK_SET)
+            line = encode_line(self._next_i, record)
+            os.lseek(self._fd, self._written_bytes, os.SEEK_SET)
             before = os.fstat(self._fd)
             try:
                 write_all(self._fd, line)
             except OSError:
-                os.ftruncate(self._fd, self._stop_bytes)
+                os.ftruncate(self._fd, self._written_bytes)
                 # Readers use the file's modification time as the age of its newest line.
                 os.utime(self._fd, ns=(before.st_atime_ns, before.st_mtime_ns))
                 raise
-            self._next += 1
+            self._next_i += 1
             self._last_ns = max(self._last_ns, record.now_ns)
-            self._stop_bytes += len(line)
+            self._written_bytes += len(line)
             self._unsynced.append((line, record))
         if sync:
             self.flush()
@@ -483,35 +552,37 @@ class Tape:
         self._fence()
 
     def _store(self) -> None:
-        with self._flushing:
+        """Sync the lines written so far. Begin a new file if that fails, or if the current one has grown large."""
+        with self._flush_lock:
             with self._lock:
-                stop = self._stop_bytes
-                count = len(self._unsynced)
-            if not count:
+                stop_bytes = self._written_bytes
+                line_count = len(self._unsynced)
+            if line_count == 0:
                 return
-            if not self._synced(stop):
+            if not self._try_sync(stop_bytes):
                 self._begin_file()
                 return
             with self._lock:
-                self._flushed_bytes = stop
-                self._mark_synced(count)
-            if stop > self._file_bytes_max:
-                with contextlib.suppress(OSError):  # without disk space, the current file stays in use
+                self._flushed_bytes = stop_bytes
+                self._mark_synced(line_count)
+            if stop_bytes > self._file_bytes_max:
+                with contextlib.suppress(OSError):  # Without disk space, the current file stays in use.
                     self._begin_file()
 
-    def _synced(self, stop: int) -> bool:
+    def _try_sync(self, stop_bytes: int) -> bool:
         """Sync the current file up to this offset; return False if a new file is needed. Raises OSError."""
-        if self._segments is not None and not self._suspect:
-            self._segments.write(
-                self._flushed_bytes, os.pread(self._fd, stop - self._flushed_bytes, self._flushed_bytes)
-            )
+        if self._needs_new_file:
+            return False
+        if self._segments is not None:
+            new_bytes = os.pread(self._fd, stop_bytes - self._flushed_bytes, self._flushed_bytes)
+            self._segments.write(self._flushed_bytes, new_bytes)
             return True
         try:
-            if not self._suspect:
-                os.fdatasync(self._fd)
+            os.fdatasync(self._fd)
         except OSError:
-            self._suspect = True
-        return not self._suspect
+            self._needs_new_file = True
+            return False
+        return True
 
     def close(self) -> None:
         """Store the last lines and close. Does nothing when closed."""
@@ -525,7 +596,7 @@ class Tape:
                 self._fd = -1
 
 
-def _begin(path: Path, data: bytes) -> int:
+def _create_file(path: Path, data: bytes) -> int:
     """Create a file with `data`, lock and sync it, and return its descriptor."""
     fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o644)
     try:

@@ -11,6 +11,7 @@ tensors are in memory, and from time to time in a checkpoint.
 from __future__ import annotations
 
 from dataclasses import dataclass
+from enum import StrEnum
 from math import sqrt
 from typing import NamedTuple
 
@@ -21,19 +22,29 @@ from atoll.protocol.messages import ContributionId, RowRange, RowsRead, SessionI
 from atoll.protocol.problems import Problem
 from atoll.protocol.reasons import Reason
 from atoll.storage.tape.data_state import NO_DATA, DataState, RowSource
+from atoll.storage.tape.states import Phase
 from atoll.tensors.bits import PLAIN
 
 TAPE_SCHEMA = 14
 VERSION_HISTORY = 64
 """Number of recent versions per fragment whose hashes are kept, so that a recovery can verify a learner's copy."""
-TIMED = "timed"
-ABANDONED = "abandoned"
-UNDO = "undo"
-BEST = "best"
-"""Kinds of checkpoints. Only the first leads to the present model; the others hold merges that were undone."""
-
-
 NORM_HISTORY = 64
+"""Number of recent norms per fragment that are kept."""
+NO_LAST_SLOT = -1
+"""The value of `RunState.last` until the run's last slot is known."""
+
+
+class CheckpointKind(StrEnum):
+    """The relation of a checkpoint to the run's present model."""
+
+    TIMED = "timed"
+    """A regular checkpoint. The present model descends from it."""
+    ABANDONED = "abandoned"
+    """A checkpoint that the present model does not descend from, because of a rollback or a recovery."""
+    UNDO = "undo"
+    """The state just before the last rollback, kept so that the rollback can be undone."""
+    BEST = "best"
+    """A copy of the checkpoint with the lowest `--eval` loss."""
 
 
 class TapeFile(NamedTuple):
@@ -53,8 +64,9 @@ class FragmentVersion(NamedTuple):
     exact: bool = False
     """Whether its update is in fp32, as in the final round."""
     merges: int = 0
+    """Number of merges that these values contain. Unlike the version, it decreases when merges are undone."""
     tokens: int = 0
-    """Cumulative merges and tokens in these values. Unlike the version, they decrease when merges are undone."""
+    """Number of tokens in those merges."""
 
 
 class MergedWork(NamedTuple):
@@ -65,8 +77,9 @@ class MergedWork(NamedTuple):
     slot: int
     tokens: int
     version: Version
+    """The first version that contains this contribution."""
     merges: int
-    """`version` and `merges` describe the first version that contains this contribution."""
+    """Number of merges that this version contains."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,7 +93,7 @@ class CommittedFragment:
 
 
 def checkpoint_name(term: int, number: int) -> str:
-    """Return the name of a checkpoint. Its term keeps a syncer that wakes up late from overwriting another's."""
+    """Return the name of a checkpoint. It includes the term, so a replaced syncer cannot overwrite its successor's."""
     return f"{term:010d}-{number:06d}"
 
 
@@ -89,10 +102,10 @@ class Checkpoint:
     """The state of a run at one instant: everything that a rollback restores."""
 
     name: str
-    """Name of its folder. Names grow, and none is used twice."""
-    kind: str = TIMED
+    """Name of its folder. Later names sort after earlier ones, and none is used twice."""
+    kind: CheckpointKind = CheckpointKind.TIMED
     full: bool = True
-    """False: it has only the published values, because a pause may leave no time for more."""
+    """Whether it has the fp32 parameters and the momentum. A hurried pause saves only the published values."""
     now_ns: int
     slot: int
     """Newest slot that is part of the model."""
@@ -119,6 +132,7 @@ class KnownSession:
 
     session: SessionId
     state: str
+    """A value of `MemberState`."""
     reason: Reason
     """Reason for `state`."""
     adopted: bool
@@ -133,15 +147,17 @@ class KnownSession:
     passes: float = 0.0
     """Its passes over the data, from the newest report."""
     clock: int = 0
+    """The session's position on the run's clock, in steps."""
 
 
 def step_norm(norm: float, steps: int, steps_max: int) -> float:
-    """Return |Delta| / sqrt(steps), which is comparable between contributions of different length.
+    """Return a contribution's norm divided by sqrt(steps), which makes contributions of different length comparable.
 
-    Above `steps_max` steps, after an outage, the norm may have grown in proportion to the steps, and no faster, so it
-    is scaled down accordingly.
+    Beyond `steps_max` steps, as after an outage, a norm may grow in proportion to the steps. The divisor then does too.
     """
-    return norm / sqrt(steps) if steps <= steps_max else norm * sqrt(steps_max) / steps
+    if steps <= steps_max:
+        return norm / sqrt(steps)
+    return norm * sqrt(steps_max) / steps
 
 
 class SeenNorms(NamedTuple):
@@ -150,20 +166,20 @@ class SeenNorms(NamedTuple):
     norms: tuple[float, ...]
     """Norms divided by the square root of their steps, newest last."""
     usual_most: float
-    """Largest value that ever counted as usual."""
+    """The largest `SlotLine.usual_norm` so far."""
 
 
 @dataclass(frozen=True, slots=True)
 class FleetLine:
-    """The run's batch, its kind of data or its excluded learners changed. Empty at first."""
+    """The run's batch, its kind of data or its excluded learners changed."""
 
     now_ns: int
     lead: str = ""
-    """Learner whose batch is the run's."""
+    """The learner whose batch size defines the run's; empty at first."""
     batch_tokens: float = 0.0
     """Mean tokens per step of the lead. The setting of this name overrides it."""
     data: str = ""
-    """shared | private | weighted (private, with data weights)"""
+    """The kind of data: shared, private, or weighted (private, with data weights); empty at first."""
     excluded: tuple[str, ...] = ()
     """Names of the learners whose work is not merged, whether they are online or not."""
     random_seeder: str | None = None
@@ -189,20 +205,21 @@ class TrafficLine:
     stretch: int = 1
     """Multiplier for the interval."""
     bits_reason: str = ""
+    """The link that limits `bits`; empty while that has its initial value."""
     stretch_reason: str = ""
-    """The link that limits `bits`, and the one that limits `stretch`; empty while the value is the initial one."""
+    """The link that makes `stretch` necessary; empty while that has its initial value."""
     lr_factor: float = 1.0
     """Factor on the learning rate of all learners."""
     full_fleet: tuple[int, float] = (0, 1.0)
-    """The most learners that have divided the epochs at one time, and their newest factor."""
+    """The largest number of learners that have shared the data at one time, and the newest `lr_factor` with them."""
     batch_ratio: float = 0.0
-    """The k of the recipe's translation; 0 until the run's batch is known, and without `recipe_batch_tokens`."""
+    """The batch ratio by which the recipe is translated; 0 until it is known, or without `recipe_batch_tokens`."""
     band_rows: int = FIRST_ROWS
     """Largest width of the bands that are orthogonalized."""
 
 
 class Adoption(NamedTuple):
-    """The newest slot that took a session's model after a long outage."""
+    """The newest slot in which the run adopted one session's model, after a long outage."""
 
     slot: int
     session: SessionId
@@ -212,11 +229,11 @@ class Adoption(NamedTuple):
 class RunState:
     """State of the run up to this line, except for the committed fragments."""
 
-    phase: str = "waiting"
+    phase: str = Phase.WAITING
     reached: int = 0
-    """T: the newest slot that any line names."""
-    last: int = -1
-    """N, the last slot, if the run was stopped or is ending; -1: determined by the settings."""
+    """The newest slot that any line names."""
+    last: int = NO_LAST_SLOT
+    """The run's last slot, once the run was stopped or is ending."""
     unsettled: tuple[int, ...] = ()
     """Slots that began and have no result yet."""
     settled: tuple[int, ...] = ()
@@ -236,7 +253,7 @@ class RunState:
     epochs: float = 0.0
     """Passes of the whole fleet over the data, at the newest report."""
     steps: int = 0
-    """S: the run's clock at the newest quorum."""
+    """The run's clock at the newest quorum."""
     rollbacks: int = 0
     """Number of rollbacks by an operator."""
     adoption: Adoption | None = None
@@ -244,7 +261,7 @@ class RunState:
 
 @dataclass(frozen=True, slots=True)
 class HeadLine:
-    """First line of every tape file. Its number is that of the line after it, so heads do not affect numbering."""
+    """First line of every tape file. It shares its number with the next line, so heads do not affect the numbering."""
 
     schema: int
     now_ns: int
@@ -255,6 +272,7 @@ class HeadLine:
     """Earlier tape files, in order."""
     committed: tuple[CommittedFragment, ...] = ()
     standing: RunState | None = None
+    """The state of the run before this file."""
     checkpoints: tuple[Checkpoint, ...] = ()
 
 
@@ -274,7 +292,7 @@ class RunLine:
     layout: tuple[tuple[tuple[str, int, bool], ...], ...]
     """Tensors of each fragment in order: (name or name[first row:end], number of values, is an embedding)."""
     buffer_sizes: tuple[int, ...] = ()
-    """Number of buffer values at the end of each fragment; empty: no buffers."""
+    """Number of buffer values at the end of each fragment; empty if the model has no buffers."""
     shard_shares: tuple[float, ...] = ()
     """Share of the model's values that each of several shards holds."""
     matrices: tuple[tuple[tuple[int, ...], ...], ...] = ()
@@ -283,11 +301,12 @@ class RunLine:
 
 @dataclass(frozen=True, slots=True)
 class ResumedLine:
-    """A syncer continues the run of an earlier one. slot: the newest one that was reached."""
+    """A syncer continues the run of an earlier one."""
 
     now_ns: int
     term: int
     slot: int
+    """The newest slot that the run had reached."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -297,11 +316,12 @@ class ShardLine:
     now_ns: int
     shard: int
     there: bool
+    """Whether the shard is connected now."""
 
 
 @dataclass(frozen=True, slots=True)
 class GrantLine:
-    """A generation was granted; synced to disk before the grant is sent."""
+    """A learner was granted a new generation. This line is stored before the grant is sent."""
 
     now_ns: int
     session: SessionId
@@ -309,7 +329,7 @@ class GrantLine:
 
 @dataclass(frozen=True, slots=True)
 class MemberLine:
-    """A learner's session changed state."""
+    """A learner's session changed from one `MemberState` to another."""
 
     now_ns: int
     session: SessionId
@@ -320,10 +340,11 @@ class MemberLine:
 
 @dataclass(frozen=True, slots=True)
 class SeedLine:
-    """The commit of version 0, with the checkpoint that holds it. source: a learner's name, or `file`."""
+    """The commit of version 0, with the checkpoint that holds it."""
 
     now_ns: int
     source: str
+    """The name of the learner that supplied the weights, or `file`."""
     checkpoint: Checkpoint
     wait_ns: int = 0
     """Planned time until the next checkpoint."""
@@ -351,10 +372,11 @@ class RecoveredLine:
     now_ns: int
     fragment: int
     continues: FragmentVersion
+    """The fragment's newest version from now on."""
     source: Version
     """The version whose values it has."""
     learner: str = ""
-    """The learner that uploaded them; empty: they come from a checkpoint."""
+    """The learner that uploaded the values; empty if they come from a checkpoint."""
     undone_merges: int = 0
     undone_tokens: int = 0
     """Tokens that are lost from the model, although the token counts keep them as merged."""
@@ -379,25 +401,27 @@ class ReopenedLine:
     fragments: tuple[FragmentVersion, ...]
     checkpoints: tuple[Checkpoint, ...]
     """All checkpoints, with their new kinds."""
+
+    # The remaining fields replace those of the same names in RunState.
     progress: float
     epochs: float
     ended_tokens: float
     data: DataState
     rollbacks: int = 0
-    """These five replace the fields of RunState."""
 
     @property
-    def phase(self) -> str:
+    def phase(self) -> Phase:
         """The phase in which the run continues."""
-        return "running" if self.slot else "waiting"
+        return Phase.RUNNING if self.slot > 0 else Phase.WAITING
 
 
 @dataclass(frozen=True, slots=True)
 class StartLine:
-    """Slots begin. ready: the learners that are ready."""
+    """The syncer has stopped waiting for more learners, and begins to open slots."""
 
     now_ns: int
     ready: tuple[str, ...]
+    """Names of the learners that are ready."""
     reason: Reason
 
 
@@ -414,10 +438,11 @@ class ReportLine:
     stride: int = 1
     """Steps of this learner that advance its clock by one."""
     passes: float = 0.0
+    """This session's passes over the data."""
     epochs: float = 0.0
-    """This session's passes over the data, and the run's epochs after counting them."""
+    """The run's epochs, including those passes."""
     queued: bool = False
-    """Whether it was held up on its way, and so gives no vote."""
+    """Whether the report was delayed on its way. Such a report does not count toward a quorum."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -431,38 +456,40 @@ class MetricsLine:
 
 @dataclass(frozen=True, slots=True)
 class QuorumLine:
-    """A slot reached its quorum: T is now `slot`."""
+    """A slot reached its quorum: enough learners have trained far enough for it."""
 
     now_ns: int
     slot: int
     needed: int
+    """The size of the quorum."""
     ready: int
     first_ns: int
-    """Time at which the first clock was far enough for this slot."""
+    """Time at which the first learner had trained far enough."""
     grace_ns: int
     step_ns: int
-    """Moving average of the step time of the K-th fastest ready learner."""
+    """Moving average of the step time of the slowest learner that a quorum needs."""
     quorum_wait_ns: int
-    """Moving average of the time from a slot's first vote to its quorum (xi_quorum)."""
+    """Moving average of the time from a slot's first vote to its quorum (xi_quorum in the paper)."""
     sync_ns: int
-    """Moving average of the time from closing a slot to its commit (xi_sync)."""
+    """Moving average of the time from closing a slot to its commit (xi_sync in the paper)."""
     progress: float = 0.0
     """Progress of the run, from 0 to 1. At 1, this slot is the last."""
     stretch: int = 1
     """Factor by which this slot was longer than the settings say. It is included in `step_ns`."""
     steps: int = 0
-    """S: the run's clock. It includes the steps that were trained while this slot could not open."""
+    """The run's clock. It includes the steps that were trained while this slot could not open."""
 
 
 @dataclass(frozen=True, slots=True)
 class ClosedLine:
-    """A slot closed: its participants are final. waited_ns: the part of the grace window that was used."""
+    """A slot closed: its participants are final."""
 
     now_ns: int
     slot: int
     fragment: int
     reason: Reason
     waited_ns: int
+    """The part of the grace window that was used."""
     ready: int
     live: int
     participants: tuple[ContributionId, ...]
@@ -486,7 +513,9 @@ class MergedContribution:
     id: ContributionId
     anchor: Version
     c_steps: int
+    """Number of steps that the contribution contains."""
     c_tokens: int
+    """Number of tokens in those steps."""
     own_step: int
     weight: float
     hash: str
@@ -496,7 +525,7 @@ class MergedContribution:
     computed: Computed = NOTHING
     """The learner's totals at the announcement, since its next report may never arrive."""
     data_weight: float = 0.0
-    """Weight of the learner's private data; 0: shared data."""
+    """Weight of the learner's private data; 0 if the data is shared."""
     upload_ns: int = 0
     """Time from the request for its bytes to their arrival."""
     wire_bytes: int = 0
@@ -521,18 +550,19 @@ class SlotLine:
     follows: float | None = None
     """Cosine between the merged delta and the previous momentum."""
     step_norm: float = 0.0
-    """|Theta' - Theta|; divided by delta_norm it is the effective outer step."""
+    """Norm of the change of the parameters. Divided by `delta_norm`, it is the effective outer learning rate."""
     held_ns: int = 0
     """Time for which a contribution waited for free memory in the syncer."""
     exact: bool = False
     """Whether the update is in fp32, as the last one is."""
     usual_norm: float = 0.0
-    """Median of norm / sqrt(steps) over recent contributions when this slot was checked; 0: not known yet."""
+    """Median of norm / sqrt(steps) over recent contributions; 0 until there are enough of them."""
     scale: float = 1.0
     """Factor applied to the merged delta, to correct for missing and slow learners."""
     lr: float = 0.0
+    """Learning rate of the outer step."""
     momentum: float = 0.0
-    """Rate and momentum of its outer step."""
+    """Momentum of the outer step."""
     batch_tokens: float = 0.0
     """The run's batch when the weights were computed."""
     bits: int = PLAIN
@@ -540,16 +570,16 @@ class SlotLine:
     wire_bytes: int = 0
     """Size of the update for a learner that holds the version before."""
     backlog_weight: float = 0.0
-    """Weight of a whole outer step, so `scale = sum(weights) / backlog_weight`; 0 without work from an outage."""
+    """With work from an outage, the sum of weights at which `scale` would be 1; otherwise 0."""
     band_rows: int = 0
     """Largest width of the bands that were orthogonalized."""
     adopted: SessionId | None = None
-    """The session whose model it took after a long outage, with the rule `average`. That zeroes the momentum."""
+    """The session whose model the run adopted after a long outage, with the rule `average` and zero momentum."""
 
 
 @dataclass(frozen=True, slots=True)
 class OutcomeLine:
-    """A contribution was not merged. outcome: missed | refused."""
+    """A contribution was not merged. Its `outcome` is "missed" or "refused"."""
 
     now_ns: int
     slot: int
@@ -572,12 +602,12 @@ class SimilarityLine:
     length: float = 1.0
     """Norm of its deltas divided by the norm expected from the other sites."""
     fault: str = ""
-    """direction | length: its persistent fault; empty if there is none."""
+    """The property of its deltas that is persistently wrong: "direction" or "length"; otherwise empty."""
 
 
 @dataclass(frozen=True, slots=True)
 class PhaseLine:
-    """The run changed its phase: waiting | running | draining | final | finished | over."""
+    """The run entered another `Phase`."""
 
     now_ns: int
     phase: str
@@ -603,7 +633,7 @@ class SettingsLine:
     request: str
     """Random name of the request."""
     refused: str = ""
-    """Reason for the refusal; empty: accepted."""
+    """Reason for the refusal; empty if the settings were accepted."""
     progress: float | None = None
     """Progress toward the new length, if the run was extended."""
 
@@ -636,7 +666,7 @@ class RowSourceLine:
     now_ns: int
     source: RowSource
     forgotten: tuple[int, ...] = ()
-    """Old data sets whose positions are dropped to make room."""
+    """Old data sets whose positions are dropped, to limit the size of the ledger."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -651,7 +681,7 @@ class DataLine:
     """Number of the data set."""
     ranges: tuple[RowRange, ...]
     loader: int = 0
-    """`RowsRequest.loader`. A change returns the learner's unread rows."""
+    """Identifies the learner's data loader. When it changes, the learner's unread rows are freed."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -682,7 +712,7 @@ class FileSourceLine:
     """Hashes of the names of the new files."""
     probes: tuple[tuple[int, int], ...]
     forgotten: tuple[int, ...] = ()
-    """Old sources that are dropped to make room."""
+    """Old sources that are dropped, to limit the size of the ledger."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -698,12 +728,14 @@ class FilesLine:
 
 @dataclass(frozen=True, slots=True)
 class FilesReadLine:
-    """A session's pieces with a new offset, and those that are free for other learners from now on."""
+    """A session has read further in its files, or has given some of them up."""
 
     now_ns: int
     session: SessionId
     read: tuple[Piece, ...]
+    """Pieces with their new offsets."""
     returned: tuple[Piece, ...] = ()
+    """Pieces that are free for other learners from now on."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -10,11 +10,12 @@ from collections import deque
 from dataclasses import dataclass, field
 
 from atoll.common.limits import COUNT_MAX
-from atoll.protocol.messages import ContributionId, SessionId
+from atoll.protocol.messages import SessionId
 from atoll.protocol.reasons import NO_REASON, Reason
 from atoll.storage.tape.committed import Committed
 from atoll.storage.tape.data_ledger import DataLedger
 from atoll.storage.tape.records import (
+    NO_LAST_SLOT,
     NORM_HISTORY,
     NOTHING,
     Adoption,
@@ -41,6 +42,7 @@ from atoll.storage.tape.records import (
     TrafficLine,
     step_norm,
 )
+from atoll.storage.tape.states import MemberState, Phase
 
 INITIAL = RunState()
 """State of a run without any line."""
@@ -50,7 +52,7 @@ INITIAL = RunState()
 class _Session:
     """A session that is online, or whose token counts are not final."""
 
-    state: str = "joining"
+    state: str = MemberState.JOINING
     reason: Reason = NO_REASON
     adopted: bool = False
     reported_steps: int = 0
@@ -62,199 +64,264 @@ class _Session:
     """Newest contribution that was not merged, by fragment."""
     clock: int = 0
 
+    @classmethod
+    def from_stored(cls, stored: KnownSession) -> _Session:
+        return cls(
+            state=stored.state,
+            reason=stored.reason,
+            adopted=stored.adopted,
+            reported_steps=stored.reported_steps,
+            passes=stored.passes,
+            computed=stored.computed,
+            merged=dict(enumerate(stored.merged)),
+            outcomes={line.id.fragment: line for line in stored.outcomes},
+            clock=stored.clock,
+        )
 
-class RunSnapshot:
-    """Folds the lines of a tape into the state of the run."""
+    def stored(self, session: SessionId, fragments: range) -> KnownSession:
+        return KnownSession(
+            session=session,
+            state=self.state,
+            reason=self.reason,
+            adopted=self.adopted,
+            reported_steps=self.reported_steps,
+            computed=self.computed,
+            merged=tuple(self.merged.get(fragment, 0) for fragment in fragments),
+            outcomes=tuple(line for _, line in sorted(self.outcomes.items())),
+            passes=self.passes,
+            clock=self.clock,
+        )
 
-    def __init__(self, steps_max: int = COUNT_MAX) -> None:
-        """steps_max: longer contributions, as after an outage, are atypical and stay out of the norm history."""
+
+class _Sessions:
+    """The state and the token counts of each open session."""
+
+    def __init__(self, stored: tuple[KnownSession, ...]) -> None:
+        self._sessions = {known.session: _Session.from_stored(known) for known in stored}
+
+    def stored(self, fragments: range) -> tuple[KnownSession, ...]:
+        return tuple(session.stored(session_id, fragments) for session_id, session in sorted(self._sessions.items()))
+
+    def feed(self, record: Record, run_steps: int) -> None:
+        """Process one record. `run_steps` is the run's clock, at which the clock of a new session starts."""
+        match record:
+            case GrantLine():
+                self._sessions[record.session] = _Session(clock=run_steps)
+            case MemberLine():
+                self._on_state_change(record)
+            case ReportLine():
+                self._on_report(record)
+            case QuorumLine():
+                self._on_quorum(record)
+            case SlotLine():
+                self._on_merge(record)
+            case OutcomeLine():
+                self._on_outcome(record)
+            case RecoveredLine():
+                self._on_recovery(record)
+            case SessionEndLine():
+                self._sessions.pop(record.session, None)
+
+    def _get_or_add(self, session: SessionId) -> _Session:
+        return self._sessions.setdefault(session, _Session())
+
+    def _on_state_change(self, line: MemberLine) -> None:
+        session = self._get_or_add(line.session)
+        session.state = line.state
+        session.reason = line.reason
+        if line.state == MemberState.READY:
+            session.adopted = True
+
+    def _on_report(self, line: ReportLine) -> None:
+        session = self._get_or_add(line.session)
+        session.reported_steps = line.steps
+        session.adopted = True
+        session.clock = line.clock
+        session.passes = line.passes
+        session.computed = max(session.computed, Computed(line.steps, line.tokens, line.loss_sum))
+
+    def _on_quorum(self, line: QuorumLine) -> None:
+        for session in self._sessions.values():
+            if session.state == MemberState.READY:
+                session.clock = min(session.clock, line.steps)
+            else:
+                session.clock = 0
+
+    def _on_merge(self, line: SlotLine) -> None:
+        for merged in line.merged:
+            session = self._get_or_add(merged.id.session)
+            session.merged[line.fragment] = session.merged.get(line.fragment, 0) + merged.c_tokens
+            session.computed = max(session.computed, merged.computed)
+
+    def _on_outcome(self, line: OutcomeLine) -> None:
+        session = self._sessions.get(line.id.session)
+        if session is not None:
+            session.outcomes[line.id.fragment] = line
+
+    def _on_recovery(self, line: RecoveredLine) -> None:
+        for outcome in line.returned:
+            session = self._get_or_add(outcome.id.session)
+            session.merged[line.fragment] -= outcome.c_tokens
+            self._on_outcome(outcome)
+
+
+class _RecentNorms:
+    """The norms of each fragment's recent contributions, against which the syncer checks new ones."""
+
+    def __init__(self, stored: tuple[SeenNorms, ...], steps_max: int) -> None:
         self._steps_max = steps_max
-        self.committed = Committed()
-        self._phase = INITIAL.phase
-        self._reached = 0
-        self._last = -1
-        self._unsettled: dict[int, int] = {}
-        """Time at which each unsettled slot began."""
-        self._settled: dict[int, int] = {}
-        self._sessions: dict[SessionId, _Session] = {}
-        self._norms: dict[int, deque[float]] = {}
-        self._usual: dict[int, float] = {}
-        self._changes: dict[str, int | float] = {}
-        self._data = DataLedger()
-        self._traffic = INITIAL.traffic
-        self._fleet = INITIAL.fleet
-        self._progress = 0.0
-        self._ended_tokens = 0.0
-        self._epochs = 0.0
-        self._steps = 0
-        self._rollbacks = 0
-        self._adoption: Adoption | None = None
+        self._norms = {fragment: deque(seen.norms, maxlen=NORM_HISTORY) for fragment, seen in enumerate(stored)}
+        self._largest_usual = {fragment: seen.usual_most for fragment, seen in enumerate(stored)}
+
+    def stored(self, fragments: range) -> tuple[SeenNorms, ...]:
+        return tuple(
+            SeenNorms(tuple(self._norms.get(fragment, ())), self._largest_usual.get(fragment, 0.0))
+            for fragment in fragments
+        )
+
+    def add(self, line: SlotLine, stretch: int) -> None:
+        """Add the norms of a merge. `stretch` is the current multiplier of the interval."""
+        fragment = line.fragment
+        self._largest_usual[fragment] = max(self._largest_usual.get(fragment, 0.0), line.usual_norm)
+        norms = self._norms.setdefault(fragment, deque(maxlen=NORM_HISTORY))
+        for merged in line.merged:
+            if merged.c_steps <= self._steps_max * stretch:
+                norms.append(step_norm(merged.norm, merged.c_steps, self._steps_max))
+
+
+class _Course:
+    """How far the run has come: its phase, its slots and its progress. `RunState` describes these attributes."""
+
+    def __init__(self, stored: RunState) -> None:
+        self.phase = stored.phase
+        self.reached = stored.reached
+        self.last = stored.last
+        self.unsettled = set(stored.unsettled)
+        self.settled = dict(enumerate(stored.settled))
+        self.progress = stored.progress
+        self.ended_tokens = stored.ended_tokens
+        self.epochs = stored.epochs
+        self.steps = stored.steps
 
     def feed(self, record: Record) -> None:
-        """Process one record; most kinds change little."""
+        match record:
+            case ReportLine():
+                self.epochs = record.epochs
+            case QuorumLine():
+                self._on_quorum(record)
+            case ClosedLine():
+                self._begin_slot(record.slot)
+            case SlotLine():
+                self._settle_slot(record)
+            case PhaseLine():
+                self._on_phase(record)
+            case StopLine():
+                self.last = record.slot
+            case SettingsLine() if record.progress is not None:  # The run was extended.
+                self.progress = record.progress
+                self.last = NO_LAST_SLOT
+            case ReopenedLine():
+                self._reopen(record)
+            case SessionEndLine():
+                self.ended_tokens += record.budget_tokens
+
+    def _begin_slot(self, slot: int) -> None:
+        self.reached = max(self.reached, slot)
+        self.unsettled.add(slot)
+
+    def _settle_slot(self, line: SlotLine) -> None:
+        self.reached = max(self.reached, line.slot)
+        self.unsettled.discard(line.slot)
+        self.settled[line.fragment] = max(self.settled.get(line.fragment, 0), line.slot)
+
+    def _on_quorum(self, line: QuorumLine) -> None:
+        self._begin_slot(line.slot)
+        self.progress = line.progress
+        self.steps = line.steps
+        if line.progress >= 1:
+            self.last = line.slot
+
+    def _on_phase(self, line: PhaseLine) -> None:
+        self.phase = line.phase
+        if line.phase == Phase.DRAINING:
+            self.last = line.slot
+
+    def _reopen(self, line: ReopenedLine) -> None:
+        self.phase = line.phase
+        self.last = line.slot if line.progress >= 1 else NO_LAST_SLOT
+        self.progress = line.progress
+        self.epochs = line.epochs
+        self.ended_tokens = line.ended_tokens
+
+
+class RunSnapshot:
+    """Folds the lines of a tape into the state of the run.
+
+    Args:
+        steps_max: Contributions with more steps, as after an outage, are atypical and stay out of the norm history.
+    """
+
+    def __init__(self, steps_max: int = COUNT_MAX) -> None:
+        self._steps_max = steps_max
+        self.committed = Committed()
+        self._reset(INITIAL)
+
+    def _reset(self, state: RunState) -> None:
+        self._course = _Course(state)
+        self._sessions = _Sessions(state.sessions)
+        self._norms = _RecentNorms(state.seen, self._steps_max)
+        self._data = DataLedger(state.data)
+        self._changes = dict(state.changes)
+        self._traffic = state.traffic
+        self._fleet = state.fleet
+        self._rollbacks = state.rollbacks
+        self._adoption = state.adoption
+
+    def feed(self, record: Record) -> None:
+        """Process the next record of the tape."""
         self.committed.feed(record)
         self._data.feed(record)
+        self._sessions.feed(record, self._course.steps)
+        self._course.feed(record)
         match record:
             case HeadLine():
-                self._begin(record.standing or INITIAL)
-            case GrantLine():
-                self._sessions[record.session] = _Session(clock=self._steps)
-            case MemberLine():
-                session = self._session(record.session)
-                session.state = record.state
-                session.reason = record.reason
-                session.adopted |= record.state == "ready"
-            case ReportLine():
-                session = self._session(record.session)
-                session.reported_steps = record.steps
-                session.adopted = True
-                session.clock = record.clock
-                session.passes = record.passes
-                self._epochs = record.epochs
-                session.computed = max(session.computed, Computed(record.steps, record.tokens, record.loss_sum))
-            case QuorumLine() | ClosedLine():
-                self._reached = max(self._reached, record.slot)
-                self._unsettled.setdefault(record.slot, record.now_ns)
-                if isinstance(record, QuorumLine):
-                    self._feed_quorum(record)
+                self._reset(INITIAL if record.standing is None else record.standing)
             case FleetLine():
                 self._fleet = record
             case TrafficLine():
                 self._traffic = record
             case SlotLine():
-                self._feed_slot(record)
-            case OutcomeLine():
-                self._feed_outcome(record.id, record)
-            case RecoveredLine():
-                for outcome in record.returned:
-                    self._session(outcome.id.session).merged[record.fragment] -= outcome.c_tokens
-                    self._feed_outcome(outcome.id, outcome)
-            case PhaseLine():
-                self._phase = record.phase
-                self._last = record.slot if record.phase == "draining" else self._last
-            case StopLine():
-                self._last = record.slot
-            case SettingsLine():
-                self._changes |= {} if record.refused else dict(record.changes)
-                if record.progress is not None:
-                    self._progress = record.progress
-                    self._last = -1
+                stretch = 1 if self._traffic is None else self._traffic.stretch
+                self._norms.add(record, stretch)
+                if record.adopted is not None:
+                    self._adoption = Adoption(record.slot, record.adopted)
+            case SettingsLine() if not record.refused:
+                self._changes.update(record.changes)
             case ReopenedLine():
-                self._reopen(record)
-            case SessionEndLine():
-                self._sessions.pop(record.session, None)
-                self._ended_tokens += record.budget_tokens
+                self._data = DataLedger(record.data)
+                self._rollbacks = record.rollbacks
+                self._adoption = None
 
-    def _feed_quorum(self, record: QuorumLine) -> None:
-        self._progress = record.progress
-        self._steps = record.steps
-        self._last = record.slot if record.progress >= 1 else self._last
-        for session in self._sessions.values():
-            session.clock = min(session.clock, record.steps) if session.state == "ready" else 0
-
-    def _reopen(self, record: ReopenedLine) -> None:
-        self._phase = record.phase
-        self._last = record.slot if record.progress >= 1 else -1
-        self._progress = record.progress
-        self._epochs = record.epochs
-        self._ended_tokens = record.ended_tokens
-        self._data = DataLedger(record.data)
-        self._rollbacks = record.rollbacks
-        self._adoption = None
-
-    def _session(self, session: SessionId) -> _Session:
-        return self._sessions.setdefault(session, _Session())
-
-    def _feed_outcome(self, key: ContributionId, record: OutcomeLine) -> None:
-        session = self._sessions.get(key.session)
-        if session is not None:
-            session.outcomes[key.fragment] = record
-
-    def _feed_slot(self, record: SlotLine) -> None:
-        fragment = record.fragment
-        self._reached = max(self._reached, record.slot)
-        self._unsettled.pop(record.slot, None)
-        self._settled[fragment] = max(self._settled.get(fragment, 0), record.slot)
-        self._usual[fragment] = max(self._usual.get(fragment, 0.0), record.usual_norm)
-        if record.adopted is not None:
-            self._adoption = Adoption(record.slot, record.adopted)
-        for merged in record.merged:
-            session = self._session(merged.id.session)
-            session.merged[fragment] = session.merged.get(fragment, 0) + merged.c_tokens
-            session.computed = max(session.computed, merged.computed)
-            seen = self._norms.setdefault(fragment, deque(maxlen=NORM_HISTORY))
-            if merged.c_steps <= self._steps_max * (self._traffic.stretch if self._traffic else 1):
-                seen.append(step_norm(merged.norm, merged.c_steps, self._steps_max))
-
-    # ------------------------------------------------------------ the head of a tape file
-
-    def _begin(self, found: RunState) -> None:
-        self._phase = found.phase
-        self._reached = found.reached
-        self._last = found.last
-        self._unsettled = dict.fromkeys(found.unsettled, 0)
-        self._settled = dict(enumerate(found.settled))
-        self._norms = {i: deque(row.norms, maxlen=NORM_HISTORY) for i, row in enumerate(found.seen)}
-        self._usual = {i: row.usual_most for i, row in enumerate(found.seen)}
-        self._changes = dict(found.changes)
-        self._data = DataLedger(found.data)
-        self._traffic = found.traffic
-        self._fleet = found.fleet
-        self._progress = found.progress
-        self._ended_tokens = found.ended_tokens
-        self._epochs = found.epochs
-        self._steps = found.steps
-        self._rollbacks = found.rollbacks
-        self._adoption = found.adoption
-        self._sessions = {
-            row.session: _Session(
-                row.state,
-                row.reason,
-                row.adopted,
-                row.reported_steps,
-                row.passes,
-                row.computed,
-                dict(enumerate(row.merged)),
-                {line.id.fragment: line for line in row.outcomes},
-                row.clock,
-            )
-            for row in found.sessions
-        }
-
-    def record(self) -> RunState:
-        """Return the whole state. Rows per fragment are empty before version 0."""
+    def run_state(self) -> RunState:
+        """Return the whole state. Its tuples with one entry per fragment are empty before version 0."""
         fragments = range(len(self.committed.model()))
-        sessions = tuple(
-            KnownSession(
-                session,
-                found.state,
-                found.reason,
-                found.adopted,
-                found.reported_steps,
-                found.computed,
-                tuple(found.merged.get(fragment, 0) for fragment in fragments),
-                tuple(line for _, line in sorted(found.outcomes.items())),
-                found.passes,
-                found.clock,
-            )
-            for session, found in sorted(self._sessions.items())
-        )
+        course = self._course
         return RunState(
-            self._phase,
-            self._reached,
-            self._last,
-            tuple(sorted(self._unsettled)),
-            tuple(self._settled.get(fragment, 0) for fragment in fragments),
-            sessions,
-            tuple(SeenNorms(tuple(self._norms.get(i, ())), self._usual.get(i, 0.0)) for i in fragments),
-            tuple(sorted(self._changes.items())),
-            self._data.state(),
-            self._fleet,
-            self._progress,
-            self._ended_tokens,
-            self._traffic,
-            self._epochs,
-            self._steps,
-            self._rollbacks,
-            self._adoption,
+            phase=course.phase,
+            reached=course.reached,
+            last=course.last,
+            unsettled=tuple(sorted(course.unsettled)),
+            settled=tuple(course.settled.get(fragment, 0) for fragment in fragments),
+            sessions=self._sessions.stored(fragments),
+            seen=self._norms.stored(fragments),
+            changes=tuple(sorted(self._changes.items())),
+            data=self._data.state(),
+            fleet=self._fleet,
+            progress=course.progress,
+            ended_tokens=course.ended_tokens,
+            traffic=self._traffic,
+            epochs=course.epochs,
+            steps=course.steps,
+            rollbacks=self._rollbacks,
+            adoption=self._adoption,
         )

@@ -16,15 +16,18 @@ class Segments:
 
     def __init__(self, path: BucketPath) -> None:
         self._path = path
-        self._start = 0
-        self._data = bytearray()
         self._objects: list[BucketPath] = []
-        """The segments that are not joined yet, with their bytes from `_start` on."""
+        """The segments that are not joined yet."""
+        self._data = bytearray()
+        """The bytes of those segments."""
+        self._start = 0
+        """The offset of `_data` in the file."""
         self._joining: threading.Thread | None = None
 
     def write(self, start: int, data: bytes) -> None:
         """Store the bytes that follow those of the last successful call. Raises OSError."""
-        self._objects.append(self._path.write_segment(start, data))
+        segment = self._path.write_segment(start, data)
+        self._objects.append(segment)
         self._data += data
         if len(self._objects) >= JOINED:
             self._join_in_background()
@@ -45,7 +48,7 @@ class Segments:
         self._objects = []
 
         def join() -> None:
-            with contextlib.suppress(OSError):  # the small segments stay valid
+            with contextlib.suppress(OSError):  # If joining fails, the small segments stay valid.
                 self._path.write_segment(start, data)
                 self._path.remove(objects)
 

@@ -98,7 +98,7 @@ class Context:
 
     def write_rows(self, session: SessionId, rows: RowsRead) -> None:
         """Record on the tape how much of the shared data a session has read, if that has changed."""
-        if rows != self.data.seen(session):
+        if rows != self.data.rows_read(session):
             self.write(DataReadLine(self.now_ns, session, rows))
 
     def send(self, stream: int | None, message: SyncerMessage) -> None:

@@ -35,6 +35,7 @@ from atoll.storage.tape.records import (
     SeedLine,
     SlotLine,
 )
+from atoll.storage.tape.states import MemberState, Phase
 from atoll.syncer.machine.context import Context
 from atoll.syncer.machine.events import (
     BulkProgress,
@@ -70,13 +71,13 @@ from atoll.syncer.machine.intake.messages import TrainingMessage, TrainingMessag
 from atoll.syncer.machine.learners.admission import Admission
 from atoll.syncer.machine.learners.data import SharedData
 from atoll.syncer.machine.learners.fleet import Fleet
-from atoll.syncer.machine.learners.members import Member, MemberState, Roster
+from atoll.syncer.machine.learners.members import Member, Roster
 from atoll.syncer.machine.learners.outcomes import Outcomes, outcome_of
 from atoll.syncer.machine.learners.problems import ProblemPublisher
 from atoll.syncer.machine.learners.rank_waits import RankWaits
 from atoll.syncer.machine.lifecycle.checkpoints import Checkpoints
 from atoll.syncer.machine.lifecycle.early_end import EarlyEnd
-from atoll.syncer.machine.lifecycle.finish import Finish, Phase
+from atoll.syncer.machine.lifecycle.finish import Finish
 from atoll.syncer.machine.lifecycle.seeding import Seeding
 from atoll.syncer.machine.model.fragments import CommittedFragments
 from atoll.syncer.machine.model.shards import JoinHashes, Shards, only_hash

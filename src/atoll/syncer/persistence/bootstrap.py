@@ -19,7 +19,7 @@ from atoll.protocol.config import STRETCH_MAX, Length, RunConfig, downloads_max_
 from atoll.protocol.messages import Hello, Refuse
 from atoll.protocol.recipe import adapted
 from atoll.protocol.wire_limits import check_layout_fits
-from atoll.storage.directory.filesystem_check import look_at
+from atoll.storage.directory.filesystem_check import check_filesystem
 from atoll.storage.directory.run_directory import (
     CHECKPOINTS_FOLDER,
     TAPE_FOLDER,
@@ -31,7 +31,7 @@ from atoll.storage.directory.run_directory import (
 )
 from atoll.storage.directory.terms import Term, release
 from atoll.storage.models.initial_model import check_fits, check_model_file, unused_names, with_constants_of
-from atoll.storage.tape.files import Past, is_closed, outage_ns, past_of
+from atoll.storage.tape.files import Past, is_closed, load_past, outage_ns
 from atoll.storage.tape.records import RunLine
 from atoll.syncer.machine.intake.handshake import wrong_syncer
 from atoll.syncer.memory_budget import check_disk, check_memory, memory_for_contributions
@@ -105,7 +105,7 @@ class Bootstrap:
         """Open the run's store, and claim a term in it. Raises RunError, and FencedError if another was faster."""
         path = self._options.run_dir
         self.rundir = open_rundir(path, self.run_id)
-        self.limits = look_at(path) if isinstance(path, Path) else []
+        self.limits = check_filesystem(path) if isinstance(path, Path) else []
         if self.rundir.tape.exists() and not self._options.resume:
             raise RunError(f"directory {path} already holds a run; choose another")
         paused = is_closed(self.rundir.tape)
@@ -114,12 +114,12 @@ class Bootstrap:
         with beating(path, term):
             self.resumed = resumed_run(path) if self._options.resume else None
             config = self._options.config if self.resumed is None else self.resumed.config
-            self.past = past_of(self.rundir.tape, config.norm_steps_max)
+            self.past = load_past(self.rundir.tape, config.norm_steps_max)
         if not self.past.lines and self.resumed is not None:
             self._begin_again(path)
-        if self.resumed is None and self.past.standing.committed.model():
+        if self.resumed is None and self.past.snapshot.committed.model():
             raise RunError(f"{layout_file(path)} is lost, so the run's model cannot be read; restore it from a copy")
-        run_state = self.past.standing.record()
+        run_state = self.past.snapshot.run_state()
         self.resumes_ns = self.past.last_ns + outage_ns(self.rundir.tape, run_state, paused=paused)
         if run_state.phase == "over":
             release(path, term)

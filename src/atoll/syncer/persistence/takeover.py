@@ -27,7 +27,7 @@ from atoll.storage.directory.terms import (
     newest_term,
     take_term,
 )
-from atoll.storage.tape.files import is_written, lock_of, past_of
+from atoll.storage.tape.files import is_written, load_past, lock_of
 from atoll.syncer.machine.recovery.standby import Sign, Standby
 from atoll.syncer.persistence.log_once import LogOnce
 
@@ -192,8 +192,8 @@ def _stand_by(run: Location, is_over: Callable[[], bool], show: Callable[[str], 
 
 
 def _has_model(run: Location) -> bool:
-    past = past_of(run / TAPE_FOLDER, COUNT_MAX)
-    return bool(past.standing.committed.model())
+    past = load_past(run / TAPE_FOLDER, COUNT_MAX)
+    return bool(past.snapshot.committed.model())
 
 
 def _state_of(term: Term, *, failed: bool) -> str:

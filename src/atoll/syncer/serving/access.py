@@ -18,7 +18,7 @@ from atoll.protocol import channel as wire_channel
 from atoll.protocol.messages import SessionId
 from atoll.protocol.sites import OWNER, name_at, site_of_token
 from atoll.protocol.validation import WireError
-from atoll.storage.directory.site_tickets import EXPIRED, REVOKED, VALID, SiteTicket, digest_of
+from atoll.storage.directory.site_tickets import SiteTicket, TicketState, digest_of
 
 OBSERVERS_CALLS = ("Observe", "Fetch", "Measure", "Status", "Follow")
 """The calls that a read-only ticket allows."""
@@ -122,7 +122,7 @@ class AccessControl(grpc.aio.ServerInterceptor):  # type: ignore[misc]
     def _fault(self, token: str, method: str) -> str | None:
         """Return why a site's token does not allow this method, or None if it does."""
         ticket = self._ticket_of(token)
-        if ticket is None or ticket.state != VALID:
+        if ticket is None or ticket.state != TicketState.VALID:
             return invalid_text(site_of_token(token), None if ticket is None else ticket.state)
         if method == "Shard":
             return f"the ticket of site {ticket.site} cannot run a shard; use the owner's ticket"
@@ -177,9 +177,9 @@ async def _run_as_stream(handler: Any, requests: Any, context: Any) -> None:
 
 def invalid_text(site: str, state: str | None) -> str:
     """Return the message for a site whose ticket is in this state, which is None for an unknown ticket."""
-    if state == REVOKED:
+    if state == TicketState.REVOKED:
         what = "was revoked"
-    elif state == EXPIRED:
+    elif state == TicketState.EXPIRED:
         what = "has expired"
     else:
         what = "is unknown or was replaced"

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from atoll.common.bucket import Location
-from atoll.storage.directory.site_tickets import VALID, SiteTicket, read_site_ticket, read_site_tickets
+from atoll.storage.directory.site_tickets import SiteTicket, TicketState, read_site_ticket, read_site_tickets
 from atoll.syncer.open_files import DescriptorReserve
 from atoll.syncer.serving.access import invalid_text
 
@@ -83,7 +83,7 @@ class TicketWatch:
                 self._on_locked_out(site, invalid_text(site, None))
                 continue
             is_replaced = old is not None and old.digest != new.digest
-            has_become_invalid = new != old and new.state != VALID
+            has_become_invalid = new != old and new.state != TicketState.VALID
             if is_replaced or has_become_invalid:
                 self._on_locked_out(site, invalid_text(site, new.state))
         self._on_change(tuple(tickets.values()))

@@ -268,7 +268,7 @@ class _SyncerConnection:
         async with channel:
             call = channel.stream_stream(SHARD)(metadata=self._syncer.metadata)
             reached = self._options.advertise or f":{self.port}"
-            self._outbox.send(ShardHello(__version__, self._files.run_id, self._files.number, reached))
+            self._outbox.send(ShardHello(__version__, self._files.run_id or "", self._files.number, reached))
             self._call = call
             writer = asyncio.ensure_future(self._write(call))
             try:

@@ -26,7 +26,7 @@ from atoll.learner.data.leases import Leases
 from atoll.learner.pytorch.data import replay
 from atoll.learner.pytorch.data.order import DataOrder
 from atoll.protocol.messages import RowsGranted, SessionId
-from atoll.storage.tape.data_ledger import DataLedger, offer
+from atoll.storage.tape.data_ledger import DataLedger, choose_rows
 from atoll.storage.tape.data_state import RowSource
 from atoll.storage.tape.records import DataLine, DataReadLine, DataReturnLine
 from tests.support.data_fleet import LIVES
@@ -62,7 +62,9 @@ class Learner(Leases):
         ledger.feed(DataReadLine(0, self.session, self.rows.read))
         if request := self.rows.request(0):
             source = ledger.sources.setdefault(1, RowSource(1, request.dataset_rows))
-            ranges = offer(source, request.wanted, request.least, self.fleet.size, int(self.fleet.epochs * source.rows))
+            ranges = choose_rows(
+                source, request.wanted, request.least, self.fleet.size, int(self.fleet.epochs * source.rows)
+            )
             ledger.feed(DataLine(0, self.session, request.number, 1, ranges))
             self.answer = RowsGranted(request.number, ranges)
 

@@ -5,13 +5,14 @@ from __future__ import annotations
 from atoll.protocol.messages import Leave, Refuse, Replaced
 from atoll.protocol.reasons import Reason, ReasonCode
 from atoll.protocol.sites import site_of_name
+from atoll.storage.tape.states import MemberState, Phase
 from atoll.syncer.machine.context import Context
 from atoll.syncer.machine.events import CloseStream, SiteLockedOut
 from atoll.syncer.machine.intake.handshake import Handshake
 from atoll.syncer.machine.intake.incoming import IncomingContributions
 from atoll.syncer.machine.learners.fleet import Fleet
-from atoll.syncer.machine.learners.members import Member, MemberState, Roster
-from atoll.syncer.machine.lifecycle.finish import Finish, Phase
+from atoll.syncer.machine.learners.members import Member, Roster
+from atoll.syncer.machine.lifecycle.finish import Finish
 
 UPLOADERS_PER_NAME = 2
 

@@ -5,7 +5,8 @@ from __future__ import annotations
 from atoll.protocol.config import RunConfig
 from atoll.protocol.messages import Hello, Refuse, SessionId, protocol_fault
 from atoll.protocol.model_settings import conflict
-from atoll.syncer.machine.learners.members import Member, MemberState, Roster
+from atoll.storage.tape.states import MemberState
+from atoll.syncer.machine.learners.members import Member, Roster
 from atoll.syncer.machine.lifecycle.finish import Finish
 from atoll.tensors.layout import Layout, fingerprint, first_difference
 

@@ -7,6 +7,7 @@ from collections.abc import Container
 from atoll.method import weight_decay
 from atoll.protocol.messages import Announce, ContributionId
 from atoll.protocol.reasons import Reason, ReasonCode
+from atoll.storage.tape.states import MemberState, Phase
 from atoll.syncer.machine.context import Context
 from atoll.syncer.machine.events import ContributionArrived, Discard
 from atoll.syncer.machine.learners.admission import Admission
@@ -16,9 +17,9 @@ from atoll.syncer.machine.learners.contributions import (
     ContributionState,
     weight_is_valid,
 )
-from atoll.syncer.machine.learners.members import Member, MemberState, Roster
+from atoll.syncer.machine.learners.members import Member, Roster
 from atoll.syncer.machine.learners.outcomes import Outcomes
-from atoll.syncer.machine.lifecycle.finish import Finish, Phase
+from atoll.syncer.machine.lifecycle.finish import Finish
 from atoll.syncer.machine.model.fragments import CommittedFragments
 from atoll.syncer.machine.model.shards import Shards, complete_contribution
 from atoll.syncer.machine.slots.engine import SlotEngine

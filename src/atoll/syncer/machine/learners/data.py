@@ -18,7 +18,7 @@ from atoll.protocol.messages import (
     RowsGranted,
     RowsRequest,
 )
-from atoll.storage.tape.data_ledger import DataLedger, offer
+from atoll.storage.tape.data_ledger import DataLedger, choose_rows
 from atoll.storage.tape.data_state import RowSource
 from atoll.storage.tape.records import DataLine, DataReturnLine, RowSourceLine
 from atoll.syncer.machine.context import Context
@@ -82,7 +82,7 @@ class SharedData:
 
     def handle_request(self, member: Member, message: RowsRequest) -> str | None:
         """Lease rows to a learner. Return the fault if the request breaks the protocol."""
-        share = self.ledger.shares.get(member.session)
+        share = self.ledger.held.get(member.session)
         if share is not None and message.number == share.number:
             self._send_lease(member)
             return None
@@ -122,7 +122,7 @@ class SharedData:
         self._send_lease(member)
 
     def _send_lease(self, member: Member) -> None:
-        share = self.ledger.shares[member.session]
+        share = self.ledger.held[member.session]
         growth = self.ledger.sources[share.source].growth
         self._ctx.send(member.stream, RowsGranted(share.number, share.granted, "", share.loader, growth))
 
@@ -135,10 +135,10 @@ class SharedData:
         is_last_epoch_over = 0 < run_end <= lease_end
         free_before = lease_end if is_last_epoch_over else lease_end // rows * rows
         for member in self._roster:
-            share = ledger.shares.get(member.session)
+            share = ledger.held.get(member.session)
             if not member.ready and share is not None and share.source == number:
                 free_rows(self._ctx, member, free_before)
-        return offer(ledger.sources[number], wanted, least, len(self._roster.ready()), run_end)
+        return choose_rows(ledger.sources[number], wanted, least, len(self._roster.ready()), run_end)
 
     # ------------------------------------------------------------ identity
 
@@ -163,7 +163,7 @@ class SharedData:
             change = "is new to the run, so rows that were also in its earlier data will be read again"
         if newest_first and not (member.founder and message.number == 1):
             self._ctx.notice(f"the data set of learner {member.session.name} {change}")
-        in_use = {share.source for share in self.ledger.shares.values()}
+        in_use = {share.source for share in self.ledger.held.values()}
         oldest = newest_first[ROW_SOURCES_MAX - 1 :]
         forgotten = tuple(source.number for source in oldest if source.number not in in_use)
         self._ctx.write(RowSourceLine(self._ctx.now_ns, new, forgotten))
@@ -182,7 +182,7 @@ class SharedData:
         theirs = f"learner {other.session.name}"
         other_request = other.data.rows_request
         if other_request is None:  # The other learner's request went to an earlier syncer.
-            source = self.ledger.sources[self.ledger.shares[other.session].source]
+            source = self.ledger.sources[self.ledger.held[other.session].source]
             other_request = replace(message, dataset_rows=source.rows, fingerprint=source.fingerprint)
         lengths = f"{ours} has {message.dataset_rows:,} rows of data, but {theirs} has {other_request.dataset_rows:,}"
         if not _is_near(message.dataset_rows, other_request.dataset_rows):
@@ -206,7 +206,7 @@ class SharedData:
 
     def _find_reader(self) -> Member | None:
         """Return a learner to compare data with: a connected one, or else one that has reported to this syncer."""
-        readers = [member for member in self._roster if member.session in self.ledger.shares]
+        readers = [member for member in self._roster if member.session in self.ledger.held]
         seen = [member for member in readers if member.stream is not None or member.pace.echo_at_ns]
         return min(seen, key=lambda member: member.stream is None, default=None)
 

@@ -174,7 +174,7 @@ class LeasePlanner:
         lacking = ~self._own.mask & ~self.position.taken
         if any(other.readable_mask & lacking for other in self._others) or self._own.is_stuck(self.position):
             return False
-        self.position.begin(self.position.epoch + 1)
+        self.position.begin_epoch(self.position.epoch + 1)
         self._supply = None
         return True
 

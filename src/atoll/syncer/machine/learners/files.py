@@ -21,10 +21,11 @@ from atoll.protocol.file_messages import (
     names_in,
 )
 from atoll.storage.tape.records import FilesLine, FileSourceLine, FilesReadLine
+from atoll.storage.tape.states import MemberState
 from atoll.syncer.machine.context import Context
 from atoll.syncer.machine.learners.file_offers import LeasePlanner, OwnFiles
 from atoll.syncer.machine.learners.file_watch import FileWatch
-from atoll.syncer.machine.learners.members import Member, MemberState, Roster
+from atoll.syncer.machine.learners.members import Member, Roster
 
 CATALOG_FILES_MAX = 2 * FILES_MAX
 CATALOG_SOURCES_MAX = 2 * SOURCES_MAX

@@ -24,6 +24,7 @@ from atoll.protocol.messages import NO_LINK, Counters, LinkSpeed, Outcome, Sessi
 from atoll.protocol.notice_rules import LOST_SHARE_MIN
 from atoll.protocol.reasons import HANDOVERS, Reason, ReasonCode
 from atoll.storage.tape.records import KnownSession, MemberLine, MergedWork, SessionEndLine
+from atoll.storage.tape.states import MemberState
 from atoll.syncer.machine.context import Context
 from atoll.syncer.machine.learners.contributions import Contribution
 from atoll.syncer.machine.learners.ledger import SessionAccount
@@ -49,17 +50,6 @@ KEEPING_UP = 1.04
 """A learner affects the default quorum size only if its step time is at most this multiple of the fastest one's."""
 UPLOADER_WAIT_NS = 60 * SECOND_NS
 """Time to wait for a silent agent that still has to upload the last work of an ended session."""
-
-
-class MemberState(StrEnum):
-    """The states of a session, as the syncer sees it."""
-
-    JOINING = "joining"
-    READY = "ready"
-    IDLE = "idle"
-    EXCLUDED = "excluded"
-    AWAY = "away"
-    ENDED = "ended"
 
 
 class MemberCause(StrEnum):
@@ -417,7 +407,7 @@ class Roster:
 
     def _restored_account(self, previous: KnownSession) -> SessionAccount:
         zeros = (0,) * self._config.fragments
-        received = Counters(*previous.computed, zeros, zeros, self._ctx.data.seen(previous.session))
+        received = Counters(*previous.computed, zeros, zeros, self._ctx.data.rows_read(previous.session))
         merged_tokens = list(previous.merged or zeros)
         return SessionAccount(received, merged_tokens, excluded=previous.session.name in self._ctx.fleet.excluded)
 

@@ -10,11 +10,12 @@ from atoll.protocol.messages import Advice, Announce, ContributionId, Outcome
 from atoll.protocol.notice_rules import is_power_of_two
 from atoll.protocol.reasons import Reason, ReasonCode
 from atoll.storage.tape.records import OutcomeLine
+from atoll.storage.tape.states import MemberState
 from atoll.syncer.machine.context import Context
 from atoll.syncer.machine.events import Discard
 from atoll.syncer.machine.learners.admission import Admission
 from atoll.syncer.machine.learners.contributions import Contribution, ContributionCause
-from atoll.syncer.machine.learners.members import Member, MemberState, Roster
+from atoll.syncer.machine.learners.members import Member, Roster
 
 EXPECTED = (ReasonCode.RUN_ENDING, ReasonCode.LOCKED_OUT)
 """Reasons for a miss that are not the learner's fault, and so cause no notice."""

@@ -8,7 +8,14 @@ from dataclasses import replace
 from atoll.protocol.config import SECOND_NS
 from atoll.protocol.problems import Problem
 from atoll.storage.tape.data_ledger import DataLedger
-from atoll.storage.tape.records import UNDO, Checkpoint, CheckpointLine, FragmentVersion, SeedLine, checkpoint_name
+from atoll.storage.tape.records import (
+    Checkpoint,
+    CheckpointKind,
+    CheckpointLine,
+    FragmentVersion,
+    SeedLine,
+    checkpoint_name,
+)
 from atoll.syncer.machine.context import Context
 from atoll.syncer.machine.events import Prune, Save, Saved, SaveFailed
 from atoll.syncer.machine.learners.members import Roster
@@ -213,7 +220,9 @@ class Checkpoints:
 
     def _replaced_by(self, new: Checkpoint) -> tuple[str, ...]:
         """Return the checkpoints to remove. The one before always stays, in case the new one is damaged."""
-        others = [checkpoint for checkpoint in self._ctx.committed.checkpoints if checkpoint.kind != UNDO]
+        others = [
+            checkpoint for checkpoint in self._ctx.committed.checkpoints if checkpoint.kind != CheckpointKind.UNDO
+        ]
         broken = self.damaged - self.unreadable
         sound = [checkpoint for checkpoint in others if checkpoint.full and checkpoint.name not in broken]
         kept = thinned(sound, KEPT - 1) if new.full else sound

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+from atoll.storage.tape.states import Phase
 from atoll.syncer.machine.context import Context
 from atoll.syncer.machine.events import Paused
 from atoll.syncer.machine.learners.members import Roster
 from atoll.syncer.machine.lifecycle.checkpoints import Checkpoints
-from atoll.syncer.machine.lifecycle.finish import Finish, Phase
+from atoll.syncer.machine.lifecycle.finish import Finish
 from atoll.syncer.machine.model.fragments import CommittedFragments
 from atoll.syncer.machine.slots.engine import SlotEngine
 

@@ -18,6 +18,7 @@ from atoll.protocol.config import SECOND_NS
 from atoll.protocol.messages import FinalRound, Finished, Finishing, Refuse
 from atoll.protocol.reasons import Reason, ReasonCode
 from atoll.storage.tape.records import PhaseLine, RunState, SettingsLine, StartLine, StopLine
+from atoll.storage.tape.states import Phase
 from atoll.syncer.machine.context import Context
 from atoll.syncer.machine.events import RunOver, SettingsRequested
 from atoll.syncer.machine.learners.data import report_unread
@@ -39,17 +40,6 @@ EXTENSION_FACTOR_MAX = 10
 """Transfers in progress can extend a final phase to at most this multiple of its regular timeout."""
 STRAGGLER_ROUND_TRIPS = 24
 """Round trips that a straggler gets for its last download and upload, including TCP's slow start."""
-
-
-class Phase(StrEnum):
-    """The phases of a run."""
-
-    WAITING = "waiting"
-    RUNNING = "running"
-    DRAINING = "draining"
-    FINAL = "final"
-    FINISHED = "finished"
-    OVER = "over"
 
 
 class PhaseCause(StrEnum):

@@ -7,8 +7,9 @@ from typing import NamedTuple
 
 from atoll.protocol.messages import AnchorQuery, Anchors, SessionId, Version
 from atoll.storage.tape.records import FragmentVersion
+from atoll.storage.tape.states import MemberState
 from atoll.syncer.machine.context import Context
-from atoll.syncer.machine.learners.members import Member, MemberState, Roster
+from atoll.syncer.machine.learners.members import Member, Roster
 
 ABSENT_TIMEOUTS = 1
 """Liveness timeouts to wait for an absent learner, if another one holds the model."""
