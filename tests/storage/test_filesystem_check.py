@@ -37,12 +37,12 @@ def no_locks(monkeypatch) -> None:
     monkeypatch.setattr(fcntl, "flock", flock)
 
 
-def test_look__a_usual_file_system_has_all_and_keeps_nothing_of_it(tmp_path) -> None:
+def test_check__a_usual_file_system_has_all_and_keeps_nothing_of_it(tmp_path) -> None:
     assert check_filesystem(tmp_path) == []
     assert list(tmp_path.iterdir()) == []
 
 
-def test_look__directories_that_cannot_be_synced__are_said_and_runs_are_kept(tmp_path, no_directory_sync) -> None:
+def test_check__directories_that_cannot_be_synced__are_said_and_runs_are_kept(tmp_path, no_directory_sync) -> None:
     [text] = check_filesystem(tmp_path)
     assert text.endswith("so a power failure may lose the newest merges")
     run = FakeRun(tmp_path / "run")  # this writes terms, checkpoints and the tape
@@ -50,18 +50,18 @@ def test_look__directories_that_cannot_be_synced__are_said_and_runs_are_kept(tmp
     write_atomic(tmp_path / "file", b"x")
 
 
-def test_look__without_locks__a_syncer_is_gone_only_once_it_is_silent(tmp_path, no_locks) -> None:
+def test_check__without_locks__a_syncer_is_gone_only_once_it_is_silent(tmp_path, no_locks) -> None:
     [text] = check_filesystem(tmp_path)
     assert "it has no locks" in text
     run = FakeRun(tmp_path / "run")
     run.begin(1)
-    assert not TermWatch(run.path).look()
+    assert not TermWatch(run.path).poll()
     for file in (run.path / "tape").iterdir():
         os.utime(file, (time.time() - 11, time.time() - 11))
-    assert TermWatch(run.path).look()
+    assert TermWatch(run.path).poll()
 
 
-def test_look__what_no_run_can_do_without__is_refused_with_its_reason(tmp_path, monkeypatch) -> None:
+def test_check__what_no_run_can_do_without__is_refused_with_its_reason(tmp_path, monkeypatch) -> None:
     def unsupported(fd: int) -> None:
         raise OSError(errno.ENODEV, "No such device")
 
