@@ -269,7 +269,7 @@ class SimAgent:
     def _hello(self, generation: int) -> Hello:
         layout = self._world.layout
         name = self.spec.name
-        leaving = self.core.leaving
+        leaving = self.core.is_leaving
         return Hello(PROTOCOL_VERSION, "", name, generation, layout.fingerprint, layout.tensors(), resume_only=leaving)
 
     def receive(self, stream: int, message: SyncerMessage) -> None:
@@ -283,7 +283,7 @@ class SimAgent:
             self.record_impairment()
             self._control.is_welcomed = True
             self._world.checkers.transfers.connected(self)
-            if message.term > self.core._term:
+            if message.term > self.core._syncer._term:
                 self._world.checkers.transfers.new_syncer(self)
             session = SessionId(self.spec.name, message.generation)
             if self.session not in (None, session):

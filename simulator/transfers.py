@@ -14,6 +14,7 @@ from atoll.agent.machine.events import (
     StartUpload,
     StopUpload,
     UploadEnded,
+    UploadResult,
     UploadSent,
 )
 from atoll.protocol.messages import ContributionId, Merged, SessionId, Version
@@ -132,7 +133,7 @@ class SimTransfers:
         del self._sending[_upload_key(action)]
         size_bytes = transfer.total_bytes if transfer.begun_bytes else 0
         takes_ns = int(transfer.busy_ns * size_bytes / max(1, transfer.begun_bytes))
-        ended = UploadEnded(action.fragment, action.seq, result, size_bytes, takes_ns, action.shard)
+        ended = UploadEnded(action.fragment, action.seq, UploadResult(result), size_bytes, takes_ns, action.shard)
         self._world.clock.call_after(self._latency_ns, lambda: self._agent.feed(ended))
 
     # ------------------------------------------------------------ downloads

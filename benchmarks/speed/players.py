@@ -248,7 +248,7 @@ class _Transfer:
     async def request(self, start: int, stop: int) -> Request:
         return self._request(start, stop)
 
-    def requested(self) -> None:
+    def on_requested(self) -> None:
         """Do nothing: a player waits for the answers."""
 
     async def receive(self, start: int, stop: int, answer: Answer) -> None:

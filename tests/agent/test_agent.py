@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from atoll.agent.machine.agent import HOLDER_WAIT_NS, Agent
+from atoll.agent.machine.agent import Agent
 from atoll.agent.machine.events import (
     AgentAction,
     AgentDone,
@@ -23,8 +23,10 @@ from atoll.agent.machine.events import (
     ToLearner,
     ToSyncer,
     UploadEnded,
+    UploadResult,
     UploadSent,
 )
+from atoll.agent.machine.followed_syncer import HOLDER_WAIT_NS
 from atoll.agent.machine.upload_queues import UploadQueues
 from atoll.common.state_machine import SetTimer, Wake
 from atoll.protocol.agent_messages import (
@@ -86,7 +88,7 @@ def test_uploads_go_one_at_a_time_in_order_of_capture() -> None:
     first = agent.handle(FromLearner(announce(1, 0)), now_ns=2)
     assert first == [ToSyncer(announce(1, 0)), StartUpload(0, 1, 10)]
     assert only(agent.handle(FromLearner(announce(2, 1)), now_ns=3), StartUpload) == []
-    done = agent.handle(UploadEnded(0, 1, "ok", 10, 5), now_ns=4)
+    done = agent.handle(UploadEnded(0, 1, UploadResult.OK, 10, 5), now_ns=4)
     assert done == [
         ToLearner(UploadDone(0, 1, 10, 5, True)),
         StartUpload(1, 2, 10),
@@ -96,16 +98,16 @@ def test_uploads_go_one_at_a_time_in_order_of_capture() -> None:
 def test_an_upload_is_confirmed_once_every_shard_has_its_bytes() -> None:
     acts: list[AgentAction] = []
     uploads = UploadQueues(acts.append)
-    uploads.spread(2)
+    uploads.set_shard_count(2)
     uploads.add(0, 1, 1000)
-    list(uploads.pump(0))
+    list(uploads.start_next(0))
     for shard in (0, 1):
-        uploads.sent(UploadSent(0, 1, 500, 10, shard), 10)
-    uploads.ended(UploadEnded(0, 1, "ok", 500, 10, 0), 20)
-    uploads.ended(UploadEnded(0, 1, "broken", 500, 10, 1), 20)
+        uploads.on_sent(UploadSent(0, 1, 500, 10, shard), 10)
+    uploads.on_ended(UploadEnded(0, 1, UploadResult.OK, 500, 10, 0), 20)
+    uploads.on_ended(UploadEnded(0, 1, UploadResult.BROKEN, 500, 10, 1), 20)
     assert not uploads.is_confirmed(0, 1)
-    list(uploads.pump(S))
-    uploads.ended(UploadEnded(0, 1, "ok", 500, 10, 1), S)
+    list(uploads.start_next(S))
+    uploads.on_ended(UploadEnded(0, 1, UploadResult.OK, 500, 10, 1), S)
     assert uploads.is_confirmed(0, 1)
 
 
@@ -142,10 +144,10 @@ def test_a_damaged_download_is_tried_again_after_a_pause() -> None:
 def test_a_broken_upload_is_tried_again_an_unwanted_one_is_not() -> None:
     agent = started()
     agent.handle(FromLearner(announce(1, 0)), now_ns=2)
-    actions = agent.handle(UploadEnded(0, 1, "broken", 4, 5), now_ns=3)
+    actions = agent.handle(UploadEnded(0, 1, UploadResult.BROKEN, 4, 5), now_ns=3)
     assert actions[0] == ToLearner(UploadDone(0, 1, 4, 5, False)), "its rate is worth knowing"
     assert agent.handle(Wake(), now_ns=S) == [StartUpload(0, 1, 10, again=True)]
-    assert only(agent.handle(UploadEnded(0, 1, "unwanted", 0, 5), now_ns=2 * S), StartUpload) == []
+    assert only(agent.handle(UploadEnded(0, 1, UploadResult.UNWANTED, 0, 5), now_ns=2 * S), StartUpload) == []
 
 
 def test_a_outcome_stops_the_upload_and_drops_it_from_the_queue() -> None:
@@ -155,7 +157,7 @@ def test_a_outcome_stops_the_upload_and_drops_it_from_the_queue() -> None:
     stopped = agent.handle(FromSyncer(Outcome(0, 1, 8, "missed", Reason(ReasonCode.SLOT_CLOSED))), now_ns=3)
     assert StopUpload(0, 1) in stopped
     agent.handle(FromSyncer(Outcome(1, 2, 9, "missed", Reason(ReasonCode.SLOT_CLOSED))), now_ns=4)
-    assert only(agent.handle(UploadEnded(0, 1, "broken", 0, 5), now_ns=5), StartUpload) == []
+    assert only(agent.handle(UploadEnded(0, 1, UploadResult.BROKEN, 0, 5), now_ns=5), StartUpload) == []
     assert only(agent.handle(Wake(), now_ns=S), StartUpload) == []
 
 
@@ -184,9 +186,9 @@ def test_uploads__one_that_has_not_begun_gives_way_to_the_next_of_its_fragment()
         uploads.add(fragment, seq, 100, again=True)
     begun: list[tuple[int, int]] = []
     for _ in range(3):
-        list(uploads.pump(0))
+        list(uploads.start_next(0))
         begun = [(act.fragment, act.seq) for act in acts if isinstance(act, StartUpload)]
-        uploads.sent(UploadSent(*begun[-1], moved_bytes=100, duration_ns=1), 1)
+        uploads.on_sent(UploadSent(*begun[-1], moved_bytes=100, duration_ns=1), 1)
     assert begun == [(0, 1), (2, 3), (1, 4)]
 
 
@@ -272,7 +274,7 @@ def test_seed__one_that_was_named_and_is_too_late_does_not_send_a_whole_model() 
     agent.handle(SeedOffered((10, 10, 10)), now_ns=2)
     stopped = agent.handle(FromSyncer(update(0, 0)), now_ns=3)
     assert only(stopped, StopUpload) == [StopUpload(0, 0)]
-    after = agent.handle(UploadEnded(0, 0, "unwanted", 4, 5), now_ns=4)
+    after = agent.handle(UploadEnded(0, 0, UploadResult.UNWANTED, 4, 5), now_ns=4)
     assert only(after, StartUpload) == []
 
 
@@ -318,7 +320,7 @@ def test_restarted_syncer__is_sent_again_what_is_not_committed() -> None:
     agent = started()
     for seq, fragment in ((1, 0), (2, 1)):
         agent.handle(FromLearner(announce(seq, fragment)), now_ns=2)
-        agent.handle(UploadEnded(fragment, seq, "ok", 10, 5), now_ns=3)
+        agent.handle(UploadEnded(fragment, seq, UploadResult.OK, 10, 5), now_ns=3)
     agent.handle(ConnectionLost("x"), now_ns=3)
     welcome = replace(WELCOME, term=2, merged=(Merged(7, 1), Merged()))
     actions = agent.handle(Connected(welcome), now_ns=4)
@@ -410,11 +412,11 @@ def test_uploads__one_that_is_dropped_on_its_way_still_tells_the_rate_of_the_lin
     """Else a link on which nothing is ever in time has no rate, and all is captured for it (seed 1006645)."""
     acts: list[AgentAction] = []
     uploads = UploadQueues(acts.append)
-    uploads.spread(shards)
+    uploads.set_shard_count(shards)
     uploads.add(0, 1, 1000)
-    list(uploads.pump(0))
+    list(uploads.start_next(0))
     uploads.drop(0, 1)
     for shard in range(shards):  # the shards share the link, and the first part has it for itself
-        uploads.ended(UploadEnded(0, 1, "unwanted", 0 if shard else 500, 10, shard), 10)
+        uploads.on_ended(UploadEnded(0, 1, UploadResult.UNWANTED, 0 if shard else 500, 10, shard), 10)
     told = [act.event for act in acts if isinstance(act, ToLearner)]
     assert told == [UploadDone(0, 1, 500, 10, True)]

@@ -50,7 +50,7 @@ def test_slot__is_the_first_that_the_bytes_can_reach(upload_s: int, slot: int) -
 def test_earlier_contribution__was_merged__so_only_the_later_steps_follow() -> None:
     last, acts = handed_over((SENT,), merged_seq=5)
     assert (last.advance(), acts, last.done) == (None, [Refill(1, subtract_sent=True)], False)
-    last.refilled(1)
+    last.on_refilled(1)
     offer = last.advance()
     assert (offer.c_steps, offer.c_tokens) == (3, 300)
 
@@ -60,7 +60,7 @@ def test_earlier_contribution__was_missed__so_all_steps_follow() -> None:
     assert (last.advance(), acts) == (None, [])
     settle(last, SENT, ReasonCode.BYTES_LATE)
     assert (last.advance(), acts) == (None, [Refill(1, subtract_sent=False)])
-    last.refilled(1)
+    last.on_refilled(1)
     assert last.advance() == replace(WHOLE, seq=6, slot=13)
 
 

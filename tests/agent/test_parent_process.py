@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from atoll.agent.driver import AgentDriver
+from atoll.agent.process_watch import ProcessWatch
 
 
 def test_parent__without_pidfd__is_looked_for(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -18,18 +18,15 @@ def test_parent__without_pidfd__is_looked_for(monkeypatch: pytest.MonkeyPatch) -
     ended: list[int] = []
     monkeypatch.setattr(os, "pidfd_open", refused, raising=False)
     monkeypatch.setattr(os, "_exit", ended.append)
-    agent = AgentDriver.__new__(AgentDriver)
-    agent._loop = SimpleNamespace(call_later=lambda seconds, look, pid: later.append(pid))  # type: ignore[assignment]
-    agent._parent_pid = os.getppid()
-    agent._pidfd = -1
-    agent._detached = False
-    agent._end_with(os.getppid())
+    loop = SimpleNamespace(call_later=lambda seconds, poll, pid: later.append(pid))
+    watch = ProcessWatch(loop, os.getppid())  # type: ignore[arg-type]
+    watch.exit_with(os.getppid())
     assert (later, ended) == ([os.getppid()], [])
-    agent._parent_pid = 0
-    agent._look_for_parent(0)
+    watch._parent_pid = 0
+    watch._poll(0)
     assert ended == [0]
 
-    agent._detached = True  # after a yield, the agent follows the launcher instead
+    watch._may_outlive_parent = True  # after a yield, the agent follows the launcher instead
     for pid in (0, os.getpid(), 2**22 + 1):
-        agent._end_with(pid)
+        watch.exit_with(pid)
     assert ended == [0, 0]

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from atoll.agent.machine.events import StartUpload, UploadEnded
+from atoll.agent.machine.events import StartUpload, UploadEnded, UploadResult
 from atoll.protocol.messages import Announce
 from atoll.protocol.reasons import ReasonCode
 from atoll.storage.tape.records import OutcomeLine, SessionEndLine, SlotLine
@@ -291,7 +291,7 @@ def test_checker__an_upload_that_the_session_before_began_is_none_of_the_new_one
         checker.upload_begins(agent, StartUpload(1, 4, 100))  # type: ignore[arg-type]
         if begins_new_session:
             checker.new_session(agent)  # type: ignore[arg-type]
-        checker.upload_ended(agent, UploadEnded(1, 4, "unwanted", 100, 1))  # type: ignore[arg-type]
+        checker.upload_ended(agent, UploadEnded(1, 4, UploadResult.UNWANTED, 100, 1))  # type: ignore[arg-type]
     with pytest.raises(AssertionError, match="was answered, and begins again"):
         checker.upload_begins(agent, StartUpload(1, 4, 100))  # type: ignore[arg-type]
 

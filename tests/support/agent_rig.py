@@ -66,7 +66,7 @@ class Rig:
     def inbox(self, inbox: int, fragment: int, size_bytes: int, *, exact: bool) -> memoryview:
         return memoryview(self.data)
 
-    def moved(self, size_bytes: int) -> None:
+    def count_moved(self, size_bytes: int) -> None:
         self.moved_bytes += size_bytes
         if self.midway is not None and self.moved_bytes > SIZE / 32:
             midway = self.midway

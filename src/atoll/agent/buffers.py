@@ -13,7 +13,7 @@ from atoll.tensors.ranges import Grid, Part
 from atoll.tensors.scattered_bytes import Scattered
 
 Result = TypeVar("Result")
-ASIDE_BYTES = 256 * 1024
+ON_LOOP_BYTES_MAX = 256 * 1024
 
 
 async def off_loop(work: Callable[[], Result], size_bytes: int) -> Result:
@@ -21,7 +21,7 @@ async def off_loop(work: Callable[[], Result], size_bytes: int) -> Result:
 
     The work has ended when this returns, even if it is cancelled: it may write to a buffer that others use next.
     """
-    if size_bytes <= ASIDE_BYTES:
+    if size_bytes <= ON_LOOP_BYTES_MAX:
         return work()
     running = asyncio.ensure_future(asyncio.to_thread(work))
     try:
@@ -32,8 +32,8 @@ async def off_loop(work: Callable[[], Result], size_bytes: int) -> Result:
                 await asyncio.wait({running})
 
 
-class Buffers:
-    """Buffers of a run with a single shard, which exchanges whole fragments."""
+class ShardBuffers:
+    """The bytes that the agent exchanges with a shard. This class serves a run's only shard, with whole fragments."""
 
     def __init__(self, memory: SharedMemory) -> None:
         self._memory = memory
@@ -43,41 +43,49 @@ class Buffers:
         return self._memory.outgoing(fragment)
 
     def anchor(self, fragment: int, size_bytes: int, *, exact: bool) -> Writable:
-        """Return the shard's part of the anchor in a copy buffer. size_bytes: size of the whole fragment."""
+        """Return the shard's part of the anchor in a copy buffer. `size_bytes` is the size of the whole fragment."""
         return self._memory.copy(fragment, size_bytes)
 
     def inbox(self, inbox: int, fragment: int, size_bytes: int, *, exact: bool) -> Writable:
-        """Return the buffer for an update. exact: an update in fp32."""
+        """Return the buffer for the shard's part of an update, which has `size_bytes` and is in fp32 if `exact`."""
         return self._memory.inbox(inbox, size_bytes)
 
-    def moved(self, size_bytes: int) -> None:
-        """Count transferred bytes."""
+    def count_moved(self, size_bytes: int) -> None:
         self._memory.count_moved(size_bytes)
 
 
-class PartBuffers(Buffers):
-    """Buffers of one of several shards. whole, exact: the fragments' grids in the run's format and in fp32."""
+class PartBuffers(ShardBuffers):
+    """The bytes that the agent exchanges with one of several shards. They are scattered over each buffer.
+
+    Args:
+        memory: The memory that the agent shares with the learner.
+        parts: The shard's part of each fragment.
+        grids: The grids of the whole fragments, in the run's payload format.
+        exact_grids: The grids of the whole fragments, in fp32.
+    """
 
     def __init__(
-        self, memory: SharedMemory, parts: Sequence[Part], whole: Sequence[Grid], exact: Sequence[Grid]
+        self, memory: SharedMemory, parts: Sequence[Part], grids: Sequence[Grid], exact_grids: Sequence[Grid]
     ) -> None:
         super().__init__(memory)
-        self._grids = whole, exact
-        self._spans = [[_spans(part, grid) for part, grid in zip(parts, grids, strict=True)] for grids in self._grids]
+        self._grids = grids
+        self._exact_grids = exact_grids
+        self._spans = [_spans(part, grid) for part, grid in zip(parts, grids, strict=True)]
+        self._exact_spans = [_spans(part, grid) for part, grid in zip(parts, exact_grids, strict=True)]
 
     def upload(self, fragment: int) -> Writable:
-        return Scattered(self._memory.outgoing(fragment), self._spans[0][fragment])
+        return Scattered(self._memory.outgoing(fragment), self._spans[fragment])
 
     def anchor(self, fragment: int, size_bytes: int, *, exact: bool) -> Writable:
-        return Scattered(self._memory.copy(fragment, size_bytes), self._spans[exact][fragment])
+        spans = self._exact_spans[fragment] if exact else self._spans[fragment]
+        return Scattered(self._memory.copy(fragment, size_bytes), spans)
 
     def inbox(self, inbox: int, fragment: int, size_bytes: int, *, exact: bool) -> Writable:
-        """size_bytes: size of the part. The size alone does not identify the format: buffers have the same length in
-        bf16 and fp32."""
-        data = self._memory.inbox(inbox, self._grids[exact][fragment].cuts[-1])
-        spans = self._spans[exact][fragment]
+        # The size cannot replace `exact`: a part that holds only a model's buffers has the same size in both formats.
+        grid = self._exact_grids[fragment] if exact else self._grids[fragment]
+        spans = self._exact_spans[fragment] if exact else self._spans[fragment]
         assert sum(stop - start for start, stop in spans) == size_bytes
-        return Scattered(data, spans)
+        return Scattered(self._memory.inbox(inbox, grid.cuts[-1]), spans)
 
 
 def _spans(part: Part, grid: Grid) -> list[tuple[int, int]]:

@@ -11,11 +11,12 @@ import sys
 
 def main() -> None:
     """Run until the training process has ended or sent its last message."""
+    # The imports are interleaved with the setup, which must take effect before gRPC and numpy are loaded.
     from atoll.common.python_process import ignore_signals
 
     ignore_signals()
     os.environ.setdefault("GRPC_VERBOSITY", "NONE")
-    socket_fd, memory_fd, parent = map(int, sys.argv[2:5])
+    socket_fd, memory_fd, parent_pid = map(int, sys.argv[2:5])
     from atoll.common.allocator import tune_allocator
 
     tune_allocator()
@@ -25,9 +26,13 @@ def main() -> None:
 
     yield_to_training()
     gc.freeze()
-    driver = AgentDriver(socket.socket(fileno=socket_fd), memory_fd, parent)
+
+    async def run_driver() -> int:
+        driver = AgentDriver(socket.socket(fileno=socket_fd), memory_fd, parent_pid)
+        return await driver.run()
+
     try:
-        code = asyncio.run(driver.run())
+        code = asyncio.run(run_driver())
     except AtollError as error:
         print(f"atoll agent: {error}", file=sys.stderr, flush=True)
         code = 1

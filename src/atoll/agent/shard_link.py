@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from typing import Protocol
 
-from atoll.agent.buffers import Buffers, PartBuffers
+from atoll.agent.buffers import PartBuffers, ShardBuffers
 from atoll.agent.downloads import Downloads
 from atoll.agent.machine.events import DownloadEnded, StartDownload, StartUpload, StopUpload, UploadEnded, UploadSent
 from atoll.agent.uploads import Uploads
@@ -20,17 +20,17 @@ from atoll.tensors.shard_parts import parts_of
 
 
 class ShardLink(Protocol):
-    """Works in this process (`LocalLink`), or in a transfer process (transfer/)."""
+    """Transfers with one shard, either in this process (`LocalLink`) or in a transfer process (`RemoteLink`)."""
 
     @property
-    def unreachable(self) -> str:
-        """Why the shard cannot be reached; empty if it can."""
+    def unreachable_reason(self) -> str | None:
+        """Why the shard cannot be reached, or None if it can."""
 
     def connect(self, endpoint: Endpoint | None, opening: bytes) -> None:
-        """As `ConnectionPool.set_endpoint`, for both directions."""
+        """Close all connections, and open new ones unless `endpoint` is None. Each sends `opening` first."""
 
     def begin_session(self) -> None:
-        """As `Uploads.begin_session`."""
+        """Forget the previous session's quantized contributions."""
 
     async def upload(self, action: StartUpload) -> UploadEnded:
         """Send the shard its part of an upload buffer."""
@@ -38,27 +38,36 @@ class ShardLink(Protocol):
     def stop_upload(self, action: StopUpload) -> None:
         """End the upload if it is running. Once this returns, it no longer writes to its buffer."""
 
-    async def download(self, action: StartDownload, requested: Callable[[], None]) -> DownloadEnded:
-        """As `Downloads.download`."""
+    async def download(self, action: StartDownload, on_requested: Callable[[], None]) -> DownloadEnded:
+        """Fetch the shard's part of an update. `on_requested` is called once all pieces are requested."""
 
     def forget_partial(self, inbox: int) -> None:
-        """As `Downloads.forget_partial`."""
+        """Forget the remains of a broken download in this inbox."""
 
 
 class LocalLink:
-    """A `ShardLink` on this event loop. own: the grids of the shard's parts, in the run's format and in fp32."""
+    """A `ShardLink` on this event loop. `Uploads` and `Downloads` explain the arguments."""
 
     def __init__(
-        self, buffers: Buffers, own: list[tuple[Grid, ...]], config: RunConfig, send: Callable[[UploadSent], None]
+        self,
+        buffers: ShardBuffers,
+        part_grids: Sequence[Grid],
+        exact_part_grids: Sequence[Grid],
+        config: RunConfig,
+        on_sent: Callable[[UploadSent], None],
     ) -> None:
-        most = max(1, CONNECTIONS_MAX // config.shards)
+        connections_max = max(1, CONNECTIONS_MAX // config.shards)
         # Each direction has its own pool, or the answer to an upload would wait behind a download.
-        self._uploads = Uploads(ConnectionPool(most=most), buffers, own[0], own[1], send)
-        self._downloads = Downloads(ConnectionPool(most=most), buffers, own[0], own[1], config)
+        upload_pool = ConnectionPool(connections_max=connections_max)
+        download_pool = ConnectionPool(connections_max=connections_max)
+        self._uploads = Uploads(upload_pool, buffers, part_grids, exact_part_grids, on_sent)
+        self._downloads = Downloads(download_pool, buffers, part_grids, exact_part_grids, config)
 
     @property
-    def unreachable(self) -> str:
-        return self._downloads.pool.unreachable and self._uploads.pool.unreachable
+    def unreachable_reason(self) -> str | None:
+        if self._downloads.pool.unreachable_reason is None:
+            return None  # One working direction shows that the shard can be reached.
+        return self._uploads.pool.unreachable_reason
 
     def connect(self, endpoint: Endpoint | None, opening: bytes) -> None:
         self._uploads.pool.set_endpoint(endpoint, opening)
@@ -73,22 +82,31 @@ class LocalLink:
     def stop_upload(self, action: StopUpload) -> None:
         self._uploads.stop(action.fragment, action.seq)
 
-    async def download(self, action: StartDownload, requested: Callable[[], None]) -> DownloadEnded:
-        return await self._downloads.download(action, requested)
+    async def download(self, action: StartDownload, on_requested: Callable[[], None]) -> DownloadEnded:
+        return await self._downloads.download(action, on_requested)
 
     def forget_partial(self, inbox: int) -> None:
         self._downloads.forget_partial(inbox)
 
 
 def local_links(
-    shards: Iterable[int], memory: SharedMemory, layout: Layout, config: RunConfig, send: Callable[[UploadSent], None]
+    shards: Iterable[int],
+    memory: SharedMemory,
+    layout: Layout,
+    config: RunConfig,
+    on_sent: Callable[[UploadSent], None],
 ) -> dict[int, LocalLink]:
-    """Return links to these shards."""
-    payloads = (config.payload, "fp32")
+    """Create a link on this event loop for each of these shards."""
     parts = parts_of(layout, config.shards)
+    whole_grids = grids(layout.fragments, config.payload)
+    exact_whole_grids = grids(layout.fragments, "fp32")
     links = {}
-    whole = [grids(layout.fragments, payload) for payload in payloads]
     for shard in shards:
-        buffers = Buffers(memory) if config.shards == 1 else PartBuffers(memory, parts[shard], *whole)
-        links[shard] = LocalLink(buffers, [grids(parts[shard], payload) for payload in payloads], config, send)
+        if config.shards == 1:
+            buffers = ShardBuffers(memory)
+        else:
+            buffers = PartBuffers(memory, parts[shard], whole_grids, exact_whole_grids)
+        part_grids = grids(parts[shard], config.payload)
+        exact_part_grids = grids(parts[shard], "fp32")
+        links[shard] = LocalLink(buffers, part_grids, exact_part_grids, config, on_sent)
     return links

@@ -12,8 +12,8 @@ import threading
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
-from atoll.agent.buffers import Buffers, off_loop
-from atoll.agent.machine.events import StartUpload, UploadEnded, UploadSent
+from atoll.agent.buffers import ShardBuffers, off_loop
+from atoll.agent.machine.events import StartUpload, UploadEnded, UploadResult, UploadSent
 from atoll.network.pool import ConnectionPool
 from atoll.protocol.bulk_messages import Answer, Chunk, Request, UploadPiece, UploadState
 from atoll.protocol.quantized import encode_range
@@ -34,149 +34,188 @@ class _Code(NamedTuple):
     data: bytes
 
 
-class _Upload:
-    """One attempt to send a buffer. codes: the newest quantized contribution of each fragment."""
+class _UploadAttempt:
+    """One attempt to send a buffer, as a `Transfer` for the connection pool. It starts running when it is created.
+
+    `codes` holds the newest quantized contribution of each fragment, and is shared between attempts.
+    """
 
     def __init__(
         self,
         action: StartUpload,
         pool: ConnectionPool,
-        buffers: Buffers,
+        buffers: ShardBuffers,
         grid: Grid,
-        send: Callable[[UploadSent], None],
+        on_sent: Callable[[UploadSent], None],
         codes: dict[int, _Code],
     ) -> None:
         self._action = action
         self._pool = pool
         self._buffers = buffers
         self._grid = grid
-        self._send = send
+        self._on_sent = on_sent
         self._codes = codes
-        self._values = (
-            buffers.anchor(action.fragment, action.size_bytes, exact=action.exact)
-            if action.anchor
-            else buffers.upload(action.fragment)
-        )
+        if action.anchor:
+            self._values = buffers.anchor(action.fragment, action.size_bytes, exact=action.exact)
+        else:
+            self._values = buffers.upload(action.fragment)
         self._code = b""
-        self._writing = threading.Lock()
+        """The quantized bytes. Empty if the buffer is sent as it is."""
+        self._write_lock = threading.Lock()
         """Held while quantization writes to the buffer. No write may follow `stop`, because the learner reuses it."""
-        self.result = "broken"
+        self.result = UploadResult.BROKEN
+        """BROKEN until the shard's answer or `stop` settles the upload."""
         self.task = asyncio.create_task(self._run())
 
     @property
     def _size_bytes(self) -> int:
-        return len(self._code) or self._grid.cuts[-1]
+        return len(self._code) if self._code else self._grid.cuts[-1]
 
     def stop(self) -> None:
-        with self._writing:
-            self.result = "unwanted"
+        with self._write_lock:
+            self.result = UploadResult.UNWANTED
         self.task.cancel()
 
     async def _run(self) -> None:
-        self._code = await self._coded()
-        cuts = self._grid.cuts
+        self._code = await self._quantize_once()
         self._spans: Sequence[tuple[int, int]] = [(0, self._size_bytes)]
         if self._action.again:
-            # The query comes first: a contribution that has arrived completely may be merged already, and its buffer
-            # reused.
-            self._spans = self._state_of(await self._pool.ask(self._piece(0, Chunk(), b""))).missing
-            if not all(start < stop <= self._size_bytes for start, stop in self._spans):
-                raise WireError(f"the shard misses bytes outside the {self._size_bytes} of the upload")
+            # The query comes before hashing: a contribution that has arrived completely may be merged already, and its
+            # buffer reused.
+            self._spans = await self._query_missing_spans()
+        cuts = self._grid.cuts
         self._digests = asyncio.create_task(off_loop(lambda: range_digests(self._values, cuts), cuts[-1]))
         if self._code:
             await self._digests  # hashing must not count as time on the link
         await self._pool.move(self, self._spans)
 
-    async def _coded(self) -> bytes:
-        """Return the quantized bytes; empty if the buffer is sent as it is. A buffer is never quantized twice."""
+    async def _query_missing_spans(self) -> Sequence[tuple[int, int]]:
+        answer = await self._pool.ask(self._make_request(0, Chunk(), seal=b""))
+        missing = self._unsettled_state(answer).missing
+        if not all(start < stop <= self._size_bytes for start, stop in missing):
+            raise WireError(f"the shard misses bytes outside the {self._size_bytes} of the upload")
+        return missing
+
+    async def _quantize_once(self) -> bytes:
+        """Return the quantized bytes, or b"" to send the buffer as it is. A buffer is never quantized twice."""
         action = self._action
-        kept = self._codes.get(action.fragment)
-        if kept is None or kept.seq < action.seq:
+        code = self._codes.get(action.fragment)
+        if code is None or code.seq < action.seq:
             data = b"" if action.bits == PLAIN else await off_loop(self._quantize, self._grid.cuts[-1])
-            kept = self._codes[action.fragment] = _Code(action.seq, data)
-        return kept.data if kept.seq == action.seq else b""
+            code = _Code(action.seq, data)
+            self._codes[action.fragment] = code
+        return code.data if code.seq == action.seq else b""
 
     def _quantize(self) -> bytes:
+        """Round the buffer in place and return its code. Return b"" if that fails or would not save any bytes."""
         grid = self._grid
         codes = []
-        for index, found in enumerate(grid.ranges):
-            coded = encode_range(self._values[grid.bytes_of(index)], None, found, self._action.bits)
-            with self._writing:
-                if coded is None or self.result == "unwanted":
+        for index, value_range in enumerate(grid.ranges):
+            span = grid.bytes_of(index)
+            encoded = encode_range(self._values[span], None, value_range, self._action.bits)
+            if encoded is None:
+                return b""
+            code, rounded_values = encoded
+            with self._write_lock:
+                if self.result is UploadResult.UNWANTED:
                     return b""
-                code, self._values[grid.bytes_of(index)] = coded
+                self._values[span] = rounded_values
             codes.append(code)
-        return b"".join(codes) if sum(map(len, codes)) < grid.cuts[-1] else b""
+        code_bytes = sum(len(code) for code in codes)
+        return b"".join(codes) if code_bytes < grid.cuts[-1] else b""
 
     async def request(self, start: int, stop: int) -> Request:
+        """Return the request with a piece. The last piece also carries the digests of the whole buffer."""
         data: Sliced = memoryview(self._code) if self._code else self._values
-        seal = b"".join(await self._digests) if stop >= self._spans[-1][1] else b""
-        return self._piece(start, Chunk(memoryview(data[start:stop])), seal)
+        _, last_stop = self._spans[-1]
+        seal = b"".join(await self._digests) if stop >= last_stop else b""
+        return self._make_request(start, Chunk(memoryview(data[start:stop])), seal)
 
-    def _piece(self, start: int, chunk: Chunk, seal: bytes) -> Request:
+    def _make_request(self, start: int, chunk: Chunk, seal: bytes) -> Request:
         action = self._action
         piece = UploadPiece(action.fragment, action.seq, action.admission, start, chunk, seal, len(self._code))
         return Request(upload=piece)
 
-    def requested(self) -> None:
-        self._send(UploadSent(self._action.fragment, self._action.seq, *self.rate(), self._action.shard))
+    def on_requested(self) -> None:
+        action = self._action
+        moved_bytes, duration_ns = self.measure_rate()
+        self._on_sent(UploadSent(action.fragment, action.seq, moved_bytes, duration_ns, action.shard))
 
-    def rate(self) -> tuple[int, int]:
-        """Return (bytes, duration in ns) of the whole upload at the measured rate; (0, 0) if the rate is unknown."""
-        takes_ns = self._pool.flow.takes_ns(self._size_bytes)
-        return self._size_bytes if takes_ns else 0, takes_ns
+    def measure_rate(self) -> tuple[int, int]:
+        """Return the upload's size in bytes and its duration in ns at the link's rate, or (0, 0) if that is unknown."""
+        duration_ns = self._pool.flow.takes_ns(self._size_bytes)
+        if not duration_ns:
+            return 0, 0
+        return self._size_bytes, duration_ns
 
     async def receive(self, start: int, stop: int, answer: Answer) -> None:
-        self._buffers.moved(stop - start)
-        self._state_of(answer)
+        self._buffers.count_moved(stop - start)
+        self._unsettled_state(answer)
 
-    def _state_of(self, answer: Answer) -> UploadState:
-        """Return the state of an upload that must continue. Raises _SettledError for any other."""
+    def _unsettled_state(self, answer: Answer) -> UploadState:
+        """Return the shard's state if it needs more pieces. Otherwise record the result and raise _SettledError."""
         state = answer.upload
         if state is None:
             raise WireError("protocol error: the syncer's reply to an upload lacks UploadState")
-        if not (state.complete or state.held or state.unwanted):
+        if state.complete:
+            result = UploadResult.OK
+        elif state.held:
+            result = UploadResult.HELD
+        elif state.unwanted:
+            result = UploadResult.UNWANTED
+        else:
             return state
-        if self.result == "broken":
-            self.result = "ok" if state.complete else "held" if state.held else "unwanted"
+        if self.result is UploadResult.BROKEN:
+            self.result = result
         raise _SettledError
 
 
 class Uploads:
-    """Uploads to one shard. grids, exact_grids: see `Downloads`. send: reports that the next upload may begin."""
+    """Uploads to one shard.
+
+    Args:
+        pool: The connections to the shard.
+        buffers: The shard's part of the shared memory.
+        grids: The grids of the shard's parts, in the run's payload format.
+        exact_grids: The grids of the shard's parts, in fp32.
+        on_sent: Is called when the last piece of an upload has left, so that the next upload may begin.
+    """
 
     def __init__(
         self,
         pool: ConnectionPool,
-        buffers: Buffers,
+        buffers: ShardBuffers,
         grids: Sequence[Grid],
         exact_grids: Sequence[Grid],
-        send: Callable[[UploadSent], None],
+        on_sent: Callable[[UploadSent], None],
     ) -> None:
         self.pool = pool
         self._buffers = buffers
         self._grids = grids
-        self._send = send
         self._exact_grids = exact_grids
+        self._on_sent = on_sent
         self._codes: dict[int, _Code] = {}
-        self._running: dict[tuple[int, int], _Upload] = {}
+        self._running: dict[tuple[int, int], _UploadAttempt] = {}
 
     async def upload(self, action: StartUpload) -> UploadEnded:
         """Send the shard's part of a fragment's upload buffer."""
         key = (action.fragment, action.seq)
-        grid = (self._exact_grids if action.exact else self._grids)[action.fragment]
-        upload = self._running[key] = _Upload(action, self.pool, self._buffers, grid, self._send, self._codes)
+        grid = self._exact_grids[action.fragment] if action.exact else self._grids[action.fragment]
+        attempt = _UploadAttempt(action, self.pool, self._buffers, grid, self._on_sent, self._codes)
+        self._running[key] = attempt
         with contextlib.suppress(_SettledError, WireError, asyncio.CancelledError):
-            await upload.task
-        if self._running.get(key) is upload:
+            await attempt.task
+        if self._running.get(key) is attempt:
             del self._running[key]
-        return UploadEnded(*key, upload.result, *upload.rate(), action.shard)
+        moved_bytes, duration_ns = attempt.measure_rate()
+        return UploadEnded(action.fragment, action.seq, attempt.result, moved_bytes, duration_ns, action.shard)
 
     def begin_session(self) -> None:
-        """Forget all codes, because a new session numbers its contributions from 1."""
+        """Forget all quantized contributions, because a new session numbers its contributions from 1 again."""
         self._codes = {}
 
     def stop(self, fragment: int, seq: int) -> None:
-        """End the upload if it is running. Its result is then `unwanted`."""
-        if upload := self._running.get((fragment, seq)):
-            upload.stop()
+        """End the upload if it is running. Its result is then UNWANTED."""
+        attempt = self._running.get((fragment, seq))
+        if attempt is not None:
+            attempt.stop()

@@ -44,7 +44,7 @@ class Transfer(Protocol):
     async def request(self, start: int, stop: int) -> Request:
         """Return the request for a piece."""
 
-    def requested(self) -> None:
+    def on_requested(self) -> None:
         """Record that all requests are on their way, so that the next transfer may begin."""
 
     async def receive(self, start: int, stop: int, answer: Answer) -> None:
@@ -72,13 +72,13 @@ class _Connection:
 class ConnectionPool:
     """The connections for one direction to one server. most: the largest number that this pool may open."""
 
-    def __init__(self, method: str = "Transfer", most: int = CONNECTIONS_MAX) -> None:
+    def __init__(self, method: str = "Transfer", connections_max: int = CONNECTIONS_MAX) -> None:
         self._method = f"/{BULK}/{method}"
-        self._most = most
+        self._most = connections_max
         self.flow = Flow()
         self._delays = OneWayDelays()
-        self.unreachable = ""
-        """Why the server cannot be reached; empty if the last attempt succeeded."""
+        self.unreachable_reason: str | None = None
+        """Why the server cannot be reached, or None if the last attempt succeeded."""
         self._endpoint: Endpoint | None = None
         self._opening = PING
         self._connections: list[_Connection] = []
@@ -140,7 +140,7 @@ class ConnectionPool:
                 start = stop
                 await asyncio.sleep(0)  # the piece leaves while the next one is prepared
         await self._with_room()
-        transfer.requested()
+        transfer.on_requested()
 
     async def _with_room(self) -> _Connection:
         """Wait for a connection whose window has room, and return the least loaded one."""
@@ -235,13 +235,14 @@ class ConnectionPool:
     async def _run(self, connection: _Connection, endpoint: Endpoint) -> None:
         try:
             async with await endpoint.channel(BULK_OPTIONS) as channel:
-                self.unreachable = ""
+                self.unreachable_reason = None
                 call = channel.stream_stream(self._method)(metadata=endpoint.metadata)
                 with contextlib.suppress(grpc.aio.AioRpcError, asyncio.InvalidStateError):
                     await self._converse(connection, call)
                 self._reason = str(endpoint.failure(await call.code(), await call.details()))
         except HopError as error:
-            self._reason = self.unreachable = str(error)
+            self._reason = str(error)
+            self.unreachable_reason = str(error)
         except WireError as error:
             self._reason = str(error)
         finally:

@@ -43,7 +43,7 @@ class _Zeros:
             return Request(upload=UploadPiece(0, 0, chunk=Chunk(memoryview(bytes(stop - start)))))
         return Request(download=DownloadPiece(0, NO_VERSION, stop - start))
 
-    def requested(self) -> None:
+    def on_requested(self) -> None:
         """Do nothing: no transfer follows."""
 
     async def receive(self, start: int, stop: int, answer: Answer) -> None:

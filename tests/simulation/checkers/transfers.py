@@ -115,8 +115,8 @@ class Transfers:
         if learner is None or not learner.alive or not agent.alive or agent.asleep:
             return
         on_its_way = sum(isinstance(event, UpdateArrived) for event in learner.queued)
-        held = len(learner.machine.full_inboxes()) + on_its_way + len(agent.core._inboxes)
-        held += len(agent.core._asked)
+        held = len(learner.machine.full_inboxes()) + on_its_way + len(agent.core.downloads._free_inboxes)
+        held += len(agent.core.downloads._running)
         assert held == self._world.config.inboxes, (
             f"{agent.name} knows of {held} inboxes of {self._world.config.inboxes}"
         )
@@ -158,7 +158,7 @@ class Transfers:
             return
         size_bytes = world.wire_bytes(announce.fragment, announce.bits)
         transfer_ns = size_bytes / spec.up_bytes_per_s * 1e9  # the next one does not wait for an answer
-        waiting = agent.core.uploads.left + 1
+        waiting = agent.core.uploads.unsent_count + 1
         left = waiting - int(spec.step_ns / transfer_ns)
         most = LEFT_MAX + TOLERATED + (LET_IN if world.syncer.memory_bytes is not None else 0)
         assert left <= most, f"{agent.name}: {left} transfers will be left at the next boundary (R4)"

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
+from enum import StrEnum
 
 from atoll.common.state_machine import SetTimer, Wake
 from atoll.protocol.agent_messages import (
@@ -52,17 +54,24 @@ class UploadSent:
     shard: int = 0
 
 
+class UploadResult(StrEnum):
+    OK = "ok"
+    """The shard has all bytes."""
+    UNWANTED = "unwanted"
+    """The bytes are no longer needed."""
+    HELD = "held"
+    """The shard has no memory for the bytes yet. The syncer sends `Admitted` once it has."""
+    BROKEN = "broken"
+    """The connection broke, and the upload is retried."""
+
+
 @dataclass(frozen=True, slots=True)
 class UploadEnded:
-    """An upload has ended.
-
-    result: ok | unwanted | held (it must wait until the shard has memory for it) | broken (it is retried).
-    `moved_bytes` and `duration_ns` give the link's rate if the upload ended before its last byte was sent.
-    """
+    """An upload has ended. If no `UploadSent` came before, `moved_bytes` and `duration_ns` give the link's rate."""
 
     fragment: int
     seq: int
-    result: str
+    result: UploadResult
     moved_bytes: int
     duration_ns: int
     shard: int = 0
@@ -77,26 +86,24 @@ class DownloadRequested:
 
 @dataclass(frozen=True, slots=True)
 class DownloadEnded:
-    """A download finished, or broke off (version None; it is retried).
-
-    The syncer serves its newest version, which may be newer than the requested one; a resumed download completes its
-    older one. slot, version and merged come from the header. hash_ok False: the bytes do not match the header; the
-    download is retried.
-    """
+    """A download has finished or broken off. A failed download is retried."""
 
     fragment: int
     inbox: int
     version: Version | None
+    """The version that arrived, or None if the download broke off. It may be newer than the requested one, because the
+    syncer serves its newest version, or older, because a resumed download completes the version that it began."""
     slot: int
     merged: Merged
     hash_ok: bool
+    """Whether the bytes match the hash in their header."""
     bytes_per_s: float = 0.0
-    """Rate of the downlink; 0: unknown."""
+    """Rate of the downlink, or 0 if it is unknown."""
 
 
 @dataclass(frozen=True, slots=True)
 class Refilled:
-    """The upload buffer holds what Refill asked for."""
+    """A `Refill` is complete."""
 
     fragment: int
 
@@ -149,12 +156,10 @@ class ToLearner:
 
 @dataclass(frozen=True, slots=True)
 class Connect:
-    """Open the control stream with a Hello of this generation (0: a new session) after at most `delay_ns`.
+    """Open the control stream, and resume the session of this generation. Generation 0 asks for a new session.
 
-    The driver draws the delay from half of it to all of it, so that learners do not all reconnect at the same time.
-
-    Answered by Connected and later ConnectionLost; or by ConnectionLost alone; or by FromSyncer(Refuse) and then
-    ConnectionLost, because the syncer closes the stream.
+    The driver first waits between half of `delay_ns` and all of it, so that learners do not all reconnect at once.
+    Every attempt ends with `ConnectionLost`. Before that may come `Connected`, or a `FromSyncer` with a `Refuse`.
     """
 
     generation: int
@@ -163,9 +168,9 @@ class Connect:
 
 @dataclass(frozen=True, slots=True)
 class StartUpload:
-    """Send the shard its part of the upload buffer of `fragment` (seq 0: version 0). Answered by UploadEnded.
+    """Send a shard its part of the fragment's upload buffer. The driver answers with `UploadEnded`.
 
-    Only one upload to each shard runs at a time.
+    Only one upload to each shard is sent at a time. The initial model and anchors have seq 0.
     """
 
     fragment: int
@@ -173,21 +178,21 @@ class StartUpload:
     size_bytes: int
     """Size of all parts."""
     again: bool = False
-    """It was tried before: ask the syncer first which bytes it has."""
+    """Whether the upload may have been tried before. If so, the shard is first asked which bytes it lacks."""
     admission: int = 0
     """Number from the newest Admitted message; for version 0 or an anchor, the `turn` of the request."""
     shard: int = 0
     bits: int = PLAIN
     """Bits to which the first attempt quantizes the buffer."""
     anchor: bool = False
-    """Send the copy buffer instead. It holds an anchor of `size_bytes`, from which the syncer restores the fragment."""
+    """Whether to send the copy buffer instead. It holds an anchor, from which the syncer restores the fragment."""
     exact: bool = False
-    """That anchor is in fp32."""
+    """Whether the anchor is in fp32."""
 
 
 @dataclass(frozen=True, slots=True)
 class StopUpload:
-    """The running upload is no longer needed. UploadEnded follows with the result `unwanted`."""
+    """Cancel a running upload. The driver answers with an `UploadEnded` whose result is UNWANTED."""
 
     fragment: int
     seq: int
@@ -200,7 +205,7 @@ class Refill:
 
     fragment: int
     subtract_sent: bool
-    """Subtract what the upload buffer holds, because that was merged."""
+    """Whether to subtract the upload buffer's old content, because that contribution was merged."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -215,15 +220,18 @@ class StartDownload:
     inbox: int
     size_bytes: int
     exact: bool = False
-    """The update is in fp32, like the last ones of a run."""
+    """Whether the update is in fp32, like the last ones of a run."""
     coded_bytes: int = 0
+    """Size of the update as a quantized difference, or 0 if it is not quantized."""
     hash: str = ""
-    """Hash of the update. Like `coded_bytes`, it comes from UpdateReady."""
+    """Hash of the update, from `UpdateReady`."""
 
 
 @dataclass(frozen=True, slots=True)
 class AgentDone:
-    """The last message was delivered, or cannot be: end the process."""
+    """Deliver the last messages if possible, and end the process."""
 
 
 AgentAction = ToSyncer | ToLearner | Connect | StartUpload | StopUpload | Refill | StartDownload | SetTimer | AgentDone
+Emit = Callable[[AgentAction], None]
+"""Callback through which a part of the state machine returns an action."""

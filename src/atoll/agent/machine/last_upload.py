@@ -7,10 +7,10 @@ capture if it was missed, and only the steps since if it was merged.
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from dataclasses import dataclass, replace
+from enum import Enum, auto
 
-from atoll.agent.machine.events import AgentAction, Refill
+from atoll.agent.machine.events import Emit, Refill
 from atoll.agent.machine.upload_queues import UploadQueues
 from atoll.method import weight_decay
 from atoll.protocol.agent_messages import Handover
@@ -19,136 +19,167 @@ from atoll.protocol.messages import Announce, Merged, Outcome, Pace, SyncerMessa
 from atoll.protocol.reasons import ReasonCode
 
 MARGIN = 1.5
-"""Factor on the expected duration of an upload."""
+"""Safety factor on the expected duration of an upload."""
 ROUNDS_MAX = 3
 """Cap on the expected duration, in rounds. An outage or a burst of slots can inflate the estimate."""
 MISSES_MAX = 5
-HOPELESS = (ReasonCode.STALE, ReasonCode.RUN_ENDING)
+"""Number of missed slots after which a fragment's work is given up."""
+PERMANENT_REASONS = (ReasonCode.STALE, ReasonCode.RUN_ENDING)
 """Reasons for which the same contribution would be missed again."""
 
 
+class _WorkState(Enum):
+    READY = auto()
+    """The upload buffer holds a contribution that is not announced yet."""
+    OFFERED = auto()
+    """The contribution is announced, and has no outcome yet."""
+    REFILLING = auto()
+    """The spare buffer is being copied to the upload buffer."""
+
+
 @dataclass(slots=True)
-class _Work:
+class _UnmergedWork:
     """The unmerged work of one fragment."""
 
     announce: Announce
-    """Describes the upload buffer."""
-    state: str
-    """ready | offered | refilling"""
+    """Description of the upload buffer's content."""
+    state: _WorkState
     spare: Announce | None = None
-    """Describes the spare buffer, which holds this work and later steps."""
+    """Description of the spare buffer's content: the work in the upload buffer plus later steps."""
     misses: int = 0
 
 
 class LastUpload:
-    """Follows the syncer's messages during the whole session, because the learner may not have read the newest ones."""
+    """Offers the unmerged work to the syncer after the learner's handover.
 
-    def __init__(self, uploads: UploadQueues, act: Callable[[AgentAction], None]) -> None:
+    It follows the syncer's messages during the whole session, because the learner may not read the last ones.
+    """
+
+    def __init__(self, uploads: UploadQueues, emit: Emit) -> None:
         self._uploads = uploads
-        self._act = act
-        self._generation = self._fragments = self._closed = self._slot_interval_ns = self._seq = 0
-        self._merged: dict[int, int] = {}
+        self._emit = emit
+        self._generation = 0
+        self._fragment_count = 0
+        self._closed_slot = 0
+        self._slot_interval_ns = 0
+        self._newest_seq = 0
+        self._merged_seqs: dict[int, int] = {}
         """Newest merged seq of each fragment."""
         self._outcomes: dict[int, Outcome] = {}
-        self._work: dict[int, _Work] = {}
+        self._work: dict[int, _UnmergedWork] = {}
 
     def receive(self, message: SyncerMessage) -> None:
-        """Record what a message says about slots and contributions."""
+        """Track closed slots, merges and outcomes."""
         match message:
             case Welcome():
                 if message.generation != self._generation:
                     self._generation = message.generation
-                    self._merged = {}
+                    self._merged_seqs = {}
                     self._outcomes = {}
-                self._fragments = int(dict(message.settings).get("fragments", 0))
-                self._closed = message.slot
+                self._fragment_count = int(dict(message.settings).get("fragments", 0))
+                self._closed_slot = message.slot
                 for fragment, merged in enumerate(message.merged):
                     self._record_merged(fragment, merged)
             case Pace():
-                self._closed = max(self._closed, message.slot)
+                self._closed_slot = max(self._closed_slot, message.slot)
                 self._slot_interval_ns = message.slot_interval_ns
             case UpdateReady():
                 self._record_merged(message.fragment, message.merged)
             case Outcome():
                 self._outcomes[message.fragment] = message
-                if self._merged.get(message.fragment) == message.seq:  # a recovery of the syncer undid the merge
-                    del self._merged[message.fragment]
+                if self._merged_seqs.get(message.fragment) == message.seq:  # a recovery of the syncer undid the merge
+                    del self._merged_seqs[message.fragment]
 
     def _record_merged(self, fragment: int, merged: Merged) -> None:
         if merged.generation == self._generation:
-            self._merged[fragment] = max(self._merged.get(fragment, 0), merged.seq)
+            self._merged_seqs[fragment] = max(self._merged_seqs.get(fragment, 0), merged.seq)
 
     def begin(self, handover: Handover) -> None:
         """Take over the learner's work."""
-        self._seq = handover.seq
-        self._work = {announce.fragment: _Work(announce, "offered") for announce in handover.unsettled}
+        self._newest_seq = handover.seq
+        self._work = {announce.fragment: _UnmergedWork(announce, _WorkState.OFFERED) for announce in handover.unsettled}
         for capture in handover.captures:
             if capture.fragment in self._work:
                 self._work[capture.fragment].spare = capture
             else:
-                self._work[capture.fragment] = _Work(capture, "ready")
+                self._work[capture.fragment] = _UnmergedWork(capture, _WorkState.READY)
 
-    def refilled(self, fragment: int) -> None:
-        """Record that the upload buffer holds the fragment's next contribution."""
-        self._work[fragment].state = "ready"
+    def on_refilled(self, fragment: int) -> None:
+        self._work[fragment].state = _WorkState.READY
 
     @property
     def done(self) -> bool:
         """Whether the shards have all the work. The syncer merges it without the agent."""
-        return all(
-            work.state == "offered" and work.spare is None and self._uploads.is_confirmed(fragment, work.announce.seq)
-            for fragment, work in self._work.items()
-        )
+        return all(self._is_uploaded(work) for work in self._work.values())
+
+    def _is_uploaded(self, work: _UnmergedWork) -> bool:
+        if work.state is not _WorkState.OFFERED or work.spare is not None:
+            return False
+        return self._uploads.is_confirmed(work.announce.fragment, work.announce.seq)
 
     def advance(self) -> Announce | None:
-        """Handle new outcomes. Returns the next contribution to announce, if the uplink is free."""
-        for fragment, work in list(self._work.items()):
-            if work.state == "offered" and not self._continue(fragment, work):
-                del self._work[fragment]
-        ready = [work for work in self._work.values() if work.state == "ready"]
-        if not ready or self._uploads.left:
+        """Handle new outcomes, and return the next contribution to announce if the uplink is free."""
+        for work in list(self._work.values()):
+            if work.state is _WorkState.OFFERED:
+                self._follow_up(work)
+        ready = [work for work in self._work.values() if work.state is _WorkState.READY]
+        if not ready or self._uploads.unsent_count:
             return None
         work = min(ready, key=self._slot_for)
-        self._seq += 1
-        work.announce = replace(work.announce, seq=self._seq, slot=self._slot_for(work))
-        work.state = "offered"
+        self._newest_seq += 1
+        work.announce = replace(work.announce, seq=self._newest_seq, slot=self._slot_for(work))
+        work.state = _WorkState.OFFERED
         return work.announce
 
-    def _continue(self, fragment: int, work: _Work) -> bool:
-        """Prepare the next offer if the last one is settled. Returns False if nothing is left to offer."""
+    def _follow_up(self, work: _UnmergedWork) -> None:
+        """If the last offer was merged or has an outcome, prepare the next offer or drop the fragment's work."""
+        sent = work.announce
+        outcome = self._outcomes.get(sent.fragment)
+        if self._merged_seqs.get(sent.fragment, 0) >= sent.seq:
+            self._on_merged(work)
+        elif outcome is not None and outcome.seq == sent.seq:
+            self._on_not_merged(work, outcome)
+
+    def _on_merged(self, work: _UnmergedWork) -> None:
         sent = work.announce
         spare = work.spare
-        outcome = self._outcomes.get(fragment)
-        if self._merged.get(fragment, 0) >= sent.seq:
-            if spare is not None:
-                rest = replace(spare, c_steps=spare.c_steps - sent.c_steps, c_tokens=spare.c_tokens - sent.c_tokens)
-                rest = replace(rest, decay=weight_decay.subtract(spare.decay, sent.decay))
-                self._refill(work, rest, subtract_sent=True)
-            return spare is not None
-        if outcome is None or outcome.seq != sent.seq:
-            return True
-        if outcome.outcome == "refused":  # later steps build on the refused work, so they are dropped too
-            return False
-        if spare is not None:
-            self._refill(work, spare, subtract_sent=False)
-            return True
-        work.state = "ready"
-        work.misses = work.misses + 1
-        return work.misses < MISSES_MAX and outcome.reason.code not in HOPELESS
+        if spare is None:
+            del self._work[sent.fragment]
+            return
+        later_steps = replace(
+            spare,
+            c_steps=spare.c_steps - sent.c_steps,
+            c_tokens=spare.c_tokens - sent.c_tokens,
+            decay=weight_decay.subtract(spare.decay, sent.decay),
+        )
+        self._refill(work, later_steps, subtract_sent=True)
 
-    def _refill(self, work: _Work, announce: Announce, *, subtract_sent: bool) -> None:
+    def _on_not_merged(self, work: _UnmergedWork, outcome: Outcome) -> None:
+        if outcome.outcome == "refused":
+            del self._work[outcome.fragment]  # later steps build on the refused work, so they are dropped too
+        elif work.spare is not None:
+            self._refill(work, work.spare, subtract_sent=False)
+        else:
+            work.state = _WorkState.READY
+            work.misses += 1
+            if work.misses >= MISSES_MAX or outcome.reason.code in PERMANENT_REASONS:
+                del self._work[outcome.fragment]
+
+    def _refill(self, work: _UnmergedWork, announce: Announce, *, subtract_sent: bool) -> None:
         self._uploads.drop(announce.fragment, work.announce.seq)
         work.announce = announce
         work.spare = None
-        work.state = "refilling"
-        self._act(Refill(announce.fragment, subtract_sent))
+        work.state = _WorkState.REFILLING
+        self._emit(Refill(announce.fragment, subtract_sent))
 
-    def _slot_for(self, work: _Work) -> int:
+    def _slot_for(self, work: _UnmergedWork) -> int:
         """Return the fragment's first slot that closes after the upload. Each miss adds half a round."""
         fragment = work.announce.fragment
+        slots_per_round = self._fragment_count
         upload_slots = MARGIN * self._uploads.upload_ns / self._slot_interval_ns if self._slot_interval_ns else 0
-        upload_slots = min(upload_slots, ROUNDS_MAX * self._fragments)
-        after = self._closed + int(upload_slots) + work.misses * self._fragments // 2
-        if outcome := self._outcomes.get(fragment):
-            after = max(after, outcome.slot)
-        return next_slot(fragment, after, self._fragments)
+        upload_slots = min(upload_slots, ROUNDS_MAX * slots_per_round)
+        extra_slots = work.misses * slots_per_round // 2
+        after_slot = self._closed_slot + int(upload_slots) + extra_slots
+        if fragment in self._outcomes:
+            after_slot = max(after_slot, self._outcomes[fragment].slot)
+        return next_slot(fragment, after_slot, slots_per_round)

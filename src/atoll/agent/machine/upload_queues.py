@@ -1,296 +1,353 @@
-"""One upload queue per shard, in the order of capture.
+"""Decides which bytes the agent uploads next. Each shard has a queue, in the order of capture.
 
-The next upload does not wait for the answer to the one before. An upload for which a shard has no memory is held until
-the syncer admits it. If it ends after it was admitted again, it is sent again, because the shard may have lost it.
+    waiting ──► sending ──► unanswered ──► done
+       ▲                        │
+       └──────── held ◄─────────┘
+
+The next upload starts without waiting for the answer to the previous one. If a shard has no memory for an upload, it
+is *held* until the syncer admits it. If an admission arrives while the upload is running, the upload is sent once more
+afterward, because the shard may have discarded the earlier bytes.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field, replace
+from typing import NamedTuple
 
-from atoll.agent.machine.events import AgentAction, StartUpload, StopUpload, ToLearner, UploadEnded, UploadSent
+from atoll.agent.machine.events import (
+    Emit,
+    StartUpload,
+    StopUpload,
+    ToLearner,
+    UploadEnded,
+    UploadResult,
+    UploadSent,
+)
 from atoll.protocol.agent_messages import UploadDone
 from atoll.protocol.messages import Admitted, AnchorRequest, Announce
 from atoll.tensors.bits import PLAIN
 
 RETRY_NS = 100_000_000
-Act = Callable[[AgentAction], None]
-Key = tuple[int, int]
-"""(fragment, seq)"""
+WEIGHTS_SEQ = 0
+"""The seq of an upload of weights: the initial model or an anchor. Contributions count from 1."""
+
+
+class _Key(NamedTuple):
+    fragment: int
+    seq: int
 
 
 @dataclass(slots=True)
-class _Upload:
-    """One shard's part of a contribution or, with seq 0, of version 0 or an anchor."""
+class _QueuedUpload:
+    """One shard's part of a contribution, of the initial model or of an anchor. `StartUpload` explains the fields."""
 
-    fragment: int
-    seq: int
+    key: _Key
     size_bytes: int
     bits: int
     again: bool = False
     admission: int = 0
     anchor: bool = False
     exact: bool = False
-    let_in: int = 0
-    """Newest admission. If it is above `admission`, the upload is sent again."""
-    wanted: bool = True
-
-    @property
-    def key(self) -> Key:
-        return self.fragment, self.seq
+    newest_admission: int = 0
+    """If this is above `admission` when the upload ends, the upload is sent again."""
+    is_wanted: bool = True
 
 
 @dataclass(slots=True)
-class _Leaving:
+class _SendProgress:
     """Progress of one contribution over all shards."""
 
-    here: set[int]
+    unsent_shards: set[int]
     """Shards whose part has not been sent completely."""
     moved_bytes: int = 0
     begun_ns: int | None = None
-    """Time at which the first byte left; None: none has."""
-    dropped: bool = False
-    """It is no longer needed: running uploads end, and no others begin."""
+    """Time at which the first of `moved_bytes` left, or None before that."""
+    is_dropped: bool = False
+    """Whether the contribution is no longer needed, so that running uploads end and no others begin."""
 
 
 @dataclass(slots=True)
-class _Queue:
-    """Uploads to one shard."""
+class _ShardQueue:
+    """The uploads to one shard."""
 
     shard: int
-    act: Act
-    waiting: list[_Upload] = field(default_factory=list)
-    sending: _Upload | None = None
-    awaited: dict[Key, _Upload] = field(default_factory=dict)
+    emit: Emit
+    waiting: list[_QueuedUpload] = field(default_factory=list)
+    sending: _QueuedUpload | None = None
+    unanswered: dict[_Key, _QueuedUpload] = field(default_factory=dict)
     """Uploads that were sent completely and wait for the shard's answer."""
-    held: dict[Key, _Upload] = field(default_factory=dict)
+    held: dict[_Key, _QueuedUpload] = field(default_factory=dict)
     """Uploads for which the shard has no memory yet."""
-    after_ns: int = 0
-    """Earliest time at which the next upload may begin."""
+    retry_at_ns: int = 0
 
-    def running(self) -> list[_Upload]:
-        return [*([self.sending] if self.sending is not None else []), *self.awaited.values()]
+    def running(self) -> list[_QueuedUpload]:
+        if self.sending is None:
+            return list(self.unanswered.values())
+        return [self.sending, *self.unanswered.values()]
 
-    def has(self, key: Key) -> bool:
-        """Whether the shard still lacks bytes of this upload, as far as it has answered."""
-        return key in self.held or any(upload.key == key for upload in (*self.waiting, *self.running()))
+    def active(self) -> list[_QueuedUpload]:
+        """Return the uploads that are waiting or running, but not the held ones."""
+        return self.waiting + self.running()
 
-    def stop(self, upload: _Upload) -> None:
-        upload.wanted = False
-        self.act(StopUpload(upload.fragment, upload.seq, self.shard))
+    def is_sending(self, key: _Key) -> bool:
+        return self.sending is not None and self.sending.key == key
 
-    def forget(self) -> None:
-        """Drop everything of this session."""
+    def contains(self, key: _Key) -> bool:
+        return key in self.held or any(upload.key == key for upload in self.active())
+
+    def unsent_count(self) -> int:
+        return len(self.waiting) if self.sending is None else len(self.waiting) + 1
+
+    def clear(self) -> None:
         self.waiting.clear()
         self.held.clear()
         for upload in self.running():
-            self.stop(upload)
+            self._stop(upload)
 
-    def drop(self, key: Key) -> None:
+    def drop(self, key: _Key) -> None:
         self.held.pop(key, None)
         self.waiting = [upload for upload in self.waiting if upload.key != key]
         for upload in self.running():
             if upload.key == key:
-                self.stop(upload)
+                self._stop(upload)
 
-    def go_again(self, upload: _Upload) -> None:
+    def _stop(self, upload: _QueuedUpload) -> None:
+        upload.is_wanted = False
+        self.emit(StopUpload(upload.key.fragment, upload.key.seq, self.shard))
+
+    def _requeue_first(self, upload: _QueuedUpload) -> None:
         upload.again = True
         self.waiting.insert(0, upload)
 
-    def admitted(self, message: Admitted, announce: Announce | None) -> bool:
-        """Handle an admission. Returns whether the upload was requeued; a running one is requeued when it ends."""
-        key = message.fragment, message.seq
+    def on_admitted(self, message: Admitted, announce: Announce | None) -> bool:
+        """Handle an admission, and return whether the upload was requeued. A running one is requeued when it ends."""
+        key = _Key(message.fragment, message.seq)
         upload = self.held.pop(key, None)
         if upload is None:
-            known = [other for other in (*self.waiting, *self.running()) if other.key == key]
-            for other in known:
-                other.let_in = message.admission
-            if known or announce is None:
+            matches = [other for other in self.active() if other.key == key]
+            for other in matches:
+                other.newest_admission = message.admission
+            if matches or announce is None:
                 return False
-            upload = _Upload(message.fragment, message.seq, announce.size_bytes, announce.bits)
-        upload.let_in = message.admission
-        self.go_again(upload)
+            upload = _QueuedUpload(key, announce.size_bytes, announce.bits)
+        upload.newest_admission = message.admission
+        self._requeue_first(upload)
         return True
 
-    def renew(self, announce: Announce) -> bool:
-        """Queue a contribution again. Returns False for a running one, which breaks off by itself."""
-        key = announce.fragment, announce.seq
+    def resend(self, announce: Announce) -> bool:
+        """Queue a contribution again, and return True. Return False if it is waiting or running anyway."""
+        key = _Key(announce.fragment, announce.seq)
         upload = self.held.pop(key, None)
-        if upload is None and any(other.key == key for other in (*self.waiting, *self.running())):
-            return False
-        self.waiting.append(upload or _Upload(*key, announce.size_bytes, announce.bits))
-        self.waiting[-1].again = True
+        if upload is None:
+            if self.contains(key):
+                return False
+            upload = _QueuedUpload(key, announce.size_bytes, announce.bits)
+        upload.again = True
+        self.waiting.append(upload)
         return True
 
-    def sent(self, key: Key) -> None:
+    def _finish_sending(self, key: _Key) -> _QueuedUpload:
         upload = self.sending
         assert upload is not None
         assert upload.key == key
         self.sending = None
-        self.awaited[key] = upload
+        return upload
 
-    def ended(self, event: UploadEnded, now_ns: int) -> bool:
-        """Handle the end of an upload. Returns whether its last byte had not been reported yet."""
-        key = event.fragment, event.seq
-        upload = self.awaited.pop(key, None)
-        unsaid = upload is None
+    def on_sent(self, key: _Key) -> None:
+        self.unanswered[key] = self._finish_sending(key)
+
+    def on_ended(self, event: UploadEnded, now_ns: int) -> None:
+        """Remove an upload that has ended, and requeue or hold it if the shard still needs it."""
+        key = _Key(event.fragment, event.seq)
+        upload = self.unanswered.pop(key, None)
         if upload is None:
-            upload = self.sending
-            self.sending = None
-            assert upload is not None
-            assert upload.key == key
-        if not upload.wanted:
-            return unsaid
-        if event.result == "broken":
-            self.go_again(upload)
-            self.after_ns = now_ns + RETRY_NS
-        elif upload.let_in > upload.admission and event.result != "unwanted":
-            self.go_again(upload)
-        elif event.result == "held":
+            upload = self._finish_sending(key)
+        if not upload.is_wanted:
+            return
+        was_readmitted = upload.newest_admission > upload.admission
+        if event.result is UploadResult.BROKEN:
+            self._requeue_first(upload)
+            self.retry_at_ns = now_ns + RETRY_NS
+        elif was_readmitted and event.result is not UploadResult.UNWANTED:
+            self._requeue_first(upload)
+        elif event.result is UploadResult.HELD:
             self.held[key] = upload
-        return unsaid
 
-    def pump(self, now_ns: int) -> int | None:
-        """Begin the next upload, or return when to check again."""
-        # An unanswered upload of the previous session may have the same name.
-        if self.sending is not None or not self.waiting or self.waiting[0].key in self.awaited:
+    def start_next(self, now_ns: int) -> int | None:
+        """Start the next upload if possible. Return the time of a pending retry, if that is all it waits for."""
+        if self.sending is not None or not self.waiting:
             return None
-        if now_ns < self.after_ns:
-            return self.after_ns
-        upload = self.sending = self.waiting.pop(0)
-        upload.admission = max(upload.admission, upload.let_in)
-        fragment, seq = upload.key
-        how = upload.again, upload.admission, self.shard, upload.bits, upload.anchor, upload.exact
-        self.act(StartUpload(fragment, seq, upload.size_bytes, *how))
+        if self.waiting[0].key in self.unanswered:
+            return None  # An upload of the previous session has the same key, and their answers must not be confused.
+        if now_ns < self.retry_at_ns:
+            return self.retry_at_ns
+        upload = self.waiting.pop(0)
+        upload.admission = max(upload.admission, upload.newest_admission)
+        self.sending = upload
+        start = StartUpload(
+            upload.key.fragment,
+            upload.key.seq,
+            upload.size_bytes,
+            again=upload.again,
+            admission=upload.admission,
+            shard=self.shard,
+            bits=upload.bits,
+            anchor=upload.anchor,
+            exact=upload.exact,
+        )
+        self.emit(start)
         return None
 
 
 class UploadQueues:
-    """All upload queues of one agent. act: receives actions."""
+    """All upload queues of one agent. `emit` receives their actions."""
 
-    def __init__(self, act: Act) -> None:
-        self._act = act
-        self._queues = [_Queue(0, act)]
-        self._leaving: dict[Key, _Leaving] = {}
+    def __init__(self, emit: Emit) -> None:
+        self._emit = emit
+        self._queues = [_ShardQueue(0, emit)]
+        self._progress: dict[_Key, _SendProgress] = {}
         self._confirmed: dict[int, int] = {}
         """Newest seq of each fragment that a shard has confirmed."""
         self.upload_ns = 0
         """Duration of the newest upload."""
 
-    def spread(self, shards: int) -> None:
-        """Set the number of shards, before the first upload begins."""
+    def set_shard_count(self, shards: int) -> None:
+        """Give each shard a copy of the first queue. Call this before the first upload begins."""
         first = self._queues[0]
         for shard in range(len(self._queues), shards):
-            self._queues.append(_Queue(shard, self._act, [replace(upload) for upload in first.waiting]))
+            copies = [replace(upload) for upload in first.waiting]
+            self._queues.append(_ShardQueue(shard, self._emit, copies))
 
     @property
-    def waiting(self) -> int:
+    def waiting_count(self) -> int:
         """Number of uploads that have not begun, in the longest queue."""
         return max(len(queue.waiting) for queue in self._queues)
 
     @property
-    def left(self) -> int:
+    def unsent_count(self) -> int:
         """Number of uploads that are waiting or being sent, in the longest queue."""
-        return max(len(queue.waiting) + (queue.sending is not None) for queue in self._queues)
+        return max(queue.unsent_count() for queue in self._queues)
 
     def is_confirmed(self, fragment: int, seq: int) -> bool:
         """Return whether the shards have all bytes of a contribution."""
-        return self._confirmed.get(fragment) == seq and not any(queue.has((fragment, seq)) for queue in self._queues)
+        if self._confirmed.get(fragment) != seq:
+            return False
+        return not any(queue.contains(_Key(fragment, seq)) for queue in self._queues)
 
     def add(
         self, fragment: int, seq: int, size_bytes: int, bits: int = PLAIN, *, again: bool = False, admission: int = 0
     ) -> None:
         """Queue an upload. It replaces a waiting one of the same fragment, whose buffer has been overwritten."""
         for queue in self._queues:
-            queue.waiting = [upload for upload in queue.waiting if upload.fragment != fragment or upload.anchor]
-            queue.waiting.append(_Upload(fragment, seq, size_bytes, bits, again, admission))
+            queue.waiting = [upload for upload in queue.waiting if upload.key.fragment != fragment or upload.anchor]
+            queue.waiting.append(_QueuedUpload(_Key(fragment, seq), size_bytes, bits, again, admission))
 
     def add_anchor(self, request: AnchorRequest, size_bytes: int) -> None:
         """Queue an anchor ahead of all contributions, because the syncer must restore it before it can merge."""
+        key = _Key(request.fragment, WEIGHTS_SEQ)
         for queue in self._queues:
-            queue.waiting.append(
-                _Upload(
-                    request.fragment, 0, size_bytes, PLAIN, admission=request.turn, anchor=True, exact=request.exact
-                )
-            )
+            anchor = _QueuedUpload(key, size_bytes, PLAIN, admission=request.turn, anchor=True, exact=request.exact)
+            queue.waiting.append(anchor)
             queue.waiting.sort(key=lambda upload: not upload.anchor)
 
-    def forget(self) -> None:
-        """Drop everything of this session."""
-        self._leaving.clear()
+    def forget_session(self) -> None:
+        self._progress.clear()
         self._confirmed.clear()
         for queue in self._queues:
-            queue.forget()
+            queue.clear()
 
     def drop(self, fragment: int, seq: int) -> None:
-        """Drop a contribution that is no longer needed. If its upload has begun, still record the rate."""
-        key = fragment, seq
+        """Drop a contribution that is no longer needed. If its upload has begun, its rate is still reported."""
+        key = _Key(fragment, seq)
         for queue in self._queues:
             queue.drop(key)
-        here = {queue.shard for queue in self._queues if queue.sending is not None and queue.sending.key == key}
-        leaving = self._leaving.pop(key, _Leaving(here))
-        if here:
-            leaving.here = here
-            leaving.dropped = True
-            self._leaving[key] = leaving
+        sending_shards = {queue.shard for queue in self._queues if queue.is_sending(key)}
+        if not sending_shards:
+            self._progress.pop(key, None)
+            return
+        progress = self._progress.setdefault(key, _SendProgress(sending_shards))
+        progress.unsent_shards = sending_shards
+        progress.is_dropped = True
 
-    def drop_values(self, fragment: int | None = None) -> None:
-        """Drop the uploads of version 0 and of anchors, or those of one fragment."""
-        for key in {upload.key for queue in self._queues for upload in (*queue.waiting, *queue.running())}:
-            if not key[1] and fragment in (None, key[0]):
-                self.drop(*key)
+    def drop_weights(self, fragment: int | None = None) -> None:
+        """Drop the uploads of the initial model and of anchors, for one fragment or (with None) for all."""
+        keys = {upload.key for queue in self._queues for upload in queue.active()}
+        for key in keys:
+            if key.seq == WEIGHTS_SEQ and fragment in (None, key.fragment):
+                self.drop(key.fragment, key.seq)
 
-    def admitted(self, message: Admitted, announce: Announce | None) -> None:
-        """Resend a contribution that waited for memory, or that a shard lost. announce: None if it has an outcome."""
-        again = [queue.admitted(message, announce) for queue in self._queues]
-        if any(again):
-            self._act(ToLearner(UploadDone(message.fragment, message.seq, 0, 0, False)))
+    def on_admitted(self, message: Admitted, announce: Announce | None) -> None:
+        """Resend a contribution that waited for memory, or that a shard has lost.
 
-    def renew(self, announce: Announce) -> None:
+        Args:
+            message: The syncer's admission.
+            announce: The contribution's announcement, or None if it already has an outcome.
+        """
+        requeued = [queue.on_admitted(message, announce) for queue in self._queues]
+        if any(requeued):
+            self._report_requeued(message.fragment, message.seq)
+
+    def resend(self, announce: Announce) -> None:
         """Send a contribution again to a restarted syncer, which has kept only committed versions."""
-        again = [queue.renew(announce) for queue in self._queues]
-        if any(again):
-            self._act(ToLearner(UploadDone(announce.fragment, announce.seq, 0, 0, False)))
+        requeued = [queue.resend(announce) for queue in self._queues]
+        if any(requeued):
+            self._report_requeued(announce.fragment, announce.seq)
 
-    def sent(self, event: UploadSent, now_ns: int) -> None:
+    def _report_requeued(self, fragment: int, seq: int) -> None:
+        self._emit(ToLearner(UploadDone(fragment, seq, moved_bytes=0, duration_ns=0, left=False)))
+
+    def on_sent(self, event: UploadSent, now_ns: int) -> None:
         """Record that the last byte of an upload has left."""
-        self._queues[event.shard].sent((event.fragment, event.seq))
-        self._send_learner(event, now_ns, left=True)
+        self._queues[event.shard].on_sent(_Key(event.fragment, event.seq))
+        self._report_progress(event, now_ns, is_part_done=True)
 
-    def ended(self, event: UploadEnded, now_ns: int) -> None:
+    def on_ended(self, event: UploadEnded, now_ns: int) -> None:
         """Handle the answer of a shard, or a broken connection."""
-        unsaid = self._queues[event.shard].ended(event, now_ns)
-        leaving = self._leaving.get((event.fragment, event.seq))
-        dropped = leaving is not None and leaving.dropped
-        if unsaid and (event.moved_bytes or dropped or event.result in ("ok", "held")):
-            self._send_learner(event, now_ns, left=dropped or event.result != "broken")
-        if event.result == "ok" and event.seq:
+        key = _Key(event.fragment, event.seq)
+        queue = self._queues[event.shard]
+        was_reported = key in queue.unanswered  # by `on_sent`
+        queue.on_ended(event, now_ns)
+
+        is_dropped = key in self._progress and self._progress[key].is_dropped
+        has_news = event.moved_bytes or is_dropped or event.result in (UploadResult.OK, UploadResult.HELD)
+        if has_news and not was_reported:
+            will_retry = event.result is UploadResult.BROKEN and not is_dropped
+            self._report_progress(event, now_ns, is_part_done=not will_retry)
+
+        if event.result is UploadResult.OK and event.seq != WEIGHTS_SEQ:
             self._confirmed[event.fragment] = event.seq
         elif self._confirmed.get(event.fragment) == event.seq:
             del self._confirmed[event.fragment]
 
-    def _send_learner(self, event: UploadSent | UploadEnded, now_ns: int, *, left: bool) -> None:
-        """Report a contribution once it has left for all shards. They share one link, so its rate is that of all parts
-        together."""
-        key = event.fragment, event.seq
-        leaving = self._leaving.setdefault(key, _Leaving({queue.shard for queue in self._queues}))
-        leaving.moved_bytes += event.moved_bytes
-        begun_ns = now_ns - event.duration_ns
-        leaving.begun_ns = begun_ns if leaving.begun_ns is None else min(leaving.begun_ns, begun_ns)
-        if left:
-            leaving.here.discard(event.shard)
-            if leaving.here:
-                return
-            del self._leaving[key]
-            self.upload_ns = now_ns - leaving.begun_ns if leaving.moved_bytes else self.upload_ns
-        self._act(ToLearner(UploadDone(*key, leaving.moved_bytes, now_ns - leaving.begun_ns, left)))
-        leaving.moved_bytes = 0
-        leaving.begun_ns = None
+    def _report_progress(self, event: UploadSent | UploadEnded, now_ns: int, *, is_part_done: bool) -> None:
+        """Notify the learner when a contribution has left for all shards, or when a part has broken off.
 
-    def pump(self, now_ns: int) -> Iterator[int]:
-        """Begin the uploads that can begin. Yields times at which to check again."""
+        The shards share one uplink, so the reported rate covers all parts together.
+        """
+        key = _Key(event.fragment, event.seq)
+        all_shards = {queue.shard for queue in self._queues}
+        progress = self._progress.setdefault(key, _SendProgress(all_shards))
+        progress.moved_bytes += event.moved_bytes
+        part_begun_ns = now_ns - event.duration_ns
+        if progress.begun_ns is None or part_begun_ns < progress.begun_ns:
+            progress.begun_ns = part_begun_ns
+        duration_ns = now_ns - progress.begun_ns
+        if is_part_done:
+            progress.unsent_shards.discard(event.shard)
+            if progress.unsent_shards:
+                return
+            del self._progress[key]
+            if progress.moved_bytes:
+                self.upload_ns = duration_ns
+        self._emit(ToLearner(UploadDone(key.fragment, key.seq, progress.moved_bytes, duration_ns, left=is_part_done)))
+        progress.moved_bytes = 0
+        progress.begun_ns = None
+
+    def start_next(self, now_ns: int) -> list[int]:
+        """Start the next upload to each shard if possible, and return the times of pending retries."""
+        retry_times_ns = []
         for queue in self._queues:
-            wake_ns = queue.pump(now_ns)
-            if wake_ns is not None:
-                yield wake_ns
+            retry_at_ns = queue.start_next(now_ns)
+            if retry_at_ns is not None:
+                retry_times_ns.append(retry_at_ns)
+        return retry_times_ns

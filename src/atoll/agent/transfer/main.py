@@ -11,21 +11,21 @@ from typing import Any
 from atoll.agent.shard_link import LocalLink, local_links
 from atoll.agent.transfer.messages import (
     PULSE_S,
-    Begin,
     BeginSession,
     Call,
     CancelUpload,
-    Connect,
+    ConnectShard,
     Detach,
     Done,
     Download,
     Downloaded,
-    DownloadRequested,
     ForgetPartial,
     LoopPipe,
     Order,
+    PiecesRequested,
     Pulse,
     Result,
+    TransferSetup,
     Upload,
     Uploaded,
 )
@@ -37,23 +37,26 @@ from atoll.protocol.shared_memory import SharedMemory, plan_of
 from atoll.tensors.layout import make_layout
 
 
-class _Worker:
+class _TransferWorker:
+    """Carries out the agent's orders concurrently."""
+
     def __init__(self, sock: socket.socket) -> None:
         self._orders: asyncio.Queue[Any] = asyncio.Queue()
         self._pipe = LoopPipe(sock, self._orders.put_nowait, lambda: os._exit(0))
         self._links: dict[int, LocalLink] = {}
 
     async def run(self, memory_fd: int) -> None:
-        begin: Begin = await self._orders.get()
-        config = RunConfig.from_dict(begin.settings)
-        memory = SharedMemory(memory_fd, begin.number)
-        layout = make_layout(begin.tensors, config.fragments)
+        setup: TransferSetup = await self._orders.get()
+        config = RunConfig.from_dict(setup.settings)
+        memory = SharedMemory(memory_fd, setup.number)
+        layout = make_layout(setup.tensors, config.fragments)
         memory.grow(plan_of(layout, config))
-        self._links = local_links(begin.shards, memory, layout, config, self._pipe.send)
+        self._links = local_links(setup.shards, memory, layout, config, self._pipe.send)
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._pulse())
             while True:
-                tasks.create_task(self._carry_out(await self._orders.get()))  # tasks begin in order
+                order = await self._orders.get()
+                tasks.create_task(self._carry_out(order))  # tasks begin in the order of their creation
 
     async def _pulse(self) -> None:
         while True:
@@ -62,7 +65,7 @@ class _Worker:
 
     async def _carry_out(self, order: Order) -> None:
         match order:
-            case Connect(shard, access, opening):
+            case ConnectShard(shard, access, opening):
                 endpoint = None if access is None else Endpoint(access)
                 self._links[shard].connect(endpoint, opening)
             case BeginSession(shard):
@@ -81,7 +84,7 @@ class _Worker:
                 return Uploaded(call, upload)
             case Download(call, shard):
                 download = await self._links[shard].download(
-                    order.action, lambda: self._pipe.send(DownloadRequested(call))
+                    order.action, lambda: self._pipe.send(PiecesRequested(call))
                 )
                 return Downloaded(call, download)
             case CancelUpload(call, shard):
@@ -92,14 +95,15 @@ class _Worker:
                 return Done(call)
 
     def _send_pulse(self) -> None:
-        unreachable = {shard: link.unreachable for shard, link in self._links.items() if link.unreachable}
+        reasons = {shard: link.unreachable_reason for shard, link in self._links.items()}
+        unreachable = {shard: reason for shard, reason in reasons.items() if reason is not None}
         self._pipe.send(Pulse(cpu_ns(), unreachable))
 
 
 async def _main(socket_fd: int, memory_fd: int, agent_pid: int) -> None:
     die_with_parent(agent_pid)
     tune_allocator()
-    await _Worker(socket.socket(fileno=socket_fd)).run(memory_fd)
+    await _TransferWorker(socket.socket(fileno=socket_fd)).run(memory_fd)
 
 
 if __name__ == "__main__":

@@ -19,10 +19,11 @@ from atoll.tensors.layout import TensorSpec
 PULSE_S = 1.0
 
 
-class Begin(msgspec.Struct):
-    """The first order. number: of this process, from 1."""
+class TransferSetup(msgspec.Struct):
+    """The first message to a transfer process."""
 
     number: int
+    """Number of the process, from 1. It selects the process's byte counter in shared memory."""
     shards: list[int]
     tensors: tuple[TensorSpec, ...]
     settings: dict[str, Any]
@@ -31,7 +32,7 @@ class Begin(msgspec.Struct):
 # Each order with a `shard` calls one method of that shard's `ShardLink`.
 
 
-class Connect(msgspec.Struct):
+class ConnectShard(msgspec.Struct):
     shard: int
     access: Access | None
     opening: bytes
@@ -72,7 +73,7 @@ class Detach(msgspec.Struct):
 
 Call = Upload | CancelUpload | Download | Detach
 """Orders whose number, `call`, comes back in a `Result`."""
-Order = Connect | BeginSession | ForgetPartial | Call
+Order = ConnectShard | BeginSession | ForgetPartial | Call
 
 
 class Pulse(msgspec.Struct):
@@ -80,9 +81,10 @@ class Pulse(msgspec.Struct):
 
     cpu_ns: int
     unreachable: dict[int, str]
+    """The reason for each shard that cannot be reached."""
 
 
-class DownloadRequested(msgspec.Struct):
+class PiecesRequested(msgspec.Struct):
     """A download has sent its requests, but has not ended yet."""
 
     call: int
@@ -103,17 +105,17 @@ class Done(msgspec.Struct):
 
 
 Result = Uploaded | Downloaded | Done
-Answer = Pulse | UploadSent | DownloadRequested | Result
-_KINDS = Kinds(Begin, *get_args(Order), *get_args(Answer))
+Reply = Pulse | UploadSent | PiecesRequested | Result
+_KINDS = Kinds(TransferSetup, *get_args(Order), *get_args(Reply))
 
 
 class LoopPipe:
-    """A pipe on the event loop. lost: is called once the other process is gone."""
+    """A pipe on the event loop. It calls `receive` with each message, and `on_lost` once the other process is gone."""
 
-    def __init__(self, sock: socket.socket, receive: Callable[[Any], None], lost: Callable[[], None]) -> None:
+    def __init__(self, sock: socket.socket, receive: Callable[[Any], None], on_lost: Callable[[], None]) -> None:
         self._pipe = FrameSocket(sock)
         self._receive = receive
-        self._lost = lost
+        self._on_lost = on_lost
         self._loop = asyncio.get_running_loop()
         self._loop.add_reader(sock, self._exchange)
 
@@ -121,21 +123,25 @@ class LoopPipe:
         self._pipe.put_body(encode_body([item]))
         self._loop.add_writer(self._pipe.sock, self._exchange)
 
-    def block_until(self, done: Callable[[], bool]) -> None:
-        """Exchange messages without the event loop."""
+    def block_until(self, is_done: Callable[[], bool]) -> None:
+        """Exchange messages without the event loop, until `is_done()` or the other process is gone."""
         poll = select.poll()
-        while self._exchange() and not done():
-            poll.register(self._pipe.sock, select.POLLIN | select.POLLOUT * self._pipe.sending)
+        while self._exchange() and not is_done():
+            events = select.POLLIN
+            if self._pipe.sending:
+                events |= select.POLLOUT
+            poll.register(self._pipe.sock, events)
             poll.poll()
 
     def _exchange(self) -> bool:
+        """Send and receive without blocking. Return False if the other process is gone."""
         try:
             self._pipe.flush()
             items = [item for body in self._pipe.receive_bodies() for item in decode_body(body, _KINDS)]
         except LinkLostError:
             self._loop.remove_reader(self._pipe.sock)
             self._loop.remove_writer(self._pipe.sock)
-            self._lost()
+            self._on_lost()
             return False
         if not self._pipe.sending:
             self._loop.remove_writer(self._pipe.sock)
