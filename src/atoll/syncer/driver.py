@@ -85,7 +85,7 @@ from atoll.syncer.shard.host import ShardHost
 from atoll.syncer.shard.worker_thread import WorkerThread
 
 POLL_S = 1.0
-AGAIN = -1
+RESTART = -1
 """Exit status that makes `serve` restart the syncer after a rollback."""
 GOODBYE_S = 3.0
 
@@ -103,7 +103,7 @@ def serve(options: SyncerOptions) -> int:
     while True:
         server = SyncerServer(options)
         status = asyncio.run(server.run())
-        if status != AGAIN:
+        if status != RESTART:
             return status
         options = replace(options, resume=True, after_term=server.held.term.number, port=server.port)
 
@@ -202,7 +202,7 @@ class SyncerServer:
         """Close the tape. After a pause or the end, release the run first, or a standby would take it over."""
         status = self.lifetime.exit_status
         try:
-            if status is not None and status != AGAIN:
+            if status is not None and status != RESTART:
                 self.held.fence()
                 was_preempted = self._pauses.conclude(status)
                 self.held.release(offered=was_preempted)
@@ -522,7 +522,7 @@ class SyncerServer:
             self._write(line)
         await self._tape_writer.all_stored()
         pause_status = self._pauses.exit_status
-        self.lifetime.finish(AGAIN if pause_status is None else pause_status)
+        self.lifetime.finish(RESTART if pause_status is None else pause_status)
 
 
 def _to_stderr(text: str) -> None:

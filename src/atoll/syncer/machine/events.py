@@ -311,7 +311,7 @@ class Merge:
     band_rows: Annotated[int, Meta(ge=2, le=BAND_ROWS[-1])] = FIRST_ROWS
     """Largest width of the bands that are orthogonalized."""
     adopts: bool = False
-    """Whether the run takes over one learner's model after a long outage: plain averaging, no momentum (R43)."""
+    """Whether the run takes over one learner's model after a long outage, without outer momentum (R43)."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -420,7 +420,8 @@ class Syncer:
             case Heartbeat():
                 self.roster.record_steps(member, message.steps, waiting=message.waiting)
                 self._rank_waits.receive(member, message)
-                self._seeding.keep_waiting(member, has_model=self.fragments.seeded and not self.fragments.lost)
+                is_model_served = self.fragments.seeded and not self.fragments.lost
+                self._seeding.keep_waiting(member, is_model_served=is_model_served)
             case Anchors():
                 if self._recovery is not None:
                     self._recovery.record_anchors(member, message)

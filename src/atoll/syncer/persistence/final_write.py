@@ -24,7 +24,7 @@ T = TypeVar("T")
 async def write_at_last(
     what: str, work: Callable[[], Awaitable[T]], run_dir: Location, show: Callable[[str], None]
 ) -> T:
-    """Repeat `work` for up to END_WAIT_S while its store is full or unreachable. Then it raises RunError."""
+    """Repeat `work` while the store is full or unreachable. Raises RunError after END_WAIT_S."""
     retry = WriteRetry(lambda error: show(f"{_failed(what, error)}; waiting up to {END_WAIT_S:.0f} s for the store"))
     while True:
         try:

@@ -26,6 +26,7 @@ BUCKET_INTERVAL_S = 10.0
 STALL_S = 5.0
 GIVE_UP_S = 10.0
 GIVE_UP_SLOW_S = 60.0
+"""Seconds after which a pause gives up on a store that returns errors, and on one that does not answer."""
 
 
 class TapeWriter:
@@ -122,7 +123,7 @@ class TapeWriter:
 
     @property
     def is_hopeless(self) -> bool:
-        """Whether a pause should give up on the store. One that is only slow may be receiving its checkpoint."""
+        """Whether a pause should give up on the store. A slow store gets longer: it may be saving the checkpoint."""
         return self.failing_s > (GIVE_UP_S if self._has_error else GIVE_UP_SLOW_S)
 
     def store_soon(self) -> None:

@@ -24,7 +24,7 @@ OBSERVERS_CALLS = ("Observe", "Fetch", "Measure", "Status", "Follow")
 """The calls that a read-only ticket allows."""
 LIMITED_CALLS = (*OBSERVERS_CALLS, "Watch", "Evaluated", "EvaluationFailed", "ConfirmStop")
 LINGER_S = 60.0
-"""Seconds for which a learner may transfer bytes after its control stream ended: it may notice that late."""
+"""Seconds for which a learner may still transfer bytes after its control stream has ended."""
 LINGERING_MAX = 8192
 OBSERVER_CALLS_MAX = 256
 """Maximum number of open calls per site for each method in LIMITED_CALLS."""
@@ -161,7 +161,7 @@ class AccessControl(grpc.aio.ServerInterceptor):  # type: ignore[misc]
 
 
 async def _run_as_stream(handler: Any, requests: Any, context: Any) -> None:
-    """Run a handler of any kind. If gRPC itself waited for a single request, nothing could end the call meanwhile."""
+    """Run a handler of any kind as a stream, so that the call can be ended while it waits for its request."""
     if handler.stream_stream is not None:
         await handler.stream_stream(requests, context)
         return

@@ -19,7 +19,7 @@ from atoll.syncer.serving.tape_quota import TapeQuota
 
 HELLO_WAIT_S = 20.0
 OUTCOME_BYTES = 250
-"""Quota that an Announce costs in advance, because its outcome reaches the tape later."""
+"""Bytes of a site's tape quota that an Announce costs at once, for the line with its outcome that follows later."""
 
 
 @dataclass(frozen=True, slots=True)

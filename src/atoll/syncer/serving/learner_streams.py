@@ -23,7 +23,7 @@ class LearnerStreams:
         """The session of each stream that has been welcomed."""
 
     def send(self, number: int, message: SyncerMessage, holder: str) -> None:
-        """Send a message on a stream. A Welcome also names the `holder` of the term, and admits the session's bytes."""
+        """Send a message on a stream. A Welcome gets the term's `holder`, and opens the shards to the session."""
         stream = self.control.streams.get(number)
         if stream is None:
             return

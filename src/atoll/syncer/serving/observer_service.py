@@ -54,7 +54,7 @@ CHUNK_BYTES = 256 * 1024
 LAST_FETCH_S = 60.0
 """Seconds for which the syncer stays at the end of a run for downloads of its last model."""
 RETURN_S = 10.0
-"""Seconds within which an observer that follows the run asks for the next model, after it received one."""
+"""Seconds for which the syncer expects an observer to ask for the next model, after it has received one."""
 STALL_S = 60.0
 """Seconds after which a fetch ends if its receiver reads nothing."""
 LEARNERS_BUSY_NS = 300_000_000

@@ -1,7 +1,7 @@
 """One upload in progress: digests, norms and finite checks per range.
 
 The digest and the sums of squares of a range are computed together, right after its last byte arrived. Pieces arrive in
-any order. One of them has the sender's digests of all ranges, and ranges that differ count as missing again.
+any order. One of them carries the *seal*: the sender's digests of all ranges. Ranges that differ are requested again.
 A quantized upload is decoded and checked once all of its code has arrived.
 """
 

@@ -159,7 +159,7 @@ class BulkService:
 
     @contextlib.contextmanager
     def _tracking(self, session: SessionId, call: OpenCall) -> Iterator[None]:
-        """Count a stream. A session that has twice its share loses its oldest ones, which are most likely dead."""
+        """Count a stream. A session with over twice its share of streams loses the oldest, which are likely dead."""
         earlier_max = self._connections_max
         own = self._streams.setdefault(session, [])
         own.append(call)
@@ -213,6 +213,7 @@ class BulkService:
     # ------------------------------------------------------------ uploads
 
     async def _upload(self, session: SessionId, piece: UploadPiece) -> bytes:
+        """Store a piece if its upload is expected, and answer with the state of that upload."""
         key = ContributionId(session, piece.fragment, piece.seq)
         arrival = await self.uploads.wait_for(key, piece.admission)
         stored_ns = None

@@ -134,7 +134,7 @@ class Checkpointer:
 
     def _write(self, saving: _Saving, fragment: int, tensors: Tensors) -> None:
         momentum = tensors.momentum
-        # A momentum of zeros is omitted. Its first value usually saves the scan.
+        # A momentum of all zeros is omitted. Checking its first value avoids most full scans.
         if momentum is not None and momentum[0] == 0 and not momentum.any():
             tensors = tensors._replace(momentum=None)
         saving.hashes[fragment] = write_tensors(file_of(self._run, saving.action.name, fragment, self._shard), tensors)

@@ -356,9 +356,8 @@ class ShardDriver:
     @property
     def published(self) -> Mapping[int, Published]:
         """The updates of all fragments; empty while one is missing."""
-        return (
-            self._service.updates.published if len(self._service.updates.published) == len(self._merger.grids) else {}
-        )
+        published = self._service.updates.published
+        return published if len(published) == len(self._merger.grids) else {}
 
     def close(self) -> None:
         """Wait for the work in progress and drop its results."""

@@ -61,7 +61,7 @@ class Mix(NamedTuple):
     """The merge of one tensor: the sum of the deltas, each times its coefficient, all times `scale`."""
 
     coefficients: tuple[float, ...]
-    """One per contribution. With weight decay, a last one subtracts a share of the published values."""
+    """One per contribution. With weight decay, one more applies to the published values, to take the decay out."""
     scale: float
     kept: float = 1.0
     """Share of the tensor that weight decay leaves."""
@@ -441,7 +441,7 @@ def _mix(
     shares: Sequence[float],
     scale: float,
 ) -> Mix:
-    """Return the merge of a tensor before its rule's gain. Clipping a delta clips its decay too."""
+    """Return the mix of one tensor, without its rule's gain. A delta's clip factor also applies to its decay."""
     clipped = tuple(map(mul, coefficients, clips))
     if decays is None:
         return Mix(clipped, scale)

@@ -150,7 +150,7 @@ class ShardServer:
         asyncio.get_running_loop().call_later(LINGER_S if lingers else 0, serving.cancel)
 
     async def _open_connection(self) -> _SyncerConnection:
-        """Open the port that learners have received, or another one if it stays taken."""
+        """Return a new connection. It listens on the port that learners already use, unless that stays taken."""
         tries = PORT_TRIES if self._port_published else 0
         for _ in range(tries):
             try:

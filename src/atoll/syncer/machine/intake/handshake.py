@@ -77,7 +77,7 @@ class Handshake:
         return self._conflict_with_others(hello)
 
     def _conflict_with_others(self, hello: Hello) -> Refuse | None:
-        """Compare the settings that the run's first learner lacked, such as a tokenizer, with those of the others."""
+        """Compare the model's settings with those of online learners. The first learner may have lacked some."""
         if hello.extra == self._layout.extra:
             return None
         for member in self._roster.present():

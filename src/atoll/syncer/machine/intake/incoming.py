@@ -63,13 +63,13 @@ class IncomingContributions:
         if fault is not None:
             return fault
         unsettled = member.account.unsettled(message.fragment)
-        # A claim of more tokens than it has ever computed is no fault: `_refusal` treats it as an invalid weight.
+        # A claim of more tokens than the learner has ever computed is left to `_refusal`, which evicts nobody.
         if unsettled < message.c_tokens <= message.counters.tokens:
             return (
                 f"it sent {message.c_tokens} tokens for fragment {message.fragment}, but only {unsettled} have no "
                 "outcome yet"
             )
-        self._roster.mark_adopted(member)
+        self._roster.mark_model_loaded(member)
         self._roster.record_steps(member, message.own_step, waiting=False)
         member.history.newest_seq[message.fragment] = message.seq
         refusal = self._refusal(member, message)
@@ -109,7 +109,7 @@ class IncomingContributions:
         if not weight_is_valid(message):
             return Reason(ReasonCode.INVALID_WEIGHT, f"{message.c_tokens} tokens in {message.c_steps} steps")
         slots = self._slots
-        # While nobody trains, slots for handed-over work come on top of the run's length.
+        # The last work of a learner that has exited may need extra slots, which do not count toward the length.
         may_add_slots = member.uploading and slots.reached < slots.last
         if message.slot > slots.last and not may_add_slots:
             slot = slots.live.get(message.slot)

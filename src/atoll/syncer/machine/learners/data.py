@@ -27,7 +27,7 @@ from atoll.syncer.machine.learners.members import Member, Roster
 LEAST_MAX = 2**22
 """Cap on the minimum lease size that a learner may request. Keeps positions within 64 bits."""
 DIFFERENT_MAX = 0.25
-"""Share of a fingerprint's rows that may differ, because a learner can overlook a rare random augmentation."""
+"""Share of the sampled rows that may differ between equal data sets, because some are augmented at random."""
 LENGTH_TOLERANCE = 0.01
 """Share by which the lengths of two data sets may differ. Packing the same text with more processes adds a few rows."""
 UNREAD_SHARE_MAX = 0.03
@@ -47,7 +47,7 @@ INDEPENDENT = "so some rows will repeat, and an epoch may cover only 75% of them
 
 
 def free_rows(ctx: Context, member: Member, before: int = BEYOND_ALL_ROWS) -> None:
-    """Let others lease a learner's unread rows below the position `before`. The learner is not told to stop."""
+    """Let others lease a learner's unread rows below the position `before`. The learner may still read them too."""
     if ctx.data.has_unread(member.session, before):
         ctx.write(DataReturnLine(ctx.now_ns, member.session, before), sync=True)
 
@@ -127,7 +127,7 @@ class SharedData:
         self._ctx.send(member.stream, RowsGranted(share.number, share.granted, "", share.loader, growth))
 
     def _choose_ranges(self, number: int, wanted: int, least: int) -> tuple[RowRange, ...]:
-        """Choose a lease. Offline learners first lose their unread rows of any epoch that is about to end."""
+        """Choose a lease. If an epoch is about to end, first take its unread rows back from offline learners."""
         ledger = self.ledger
         rows = ledger.sources[number].rows
         lease_end = ledger.sources[number].next + least

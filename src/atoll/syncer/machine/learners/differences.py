@@ -15,7 +15,7 @@ WINDOW_ROUNDS = 2
 DATA_WINDOWS = 10
 """Windows in a row in which the data may differ without a notice."""
 LR_FACTOR = 1.2
-"""Two learning rates differ if one stays above the other's highest by this factor for a whole window."""
+"""Two learners' rates differ if, within a window, the lowest of one is this many times the highest of the other."""
 
 
 class Differences:

@@ -1,4 +1,8 @@
-"""Chooses the pieces of a lease (R48). `lease_size.py` decides how large it is."""
+"""Chooses the pieces of a lease (R48). `lease_size.py` decides how large it is.
+
+A *piece* is a file, or a range of the equal *parts* into which a file's samples are divided. Pieces that a reader has
+returned are leased first, and then the files that nobody has taken in this epoch.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +16,7 @@ from atoll.storage.tape.file_ledger import FileLedger, Position
 from atoll.syncer.machine.learners.lease_size import Supply, lease_files, preferred_files
 
 COMPLETE_SHARE = 0.75
-"""Share of its planned size at which a lease or a piece is complete. Adding the rest would cost reading a file."""
+"""A lease is complete at this share of its planned size, because the rest is not worth reading another file."""
 CANDIDATES_MAX = 16
 """Number of free pieces that are searched for a file that the lease does not have yet."""
 PIECES_MIXED = 4
@@ -208,7 +212,7 @@ class LeasePlanner:
 
 
 def _piece_parts_max(source: Source, want: Want) -> int:
-    """Return the largest size of one piece. Even the short leases of a run by epochs need files to interleave."""
+    """Return the largest size of one piece. A run by epochs cuts its short leases, so that each mixes files."""
     if not want.epochs or want.is_trial or source.width <= 1:
         return PARTS
     files_to_mix = min(PIECES_MIXED, source.files)

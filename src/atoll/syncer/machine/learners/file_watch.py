@@ -29,7 +29,9 @@ class FileWatch:
         self._ctx = ctx
         self._roster = roster
         self._keys: set[str] = set()
+        """Keys of the problems that were published last."""
         self._unleased: dict[str, Problem | None] = {}
+        """For each learner's name, its problem with samples that it read without a lease."""
 
     def review(self, member: Member, request: FilesRequest) -> bool:
         """Update the problems after a learner's request. Return whether that learner must wait."""
@@ -40,16 +42,18 @@ class FileWatch:
         held = self._held_pieces()
         for source, readers in self._sources().items():
             everywhere = unreadable_everywhere(list(readers))
-            common = source_problem(everywhere, max(own.source.files for own in readers))
-            if common is not None:  # A skip that turns into a wait needs a new key, or it would not be logged.
-                problems[f"unreadable {source} {common.is_blocking}"] = common
+            of_all_sites = source_problem(everywhere, max(own.source.files for own in readers))
+            if of_all_sites is not None:
+                # Only a new key is logged. So the key changes when the run stops skipping the files, and waits.
+                problems[f"unreadable {source} {of_all_sites.is_blocking}"] = of_all_sites
             for own, reader in readers.items():
-                local = self._site_problem(reader, own, everywhere)
-                problems[f"unreadable {source} at {reader.session.name}"] = local
+                of_one_site = self._site_problem(reader, own, everywhere)
+                problems[f"unreadable {source} at {reader.session.name}"] = of_one_site
                 if reader is member:
-                    own_problems += [common, local]
+                    own_problems += [of_all_sites, of_one_site]
             problems[f"repeats {source}"] = early_repeats({own: held[own] for own in readers})
-        problems |= {f"unleased {name}": problem for name, problem in self._unleased.items()}
+        for name, problem in self._unleased.items():
+            problems[f"unleased {name}"] = problem
         self._publish(problems)
         return any(problem.is_blocking for problem in own_problems if problem is not None)
 
@@ -61,15 +65,19 @@ class FileWatch:
         for want, lease in zip(wants, leases, strict=True):
             own = member.data.files[want.key]
             position = self._ctx.data.files.position(own.number)
-            if want.epochs and own.unreadable and any(piece.epoch > position.epoch for piece in lease):
-                everywhere = unreadable_everywhere(list(self._sources()[own.number]))
-                names = {file.file for file in everywhere} & own.bits.keys()
-                untaken = [name for name in names if not own.is_taken(name, position)]
-                free = [
-                    piece for piece in position.free.values() if piece.file in names and piece.epoch == position.epoch
-                ]
-                return (len(untaken) + unread_files(free, own.file_samples)) / own.source.files
+            begins_epoch = any(piece.epoch > position.epoch for piece in lease)
+            if want.epochs and own.unreadable and begins_epoch:
+                return self._skipped_files(own) / own.source.files
         return 0.0
+
+    def _skipped_files(self, own: OwnFiles) -> float:
+        """Return how many files' worth of the current epoch is left in files that no site can read."""
+        position = self._ctx.data.files.position(own.number)
+        everywhere = unreadable_everywhere(list(self._sources()[own.number]))
+        names = {file.file for file in everywhere} & own.bits.keys()
+        untaken = [name for name in names if not own.is_taken(name, position)]
+        free = [piece for piece in position.free.values() if piece.file in names and piece.epoch == position.epoch]
+        return len(untaken) + unread_files(free, own.file_samples)
 
     def _sources(self) -> defaultdict[int, SourceReaders]:
         sources = defaultdict[int, SourceReaders](dict)

@@ -34,7 +34,7 @@ WEIGHT_DECIMALS = 3
 
 
 def free_files(ctx: Context, member: Member, source: int | None = None) -> None:
-    """Let others lease a learner's unread pieces, of all sources or of one. The learner is not told to stop."""
+    """Let others lease a learner's unread pieces, of all sources or of one. The learner may still read them too."""
     pieces = tuple(ctx.data.files.pieces_of(member.session))
     if source is not None:
         pieces = tuple(piece for piece in pieces if piece.source == source)
@@ -98,7 +98,7 @@ class FileLeases:
         ctx.send(member.stream, answer)
 
     def _leases(self, member: Member, wants: Sequence[Want]) -> Iterator[tuple[Piece, ...]]:
-        """Yield one lease for each reader's request. They share the pieces that the learner may still hold."""
+        """Yield one lease for each reader's request. The learner's limit on pieces is divided among them."""
         if not wants:
             return
         ledger = self._ctx.data.files
@@ -120,7 +120,7 @@ class FileLeases:
             yield lease
 
     def _make_planner(self, member: Member, own: OwnFiles, held: Sequence[Piece]) -> LeasePlanner:
-        """Prepare the leases of one source. Near the end of an epoch, offline learners first lose their pieces."""
+        """Prepare the leases of one source. Near the end of an epoch, take pieces back from offline learners."""
         ctx = self._ctx
         ledger = self._ctx.data.files
         untaken_files = (own.mask & ~ledger.position(own.number).taken).bit_count()
@@ -221,7 +221,7 @@ class FileLeases:
             probes = dict(entry.probes)
             probes_equal = [probes[name] == checksum for name, checksum in source.probes if name in probes]
             share = len(bits.keys() & names) / max(len(names), len(bits))
-            # Checksums of the same files decide. Without any, the names alone must do.
+            # If both have checksums of the same files, these decide. Otherwise half of the names must be equal.
             is_match = any(probes_equal) if probes_equal else share >= 1 / 2
             if is_match:
                 scores[number] = share

@@ -38,7 +38,7 @@ def _data_kind(counters: Counters) -> str:
 def elect(candidates: Sequence[Member]) -> Member:
     """Return the lead: the strong learner with the quickest steps. All candidates must have a measured speed.
 
-    A learner whose batch is far above the median probably counts another unit, and is not eligible.
+    A learner whose batch is far above the median probably miscounts its tokens, and is not eligible.
     """
     batch_max = UNITS_FACTOR * median_low(m.batch_tokens for m in candidates)
     eligible = [m for m in candidates if m.batch_tokens <= batch_max]

@@ -3,7 +3,7 @@
 The unit is one token's work on one fragment. Each has exactly one outcome, so that no work is lost silently (R8):
 
     computed = merged + overwritten + lost + pending          per fragment, always
-    pending  = local + in flight                              a sum of the learner's two, never a remainder
+    pending  = local + in flight                              both are counted, not derived from the rest
 """
 
 from __future__ import annotations

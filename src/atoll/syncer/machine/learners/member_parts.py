@@ -133,7 +133,7 @@ class RunPosition:
     """A learner's progress in the run's units. `RunProgress` moves it together with the run's own."""
 
     clock: int = 0
-    """Position on the run's clock, in steps of the run; 0 if the run has left the learner behind."""
+    """Position on the run's clock, in steps of the run; 0 after a slot for which the learner was not ready."""
     stride: int = 1
     """Number of its steps that count as one step of the run; above 1 if its batch is much smaller than the run's."""
     passes: float = 0.0
@@ -208,7 +208,7 @@ class WorkHistory:
         return None if last is None else last.size
 
     def rounds_since_merge(self, slot: int, config: RunConfig) -> float:
-        """Return the rounds since it was merged into this slot's fragment, or since `first_slot`; at least 1."""
+        """Return the rounds since the learner's last merge into this slot's fragment, or its join; at least 1."""
         last = self.last_work.get(config.fragment_of(slot))
         since_slot = self.first_slot if last is None else last.slot
         return max(1.0, (slot - since_slot) / config.fragments)
@@ -231,10 +231,10 @@ class WarningCounts:
     _missed_fragments: set[int] = field(default_factory=set)
 
     def record_miss(self, fragment: int, now_ns: int, config: RunConfig) -> bool:
-        """Count a missed contribution. Return whether it completes a whole round of misses since the last merge."""
+        """Count a missed contribution. Return whether the learner has now missed every fragment since a merge."""
         if not self._first_miss_ns:
             self._first_miss_ns = now_ns
-        # With quick steps, any pause of a busy machine outlasts a round, and the next merge includes that work.
+        # Misses within a liveness timeout do not count, because a brief stall can outlast a round of quick steps.
         if now_ns < self._first_miss_ns + config.liveness_timeout_ns or fragment in self._missed_fragments:
             return False
         self._missed_fragments.add(fragment)

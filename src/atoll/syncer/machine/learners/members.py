@@ -115,7 +115,7 @@ class Member:
     transfer_ns: Average
     """Time from the announcement of a contribution to its arrival."""
     state: MemberState = MEMBER.initial
-    adopted: bool = False
+    has_model: bool = False
     """Whether it has loaded its first parameters from the syncer."""
     declared: bool = False
     """Whether it has announced all its work for the final round."""
@@ -392,7 +392,7 @@ class Roster:
             _restored_history(merged, outcomes, slot),
             transfer_ns=Average(self._config.average_rate),
             state=MemberState(previous.state),
-            adopted=previous.adopted,
+            has_model=previous.adopted,
         )
         self._newest[name] = max(previous.session.generation, self.newest_generation(name))
         if member.state is MemberState.ENDED:
@@ -509,7 +509,7 @@ class Roster:
         """Record a sign of life; a member that was away is back."""
         member.liveness.last_sign_ns = self._ctx.now_ns
         if member.state is MemberState.AWAY and member.stream is not None:
-            cause = MemberCause.RETURNED if member.adopted else MemberCause.RETURNED_EARLY
+            cause = MemberCause.RETURNED if member.has_model else MemberCause.RETURNED_EARLY
             member.pace.begin_catching_up(self._ctx.now_ns)
             self.move(member, cause, Reason(ReasonCode.BACK))
             self._track_deadline(member)
@@ -524,15 +524,15 @@ class Roster:
     def record_report(self, member: Member, steps: int) -> int:
         """Time the cumulative steps of a report, and return how many of them are new."""
         new_steps = member.pace.record_steps(steps, self._ctx.now_ns)
-        self.mark_adopted(member)
+        self.mark_model_loaded(member)
         self._track_deadline(member)
         return new_steps
 
-    def mark_adopted(self, member: Member) -> None:
-        """Record that a member has loaded its first parameters, as any report or announcement proves."""
-        if member.adopted:
+    def mark_model_loaded(self, member: Member) -> None:
+        """Record that a member has loaded its first parameters. Any report or announcement proves that."""
+        if member.has_model:
             return
-        member.adopted = True
+        member.has_model = True
         member.liveness.last_advance_ns = self._ctx.now_ns
         if member.state is MemberState.JOINING:
             self.move(member, MemberCause.REPORTED, Reason(ReasonCode.FIRST_PARAMETERS))

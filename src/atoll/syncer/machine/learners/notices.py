@@ -23,7 +23,7 @@ class LearnerNotices:
         """Name of the learner that began with these batches, by their checksum."""
 
     def show_notes(self, member: Member, notes: Sequence[tuple[str, str]]) -> None:
-        """Show a learner's new notes, given as (topic, text). Most are shown only for the first learner with them."""
+        """Show a learner's new notes, given as (topic, text). Only notes on wasted work repeat for each learner."""
         name = member.session.name
         joined_earlier_syncer = member.session.generation < self._roster.term << GENERATION_SHIFT
         for topic, text in notes[member.warnings.notes :]:

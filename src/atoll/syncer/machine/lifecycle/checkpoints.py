@@ -32,7 +32,7 @@ WAIT_MIN_NS = 2 * SECOND_NS
 WAIT_SMALL_NS = 30 * SECOND_NS
 WAIT_MAX_NS = 900 * SECOND_NS
 WAIT_SHARE = 10
-"""A small model waits this fraction (1/10) of the syncer's uptime, from WAIT_MIN_NS up to WAIT_SMALL_NS."""
+"""A small model is saved every uptime / WAIT_SHARE, within the bounds WAIT_MIN_NS and WAIT_SMALL_NS."""
 RETRY_NS = 2 * SECOND_NS
 
 
@@ -45,9 +45,11 @@ def wait_ns(size_bytes: int, uptime_ns: int) -> int:
 def least_useful(slots: Sequence[int]) -> int:
     """Return the index of the checkpoint to remove, given the checkpoints' slots in ascending order.
 
-    The aim is many recent checkpoints and a few old ones, so the one whose neighbors are closest in age goes. Two are
-    protected: the oldest, from the first half of the run, and the first that is at least twice as far into the run.
-    That one replaces the oldest when it falls into the first half itself.
+    The aim is many recent checkpoints and a few old ones, so the one whose neighbors are closest in age goes. The
+    oldest stays, so that the run can return to its first half. So does its successor, which is at least twice as far
+    into the run, and which replaces the oldest once the run has doubled in length again.
+
+    For example, of the slots 100, 200, 300, 340 and 380, slot 300 goes. Once the newest is at 400, slot 100 goes.
     """
     is_second_in_first_half = len(slots) > 1 and 2 * slots[1] <= slots[-1]
     if len(slots) < 4 or is_second_in_first_half:

@@ -34,6 +34,7 @@ from atoll.syncer.machine.slots.tuning import ENDED, ENDING, described, length_i
 LOADING_WAITS = 4
 """Factor on the wait at the start if all learners are connected but some are still downloading the model."""
 FINISH_TRANSFERS = 4
+"""Number of transfers of the whole model for which each phase of the finish allows time."""
 DOWNLOAD_MAX_NS = 3600 * SECOND_NS
 BUSY_NOTICE_NS = 300 * SECOND_NS
 EXTENSION_FACTOR_MAX = 10
@@ -231,7 +232,7 @@ class Finish:
             self._roster.end(member, member.end.reason)
 
     def _phase_timeout_ns(self) -> int:
-        """Return the time limit of a phase: a liveness timeout, plus 4 model transfers and 2 steps of the slowest.
+        """Return a phase's time limit: a liveness timeout, plus 4 transfers and 2 steps of the slowest learner.
 
         The steps are included because a learner reads messages only at step boundaries.
         """
@@ -286,7 +287,10 @@ class Finish:
             self._ctx.notice(f"the end of the run waits for {', '.join(busy)}, which may be evaluating, saving or hung")
 
     def _find_strongest(self) -> list[Member]:
-        """Return the fastest learners. Once one has delivered, the others get less time, unless the run needs them."""
+        """Return the fastest learners. Once one of them has uploaded its last work, the others get less time.
+
+        The synchronous modes and runs with private data need everyone's work, so they have no such learners.
+        """
         if self._config.locked or self._ctx.fleet.private:
             return []
         speeds = [(m, self._roster.throughput(m)) for m in self._roster.ready()]
@@ -296,8 +300,8 @@ class Finish:
     def _shorten_final_round(self) -> None:
         """Limit the wait for the others, because a strong learner has uploaded its last work (R22).
 
-        The wait is the longest of the final round's duration so far, the liveness timeout, the time to train the
-        missing work, and some round trips of the farthest learner.
+        The others get the longest of these times: the final round's duration so far, the liveness timeout, the time
+        that it would take to train their missing work again, and a few round trips to the farthest learner.
         """
         assert self._deadline_ns is not None
         now_ns = self._ctx.now_ns
@@ -308,7 +312,7 @@ class Finish:
         self._move_deadline(min(self._deadline_ns, self._latest_ns))
 
     def _missing_work_ns(self) -> int:
-        """Return the time in which the strongest learner would train the missing work. Old work counts for nothing."""
+        """Return the time in which the strongest learner would train the missing work, except work that is stale."""
         fresh_ns = FRESH_ROUNDS * self._config.fragments * self._slots.interval_ns
         missing = [m for m in self._roster.returning() if not _has_delivered(m)]
         tokens = sum(self._roster.throughput(m) * min(m.unmerged_ns, fresh_ns) for m in missing)
@@ -346,11 +350,11 @@ class Finish:
         if not any(slot.state is SlotState.FINAL for slot in self._slots.live.values()):
             return False
         assert self._deadline_ns is not None
-        expected = [m for m in self._roster.returning() if m.adopted and not m.declared]
+        expected = [m for m in self._roster.returning() if m.has_model and not m.declared]
         late = self._ctx.now_ns >= self._deadline_ns
         if expected and not late:
             return False
-        missing = ", ".join(m.session.name for m in self._roster if m.adopted and not m.declared)
+        missing = ", ".join(m.session.name for m in self._roster if m.has_model and not m.declared)
         if missing:
             self._ctx.notice(f"the run finishes without {missing}; work that they had not sent is lost")
         self._slots.close_final(ReasonCode.TIME_OVER if expected else ReasonCode.ALL_DECLARED)
@@ -361,7 +365,7 @@ class Finish:
         assert self._deadline_ns is not None
         if not self._checkpoints.demand():  # The final checkpoint may have turned out to be damaged.
             return False
-        if not any(m.present or m.adopted for m in self._roster.returning()):
+        if not any(m.present or m.has_model for m in self._roster.returning()):
             self.move(PhaseCause.ALL_LEFT, ReasonCode.ALL_LEFT)
         elif self._ctx.now_ns >= self._deadline_ns:
             self.move(PhaseCause.TIME_OVER, ReasonCode.LEAVE_WAIT_OVER)

@@ -186,10 +186,10 @@ class Seeding:
             for member in self._roster.present():
                 self._ctx.send(member.stream, SeedProgress(session.name, len(self._arrived)))
 
-    def keep_waiting(self, member: Member, *, has_model: bool) -> None:
+    def keep_waiting(self, member: Member, *, is_model_served: bool) -> None:
         """Keep a joining learner from timing out while the model is copied, saved or loaded, which moves no bytes."""
         in_time = self._ctx.now_ns < member.liveness.granted_ns + self._ctx.config.hang_timeout_ns
-        if not has_model and not member.adopted and in_time:
+        if not is_model_served and not member.has_model and in_time:
             self._ctx.send(member.stream, SeedProgress(member.session.name, 0, preparing=True))
 
     def clock_jumped(self, gap_ns: int) -> None:

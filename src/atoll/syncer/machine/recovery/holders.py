@@ -153,7 +153,7 @@ class Holders:
         return self._ctx.now_ns >= since_ns + timeouts * self._ctx.config.liveness_timeout_ns
 
     def is_stuck(self, holder: Holder, *, replaceable: bool) -> bool:
-        """Return whether its uploads take too long. Mere silence counts only if it is `replaceable` by another."""
+        """Return whether a learner's uploads take too long. If it is `replaceable`, a shorter silence is enough."""
         silent = replaceable and self.has_passed(SILENT_TIMEOUTS, holder.moved_ns)
         return silent or self.has_passed(WAIT_MAX_TIMEOUTS, holder.delivered_ns)
 

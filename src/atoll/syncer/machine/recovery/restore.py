@@ -72,7 +72,7 @@ class Recovery:
         self._loader = CheckpointLoader(ctx, checkpoints, shards)
         self._began_ns = ctx.now_ns
         self._finish_from_ns = ctx.now_ns
-        """Start of the time by which the run's finish will be extended."""
+        """Time at which the recovery began, plus any time for which the syncer was suspended since."""
         self._review_ns = ctx.now_ns
         self._progress_ns = ctx.now_ns
         self._transfers: dict[int, _Transfer] = {}
@@ -293,7 +293,7 @@ class Recovery:
         if self._ctx.now_ns >= self._progress_ns + PROGRESS_NS:
             self._progress_ns = self._ctx.now_ns
             for member in self._roster.present():
-                if not member.adopted:
+                if not member.has_model:
                     self._ctx.send(member.stream, progress)
 
     def record_arrival(self, event: ValuesArrived, shard: int = 0) -> None:
@@ -373,7 +373,7 @@ class Recovery:
         lines = [line for _, line in sorted(self._lines.items())]
         fetched = sum(1 for line in lines if line.learner)
         merges = sum(line.undone_merges for line in lines)
-        if not (fetched or merges) and self._base is not None:  # Make no claim about lost work: this may be a rollback.
+        if not (fetched or merges) and self._base is not None:  # A rollback ends here too, so work may be lost.
             return f"the model is back from the checkpoint of slot {self._base.slot}"
         tokens = self._mean_by_size([line.undone_tokens for line in lines])
         lost = f"{tokens:,.0f} merged tokens are lost" if tokens else "no work is lost"

@@ -15,7 +15,7 @@ from atoll.syncer.machine.learners.members import Roster
 LONGER_MIN = 1.3
 """A notice recommends a longer run if it would need at least this many times its length to match one machine."""
 ELECTION_ROUNDS = 2
-"""Rounds in which the translation follows the run's batch. The first learners elect their lead in that time."""
+"""Rounds in which a change of the run's batch still changes the hyperparameters. The lead is elected in that time."""
 RATIO_TOLERANCE = 0.15
 """Smaller relative changes of the batch ratio are ignored as padding. They would move the learning rate by 5%."""
 
@@ -42,7 +42,7 @@ class Adaptation:
         return [speed for speed in speeds if speed]
 
     def _shortfall(self, speeds: list[float]) -> float:
-        """Return how many times fewer steps the run takes than the recipe would take on one machine."""
+        """Return the ratio of the recipe's steps on one machine to the steps of this run."""
         if not speeds:
             return 1.0
         # Unlike the squares in `effective_learners`, hypot cannot underflow if a learner reports a tiny speed.
@@ -52,8 +52,8 @@ class Adaptation:
     def with_lr_factor(self, line: TrafficLine, run_steps: float) -> TrafficLine:
         """Return the line with the current factor on the learning rate.
 
-        Losing a learner must not raise the rate, although a fleet without its fastest learner counts as larger, because
-        its speeds are more even. So while any learner is missing, the full fleet's factor is the limit.
+        The factor grows with the effective number of learners. Losing the fastest learner can raise that number,
+        because the others' speeds are more even. So while a learner is missing, the full fleet's factor is the limit.
         """
         config = self._ctx.config
         speeds = self._speeds()

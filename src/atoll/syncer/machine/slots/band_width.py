@@ -1,5 +1,7 @@
 """Chooses the widest bands that the syncer has time to orthogonalize (R47).
 
+A *band* is a group of adjacent rows or columns of a matrix. Wider bands give a lower loss, but cost more CPU time.
+
 Neither the time of a step nor the speed of the cores is known in advance. So a run begins with narrow bands, and the
 times of their merges predict those of other widths.
 """

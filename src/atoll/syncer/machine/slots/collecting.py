@@ -84,7 +84,7 @@ class Collecting:
         deadlines = self._deadlines(slot, final=final)
         counted = [c for c in slot.participants if c.session.name not in self._ctx.fleet.excluded]
         complete = sum(1 for c in counted if c.complete)
-        # Slow learners count here: they do not delay the pace, but their uploads get the usual time.
+        # Unlike the quorum that opens a slot, this one includes slow learners, so that their uploads get time.
         has_quorum = complete >= min(self._ctx.tuned.quorum_of(len(self._roster.ready())), len(counted))
         now_ns = self._ctx.now_ns
         return now_ns >= deadlines.latest_ns or (has_quorum and now_ns >= deadlines.with_quorum_ns)
@@ -97,7 +97,7 @@ class Collecting:
         start_ns = slot.times.closed_ns + max((c.deferred_ns for c in slot.participants), default=0)
         limit_ns = max(self._config.interval * step_ns // 2, 1)
         if len(slot.participants) >= len(self._roster.ready()) and not any(c.complete for c in slot.participants):
-            # If everyone is late, the syncer itself may be slow. Only a merge measures that and lengthens the interval.
+            # If all uploads are late, the syncer may be the slow one. It must merge once to measure that, so it waits.
             limit_ns = max(limit_ns, self._config.liveness_timeout_ns)
         return _Deadlines(start_ns + self._config.overlap * step_ns, start_ns + limit_ns)
 

@@ -3,6 +3,10 @@
 A slot reaches its *quorum* when enough learners have trained the steps that it covers. It then waits for others during
 a *grace window*, and closes. Whatever was announced for it by then takes part.
 
+For example, with 4 fragments and an interval of 32 steps, each slot covers 8 steps. Slot 5 merges the same fragment as
+slot 1, one *round* later, and has a quorum of two once two learners have trained 40 steps. If links are slow, a
+*stretch* of 2 makes each slot cover 16 steps.
+
 Later slots proceed while earlier ones wait for their bytes (collecting.py) or are merged (merging.py).
 """
 
@@ -104,8 +108,7 @@ class SlotEngine:
         self.pausing = False
         """Whether no new slot may open, because the syncer is about to exit."""
         self._without_quorum: list[Member] | None = None
-        """The list of ready learners at the last failed check for a quorum, which need not be repeated for the same
-        list. None once a clock or a setting has changed."""
+        """The ready learners that lacked a quorum at the last check; None if a clock or setting has changed since."""
         self._timing = SlotTiming(ctx, roster)
         self.collecting = Collecting(ctx, roster, outcomes, shards, self._timing)
         self._sole_contributor = _SoleContributorWatch(ctx, roster)
@@ -290,7 +293,7 @@ class SlotEngine:
             self.progress.report_outage(unmerged_steps, self._closed_progress)
         if self.progress.done >= 1:
             self.last = slot.number
-        elif not needed:  # A slot without steps must not use up the run's slots.
+        elif not needed:  # This slot contains no steps, so the run needs one more.
             self.last = max(self.last, self._config.slot_limit(slot.number, self.progress.done, self.progress.length))
 
     def _write_quorum(self, slot: Slot, needed: int, first_vote_ns: int) -> None:

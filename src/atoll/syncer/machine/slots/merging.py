@@ -132,7 +132,7 @@ class Merging:
         )
 
     def _weigh(self, slot: Slot, works: list[Work]) -> Weighted:
-        """Weight the inputs, accounting for ready learners that contributed to this fragment before but not now."""
+        """Weight the inputs. Ready learners that missed this slot count with the size of their last contribution."""
         present = {c.session for c in slot.inputs}
         absent = []
         for member in slot.ready:
@@ -149,7 +149,7 @@ class Merging:
         rounds = member.history.rounds_since_merge(slot.number, self._config)
         last_size = member.history.last_size(slot.fragment)
         if slot.exact and rounds == 1 and last_size is not None and self._config.weighting == "auto":
-            # Final contributions have few steps. Reuse the previous size, or other learners' old work would dominate.
+            # A final contribution has few steps, so it keeps its previous size. Otherwise stale work would dominate.
             return last_size
         data_weight = 0.0
         if self._ctx.fleet.private:

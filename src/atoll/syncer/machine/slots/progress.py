@@ -2,6 +2,9 @@
 
 The run's clock counts *steps*. Each learner has a clock on the same scale, and at every slot the run's clock moves up
 to that of the quorum. So steps count whether or not they could be merged at the time, and restarts change nothing.
+
+For example, with a quorum of two, learners' clocks at 48, 40 and 12 move the run's clock to 40. The slow learner's
+clock then jumps to 40 too, so that it can set the pace if the others fail.
 Learners and monitors receive progress as a number from 0 to 1, and never derive it from slot numbers.
 """
 
@@ -17,8 +20,9 @@ from atoll.syncer.machine.learners.members import Member, Roster
 from atoll.syncer.machine.slots import rules
 
 UNELECTED_PER_STEP = 1 / 300
+"""Cap on the progress per step while the run's batch is not settled, because a learner may miscount its tokens."""
 UNELECTED_MAX = 0.25
-"""Caps on progress per step and in total until all initial learners have reported. One may count another unit."""
+"""Cap on the total progress in that time."""
 UNMERGED_ROUNDS = 2
 """Rounds of a learner's unmerged work that count toward a token budget. Older work may never be uploaded."""
 COSTLY_ROUNDS = 10
@@ -32,7 +36,7 @@ class RunProgress:
         self._ctx = ctx
         self._roster = roster
         self.begun = ctx.config.learners == 1
-        """Whether learners may train. They wait for each other, or late ones would begin with an outdated model."""
+        """Whether training has begun. The first learners start together, so that none has an outdated model."""
         self.steps = 0
         """The run's clock. Like slot numbers, it does not go back in a rollback."""
         self.done = 0.0
@@ -56,12 +60,12 @@ class RunProgress:
 
     @property
     def _slots_left(self) -> int:
-        """Unstretched slots until the end; only an upper limit unless the length is in steps."""
+        """Slots of normal length until the end. If the run's length is in tokens or epochs, this is an upper limit."""
         return max(1, round((1 - self.done) * self._config.slots))
 
     @property
     def stretch(self) -> int:
-        """Factor on the open slot's length. The last slot takes the remainder, as learners would miss a short one."""
+        """Factor on the next slot's length. A short remainder joins the last slot, or learners would miss it."""
         usual = self._ctx.traffic.stretch
         left = self._slots_left
         return left if left < 2 * usual else usual
@@ -75,7 +79,7 @@ class RunProgress:
         epochs_per_ns = min(reading_speeds, default=0.0) if self._ctx.fleet.private else sum(reading_speeds)
         step_epochs = step_ns * epochs_per_ns
         step_tokens = step_ns * sum(map(self._roster.throughput, timed))
-        # Learners that join near the end do not make a long run a short one.
+        # At the speed of learners that join near the end, the estimate may fall below the steps already taken.
         return max(1.0, self.steps, self._config.length.in_steps(step_tokens, step_epochs))
 
     @property
@@ -195,16 +199,16 @@ class RunProgress:
         self.done = max(self.done, min(spent, limit))
 
     def _unmerged_tokens(self, step_ns: int) -> float:
-        """Return the unmerged tokens that are expected to arrive. Those of offline learners are trained again."""
-        timed = [m for m in self._roster.ready() if m.tokens_per_ns]
-        lags_ns = [m.unmerged_ns for m in timed]
-        # If no upload arrives in time, the run must still reach the final round, which waits for them.
+        """Return the tokens that online learners have trained, and that have yet to be merged."""
+        timed = [member for member in self._roster.ready() if member.tokens_per_ns]
+        lags_ns = [member.unmerged_ns for member in timed]
+        # The smallest lag always counts in full. Otherwise a run whose uploads are all late would never end.
         lag_max_ns = max(UNMERGED_ROUNDS * self._config.interval * step_ns, min(lags_ns, default=0.0))
         speeds = map(self._roster.throughput, timed)
         return sum(speed * min(lag_ns, lag_max_ns) for speed, lag_ns in zip(speeds, lags_ns, strict=True))
 
     def message(self, member: Member, done: float) -> Progress:
-        """Return the progress message for one learner: the progress `done`, and how much each of its steps adds.
+        """Return the message that gives a learner the run's progress, and how much each of its steps adds to it.
 
         Between two messages, a learner counts only its own tokens, because it cannot see whether the others train.
         """

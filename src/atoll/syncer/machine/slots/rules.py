@@ -1,4 +1,4 @@
-"""Clock and grace as pure functions.
+"""The rules for a learner's clock and for a slot's grace window, as pure functions.
 
 They serve the syncer, for one run (engine.py), and the goodput simulator, for many runs at once
 (benchmarks.paper.goodput). A `Number` is therefore one number or an array; a caller that passes arrays also passes the

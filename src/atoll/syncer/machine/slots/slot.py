@@ -115,7 +115,7 @@ class MergePlan:
     """The run's batch when the inputs were weighted."""
     band_rows: int
     backlog_weight: float
-    """The total weight of a whole outer step if the inputs include work from an outage, otherwise 0."""
+    """Weight at which inputs from an outage would get a full outer step; 0 if the slot has no such inputs."""
     adopted: SessionId | None
     """The learner whose model the run takes over after a long outage."""
 

@@ -38,7 +38,10 @@ class SlotTiming:
         return self._roster.kth_step_ns(self.quorum_size())
 
     def step_ns(self) -> int:
-        """Return `quorum_step_ns` times the stretch, which is the unit of deadlines; or else the liveness timeout."""
+        """Return the unit of a slot's deadlines: the quorum's step time, times the stretch of the interval.
+
+        Until a step has been timed, the liveness timeout takes its place.
+        """
         step_ns = self.quorum_step_ns()
         if step_ns is None:
             return self._ctx.config.liveness_timeout_ns

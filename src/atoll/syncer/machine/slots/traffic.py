@@ -75,8 +75,8 @@ class TrafficControl:
 
         needed = stretch_for(shortest_ns)
         ample = stretch_for(SPARE * shortest_ns)
-        # A shortened interval that fails in the first round is given up at once: the first measurements understate
-        # what a round takes, and growing step by step would lose merges.
+        # A run may begin with a shorter interval than usual. If that fails in the first round, it goes straight to the
+        # usual one, because the first measurements are too optimistic, and each failed attempt loses merges.
         at_once = slot <= config.fragments and current < min(needed, config.usual_stretch)
         if at_once:
             needed = config.usual_stretch
@@ -122,7 +122,7 @@ class TrafficControl:
         return bits, _cause(deciding if bits < UPDATE_BITS_HARMLESS else weakest, "downlink")
 
     def _decisive(self, ready: list[Member], need: Callable[[LinkSpeed], float]) -> Member:
-        """Return the learner whose link sets the traffic: with private data the slowest, so no site falls behind."""
+        """Return the learner whose link sets the traffic. With private data, that is the slowest link of all."""
         needs = [(need(m.link), self._roster.throughput(m)) for m in ready]
         return ready[decisive(needs, everyone=self._ctx.fleet.private)]
 

@@ -2,7 +2,8 @@
 
 Without merges, all learners make much the same progress. Afterward they reach a fragment in different slots, and the
 usual weights would give each group nearly a whole outer step. So the first of these merges divides one step among the
-learners, by their unmerged tokens, and each merge takes only the shares of those that are in it.
+learners, by their unmerged tokens, and each merge takes only the shares of those that are in it. For example, if three
+equal learners return, and two make the first slot, that merge takes two thirds of a step, and a later one the rest.
 
 After a long outage, the learners' models are so far apart that their mean is far worse than any of them. The run then
 *adopts* the model of one learner, which gets the whole step.
@@ -25,7 +26,7 @@ OPEN_ROUNDS = 2
 APART_STEPS = 1024
 """Shortest outage after which the run adopts one model. benchmarks/trials.md has the trials."""
 NEARLY_AS_MUCH = 0.9
-"""Share of the most work that a learner needs to be adopted. Among those, the newest anchor wins."""
+"""Learners with at least this share of the largest backlog may be adopted. The one with the newest anchor is."""
 LEFT_OUT = 2.0**-40
 """Factor on the weights of learners that are not adopted. It is not 0, because a merge needs positive weights."""
 
@@ -50,7 +51,8 @@ class Backlog:
         """Continue at the newest slot after a restart of the syncer, which counts as an outage too."""
         if adoption is not None:
             self._adopts = True
-            (self._slot, self.adopted) = adoption
+            self._slot = adoption.slot
+            self.adopted = adoption.session
         self.begin(slot)
 
     def begin(self, slot: int, steps: int = 0) -> None:
@@ -123,7 +125,7 @@ class Backlog:
 
     def _has_share(self, member: Member, fragment: int) -> bool:
         if self._ctx.fleet.private:  # No other site has its data, so its share is kept even while it is offline.
-            return member.adopted
+            return member.has_model
         is_expected = member.reachable or fragment in member.open or member.session == self.adopted
         return is_expected and not self._roster.is_excluded(member) and member.account.unsettled(fragment) > 0
 

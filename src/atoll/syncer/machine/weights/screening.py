@@ -36,7 +36,7 @@ from atoll.tensors.sketches import direction
 ROUNDS = 3
 """Rounds of evidence in a row that begin or end a fault."""
 EVIDENCE_MIN = 0.6
-"""Sum of the expected similarities that those rounds must reach. Weak similarity is noisy, so it needs more rounds."""
+"""Sum of the expected similarities that such rounds must reach. Where sites agree only weakly, that takes longer."""
 DOUBLINGS_MAX = 4
 """Limit on how often the rounds needed to clear a fault can double: from 3 up to 48."""
 DISAGREES_BELOW = 0.25
@@ -67,7 +67,7 @@ class FaultState:
     weight: float = 0.0
     """Sum of the weights of these rounds."""
     recoveries: int = 0
-    """Number of recoveries. Each doubles the rounds for the next: a faulty learner can look sound while excluded."""
+    """Number of times that the fault was cleared. Each doubles the rounds that it takes to clear it again."""
 
     @property
     def suspect(self) -> bool:
@@ -176,7 +176,7 @@ class Screening:
         """Update a learner's fault states from the comparisons of one round, and act on the result."""
         comparisons = evidence.comparisons
         evidence.comparisons = []
-        # An expected similarity needs two other sites. Slots without one count only if there are no others.
+        # Only a slot with two other sites shows what similarity to expect. Such slots are preferred.
         with_expectation = [(similarity, ratio) for similarity, ratio in comparisons if similarity.expected is not None]
         counted = with_expectation if with_expectation else comparisons
         own = fmean(similarity.own for similarity, _ in counted)
