@@ -69,7 +69,14 @@ def _sample_usage() -> Usage:
     cores = psutil.cpu_times(percpu=True)
     cpu_s = sum(core.user + core.nice + core.system for number, core in enumerate(cores) if number in usable)
     memory = psutil.virtual_memory()
-    return Usage(time.monotonic(), cpu_s, own_cpu_s, memory.total, memory.available, own_bytes)
+    return Usage(
+        at_s=time.monotonic(),
+        cpu_s=cpu_s,
+        own_cpu_s=own_cpu_s,
+        total_bytes=memory.total,
+        available_bytes=memory.available,
+        own_bytes=own_bytes,
+    )
 
 
 class GpuProbe:

@@ -178,7 +178,12 @@ class LeasedStream:
         history = deque([0.0], maxlen=files.prefetched + 1)
         feed_id = FeedId(key, files.rank * files.workers + worker)
         self._leases.feeds.feeds[feed_id] = OwnFeed(
-            feed, indices, lead_steps, self._leases.steps, counts_epochs, history
+            feed=feed,
+            files=indices,
+            lead_steps=lead_steps,
+            first_step=self._leases.steps,
+            counts_epochs=counts_epochs,
+            read_files=history,
         )
         return feed
 

@@ -210,15 +210,15 @@ class SharedRows:
         if self._newest_range is not None and undrawn_rows >= max(newest_lease_rows // 2, least_rows):
             return None
         return RowsRequest(
-            self._answered_number + 1,
-            self.dataset_rows,
-            wanted_rows,
-            least_rows,
-            self.fingerprint or (),
-            self.strict,
-            self.order,
-            self.loader,
-            self._leased_rows_at_switch,
+            number=self._answered_number + 1,
+            dataset_rows=self.dataset_rows,
+            wanted=wanted_rows,
+            least=least_rows,
+            fingerprint=self.fingerprint or (),
+            strict=self.strict,
+            order=self.order,
+            loader=self.loader,
+            switched_at=self._leased_rows_at_switch,
         )
 
     def _lease_size(self) -> tuple[int, int]:

@@ -206,7 +206,15 @@ def specs_of(
 
 def _buffer_spec(group: _Group, kind: str = BUFFER, value: bytes = b"") -> TensorSpec:
     first, *others = group.names
-    return TensorSpec(first, tuple(group.tensor.shape), _dtype(group.tensor), False, tuple(others), kind, value)
+    return TensorSpec(
+        name=first,
+        shape=tuple(group.tensor.shape),
+        dtype=_dtype(group.tensor),
+        embedding=False,
+        aliases=tuple(others),
+        kind=kind,
+        value=value,
+    )
 
 
 def _constants(groups: list[_Group]) -> list[TensorSpec]:

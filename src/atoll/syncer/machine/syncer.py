@@ -383,15 +383,17 @@ class Syncer:
         self._ctx.send(
             member.stream,
             Welcome(
-                member.session.generation,
-                self.roster.term,
-                resumed,
-                tuple(self._ctx.config.to_dict().items()),
-                self.slots.closed,
-                self.slots.interval_ns,
-                self.finish.phase.value,
-                self.fragments.newest_merged(member.session),
-                () if resumed else tuple((tensor.name, tensor.value) for tensor in self._ctx.layout.constants),
+                generation=member.session.generation,
+                term=self.roster.term,
+                resumed=resumed,
+                settings=tuple(self._ctx.config.to_dict().items()),
+                slot=self.slots.closed,
+                slot_interval_ns=self.slots.interval_ns,
+                phase=self.finish.phase.value,
+                merged=self.fragments.newest_merged(member.session),
+                constants=()
+                if resumed
+                else tuple((tensor.name, tensor.value) for tensor in self._ctx.layout.constants),
                 shards=self.shards.count,
                 progress=self.slots.progress_for(member),
             ),

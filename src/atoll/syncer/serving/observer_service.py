@@ -199,18 +199,18 @@ class Observers:
         fragments = len(layout.fragments)
         tensors = layout.tensors()
         return Observed(
-            self._run_id,
-            payload,
-            fragments,
-            layout.fingerprint,
-            tensors,
-            layout.extra,
-            self.shards(),
-            tuple(opened.config.to_dict().items()),
-            self.slot_interval_ns(),
-            self.progress(),
-            self.length(),
-            self.restored(),
+            run_id=self._run_id,
+            payload=payload,
+            fragments=fragments,
+            fingerprint=layout.fingerprint,
+            tensors=tensors,
+            extra=layout.extra,
+            shards=self.shards(),
+            settings=tuple(opened.config.to_dict().items()),
+            slot_interval_ns=self.slot_interval_ns(),
+            progress=self.progress(),
+            length=self.length(),
+            restored=self.restored(),
         )
 
     async def watch(self, data: bytes, context: Any) -> None:

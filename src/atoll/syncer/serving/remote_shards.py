@@ -146,7 +146,14 @@ class RemoteShards:
         settings = tuple(config.to_dict().items())
         file = "" if init is None else os.fspath(init.absolute())
         self._welcome = ShardWelcome(
-            self._run_id, term, 0, settings, layout.tensors(), layout.extra, file, keep_contributions=keep
+            run_id=self._run_id,
+            term=term,
+            shard=0,
+            settings=settings,
+            tensors=layout.tensors(),
+            extra=layout.extra,
+            init=file,
+            keep_contributions=keep,
         )
         for shard, stream in self._shard_streams.items():
             self._send_welcome(shard, stream, self._welcome)

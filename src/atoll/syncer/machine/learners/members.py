@@ -339,13 +339,13 @@ class Roster:
         self._granted += 1
         session = SessionId(name, (self.term << GENERATION_SHIFT) + self._granted)
         member = Member(
-            session,
-            stream,
-            SessionAccount.empty(self._config.fragments),
-            StepTimer(Average(self._config.average_rate)),
-            Liveness.since(self._ctx.now_ns),
-            RunPosition(clock),
-            WorkHistory(first_slot=slot),
+            session=session,
+            stream=stream,
+            account=SessionAccount.empty(self._config.fragments),
+            pace=StepTimer(Average(self._config.average_rate)),
+            liveness=Liveness.since(self._ctx.now_ns),
+            position=RunPosition(clock),
+            history=WorkHistory(first_slot=slot),
             transfer_ns=Average(self._config.average_rate),
         )
         self._current[name] = member
@@ -383,13 +383,13 @@ class Roster:
         """
         name = previous.session.name
         member = Member(
-            previous.session,
-            None,
-            self._restored_account(previous),
-            StepTimer(Average(self._config.average_rate), reported_steps=previous.reported_steps),
-            Liveness.since(self._ctx.now_ns, previous.reported_steps),
-            RunPosition(previous.clock, passes=previous.passes),
-            _restored_history(merged, outcomes, slot),
+            session=previous.session,
+            stream=None,
+            account=self._restored_account(previous),
+            pace=StepTimer(Average(self._config.average_rate), reported_steps=previous.reported_steps),
+            liveness=Liveness.since(self._ctx.now_ns, previous.reported_steps),
+            position=RunPosition(previous.clock, passes=previous.passes),
+            history=_restored_history(merged, outcomes, slot),
             transfer_ns=Average(self._config.average_rate),
             state=MemberState(previous.state),
             has_model=previous.adopted,
@@ -466,20 +466,20 @@ class Roster:
         self.ended_tokens += budget_tokens
         self._ctx.write(
             SessionEndLine(
-                self._ctx.now_ns,
-                member.session,
-                member.end.reason,
-                received.steps,
-                received.tokens,
-                received.loss_sum,
-                tuple(member.account.merged),
-                member.account.overwritten_at_end(),
-                member.account.lost_at_end(),
-                timings.blocked_ns,
-                timings.step_ns,
-                timings.step_ns_max,
-                timings.gap_ns_max,
-                budget_tokens,
+                now_ns=self._ctx.now_ns,
+                session=member.session,
+                reason=member.end.reason,
+                steps=received.steps,
+                tokens=received.tokens,
+                loss_sum=received.loss_sum,
+                merged=tuple(member.account.merged),
+                overwritten=member.account.overwritten_at_end(),
+                lost=member.account.lost_at_end(),
+                blocked_ns=timings.blocked_ns,
+                step_ns=timings.step_ns,
+                step_ns_max=timings.step_ns_max,
+                gap_ns_max=timings.gap_ns_max,
+                budget_tokens=budget_tokens,
             )
         )
 

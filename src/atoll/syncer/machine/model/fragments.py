@@ -117,15 +117,15 @@ class CommittedFragments:
         self._ctx.send(
             member.stream,
             UpdateReady(
-                index,
-                newest.version,
-                state.settled_slot,
-                size_bytes,
-                newest.update_hash,
-                self._merged_of(member.session, index),
-                state.coded_bytes,
-                newest.exact,
-                state.bits,
+                fragment=index,
+                version=newest.version,
+                slot=state.settled_slot,
+                size_bytes=size_bytes,
+                hash=newest.update_hash,
+                merged=self._merged_of(member.session, index),
+                coded_bytes=state.coded_bytes,
+                exact=newest.exact,
+                bits=state.bits,
             ),
         )
 

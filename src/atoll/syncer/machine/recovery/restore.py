@@ -333,14 +333,14 @@ class Recovery:
         returned = tuple(self._return_work(fragment, source))
         tokens = newest.tokens - source.tokens - sum(line.c_tokens for line in returned)
         self._lines[fragment] = RecoveredLine(
-            self._ctx.now_ns,
-            fragment,
-            continues,
-            source.version,
-            learner,
-            newest.merges - source.merges,
-            tokens,
-            returned,
+            now_ns=self._ctx.now_ns,
+            fragment=fragment,
+            continues=continues,
+            source=source.version,
+            learner=learner,
+            undone_merges=newest.merges - source.merges,
+            undone_tokens=tokens,
+            returned=returned,
         )
         self._ctx.commit(self._lines[fragment])
 
@@ -356,7 +356,14 @@ class Recovery:
             if holder.versions and holder.versions[fragment] < work.version:
                 holder.member.account.merged[fragment] -= work.tokens
                 key = ContributionId(work.session, fragment, work.seq)
-                yield OutcomeLine(self._ctx.now_ns, work.slot, key, work.tokens, "missed", Reason(ReasonCode.UNDONE))
+                yield OutcomeLine(
+                    now_ns=self._ctx.now_ns,
+                    slot=work.slot,
+                    id=key,
+                    c_tokens=work.tokens,
+                    outcome="missed",
+                    reason=Reason(ReasonCode.UNDONE),
+                )
 
     def commit_done(self, line: RecoveredLine) -> None:
         """Send the outcomes of a stored line, and serve its fragment unless the values are lost again."""

@@ -298,18 +298,18 @@ class SlotEngine:
 
     def _write_quorum(self, slot: Slot, needed: int, first_vote_ns: int) -> None:
         line = QuorumLine(
-            self._ctx.now_ns,
-            slot.number,
-            needed,
-            len(self._roster.ready()),
-            first_vote_ns,
-            slot.times.grace_ns,
-            self._timing.step_ns(),
-            int(self._timing.quorum_wait_ns.get()),
-            int(self._timing.commit_wait_ns.get()),
-            self.progress.done,
-            slot.stretch,
-            self.progress.steps,
+            now_ns=self._ctx.now_ns,
+            slot=slot.number,
+            needed=needed,
+            ready=len(self._roster.ready()),
+            first_ns=first_vote_ns,
+            grace_ns=slot.times.grace_ns,
+            step_ns=self._timing.step_ns(),
+            quorum_wait_ns=int(self._timing.quorum_wait_ns.get()),
+            sync_ns=int(self._timing.commit_wait_ns.get()),
+            progress=self.progress.done,
+            stretch=slot.stretch,
+            steps=self.progress.steps,
         )
         # Learners stop training after the last slot, so the next syncer must end with the same one.
         self._ctx.write(line, sync=slot.number == self.last)

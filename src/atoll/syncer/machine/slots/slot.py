@@ -162,7 +162,14 @@ def closed_line(slot: Slot, reason: Reason, present: int) -> ClosedLine:
     waited_ns = slot.times.closed_ns - slot.times.quorum_ns
     participants = tuple(c.id for c in slot.participants)
     return ClosedLine(
-        slot.times.closed_ns, slot.number, slot.fragment, reason, waited_ns, len(slot.ready), present, participants
+        now_ns=slot.times.closed_ns,
+        slot=slot.number,
+        fragment=slot.fragment,
+        reason=reason,
+        waited_ns=waited_ns,
+        ready=len(slot.ready),
+        live=present,
+        participants=participants,
     )
 
 
@@ -171,16 +178,16 @@ def slot_line(slot: Slot, before: Version, version: Version, now_ns: int) -> Slo
     done = slot.merge
     if done is None:
         return SlotLine(
-            now_ns,
-            slot.number,
-            slot.fragment,
-            before,
-            version,
-            (),
-            "",
-            0.0,
-            slot.times.collect_ns,
-            0,
+            now_ns=now_ns,
+            slot=slot.number,
+            fragment=slot.fragment,
+            base=before,
+            version=version,
+            merged=(),
+            update_hash="",
+            delta_norm=0.0,
+            collect_ns=slot.times.collect_ns,
+            merge_ns=0,
             held_ns=slot.times.held_ns,
             usual_norm=slot.usual_norm,
         )
@@ -189,30 +196,30 @@ def slot_line(slot: Slot, before: Version, version: Version, now_ns: int) -> Slo
     rates = plan.rates
     inputs = zip(slot.inputs, plan.works, plan.weights, strict=True)
     return SlotLine(
-        now_ns,
-        slot.number,
-        slot.fragment,
-        before,
-        version,
-        tuple(_merged_contribution(contribution, work, weight) for contribution, work, weight in inputs),
-        done.update_hash,
-        done.delta_norm,
-        slot.times.collect_ns,
-        slot.times.merge_ns,
-        _rounded(done.follows),
-        done.step_norm,
-        slot.times.held_ns,
-        slot.exact,
-        slot.usual_norm,
-        rates.scale,
-        rates.lr,
-        rates.momentum,
-        plan.batch_tokens,
-        slot.bits,
-        done.coded_bytes or done.update_bytes,
-        plan.backlog_weight,
-        plan.band_rows,
-        plan.adopted,
+        now_ns=now_ns,
+        slot=slot.number,
+        fragment=slot.fragment,
+        base=before,
+        version=version,
+        merged=tuple(_merged_contribution(contribution, work, weight) for contribution, work, weight in inputs),
+        update_hash=done.update_hash,
+        delta_norm=done.delta_norm,
+        collect_ns=slot.times.collect_ns,
+        merge_ns=slot.times.merge_ns,
+        follows=_rounded(done.follows),
+        step_norm=done.step_norm,
+        held_ns=slot.times.held_ns,
+        exact=slot.exact,
+        usual_norm=slot.usual_norm,
+        scale=rates.scale,
+        lr=rates.lr,
+        momentum=rates.momentum,
+        batch_tokens=plan.batch_tokens,
+        bits=slot.bits,
+        wire_bytes=done.coded_bytes or done.update_bytes,
+        backlog_weight=plan.backlog_weight,
+        band_rows=plan.band_rows,
+        adopted=plan.adopted,
     )
 
 

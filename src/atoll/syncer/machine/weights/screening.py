@@ -197,12 +197,12 @@ class Screening:
             evidence.length.add(is_too_long != evidence.length.faulty)
         self._update_exclusion(member, faulty=evidence.direction.faulty, disagrees=disagrees)
         line = SimilarityLine(
-            self._ctx.now_ns,
-            member.session,
-            round(own, DECIMALS),
-            None if expected is None else round(expected, DECIMALS),
-            round(ratio, DECIMALS),
-            "" if evidence.fault is None else evidence.fault.value,
+            now_ns=self._ctx.now_ns,
+            session=member.session,
+            similarity=round(own, DECIMALS),
+            expected=None if expected is None else round(expected, DECIMALS),
+            length=round(ratio, DECIMALS),
+            fault="" if evidence.fault is None else evidence.fault.value,
         )
         self._ctx.write(line)
         self._announce(member, evidence, line)
