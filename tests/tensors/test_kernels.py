@@ -98,7 +98,9 @@ def test_sketches__keep_the_cosine_of_a_whole_range(shared: str) -> None:
 
 def stepped(work, delta: np.ndarray, kind: str, seed: int, size: int):
     made = [np.empty(size, np.float32), np.empty(size, np.float32), np.empty(size, DTYPES[kind])]
-    state = kernels_numpy.State(values(seed + 50, size).numpy(), values(seed + 51, size).numpy(), *made, lr=0.7, mu=0.5)
+    state = kernels_numpy.OuterStepArrays(
+        values(seed + 50, size).numpy(), values(seed + 51, size).numpy(), *made, lr=0.7, mu=0.5
+    )
     return work(delta, state), made
 
 
@@ -113,7 +115,7 @@ def test_outer__is_that_of_numpy_and_of_plain_torch(seed: int, size: int, kind: 
     ours, made = stepped(kernels.outer, merged, kind, seed, size)
     theirs, others = stepped(kernels_numpy.outer, merged, kind, seed, size)
     assert ours.finite == theirs.finite
-    assert np.allclose(ours.figures, theirs.figures, rtol=1e-5)
+    assert np.allclose(ours.dot_products, theirs.dot_products, rtol=1e-5)
     assert all(a.tobytes() == b.tobytes() for a, b in zip(made, others, strict=True))
 
     [fragment] = make_layout((TensorSpec("w", (size,), "float32"),), 1).fragments
@@ -130,12 +132,12 @@ def test_outer__with_nothing_to_merge__is_momentum_alone_and_says_what_is_not_fi
     theta = np.float32([1, 2])
     momentum = np.float32([0.5, 3e38])
     made = [np.empty(2, np.float32), np.empty(2, np.float32), np.empty(2, np.uint16)]
-    fine = work(np.zeros(2, np.float32), kernels_numpy.State(theta, momentum, *made, lr=0.7, mu=0.5))
+    fine = work(np.zeros(2, np.float32), kernels_numpy.OuterStepArrays(theta, momentum, *made, lr=0.7, mu=0.5))
     assert fine.finite
     assert made[1].tolist() == [0.25, float(np.float32(1.5e38))]
     wild = work(
         np.zeros(2, np.float32),
-        kernels_numpy.State(np.float32([1, 3.4e38]), np.float32([0.0, 0.0]), *made, lr=0.7, mu=0.5),
+        kernels_numpy.OuterStepArrays(np.float32([1, 3.4e38]), np.float32([0.0, 0.0]), *made, lr=0.7, mu=0.5),
     )
     assert not wild.finite, "bf16 rounds it up to infinity"
 

@@ -32,13 +32,13 @@ def test_parts__together_are_the_fragment__and_a_direction_is_never_cut(layout: 
     for fragment in layout.fragments:
         whole = Grid(fragment, "fp32").ranges
         own = [row[fragment.index] for row in parts]
-        assert sorted(place for part in own for place in part.places) == list(range(len(whole)))
+        assert sorted(place for part in own for place in part.range_indices) == list(range(len(whole)))
         assert sum(part.size for part in own) == fragment.size
         at: dict[str, set[int]] = {}
         for shard, part in enumerate(own):
             grid = Grid(part, "bf16")
             assert grid.cuts[-1] == part.payload_bytes("bf16")
-            for mine, place in zip(grid.ranges, part.places, strict=True):
+            for mine, place in zip(grid.ranges, part.range_indices, strict=True):
                 assert mine.stop - mine.start == whole[place].stop - whole[place].start
                 assert mine.trained == whole[place].trained
                 for here, there in zip(mine.segments, whole[place].segments, strict=True):

@@ -1,14 +1,16 @@
 """Divides the matrices of a fragment into *bands*, which are orthogonalized one by one (orthogonalize.py).
 
 A band is a part of its matrix's shorter side: rows of a wide matrix, or columns of a tall one. Its *rows* always count
-along that side. The work per value grows with their number, and the loss falls.
+along that side. Wider bands give a lower loss, but cost more time per value.
+
+For example, with a width of 128 rows, a matrix of 512 x 2048 becomes four bands of 128 x 2048.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 from itertools import pairwise, product
-from math import prod
+from math import ceil, prod
 from typing import NamedTuple
 
 import numpy as np
@@ -22,15 +24,17 @@ FIRST_ROWS = 128
 BAND_VALUES_MAX = 2**24
 """Longer bands are cut, so that one embedding does not keep all other cores waiting."""
 SHARE_ENOUGH = 1 / 4
-"""Share of the shorter side that the widest bands have at a width of 4,096. Below it, the syncer warns."""
+"""The syncer warns if bands cover less than this share of the shorter side. That is 1,024 rows of 4,096."""
 PASS_NS = 6.0
+"""Measured time per value. Only the ratios of these three times matter."""
 PRODUCT_NS = 0.07
+"""Measured time per value and row."""
 DECOMPOSITION_NS = 0.5
-"""Measured time per value, per value and row, and per cubed row. Only their ratios matter."""
+"""Measured time per cubed number of rows."""
 
 
 class Matrices(NamedTuple):
-    """The shape of a tensor as a stack of matrices. `outer`, `between` and `inner` count matrices."""
+    """A tensor reshaped to five axes: `rows` and `columns` form a matrix, and the other three stack such matrices."""
 
     outer: int
     rows: int
@@ -44,12 +48,14 @@ class Band(NamedTuple):
 
     start: int
     matrices: Matrices
-    place: tuple[int, slice, int, slice, int]
+    selection: tuple[int, slice, int, slice, int]
+    """Index into the five axes of `matrices`."""
     size: int
 
     def of(self, values: np.ndarray) -> np.ndarray:
         """Return the band as a view [rows, length] of a fragment's values, with rows <= length."""
-        view = values[self.start : self.start + prod(self.matrices)].reshape(self.matrices)[self.place]
+        tensor = values[self.start : self.start + prod(self.matrices)].reshape(self.matrices)
+        view = tensor[self.selection]
         return view if view.shape[0] <= view.shape[1] else view.T
 
 
@@ -62,52 +68,77 @@ def matrices_of(tensor: TensorSpec) -> Matrices | None:
     apart too.
     """
     whole = tensor.whole
-    axes = [axis for axis in range(len(whole.shape)) if axis not in whole.stack_axes]
-    if whole.framework != PYTORCH and len(axes) > 2 and whole.shape[axes[0]] < max(whole.shape[at] for at in axes):
-        del axes[0]
-
-    def split(shape: tuple[int, ...], row_axis: int, column_axis: int) -> Matrices:
-        end = min((axis for axis in whole.stack_axes if axis > column_axis), default=len(shape))
-        borders = 0, row_axis, row_axis + 1, column_axis, end, len(shape)
-        return Matrices(*(prod(shape[low:high]) for low, high in pairwise(borders)))
-
+    axes = _matrix_axes(whole)
     if tensor.kind != PARAMETER or len(axes) < 2:
         return None
-    matrices = split(tensor.shape, *max(pairwise(axes), key=lambda pair: _sides(split(whole.shape, *pair))[0]))
-    return matrices if _sides(matrices)[0] > 1 else None
+
+    def split(shape: tuple[int, ...], row_axis: int, column_axis: int) -> Matrices:
+        columns_end = min((axis for axis in whole.stack_axes if axis > column_axis), default=len(shape))
+        borders = (0, row_axis, row_axis + 1, column_axis, columns_end, len(shape))
+        return Matrices(*(prod(shape[low:high]) for low, high in pairwise(borders)))
+
+    # The whole tensor chooses the axes, so that all its slices agree.
+    row_axis, column_axis = max(pairwise(axes), key=lambda pair: _short_side(split(whole.shape, *pair)))
+    matrices = split(tensor.shape, row_axis, column_axis)
+    return matrices if _short_side(matrices) > 1 else None
 
 
-def _sides(matrices: Matrices) -> tuple[int, int]:
-    """Return the shorter side and the longer one."""
-    return min(matrices.rows, matrices.columns), max(matrices.rows, matrices.columns)
+def _matrix_axes(tensor: TensorSpec) -> list[int]:
+    """Return the axes that may count rows or columns."""
+    axes = [axis for axis in range(len(tensor.shape)) if axis not in tensor.stack_axes]
+    if tensor.framework != PYTORCH and len(axes) > 2:
+        sizes = [tensor.shape[axis] for axis in axes]
+        if sizes[0] < max(sizes):
+            return axes[1:]
+    return axes
 
 
-def _counts(matrices: Matrices, band_rows: int) -> tuple[int, int]:
+def _short_side(matrices: Matrices) -> int:
+    return min(matrices.rows, matrices.columns)
+
+
+def _long_side(matrices: Matrices) -> int:
+    return max(matrices.rows, matrices.columns)
+
+
+def _band_counts(matrices: Matrices, band_rows: int) -> tuple[int, int]:
     """Return the number of bands along the shorter side, and along the longer one."""
-    short, long = _sides(matrices)
-    return -(-short // band_rows), -(-long // (BAND_VALUES_MAX // min(short, band_rows)))
+    short = _short_side(matrices)
+    length_max = BAND_VALUES_MAX // min(short, band_rows)
+    return ceil(short / band_rows), ceil(_long_side(matrices) / length_max)
 
 
-def _parts(size: int, count: int) -> list[slice]:
+def _split_evenly(size: int, count: int) -> list[slice]:
     return [slice(size * index // count, size * (index + 1) // count) for index in range(count)]
 
 
 def bands_of(fragment: Fragment, band_rows: int) -> Iterator[Band]:
     """Yield the bands of a fragment. Those of one matrix are nearly equal, and cover it exactly."""
     for tensor, start, _ in fragment.offsets():
-        if (matrices := matrices_of(tensor)) is None:
+        matrices = matrices_of(tensor)
+        if matrices is None:
             continue
-        outer, rows, between, columns, inner = matrices
-        down, across = _counts(matrices, band_rows)[:: 1 if rows <= columns else -1]
-        for place in product(range(outer), _parts(rows, down), range(between), _parts(columns, across), range(inner)):
-            yield Band(start, matrices, place, prod(part.stop - part.start for part in (place[1], place[3])))
+        short_count, long_count = _band_counts(matrices, band_rows)
+        is_wide = matrices.rows <= matrices.columns
+        row_slices = _split_evenly(matrices.rows, short_count if is_wide else long_count)
+        column_slices = _split_evenly(matrices.columns, long_count if is_wide else short_count)
+        for selection in product(
+            range(matrices.outer), row_slices, range(matrices.between), column_slices, range(matrices.inner)
+        ):
+            _, rows, _, columns, _ = selection
+            size = (rows.stop - rows.start) * (columns.stop - columns.start)
+            yield Band(start, matrices, selection, size)
 
 
 def _all_matrices(layout: Layout) -> Iterator[Matrices]:
-    return filter(None, (matrices_of(tensor) for fragment in layout.fragments for tensor in fragment.tensors))
+    for fragment in layout.fragments:
+        for tensor in fragment.tensors:
+            matrices = matrices_of(tensor)
+            if matrices is not None:
+                yield matrices
 
 
-class Work(NamedTuple):
+class BandCost(NamedTuple):
     """Estimated CPU time of orthogonalization, for comparison with that of other widths."""
 
     per_merge: float
@@ -118,20 +149,21 @@ class Work(NamedTuple):
         return max(self.per_merge / threads, self.longest_band)
 
 
-def work_of(layout: Layout, band_rows: int) -> Work:
-    """Estimate the work for a model's bands of this width."""
-    total = longest = 0.0
+def work_of(layout: Layout, band_rows: int) -> BandCost:
+    """Estimate the cost of orthogonalizing a model in bands of this width."""
+    total = 0.0
+    longest = 0.0
     for matrices in _all_matrices(layout):
-        (short, long) = _sides(matrices)
-        (across, along) = _counts(matrices, band_rows)
-        rows = short / across
-        length = long / along
+        short_count, long_count = _band_counts(matrices, band_rows)
+        rows = _short_side(matrices) / short_count
+        length = _long_side(matrices) / long_count
         per_value = PASS_NS + PRODUCT_NS * rows + DECOMPOSITION_NS * rows * rows / length
-        total = total + prod(matrices) * per_value
+        total += prod(matrices) * per_value
         longest = max(longest, rows * length * per_value)
-    return Work(total / len(layout.fragments), longest)
+    return BandCost(total / len(layout.fragments), longest)
 
 
 def rows_enough(layout: Layout) -> float:
     """Return the width below which this model's bands count as too narrow."""
-    return SHARE_ENOUGH * max((_sides(each)[0] for each in _all_matrices(layout)), default=0)
+    widest = max((_short_side(matrices) for matrices in _all_matrices(layout)), default=0)
+    return SHARE_ENOUGH * widest

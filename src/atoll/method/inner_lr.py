@@ -36,15 +36,26 @@ def warmup_factor(steps: int, progress_at_join: float) -> float:
 
 
 def lr_factor(shortfall: float, steps: float, interval: int, most: float) -> float:
-    """Return the factor on the learning rate. shortfall: the recipe's steps, divided by the fleet's `steps`."""
+    """Return the factor on the learning rate, by the formula at the top of this module.
+
+    Args:
+        shortfall: The recipe's steps, divided by `steps`.
+        steps: The steps that each learner makes in the whole run.
+        interval: The steps between two merges of the same fragment.
+        most: The largest allowed factor.
+    """
+    enough_steps = max(ROUNDS_MIN * interval, STEPS_MIN)
+    power = min(1.0, max(0.5, enough_steps / steps))
+    full_factor = min(most, max(1.0, shortfall) ** power)
     fade = (FADE_TO_STEPS - steps) / (FADE_TO_STEPS - FADE_FROM_STEPS)
-    power = min(1.0, max(0.5, max(ROUNDS_MIN * interval, STEPS_MIN) / steps))
-    return float(min(most, max(1.0, shortfall) ** power) ** min(1.0, max(0.0, fade)))
+    fade = min(1.0, max(0.0, fade))
+    return float(full_factor**fade)
 
 
 def length_factor(shortfall: float, rounds: float, factor: float) -> float:
-    """Estimate by what factor a run must be longer to match a cautious recipe. factor: that of its learning rate.
+    """Estimate how many times longer a run must be to match a cautious recipe, if its learning rate is `factor` higher.
 
-    It never exceeds the shortfall, because each learner would then make all of the recipe's steps.
+    The result never exceeds the shortfall, because each learner would then make all of the recipe's steps.
     """
-    return min(shortfall, shortfall / factor / max(1.0, sqrt(4 * rounds / ROUNDS_MIN)))
+    momentum_gain = max(1.0, sqrt(4 * rounds / ROUNDS_MIN))
+    return min(shortfall, shortfall / factor / momentum_gain)

@@ -29,23 +29,29 @@ BLOCK_LENGTH_MIN = 2048
 def orthogonalize(band: np.ndarray, momentum: np.ndarray, power: float) -> None:
     """Orthogonalize an fp32 view [rows, length] in place. Nothing changes if the decomposition fails.
 
-    A weight that has never moved may be masked or pruned, so it stays. Quantization makes zeros too, but those differ
-    from merge to merge, which shows in the momentum. Time and memory are least if rows <= length.
+    A value stays zero if its momentum is zero too, because a weight that has never moved may be masked or pruned. The
+    zeros of quantization differ from merge to merge, so they do have momentum. Time and memory are least if
+    rows <= length.
     """
     with np.errstate(all="ignore"):
-        gram = sum(each @ each.T for each in map(_dense, _blocks(band)))
-        if (mixer := _mixer(np.asarray(gram), power)) is None:
+        dense_blocks = (_dense(block) for block in _blocks(band))
+        gram = sum(block @ block.T for block in dense_blocks)
+        mixer = _mixer(np.asarray(gram), power)
+        if mixer is None:
             return
         squares = 0.0
         is_masked = False
-        for block, before in zip(_blocks(band), _blocks(momentum), strict=True):
+        for block, block_momentum in zip(_blocks(band), _blocks(momentum), strict=True):
             mixed = np.matmul(mixer, _dense(block), out=np.empty_like(block))
-            if (is_zero := block == 0).any():
-                mixed *= ~is_zero | (before != 0)
+            is_zero = block == 0
+            if is_zero.any():
+                may_move = ~is_zero | (block_momentum != 0)
+                mixed *= may_move
                 is_masked = True
             block[:] = mixed
             squares += _dot(mixed, mixed)
         if is_masked and squares:
+            # Masking has shortened the band, so restore its original norm.
             band *= np.float32(sqrt(np.trace(gram) / squares))
 
 
@@ -85,8 +91,9 @@ def _gains(squares: np.ndarray, power: float) -> np.ndarray:
     relative = np.maximum(squares.astype(np.float64) / squares[-1], 1e-30)
     is_signal = relative**2 / (relative**2 + NOISE_FLOOR**4)
     gains = 1 + (relative ** (-power / 2) - 1) * is_signal
-    kept: np.ndarray = gains * np.sqrt(relative.sum() / (relative * gains**2).sum())
-    return kept.astype(np.float32)
+    norm_correction = np.sqrt(relative.sum() / (relative * gains**2).sum())
+    corrected: np.ndarray = gains * norm_correction
+    return corrected.astype(np.float32)
 
 
 def strength(band: np.ndarray, momentum: np.ndarray, weights: np.ndarray | None = None) -> float:
@@ -104,6 +111,6 @@ def strength(band: np.ndarray, momentum: np.ndarray, weights: np.ndarray | None 
         momentum_norm = np.sqrt(dot(momentum, momentum))
         update_ratio = np.inf if weights is None else norm / np.sqrt(dot(weights, weights))
         cosine = dot(band, momentum) / norm / momentum_norm if momentum_norm > MOMENTUM_MIN else 0.0
-    moves = np.interp(np.nan_to_num(update_ratio), (UPDATE_RATIO_FROM, UPDATE_RATIO_TO), (0, 1))
-    turns = np.interp(np.nan_to_num(cosine), (COSINE_FROM, COSINE_TO), (1, 0))
-    return float(moves * turns)
+    ratio_gate = np.interp(np.nan_to_num(update_ratio), (UPDATE_RATIO_FROM, UPDATE_RATIO_TO), (0, 1))
+    cosine_gate = np.interp(np.nan_to_num(cosine), (COSINE_FROM, COSINE_TO), (1, 0))
+    return float(ratio_gate * cosine_gate)

@@ -32,7 +32,7 @@ A round merges every fragment once, so the count is fractional.
 
 
 class MergeRule(NamedTuple):
-    """`shares` are the contributions' weights, which sum to 1, and `norms` their |Delta_l|."""
+    """One way to merge. Its functions receive the contributions' `shares`, which sum to 1, and their `norms`."""
 
     coefficients: Callable[[Sequence[float], Sequence[float]], Sequence[float]]
     """(shares, norms) -> one factor per contribution."""
@@ -78,7 +78,7 @@ def _toward_mean_norm(shares: Sequence[float], norms: Sequence[float], sum_norm:
 
 
 def _warming_up(learners: float, rounds: float, progress: float) -> tuple[float, float]:
-    """More learners average out more noise, which leaves room for more momentum."""
+    """Return the default schedule's rates. More learners average out more noise, which allows more momentum."""
     warm = min(1.0, rounds / WARMUP_ROUNDS)
     momentum = min(MOMENTUM_MAX, 1 - (1 - MOMENTUM_ONE) / sqrt(sqrt(learners)))
     return LR_FIRST + warm * (LR - LR_FIRST), warm * momentum

@@ -12,7 +12,7 @@ UNITS_FACTOR = 100
 SIMILAR_FACTOR = 1.5
 """Ratio below which two batches count as equal, because padding makes them vary."""
 STRIDE_MAX = 1000
-"""Keeps the waits of a slot bounded, whatever a learner reports."""
+"""Limit that keeps the waits of a slot bounded, whatever a learner reports."""
 
 
 def stride_of(own_tokens: float, batch_tokens: float) -> int:
@@ -24,12 +24,16 @@ def stride_of(own_tokens: float, batch_tokens: float) -> int:
 
 def token_worth(own_tokens: float, batch_tokens: float) -> float:
     """Return the factor of a learner's tokens in weights and budget: 1, unless it seems to count another unit."""
-    return batch_tokens / own_tokens if own_tokens > UNITS_FACTOR * batch_tokens > 0 else 1.0
+    if batch_tokens > 0 and own_tokens > UNITS_FACTOR * batch_tokens:
+        return batch_tokens / own_tokens
+    return 1.0
 
 
 def units_problem(name: str, own_tokens: float, batch_tokens: float) -> str:
     """Return a warning with remedies if a learner seems to count another unit; otherwise ""."""
-    if not (own_tokens and batch_tokens) or 1 / UNITS_FACTOR <= own_tokens / batch_tokens <= UNITS_FACTOR:
+    if not own_tokens or not batch_tokens:
+        return ""
+    if 1 / UNITS_FACTOR <= own_tokens / batch_tokens <= UNITS_FACTOR:
         return ""
     effect = "its steps count for little" if own_tokens < batch_tokens else "each of its steps counts as one batch"
     return (

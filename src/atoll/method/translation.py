@@ -51,12 +51,15 @@ class Translation(NamedTuple):
         """Return the changes as a clause for the console."""
         if self.batch_ratio == 1:
             return "Atoll leaves the optimizer unchanged; with N learners, give each script 1/N of the recipe's batch"
-        muon = f" (Muon's momentum: at most {MUON_MOMENTUM_MAX:g})" * (self.muon_momentum(1) < 1)
-        doubt = "; check that all scripts pass tokens to step(), not rows" * (self.batch_ratio == BATCH_RATIO_MAX)
-        return (
+        text = (
             f"Atoll multiplies the learning rate by {self.lr_factor:.2g} and the weight decay by "
-            f"{self.decay_factor:.2g}, and raises Adam's beta2 to the power of 1/{self.batch_ratio:g}{muon}{doubt}"
+            f"{self.decay_factor:.2g}, and raises Adam's beta2 to the power of 1/{self.batch_ratio:g}"
         )
+        if self.batch_ratio >= SIMILAR_FACTOR:
+            text += f" (Muon's momentum: at most {MUON_MOMENTUM_MAX:g})"
+        if self.batch_ratio == BATCH_RATIO_MAX:
+            text += "; check that all scripts pass tokens to step(), not rows"
+        return text
 
 
 UNTRANSLATED = Translation()
@@ -64,4 +67,6 @@ UNTRANSLATED = Translation()
 
 def batch_ratio_of(recipe_batch_tokens: int, batch_tokens: float) -> float:
     """Return k, from 1 to its limit. It has two digits, because padding makes a measured batch vary."""
-    return min(max(1.0, float(f"{recipe_batch_tokens / batch_tokens:.2g}")), BATCH_RATIO_MAX)
+    ratio = recipe_batch_tokens / batch_tokens
+    rounded = float(f"{ratio:.2g}")
+    return min(max(1.0, rounded), BATCH_RATIO_MAX)

@@ -31,7 +31,10 @@ WIRE = np.dtype("<f4")
 
 def encode(sums: np.ndarray | float) -> bytes:
     """Return `Announce.decay`, given the sum of lr * weight_decay of each parameter of a fragment."""
-    return bytes((-np.expm1(-sums)).astype(WIRE)) if np.any(sums) else b""
+    if not np.any(sums):
+        return b""
+    decayed_shares = -np.expm1(-sums)
+    return bytes(decayed_shares.astype(WIRE))
 
 
 def decode(decay: bytes) -> np.ndarray:
@@ -43,19 +46,23 @@ def is_valid(decay: bytes, parameters: int) -> bool:
     """Return whether `decay` is empty, or has a share from 0 to 1 for each of so many parameters."""
     if len(decay) not in (0, parameters * WIRE.itemsize):
         return False
-    return bool(np.all((decode(decay) >= 0) & (decode(decay) <= 1)))
+    shares = decode(decay)
+    return bool(np.all((shares >= 0) & (shares <= 1)))
 
 
 def subtract(whole: bytes, sent: bytes) -> bytes:
     """Return the decay that a later capture adds to an earlier one from the same anchor."""
-    return np.maximum(decode(whole) - decode(sent), 0).tobytes() if whole and sent else whole
+    if not whole or not sent:
+        return whole
+    return np.maximum(decode(whole) - decode(sent), 0).tobytes()
 
 
 def plausible(decay: float, delta_norm: float, anchor_norm: float) -> float:
-    """Cap a reported decay at |delta| / |anchor|. Only deltas are screened, so a false value could erase the model."""
+    """Cap a reported decay at |delta| / |anchor|. Nothing else checks it, and a false value could erase the model."""
     return min(decay, delta_norm / anchor_norm) if anchor_norm else 0.0
 
 
 def kept_share(shares: Sequence[float], decays: Sequence[float], scale: float) -> float:
     """Return the factor that a merge applies to a tensor."""
-    return max(0.0, 1 - scale * fsum(share * decay for share, decay in zip(shares, decays, strict=True)))
+    mean_decay = fsum(share * decay for share, decay in zip(shares, decays, strict=True))
+    return max(0.0, 1 - scale * mean_decay)

@@ -62,23 +62,27 @@ class Weighted(NamedTuple):
 
 
 def weigh(present: Sequence[Work], absent: Sequence[Absent], batch_tokens: float) -> Weighted:
-    """Return the default weights and scale. batch_tokens: the run's batch, or 0.
+    """Return the default weights and scale. `batch_tokens` is the run's batch, or 0 while it is unknown.
 
     Learners that take turns each bring the steps of several rounds, and their sum would overshoot. So the merged delta
     is scaled by this merge's share of the fleet's *influence*. Weak and rarely merged learners have little influence,
     so their absence does not shorten the step of the others.
     """
-    works = [*present, *(each.last for each in absent)]
-    if present[0].data_weight:
-        weights = influences = [work.data_weight * freshness(work.rounds) for work in works]
+    has_private_data = bool(present[0].data_weight)
+    works = [*present, *(learner.last for learner in absent)]
+    if has_private_data:
+        weights = [work.data_weight * freshness(work.rounds) for work in works]
+        influences = weights
     else:
         weights = [_throughput(work, batch_tokens) * freshness(work.rounds) for work in works]
-        rounds = [work.rounds for work in present] + [max(each.last.rounds, each.rounds) for each in absent]
-        influences = [(weight / span) * (weight / span) for weight, span in zip(weights, rounds, strict=True)]
-    weights = weights[: len(present)]
-    share = fsum(influences[: len(present)]) / fsum(influences)
-    scale = share if present[0].data_weight else share * _boost(present, weights)
-    return Weighted(weights, scale)
+        spans = [work.rounds for work in present]
+        spans += [max(learner.last.rounds, learner.rounds) for learner in absent]
+        influences = [(weight / span) * (weight / span) for weight, span in zip(weights, spans, strict=True)]
+    present_weights = weights[: len(present)]
+    present_share = fsum(influences[: len(present)]) / fsum(influences)
+    if has_private_data:
+        return Weighted(present_weights, present_share)
+    return Weighted(present_weights, present_share * _boost(present, present_weights))
 
 
 def freshness(rounds: float) -> float:
@@ -98,8 +102,11 @@ def _boost(present: Sequence[Work], weights: Sequence[float]) -> float:
     mean_steps = fsum(weight * work.steps for weight, work in zip(weights, present, strict=True)) / fsum(weights)
     mean_norm = fsum(weight * work.norm for weight, work in zip(weights, present, strict=True)) / fsum(weights)
     heaviest = present[weights.index(max(weights))]
-    most = heaviest.steps / heaviest.rounds / mean_steps
-    return max(1.0, min(most, heaviest.norm / mean_norm)) if mean_norm else 1.0
+    if not mean_norm:
+        return 1.0
+    steps_ratio = heaviest.steps / heaviest.rounds / mean_steps
+    norm_ratio = heaviest.norm / mean_norm
+    return max(1.0, min(steps_ratio, norm_ratio))
 
 
 def _throughput(work: Work, batch_tokens: float) -> float:

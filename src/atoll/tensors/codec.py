@@ -29,13 +29,15 @@ def encode_fragment(values: np.ndarray, fragment: Fragment, payload: str, out: n
     raw = np.empty(fragment.payload_bytes(payload), dtype=np.uint8) if out is None else out
     parameters, buffers = split_payload(raw, fragment, payload)
     with np.errstate(all="ignore"):  # the receiver refuses values that are not finite
-        parameters[:], buffers[:] = values[: len(parameters)], values[len(parameters) :]
+        parameters[:] = values[: len(parameters)]
+        buffers[:] = values[len(parameters) :]
     return raw
 
 
 def decode_fragment(data: np.ndarray | bytes | memoryview, fragment: Fragment, payload: str) -> np.ndarray:
     """Decode a payload to a new array, fp32 [fragment.size]."""
-    return np.concatenate(split_payload(np.frombuffer(data, dtype=np.uint8), fragment, payload), dtype=np.float32)
+    parameters, buffers = split_payload(np.frombuffer(data, dtype=np.uint8), fragment, payload)
+    return np.concatenate((parameters, buffers), dtype=np.float32)
 
 
 def refill(upload: np.ndarray, spare: np.ndarray, fragment: Fragment, payload: str, *, subtract: bool) -> None:
@@ -48,7 +50,8 @@ def refill(upload: np.ndarray, spare: np.ndarray, fragment: Fragment, payload: s
     if not subtract:
         upload[:] = spare
         return
-    (sent, sent_buffers), (whole, buffers) = (split_payload(raw, fragment, payload) for raw in (upload, spare))
+    sent, sent_buffers = split_payload(upload, fragment, payload)
+    whole, buffers = split_payload(spare, fragment, payload)
     with np.errstate(all="ignore"):
         np.subtract(whole, sent, out=sent)
     sent_buffers[:] = buffers

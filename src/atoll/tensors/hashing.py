@@ -25,7 +25,7 @@ class Sliced(Protocol):
 
 
 class Writable(Sliced, Protocol):
-    """A memoryview, or writable bytes at several places."""
+    """Sliceable bytes that can also be written: a memoryview, or `Scattered`."""
 
     def __setitem__(self, key: slice, value: Data, /) -> None: ...
 
@@ -60,7 +60,7 @@ def identity(digests: Iterable[bytes]) -> str:
 
 
 def range_digests(payload: Sliced, cuts: Sequence[int]) -> list[bytes]:
-    """Return the digest of each range. cuts: start offset of each range, then the size (tensors.ranges.Grid)."""
+    """Return the digest of each range. `cuts` lists the start offset of each range, and then the payload's size."""
     return [digest(payload[start:stop]) for start, stop in pairwise(cuts)]
 
 

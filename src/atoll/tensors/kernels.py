@@ -47,7 +47,7 @@ _SIGNATURES: dict[str, tuple[list[Any], Any]] = {
 def _load() -> ctypes.CDLL | str:
     """Return the library, or the reason why it cannot be loaded."""
     paths = [Path(__file__).with_name(LIBRARY + suffix) for suffix in EXTENSION_SUFFIXES]
-    path = next((each for each in paths if each.exists()), None)
+    path = next((candidate for candidate in paths if candidate.exists()), None)
     if path is None:
         return "the compiled kernels are missing; install Atoll from a wheel, or with a C compiler (cc)"
     try:
@@ -71,8 +71,8 @@ def missing() -> str:
 
 
 def blocks(values: int) -> int:
-    """Number of blocks that `values` values fill."""
-    return -(-values // kernels_numpy.BLOCK_VALUES)
+    """Return the number of blocks that this many values need."""
+    return (values + kernels_numpy.BLOCK_VALUES - 1) // kernels_numpy.BLOCK_VALUES
 
 
 def address(array: np.ndarray) -> int:
@@ -82,10 +82,13 @@ def address(array: np.ndarray) -> int:
 
 
 def _addresses(arrays: Sequence[np.ndarray]) -> Any:
-    return (ctypes.c_void_p * max(len(arrays), 1))(*map(address, arrays))
+    """Return a C array of pointers to these arrays."""
+    array_type = ctypes.c_void_p * max(len(arrays), 1)
+    return array_type(*map(address, arrays))
 
 
-def _wide(payload: Payload) -> int:
+def _is_fp32(payload: Payload) -> int:
+    """Return the C kernels' format flag: 1 for fp32, 0 for bf16."""
     assert payload.dtype in (np.uint16, np.float32)
     return int(payload.dtype == np.float32)
 
@@ -102,12 +105,12 @@ def squares(payload: Payload) -> np.ndarray:
     if isinstance(library, str):
         return kernels_numpy.squares(payload)
     sums = np.empty(blocks(len(payload)), dtype=np.float64)
-    _checked(library.atoll_squares(address(payload), _wide(payload), len(payload), address(sums)))
+    _checked(library.atoll_squares(address(payload), _is_fp32(payload), len(payload), address(sums)))
     return sums
 
 
 def directions(sent: Sequence[Payload], coefficients: Sequence[float]) -> np.ndarray:
-    """Sums of squares of sum_l c_l * -sent_l, per block, fp64."""
+    """Return the fp64 sum of squares of each block of the weighted sum of contributions, sum_l c_l * -sent_l."""
     if tuple(coefficients) == (1.0,):  # the same bits in less time
         return squares(sent[0])
     library = _load()
@@ -116,13 +119,13 @@ def directions(sent: Sequence[Payload], coefficients: Sequence[float]) -> np.nda
     size = len(sent[0])
     sums = np.empty(blocks(size), dtype=np.float64)
     factors = np.array(coefficients, dtype=np.float64)
-    wide = _wide(sent[0])
+    wide = _is_fp32(sent[0])
     _checked(library.atoll_directions(len(sent), _addresses(sent), address(factors), wide, size, address(sums)))
     return sums
 
 
 def delta(sent: Sequence[Payload], coefficients: Sequence[float], scale: float, out: np.ndarray) -> None:
-    """out = fp32(scale * sum_l c_l * -sent_l); zero if there are no coefficients."""
+    """Write the merged delta, scale * sum_l c_l * -sent_l, to `out` in fp32. Without coefficients, it is zero."""
     library = _load()
     if not coefficients:
         out[:] = 0.0
@@ -131,20 +134,30 @@ def delta(sent: Sequence[Payload], coefficients: Sequence[float], scale: float, 
     else:
         factors = np.array(coefficients, dtype=np.float64)
         library.atoll_delta(
-            len(sent), _addresses(sent), address(factors), scale, _wide(sent[0]), len(out), address(out)
+            len(sent), _addresses(sent), address(factors), scale, _is_fp32(sent[0]), len(out), address(out)
         )
 
 
-def outer(merged: np.ndarray, state: kernels_numpy.State) -> kernels_numpy.Stepped:
-    """Take the outer step with a merged delta (fp32), and encode the update; into `state`'s arrays."""
+def outer(merged: np.ndarray, state: kernels_numpy.OuterStepArrays) -> kernels_numpy.OuterStepResult:
+    """Take the outer step with a merged delta (fp32), and write the results and the encoded update to `state`."""
     library = _load()
     if isinstance(library, str):
         return kernels_numpy.outer(merged, state)
-    figures = np.empty(4, dtype=np.float64)
-    old = map(address, (state.theta, state.momentum))
-    new = map(address, (state.theta_new, state.momentum_new, state.update, figures))
-    bad = library.atoll_outer(address(merged), _wide(state.update), len(merged), *old, state.lr, state.mu, *new)
-    return kernels_numpy.Stepped(not bad, figures)
+    products = np.empty(4, dtype=np.float64)
+    is_not_finite = library.atoll_outer(
+        address(merged),
+        _is_fp32(state.update),
+        len(merged),
+        address(state.theta),
+        address(state.momentum),
+        state.lr,
+        state.mu,
+        address(state.theta_new),
+        address(state.momentum_new),
+        address(state.update),
+        address(products),
+    )
+    return kernels_numpy.OuterStepResult(not is_not_finite, products)
 
 
 def sketch(payload: Payload) -> np.ndarray:
@@ -155,58 +168,67 @@ def sketch(payload: Payload) -> np.ndarray:
     sums = np.zeros(kernels_numpy.SKETCH_VALUES, dtype=np.float32)
     signs = kernels_numpy.SIGNS
     assert len(payload) <= len(signs) * len(sums)
-    library.atoll_sketch(address(payload), _wide(payload), len(payload), address(signs), len(sums), address(sums))
+    library.atoll_sketch(address(payload), _is_fp32(payload), len(payload), address(signs), len(sums), address(sums))
     return sums
 
 
 def capture(theta: np.ndarray, anchor: Payload, sent: Payload) -> None:
-    """sent = encode(theta - anchor), into `sent`. theta: fp32 [n]."""
+    """Write a contribution, the fp32 weights `theta` minus `anchor`, to `sent` in its payload format."""
     library = _load()
     if isinstance(library, str):
         sent[:] = kernels_numpy.narrowed(theta - kernels_numpy.widened(anchor), sent.dtype)
     else:
-        library.atoll_capture(address(theta), address(anchor), _wide(sent), len(theta), address(sent))
+        library.atoll_capture(address(theta), address(anchor), _is_fp32(sent), len(theta), address(sent))
 
 
 def rebase(theta: np.ndarray, anchor: Payload, update: Payload, sent: Payload | None, keep: float = 1.0) -> None:
-    """theta' = update + ((theta - anchor) - sent) * keep and anchor' = update, in place.
+    """Apply an update in place, and keep the learner's unmerged work on top of it (R7).
 
-    This keeps the learner's unmerged work on top of the update (R7). `sent` is None if the update does not contain it.
+        theta  = update + ((theta - anchor) - sent) * keep
+        anchor = update
+
+    `sent` is the learner's contribution if the update contains it, and None otherwise.
     """
     library = _load()
     if isinstance(library, str):
-        rest = theta - kernels_numpy.widened(anchor)
-        theta[:] = kernels_numpy.widened(update) + (rest if sent is None else rest - kernels_numpy.widened(sent)) * keep
+        unmerged = theta - kernels_numpy.widened(anchor)
+        if sent is not None:
+            unmerged = unmerged - kernels_numpy.widened(sent)
+        theta[:] = kernels_numpy.widened(update) + unmerged * keep
         anchor[:] = update
     else:
-        held = None if sent is None else address(sent)
-        library.atoll_rebase(address(theta), address(anchor), address(update), held, _wide(update), len(theta), keep)
+        sent_address = None if sent is None else address(sent)
+        library.atoll_rebase(
+            address(theta), address(anchor), address(update), sent_address, _is_fp32(update), len(theta), keep
+        )
 
 
 def quantize(values: Payload, base: Payload | None, spacing: float) -> tuple[np.ndarray, np.ndarray]:
     """Round values - base (bf16 [n]) to a grid; return the levels (int8 [n]) and a scale per block (fp32).
 
-    spacing: in units of the block's root mean square. A block with a value that is too large gets the scale NaN.
+    `spacing` is in units of the block's root mean square. A block with a value that is too large gets the scale NaN.
     """
     library = _load()
     if isinstance(library, str):
         return kernels_numpy.quantize(values, base, spacing)
     levels = np.zeros(len(values), dtype=np.int8)
     scales = np.empty(blocks(len(values)), dtype=np.float32)
-    old = None if base is None else address(base)
-    _checked(library.atoll_quantize(address(values), old, len(values), spacing, address(levels), address(scales)))
+    base_address = None if base is None else address(base)
+    _checked(
+        library.atoll_quantize(address(values), base_address, len(values), spacing, address(levels), address(scales))
+    )
     return levels, scales
 
 
 def dequantize(levels: np.ndarray, scales: np.ndarray, base: Payload | None, values: Payload) -> None:
-    """values = bf16(base + levels * scales), into `values`."""
+    """Write base + levels * scales to `values` in bf16."""
     assert (len(levels), len(scales)) == (len(values), blocks(len(values)))
     library = _load()
     if isinstance(library, str):
         values[:] = kernels_numpy.dequantize(levels, scales, base)
     else:
-        old = None if base is None else address(base)
-        library.atoll_dequantize(address(levels), address(scales), old, len(values), address(values))
+        base_address = None if base is None else address(base)
+        library.atoll_dequantize(address(levels), address(scales), base_address, len(values), address(values))
 
 
 def pack(levels: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
@@ -220,7 +242,8 @@ def pack(levels: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
         return kernels_numpy.pack(levels)
     symbols = np.empty(len(levels) // 4, dtype=np.uint8)
     overflow = np.empty(len(levels), dtype=np.uint8)
-    return symbols, overflow[: library.atoll_pack(address(levels), len(symbols), address(symbols), address(overflow))]
+    overflow_count = library.atoll_pack(address(levels), len(symbols), address(symbols), address(overflow))
+    return symbols, overflow[:overflow_count]
 
 
 def unpack(symbols: np.ndarray, overflow: np.ndarray, size: int) -> np.ndarray | None:

@@ -15,15 +15,22 @@ SKETCH_VALUES = 2039
 SIGNS = np.where(np.frombuffer(shake_128(b"atoll").digest(1024), dtype=np.uint8) & 1, 1, -1).astype(np.float32)
 """Signs of the rows that a sketch adds up; enough for a range."""
 
+FP32_MAGNITUDE_MASK = 0x7FFFFFFF
+FP32_INFINITY = 0x7F800000
+BF16_QUIET_BIT = 0x40
+JUST_BELOW_HALF = 0x7FFF
+"""Half of bf16's last bit, minus 1, in the bits of an fp32 value. Adding 1 for odd values rounds ties to even."""
+
 LEVEL_MAX = 127
 FINE = 64
 """Subdivisions of a quantization step. Computing the least-squares scale in integers makes the sum order irrelevant."""
 ESCAPE = 3
+"""The two-bit symbol for a level that is stored in an overflow byte."""
 SHIFTS = np.array([0, 2, 4, 6], dtype=np.uint8)
 
 
 @dataclass(frozen=True, slots=True)
-class State:
+class OuterStepArrays:
     """Inputs and outputs of an outer step; all 1-D, of one length."""
 
     theta: np.ndarray
@@ -34,14 +41,15 @@ class State:
     """The update in its wire format: uint16 (bf16) or float32."""
     lr: float
     mu: float
+    """The momentum coefficient."""
 
 
-class Stepped(NamedTuple):
+class OuterStepResult(NamedTuple):
     """Statistics of an outer step."""
 
     finite: bool
-    figures: np.ndarray
-    """For display: |Delta|^2, Delta.momentum, |momentum|^2, |Theta' - Theta|^2."""
+    dot_products: np.ndarray
+    """Four values for display: |Delta|^2, Delta.momentum, |momentum|^2 and |Theta' - Theta|^2."""
 
 
 def widened(payload: np.ndarray) -> np.ndarray:
@@ -56,16 +64,21 @@ def narrowed(values: np.ndarray, dtype: np.dtype) -> np.ndarray:
     if dtype == np.float32:
         return values
     bits = np.ascontiguousarray(values).view(np.uint32)
-    up = (bits + np.uint32(0x7FFF) + ((bits >> 16) & np.uint32(1))) >> 16
-    nan = (bits >> 16) | np.uint32(0x40)
-    return np.where((bits & 0x7FFFFFFF) > 0x7F800000, nan, up).astype(np.uint16)
+    truncated = bits >> 16  # bf16 is the upper half of fp32
+    is_odd = truncated & np.uint32(1)
+    rounded = (bits + np.uint32(JUST_BELOW_HALF) + is_odd) >> 16
+    is_nan = (bits & FP32_MAGNITUDE_MASK) > FP32_INFINITY
+    quiet_nan = truncated | np.uint32(BF16_QUIET_BIT)
+    return np.where(is_nan, quiet_nan, rounded).astype(np.uint16)
 
 
 def block_sums(values: np.ndarray) -> np.ndarray:
     """Return the pairwise sum of each block of fp64 values. The last block is padded with zeros."""
-    padded = np.zeros((-(-len(values) // BLOCK_VALUES), BLOCK_VALUES))
+    block_count = (len(values) + BLOCK_VALUES - 1) // BLOCK_VALUES
+    padded = np.zeros((block_count, BLOCK_VALUES))
     padded.reshape(-1)[: len(values)] = values
-    while (half := padded.shape[1] // 2) > 0:
+    while padded.shape[1] > 1:
+        half = padded.shape[1] // 2
         padded = padded[:, :half] + padded[:, half:]
     return padded[:, 0].copy()
 
@@ -77,7 +90,7 @@ def squares(payload: np.ndarray) -> np.ndarray:
 
 
 def mixed(sent: Sequence[np.ndarray], coefficients: Sequence[float]) -> np.ndarray:
-    """sum_l c_l * -sent_l, fp64, in order."""
+    """Return sum_l c_l * -sent_l in fp64, added in the given order."""
     total = (-widened(sent[0])).astype(np.float64) * coefficients[0]
     for payload, coefficient in zip(sent[1:], coefficients[1:], strict=True):
         total = total + (-widened(payload)).astype(np.float64) * coefficient
@@ -85,7 +98,7 @@ def mixed(sent: Sequence[np.ndarray], coefficients: Sequence[float]) -> np.ndarr
 
 
 def mean(sent: Sequence[np.ndarray], shares: Sequence[float]) -> np.ndarray:
-    """sum_l share_l * sent_l, fp64, in order."""
+    """Return sum_l share_l * sent_l in fp64, added in the given order."""
     total = widened(sent[0]).astype(np.float64) * shares[0]
     for payload, share in zip(sent[1:], shares[1:], strict=True):
         total = total + widened(payload).astype(np.float64) * share
@@ -104,7 +117,7 @@ def delta(sent: Sequence[np.ndarray], coefficients: Sequence[float], scale: floa
         return (mixed(sent, coefficients) * scale).astype(np.float32)
 
 
-def outer(delta: np.ndarray, state: State) -> Stepped:
+def outer(delta: np.ndarray, state: OuterStepArrays) -> OuterStepResult:
     """Take the outer Nesterov step in six rounded fp32 operations (docs/internals/numerics.md, section 7)."""
     lr = np.float32(state.lr)
     mu = np.float32(state.mu)
@@ -113,15 +126,15 @@ def outer(delta: np.ndarray, state: State) -> Stepped:
         momentum = before * mu + delta
         theta = state.theta - (delta + momentum * mu) * lr
         step = theta - state.theta
-        wide = delta.astype(np.float64)
-        old = before.astype(np.float64)
-        moved = step.astype(np.float64)
-        figures = np.array([wide @ wide, wide @ old, old @ old, moved @ moved])
+        delta64 = delta.astype(np.float64)
+        momentum64 = before.astype(np.float64)
+        step64 = step.astype(np.float64)
+        products = np.array([delta64 @ delta64, delta64 @ momentum64, momentum64 @ momentum64, step64 @ step64])
     state.theta_new[:] = theta
     state.momentum_new[:] = momentum
     state.update[:] = narrowed(theta, state.update.dtype)
     finite = bool(np.isfinite(widened(state.update)).all() and np.isfinite(momentum).all())
-    return Stepped(finite, figures)
+    return OuterStepResult(finite, products)
 
 
 def sketch(payload: np.ndarray) -> np.ndarray:
@@ -135,7 +148,7 @@ def sketch(payload: np.ndarray) -> np.ndarray:
 
 
 def quantize(values: np.ndarray, base: np.ndarray | None, spacing: float) -> tuple[np.ndarray, np.ndarray]:
-    """Levels and scales of values - base (docs/internals/numerics.md, section 10)."""
+    """Return the levels and scales of values - base (docs/internals/numerics.md, section 10)."""
     with np.errstate(all="ignore"):
         x = widened(values) - (np.float32(0) if base is None else widened(base))
     blocks = [_quantize_block(x[start : start + BLOCK_VALUES], spacing) for start in range(0, len(x), BLOCK_VALUES)]
@@ -144,32 +157,41 @@ def quantize(values: np.ndarray, base: np.ndarray | None, spacing: float) -> tup
 
 
 def _quantize_block(x: np.ndarray, spacing: float) -> tuple[np.ndarray, float]:
-    most = float(np.abs(x).max())
-    if not most < 2.0**100:
+    """Round a block to a grid, and return the levels and the scale with which they fit the block best."""
+    largest = float(np.abs(x).max())
+    if not largest < 2.0**100:  # also true for NaN
         return np.zeros(len(x)), np.nan
-    step = max(spacing * np.sqrt(squares(x)[0] / len(x)), most / LEVEL_MAX, 2.0**-100)
+    root_mean_square = np.sqrt(squares(x)[0] / len(x))
+    step = max(spacing * root_mean_square, largest / LEVEL_MAX, 2.0**-100)
     steps = x * np.float32(1 / step)
     levels = np.rint(steps).astype(np.int64)
-    fine = np.rint(steps * FINE).astype(np.int64)
-    return levels, step * ((levels @ fine) / (FINE * (levels @ levels))) if levels.any() else 0.0
+    if not levels.any():
+        return levels, 0.0
+    fine_levels = np.rint(steps * FINE).astype(np.int64)
+    least_squares_factor = (levels @ fine_levels) / (FINE * (levels @ levels))
+    return levels, step * least_squares_factor
 
 
 def dequantize(levels: np.ndarray, scales: np.ndarray, base: np.ndarray | None) -> np.ndarray:
-    """bf16(base + levels * scales)."""
+    """Return base + levels * scales in bf16."""
     with np.errstate(all="ignore"):
         change = levels.astype(np.float32) * scales.repeat(BLOCK_VALUES)[: len(levels)]
-        return narrowed((np.float32(0) if base is None else widened(base)) + change, np.dtype(np.uint16))
+        origin = np.float32(0) if base is None else widened(base)
+        return narrowed(origin + change, np.dtype(np.uint16))
 
 
 def pack(levels: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
     """Return the 2-bit symbols and the overflow bytes of `levels`, whose length must be a multiple of four."""
     codes = ((levels << 1) ^ (levels >> 7)).view(np.uint8)  # 0, -1, 1, -2, 2 ... become 0, 1, 2, 3, 4 ...
-    return np.bitwise_or.reduce(np.minimum(codes, ESCAPE).reshape(-1, 4) << SHIFTS, axis=1), codes[codes >= ESCAPE]
+    groups_of_four = np.minimum(codes, ESCAPE).reshape(-1, 4)
+    symbols = np.bitwise_or.reduce(groups_of_four << SHIFTS, axis=1)
+    overflow = codes[codes >= ESCAPE]
+    return symbols, overflow
 
 
 def unpack(symbols: np.ndarray, overflow: np.ndarray, size: int) -> np.ndarray | None:
     """Invert `pack`; return None if the length of `overflow` does not match the symbols."""
-    codes = (symbols[:, None] >> SHIFTS & ESCAPE).reshape(-1)
+    codes = ((symbols[:, None] >> SHIFTS) & 0b11).reshape(-1)
     if np.count_nonzero(codes == ESCAPE) != len(overflow):
         return None
     codes[codes == ESCAPE] = overflow

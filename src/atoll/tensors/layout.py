@@ -35,12 +35,13 @@ SLICE_VALUES_MIN = 65_536
 SLICE_VALUES_MAX = 80_000_000
 """A tensor stays on one shard, so a larger one would keep the other shards waiting."""
 SLICED_FRAGMENTS_MAX = 24
+"""Most fragments that a model gets by default if it has fewer tensors than that."""
 TINY_FRAGMENTS_MAX = 6
 """Default limit on fragments below SLICE_VALUES_MIN. Each slot costs CPU time, however few bytes it merges."""
 SERIAL_VALUES_MIN = 200_000_000
-"""Serial size below which fragments are not enlarged, because one thread sends that many values within seconds."""
+"""`Layout.serial_size` below which fragments are not enlarged, because one thread sends that much within seconds."""
 SERIAL_SHARE_MAX = 0.85
-"""Larger fragments must lower the serial size below this share."""
+"""Fragments are enlarged only if that lowers `Layout.serial_size` below this share of its previous value."""
 SHARDED_FRAGMENTS_MIN = 6
 SHARDED_FRAGMENT_VALUES_MAX = 6_000_000_000
 """Limits on larger fragments for the sake of the shards. Their buffers take the memory of each site's first node."""
@@ -117,16 +118,24 @@ class TensorSpec:
 
     def identity(self) -> str:
         """Return the description on which two models must agree. Sites may train in different precisions."""
-        return (self if self.kind == CONSTANT or self.dtype == "float32" else replace(self, dtype="float32")).describe()
+        if self.kind == CONSTANT or self.dtype == "float32":
+            return self.describe()
+        return replace(self, dtype="float32").describe()
 
     def describe(self) -> str:
         """Return `name float32[3,4]` with aliases and merge kind."""
+        names = " = ".join((self.name, *self.aliases))
         shape = ",".join(map(str, self.shape))
-        tied = f" = {' = '.join(self.aliases)}" if self.aliases else ""
-        marks = f"{' embedding' if self.embedding else ''}{'' if self.kind == PARAMETER else f' {self.kind}'}"
-        marks += f" stacked along {','.join(map(str, self.stack_axes))}" * bool(self.stack_axes)
-        framework = "" if self.framework == PYTORCH else f" ({self.framework})"
-        return f"{self.name}{tied} {self.dtype}[{shape}]{marks}{framework}"
+        text = f"{names} {self.dtype}[{shape}]"
+        if self.embedding:
+            text += " embedding"
+        if self.kind != PARAMETER:
+            text += f" {self.kind}"
+        if self.stack_axes:
+            text += f" stacked along {','.join(map(str, self.stack_axes))}"
+        if self.framework != PYTORCH:
+            text += f" ({self.framework})"
+        return text
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -185,22 +194,21 @@ class Fragment:
     @cached_property
     def parameters(self) -> Fragment:
         """The first part, which is trained and merged."""
-        return Fragment(self.index, tuple(t for t in self.tensors if t.kind == PARAMETER))
+        return Fragment(self.index, tuple(tensor for tensor in self.tensors if tensor.kind == PARAMETER))
 
     @cached_property
     def buffers(self) -> Fragment:
         """The second part, which is averaged. Often empty."""
-        return Fragment(self.index, tuple(t for t in self.tensors if t.kind == BUFFER))
+        return Fragment(self.index, tuple(tensor for tensor in self.tensors if tensor.kind == BUFFER))
 
     def payload_bytes(self, payload: str) -> int:
         """Return the size on the wire: parameters in the run's payload format, buffers always in fp32.
 
         bf16 is too coarse for running statistics, position tables or masks, and they are small.
         """
-        width = PAYLOAD_BYTES[payload]
-        exact = PAYLOAD_BYTES["fp32"]
-        trained = self.parameters.size
-        return trained * width + (self.size - trained) * exact
+        parameter_values = self.parameters.size
+        buffer_values = self.size - parameter_values
+        return parameter_values * PAYLOAD_BYTES[payload] + buffer_values * PAYLOAD_BYTES["fp32"]
 
     def payload_of(self, size_bytes: int, usual: str) -> str:
         """Return the format of an update of this size: the run's usual one, or fp32 for the last updates."""
@@ -238,7 +246,7 @@ class Layout:
 
     @property
     def fragment_sizes(self) -> tuple[int, ...]:
-        """Trained values per fragment, without buffers: the weight of a token's work on the fragment."""
+        """Number of trained values in each fragment, without buffers."""
         return tuple(fragment.parameters.size for fragment in self.fragments)
 
     @property
@@ -262,8 +270,9 @@ class Layout:
 
     def tensors(self) -> tuple[TensorSpec, ...]:
         """All tensors, whole and sorted by name."""
-        everything = {*(t.whole for fragment in self.fragments for t in fragment.tensors), *self.constants}
-        return tuple(sorted(everything, key=lambda t: t.name))
+        tensors = {tensor.whole for fragment in self.fragments for tensor in fragment.tensors}
+        tensors.update(self.constants)
+        return tuple(sorted(tensors, key=lambda tensor: tensor.name))
 
 
 def check_tensors(tensors: Sequence[TensorSpec]) -> None:
@@ -327,30 +336,36 @@ def _rows_per_shard(rows: int, columns: int) -> int:
     """Return the rows per slice. Slices of a tall matrix stay tall, so that its bands keep their orientation."""
     slices = ceil(rows * columns / SLICE_VALUES_MAX)
     tall_slices = max(1, rows // (columns + slices))  # rounding shortens the last one
-    return ceil(rows / (min(slices, tall_slices) if rows > columns else slices))
+    if rows > columns:
+        slices = min(slices, tall_slices)
+    return ceil(rows / slices)
 
 
 def _sliced(tensors: Sequence[TensorSpec], fragments: int) -> Iterator[TensorSpec]:
     """Yield the tensors, with slices in place of the parameters that would unbalance the fragments or the shards."""
-    mean = sum(tensor.size for tensor in _of_kind(tensors, PARAMETER)) // fragments
-    slice_values = max(SLICE_VALUES_MIN, mean // SLICES_PER_FRAGMENT)
+    mean_fragment_values = sum(tensor.size for tensor in _of_kind(tensors, PARAMETER)) // fragments
+    slice_values = max(SLICE_VALUES_MIN, mean_fragment_values // SLICES_PER_FRAGMENT)
+    whole_values_max = max(BALANCE_MAX * mean_fragment_values, slice_values)
     for tensor in tensors:
         rows = tensor.shape[0] if tensor.kind == PARAMETER and tensor.shape else 1
-        count = _rows_per_shard(rows, tensor.size // rows)
-        if tensor.size > max(BALANCE_MAX * mean, slice_values):
-            count = min(count, max(1, slice_values * rows // tensor.size))
-        if count == rows:
+        slice_rows = _rows_per_shard(rows, tensor.size // rows)
+        if tensor.size > whole_values_max:
+            balanced_rows = max(1, slice_values * rows // tensor.size)
+            slice_rows = min(slice_rows, balanced_rows)
+        if slice_rows == rows:
             yield tensor
-        else:
-            yield from (tensor.slice_rows(first, min(count, rows - first)) for first in range(0, rows, count))
+            continue
+        for first in range(0, rows, slice_rows):
+            yield tensor.slice_rows(first, min(slice_rows, rows - first))
 
 
 def _assign(tensors: Sequence[TensorSpec], fragments: int) -> list[list[TensorSpec]]:
+    """Return each fragment's tensors. The largest go first, each to the fragment that is smallest so far."""
     bins: list[list[TensorSpec]] = [[] for _ in range(fragments)]
     loads = [0] * fragments
     for kind in (PARAMETER, BUFFER):
-        for tensor in sorted(_of_kind(tensors, kind), key=lambda t: (-t.size, t.name, t.start)):
-            target = min(range(fragments), key=lambda i: (loads[i], i))
+        for tensor in sorted(_of_kind(tensors, kind), key=lambda tensor: (-tensor.size, tensor.name, tensor.start)):
+            target = loads.index(min(loads))
             bins[target].append(tensor)
             loads[target] += tensor.size
     return bins
@@ -367,28 +382,36 @@ def make_layout(tensors: Sequence[TensorSpec], fragments: int, extra: str = "") 
         raise ConfigError(f"fragments={fragments} is more than the model's {trained} tensors; use at most that")
     bins = _assign(sliced, fragments)
     parts = tuple(
-        Fragment(index, tuple(sorted(members, key=lambda t: (KINDS.index(t.kind), t.name, t.start))))
+        Fragment(
+            index, tuple(sorted(members, key=lambda tensor: (KINDS.index(tensor.kind), tensor.name, tensor.start)))
+        )
         for index, members in enumerate(bins)
     )
-    constants = tuple(sorted(_of_kind(tensors, CONSTANT), key=lambda t: t.name))
+    constants = tuple(sorted(_of_kind(tensors, CONSTANT), key=lambda tensor: tensor.name))
     return Layout(parts, fingerprint(tensors, extra), constants, extra)
 
 
 def largest_balanced_fragments(tensors: Sequence[TensorSpec], limit: int, divides: int | None = None) -> int:
-    """Return the largest P <= limit with max/mean <= 1.25 that divides `divides`, if given. At least 1."""
+    """Return the most fragments, from 1 to `limit`, into which the parameters can be split evenly.
+
+    If `divides` is given, the result is one of its divisors.
+    """
     trained = _of_kind(tensors, PARAMETER)
     total = sum(tensor.size for tensor in trained)
-    for fragments in range(min(limit, max(len(trained), min(total // SLICE_VALUES_MIN, SLICED_FRAGMENTS_MAX))), 1, -1):
+    most_by_slicing = min(total // SLICE_VALUES_MIN, SLICED_FRAGMENTS_MAX)
+    most = min(limit, max(len(trained), most_by_slicing))
+    for fragments in range(most, 1, -1):
         if divides is not None and divides % fragments:
             continue
-        loads = [sum(t.size for t in members) for members in _assign(list(_sliced(trained, fragments)), fragments)]
-        if min(loads) and max(loads) * fragments <= BALANCE_MAX * total:
+        bins = _assign(list(_sliced(trained, fragments)), fragments)
+        loads = [sum(tensor.size for tensor in members) for members in bins]
+        if min(loads) > 0 and max(loads) * fragments <= BALANCE_MAX * total:
             return fragments
     return 1
 
 
 def fragments_of(tensors: Sequence[TensorSpec], interval: int, shards: int = 1) -> int:
-    """Return the default P: the largest that divides the interval, splits the tensors evenly and keeps the shards busy.
+    """Return the default number of fragments: the most that divide the interval, are balanced and keep shards busy.
 
     A tensor stays on one shard, and a site downloads one fragment at a time. So if a fragment has too few tensors, most
     shards wait. Downloads are only half of a shard's work, so the serial size may be twice a shard's share.
@@ -396,19 +419,25 @@ def fragments_of(tensors: Sequence[TensorSpec], interval: int, shards: int = 1) 
     values = sum(tensor.size for tensor in tensors)
     worthwhile = max(TINY_FRAGMENTS_MAX, values // SLICE_VALUES_MIN)
     fragments = largest_balanced_fragments(tensors, limit=min(interval, worthwhile), divides=interval)
-    return fragments if shards == 1 else _fewer_fragments(tensors, fragments, interval, 2 * values / shards)
+    if shards == 1:
+        return fragments
+    return _fewer_fragments(tensors, fragments, interval, serial_goal=2 * values / shards)
 
 
 def _fewer_fragments(tensors: Sequence[TensorSpec], fragments: int, interval: int, serial_goal: float) -> int:
-    """Lower P until the serial size reaches its goal. That does not help if the slices of an embedding just grow."""
+    """Return fewer fragments, so that `Layout.serial_size` reaches its goal.
+
+    A number is skipped if it barely helps. That happens if the slices of a large embedding grow with the fragments.
+    """
     layout = make_layout(tensors, fragments)
     fewer = fragments
     while layout.serial_size > max(serial_goal, SERIAL_VALUES_MIN):
         fewer = largest_balanced_fragments(tensors, limit=fewer - 1, divides=interval)
         if fewer < SHARDED_FRAGMENTS_MIN or layout.size > fewer * SHARDED_FRAGMENT_VALUES_MAX:
             break
-        if (other := make_layout(tensors, fewer)).serial_size < SERIAL_SHARE_MAX * layout.serial_size:
-            layout = other
+        candidate = make_layout(tensors, fewer)
+        if candidate.serial_size < SERIAL_SHARE_MAX * layout.serial_size:
+            layout = candidate
     return len(layout.fragments)
 
 

@@ -11,7 +11,6 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from itertools import accumulate
 from typing import NamedTuple
 
 from atoll.tensors.layout import PARAMETER, PAYLOAD_BYTES, Fragment
@@ -48,11 +47,11 @@ class Part(Fragment):
 
     ranges: tuple[Range, ...] = ()
     """Ranges, counted from the start of the part."""
-    places: tuple[int, ...] = ()
+    range_indices: tuple[int, ...] = ()
     """Index of each range in the grid of the whole fragment."""
     values: tuple[tuple[int, int], ...] = ()
     """Value ranges within the whole fragment: (start, stop)."""
-    tensor_places: tuple[int, ...] = ()
+    tensor_indices: tuple[int, ...] = ()
     """Index of each tensor in the whole fragment."""
 
 
@@ -62,18 +61,22 @@ def values_of(fragment: Fragment) -> tuple[tuple[int, int], ...]:
 
 
 def cuts_of(ranges: Sequence[Range], payload: str) -> tuple[int, ...]:
-    """Return `Grid.cuts` of these ranges."""
-    return 0, *accumulate((r.stop - r.start) * PAYLOAD_BYTES[payload if r.trained else "fp32"] for r in ranges)
+    """Return the byte offset of each range in a payload, followed by the payload's size."""
+    cuts = [0]
+    for value_range in ranges:
+        value_bytes = PAYLOAD_BYTES[payload if value_range.trained else "fp32"]
+        cuts.append(cuts[-1] + (value_range.stop - value_range.start) * value_bytes)
+    return tuple(cuts)
 
 
 class Grid:
-    """The ranges of a fragment, in order. payload: bf16 | fp32, for parameters; buffers are always fp32."""
+    """The ranges of a fragment, and their bytes if parameters have the format `payload`. Buffers are always fp32."""
 
     def __init__(self, fragment: Fragment, payload: str) -> None:
         self.ranges = fragment.ranges if isinstance(fragment, Part) else tuple(_ranges(fragment))
         self.cuts = cuts_of(self.ranges, payload)
         """Byte offset of each range in a payload, followed by the payload's size."""
-        self._starts = [each.start for each in self.ranges]
+        self._starts = [value_range.start for value_range in self.ranges]
 
     def __len__(self) -> int:
         return len(self.ranges)
@@ -88,8 +91,9 @@ class Grid:
 
     def _width(self, index: int) -> int:
         """Return the bytes per value of a range."""
-        found = self.ranges[index]
-        return (self.cuts[index + 1] - self.cuts[index]) // (found.stop - found.start)
+        size_bytes = self.cuts[index + 1] - self.cuts[index]
+        value_range = self.ranges[index]
+        return size_bytes // (value_range.stop - value_range.start)
 
     def byte_of(self, value: int) -> int:
         """Return the byte offset of a value of the fragment, or the payload's size for the end."""
@@ -98,7 +102,9 @@ class Grid:
 
     def spans_of(self, part: Fragment) -> list[tuple[int, int]]:
         """Return the byte spans of a part within the payload of the whole fragment."""
-        values = values_of(part) or ((0, self.ranges[-1].stop),)
+        values = values_of(part)
+        if not values:  # the part is the whole fragment
+            values = ((0, self.ranges[-1].stop),)
         return [(self.byte_of(start), self.byte_of(stop)) for start, stop in values]
 
     def value_at(self, offset: int) -> int:
@@ -110,21 +116,23 @@ class Grid:
 def _ranges(fragment: Fragment) -> Iterator[Range]:
     """Yield ranges in tensor order; a tensor that does not fit into the current range starts a new one."""
     start = 0
-    segments = list[Segment]()
-    offsets = fragment.offsets()
-    for index, (spec, first, last) in enumerate(offsets):
-        trained = spec.kind == PARAMETER
-        crowded = last - start > RANGE_VALUES or trained != (offsets[max(index - 1, 0)][0].kind == PARAMETER)
-        if segments and crowded:
-            yield Range(start, first, offsets[index - 1][0].kind == PARAMETER, tuple(segments))
-            start = first
+    segments: list[Segment] = []
+    is_range_trained = True
+    for index, (tensor, tensor_start, tensor_stop) in enumerate(fragment.offsets()):
+        is_trained = tensor.kind == PARAMETER
+        fits = tensor_stop - start <= RANGE_VALUES and is_trained == is_range_trained
+        if segments and not fits:
+            yield Range(start, tensor_start, is_range_trained, tuple(segments))
+            start = tensor_start
             segments = []
-        while last - start > RANGE_VALUES:
-            yield Range(start, start + RANGE_VALUES, trained, (Segment(index, start, start + RANGE_VALUES),))
-            start += RANGE_VALUES
-        segments.append(Segment(index, max(first, start), last))
+        is_range_trained = is_trained
+        while tensor_stop - start > RANGE_VALUES:
+            stop = start + RANGE_VALUES
+            yield Range(start, stop, is_trained, (Segment(index, start, stop),))
+            start = stop
+        segments.append(Segment(index, max(tensor_start, start), tensor_stop))
     if segments:
-        yield Range(start, offsets[-1][2], offsets[-1][0].kind == PARAMETER, tuple(segments))
+        yield Range(start, segments[-1].stop, is_range_trained, tuple(segments))
 
 
 def grids(fragments: tuple[Fragment, ...], payload: str) -> tuple[Grid, ...]:

@@ -1,16 +1,15 @@
 """Assigns the ranges of each fragment to the syncer's shards.
 
-Each shard holds whole ranges. The ranges of a parameter stay together, because its norm covers
-the whole tensor; those of buffers can be separated. Bundles are assigned largest first, each
-to the shard that holds the least of this fragment, then the least overall. A fragment that cannot be divided is
-therefore on one shard only.
+Each shard holds whole ranges. The ranges of a parameter stay together in a *bundle*, because its norm covers the whole
+tensor. Those of buffers can be separated. Bundles are assigned largest first, each to the shard that holds the least of
+this fragment, and among those the least overall. A fragment that cannot be divided is therefore on one shard only.
 """
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
-from itertools import groupby
 
 from atoll.tensors.layout import PARAMETER, Fragment, Layout
 from atoll.tensors.ranges import Grid, Part, Range, Segment
@@ -52,68 +51,84 @@ def holders_of(parts: Parts, fragment: int) -> tuple[int, ...]:
 
 
 def _distribute(fragment: Fragment, totals: list[int]) -> list[Part]:
-    """Split one fragment among all shards. totals: values per shard, updated in place."""
+    """Split one fragment among all shards, and add each shard's new values to `totals`."""
     ranges = Grid(fragment, "fp32").ranges
-    in_fragment = [0] * len(totals)
-    assigned = [list[int]() for _ in totals]
-    bundles = sorted(_bundles(fragment, ranges), key=lambda bundle: (-_values(ranges, bundle), bundle))
-    for bundle in bundles:
-        values = _values(ranges, bundle)
+    shards = range(len(totals))
+    fragment_loads = [0 for _ in shards]
+    assigned: list[list[int]] = [[] for _ in shards]
+    largest_first = sorted(_bundles(fragment, ranges), key=lambda bundle: (-_count_values(ranges, bundle), bundle))
+    for bundle in largest_first:
+        values = _count_values(ranges, bundle)
         # Large bundles differ a little. Without rounding, the shards that got the smaller ones would always get more.
-        _, _, shard = min((round(own / values), totals[each], each) for each, own in enumerate(in_fragment))
-        in_fragment[shard] += values
-        totals[shard] += values
-        assigned[shard] += bundle
-    return [_part(fragment, ranges, sorted(places)) for places in assigned]
+        loads = [(round(fragment_loads[shard] / values), totals[shard]) for shard in shards]
+        target = loads.index(min(loads))
+        fragment_loads[target] += values
+        totals[target] += values
+        assigned[target] += bundle
+    return [_make_part(fragment, ranges, sorted(indices)) for indices in assigned]
 
 
-def _values(ranges: Sequence[Range], places: Sequence[int]) -> int:
-    return sum(ranges[place].stop - ranges[place].start for place in places)
+def _count_values(ranges: Sequence[Range], indices: Sequence[int]) -> int:
+    return sum(ranges[index].stop - ranges[index].start for index in indices)
 
 
 def _bundles(fragment: Fragment, ranges: Sequence[Range]) -> Iterator[list[int]]:
     """Yield lists of range indices that must stay together."""
     bundle = [0]
-    for place in range(1, len(ranges)):
-        tensor = ranges[place].segments[0].tensor
-        spec = fragment.tensors[tensor]
-        if tensor != ranges[place - 1].segments[-1].tensor or spec.kind != PARAMETER:
+    for index in range(1, len(ranges)):
+        tensor = ranges[index].segments[0].tensor
+        continues_tensor = tensor == ranges[index - 1].segments[-1].tensor
+        if not (continues_tensor and fragment.tensors[tensor].kind == PARAMETER):
             yield bundle
             bundle = []
-        bundle.append(place)
+        bundle.append(index)
     yield bundle
 
 
-def _part(fragment: Fragment, ranges: Sequence[Range], places: Sequence[int]) -> Part:
-    """Build the part with these ranges, end to end."""
-    rows = [(segment, place) for place in places for segment in ranges[place].segments]
-    tensor_indices = [tensor for tensor, _ in groupby(segment.tensor for segment, _ in rows)]
-    sizes = dict.fromkeys(tensor_indices, 0)
-    position = {tensor: at for at, tensor in enumerate(tensor_indices)}
-    part_ranges = []
-    start = 0
-    for place in places:
-        found = ranges[place]
-        shift = start - ranges[place].start
-        segments = tuple(Segment(position[s.tensor], s.start + shift, s.stop + shift) for s in found.segments)
-        for segment in found.segments:
+def _make_part(fragment: Fragment, ranges: Sequence[Range], range_indices: Sequence[int]) -> Part:
+    """Build the part that holds the chosen ranges end to end."""
+    chosen = [ranges[index] for index in range_indices]
+    sizes: dict[int, int] = defaultdict(int)  # values in the part, by the tensor's index in the fragment
+    for value_range in chosen:
+        for segment in value_range.segments:
             sizes[segment.tensor] += segment.stop - segment.start
-        part_ranges.append(Range(start, found.stop + shift, found.trained, segments))
-        start = found.stop + shift
     tensors = []
-    for tensor in tensor_indices:
-        spec = fragment.tensors[tensor]
-        tensors.append(spec if sizes[tensor] == spec.size else replace(spec, shape=(sizes[tensor],)))
-    in_whole = tuple(places), _intervals(ranges, places), tuple(tensor_indices)
-    return Part(fragment.index, tuple(tensors), tuple(part_ranges), *in_whole)
+    for tensor_index, size in sizes.items():
+        tensor = fragment.tensors[tensor_index]
+        tensors.append(tensor if size == tensor.size else replace(tensor, shape=(size,)))
+    return Part(
+        fragment.index,
+        tuple(tensors),
+        ranges=_renumber(chosen, list(sizes)),
+        range_indices=tuple(range_indices),
+        values=_join_adjacent(chosen),
+        tensor_indices=tuple(sizes),
+    )
 
 
-def _intervals(ranges: Sequence[Range], places: Sequence[int]) -> tuple[tuple[int, int], ...]:
-    found: list[tuple[int, int]] = []
-    for place in places:
-        start = ranges[place].start
-        stop = ranges[place].stop
-        if found and found[-1][1] == start:
-            start = found.pop()[0]
-        found.append((start, stop))
-    return tuple(found)
+def _renumber(ranges: Sequence[Range], tensor_indices: Sequence[int]) -> tuple[Range, ...]:
+    """Return the ranges with values and tensors counted within the part, instead of within the fragment."""
+    position = {tensor: index for index, tensor in enumerate(tensor_indices)}
+    renumbered = []
+    start = 0
+    for value_range in ranges:
+        shift = start - value_range.start
+        segments = tuple(
+            Segment(position[segment.tensor], segment.start + shift, segment.stop + shift)
+            for segment in value_range.segments
+        )
+        stop = value_range.stop + shift
+        renumbered.append(Range(start, stop, value_range.trained, segments))
+        start = stop
+    return tuple(renumbered)
+
+
+def _join_adjacent(ranges: Sequence[Range]) -> tuple[tuple[int, int], ...]:
+    """Return the (start, stop) intervals that the ranges cover."""
+    intervals: list[tuple[int, int]] = []
+    for value_range in ranges:
+        start = value_range.start
+        if intervals and intervals[-1][1] == start:
+            start, _ = intervals.pop()
+        intervals.append((start, value_range.stop))
+    return tuple(intervals)

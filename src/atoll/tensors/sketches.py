@@ -16,7 +16,7 @@ SKETCH_BYTES = 4 * SKETCH_VALUES
 
 
 def range_signs(shard: int, index: int) -> np.ndarray:
-    """Return random signs for the sketch of one range. With equal ones, whatever the ranges share would add up."""
+    """Return random signs for the sketch of one range. Without them, a pattern that all ranges share would dominate."""
     drawn = np.frombuffer(shake_128(b"%d %d" % (shard, index)).digest(SKETCH_VALUES), dtype=np.uint8)
     return np.where(drawn & 1, np.float32(1), np.float32(-1))
 

@@ -73,7 +73,7 @@ class _RangeResult(NamedTuple):
     digest: bytes
     finite: bool
     stats: np.ndarray | None = None
-    """Statistics of the outer step (tensors/kernels_numpy.py: Stepped)."""
+    """Statistics of the outer step (tensors/kernels_numpy.py: OuterStepResult)."""
     code: bytes = b""
     """The quantized difference that leads to its update."""
 
@@ -251,7 +251,7 @@ class Merger:
             return _RangeResult(digest(published.data), False, stats)
         return _RangeResult(digest(published.data), finite, stats, code)
 
-    def _step_parameters(self, job: _MergeJob, index: int, update: np.ndarray) -> kernels_numpy.Stepped:
+    def _step_parameters(self, job: _MergeJob, index: int, update: np.ndarray) -> kernels_numpy.OuterStepResult:
         """Take the outer step on one range of parameters. `update` receives them in the payload format."""
         span = self.grids[job.action.fragment].ranges[index]
         here = slice(span.start, span.stop)
@@ -264,7 +264,7 @@ class Merger:
             job.audit_delta[here] = delta
         old_theta = self._decayed(span, job.mixes, job.base)
         rates = job.action.rates
-        arrays = kernels_numpy.State(
+        arrays = kernels_numpy.OuterStepArrays(
             old_theta, job.base.momentum[here], job.theta[here], job.momentum[here], update, rates.lr, rates.momentum
         )
         stepped = kernels.outer(delta, arrays)
@@ -309,7 +309,7 @@ class Merger:
         part = self._layout.fragments[fragment]
         count = len(part.parameters.tensors)
         # Learners describe the whole fragment, of which a shard may have only some tensors.
-        positions = list(part.tensor_places[:count] if isinstance(part, Part) else range(count))
+        positions = list(part.tensor_indices[:count] if isinstance(part, Part) else range(count))
         claims = [
             weight_decay.decode(contribution.decay)[positions].tolist() if contribution.decay else [0.0] * count
             for contribution in sent
