@@ -25,7 +25,7 @@ from atoll.method.translation import Translation
 from atoll.method.weight_decay import StepDecay
 from atoll.protocol.config import INTERVAL, STRETCH_MAX, Length, RunConfig
 from atoll.protocol.messages import Announce, SessionId
-from atoll.protocol.recipe import TINY_LR, Recipe, adapted
+from atoll.protocol.recipe import TINY_LR, Recipe, adapt_to_recipe
 from atoll.storage.tape.records import FleetLine, QuorumLine, SessionEndLine, SimilarityLine, SlotLine
 from atoll.tensors.layout import Layout, TensorSpec, fragments_of, make_layout
 from benchmarks.recipe.schedule import rate_factor
@@ -263,7 +263,7 @@ def _settings(trial: Trial, task: Task, tensors: tuple[TensorSpec, ...]) -> dict
     config = RunConfig(run_id="trial", **length._asdict(), **{"learners": learners, "fragments": 1} | settings)
     recipe = Recipe(trial.accumulation, is_scalable([Trainee(trial, task).optimizer]), trial.lr <= TINY_LR)
     recipe = recipe._replace(steps_per_epoch=trial.steps, private=trial.machines[0].site is not None)
-    config = adapted(config, length, recipe, tensors, keeps_interval=is_given or "fragments" in settings)
+    config = adapt_to_recipe(config, length, recipe, tensors, keeps_interval=is_given or "fragments" in settings)
     names = "interval", "stretch_max", "batch_divisor", "lr_factor_max", "payload", "update_ratio_gate"
     chosen = {name: getattr(config, name) for name in names}
     return {

@@ -145,8 +145,8 @@ def test_wait_in_one_direction__is_not_blamed_on_the_other__whatever_the_peers_c
     delays = OneWayDelays()
     delays.pinged(0, offset_ns + 20 * MS, 40 * MS)
     delays.pinged(S, offset_ns + S + 90 * MS, S + 110 * MS)
-    assert delays.of(2 * S, offset_ns + 2 * S + 120 * MS, 2 * S + 145 * MS) == (100 * MS, 5 * MS)
-    assert delays.of(2 * S, 2**62, 2 * S + 145 * MS) == (105 * MS, 0)
+    assert delays.queue_delays(2 * S, offset_ns + 2 * S + 120 * MS, 2 * S + 145 * MS) == (100 * MS, 5 * MS)
+    assert delays.queue_delays(2 * S, 2**62, 2 * S + 145 * MS) == (105 * MS, 0)
 
 
 @pytest.mark.parametrize(("is_starved", "quickest_ms", "expected_ms"), [(True, 2, 2), (False, 2, 90), (True, 100, 100)])

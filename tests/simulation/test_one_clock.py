@@ -11,7 +11,7 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from atoll.protocol.config import Length, RunConfig
-from atoll.protocol.recipe import Recipe, adapted, ignored
+from atoll.protocol.recipe import Recipe, adapt_to_recipe, unmet_requests
 from atoll.storage.tape.records import NoticeLine, SlotLine, TrafficLine
 from atoll.tensors.layout import TensorSpec
 from simulator.specs import MS, LearnerSpec, S
@@ -27,7 +27,7 @@ SHORT = {"steps": 0, "epochs": 1.0, "interval": 6, "fragments": 2, "stretch_max"
 
 def opened(length: Length, recipe: Recipe, learners: int = 1, values: int = 10**7) -> RunConfig:
     config = RunConfig(run_id="r", steps=1, fragments=1, interval=24, stretch_max=16, learners=learners, batch_tokens=8)
-    return adapted(config, length, recipe, [TensorSpec("w", (values,), "float32")], keeps_interval=False)
+    return adapt_to_recipe(config, length, recipe, [TensorSpec("w", (values,), "float32")], keeps_interval=False)
 
 
 def factors(world: World, from_s: float = 0) -> list[float]:
@@ -242,5 +242,5 @@ def test_late_learner__finds_the_same_run__declared_or_not(late_s: int) -> None:
 )
 def test_request_that_the_run_ignores__gets_a_remedy(asked: Length, tiny_steps: bool, remedy: str) -> None:
     length = Length(epochs=3)
-    [text] = ignored(opened(length, Recipe()), length, asked, Recipe(tiny_steps=tiny_steps))
+    [text] = unmet_requests(opened(length, Recipe()), length, asked, Recipe(tiny_steps=tiny_steps))
     assert remedy in text

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from atoll.protocol.config import Length, RunConfig
-from atoll.protocol.recipe import Recipe, adapted
+from atoll.protocol.recipe import Recipe, adapt_to_recipe
 from atoll.storage.tape.records import TrafficLine
 from atoll.tensors.layout import TensorSpec
 from simulator.specs import MS, LearnerSpec, S
@@ -38,7 +38,9 @@ EPOCH = Length(epochs=1)
 def test_new_run(length: Length, accumulation: int, values: int, settings: dict, expected: tuple) -> None:
     config = RunConfig(run_id="r", steps=1, fragments=1, interval=24, **{"learners": 4} | settings)
     tensors = [TensorSpec("w", (values,), "float32")]
-    config = adapted(config, length, Recipe(accumulation, True, steps_per_epoch=400), tensors, keeps_interval=False)
+    config = adapt_to_recipe(
+        config, length, Recipe(accumulation, True, steps_per_epoch=400), tensors, keeps_interval=False
+    )
     assert (config.batch_divisor, config.lr_factor_max, config.interval) == expected
 
 

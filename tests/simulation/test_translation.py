@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from atoll.protocol.config import Length, RunConfig
-from atoll.protocol.recipe import Recipe, adapted
+from atoll.protocol.recipe import Recipe, adapt_to_recipe
 from atoll.storage.tape.records import FleetLine, TrafficLine
 from atoll.syncer.machine.events import SettingsRequested
 from atoll.tensors.layout import TensorSpec
@@ -89,5 +89,5 @@ def test_the_option__replaces_the_raise_and_the_gate_of_short_runs(tokens: int, 
     config = RunConfig(run_id="r", steps=1, fragments=1, interval=24, learners=4, recipe_batch_tokens=tokens)
     recipe = Recipe(8, True, steps_per_epoch=400)
     tensors = [TensorSpec("w", (10,), "float32")]
-    config = adapted(config, Length(epochs=1), recipe, tensors, keeps_interval=False)
+    config = adapt_to_recipe(config, Length(epochs=1), recipe, tensors, keeps_interval=False)
     assert (config.batch_divisor, config.lr_factor_max, config.update_ratio_gate) == expected

@@ -36,7 +36,7 @@ from atoll.learner.step_timers import Timers
 from atoll.protocol.agent_pipe import Setup
 from atoll.protocol.config import NO_LENGTH, STEPS_MAX, Length
 from atoll.protocol.model_settings import with_settings
-from atoll.protocol.recipe import Recipe, ignored
+from atoll.protocol.recipe import Recipe, unmet_requests
 from atoll.protocol.shared_memory import plan_of
 from atoll.protocol.sites import name_at
 from atoll.protocol.ticket import OVER, Access, access_to, is_over, is_path, is_ticket, site_of, source_of
@@ -205,7 +205,7 @@ def start_driver(
         prepared.logs.close(wait_s=0.0)
         raise
     _log_joined(connection, backend, driver.status.progress)
-    for text in ignored(connection.settings, driver.status.length, prepared.setup.length, prepared.setup.recipe):
+    for text in unmet_requests(connection.settings, driver.status.length, prepared.setup.length, prepared.setup.recipe):
         note(text)
     return driver
 

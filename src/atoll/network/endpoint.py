@@ -17,7 +17,7 @@ from atoll.protocol.ticket import Access
 from atoll.protocol.tls import NAME, Tls
 from atoll.protocol.validation import one_line
 
-AS_NAMED = (("grpc.ssl_target_name_override", NAME),)
+NAME_OVERRIDE = (("grpc.ssl_target_name_override", NAME),)
 CLEANUP_S = 1.0
 STAGGER_S = 0.3
 NO_TOKEN = "the token is missing or wrong; join with the ticket that the syncer printed (ATOLL_JOIN)"
@@ -39,32 +39,38 @@ class Endpoint:
         self._search: Future[tuple[Route, str]] | None = None
 
     def shard_at(self, address: str) -> Endpoint:
-        """Return the endpoint of one of this syncer's shards. address: as in ShardsAt."""
-        return Endpoint(self.access._replace(address=on_host_of(self._reached, address)))
+        """Return the endpoint of one of this syncer's shards. An address without a host means the syncer's host."""
+        shard_address = on_host_of(self._reached_address, address)
+        return Endpoint(self.access._replace(address=shard_address))
 
     @property
-    def _reached(self) -> str:
+    def _reached_address(self) -> str:
         """The address that has answered, or else the first one."""
         search = self._search
-        found = search is not None and search.done() and search.exception() is None
-        return search.result()[0].address if search is not None and found else addresses_in(self.address)[0]
+        if search is None or not search.done() or search.exception() is not None:
+            return addresses_in(self.address)[0]
+        route, _ = search.result()
+        return route.address
 
     def route(self) -> Route:
         """Wait for the route. Raises HopError."""
-        return self._found().result()[0]
+        route, _ = self._start_search().result()
+        return route
 
     async def channel(self, options: Options) -> grpc.aio.Channel:
         """Open a channel for asyncio, with a TCP connection of its own. Raises HopError."""
-        search = asyncio.wrap_future(self._found())
+        search = asyncio.wrap_future(self._start_search())
         search.add_done_callback(lambda done: done.exception())  # asyncio must not warn if every caller has given up
-        return self._open(grpc.aio, (await asyncio.shield(search))[1], options)
+        _, target = await asyncio.shield(search)
+        return self._open(grpc.aio, target, options)
 
     def blocking_channel(self, options: Options) -> grpc.Channel:
         """Open a channel for blocking calls. Raises HopError."""
-        return self._open(grpc, self._found().result()[1], options)
+        _, target = self._start_search().result()
+        return self._open(grpc, target, options)
 
     def failure(self, code: grpc.StatusCode, details: str | None) -> HopError:
-        """Explain how a call ended, without gRPC's own text."""
+        """Explain how a call ended, without gRPC's own text. After a network error, the route is searched again."""
         if code is grpc.StatusCode.UNAUTHENTICATED:
             return HopError("ticket", NO_TOKEN, final=True)
         if code is grpc.StatusCode.PERMISSION_DENIED:
@@ -80,7 +86,8 @@ class Endpoint:
         self._search = None
         return HopError("TCP", "the connection was interrupted")
 
-    def _found(self) -> Future[tuple[Route, str]]:
+    def _start_search(self) -> Future[tuple[Route, str]]:
+        """Return the running or successful search for a route, or else start a new one."""
         if self._search is None or (self._search.done() and self._search.exception() is not None):
             self._search = in_background(_find_any(addresses_in(self.address), self.access.tls))
         return self._search
@@ -89,7 +96,7 @@ class Endpoint:
         if not self.access.tls:
             return api.insecure_channel(target, options=options)
         trusted = grpc.ssl_channel_credentials(self.access.tls.certificate)
-        return api.secure_channel(target, trusted, options=options + AS_NAMED)
+        return api.secure_channel(target, trusted, options=options + NAME_OVERRIDE)
 
 
 async def _find_any(addresses: list[str], tls: Tls) -> tuple[Route, str]:
@@ -104,7 +111,7 @@ async def _find_any(addresses: list[str], tls: Tls) -> tuple[Route, str]:
         await asyncio.sleep(delay_s)
         return await find_route(address, tls)
 
-    attempts = {each: asyncio.create_task(attempt(random.uniform(0, STAGGER_S), each)) for each in addresses}
+    attempts = {address: asyncio.create_task(attempt(random.uniform(0, STAGGER_S), address)) for address in addresses}
     try:
         for done in asyncio.as_completed(attempts.values()):
             with contextlib.suppress(HopError):
@@ -113,13 +120,13 @@ async def _find_any(addresses: list[str], tls: Tls) -> tuple[Route, str]:
         for task in attempts.values():
             task.cancel()
     errors = {address: cast(HopError, task.exception()) for address, task in attempts.items()}
-    first, *others = errors.values()
+    first = errors[addresses[0]]
     more = "".join(f"; {address}: {errors[address]}" for address in addresses[1:])
-    raise HopError(first.hop, first.text + more, final=all(each.final for each in (first, *others)))
+    raise HopError(first.hop, first.text + more, final=all(error.final for error in errors.values()))
 
 
 def open_port(server: Any, host: str, port: int, tls: Tls) -> int:
-    """Bind a server (grpc.aio.server). Returns its port, or 0 if the port cannot be opened. port 0: any free one."""
+    """Bind a `grpc.aio.server` to a port, or to any free one for port 0. Return the port, or 0 on failure."""
     target = format_address(host, port)
     try:
         if not tls:

@@ -30,14 +30,14 @@ BYTES_PER_NS_MAX = 4
 
 TRANSFERS_KEPT = 32
 TRANSFERS_KEPT_NS = 10 * SECOND_NS
-"""Recent transfers, of which the quickest gives the rate while either side is short of cores."""
+"""Age up to which a transfer counts as recent. While cores are scarce, the quickest recent one gives the rate."""
 CORE_WAIT_NS = SECOND_NS // 2
-"""A shorter transfer may then consist of waiting for a core. We saw 0.3 s while other programs started."""
+"""Longest plausible wait for a core, which may be all that a shorter transfer measures. We have seen 0.3 s."""
 TINY_BYTES = 16 * KIB
 TRANSFERS_MIN = 4
-"""Such a transfer cannot lower the rate if it is tiny, or if there are too few larger ones to compare."""
+"""A transfer shorter than CORE_WAIT_NS may lower the rate only if it is not tiny, and after this many such ones."""
 ASSUMED_BYTES_PER_S = 125e6
-"""The rate until a transfer can lower it. With an unknown rate, uploads would stay quantized, and so remain tiny."""
+"""The rate until a transfer may lower it. With an unknown rate, uploads would stay quantized, and so remain tiny."""
 
 NEARBY_NS = 3_000_000
 """Round trip below which one connection is enough."""
@@ -51,12 +51,15 @@ THIN_BYTES = 8 * KIB
 FORGETTING = 0.98
 """Factor applied to the highest measured number of bytes per round trip after each measurement."""
 GROWTH = 4
+"""Factor by which a trial raises the number of connections."""
 GAIN_MIN = 1.25
+"""A trial of more connections succeeds if the rate rises by this factor."""
 LOSS_MAX = 0.92
-"""More connections stay if the rate rises by the first factor; fewer stay if it keeps the second."""
+"""A trial of fewer connections succeeds if this share of the rate remains."""
 BUSY_SHARE = 0.2
+"""Share of the time in use above which a link tries more connections."""
 IDLE_SHARE = 0.05
-"""Shares of the time in use above which a link tries more connections, and below which it gives some up."""
+"""Share of the time in use below which a link gives up connections, whatever the rate."""
 REST_MAX = 64
 """Largest number of measurements between two trials."""
 
@@ -82,10 +85,16 @@ class Window:
     def has_room(self) -> bool:
         return self.in_flight_bytes < self.size_bytes
 
+    @property
+    def load(self) -> float:
+        return self.in_flight_bytes / self.size_bytes
+
     def piece_bytes(self, share_bytes: int) -> int:
-        """Return the size of the next piece, a power of two. share_bytes: this connection's share of the transfer."""
-        wanted = min(int(self.size_bytes) // 2, 2 * max(share_bytes, SPREAD_MIN_BYTES) - 1, CHUNK_BYTES_MAX)
-        return 1 << wanted.bit_length() - 1
+        """Return the size of the next piece, a power of two. `share_bytes` is the connection's part of the transfer."""
+        # Rounding 2 * n - 1 down to a power of two rounds n up to one.
+        share_limit = 2 * max(share_bytes, SPREAD_MIN_BYTES) - 1
+        limit = min(int(self.size_bytes) // 2, share_limit, CHUNK_BYTES_MAX)
+        return 1 << (limit.bit_length() - 1)
 
     def sent(self, size_bytes: int, now_ns: int) -> Flight:
         self.in_flight_bytes += size_bytes
@@ -97,12 +106,21 @@ class Window:
         self._answered_bytes += flight.size_bytes
         delivered_bytes = self._answered_bytes - flight.answered_bytes
         latency_ns = max(1, now_ns - flight.sent_ns)
-        change_bytes = delivered_bytes * target_ns / latency_ns - self.size_bytes
+        ideal_bytes = delivered_bytes * target_ns / latency_ns
+        change_bytes = ideal_bytes - self.size_bytes
         if latency_ns <= target_ns:
             self.size_bytes += min(max(0, change_bytes), 2 * flight.size_bytes)
         elif may_shrink:
+            # Each piece contributes its share, so that the window closes half of the gap per round trip.
             self.size_bytes += min(0, change_bytes) * flight.size_bytes / delivered_bytes / 2
         self.size_bytes = min(max(self.size_bytes, WINDOW_MIN_BYTES), WINDOW_MAX_BYTES)
+
+
+class _Baseline(NamedTuple):
+    """The number of connections before a trial, and their bytes per round trip."""
+
+    count: int
+    rate: float
 
 
 class ConnectionCount:
@@ -116,16 +134,20 @@ class ConnectionCount:
     def __init__(self) -> None:
         self.wanted = 1
         self._limit = CONNECTIONS_MAX
-        self._before: tuple[int, float] | None = None
-        """Number and rate before the current trial."""
-        self._upward = True
+        self._baseline: _Baseline | None = None
+        """Set while a trial is in progress."""
+        self._tries_more = True
+        """Whether the next trial adds connections instead of removing some."""
         self._path_bytes = 0.0
-        self._rest = self._rest_left = 0
+        """Highest recent number of bytes per round trip."""
+        self._next_rest = 0
+        """Measurements to skip after the next failed trial. It doubles with each failure."""
+        self._rest_left = 0
 
     @property
     def settled(self) -> int:
-        """The number without a trial in progress."""
-        return self.wanted if self._before is None else self._before[0]
+        """The number of connections, ignoring a trial in progress."""
+        return self.wanted if self._baseline is None else self._baseline.count
 
     def limit(self, most: int) -> None:
         """Use at most this many connections from now on."""
@@ -134,33 +156,38 @@ class ConnectionCount:
 
     def measured(self, rate: float, busy_share: float) -> None:
         """Record the bytes per round trip with `wanted` connections, and the share of the time in use."""
-        before = self._before
-        self._before = None
-        self._path_bytes = max(FORGETTING * self._path_bytes, rate if busy_share >= BUSY_SHARE else 0.0)
+        baseline = self._baseline
+        self._baseline = None
+        self._path_bytes *= FORGETTING
+        if busy_share >= BUSY_SHARE:
+            self._path_bytes = max(self._path_bytes, rate)
         least = min(max(1, int(self._path_bytes / CONNECTION_BYTES)), self._limit)
         if least > self.wanted:
             self.wanted = least
-            return
-        if before is not None:
-            count, rate_before = before
-            fewer_do = rate >= LOSS_MAX * rate_before or busy_share < IDLE_SHARE
-            if not (rate >= GAIN_MIN * rate_before if self.wanted > count else fewer_do):
-                self.wanted = min(max(count, least), self._limit)
-                self._upward = not self._upward
-                self._rest_left = self._rest
-                self._rest = min(2 * self._rest + 1, REST_MAX)
-                return
-        if self._rest_left:
+        elif baseline is not None and not self._has_trial_succeeded(baseline, rate, busy_share):
+            self._undo_trial(baseline, least)
+        elif self._rest_left:
             self._rest_left -= 1
-            return
-        self._try_another(rate, busy_share, least)
+        else:
+            self._start_trial(rate, busy_share, least)
 
-    def _try_another(self, rate: float, busy_share: float, least: int) -> None:
+    def _has_trial_succeeded(self, baseline: _Baseline, rate: float, busy_share: float) -> bool:
+        if self.wanted > baseline.count:
+            return rate >= GAIN_MIN * baseline.rate
+        return rate >= LOSS_MAX * baseline.rate or busy_share < IDLE_SHARE
+
+    def _undo_trial(self, baseline: _Baseline, least: int) -> None:
+        self.wanted = min(max(baseline.count, least), self._limit)
+        self._tries_more = not self._tries_more
+        self._rest_left = self._next_rest
+        self._next_rest = min(2 * self._next_rest + 1, REST_MAX)
+
+    def _start_trial(self, rate: float, busy_share: float, least: int) -> None:
         can_grow = self.wanted < self._limit and busy_share >= BUSY_SHARE and rate >= self.wanted * THIN_BYTES
-        self._upward = can_grow and (self._upward or self.wanted == least)
-        trial = min(GROWTH * self.wanted, self._limit) if self._upward else max(least, self.wanted // 2)
+        self._tries_more = can_grow and (self._tries_more or self.wanted == least)
+        trial = min(GROWTH * self.wanted, self._limit) if self._tries_more else max(least, self.wanted // 2)
         if trial != self.wanted:
-            self._before = (self.wanted, rate)
+            self._baseline = _Baseline(self.wanted, rate)
             self.wanted = trial
 
 
@@ -174,11 +201,11 @@ class OneWayDelays:
         self._pings_ns: deque[tuple[int, int]] = deque(maxlen=ROUND_TRIPS_KEPT)
 
     def pinged(self, sent_ns: int, clock_ns: int, now_ns: int) -> None:
-        """Record a message without data. clock_ns: the peer's timestamp; 0: it has none."""
+        """Record a message without data. `clock_ns` is the peer's timestamp, or 0 if it sent none."""
         if clock_ns:
             self._pings_ns.append((clock_ns - sent_ns, now_ns - clock_ns))
 
-    def of(self, sent_ns: int, clock_ns: int, now_ns: int) -> tuple[int, int]:
+    def queue_delays(self, sent_ns: int, clock_ns: int, now_ns: int) -> tuple[int, int]:
         """Return how much longer than the quickest recent ping a request, and its answer, were on their way."""
         if not self._pings_ns:
             return 0, 0
@@ -197,11 +224,15 @@ class Flow:
         self._free_ns = 0
         """Time by which everything that was answered had crossed the link."""
         self._answered_ns = 0
-        self._recent_bytes = self._recent_ns = 0.0
+        self._recent_bytes = 0.0
+        """Exponentially decaying sum of answered bytes."""
+        self._recent_ns = 0.0
+        """Exponentially decaying sum of the time for which they kept the link busy."""
         self._transfers: deque[tuple[int, float]] = deque(maxlen=TRANSFERS_KEPT)
-        """End and bytes per second of each."""
+        """End time and bytes per second of each recent transfer."""
         self._large_transfers = 0
         self._is_doubtful = False
+        """Whether the newest transfer may have measured a wait for a core instead of the link."""
         self._trusted_bytes_per_s = ASSUMED_BYTES_PER_S
         """The rate after the newest transfer that was not doubtful."""
         self.is_starved = False
@@ -220,9 +251,9 @@ class Flow:
 
     @property
     def bytes_per_s(self) -> float:
-        """Recent rate; 0 while unknown.
+        """Recent rate, or 0 while unknown.
 
-        Waiting for a core delays most transfers, but no transfer is quicker than its link.
+        While cores are scarce, most transfers are delayed. The quickest one is then the best estimate of the link.
         """
         mean = self._recent_bytes / self._recent_ns * SECOND_NS if self._recent_bytes else 0.0
         if not self.is_starved:
@@ -248,8 +279,10 @@ class Flow:
         self._transfers.append((now_ns, size_bytes / max(1, now_ns - begun_ns) * SECOND_NS))
         while self._transfers[0][0] < now_ns - TRANSFERS_KEPT_NS:
             self._transfers.popleft()
-        self._large_transfers += size_bytes >= TINY_BYTES
-        is_comparable = size_bytes >= TINY_BYTES and self._large_transfers >= TRANSFERS_MIN
+        is_large = size_bytes >= TINY_BYTES
+        if is_large:
+            self._large_transfers += 1
+        is_comparable = is_large and self._large_transfers >= TRANSFERS_MIN
         self._is_doubtful = now_ns - begun_ns < CORE_WAIT_NS and not is_comparable
         if not self._is_doubtful:
             self._trusted_bytes_per_s = self.bytes_per_s
@@ -259,14 +292,15 @@ class Flow:
         self._measure_from(0)
 
     def answered(self, size_bytes: int, begun_ns: int, now_ns: int) -> None:
-        """Record the answer to a piece. begun_ns: when its transfer began."""
-        left_ns = now_ns - self.round_trip_ns
-        busy_ns = max(left_ns - max(begun_ns, self._free_ns), size_bytes / BYTES_PER_NS_MAX)
+        """Record the answer to a piece of a transfer that began at `begun_ns`."""
+        crossed_ns = now_ns - self.round_trip_ns
+        started_ns = max(begun_ns, self._free_ns)
+        busy_ns = max(crossed_ns - started_ns, size_bytes / BYTES_PER_NS_MAX)
         span_ns = max(SECOND_NS, MEASURING_ROUND_TRIPS * self.round_trip_ns)
-        kept = exp(min(0, self._answered_ns - now_ns) / span_ns)
-        self._recent_bytes = kept * self._recent_bytes + size_bytes
-        self._recent_ns = kept * self._recent_ns + busy_ns
-        self._free_ns = max(self._free_ns, left_ns)
+        decay = exp(min(0, self._answered_ns - now_ns) / span_ns)
+        self._recent_bytes = decay * self._recent_bytes + size_bytes
+        self._recent_ns = decay * self._recent_ns + busy_ns
+        self._free_ns = max(self._free_ns, crossed_ns)
         self._answered_ns = now_ns
         if not self._since_ns:
             self._measure_from(now_ns + SETTLING_ROUND_TRIPS * self.round_trip_ns)
@@ -274,16 +308,18 @@ class Flow:
             self._size_bytes += size_bytes
             self._busy_ns += busy_ns
             if self._busy_ns >= span_ns:
-                self._conclude(now_ns)
+                self._finish_measurement(now_ns)
 
-    def _conclude(self, now_ns: int) -> None:
+    def _finish_measurement(self, now_ns: int) -> None:
+        """Pass a finished measurement to the connection count. After a change, the next one waits for it to settle."""
         count = self.connections.wanted
         busy_share = 0.0 if self.round_trip_ns < NEARBY_NS else self._busy_ns / (now_ns - self._since_ns)
-        self.connections.measured(self._size_bytes * self.round_trip_ns / self._busy_ns, busy_share)
+        bytes_per_round_trip = self._size_bytes * self.round_trip_ns / self._busy_ns
+        self.connections.measured(bytes_per_round_trip, busy_share)
         self._measure_from(now_ns if self.connections.wanted == count else 0)
 
     def _measure_from(self, since_ns: int) -> None:
-        """Start a measurement; 0: once the connections have settled after the next answer."""
+        """Start a measurement at `since_ns`. With 0, it starts SETTLING_ROUND_TRIPS after the next answer."""
         self._since_ns = since_ns
         self._size_bytes = 0
         self._busy_ns = 0.0

@@ -52,43 +52,52 @@ class Transfer(Protocol):
 
 
 class _Pending(NamedTuple):
+    """A request that is not answered yet."""
+
     flight: Flight
-    begun_ns: int
-    """Start of its transfer."""
+    transfer_begun_ns: int
     answer: asyncio.Future[Answer | None] | None
-    """Gets None if the connection breaks. A ping has no future."""
+    """Future for the answer, which becomes None if the connection breaks. A ping has no future."""
     request_bytes: int = 0
 
 
-class _Connection:
+class _PooledConnection:
+    """One TCP connection with its gRPC stream."""
+
     def __init__(self, window: Window) -> None:
         self.window = window
         self.outbox: asyncio.Queue[bytes] = asyncio.Queue()
         self.pending: deque[_Pending] = deque()
-        self.ready = False
+        self.is_ready = False
         self.task: asyncio.Task[None]
 
 
 class ConnectionPool:
-    """The connections for one direction to one server. most: the largest number that this pool may open."""
+    """The connections for one direction to one server.
+
+    Args:
+        method: The gRPC method of the Bulk service.
+        connections_max: The most connections that this pool may open.
+    """
 
     def __init__(self, method: str = "Transfer", connections_max: int = CONNECTIONS_MAX) -> None:
         self._method = f"/{BULK}/{method}"
-        self._most = connections_max
+        self._connections_max = connections_max
         self.flow = Flow()
         self._delays = OneWayDelays()
         self.unreachable_reason: str | None = None
         """Why the server cannot be reached, or None if the last attempt succeeded."""
         self._endpoint: Endpoint | None = None
         self._opening = PING
-        self._connections: list[_Connection] = []
+        self._connections: list[_PooledConnection] = []
         self._changed = asyncio.Event()
         self._starvation = Starvation()
-        self._pinged_ns = self._lost_ns = 0
-        self._reason = "not connected"
+        self._pinged_ns = 0
+        self._lost_ns = 0
+        self._failure_reason = "not connected"
 
     def set_endpoint(self, endpoint: Endpoint | None, opening: bytes = PING) -> None:
-        """Close all connections, and connect to `endpoint` unless it is None. opening: each stream's first message."""
+        """Close all connections, and connect to `endpoint` unless it is None. Each stream sends `opening` first."""
         for connection in list(self._connections):
             self._close(connection)
         self._endpoint = endpoint
@@ -107,100 +116,117 @@ class ConnectionPool:
 
     async def ask(self, request: Request) -> Answer:
         """Return the answer to a request without data. Raises BrokenError."""
-        return await self._answer(self._send(await self._with_room(), request, 0, 0))
+        connection = await self._wait_for_window()
+        answer = self._send(connection, request, size_bytes=0, begun_ns=0)
+        return await self._await_answer(answer)
 
     # ------------------------------------------------------------ pieces
 
     async def _request_all(
         self, transfer: Transfer, spans: Sequence[tuple[int, int]], spawn: Callable[..., Any]
     ) -> None:
+        """Request the spans piece by piece as the windows allow, and `spawn` a task that receives each answer."""
         total_bytes = sum(stop - start for start, stop in spans)
         begun_ns = 0
         moved_bytes = 0
         answered_bytes = 0
 
-        async def receive(start: int, stop: int, answer: asyncio.Future[Answer | None]) -> None:
+        async def receive(start: int, stop: int, future: asyncio.Future[Answer | None]) -> None:
             nonlocal moved_bytes, answered_bytes
-            found = await self._answer(answer)
-            moved_bytes = moved_bytes + len(found.chunk.data)
-            answered_bytes = answered_bytes + stop - start
+            answer = await self._await_answer(future)
+            moved_bytes += len(answer.chunk.data)
+            answered_bytes += stop - start
             if answered_bytes == total_bytes:
                 self.flow.transferred(moved_bytes, begun_ns, time.monotonic_ns())
-            await transfer.receive(start, stop, found)
+            await transfer.receive(start, stop, answer)
 
         for start, end in spans:
             while start < end:
-                connection = await self._with_room()
-                begun_ns = begun_ns or time.monotonic_ns()
+                connection = await self._wait_for_window()
+                if not begun_ns:
+                    begun_ns = time.monotonic_ns()
                 piece_bytes = connection.window.piece_bytes(total_bytes // len(self._connections))
                 stop = min(end, start + piece_bytes)
                 request = await transfer.request(start, stop)
-                moved_bytes += len(request.upload.chunk.data) if request.upload else 0
-                spawn(receive(start, stop, self._send(connection, request, stop - start, begun_ns)))
+                if request.upload is not None:
+                    moved_bytes += len(request.upload.chunk.data)
+                future = self._send(connection, request, stop - start, begun_ns)
+                spawn(receive(start, stop, future))
                 start = stop
                 await asyncio.sleep(0)  # the piece leaves while the next one is prepared
-        await self._with_room()
+        await self._wait_for_window()
         transfer.on_requested()
 
-    async def _with_room(self) -> _Connection:
-        """Wait for a connection whose window has room, and return the least loaded one."""
+    async def _wait_for_window(self) -> _PooledConnection:
+        """Wait until a connection may send another piece, and return the least loaded one.
+
+        If the round trip has not been measured for DRAIN_NS, also wait until nothing is in flight, so that it can be.
+        """
         self._resize()
-        draining = False
+        must_drain = False
         while self._connections:
             active = self._connections[: self.flow.connections.wanted]
-            free = [each for each in active if each.ready and each.window.has_room]
-            if free and (not draining or self._idle):
-                return min(free, key=lambda each: each.window.in_flight_bytes / each.window.size_bytes)
-            draining = time.monotonic_ns() - self._pinged_ns > DRAIN_NS
+            free = [connection for connection in active if connection.is_ready and connection.window.has_room]
+            if free and (not must_drain or self._is_idle):
+                return min(free, key=lambda connection: connection.window.load)
+            must_drain = time.monotonic_ns() - self._pinged_ns > DRAIN_NS
             self._changed.clear()
             await self._changed.wait()
-        raise BrokenError(self._reason)
+        raise BrokenError(self._failure_reason)
 
     @property
-    def _idle(self) -> bool:
-        return not any(each.window.in_flight_bytes for each in self._connections)
+    def _is_idle(self) -> bool:
+        return not any(connection.window.in_flight_bytes for connection in self._connections)
 
     def _send(
-        self, connection: _Connection, request: Request, size_bytes: int, begun_ns: int
+        self, connection: _PooledConnection, request: Request, size_bytes: int, begun_ns: int
     ) -> asyncio.Future[Answer | None]:
         if connection not in self._connections:
-            raise BrokenError(self._reason)
+            raise BrokenError(self._failure_reason)
         now_ns = time.monotonic_ns()
         answer = asyncio.get_running_loop().create_future()
-        if now_ns - self._pinged_ns > PING_NS and self._idle:
+        if now_ns - self._pinged_ns > PING_NS and self._is_idle:
             self._expect_ping(connection)
             connection.outbox.put_nowait(PING)
         data = encode(request)
-        connection.pending.append(_Pending(connection.window.sent(size_bytes, now_ns), begun_ns, answer, len(data)))
+        flight = connection.window.sent(size_bytes, now_ns)
+        connection.pending.append(_Pending(flight, begun_ns, answer, len(data)))
         connection.outbox.put_nowait(data)
         return answer
 
-    def _expect_ping(self, connection: _Connection) -> None:
+    def _expect_ping(self, connection: _PooledConnection) -> None:
         """Expect an empty answer. It measures the round trip if no piece is ahead of it on the link."""
-        sent_ns = time.monotonic_ns() if self._idle else 0
-        self._pinged_ns = sent_ns or self._pinged_ns
-        connection.pending.append(_Pending(Flight(0, sent_ns, 0), 0, None))
+        sent_ns = 0  # marks a ping that measures nothing
+        if self._is_idle:
+            sent_ns = time.monotonic_ns()
+            self._pinged_ns = sent_ns
+        flight = Flight(size_bytes=0, sent_ns=sent_ns, answered_bytes=0)
+        connection.pending.append(_Pending(flight, transfer_begun_ns=0, answer=None))
 
-    async def _answer(self, future: asyncio.Future[Answer | None]) -> Answer:
+    async def _await_answer(self, future: asyncio.Future[Answer | None]) -> Answer:
         answer = await future
         if answer is None:
-            raise BrokenError(self._reason)
+            raise BrokenError(self._failure_reason)
         return answer
 
-    def _receive(self, connection: _Connection, answer: Answer) -> None:
+    def _receive(self, connection: _PooledConnection, answer: Answer) -> None:
         if not connection.pending:
             raise WireError("an answer arrived without a request")
-        (flight, begun_ns, future, request_bytes) = connection.pending.popleft()
+        flight, begun_ns, future, request_bytes = connection.pending.popleft()
         now_ns = time.monotonic_ns()
-        self.flow.connections.limit(min(self._most, answer.connections_max))
+        self.flow.connections.limit(min(self._connections_max, answer.connections_max))
         self.flow.is_starved = self._starvation.is_starved(now_ns) or answer.starved
         if answer.overloaded:
             self.flow.interrupted()
         if flight.size_bytes:
             connection.window.answered(flight, self.flow.target_ns, now_ns, may_shrink=not answer.overloaded)
-            request_ns, answer_ns = self._delays.of(flight.sent_ns, answer.clock_ns, now_ns)
-            span_ns = (begun_ns, now_ns - answer_ns) if answer.upload else (begun_ns + request_ns, now_ns)
-            self.flow.answered(request_bytes + len(answer.chunk.data), *span_ns)
+            request_ns, answer_ns = self._delays.queue_delays(flight.sent_ns, answer.clock_ns, now_ns)
+            size_bytes = request_bytes + len(answer.chunk.data)
+            # Time that the small message spent queued in the other direction does not count for this one's rate.
+            if answer.upload is not None:
+                self.flow.answered(size_bytes, begun_ns, now_ns - answer_ns)
+            else:
+                self.flow.answered(size_bytes, begun_ns + request_ns, now_ns)
         if future is None and flight.sent_ns:
             self.flow.pinged(now_ns - flight.sent_ns)
             self._delays.pinged(flight.sent_ns, answer.clock_ns, now_ns)
@@ -220,41 +246,41 @@ class ConnectionPool:
         if time.monotonic_ns() - self._lost_ns < REOPEN_NS:
             wanted = 1
         while self._endpoint is not None and len(self._connections) < wanted:
-            connection = _Connection(self.flow.new_window())
+            connection = _PooledConnection(self.flow.new_window())
             connection.task = asyncio.create_task(self._run(connection, self._endpoint))
             self._connections.append(connection)
 
-    def _close(self, connection: _Connection) -> None:
+    def _close(self, connection: _PooledConnection) -> None:
         self._connections.remove(connection)
         connection.task.cancel()
-        for each in connection.pending:
-            if each.answer is not None and not each.answer.done():
-                each.answer.set_result(None)
+        for request in connection.pending:
+            if request.answer is not None and not request.answer.done():
+                request.answer.set_result(None)
         self._changed.set()
 
-    async def _run(self, connection: _Connection, endpoint: Endpoint) -> None:
+    async def _run(self, connection: _PooledConnection, endpoint: Endpoint) -> None:
         try:
             async with await endpoint.channel(BULK_OPTIONS) as channel:
                 self.unreachable_reason = None
                 call = channel.stream_stream(self._method)(metadata=endpoint.metadata)
                 with contextlib.suppress(grpc.aio.AioRpcError, asyncio.InvalidStateError):
-                    await self._converse(connection, call)
-                self._reason = str(endpoint.failure(await call.code(), await call.details()))
+                    await self._run_stream(connection, call)
+                self._failure_reason = str(endpoint.failure(await call.code(), await call.details()))
         except HopError as error:
-            self._reason = str(error)
+            self._failure_reason = str(error)
             self.unreachable_reason = str(error)
         except WireError as error:
-            self._reason = str(error)
+            self._failure_reason = str(error)
         finally:
             if connection in self._connections:
                 self._lost_ns = time.monotonic_ns()
                 self.flow.interrupted()
                 self._close(connection)
 
-    async def _converse(self, connection: _Connection, call: Any) -> None:
+    async def _run_stream(self, connection: _PooledConnection, call: Any) -> None:
         await call.write(self._opening)
         self._expect_ping(connection)
-        connection.ready = True
+        connection.is_ready = True
         self._changed.set()
         writer = asyncio.create_task(_write(connection.outbox, call))
         try:

@@ -41,7 +41,13 @@ IS_IT_RUNNING = "check that the syncer is running and that its port is open or f
 
 
 class HopError(SyncerGoneError):
-    """A connection failed. hop: DNS, proxy, TCP, WebSocket, TLS, ticket or syncer. final: retrying cannot help."""
+    """A connection failed.
+
+    Args:
+        hop: DNS, proxy, TCP, WebSocket, TLS, ticket or syncer.
+        text: The problem and its remedy.
+        final: Whether retrying cannot help.
+    """
 
     def __init__(self, hop: str, text: str, *, final: bool = False) -> None:
         super().__init__(f"{hop}: {text}")
@@ -56,17 +62,20 @@ class Route:
 
     address: str
     proxy: str = field(default="", repr=False)
-    """Value of https_proxy, which may contain a password; empty: direct."""
+    """Value of https_proxy, which may contain a password. Empty for a direct route."""
 
     def __str__(self) -> str:
-        way = f"through the proxy at {_shown(_parse_proxy(self.proxy))}" if self.proxy else "without a proxy"
+        way = f"through the proxy at {_proxy_address(_parse_proxy(self.proxy))}" if self.proxy else "without a proxy"
         return f"inside WebSocket, {way}" if is_url(self.address) else way
 
     async def open(self) -> Stream:
         """Return a stream to the server's gRPC port. Raises HopError."""
         host, port = parse_target(self.address)
-        stream = await (_through_proxy(self.proxy, host, port) if self.proxy else open_tcp(host, port))
-        return await _upgrade(stream, self.address) if is_url(self.address) else stream
+        if self.proxy:
+            stream = await _open_through_proxy(self.proxy, host, port)
+        else:
+            stream = await open_tcp(host, port)
+        return await _upgrade_to_websocket(stream, self.address) if is_url(self.address) else stream
 
 
 async def find_route(address: str, tls: Tls, environ: Mapping[str, str] = os.environ) -> tuple[Route, str]:
@@ -81,7 +90,8 @@ async def find_route(address: str, tls: Tls, environ: Mapping[str, str] = os.env
     routes = [Route(address, proxy), Route(address)]
     probes: dict[Route, asyncio.Task[tuple[Route, str]]] = {}
     try:
-        for route in reversed(routes) if await _is_private(host) else routes:
+        preferred_first = routes[::-1] if await _is_private(host) else routes
+        for route in preferred_first:
             probes[route] = asyncio.create_task(_probe(route, tls))
             timeout_s = HEAD_START_S if len(probes) == 1 else None
             for probe in asyncio.as_completed(probes.values(), timeout=timeout_s):
@@ -100,36 +110,50 @@ async def find_route(address: str, tls: Tls, environ: Mapping[str, str] = os.env
 
 def proxy_for(host: str, port: int, environ: Mapping[str, str]) -> str:
     """Return `https_proxy`, or nothing for loopback and for the names, domains and networks in `no_proxy`."""
-    proxy, exempt = (environ.get(name, environ.get(name.upper(), "")).strip() for name in ("https_proxy", "no_proxy"))
+    proxy = environ.get("https_proxy", environ.get("HTTPS_PROXY", "")).strip()
+    exempt = environ.get("no_proxy", environ.get("NO_PROXY", ""))
     entries = exempt.replace("*.", ".").replace(",", " ").split()
     for entry in entries:
         with contextlib.suppress(ValueError):
             if ipaddress.ip_address(host) in ipaddress.ip_network(entry, strict=False):
                 return ""
     bypass = urllib.request.proxy_bypass_environment  # type: ignore[attr-defined]
-    return "" if is_loopback(host) or bypass(format_address(host, port), {"no": ",".join(entries)}) else proxy
+    if is_loopback(host) or bypass(format_address(host, port), {"no": ",".join(entries)}):
+        return ""
+    return proxy
 
 
 async def _is_private(host: str) -> bool:
     with contextlib.suppress(OSError, ValueError):
         found = await asyncio.wait_for(asyncio.get_running_loop().getaddrinfo(host, None), HEAD_START_S)
-        return not ipaddress.ip_address(found[0][4][0]).is_global
+        *_, socket_address = found[0]
+        return not ipaddress.ip_address(socket_address[0]).is_global
     return False
 
 
 async def _probe(route: Route, tls: Tls) -> tuple[Route, str]:
+    """Check that a syncer answers on a route. Return the route, and the HOST:PORT at which gRPC can use it."""
     stream = await route.open()
+    direct_target = None
     try:
         async with _hop("TLS" if tls else "TCP", f"{route.address} is open, but no syncer answers", IS_IT_RUNNING):
-            direct = stream.sock.getpeername()[:2] if isinstance(stream, TcpStream) and not route.proxy else None
-            await (_check_certificate(stream, tls) if tls else _check_plain(stream))
+            if isinstance(stream, TcpStream) and not route.proxy:
+                host, port, *_ = stream.sock.getpeername()
+                direct_target = format_address(host, port)
+            if tls:
+                await _check_certificate(stream, tls)
+            else:
+                await _check_plain(stream)
     finally:
         await stream.close()
-    return route, format_address(*(direct or ("127.0.0.1", _forwarder(route, os.getpid()))))
+    if direct_target is not None:
+        return route, direct_target
+    return route, format_address("127.0.0.1", _forwarder_port(route, os.getpid()))
 
 
 @functools.cache
-def _forwarder(route: Route, pid: int) -> int:
+def _forwarder_port(route: Route, pid: int) -> int:
+    """Return the loopback port that tunnels to a route. `pid` is part of the cache key, so a fork gets its own."""
     return forward(route.open)
 
 
@@ -140,10 +164,10 @@ async def _hop(hop: str, problem: str, remedy: str) -> AsyncIterator[None]:
         async with asyncio.timeout(HOP_S):
             yield
     except (OSError, UnicodeError) as error:
-        raise HopError(hop, f"{problem} ({_cause(error)}); {remedy}") from None
+        raise HopError(hop, f"{problem} ({_describe_error(error)}); {remedy}") from None
 
 
-def _cause(error: OSError | UnicodeError) -> str:
+def _describe_error(error: OSError | UnicodeError) -> str:
     if isinstance(error, TimeoutError):
         return f"no answer in {HOP_S:g} s"
     if isinstance(error, UnicodeError | socket.gaierror):
@@ -163,7 +187,8 @@ async def open_tcp(host: str, port: int, remedy: str = IS_IT_RUNNING) -> TcpStre
         for family, *_, target in found[:-1]:
             with contextlib.suppress(OSError):
                 return await asyncio.wait_for(_connect(family, target), HOP_S / len(found))
-        return await _connect(found[-1][0], found[-1][-1])
+        family, *_, target = found[-1]
+        return await _connect(family, target)
 
 
 async def _connect(family: int, target: tuple[object, ...]) -> TcpStream:
@@ -178,17 +203,18 @@ def _parse_proxy(proxy: str) -> SplitResult:
     """Parse https_proxy. The error does not quote it, and no part of a malformed password passes for the host."""
     with contextlib.suppress(ValueError):
         url = urlsplit(proxy if "://" in proxy else f"http://{proxy}")
-        if url.scheme == "http" and url.hostname and url.port != 0 and "@" not in url.path + url.query + url.fragment:
+        has_unescaped_password = "@" in url.path + url.query + url.fragment
+        if url.scheme == "http" and url.hostname and url.port != 0 and not has_unescaped_password:
             return url
     form = "http://HOST:PORT or http://USER:PASSWORD@HOST:PORT"
     raise HopError("proxy", f"https_proxy must have the form {form}; percent-encode special characters in the password")
 
 
-def _shown(proxy: SplitResult) -> str:
+def _proxy_address(proxy: SplitResult) -> str:
     return format_address(str(proxy.hostname), proxy.port or 80)
 
 
-async def _through_proxy(proxy: str, host: str, port: int) -> TcpStream:
+async def _open_through_proxy(proxy: str, host: str, port: int) -> TcpStream:
     url = _parse_proxy(proxy)
     target = format_address(host, port)
     try:
@@ -197,11 +223,11 @@ async def _through_proxy(proxy: str, host: str, port: int) -> TcpStream:
         raise HopError("proxy", error.text) from None
     with contextlib.ExitStack() as on_failure:
         on_failure.enter_context(stream.sock)
-        async with _hop("proxy", f"{_shown(url)} did not connect to {target}", IS_IT_RUNNING):
+        async with _hop("proxy", f"{_proxy_address(url)} did not connect to {target}", IS_IT_RUNNING):
             status = await _request_tunnel(stream, url, target)
         if status // 100 != 2:
             remedy = PROXY_REMEDIES.get(status, IS_IT_RUNNING)
-            raise HopError("proxy", f"{_shown(url)} did not connect to {target} (HTTP {status}); {remedy}")
+            raise HopError("proxy", f"{_proxy_address(url)} did not connect to {target} (HTTP {status}); {remedy}")
         on_failure.pop_all()
     return stream
 
@@ -215,16 +241,19 @@ async def _request_tunnel(stream: TcpStream, proxy: SplitResult, target: str) ->
     await stream.write("\r\n".join([*lines, "", ""]).encode())
     reply = b""
     # The reply is read byte by byte, because whatever follows it belongs to the tunnel.
-    while not reply.endswith(b"\r\n\r\n") and len(reply) < PROXY_REPLY_BYTES_MAX and (byte := await stream.read(1)):
+    while not reply.endswith(b"\r\n\r\n") and len(reply) < PROXY_REPLY_BYTES_MAX:
+        byte = await stream.read(1)
+        if not byte:
+            break
         reply += byte
     if not reply:
         raise ConnectionResetError
     if status := re.match(rb"HTTP/1\.[01] (\d{3})", reply):
         return int(status[1])
-    raise HopError("proxy", f"{_shown(proxy)} is not an HTTP proxy; check https_proxy")
+    raise HopError("proxy", f"{_proxy_address(proxy)} is not an HTTP proxy; check https_proxy")
 
 
-async def _upgrade(stream: TcpStream, url: str) -> WebStream:
+async def _upgrade_to_websocket(stream: TcpStream, url: str) -> WebStream:
     from websockets.asyncio.client import connect
     from websockets.exceptions import InvalidStatus, WebSocketException
 
@@ -233,7 +262,9 @@ async def _upgrade(stream: TcpStream, url: str) -> WebStream:
     trust = _web_trust(cert_file) if url.startswith("https") else None
     async with _hop("WebSocket", f"{url} did not open a connection", remedy):
         try:
-            return WebStream(await connect(f"ws{url[4:]}", sock=stream.sock, ssl=trust, **WEBSOCKET_OPTIONS))
+            websocket_url = "ws" + url.removeprefix("http")
+            websocket = await connect(websocket_url, sock=stream.sock, ssl=trust, **WEBSOCKET_OPTIONS)
+            return WebStream(websocket)
         except ssl.SSLCertVerificationError as error:
             problem = f"the web server's certificate at {url} is not trusted ({error.verify_message})"
             absent = f" ({cert_file} does not exist)" if cert_file and not os.path.exists(cert_file) else ""
@@ -251,11 +282,12 @@ async def _upgrade(stream: TcpStream, url: str) -> WebStream:
 
 @functools.cache
 def _web_trust(cert_file: str | None) -> ssl.SSLContext:
-    """Load the system's authorities once, because that is slow. OpenSSL reads SSL_CERT_FILE itself."""
+    """Load the system's authorities, which is slow. `cert_file` is only the cache key: OpenSSL reads it by itself."""
     return ssl.create_default_context()
 
 
 async def _check_certificate(stream: Stream, tls: Tls) -> None:
+    """Do a TLS handshake over the stream. Raises HopError unless the server has the run's certificate."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     incoming = ssl.MemoryBIO()
     outgoing = ssl.MemoryBIO()
@@ -283,6 +315,7 @@ async def _check_certificate(stream: Stream, tls: Tls) -> None:
 
 
 async def _check_plain(stream: Stream) -> None:
+    """Raise HopError unless the server answers with an HTTP/2 SETTINGS frame. A frame's type is its fourth byte."""
     reply = b""
     with contextlib.suppress(ConnectionError):
         await stream.write(HTTP2_PREFACE)

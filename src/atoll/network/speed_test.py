@@ -15,7 +15,7 @@ from atoll.protocol.bulk_messages import NO_VERSION, Answer, Chunk, DownloadPiec
 LEAST_S = 2.0
 MOST_S = 20.0
 ROUND_TRIPS = 100
-"""Further duration: on a long path, the pool needs time to find its number of connections."""
+"""Round trips that are added to LEAST_S. On a long path, the pool needs time to find its number of connections."""
 TIMEOUT_S = 50.0
 
 
@@ -64,7 +64,8 @@ async def measure_speed(endpoint: Endpoint, *, up: bool) -> Speed:
     try:
         async with asyncio.timeout(TIMEOUT_S):
             await pool.ask(Request())
-            zeros = _Zeros(min(LEAST_S + ROUND_TRIPS * pool.flow.round_trip_ns / 1e9, MOST_S), up=up)
+            duration_s = min(LEAST_S + ROUND_TRIPS * pool.flow.round_trip_ns / 1e9, MOST_S)
+            zeros = _Zeros(duration_s, up=up)
             with contextlib.suppress(StopAsyncIteration):
                 await pool.move(zeros, [(0, COUNT_MAX)])
     except TimeoutError:

@@ -23,7 +23,7 @@ from atoll.protocol.channel import KIB
 T = TypeVar("T")
 FRAME_BYTES = 128 * KIB
 QUIET = logging.Logger("atoll.websocket", logging.CRITICAL + 1)
-"""Strangers must not fill a log."""
+"""A logger that drops everything, so that strangers who connect cannot fill the log."""
 WEBSOCKET_OPTIONS: dict[str, Any] = {
     "compression": None,  # the content is encrypted
     "ping_interval": None,  # gRPC pings from end to end
@@ -38,7 +38,7 @@ class Stream(Protocol):
     """Bytes in both directions. The methods raise OSError if the connection is broken."""
 
     async def read(self) -> bytes:
-        """Return the next bytes; none at the end."""
+        """Return the next bytes, or b"" at the end of the stream."""
 
     async def write(self, data: bytes) -> None: ...
 
@@ -70,14 +70,15 @@ class WebStream:
         from websockets.exceptions import ConnectionClosed
 
         self._websocket = websocket
-        self._closed = ConnectionClosed
+        self._closed_error = ConnectionClosed
         self._frames: Any = None
 
     async def read(self) -> bytes:
         """Return the next frame. Waiting for a whole message would let a peer pile up endless empty frames."""
-        with contextlib.suppress(self._closed):
+        with contextlib.suppress(self._closed_error):
             while True:
-                self._frames = self._frames or self._websocket.recv_streaming(decode=False)
+                if self._frames is None:
+                    self._frames = self._websocket.recv_streaming(decode=False)
                 async for frame in self._frames:
                     if frame:
                         return bytes(frame)
@@ -87,7 +88,7 @@ class WebStream:
     async def write(self, data: bytes) -> None:
         try:
             await self._websocket.send(data)
-        except self._closed:
+        except self._closed_error:
             raise ConnectionResetError from None
 
     async def close(self) -> None:
@@ -108,8 +109,8 @@ async def splice(near: Stream, connect: Callable[[], Awaitable[Stream]]) -> None
             async with asyncio.TaskGroup() as group:
                 copies = [group.create_task(_copy(near, far)), group.create_task(_copy(far, near))]
                 await asyncio.wait(copies, return_when=asyncio.FIRST_COMPLETED)
-                for each in copies:
-                    each.cancel()
+                for task in copies:
+                    task.cancel()
 
 
 async def _copy(source: Stream, target: Stream) -> None:
@@ -128,7 +129,8 @@ def forward(connect: Callable[[], Awaitable[Stream]]) -> int:
 
     def accept() -> None:
         with contextlib.suppress(OSError):
-            task = loop.create_task(splice(TcpStream(listener.accept()[0]), connect))
+            sock, _ = listener.accept()
+            task = loop.create_task(splice(TcpStream(sock), connect))
             running.add(task)
             task.add_done_callback(running.discard)
 

@@ -11,7 +11,7 @@ from atoll.protocol.messages import AnchorRequest, Announce, LearnerMessage, Lea
 class MessageReceived:
     """A message of the syncer that the agent forwards (after a reconnect also Welcome).
 
-    at_ns: arrival at the agent, by the monotonic clock that both processes share. The training thread reads it later.
+    `at_ns` is its arrival at the agent, by the monotonic clock that both processes share.
     """
 
     message: SyncerMessage
@@ -45,16 +45,14 @@ class UpdateArrived:
 
 @dataclass(frozen=True, slots=True)
 class UploadDone:
-    """An upload has left the uplink, or broke off. moved_bytes and duration_ns give the link's rate; 0 bytes give none.
-
-    left: all its bytes have left, or the syncer has no memory for them yet.
-    """
+    """An upload has left the uplink, or broke off. Unless `moved_bytes` is 0, it also measures the link's rate."""
 
     fragment: int
     seq: int
     moved_bytes: int
     duration_ns: int
     left: bool
+    """Whether the upload no longer occupies the uplink: all bytes have left, or the syncer has no memory for them."""
 
 
 AgentMessage = MessageReceived | StreamLost | UpdateArrived | UploadDone
@@ -75,7 +73,7 @@ class Handover:
     unsettled: tuple[Announce, ...]
     """Contributions that are on their way."""
     captures: tuple[Announce, ...]
-    """All unmerged work by fragment, without seq and slot. In the spare buffer if the fragment is in `unsettled`."""
+    """Each fragment's unmerged work, without seq and slot. For unsettled fragments, it is in the spare buffer."""
     seq: int
     """Newest seq of the session."""
     deadline_ns: int
@@ -106,7 +104,7 @@ class SessionBegun:
 
 @dataclass(frozen=True, slots=True)
 class SeedOffered:
-    """The upload buffers hold the initial model (version 0). sizes_bytes: the size of each fragment."""
+    """The upload buffers hold the initial model (version 0), whose fragments have these sizes."""
 
     sizes_bytes: tuple[int, ...]
 

@@ -29,7 +29,7 @@ from atoll.tensors.layout import TensorSpec
 
 @dataclass(frozen=True, slots=True)
 class Setup:
-    """First frame to the agent: the address, and the content of Hello."""
+    """First frame to the agent: the syncer's address, and the fields of `Hello`, which are explained there."""
 
     address: str
     """HOST:PORT of the syncer, or the directory of its run. Shown to people."""
@@ -47,13 +47,12 @@ class Setup:
     length: Length = NO_LENGTH
     recipe: Recipe = FIXED_RECIPE
     weights: InitialWeights = UNKNOWN_WEIGHTS
-    """See Hello."""
     source: str = field(default="", repr=False)
     """The join ticket, if the learner has one (protocol.ticket). A secret."""
     lender_pid: int = 0
     """PID of `atoll run --when-idle`. After a yield the agent outlives its learner, but not that process."""
     protocol: int = 0
-    """For tests: use another protocol version."""
+    """Protocol version that a test makes the agent claim, or 0 for the real one."""
 
 
 @dataclass(frozen=True, slots=True)

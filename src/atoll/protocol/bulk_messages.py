@@ -62,7 +62,7 @@ class UploadPiece:
     fragment: FragmentIndex
     seq: int
     admission: int = 0
-    """Admission under which it is sent (Admitted); for version 0 the turn of SeedRequest."""
+    """Number from the newest Admitted message, or for the initial model the `turn` of the SeedRequest."""
     start: int = 0
     chunk: Chunk = Chunk()
     seal: Digests = b""
@@ -77,7 +77,7 @@ class UploadState:
 
     complete: bool = False
     unwanted: bool = False
-    """Not needed: its slot is settled, or it was never announced."""
+    """Whether the upload is not needed, because its slot is settled or it was never announced."""
     held: bool = False
     """The syncer has no memory for it yet. An Admitted message follows when it does."""
     missing: Annotated[tuple[Interval, ...], Meta(max_length=INTERVALS_MAX)] = ()
@@ -128,7 +128,7 @@ class Answer:
 
     upload: UploadState | None = None
     download: DownloadHeader | None = None
-    """None: the requested version is not published."""
+    """Header of a downloaded piece, or None if the requested version is not published."""
     chunk: Chunk = Chunk()
     connections_max: int = 1
     """Number of connections that the receiver may use in each direction."""
@@ -145,14 +145,14 @@ class Answer:
 
 @dataclass(frozen=True, slots=True)
 class ObserveQuery:
-    """Observe: which model is trained, and where are its bytes? Status has the same question."""
+    """Request of the Observe call, which describes the model and its shards, and of the Status call."""
 
     protocol: int
 
 
 @dataclass(frozen=True, slots=True)
 class RestoredModel:
-    """The model to which the run last went back. Its fragments carry the slots of the discarded model."""
+    """The model that the last rollback restored. Its fragments still carry the slot numbers of the discarded model."""
 
     versions: PerFragment[Version]
     slot: int
@@ -160,7 +160,7 @@ class RestoredModel:
 
 @dataclass(frozen=True, slots=True)
 class Observed:
-    """Answer of Observe. tensors empty: no learner has joined yet."""
+    """Answer of the Observe call. `tensors` is empty until the first learner has joined."""
 
     run_id: Name
     payload: Word = ""
@@ -182,7 +182,7 @@ class Observed:
 
 @dataclass(frozen=True, slots=True)
 class Evaluated:
-    """Evaluated: store this result of `atoll eval`. The fields are those of a line in evals.jsonl."""
+    """A result of `atoll eval` for the syncer to store. The fields are those of a line in evals.jsonl."""
 
     run_id: Name
     slot: int
@@ -195,14 +195,14 @@ class Evaluated:
 
 @dataclass(frozen=True, slots=True)
 class ConfirmStop:
-    """ConfirmStop: the script of this session has exited with status 0 after its early stop."""
+    """The launcher's confirmation that this session's script stopped early and then exited with status 0."""
 
     session: SessionId
 
 
 @dataclass(frozen=True, slots=True)
 class EvaluationFailed:
-    """EvaluationFailed: show this fault of `atoll eval` in the status."""
+    """A failure of `atoll eval` for the syncer to show in the status."""
 
     run_id: Name
     fault: EvalFault
@@ -210,7 +210,7 @@ class EvaluationFailed:
 
 @dataclass(frozen=True, slots=True)
 class WatchQuery:
-    """Watch: is the run over? For a machine that waits to join."""
+    """Request of the Watch call, from which a machine that waits to join learns whether the run is over."""
 
     protocol: int
     run_id: Annotated[str, Meta(max_length=128)] = ""
@@ -226,19 +226,19 @@ class Watched:
 
 @dataclass(frozen=True, slots=True)
 class FetchQuery:
-    """Fetch: request all fragments as they are published at one instant, `wait_ns` from now or when the run is over."""
+    """Request for a snapshot of all published fragments, taken `wait_ns` from now or when the run is over."""
 
     run_id: Name
     have: PerFragment[Hash] = ()
     """Hashes of the payloads that the observer holds."""
     wait_ns: Annotated[int, Meta(le=WAIT_NS_MAX)] = 0
     at_checkpoint: bool = False
-    """After that wait, also wait until a checkpoint begins, and take its instant."""
+    """Whether to delay the snapshot further, until a checkpoint begins."""
 
 
 @dataclass(frozen=True, slots=True)
 class PublishedFragment:
-    """One fragment at that instant."""
+    """One fragment of a snapshot."""
 
     version: Version
     slot: int

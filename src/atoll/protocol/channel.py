@@ -1,4 +1,4 @@
-"""Addresses, the token and gRPC settings."""
+"""Parses addresses, loads and sends the token, and holds the gRPC settings that all processes share."""
 
 from __future__ import annotations
 
@@ -57,8 +57,8 @@ def _options(message_bytes_max: int, ping_interval_ms: int = 10_000) -> Options:
 
 CONTROL_OPTIONS = _options(CONTROL_BYTES_MAX)
 AGENT_CONTROL_OPTIONS = _options(CONTROL_BYTES_MAX, ping_interval_ms=2_000)
-"""Learners notice a silent syncer up to one ping interval apart. Once the first has reached the standby, its recovery
-waits only a few seconds for the others, and may then undo their last merge (R12)."""
+"""Options with frequent pings, so that all learners notice a silent syncer at nearly the same time. Once the first has
+reached the standby, recovery waits only a few seconds for the others, and may then undo their last merge (R12)."""
 BULK_OPTIONS = _options(BULK_BYTES_MAX)
 SERVER_OPTIONS: Options = (
     # Two syncers must not share a port: the second one would receive half of the learners.
@@ -83,11 +83,14 @@ def parse_address(text: str, name: str = "address") -> tuple[str, int]:
     """Split `host:port` or `[v6]:port` into (host, port). Raises ConfigError, which mentions the option `name`."""
     check_text(name, text)
     host, colon, port = text.rpartition(":")
-    bare = host[1:-1] if host.startswith("[") and host.endswith("]") else host
-    number = int(port) if PORT.fullmatch(port) else PORT_MAX + 1
-    if not colon or not HOST.fullmatch(bare) or number > PORT_MAX or (":" in bare and bare == host):
+    has_brackets = host.startswith("[") and host.endswith("]")
+    if has_brackets:
+        host = host[1:-1]
+    is_host_valid = HOST.fullmatch(host) and (has_brackets or ":" not in host)
+    is_port_valid = PORT.fullmatch(port) and int(port) <= PORT_MAX
+    if not (colon and is_host_valid and is_port_valid):
         raise ConfigError(f"{name}={text[:120]!r} must be HOST:PORT, such as 127.0.0.1:7700 or [::1]:7700")
-    return bare, number
+    return host, int(port)
 
 
 def is_url(address: str) -> bool:
@@ -108,7 +111,7 @@ def parse_target(address: str, name: str = "address") -> tuple[str, int]:
 
 def addresses_in(text: str) -> list[str]:
     """Split the comma-separated addresses of a syncer and its standbys. Raises ConfigError if there are too many."""
-    addresses = list(dict.fromkeys(each.strip() for each in text.split(",")))
+    addresses = list(dict.fromkeys(address.strip() for address in text.split(",")))
     if len(addresses) > ADDRESSES_MAX:
         raise ConfigError(f"address lists {len(addresses)} places; give at most {ADDRESSES_MAX}")
     return addresses
@@ -121,12 +124,13 @@ def parse_url(address: str, name: str = "address") -> tuple[str, int]:
     with contextlib.suppress(ValueError):
         url = urlsplit(address)
         if URL.fullmatch(address) and url.hostname and url.port != 0:
-            return url.hostname, url.port or (443 if url.scheme == "https" else 80)
+            default_port = 443 if url.scheme == "https" else 80
+            return url.hostname, default_port if url.port is None else url.port
     raise ConfigError(f"{name}={address[:120]!r} must be HOST:PORT, or a URL such as https://example.org/atoll")
 
 
 def format_address(host: str, port: int) -> str:
-    """Inverse of `parse_address`."""
+    """Return HOST:PORT, with brackets around an IPv6 address."""
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
@@ -149,7 +153,7 @@ def is_loopback(host: str) -> bool:
 def load_token(environ: Mapping[str, str] = os.environ) -> str:
     """Return the user's own token, or an empty one. Raises ConfigError if it cannot be sent."""
     token = read_credential("token", environ).decode(errors="replace").strip()
-    if len(token) > TOKEN_LENGTH_MAX or not token.isascii() or not (token.isprintable() or not token):
+    if len(token) > TOKEN_LENGTH_MAX or not token.isascii() or not token.isprintable():
         raise ConfigError(f"the token must be one line of at most {TOKEN_LENGTH_MAX} printable ASCII characters")
     return token
 
@@ -161,11 +165,13 @@ def check_listening(host: str, token: str) -> None:
 
 
 def credentials_of(token: str) -> tuple[tuple[str, str], ...]:
-    """Return the metadata of a call."""
+    """Return the gRPC metadata that carries the token."""
     return ((AUTHORIZATION, f"Bearer {token}"),) if token else ()
 
 
 def token_in(metadata: Sequence[tuple[str, str | bytes]] | None) -> str:
     """Return the token that a call carries; empty if it has none."""
     given = next((value for key, value in metadata or () if key == AUTHORIZATION), "")
-    return given.removeprefix("Bearer ") if isinstance(given, str) and given.startswith("Bearer ") else ""
+    if isinstance(given, str) and given.startswith("Bearer "):
+        return given.removeprefix("Bearer ")
+    return ""

@@ -39,7 +39,7 @@ class Shape(Generic[T]):
             raise WireError(one_line(f"no {self.kind.__name__} can be read: {error}")) from error
 
     def read(self, data: Buffer, fragments: int = 0) -> T:
-        """Decode a value and check all limits. fragments: number of the run's fragments, 0 while it is unknown."""
+        """Decode a value and check all limits. `fragments` is the run's number of fragments, or 0 while unknown."""
         value = self.decode(data)
         check(value, fragments)
         return value
@@ -80,7 +80,7 @@ class Envelope:
     messages: Annotated[tuple[tuple[Word, msgspec.Raw], ...], Meta(min_length=1, max_length=BATCH_MAX)]
 
 
-_open = msgspec.msgpack.Decoder(Envelope).decode
+_decode_envelope = msgspec.msgpack.Decoder(Envelope).decode
 
 
 def seal(messages: Iterable[Any]) -> bytes:
@@ -91,7 +91,7 @@ def seal(messages: Iterable[Any]) -> bytes:
 def unseal(data: bytes) -> tuple[tuple[str, msgspec.Raw], ...]:
     """Return (kind, body) of each message, for `Kinds.read`."""
     try:
-        messages = _open(data).messages
+        messages = _decode_envelope(data).messages
     except (msgspec.DecodeError, RecursionError) as error:
         raise WireError(one_line(f"no envelope can be read: {error}")) from error
     return messages

@@ -1,4 +1,8 @@
-"""The settings of a run, which the syncer sends to every learner."""
+"""The settings of a run, which the syncer sends to every learner.
+
+The letters are those of the Decoupled DiLoCo paper: M learners, a quorum of K, P fragments, and an interval of H steps
+between two merges of the same fragment.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +32,7 @@ CHOICES = {
     "payload": PAYLOADS,
 }
 INTERVAL = 24
-"""Default of H."""
+"""Default number of steps between two merges of the same fragment."""
 STRETCH_MAX = 16
 """Limit on the factor by which slow links lengthen the default interval."""
 INTERVAL_MAX = STRETCH_MAX * INTERVAL
@@ -44,12 +48,12 @@ SEED_MAX = 2**63 - 1
 SECOND_NS = 1_000_000_000
 WAIT_MAX_NS = 366 * 86_400 * SECOND_NS
 OUTER_LR_MAX = 100.0
-"""Far above useful values (about 1). Catches a typing error that would spoil the model at the first merge."""
+"""Limit far above useful values (about 1). It catches a typing error that would spoil the model at the first merge."""
 INBOXES = 4
 INBOXES_BYTES = 128 * 2**20
-JUDGED_INTERVALS = 4
-
-
+"""Memory up to which a model with small fragments gets more than INBOXES inboxes."""
+COMPARABLE_INTERVALS = 4
+"""Length of the longest work, in intervals, whose norm is compared with that of other work."""
 SYNCER_WAIT_NS = 24 * 3600 * SECOND_NS
 """How long a learner trains on without a syncer, unless its own steps reach the end of the run first."""
 LAST_UPLOAD_NS = 15 * 60 * SECOND_NS
@@ -71,7 +75,8 @@ def between(name: str, value: int, least: int, most: int) -> None:
 
 def explicit_fields(options: Any, kind: type) -> dict[str, Any]:
     """Return the fields of dataclass `kind` that `options` sets, which are those that are not None."""
-    return {field.name: value for field in fields(kind) if (value := getattr(options, field.name)) is not None}
+    values = {field.name: getattr(options, field.name) for field in fields(kind)}
+    return {name: value for name, value in values.items() if value is not None}
 
 
 class Length(NamedTuple):
@@ -82,21 +87,36 @@ class Length(NamedTuple):
     epochs: float = 0.0
 
     def __str__(self) -> str:
-        given = {unit[:-1] if value == 1 else unit: value for unit, value in self._asdict().items() if value}
-        return " and ".join(f"{round(value, 3):,.16g} {unit}" for unit, value in given.items())
+        phrases = []
+        for unit, value in self._asdict().items():
+            if value:
+                noun = unit.removesuffix("s") if value == 1 else unit
+                phrases.append(f"{round(value, 3):,.16g} {noun}")
+        return " and ".join(phrases)
 
     @property
     def unit(self) -> str:
+        """Name of the field that is set."""
         return self._fields[self.index(max(self))]
+
+    @property
+    def amount(self) -> float:
+        """Value of the field that is set, or 0 if there is none."""
+        return sum(self)
 
     def in_steps(self, step_tokens: float, step_epochs: float) -> float:
         """Convert this length to steps, given the whole fleet's work in one step. Returns inf if that is 0."""
-        per_step = step_tokens if self.tokens else step_epochs if self.epochs else 1
-        return sum(self) / per_step if per_step else inf
+        if self.tokens:
+            per_step = step_tokens
+        elif self.epochs:
+            per_step = step_epochs
+        else:
+            per_step = 1
+        return self.amount / per_step if per_step else inf
 
     def rescaled(self, progress: float, length: Length) -> float:
         """Convert progress toward this length to progress toward another one of the same unit."""
-        return progress if length == self else progress * sum(self) / sum(length)
+        return progress if length == self else progress * self.amount / length.amount
 
 
 NO_LENGTH = Length()
@@ -104,20 +124,23 @@ NO_LENGTH = Length()
 
 def length_of(steps: Any = None, tokens: Any = None, epochs: Any = None) -> Length:
     """Return the length that a user gave; NO_LENGTH if all are None. Raises ConfigError."""
-    given = {
-        unit: value for unit, value in zip(Length._fields, (steps, tokens, epochs), strict=True) if value is not None
-    }
+    arguments = {"steps": steps, "tokens": tokens, "epochs": epochs}
+    given = {unit: value for unit, value in arguments.items() if value is not None}
     if len(given) > 1:
         both = " and ".join(f"{unit}={value}".removesuffix(".0") for unit, value in given.items())
         raise ConfigError(f"{both} both set the run's length; give only one")
     for unit, value in given.items():
-        most = Length(STEPS_MAX, COUNT_MAX, EPOCHS_MAX)._asdict()[unit]
-        if isinstance(value, bool) or not hasattr(value, "__float__"):
-            raise ConfigError(f"{unit}={value!r:.60} must be a number")
-        if not (0 < value <= most if unit == "epochs" else 1 <= value <= most):
-            rule = f"above 0 and at most {most}" if unit == "epochs" else f"between 1 and {most}"
-            raise ConfigError(f"{unit}={value} must be {rule}")
+        _check_length(unit, value)
     return Length(int(steps or 0), round(float(tokens or 0)), float(epochs or 0))
+
+
+def _check_length(unit: str, value: Any) -> None:
+    if isinstance(value, bool) or not hasattr(value, "__float__"):
+        raise ConfigError(f"{unit}={value!r:.60} must be a number")
+    if unit != "epochs":
+        between(unit, value, 1, STEPS_MAX if unit == "steps" else COUNT_MAX)
+    elif not 0 < value <= EPOCHS_MAX:
+        raise ConfigError(f"{unit}={value} must be above 0 and at most {EPOCHS_MAX}")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -181,9 +204,15 @@ def check_given_rates(given: Mapping[str, Any]) -> None:
 
 
 def settings_of(method: Method, *, learners: int, counted_as: str = "learners") -> dict[str, Any]:
-    """Return the fields of RunConfig that do not depend on the model. Raises ConfigError for an impossible quorum.
+    """Return the fields of RunConfig that do not depend on the model.
 
-    learners: expected number. counted_as: the option that sets it.
+    Args:
+        method: The user's settings.
+        learners: The expected number of learners.
+        counted_as: The option that sets this number, for error messages.
+
+    Raises:
+        ConfigError: The quorum is impossible.
     """
     mode = choice("mode", method.mode, MODES)
     quorum = method.quorum
@@ -212,10 +241,10 @@ class RunConfig(Method):
     epochs: float = 0.0
     """Length of the run in passes of the whole fleet over the data. Two of the three lengths are 0."""
     learners: int = 1
-    """M: training begins when this many are ready, or `start_wait_ns` after the first one."""
+    """Expected number of learners. Training begins when this many are ready, or `start_wait_ns` after the first."""
     seed: int = 0
     """Not used by Atoll; recorded for experiments."""
-    # These are the defaults of Method's fields.
+    # These are the defaults of Method's fields. Here, 0, "" and AUTO_RATE leave the choice to Atoll.
     fragments: int = field()
     interval: int = field()
     quorum: int = 0
@@ -237,17 +266,17 @@ class RunConfig(Method):
     band_rows: int = BAND_ROWS[-1]
     """Limit on the width of the bands that are orthogonalized. A slow syncer chooses narrower ones."""
     update_ratio_gate: int = 1
-    """1: a band that barely moves its weights is orthogonalized less, which suits cautious fine-tunings."""
+    """Switch (0 or 1) to orthogonalize a band less if it barely moves its weights. That suits cautious fine-tunings."""
     spectral_power: float = 1.0
     """Largest power p of orthogonalization, which replaces each singular value s with s ** (1 - p). 0 turns it off."""
     exclusion: int = 1
-    """1: a learner that persistently disagrees with the others is not merged; 0: it only causes a warning."""
+    """Switch (0 or 1) to stop merging a learner that keeps disagreeing with the others, instead of only warning."""
     stretch_max: int = 1
     """Largest factor by which the syncer may lengthen the interval for slow links."""
     keep_recipe: int = 0
-    """1: the script keeps its batch and learning rate, and short runs keep the default interval."""
+    """Switch (0 or 1) to keep the script's batch and learning rate, and the default interval even in short runs."""
     recipe_batch_tokens: int = 0
-    """The batch for which the script's hyperparameters were tuned; 0: they are not translated."""
+    """The batch for which the script's hyperparameters were tuned, or 0 to leave them unchanged."""
     steps_per_epoch: int = 0
     """Optimizer steps in one pass over the first learner's loader; 0 if its script did not declare them."""
     batch_divisor: int = 1
@@ -259,13 +288,13 @@ class RunConfig(Method):
     stale_max: int = 6
     """Largest age of a contribution's anchor at the merge, in versions."""
     grace_factor: float = 0.8
-    """gamma of the grace window; 0 disables it."""
+    """Share of the slack that a slot may spend waiting for more learners (the paper's gamma). 0 disables the wait."""
     average_rate: float = 0.1
     """Rate of the exponential moving averages of waits."""
     heartbeat_interval_ns: int = SECOND_NS // 2
     """Time between two heartbeats of an agent."""
     liveness_timeout_ns: int = 5 * SECOND_NS
-    """A learner that is silent for this long is away."""
+    """Time without a message after which a learner counts as away."""
     start_wait_ns: int = 30 * SECOND_NS
     """Longest wait for the other learners once the first is ready; four times as long if all are connected."""
     hang_timeout_ns: int = 0
@@ -275,7 +304,8 @@ class RunConfig(Method):
         if not re.fullmatch(NAME_PATTERN, self.run_id):  # learners use it in file names, and the syncer may be hostile
             raise ConfigError(f"run_id={self.run_id[:80]!r} must be {NAME_RULE}")
         choice("mode", self.mode, MODES)
-        object.__setattr__(self, "merge", self.merge or ("rda" if self.locked else "orthogonalize"))
+        if not self.merge:
+            object.__setattr__(self, "merge", "rda" if self.locked else "orthogonalize")
         for name, known in CHOICES.items():
             choice(name, getattr(self, name), known)
         self._check_bits()
@@ -294,7 +324,8 @@ class RunConfig(Method):
             )
 
     def _check_counts(self) -> None:
-        if not any(length_of(*(value or None for value in self.length))):
+        given_lengths = {unit: value for unit, value in self.length._asdict().items() if value}
+        if length_of(**given_lengths) == NO_LENGTH:
             between("steps", self.steps, 1, STEPS_MAX)
         between("batch_tokens", self.batch_tokens, 0, COUNT_MAX)
         between("recipe_batch_tokens", self.recipe_batch_tokens, 0, COUNT_MAX)
@@ -368,12 +399,17 @@ class RunConfig(Method):
 
     @property
     def _keeps_residuals(self) -> bool:
+        """Whether rounding errors stay in a learner's weights, and so travel with its next contribution."""
         return (self.apply, self.payload) == ("rebase", "bf16")
 
     @property
     def upload_bits(self) -> tuple[int, ...]:
-        """The bits that uploads may have, finest first. Results of the synchronous modes must not depend on timing."""
-        return BITS if not self.bits and self._keeps_residuals and not self.locked else (self.bits or PLAIN,)
+        """The bits that uploads may have, finest first."""
+        if self.bits:
+            return (self.bits,)
+        if self.locked or not self._keeps_residuals:
+            return (PLAIN,)  # The results of the synchronous modes must not depend on the links' speed.
+        return BITS
 
     @property
     def update_bits(self) -> tuple[int, ...]:
@@ -401,7 +437,7 @@ class RunConfig(Method):
 
     @property
     def slot_steps(self) -> int:
-        """s = H / P: learner steps per slot."""
+        """Learner steps per slot."""
         return self.interval // self.fragments
 
     @property
@@ -412,19 +448,20 @@ class RunConfig(Method):
     @property
     def norm_steps_max(self) -> int:
         """Steps up to which norms are comparable. Norms of longer work may grow in proportion to its steps."""
-        return JUDGED_INTERVALS * self.interval
+        return COMPARABLE_INTERVALS * self.interval
 
     @property
     def slots(self) -> int:
-        """Upper limit of the regular slots. The run ends sooner unless it has a length in steps of the usual pace."""
+        """Most slots before the final round. A run by tokens or epochs, or with a stretched interval, needs fewer."""
         return (self.steps or STEPS_MAX) // self.slot_steps
 
     def slot_limit(self, slot: int, progress: float, length: Length) -> int:
         """Return `slots` for a run that has this progress at `slot`, and may be extended or rolled back."""
-        return max(self.slots, slot + round((1 - progress) * length.steps / self.slot_steps))
+        remaining_slots = round((1 - progress) * length.steps / self.slot_steps)
+        return max(self.slots, slot + remaining_slots)
 
     def fragment_of(self, slot: int) -> int:
-        """Return the fragment that a slot serves: t mod P."""
+        """Return the fragment that a slot serves."""
         return slot % self.fragments
 
     def next_slot_of(self, fragment: int, after: int) -> int:
@@ -432,7 +469,7 @@ class RunConfig(Method):
         return next_slot(fragment, after, self.fragments)
 
     def newest_slot_of(self, fragment: int, reached: int) -> int:
-        """Return the last slot up to `reached` that serves `fragment`; 0: none."""
+        """Return the last slot up to `reached` that serves `fragment`, or 0 if there is none."""
         return max(0, reached - (reached - fragment) % self.fragments)
 
     def quorum_of(self, ready: int, behind: int = 0) -> int:
@@ -451,15 +488,16 @@ class RunConfig(Method):
 
     @classmethod
     def from_dict(cls, values: dict[str, Any]) -> RunConfig:
-        """Inverse of `to_dict`. Raises ConfigError for an unknown or ill-typed key."""
+        """Read the result of `to_dict`. Raises ConfigError for an unknown or ill-typed key."""
         known = {field.name: field for field in fields(cls)}
         kinds: dict[str, type | tuple[type, ...]] = {"str": str, "int": int, "float": (int, float)}
         for name, value in values.items():
             if name not in known:
                 raise ConfigError(f"setting {name!r} is unknown to this version of Atoll")
-            if not isinstance(value, kinds[str(known[name].type)]) or isinstance(value, bool):
-                raise ConfigError(f"setting {name}={value!r} must be of type {known[name].type}")
-        missing = [n for n in ("run_id", "steps", "fragments", "interval") if n not in values]
+            type_name = str(known[name].type)
+            if not isinstance(value, kinds[type_name]) or isinstance(value, bool):
+                raise ConfigError(f"setting {name}={value!r} must be of type {type_name}")
+        missing = [name for name in ("run_id", "steps", "fragments", "interval") if name not in values]
         if missing:
             raise ConfigError(f"setting {missing[0]!r} is missing")
         return cls(**values)
@@ -472,7 +510,9 @@ def next_slot(fragment: int, after: int, fragments: int) -> int:
 
 def downloads_max_of(layout: Layout) -> int:
     """Return the default of `downloads_max`. On a long path, several small updates cross within one round trip."""
-    return max(INBOXES, min(len(layout.fragments), INBOXES_BYTES // max(layout.payload_sizes("fp32"))))
+    inbox_bytes = max(layout.payload_sizes("fp32"))
+    affordable = min(len(layout.fragments), INBOXES_BYTES // inbox_bytes)
+    return max(INBOXES, affordable)
 
 
 def in_force(config: RunConfig, changes: Iterable[tuple[str, int | float]]) -> RunConfig:
@@ -483,5 +523,5 @@ def in_force(config: RunConfig, changes: Iterable[tuple[str, int | float]]) -> R
 def rest_of(length: Length, progress: float) -> str:
     """Return the option for what remains of a run, such as "--steps 400". It is never zero."""
     unit = length.unit
-    rest = max(length) * max(1 - progress, 0.01)
+    rest = length.amount * max(1 - progress, 0.01)
     return f"--epochs {rest:.3g}" if unit == "epochs" else f"--{unit} {ceil(rest)}"

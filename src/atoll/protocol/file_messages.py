@@ -15,19 +15,21 @@ from msgspec import Meta
 from atoll.common.limits import Count
 
 FILES_MAX = 2**18
+"""Most files in one source."""
 SOURCES_MAX = 256
-"""Limits on one learner's data."""
+"""Most sources of one learner."""
 NAME_BYTES = 6
 PROBES_MAX = 4
 PARTS = 2**20
 """A file can be divided into this many parts. Each holds samples from all over the file."""
 PIECES_MAX = 2**17
+"""Most pieces that one session may hold."""
 LEASE_PIECES_MAX = 1024
-"""Pieces that one session may hold, and pieces of one lease."""
+"""Most pieces in one lease."""
 READ = 2**40
 """The offset of a piece that is read to its end."""
 UNREADABLE_MAX = 4096
-"""Unreadable files that a learner lists. That is more than a run may skip."""
+"""Most unreadable files that a learner lists. It exceeds the number that a run may skip."""
 FILE_TEXT_MAX = 160
 
 Part = Annotated[int, Meta(le=PARTS)]
@@ -35,17 +37,17 @@ Probes = Annotated[tuple[tuple[Count, Count], ...], Meta(max_length=PROBES_MAX)]
 
 
 class Piece(NamedTuple):
-    """[source, epoch, file, start, stop, offset]: parts `start` to `stop` of a file, without its first samples.
-
-    source: the syncer's number for it. epoch: that of the source. file: the hash of its name.
-    """
+    """[source, epoch, file, start, stop, offset]: parts `start` to `stop` of a file, in one epoch of its source."""
 
     source: Count
+    """The syncer's number for the source."""
     epoch: Count
     file: Count
+    """Hash of the file's name."""
     start: Part = 0
     stop: Part = PARTS
     offset: Annotated[int, Meta(le=READ)] = 0
+    """Number of the piece's samples that are already read."""
 
     @property
     def key(self) -> tuple[int, int, int, int]:
@@ -59,11 +61,11 @@ Pieces = Annotated[tuple[Piece, ...], Meta(max_length=PIECES_MAX)]
 Lease = Annotated[tuple[Piece, ...], Meta(max_length=LEASE_PIECES_MAX)]
 
 
-class Access(IntEnum):
+class FileAccess(IntEnum):
     """How a reader gets a part of a file."""
 
     WHOLE = 0
-    """It cannot, because the script reads the file itself."""
+    """It can only get whole files, because the script reads them itself."""
     SEQUENTIAL = 1
     """It reads the whole file, and drops the other parts."""
     RANDOM = 2
@@ -71,21 +73,21 @@ class Access(IntEnum):
 
 
 class Source(NamedTuple):
-    """[key, names, probes, readers, weight, shuffles, access, width]: a source as one learner has it.
-
-    key: the learner's number for it. names: the hashes of its files' names, in their order.
-    probes: name and checksum of the first sample of a few files, because two sources may use the same names.
-    weight: its share of a mix. width: files that a reader reads at once.
-    """
+    """[key, names, probes, readers, weight, shuffles, access, width]: a source as one learner has it."""
 
     key: Count
+    """The learner's number for the source."""
     names: Annotated[bytes, Meta(max_length=FILES_MAX * NAME_BYTES)]
+    """Hashes of the files' names, in the source's order."""
     probes: Probes = ()
+    """Name hash and checksum of the first sample of a few files, because two sources may use the same names."""
     readers: Annotated[int, Meta(ge=1, le=PIECES_MAX)] = 1
     weight: float = 1.0
+    """The source's share of a mix."""
     shuffles: bool = False
-    access: Access = Access.SEQUENTIAL
+    access: FileAccess = FileAccess.SEQUENTIAL
     width: Count = 1
+    """Number of files that a reader reads at once."""
 
     @property
     def files(self) -> int:
@@ -93,33 +95,34 @@ class Source(NamedTuple):
         return len(self.names) // NAME_BYTES
 
 
-class Want(NamedTuple):
-    """[key, lead_parts, file_samples, epochs, is_trial]: asks for one reader's next lease. The syncer sizes it.
-
-    lead_parts: data that the reader uses while a request is on its way. file_samples: samples in a file. Both are 0
-    while unknown. epochs: passes over the source after which the run ends; 0 if it does not end with the data.
-    is_trial: asks for a short lease, from which the reader measures its files.
-    """
+class LeaseRequest(NamedTuple):
+    """[key, lead_parts, file_samples, epochs, is_trial]: asks for one reader's next lease. The syncer sizes it."""
 
     key: Count
+    """The learner's number for the source."""
     lead_parts: Count = 0
+    """Parts of files that the reader consumes while a request is on its way, or 0 while unknown."""
     file_samples: Count = 0
+    """Samples in one file, or 0 while unknown."""
     epochs: Count = 0
+    """Passes over the source after which the run ends, or 0 if its length does not depend on the data."""
     is_trial: bool = False
+    """Whether to lease only a little, from which the reader measures its files."""
 
 
 class UnreadableFile(NamedTuple):
-    """[key, file, label, error, is_damaged]: a file on which a learner has failed (R49).
-
-    key: that of its source. file: the hash of its name. label: its name for people. error: why the second try failed;
-    None until then. is_damaged: the cause is the file itself, not the network or the permissions.
-    """
+    """[key, file, label, error, is_damaged]: a file on which a learner has failed (R49)."""
 
     key: Count
+    """The learner's number for the source."""
     file: Count
+    """Hash of the file's name."""
     label: Annotated[str, Meta(max_length=FILE_TEXT_MAX)]
+    """The file's name for display."""
     error: Annotated[str, Meta(max_length=FILE_TEXT_MAX)] | None = None
+    """Why the second try failed, or None before it."""
     is_damaged: bool = False
+    """Whether the cause is the file itself, not the network or the permissions."""
 
     @property
     def is_confirmed(self) -> bool:
@@ -132,29 +135,31 @@ class FilesRequest:
     """Reports how far the leased pieces are read, and asks for more."""
 
     number: int
-    """Counts from 1 in each session. The same number gets the same answer."""
-    wants: Annotated[tuple[Want, ...], Meta(max_length=PIECES_MAX)] = ()
+    """Number of the request, from 1 in each session. A repeated number gets the same answer."""
+    wants: Annotated[tuple[LeaseRequest, ...], Meta(max_length=PIECES_MAX)] = ()
     read: Pieces = ()
     """Pieces with a new offset."""
     returned: Pieces = ()
-    """Pieces that the learner will not read on."""
+    """Pieces that the learner gives back unfinished."""
     sources: Annotated[tuple[Source, ...], Meta(max_length=SOURCES_MAX)] = ()
     """All sources that the learner reads; empty if the syncer already has them."""
     unreadable: Annotated[tuple[UnreadableFile, ...], Meta(max_length=UNREADABLE_MAX)] | None = None
     """All files that the learner cannot read; None if the syncer already has this list."""
     samples: Count = 0
+    """Samples that the learner's readers have read in total."""
     unleased_samples: Count = 0
-    """Samples that its readers have read in all, and without a lease."""
+    """Samples that they have read without a lease."""
 
 
 @dataclass(frozen=True, slots=True)
 class FilesGranted:
-    """Answer to FilesRequest, with a lease for each want. A lease is empty if no file is free."""
+    """Answer to FilesRequest, with one lease for each entry of its `wants`. A lease is empty if no file is free."""
 
     number: int
     leases: Annotated[tuple[Lease, ...], Meta(max_length=PIECES_MAX)] = ()
     needs_sources: bool = False
-    """The syncer has restarted. Repeat the request with `sources`; if it had no wants, send them with the next one."""
+    """Whether the syncer has restarted and lacks `sources`. If the request asked for leases, the learner repeats it
+    with the sources. Otherwise it adds them to its next request."""
     fault: str = ""
     """Why this learner cannot share the run's data."""
     must_wait: bool = False

@@ -4,19 +4,24 @@ from __future__ import annotations
 
 from atoll.protocol.messages import FINGERPRINT_ROWS
 
-WORD = 2**64
+UINT64_MODULUS = 2**64
+GOLDEN_RATIO_64 = 0x9E3779B97F4A7C15
+"""2**64 divided by the golden ratio. Its multiples spread evenly over 64 bits."""
+JUMP_HASH_MULTIPLIER = 2862933555777941757
 
 
 def fingerprint_rows(rows: int) -> list[int]:
     """Return random rows of a data set of this length. If rows are appended, each stays or moves to a new one."""
-    return [_jump_hash((index + 1) * 0x9E3779B97F4A7C15 % WORD, rows) for index in range(FINGERPRINT_ROWS)]
+    keys = [(index + 1) * GOLDEN_RATIO_64 % UINT64_MODULUS for index in range(FINGERPRINT_ROWS)]
+    return [_jump_hash(key, rows) for key in keys]
 
 
 def _jump_hash(key: int, buckets: int) -> int:
-    """Jump consistent hash (Lamping and Veach, arXiv 1406.2294)."""
-    bucket = following = 0
-    while following < buckets:
-        bucket = following
-        key = (key * 2862933555777941757 + 1) % WORD
-        following = ((bucket + 1) << 31) // ((key >> 33) + 1)
+    """Return the key's bucket by jump consistent hashing (Lamping and Veach, arXiv 1406.2294)."""
+    bucket = 0
+    next_bucket = 0
+    while next_bucket < buckets:
+        bucket = next_bucket
+        key = (key * JUMP_HASH_MULTIPLIER + 1) % UINT64_MODULUS
+        next_bucket = ((bucket + 1) << 31) // ((key >> 33) + 1)
     return bucket

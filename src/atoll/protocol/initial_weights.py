@@ -7,7 +7,7 @@ from enum import StrEnum
 
 
 class WeightsOrigin(StrEnum):
-    """unknown | random | loaded | missing (its program should have loaded a checkpoint, but has not)"""
+    """Where a learner's weights come from. MISSING means that its program should have loaded a checkpoint."""
 
     UNKNOWN = "unknown"
     RANDOM = "random"
@@ -21,7 +21,7 @@ class InitialWeights:
 
     origin: WeightsOrigin = WeightsOrigin.UNKNOWN
     checkpoint: str = ""
-    """The checkpoint that it has loaded, or should have. Only for people."""
+    """The checkpoint that the program has loaded or should have loaded, for display only."""
     remedy: str = ""
     """How to load missing weights, in the terms of the program."""
 

@@ -6,7 +6,7 @@ than a longer interval (benchmarks/trials.md).
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from enum import StrEnum
 from typing import NamedTuple
 
 from atoll.protocol.config import RunConfig
@@ -28,80 +28,112 @@ MAJORITY = 0.4
 """Share of the fleet's throughput whose links the run adapts to. Below a half, so that two equal machines never tie."""
 
 
+class Bottleneck(StrEnum):
+    """The property of a link that limits the pace of its rounds."""
+
+    UPLINK = "uplink"
+    DOWNLINK = "downlink"
+    ROUND_TRIP = "round trip"
+
+
 class LinkFit(NamedTuple):
     """The model's transfer sizes at each precision that the run allows."""
 
     fragments: int
     upload_bytes: dict[int, int]
-    """Size of the whole model by bits, finest first."""
+    """Size of a round's uploads for each number of bits, finest first."""
     update_bytes: dict[int, int]
+    """Size of a round's downloads for each number of bits, finest first."""
     coders_bytes_per_s: float
     """Link speed above which transfers are not quantized."""
 
     @classmethod
     def of(cls, config: RunConfig, layout: Layout) -> LinkFit:
-        def sizes(choices: Iterable[int]) -> dict[int, int]:
-            return {bits: sum(wire_bytes(f, config.payload, bits) for f in layout.fragments) for bits in choices}
+        def model_bytes(bits: int) -> int:
+            return sum(wire_bytes(fragment, config.payload, bits) for fragment in layout.fragments)
 
-        coders = max(1.0, min(config.shards, layout.size / layout.serial_size))
-        return cls(config.fragments, sizes(config.upload_bits), sizes(config.update_bits), coders * CODER_BYTES_PER_S)
+        upload_bytes = {bits: model_bytes(bits) for bits in config.upload_bits}
+        update_bytes = {bits: model_bytes(bits) for bits in config.update_bits}
+        parallel_coders = max(1.0, min(config.shards, layout.size / layout.serial_size))
+        return cls(config.fragments, upload_bytes, update_bytes, parallel_coders * CODER_BYTES_PER_S)
 
     def down_to(self, bits: int) -> LinkFit:
         """Return these sizes without the precisions below `bits`, unless the run allows only those."""
-        upload_bytes, update_bytes = (
-            {b: size for b, size in each.items() if b >= bits} or each
-            for each in (self.upload_bytes, self.update_bytes)
+
+        def without_coarser(sizes_bytes: dict[int, int]) -> dict[int, int]:
+            kept = {choice: size for choice, size in sizes_bytes.items() if choice >= bits}
+            return kept if kept else sizes_bytes
+
+        return self._replace(
+            upload_bytes=without_coarser(self.upload_bytes), update_bytes=without_coarser(self.update_bytes)
         )
-        return self._replace(upload_bytes=upload_bytes, update_bytes=update_bytes)
 
     def upload_bits(self, link: LinkSpeed, round_ns: float) -> int:
         """Return the most bits with which the link can upload every fragment in a round, or else the fewest."""
-        return self._finest(self.upload_bytes, link.up_bytes_per_s, link.up_ppm, round_ns)[0]
+        bits, _ = self._choose_bits(self.upload_bytes, link.up_bytes_per_s, link.up_ppm, round_ns)
+        return bits
 
     def update_bits(self, link: LinkSpeed, round_ns: float) -> int:
-        """Like `upload_bits`, for downloads."""
-        return self._finest(self.update_bytes, link.down_bytes_per_s, link.down_ppm, round_ns)[0]
+        """Return the most bits with which the link can download every fragment in a round, or else the fewest."""
+        bits, _ = self._choose_bits(self.update_bytes, link.down_bytes_per_s, link.down_ppm, round_ns)
+        return bits
 
-    def _finest(self, sizes_bytes: dict[int, int], bytes_per_s: int, ppm: int, round_ns: float) -> tuple[int, float]:
-        """Return the bits, and the time in ns that the whole model then takes."""
+    def _choose_bits(
+        self, sizes_bytes: dict[int, int], bytes_per_s: int, ppm: int, round_ns: float
+    ) -> tuple[int, float]:
+        """Return the most bits that fit into a round (or else the fewest), and the model's transfer time in ns."""
         # A fragment must go up and come down within a round. With few fragments, that leaves less time for each way.
         available_ns = round_ns * min(1.0, self.fragments / 4)
+        is_faster_than_coders = bytes_per_s > self.coders_bytes_per_s
         for bits, size_bytes in sizes_bytes.items():
-            limit_ns = max(available_ns * (PLAIN_LOAD if bits == PLAIN else LOAD), self.fragments * BRIEF_NS)
-            takes_ns = size_bytes * (1 if bits == PLAIN else ppm / MILLION) / bytes_per_s * 1e9 if bytes_per_s else 0.0
-            if takes_ns <= limit_ns or bytes_per_s > self.coders_bytes_per_s:
+            load = PLAIN_LOAD if bits == PLAIN else LOAD
+            limit_ns = max(available_ns * load, self.fragments * BRIEF_NS)
+            sent_bytes = size_bytes if bits == PLAIN else size_bytes * (ppm / MILLION)
+            transfer_ns = sent_bytes / bytes_per_s * 1e9 if bytes_per_s else 0.0
+            if transfer_ns <= limit_ns or is_faster_than_coders:
                 break
-        return bits, takes_ns
+        return bits, transfer_ns
 
-    def shortest_round(self, link: LinkSpeed) -> tuple[float, str]:
+    def _shortest_transfer_ns(self, sizes_bytes: dict[int, int], bytes_per_s: int, ppm: int) -> float:
+        """Return the whole model's transfer time at the fewest useful bits, or 0 if it is negligible."""
+        _, transfer_ns = self._choose_bits(sizes_bytes, bytes_per_s, ppm, round_ns=0)
+        return 0.0 if transfer_ns <= self.fragments * BRIEF_NS else transfer_ns
+
+    def shortest_round(self, link: LinkSpeed) -> tuple[float, Bottleneck]:
         """Return the shortest round in ns in which the link takes part in every merge, and what limits it."""
-        _, up_ns = self._finest(self.upload_bytes, link.up_bytes_per_s, link.up_ppm, 0)
-        _, down_ns = self._finest(self.update_bytes, link.down_bytes_per_s, link.down_ppm, 0)
-        up_ns, down_ns = (0.0 if each <= self.fragments * BRIEF_NS else each for each in (up_ns, down_ns))
-        travel_ns = ROUND_TRIPS * link.round_trip_ns
-        _, limit = max((up_ns, "uplink"), (down_ns, "downlink"), (travel_ns, "round trip"))
-        return max(up_ns, down_ns, (up_ns + down_ns) / self.fragments + travel_ns) / LOAD, limit
+        up_ns = self._shortest_transfer_ns(self.upload_bytes, link.up_bytes_per_s, link.up_ppm)
+        down_ns = self._shortest_transfer_ns(self.update_bytes, link.down_bytes_per_s, link.down_ppm)
+        latency_ns = ROUND_TRIPS * link.round_trip_ns
+        _, bottleneck = max(
+            (up_ns, Bottleneck.UPLINK), (down_ns, Bottleneck.DOWNLINK), (latency_ns, Bottleneck.ROUND_TRIP)
+        )
+        fragment_cycle_ns = (up_ns + down_ns) / self.fragments + latency_ns
+        return max(up_ns, down_ns, fragment_cycle_ns) / LOAD, bottleneck
 
 
-def decisive(needs: list[tuple[float, float]], *, everyone: bool = False) -> int:
-    """Return the index of the link that the run adapts to. Weaker ones take part less often.
+def decisive_link(needs: list[tuple[float, float]], *, everyone: bool = False) -> int:
+    """Return the index of the link that the run adapts to. Weaker links take part in fewer merges.
 
-    needs: (time that its link needs, throughput) of each learner. everyone: adapt to the weakest link.
+    Args:
+        needs: For each learner, the time that its link needs and its training throughput.
+        everyone: Whether to adapt to the weakest link, instead of the best ones that make up MAJORITY.
     """
-    order = sorted(range(len(needs)), key=needs.__getitem__)
-    missing = MAJORITY * sum(throughput for _, throughput in needs)
-    for index in () if everyone else order:
-        missing -= needs[index][1]
-        if missing <= 0:
-            return index
-    return order[-1]
+    best_first = sorted(range(len(needs)), key=lambda index: needs[index])
+    if not everyone:
+        missing_throughput = MAJORITY * sum(throughput for _, throughput in needs)
+        for index in best_first:
+            _, throughput = needs[index]
+            missing_throughput -= throughput
+            if missing_throughput <= 0:
+                return index
+    return best_first[-1]
 
 
 def describe(link: LinkSpeed, limit: str) -> str:
-    """Return a phrase such as "an uplink of 20 Mbit/s". limit: as from `shortest_round`."""
-    if limit == "round trip":
+    """Return a phrase such as "an uplink of 20 Mbit/s". `limit` is the value of a `Bottleneck`."""
+    if limit == Bottleneck.ROUND_TRIP:
         return f"a round trip of {link.round_trip_ns / 1e6:,.0f} ms"
-    if limit == "uplink":
+    if limit == Bottleneck.UPLINK:
         return f"an uplink of {_mbit(link.up_bytes_per_s)}"
     return f"a downlink of {_mbit(link.down_bytes_per_s)}"
 

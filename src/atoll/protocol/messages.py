@@ -3,8 +3,10 @@
 A new field is optional and has a neutral default. If the meaning of a field changes, PROTOCOL_VERSION must be raised. A
 NamedTuple is an array on the wire and keeps its length. Limits are part of the types (`common/limits.py`).
 
-Names: a *session* is (learner name, generation); a restart is a new session. A *version* is (term, n). A
-contribution is identified by its `ContributionId` and described by its `Announce`.
+A *session* is one start of a learner: its name and a generation. A *version* of a fragment is (term, n), and version 0
+is the initial model. A contribution is identified by its `ContributionId` and described by its `Announce`.
+
+A run has N regular slots. They are followed by a *final round* of one slot for each of its P fragments.
 """
 
 from __future__ import annotations
@@ -43,7 +45,8 @@ FINGERPRINT_ROWS = 32
 FIELDS_MAX = 16
 FIELD_LENGTH_MAX = 40
 ROWS_MAX = 2**40
-RANGES_MAX = GROWTHS_MAX = 16
+RANGES_MAX = 16
+GROWTHS_MAX = 16
 MILLION = 1_000_000
 DATA_WEIGHT_MIN = 1e-9
 DATA_WEIGHT_MAX = 1e18
@@ -54,9 +57,9 @@ NOTES_MAX = 8
 NOTE_LENGTH_MAX = 400
 Topic = Literal["", "wasted", "local", "greeting"]
 WASTED: Topic = "wasted"
-"""Topic of notes and notices: work of a learner is wasted until its script is changed."""
+"""Topic of warnings that a learner's work is wasted until its script is changed."""
 LOCAL_STATE: Topic = "local"
-"""Topic of notes and notices: the model file lacks tensors that the model needs."""
+"""Topic of warnings that the model file lacks tensors that the model needs."""
 GREETING: Topic = "greeting"
 """Topic of notes that matter only when a learner joins."""
 Note = tuple[Topic, Annotated[str, Meta(max_length=NOTE_LENGTH_MAX)]]
@@ -66,7 +69,7 @@ FieldHashes = tuple[
 ]
 Fingerprint = Annotated[tuple[FieldHashes, ...], Meta(max_length=FIELDS_MAX)]
 FLOATS = "~"
-"""Prefix of a field that has only floats. Each machine may sample its own, so a difference is never an error."""
+"""Prefix that marks a data field of floats in a fingerprint. These may be random, so a difference is never an error."""
 Metrics = Annotated[tuple[tuple[MetricName, float], ...], Meta(max_length=METRICS_MAX)]
 
 
@@ -79,8 +82,10 @@ def protocol_fault(spoken: int, who: str = "learner") -> str:
     if spoken == PROTOCOL_VERSION:
         return ""
     versions = f"the {who} speaks protocol {spoken}, the syncer {PROTOCOL_VERSION} (Atoll {__version__})"
-    upgrade = "To keep training the model of an older run, start a new run with `--init OLD/model`"
-    return f"{versions}; {SAME_VERSION}" + (f". {upgrade}" if who == "learner" else "")
+    text = f"{versions}; {SAME_VERSION}"
+    if who == "learner":
+        text += ". To keep training the model of an older run, start a new run with `--init OLD/model`"
+    return text
 
 
 class SessionId(NamedTuple):
@@ -90,13 +95,15 @@ class SessionId(NamedTuple):
     generation: int
 
     def __str__(self) -> str:
-        return f"{self.name}#{self.generation & 0xFFFFFFFF}"
+        number_in_term = self.generation % 2**32  # a generation is term * 2**32 + n
+        return f"{self.name}#{number_in_term}"
 
 
 class Version(NamedTuple):
-    """[term, n]: a fragment's version, which only grows. term: that of the syncer that committed it."""
+    """[term, n]: a fragment's version, which only grows."""
 
     term: int
+    """Term of the syncer that committed it."""
     n: int
 
 
@@ -136,34 +143,39 @@ NO_ROWS = RowsRead()
 class Progress(NamedTuple):
     """[done, per_step, length, epochs, passes, slowest, lr_factor, begun, batch_ratio, lr_scale, rollbacks]
 
-    The run's progress `done` goes from 0 to 1. Until the next slot, each of the receiver's steps adds `per_step`.
-    `epochs` counts the fleet's passes over the data, and already includes `passes` of the receiver. With private data,
-    epochs follow the learner with the fewest passes, and `slowest` is True if that is the receiver.
-    `lr_factor` multiplies the learning rate of all learners. They make no step until the run has `begun`.
-    `batch_ratio` is the k with which they translate their recipe (method/translation.py).
-    `lr_scale` is an operator's factor on the learning rate. `rollbacks` counts the operators' rollbacks.
+    The run's progress and learning-rate factors, as one learner receives them.
     """
 
     done: float = 0.0
+    """The run's progress, from 0 to 1."""
     per_step: float = 0.0
+    """Progress that each of the receiver's steps adds until the next slot."""
     length: Length = NO_LENGTH
     epochs: float = 0.0
+    """The fleet's passes over the data. With private data, those of the learner with the fewest."""
     passes: float = 0.0
+    """The receiver's own passes that `epochs` already includes."""
     slowest: bool = False
+    """Whether the receiver is the learner with the fewest passes over its private data."""
     lr_factor: Annotated[float, Meta(ge=1, le=LR_FACTOR_MAX)] = 1.0
+    """Factor by which all learners raise their learning rate in a short run."""
     begun: bool = True
+    """Whether learners may make steps."""
     batch_ratio: Annotated[float, Meta(ge=1, le=BATCH_RATIO_MAX)] = 1.0
+    """The recipe's batch divided by the run's. Learners adjust their hyperparameters to it (method/translation.py)."""
     lr_scale: Annotated[float, Meta(ge=LR_SCALE_MIN, le=1)] = 1.0
+    """An operator's factor on the learning rate."""
     rollbacks: Count = 0
+    """Number of times that an operator has rolled the run back."""
 
 
 NO_PROGRESS = Progress()
 
 
 class LinkSpeed(NamedTuple):
-    """[up_bytes_per_s, down_bytes_per_s, round_trip_ns, up_ppm, down_ppm] as recently measured; 0: unknown.
+    """[up_bytes_per_s, down_bytes_per_s, round_trip_ns, up_ppm, down_ppm]: recent measurements, or 0 if unknown.
 
-    ppm: the size of quantized payloads, in millionths of the usual size. Sparse changes need far less.
+    The ppm fields give the size of quantized payloads in millionths of the usual size. Sparse changes need far less.
     """
 
     up_bytes_per_s: Count = 0
@@ -178,15 +190,16 @@ NO_LINK = LinkSpeed()
 
 @dataclass(frozen=True, slots=True)
 class Counters:
-    """Counters since the session began. Per fragment: tokens that were overwritten and lost."""
+    """A learner's totals since its session began."""
 
     steps: Count = 0
     tokens: Count = 0
     loss_sum: float = 0.0
     """Sum of tokens * loss. The difference of two reports gives a mean loss."""
     overwritten: PerFragment[int] = ()
-    """Like `lost`, this may be empty, which means 0 for every fragment."""
+    """Tokens whose work an update has overwritten, per fragment. Empty means 0 for every fragment."""
     lost: PerFragment[int] = ()
+    """Tokens whose work was lost in other ways, per fragment. Empty means 0 for every fragment."""
     rows: RowsRead = NO_ROWS
     private: bool = False
     """Whether these steps read private data. Must not change after the first step."""
@@ -196,8 +209,7 @@ class Counters:
 
 @dataclass(frozen=True, slots=True)
 class Timings:
-    """Time that `step()` cost the training thread in this session. Recorded, never used for decisions, so it may be
-    empty."""
+    """Time that `step()` has cost the training thread in this session. No decision uses it, so it may be empty."""
 
     blocked_ns: Annotated[tuple[tuple[Word, int], ...], Meta(max_length=32)] = ()
     """(cause, ns) of waits (parameters, start, lock, finish, shutdown, ranks) and of local copies (capture, apply)."""
@@ -239,19 +251,19 @@ class Hello:
     recipe: Recipe = FIXED_RECIPE
     """The parts of the script's recipe that a new run may adapt."""
     weights: InitialWeights = UNKNOWN_WEIGHTS
-    """The origin of its own weights. A learner with missing ones is never asked for version 0."""
+    """The origin of the learner's weights. If they are missing, it is never asked for the initial model."""
 
 
 @dataclass(frozen=True, slots=True)
 class Report:
-    """Sent every s steps, and once with steps=0 when the first parameters are applied. Then the learner is ready."""
+    """A learner's state, sent once per slot's worth of steps. The first, with steps=0, makes the learner ready."""
 
     counters: Counters
     timings: Timings = Timings()
     sent_ns: int = 0
     """The agent's monotonic clock at sending. The syncer returns it in Pace, which measures the delay."""
     frozen: Annotated[tuple[float, ...], Meta(max_length=64)] = ()
-    """Which frozen parameters the model uses, then pairs of a signature and its tolerance. Empty: none."""
+    """Signatures of the model's frozen parameters, if it has any. `notice_rules.frozen_weights_differ` reads them."""
     metrics: Metrics = ()
     """Newest values of the script's own metrics since the previous report, by name."""
     link: LinkSpeed = NO_LINK
@@ -260,7 +272,7 @@ class Report:
     notes: Annotated[tuple[Note, ...], Meta(max_length=NOTES_MAX)] = ()
     """Topic and text of the learner's warnings for the run's operator. The list only grows."""
     uneven: bool = False
-    """Whether its batches are no fair sample of the data, so that it may read another kind than the others do."""
+    """Whether the learner's batches are a biased sample of the data, so that its loss may differ from the others'."""
     first_batches: Count = 0
     """Checksum of this session's first inputs; 0 if it is unknown, or if the syncer divides the data."""
     lr: float = 0.0
@@ -269,8 +281,7 @@ class Report:
 
 @dataclass(frozen=True, slots=True)
 class Heartbeat:
-    """Sent by the agent if it has sent nothing else for `heartbeat_interval_ns`, even while the training thread
-    hangs."""
+    """A sign of life after `heartbeat_interval_ns` without a message. The agent sends it even if training hangs."""
 
     steps: Count
     """Steps of the learner, read from shared memory."""
@@ -292,8 +303,9 @@ class Announce:
     anchor: Version
     own_step: Count
     c_steps: Count
-    """Steps and tokens of the work in it."""
+    """Steps of the work in this contribution."""
     c_tokens: Count
+    """Tokens of the work in this contribution."""
     counters: Counters
     size_bytes: int
     final: bool = False
@@ -306,7 +318,7 @@ class Announce:
 
 @dataclass(frozen=True, slots=True)
 class Declare:
-    """In the finish: all contributions of the last P slots are announced."""
+    """The learner has announced all its contributions to the final round."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -326,7 +338,7 @@ class RowsRequest:
     """Asks for rows to read."""
 
     number: int
-    """Counts from 1 in each session. The same number gets the same answer."""
+    """Number of the request, from 1 in each session. A repeated number gets the same answer."""
     dataset_rows: Annotated[int, Meta(le=ROWS_MAX)]
     """Length of the data set. With the fingerprint, it identifies the data set."""
     wanted: Count
@@ -375,7 +387,7 @@ class Welcome:
     """The same session continues on a new stream."""
     settings: Annotated[tuple[Setting, ...], Meta(max_length=SETTINGS_MAX)]
     slot: int
-    """T: newest slot that has closed."""
+    """Newest slot that has closed."""
     slot_interval_ns: int
     phase: Word
     """waiting | running | draining | final | finished"""
@@ -394,8 +406,8 @@ class Welcome:
 class ShardsAt:
     """Addresses of the Bulk service of each shard, if a run has several. Sent again when one changes.
 
-    HOST:PORT. Without a host: on that of the control connection. Empty: the shard is away. For the drivers; the state
-    machines ignore it.
+    An address is HOST:PORT, or :PORT for a shard on the syncer's host, or empty for a shard that is offline. Only the
+    agent's driver reads this message.
     """
 
     addresses: Addresses
@@ -405,10 +417,14 @@ class ShardsAt:
 class Refuse:
     """The learner may not join, or not stay. The stream ends.
 
-    kind: run | protocol | layout | name | token | settings | finished | replaced (a newer session has its name) |
-    length (neither the run nor the script has one) | start (the first model does not fit the run's options) |
-    evicted (this session was ended; a new one may be requested) | data (its kind of data is not the run's) |
-    ticket (its site is locked out, or its name belongs to another site).
+    `kind` is run, protocol, layout, name, token, settings, finished, or one of these:
+
+        replaced   A newer session has the learner's name.
+        length     Neither the run nor the script has a length.
+        start      The first model does not fit the run's options.
+        evicted    This session was ended. The learner may request a new one.
+        data       The learner's kind of data is not the run's.
+        ticket     The learner's site is locked out, or its name belongs to another site.
     """
 
     kind: Word
@@ -420,7 +436,7 @@ class SeedRequest:
     """Asks this learner to upload version 0: the parameters of every fragment, with `seq` 0."""
 
     turn: int = 0
-    """Grows with each request. These uploads name it as their `admission`."""
+    """Number that grows with each request. The uploads carry it as their `admission`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -439,34 +455,35 @@ class AnchorRequest:
     version: Version
     turn: int
     exact: bool = False
-    """In fp32, as it was received."""
+    """Whether the learner received this anchor in fp32, and must upload it so."""
 
 
 @dataclass(frozen=True, slots=True)
 class SeedProgress:
-    """Bytes of version 0, or of a lost model, keep arriving from learner `name`; this many fragments are complete."""
+    """Progress of the upload of the initial model, or of a model that the syncer has lost, for learners that wait."""
 
     name: LearnerName
+    """The learner that uploads."""
     fragments: int
+    """Number of fragments that are complete."""
     offline: bool = False
     """Whether the syncer still waits for this learner to come back."""
     preparing: bool = False
-    """Whether this only says that the model is not ready yet. It is being copied, saved or loaded."""
+    """Whether the model is being copied, saved or loaded instead of uploaded."""
 
 
 @dataclass(frozen=True, slots=True)
 class Pace:
-    """Slot `slot` has closed. The next one is expected `slot_interval_ns` later.
-
-    slack_ns: how much longer its grace window would have waited for one more learner.
-    """
+    """Slot `slot` has closed. The next one is expected `slot_interval_ns` later."""
 
     slot: int
     slot_interval_ns: int
     slack_ns: int
+    """How much longer the slot's grace window would have waited for one more learner."""
     echo_ns: int = 0
-    """`sent_ns` of the receiver's newest report, and how long ago the syncer read it; 0: none yet."""
+    """`sent_ns` of the receiver's newest report, or 0 before the first."""
     echo_age_ns: int = 0
+    """Time since the syncer read that report."""
     progress: Progress = NO_PROGRESS
     stretch: Annotated[int, Meta(le=INTERVAL_MAX)] = 1
     """Factor by which the next slot is longer than the settings say."""
@@ -476,7 +493,7 @@ class Pace:
 class Outcome:
     """A contribution will not be merged. Merged contributions are reported in UpdateReady instead.
 
-    outcome: missed (the learner keeps the work) | refused (it drops the work).
+    `outcome` is "missed" if the learner keeps the work for its next contribution, or "refused" if it must drop it.
     """
 
     fragment: FragmentIndex
@@ -498,7 +515,7 @@ class Admitted:
 
 @dataclass(frozen=True, slots=True)
 class UpdateReady:
-    """A committed version of a fragment can be downloaded. merged: newest contribution of the receiver in it."""
+    """A committed version of a fragment can be downloaded. `merged` is the receiver's newest contribution in it."""
 
     fragment: FragmentIndex
     version: Version
@@ -517,15 +534,14 @@ class UpdateReady:
 
 @dataclass(frozen=True, slots=True)
 class Finishing:
-    """Slot N has closed: stop training at the next boundary, and wait for the finish."""
+    """The last regular slot has closed. Stop training at the next step boundary, and wait for FinalRound."""
 
     slot: int
 
 
 @dataclass(frozen=True, slots=True)
 class FinalRound:
-    """All slots up to N are settled. Apply these versions, announce the remaining work for slots N+1..N+P, then send
-    Declare."""
+    """All regular slots are settled. Apply these versions, announce the remaining work, and then send Declare."""
 
     versions: PerFragment[Version]
 
@@ -538,7 +554,7 @@ class Finished:
 
 
 class AdviceKind(StrEnum):
-    """warning | paused (on request, so the stream ends next) | store_fails | store_works"""
+    """The subject of an `Advice`. PAUSED means that an operator has paused the run, so the stream ends next."""
 
     WARNING = "warning"
     PAUSED = "paused"
@@ -563,7 +579,7 @@ class Replaced:
 
 @dataclass(frozen=True, slots=True)
 class RowsGranted:
-    """Answer to RowsRequest. fault: why this learner cannot share the run's data."""
+    """Answer to RowsRequest. If this learner cannot share the run's data, `fault` gives the reason."""
 
     number: int
     ranges: Annotated[tuple[RowRange, ...], Meta(max_length=RANGES_MAX)] = ()

@@ -16,7 +16,7 @@ from atoll.tensors.layout import EXTRA_LENGTH_MAX
 SEPARATOR = " ;; "
 VALUE_LENGTH_MAX = 60
 HINT = "made by"
-"""Name of the only value that is not compared: the program or the recipe, for the advice on how to export."""
+"""Name of the only setting that is not compared. It names the training program, for advice on exporting the model."""
 RECIPE = re.compile(r"[A-Za-z_][\w.]*:[A-Za-z_]\w*", re.ASCII)
 """MODULE:CONFIG, a recipe of torchtitan."""
 
@@ -24,22 +24,36 @@ RECIPE = re.compile(r"[A-Za-z_][\w.]*:[A-Za-z_]\w*", re.ASCII)
 def with_settings(line: str, settings: Mapping[str, object]) -> str:
     """Append settings to a line, as many as fit. A long value is replaced by its checksum."""
     for name, value in settings.items():
-        text = ascii(int(value) if isinstance(value, float) and value.is_integer() else value)
-        text = text if len(text) <= VALUE_LENGTH_MAX else f"<checksum {zlib.crc32(text.encode()):08x}>"
-        if len(longer := f"{line}{SEPARATOR}{name}={text}") <= EXTRA_LENGTH_MAX and name.isprintable():
-            line = longer
+        extended = f"{line}{SEPARATOR}{name}={_format_value(value)}"
+        if len(extended) <= EXTRA_LENGTH_MAX and name.isprintable():
+            line = extended
     return line
 
 
+def _format_value(value: object) -> str:
+    if isinstance(value, float) and value.is_integer():
+        value = int(value)  # 10000.0 and 10000 are the same setting
+    text = ascii(value)
+    if len(text) > VALUE_LENGTH_MAX:
+        return f"<checksum {zlib.crc32(text.encode()):08x}>"
+    return text
+
+
 def conflict(run: str, learner: str, who: str = "the learner") -> str | None:
-    """Describe the first setting in which two lines differ; None if they agree."""
-    ours = parse_settings(run)
-    theirs = parse_settings(learner)
-    name = next((name for name, value in ours.items() if name != HINT and theirs.get(name, value) != value), None)
-    return name and f"{name:.200} is {ours[name]:.200} in the run and {theirs[name]:.200} in {who}"
+    """Describe the first setting in which two lines differ, or return None if they agree."""
+    learner_settings = parse_settings(learner)
+    for name, run_value in parse_settings(run).items():
+        learner_value = learner_settings.get(name, run_value)
+        if name != HINT and learner_value != run_value:
+            return f"{name:.200} is {run_value:.200} in the run and {learner_value:.200} in {who}"
+    return None
 
 
 def parse_settings(line: str) -> dict[str, str]:
     """Return the text of each value in a line."""
-    tag, *settings = line.split(SEPARATOR)
-    return {"compatibility_tag": repr(tag)} | dict(each.partition("=")[::2] for each in settings)
+    tag, *assignments = line.split(SEPARATOR)
+    settings = {"compatibility_tag": repr(tag)}
+    for assignment in assignments:
+        name, _, value = assignment.partition("=")
+        settings[name] = value
+    return settings

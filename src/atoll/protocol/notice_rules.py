@@ -9,22 +9,28 @@ from atoll.protocol.reasons import ReasonCode
 LOST_SHARE_MIN = 0.01
 """Smallest share of lost work that causes a notice. Sessions lose a little at the end of any run."""
 FROZEN_DISTANCE = 0.1
-"""The same weights in fp16 and in bf16 differ by less than 0.03, other ones by about 1."""
+"""Tolerance for signatures of frozen weights. Rounding to fp16 or bf16 moves one by under 0.03, other weights by 1."""
 
 
 def is_power_of_two(count: int) -> bool:
-    """Whether a repeated event is worth a notice: at the first time and whenever their number has doubled."""
-    return count > 0 and count & (count - 1) == 0
+    """Return whether `count` is 1, 2, 4, 8 and so on. A repeated event causes a notice only at these counts."""
+    return count > 0 and count.bit_count() == 1
 
 
-def other_weights(one: Sequence[float], other: Sequence[float]) -> bool:
-    """Whether the frozen parameters of two learners differ by more than rounding, given their `Report.frozen`.
+def frozen_weights_differ(first: Sequence[float], second: Sequence[float]) -> bool:
+    """Return whether the frozen parameters of two learners differ by more than rounding, given their `Report.frozen`.
 
     The first value identifies the parameters in use; learners that use different ones cannot be compared. Pairs of a
     signature and its tolerance for quantization follow.
     """
-    pairs = zip(one[1::2], one[2::2], other[1::2], other[2::2], strict=False)
-    return one[:1] == other[:1] and any(abs(a - b) > FROZEN_DISTANCE + u + v for a, u, b, v in pairs)
+    if first[:1] != second[:1]:
+        return False
+    for index in range(1, min(len(first), len(second)) - 1, 2):
+        distance = abs(first[index] - second[index])
+        tolerance = FROZEN_DISTANCE + first[index + 1] + second[index + 1]
+        if distance > tolerance:
+            return True
+    return False
 
 
 def fault_text(name: str, fault: str, similarity: float, expected: float | None, length: float, excluded: bool) -> str:
@@ -34,9 +40,12 @@ def fault_text(name: str, fault: str, similarity: float, expected: float | None,
             f"learner {name} changes the model {length:.1f} times as much as the other sites do; check that it "
             "has their learning rate, schedule, optimizer and batch size"
         )
-    figures = f"similarity {similarity:.2f}" + ("" if expected is None else f", expected {expected:.2f}")
-    action = "is not merged until it agrees again (`atoll set RUN exclusion=off` merges it anyway)"
-    return (
-        f"learner {name} disagrees with the other sites ({figures}), and its work "
-        f"{action if excluded else 'may harm the model'}; {ReasonCode.DISAGREES.remedy}"
-    )
+    evidence = f"similarity {similarity:.2f}"
+    if expected is not None:
+        evidence += f", expected {expected:.2f}"
+    if excluded:
+        effect = "is not merged until it agrees again (`atoll set RUN exclusion=off` merges it anyway)"
+    else:
+        effect = "may harm the model"
+    remedy = ReasonCode.DISAGREES.remedy
+    return f"learner {name} disagrees with the other sites ({evidence}), and its work {effect}; {remedy}"

@@ -1,13 +1,21 @@
 """The codec of contributions (R20) and updates (R19): a uniform grid, entropy coded with zstd.
 
 A payload is coded range by range, by itself or as its difference to a base. The encoder replaces the values with what
-the decoder will compute, so both sides hold the same bits, and the sender knows what is left to send later.
+the decoder will compute, so both sides hold the same bits, and the sender can send the rounding error later.
 
-A range is the length of a zstd frame in 4 bytes, and the frame. That holds the scales (fp32), the tensors that are not
-quantized, and the symbols and overflow of `kernels.pack`. docs/internals/numerics.md, section 10, defines the numbers.
+The code of a range is a 4-byte length and a zstd frame of that length. The frame holds, in this order:
+
+    scales     one fp32 per block of quantized values
+    exact      the tensors that are not quantized
+    symbols    two bits per quantized value (`kernels.pack`)
+    overflow   one byte for each level that two bits cannot express
+
+docs/internals/numerics.md, section 10, defines the numbers.
 """
 
 from __future__ import annotations
+
+import math
 
 import numpy as np
 import zstandard
@@ -18,44 +26,54 @@ from atoll.tensors.bits import LEVELS, QUANTIZED_VALUES_MIN
 from atoll.tensors.hashing import Data, Sliced, Writable
 from atoll.tensors.ranges import Grid, Range
 
-LENGTH_BYTES = SCALE_BYTES = 4
+LENGTH_BYTES = 4
+SCALE_BYTES = 4
+WORD_BYTES = 2
+LEVELS_PER_SYMBOL_BYTE = 4
 ZSTD = zstandard.ZstdCompressionParameters(strategy=zstandard.STRATEGY_FAST, min_match=7, hash_log=6, window_log=17)
 """Mostly Huffman coding: repetitions in noise are accidental, and referring to them costs more than it saves."""
 NO_LEVELS = np.empty(0, dtype=np.int8)
 
 
-def encode_range(data: Data, base: Data | None, found: Range, bits: int) -> tuple[bytes, memoryview] | None:
+def encode_range(data: Data, base: Data | None, value_range: Range, bits: int) -> tuple[bytes, memoryview] | None:
     """Return the code of a range and the bytes that it decodes to, or None if a value is not finite or too large.
 
-    data, base: the range's bytes in a bf16 payload. With a base, the difference to it is quantized.
+    Args:
+        data: The range's bytes in a bf16 payload.
+        base: Earlier bytes of the same range. If given, only the difference to them is quantized.
+        value_range: The range.
+        bits: The level of quantization, a key of LEVELS.
     """
     values = _words(data).copy()
-    old = None if base is None else _words(base)
-    quantized, exact = _slices(found)
+    base_values = None if base is None else _words(base)
+    quantized, exact = _split_by_quantization(value_range)
     levels = [NO_LEVELS]
     scales = []
-    for at in quantized:
-        before = None if old is None else old[at]
-        own_levels, own_scales = kernels.quantize(values[at], before, LEVELS[bits].spacing)
-        if not np.isfinite(own_scales).all():
+    for span in quantized:
+        span_base = None if base_values is None else base_values[span]
+        span_levels, span_scales = kernels.quantize(values[span], span_base, LEVELS[bits].spacing)
+        if not np.isfinite(span_scales).all():
             return None
-        kernels.dequantize(own_levels, own_scales, before, values[at])
-        levels.append(own_levels)
-        scales.append(own_scales)
-    head = b"".join(each.data for each in (*scales, *(values[at] for at in exact)))
-    return _compress(head, *(each.data for each in kernels.pack(np.concatenate(levels)))), values.data.cast("B")
+        kernels.dequantize(span_levels, span_scales, span_base, values[span])
+        levels.append(span_levels)
+        scales.append(span_scales)
+    exact_values = [values[span] for span in exact]
+    head = b"".join(array.data for array in scales + exact_values)
+    symbols, overflow = kernels.pack(np.concatenate(levels))
+    return _compress(head, symbols.data, overflow.data), values.data.cast("B")
 
 
 def decode(code: memoryview, base: Sliced | None, grid: Grid, target: Writable, *, chain_max: int = 1) -> None:
-    """Decode a payload into `target`. Needs memory for one range, whatever the code says. Raises WireError.
+    """Decode a payload into `target`. Even a hostile code needs memory for only one range. Raises WireError.
 
-    chain_max: the code may hold this many differences, each to the result of the one before.
+    The code may hold up to `chain_max` differences, each to the result of the one before.
     """
     for _ in range(chain_max):
         frames, code = frames_of(code, grid)
         for index, frame in enumerate(frames):
-            at = grid.bytes_of(index)
-            target[at] = decode_range(frame, None if base is None else _words(base[at]), grid.ranges[index])
+            span = grid.bytes_of(index)
+            base_values = None if base is None else _words(base[span])
+            target[span] = decode_range(frame, base_values, grid.ranges[index])
         if not code:
             return
         base = target
@@ -66,60 +84,70 @@ def frames_of(code: memoryview, grid: Grid) -> tuple[list[memoryview], memoryvie
     """Return the code of each range, and the bytes that follow. Raises WireError."""
     frames = []
     for _ in grid.ranges:
-        if (end := LENGTH_BYTES + int.from_bytes(code[:LENGTH_BYTES], "little")) > len(code):
+        end = LENGTH_BYTES + int.from_bytes(code[:LENGTH_BYTES], "little")
+        if end > len(code):
             raise WireError(f"a quantized range needs {end} bytes, but only {len(code)} arrived")
         frames.append(code[LENGTH_BYTES:end])
         code = code[end:]
     return frames, code
 
 
-def decode_range(frame: memoryview, old: np.ndarray | None, found: Range) -> memoryview:
-    """Return the payload of one range. old: its values before a difference, as 16-bit words. Raises WireError."""
-    quantized, exact = _slices(found)
-    count = sum(map(_length, quantized))
-    exact_words = sum(map(_length, exact))
-    blocks = sum(kernels.blocks(_length(at)) for at in quantized)
-    ends = np.cumsum([SCALE_BYTES * blocks, 2 * exact_words, -(-count // 4)])
-    scales, words, symbols, overflow = np.split(_decompress(frame, int(ends[-1]), int(ends[-1]) + count), ends)
-    scales = scales.view(np.float32)
-    words = words.view(np.uint16)
-    levels = kernels.unpack(symbols, overflow, count)
+def decode_range(frame: memoryview, base_values: np.ndarray | None, value_range: Range) -> memoryview:
+    """Return the payload of one range. If the frame is a difference, pass its base as uint16. Raises WireError."""
+    quantized, exact = _split_by_quantization(value_range)
+    quantized_count = sum(_length(span) for span in quantized)
+    exact_count = sum(_length(span) for span in exact)
+    block_count = sum(kernels.blocks(_length(span)) for span in quantized)
+
+    scales_end = SCALE_BYTES * block_count
+    exact_end = scales_end + WORD_BYTES * exact_count
+    symbols_end = exact_end + math.ceil(quantized_count / LEVELS_PER_SYMBOL_BYTE)
+    content = _decompress(frame, least_bytes=symbols_end, most_bytes=symbols_end + quantized_count)
+    scales = content[:scales_end].view(np.float32)
+    exact_words = content[scales_end:exact_end].view(np.uint16)
+    levels = kernels.unpack(content[exact_end:symbols_end], content[symbols_end:], quantized_count)
     if levels is None or not np.isfinite(scales).all():
         raise WireError("a quantized range has a scale that is not finite, or too few or too many levels")
-    values = np.empty(count + exact_words, dtype=np.uint16)
-    for at in exact:
-        values[at] = words[: _length(at)]
-        words = words[_length(at) :]
-    for at in quantized:
-        size = _length(at)
-        own_blocks = kernels.blocks(_length(at))
-        kernels.dequantize(levels[:size], scales[:own_blocks], None if old is None else old[at], values[at])
+
+    values = np.empty(quantized_count + exact_count, dtype=np.uint16)
+    for span in exact:
+        size = _length(span)
+        values[span] = exact_words[:size]
+        exact_words = exact_words[size:]
+    for span in quantized:
+        size = _length(span)
+        blocks = kernels.blocks(size)
+        span_base = None if base_values is None else base_values[span]
+        kernels.dequantize(levels[:size], scales[:blocks], span_base, values[span])
         levels = levels[size:]
-        scales = scales[own_blocks:]
+        scales = scales[blocks:]
     return values.data.cast("B")
 
 
-def _slices(found: Range) -> tuple[list[slice], list[slice]]:
-    """Return the parts of a range that are quantized and those that are not, in 16-bit words."""
-    if not found.trained:
-        return [], [slice(0, 2 * (found.stop - found.start))]
-    parts = [slice(segment.start - found.start, segment.stop - found.start) for segment in found.segments]
-    large = [at for at in parts if _length(at) >= QUANTIZED_VALUES_MIN]
-    return large, [at for at in parts if _length(at) < QUANTIZED_VALUES_MIN]
+def _split_by_quantization(value_range: Range) -> tuple[list[slice], list[slice]]:
+    """Return the spans of a range that are quantized and those that are not, in 16-bit words."""
+    start = value_range.start
+    if not value_range.trained:
+        return [], [slice(0, 2 * (value_range.stop - start))]  # a buffer's fp32 values take two words each
+    spans = [slice(segment.start - start, segment.stop - start) for segment in value_range.segments]
+    large = [span for span in spans if _length(span) >= QUANTIZED_VALUES_MIN]
+    small = [span for span in spans if _length(span) < QUANTIZED_VALUES_MIN]
+    return large, small
 
 
-def _length(at: slice) -> int:
-    return int(at.stop - at.start)
+def _length(span: slice) -> int:
+    return int(span.stop - span.start)
 
 
 def _words(data: Data) -> np.ndarray:
+    """Return the bytes as an aligned uint16 array."""
     return np.require(np.frombuffer(data, dtype=np.uint16), requirements="A")
 
 
 def _compress(*streams: Data) -> bytes:
-    """Each stream begins a zstd block, and so gets a Huffman code of its own."""
+    """Return one zstd frame after its length. Each stream begins a new block, and so gets its own Huffman code."""
     coder = zstandard.ZstdCompressor(compression_params=ZSTD).compressobj(size=sum(map(len, streams)))
-    blocks = [coder.compress(each) + coder.flush(zstandard.COMPRESSOBJ_FLUSH_BLOCK) for each in streams]
+    blocks = [coder.compress(stream) + coder.flush(zstandard.COMPRESSOBJ_FLUSH_BLOCK) for stream in streams]
     frame = b"".join([*blocks, coder.flush()])
     return len(frame).to_bytes(LENGTH_BYTES, "little") + frame
 

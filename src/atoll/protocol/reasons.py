@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 
 class ReasonCode(StrEnum):
-    """Each member: its code on the wire and on the tape, its sentence, and the likely cause with what helps.
+    """A reason. Each member lists its code on the wire and the tape, its sentence, and optionally a remedy.
 
     A setting in backticks is an option of the syncer's command.
     """
@@ -151,7 +151,7 @@ HANDOVERS = frozenset({ReasonCode.INTERRUPTED, ReasonCode.YIELDED, ReasonCode.JO
 
 
 class Reason(NamedTuple):
-    """[code, detail]: a code, and the figure or text that belongs to it. `str(reason)` is the sentence."""
+    """[code, detail]: a code, and the number or text that belongs to it. `str(reason)` is the sentence."""
 
     code: ReasonCode
     detail: str = ""
@@ -165,7 +165,7 @@ class Reason(NamedTuple):
         return "refused" if self.code in REFUSALS else "missed"
 
     def with_remedy(self) -> str:
-        """The sentence, the likely cause, and what helps."""
+        """Return the sentence, followed by the likely cause and its remedy if there is one."""
         return f"{self}; {self.code.remedy}" if self.code.remedy else str(self)
 
 

@@ -40,10 +40,11 @@ class Recipe(NamedTuple):
     accumulation: Annotated[int, Meta(ge=1, le=ACCUMULATION_MAX)] = 1
     """Batches per optimizer step, if they may be reduced."""
     scales_lr: bool = False
+    """Whether Atoll may raise the script's learning rate."""
     tiny_steps: bool = False
-    """Whether updates in bf16 would hide steps that the script would notice by itself."""
+    """Whether the script's steps are so small that updates in bf16 would round them away."""
     steps_per_epoch: Annotated[int, Meta(le=STEPS_MAX)] = 0
-    """Optimizer steps in one pass over the script's loader. 0: unknown, so a run by epochs counts as long."""
+    """Optimizer steps in one pass over the script's loader. If it is 0 (unknown), a run by epochs counts as long."""
     private: bool = False
     """Whether each learner reads all of its own data in every epoch."""
 
@@ -51,7 +52,7 @@ class Recipe(NamedTuple):
 FIXED_RECIPE = Recipe()
 
 
-def adapted(
+def adapt_to_recipe(
     config: RunConfig, length: Length, recipe: Recipe, tensors: Sequence[TensorSpec], *, keeps_interval: bool
 ) -> RunConfig:
     """Return the settings of a new run, given the script of its first learner. Fragments are chosen afterward."""
@@ -62,27 +63,54 @@ def adapted(
         config = replace(config, payload="fp32")
     if config.keep_recipe or config.locked:
         return config
-    readers = 1 if recipe.private else config.learners
-    step_epochs = readers / recipe.steps_per_epoch if recipe.steps_per_epoch else 0.0
-    steps = round(length.in_steps(config.learners * config.batch_tokens, step_epochs), 0)
-    if length.epochs and not recipe.private and not config.recipe_batch_tokens:
-        divisors = [each for each in range(1, readers + 1) if recipe.accumulation % each == 0]
-        divisor = max((each for each in divisors if each * steps <= SHORT_STEPS), default=1)
-        config = replace(config, batch_divisor=divisor, lr_factor_max=LR_FACTOR_MAX if recipe.scales_lr else 1.0)
+    steps = _steps_per_learner(config, length, recipe)
+    learners_divide_epochs = length.epochs and not recipe.private
+    if learners_divide_epochs and not config.recipe_batch_tokens:
+        divisor = _choose_batch_divisor(recipe.accumulation, config.learners, steps)
+        lr_factor_max = LR_FACTOR_MAX if recipe.scales_lr else 1.0
+        config = replace(config, batch_divisor=divisor, lr_factor_max=lr_factor_max)
     if keeps_interval:
         return config
-    wanted = max((each for each in INTERVALS if each * ROUNDS <= steps * config.batch_divisor), default=0)
-    least = max(wanted, sum(tensor.size for tensor in tensors) / FRAGMENT_VALUES_MAX)
-    interval = next((each for each in INTERVALS if each >= least), INTERVAL)
+    model_values = sum(tensor.size for tensor in tensors)
+    interval = _choose_interval(steps * config.batch_divisor, model_values)
     return replace(config, interval=interval, stretch_max=config.stretch_max * INTERVAL // interval)
 
 
-def ignored(config: RunConfig, length: Length, asked: Length, recipe: Recipe) -> Iterator[str]:
-    """Yield each request of a script that the run does not follow, with the remedy. length: the run's at present."""
-    is_budget = length.tokens and not asked.tokens  # the operator has set one on purpose
+def _steps_per_learner(config: RunConfig, length: Length, recipe: Recipe) -> float:
+    """Return the steps that each learner makes with the script's own batch, or inf if that is unknown."""
+    learners_per_dataset = 1 if recipe.private else config.learners
+    step_epochs = learners_per_dataset / recipe.steps_per_epoch if recipe.steps_per_epoch else 0.0
+    step_tokens = config.learners * config.batch_tokens
+    return round(length.in_steps(step_tokens, step_epochs), 0)  # with a number of digits, round() accepts inf
+
+
+def _choose_batch_divisor(accumulation: int, learners: int, steps: float) -> int:
+    divisors = [divisor for divisor in range(1, learners + 1) if accumulation % divisor == 0]
+    return max((divisor for divisor in divisors if divisor * steps <= SHORT_STEPS), default=1)
+
+
+def _choose_interval(steps: float, model_values: int) -> int:
+    """Return the longest interval that gives ROUNDS rounds, or a longer one if fragments would be too large."""
+    for_rounds = max((interval for interval in INTERVALS if interval * ROUNDS <= steps), default=0)
+    for_memory = model_values / FRAGMENT_VALUES_MAX
+    least = max(for_rounds, for_memory)
+    return next((interval for interval in INTERVALS if interval >= least), INTERVAL)
+
+
+def unmet_requests(config: RunConfig, length: Length, asked: Length, recipe: Recipe) -> Iterator[str]:
+    """Yield a warning with a remedy for each request of a script that the run does not follow.
+
+    Args:
+        config: The run's settings.
+        length: The run's current length.
+        asked: The length that the script asks for.
+        recipe: The script's recipe.
+    """
+    is_budget = length.tokens and not asked.tokens  # the operator has set a token budget on purpose
     if any(asked) and not is_budget and config.with_length(asked).length != length:
-        if any(0 < now < wanted for now, wanted in zip(length, asked, strict=True)):
-            remedy = f"to extend it, use `atoll set RUN {asked.unit}={sum(asked):.16g}` in another terminal"
+        asks_for_more = any(0 < current < wanted for current, wanted in zip(length, asked, strict=True))
+        if asks_for_more:
+            remedy = f"to extend it, use `atoll set RUN {asked.unit}={asked.amount:.16g}` in another terminal"
         else:
             remedy = "to use the script's length, start a new run; to end this one early, use `atoll stop RUN`"
         yield f"this run lasts {length}, not the {asked} that the script asks for; {remedy}"

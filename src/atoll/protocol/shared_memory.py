@@ -29,11 +29,13 @@ from atoll.tensors.layout import Layout
 
 PAGE_BYTES = 4096
 TRANSFER_PROCESSES_MAX = 32
+# Indices of the int64 values in page 0.
 _STEPS, _WAITING, _AWAITED_RANK, _BEATS, _PROGRESS = range(5)
 
 
 def _aligned(size_bytes: int) -> int:
-    return -(-size_bytes // PAGE_BYTES) * PAGE_BYTES
+    """Round up to whole pages."""
+    return (size_bytes + PAGE_BYTES - 1) // PAGE_BYTES * PAGE_BYTES
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,7 +52,12 @@ class MemoryLayout:
     @property
     def spare_shift_bytes(self) -> int:
         """Distance from an upload buffer to its spare buffer."""
-        return self.total_bytes + _aligned(len(self.upload_bytes))
+        flag_bytes = len(self.upload_bytes)
+        return self.total_bytes + _aligned(flag_bytes)
+
+    def spare_flag_offset(self, fragment: int) -> int:
+        """Return the position of the byte that diverts a fragment's captures to its spare buffer."""
+        return self.total_bytes + fragment
 
     def copy_offset(self, fragment: int) -> int:
         """Return the position of a copy buffer. Each is as large as an inbox, and they follow the spare buffers."""
@@ -100,7 +107,7 @@ def _no_memory(plan: MemoryLayout, why: str) -> str:
 
 
 class SharedMemory:
-    """One process's view of the shared file. transfer_process: its number, if it is one."""
+    """One process's view of the shared file. A transfer process passes its number, which selects its byte counter."""
 
     def __init__(self, fd: int, transfer_process: int = 0) -> None:
         self.fd = fd
@@ -124,8 +131,7 @@ class SharedMemory:
         self.plan = plan
 
     def reserve(self, plan: MemoryLayout) -> None:
-        """Map all buffers and allocate their pages now. Raises JoinError if there is not enough memory, instead of a
-        bus error later."""
+        """Map all buffers and allocate their pages, so that a lack of memory raises JoinError, not SIGBUS later."""
         memory = free_memory() if hasattr(os, "memfd_create") else free_disk(self.fd)
         if memory is not None and memory.free_bytes < plan.total_bytes:
             raise JoinError(_no_memory(plan, f"{memory.where} has {gib(memory.free_bytes)} left"))
@@ -144,7 +150,8 @@ class SharedMemory:
         self.fd = -1
         self._numbers.release()
         self._page.close()
-        self._data = self._mapping = None
+        self._data = None
+        self._mapping = None
 
     @property
     def everything(self) -> memoryview:
@@ -157,19 +164,22 @@ class SharedMemory:
         """Return the buffer into which a fragment is captured."""
         assert self._data is not None
         assert self.plan is not None
-        return self.outgoing(fragment, spare=bool(self._data[self.plan.total_bytes + fragment]))
+        is_diverted = bool(self._data[self.plan.spare_flag_offset(fragment)])
+        return self.outgoing(fragment, spare=is_diverted)
 
     def divert(self, fragment: int) -> None:
         """Make all ranks capture this fragment into its spare buffer from now on."""
         assert self._data is not None
         assert self.plan is not None
-        self._data[self.plan.total_bytes + fragment] = 1
+        self._data[self.plan.spare_flag_offset(fragment)] = 1
 
     def outgoing(self, fragment: int, *, spare: bool = False) -> memoryview:
         """Return the upload buffer of a fragment, or its spare buffer."""
         assert self._data is not None
         assert self.plan is not None
-        start = self.plan.upload_offsets[fragment] + spare * self.plan.spare_shift_bytes
+        start = self.plan.upload_offsets[fragment]
+        if spare:
+            start += self.plan.spare_shift_bytes
         return self._data[start : start + self.plan.upload_bytes[fragment]]
 
     def inbox(self, inbox: int, size_bytes: int) -> memoryview:
@@ -232,7 +242,7 @@ class SharedMemory:
 
     @property
     def heartbeats(self) -> int:
-        """Number of the agent's heartbeats. Stands still if it hangs."""
+        """Number of the agent's heartbeats. It stops growing if the agent hangs."""
         return self._numbers[_BEATS]
 
     def heartbeat(self) -> None:

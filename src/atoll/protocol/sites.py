@@ -36,7 +36,8 @@ def voter_of(name: str) -> str:
 
     A site's learners share one vote, so it cannot outvote others by adding learners (R42). The owner's have one each.
     """
-    return name[name.find("@") :] if "@" in name else name
+    _, at_sign, site = name.partition("@")
+    return f"@{site}" if at_sign else name
 
 
 def site_of_name(name: str) -> str:

@@ -35,7 +35,7 @@ WITH_TICKET = re.compile(rf"{PREFIX}[\w-]+")
 WITHOUT_PREFIX = re.compile(r"[\w-]{80,}")
 """A ticket without its prefix, which is the part that a double click selects."""
 SECRET = re.compile(r"[\w-]{64,}")
-"""A part of a ticket. No part of a host name is as long."""
+"""A run of characters that is too long for a label of a host name, and so must be a piece of a ticket."""
 TICKET_FILE = "ticket"
 """File in the run's directory. Only its owner can read it."""
 OVER = "over"
@@ -48,11 +48,11 @@ class Access(NamedTuple):
     """How to reach a syncer."""
 
     address: str
-    """HOST:PORT, or a URL for WebSocket. Those of standbys follow after commas."""
+    """HOST:PORT, or a URL for WebSocket. The addresses of standbys follow after commas."""
     token: str = ""
     tls: Tls = Tls()
     run_id: str = ""
-    """Empty: any run."""
+    """The run to join, or empty to accept any run."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,12 +63,13 @@ class Ticket:
     run_id: str
     token: str = field(default="", repr=False)
     certificate: bytes = b""
-    """DER. Empty if the syncer listens without TLS."""
+    """The syncer's certificate in DER format, or empty if it listens without TLS."""
 
     def __str__(self) -> str:
         """Return the line that `read_ticket` parses."""
         body = msgspec.msgpack.encode((self.address, self.run_id, self.token, self.certificate))
-        return PREFIX + base64.urlsafe_b64encode(_checksum(body) + body).decode().rstrip("=")
+        encoded = base64.urlsafe_b64encode(_checksum(body) + body).decode()
+        return PREFIX + encoded.rstrip("=")
 
     @property
     def access(self) -> Access:
@@ -88,30 +89,36 @@ def is_ticket(source: str) -> bool:
 
 def is_path(source: str) -> bool:
     """Whether `source` is the directory of a run, whose syncer may not have started yet."""
+    if is_ticket(source) or is_url(source):
+        return False
     with contextlib.suppress(OSError):  # the name is too long
-        return not is_ticket(source) and "://" not in source and (os.sep in source or Path(source).is_dir())
+        return os.sep in source or Path(source).is_dir()
     return False
 
 
 def read_ticket(line: str) -> Ticket:
     """Parse a ticket. Raises ConfigError without quoting it, because it is a secret."""
     text = line.strip()
-    data = text.removeprefix(PREFIX)
     try:
-        if len(text) > LENGTH_MAX:
-            raise ValueError
-        raw = base64.b64decode(data + "=" * (-len(data) % 4), altchars=b"-_", validate=True)
-        checksum = raw[:CHECKSUM_BYTES]
-        body = raw[CHECKSUM_BYTES:]
-        if checksum != _checksum(body):
-            raise ValueError
-        ticket = Ticket(*msgspec.msgpack.decode(body, type=tuple[str, str, str, bytes]))
-        for address in addresses_in(ticket.address):
-            parse_target(address)
-        if str(ticket) != text:
-            raise ValueError
+        return _decode_ticket(text)
     except (ValueError, msgspec.DecodeError, ConfigError):
         raise _damaged(text) from None
+
+
+def _decode_ticket(text: str) -> Ticket:
+    if len(text) > LENGTH_MAX:
+        raise ValueError("too long")
+    encoded = text.removeprefix(PREFIX)
+    padding = "=" * (-len(encoded) % 4)
+    raw = base64.b64decode(encoded + padding, altchars=b"-_", validate=True)
+    body = raw[CHECKSUM_BYTES:]
+    if raw[:CHECKSUM_BYTES] != _checksum(body):
+        raise ValueError("wrong checksum")
+    ticket = Ticket(*msgspec.msgpack.decode(body, type=tuple[str, str, str, bytes]))
+    for address in addresses_in(ticket.address):
+        parse_target(address)
+    if str(ticket) != text:
+        raise ValueError("not the canonical spelling")
     return ticket
 
 
@@ -123,7 +130,7 @@ def _damaged(text: str) -> ConfigError:
 def source_of(address: str | None, environ: Mapping[str, str] = os.environ) -> str:
     """Return where to join: `address`, or else ATOLL_JOIN.
 
-    Raises ConfigError if none is given, or a damaged ticket.
+    Raises ConfigError if neither is given, or if the value is a damaged ticket.
     """
     if address is not None:
         check_text("address", address)
@@ -133,7 +140,8 @@ def source_of(address: str | None, environ: Mapping[str, str] = os.environ) -> s
             f"there is no run to join; start this script with `atoll run SCRIPT`, or set {JOIN} to the line that "
             "`atoll run` prints"
         )
-    if ticket := WITH_TICKET.search(source):  # the ticket was pasted with quotes, or with the name of the variable
+    ticket = WITH_TICKET.search(source)  # it may have been pasted with quotes, or with the name of the variable
+    if ticket:
         return ticket[0]
     if not SECRET.search(source) or os.path.exists(source):
         return source

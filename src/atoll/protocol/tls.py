@@ -1,4 +1,4 @@
-"""Certificates.
+"""Loads a user's own certificate, key and token.
 
 One certificate, made by the user, serves the syncer and all shards. Learners have a copy and trust nothing else.
 Callers are authenticated by the token (protocol.channel).
@@ -23,19 +23,18 @@ BYTES_MAX = 1 << 20
 
 @dataclass(frozen=True)
 class Tls:
-    """What a process needs for TLS. Empty: connections are not encrypted."""
+    """A certificate and its key in PEM format. Without a certificate, connections are not encrypted."""
 
     certificate: bytes = b""
-    """PEM."""
     key: bytes = field(default=b"", repr=False)
-    """PEM, only for processes that listen."""
+    """The private key, which only processes that listen have."""
 
     def __bool__(self) -> bool:
         return bool(self.certificate)
 
 
 def load_tls(environ: Mapping[str, str] = os.environ, *, listens: bool = False) -> Tls:
-    """Load the user's own certificate, if there is one. listens: load its key too. Raises ConfigError."""
+    """Load the user's own certificate if there is one, and with `listens` also its key. Raises ConfigError."""
     folder = Path(environ.get(CREDENTIALS, ""))
     certificate = read_credential("certificate", environ)
     key = read_credential("key", environ) if listens else b""
@@ -65,7 +64,7 @@ def read_credential(name: str, environ: Mapping[str, str]) -> bytes:
     folder = environ.get(CREDENTIALS)
     if not folder:
         return b""
-    if not any(os.path.lexists(Path(folder, each)) for each in ("token", "certificate")):
+    if not any(os.path.lexists(Path(folder, file_name)) for file_name in ("token", "certificate")):
         raise ConfigError(f"{CREDENTIALS}={folder!r} has no file named token or certificate; give a folder with them")
     path = Path(folder, name)
     if not os.path.lexists(path):

@@ -23,22 +23,35 @@ class WireError(AtollError):
 
 
 def check(value: Any, fragments: int = 0, name: str = "value") -> None:
-    """Raise WireError if anything in `value` is invalid. fragments: number of the run's fragments; 0: unknown."""
+    """Raise WireError if anything in `value` is invalid.
+
+    Args:
+        value: A decoded message, or a part of one.
+        fragments: The run's number of fragments, or 0 while it is unknown.
+        name: The name of the value in error messages.
+    """
+    if isinstance(value, (int, float, str)):
+        _check_scalar(value, name)
+        return
+    fields = _fields(value.__class__)
+    if fields:
+        for field, hint in fields.items():
+            _check_field(getattr(value, field), fragments, field, hint)
+    elif isinstance(value, tuple | dict):
+        items = value.items() if isinstance(value, dict) else value
+        for item in items:
+            check(item, fragments, name)
+
+
+def _check_scalar(value: float | str, name: str) -> None:
     if isinstance(value, int):
         if not 0 <= value <= NUMBER_MAX:
             raise WireError(f"{name}={value} must be between 0 and {NUMBER_MAX}")
     elif isinstance(value, float):
         if not isfinite(value):
             raise WireError(f"{name}={value} must be finite")
-    elif isinstance(value, str):
-        if not value.isprintable():
-            raise WireError(f"{name}={value[:80]!r} must be one printable line")
-    elif fields := _fields(value.__class__):
-        for field, hint in fields.items():
-            _check_field(getattr(value, field), fragments, field, hint)
-    elif isinstance(value, tuple | dict):
-        for item in value.items() if isinstance(value, dict) else value:
-            check(item, fragments, name)
+    elif not value.isprintable():
+        raise WireError(f"{name}={value[:80]!r} must be one printable line")
 
 
 def _check_field(value: Any, fragments: int, name: str, hint: Any) -> None:
@@ -46,7 +59,8 @@ def _check_field(value: Any, fragments: int, name: str, hint: Any) -> None:
         raise WireError(f"{name} has {len(value)} characters; at most {TEXT_LENGTH_MAX} are allowed")
     if hint is FragmentIndex and 0 < fragments <= value:
         raise WireError(f"{name}={value} must be between 0 and {fragments - 1}")
-    if type(value) is tuple and fragments and len(value) not in (0, fragments) and ONE_PER_FRAGMENT in get_args(hint):
+    has_other_length = type(value) is tuple and fragments and len(value) not in (0, fragments)
+    if has_other_length and ONE_PER_FRAGMENT in get_args(hint):
         raise WireError(f"{name} has {len(value)} entries; the run has {fragments} fragments")
     check(value, fragments, name)
 
@@ -54,7 +68,9 @@ def _check_field(value: Any, fragments: int, name: str, hint: Any) -> None:
 @cache
 def _fields(kind: type) -> dict[str, Any]:
     """Return the type of each field of a dataclass or NamedTuple; nothing for other classes."""
-    return get_type_hints(kind, include_extras=True) if is_dataclass(kind) or hasattr(kind, "_fields") else {}
+    if is_dataclass(kind) or hasattr(kind, "_fields"):
+        return get_type_hints(kind, include_extras=True)
+    return {}
 
 
 def one_line(text: str) -> str:
@@ -66,5 +82,6 @@ def one_line(text: str) -> str:
 
 def tidy(message: Any) -> Any:
     """Return `message` with each of its texts on one line."""
-    texts = {name: getattr(message, name) for name, hint in _fields(message.__class__).items() if hint is str}
-    return replace(message, **{name: one_line(text) for name, text in texts.items()}) if texts else message
+    hints = _fields(message.__class__)
+    lines = {name: one_line(getattr(message, name)) for name, hint in hints.items() if hint is str}
+    return replace(message, **lines) if lines else message

@@ -7,6 +7,7 @@ the size of a Hello. Kernels and quantized codes work range by range, and offset
 from __future__ import annotations
 
 from collections.abc import Sequence
+from math import ceil
 
 from atoll.errors import LayoutError
 from atoll.protocol.bulk_messages import DIGESTS_BYTES_MAX
@@ -26,7 +27,8 @@ PARTS_MAX = 16_384
 
 def check_specs_fit(tensors: Sequence[TensorSpec]) -> None:
     """Raise LayoutError if the list of tensors is too long for one message."""
-    if (size_bytes := len(encode(tensors))) > SPECS_BYTES_MAX:
+    size_bytes = len(encode(tensors))
+    if size_bytes > SPECS_BYTES_MAX:
         raise LayoutError(
             f"the names and shapes of the model's {len(tensors):,} tensors take {size_bytes:,} bytes, and at most "
             f"{SPECS_BYTES_MAX:,} can be sent; shorten the names, or stack equal tensors such as experts into one"
@@ -38,11 +40,12 @@ def check_layout_fits(layout: Layout, shards: int) -> None:
     fragments = len(layout.fragments)
     if fragments * shards > PARTS_MAX:
         raise LayoutError(f"fragments={fragments} times shards={shards} must be at most {PARTS_MAX}; lower one of them")
-    largest = max((part for row in parts_of(layout, shards) for part in row), key=lambda part: len(part.ranges))
-    if (ranges := len(largest.ranges)) > PART_RANGES_MAX:
+    parts = [part for shard_parts in parts_of(layout, shards) for part in shard_parts]
+    largest = max(parts, key=lambda part: len(part.ranges))
+    ranges = len(largest.ranges)
+    if ranges > PART_RANGES_MAX:
         raise LayoutError(
             f"with fragments={fragments} and shards={shards}, one transfer has {largest.size:,} values in {ranges:,} "
             f"ranges, and at most {PART_RANGES_MAX:,} ranges can be sent; raise the setting `fragments` or --shards by "
-            "a factor of "
-            f"at least {-(-ranges // PART_RANGES_MAX)}"
+            f"a factor of at least {ceil(ranges / PART_RANGES_MAX)}"
         )

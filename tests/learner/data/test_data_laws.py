@@ -14,7 +14,7 @@ from torch.utils.data import DataLoader
 
 import atoll
 from atoll.errors import ConfigError
-from atoll.protocol.file_messages import Access
+from atoll.protocol.file_messages import FileAccess
 from tests.support.corpus import STEP_S, Corpus, IndexedCorpus, repeats, site_of, train
 from tests.support.data_fleet import Fleet, Site
 
@@ -152,7 +152,7 @@ def test_law__each_source_of_a_mix__obeys_the_laws_by_itself(clock, plans, files
 
 def test_files_that_cannot_be_divided__are_a_problem__with_the_share_and_the_cause(clock) -> None:
     corpus = Corpus("web", range(6), 800)
-    corpus.access = Access.WHOLE
+    corpus.access = FileAccess.WHOLE
     fleet = Fleet(3)
     sites = [site_of(fleet, [corpus], 4) for _ in range(3)]
     assert repeats(train(sites, 20, clock)) == 0.5

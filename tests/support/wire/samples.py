@@ -13,7 +13,7 @@ from atoll.protocol import bulk_messages, codec
 from atoll.protocol import messages as core
 from atoll.protocol.config import Length
 from atoll.protocol.eval_faults import EvalFault, FaultKind
-from atoll.protocol.file_messages import FilesGranted, FilesRequest, Piece, Source, UnreadableFile, Want
+from atoll.protocol.file_messages import FilesGranted, FilesRequest, LeaseRequest, Piece, Source, UnreadableFile
 from atoll.protocol.problems import Problem, Problems
 from atoll.protocol.reasons import Reason, ReasonCode
 from atoll.tensors.layout import TensorSpec
@@ -77,7 +77,7 @@ EXAMPLES: tuple[Any, ...] = (
     core.RowsGranted(3, (core.RowRange(128, 640), core.RowRange(9000, 10_010)), growth=(core.Growth(0, 9000, 64),)),
     FilesRequest(
         2,
-        (Want(0, 2**20, 64),),
+        (LeaseRequest(0, 2**20, 64),),
         (PIECE,),
         (PIECE,),
         (Source(0, bytes(range(12)), ((5, 77),), 8, 0.25),),

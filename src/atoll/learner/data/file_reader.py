@@ -26,7 +26,7 @@ from atoll.learner.data.read_errors import public_error, public_label, unreadabl
 from atoll.learner.data.read_progress import BufferedSamples, EpochCounter
 from atoll.learner.data.sources import FileSource, Raw, SampleChunk, Slice
 from atoll.learner.machine.shared_files import ReadFailure
-from atoll.protocol.file_messages import PARTS, READ, Access
+from atoll.protocol.file_messages import PARTS, READ, FileAccess
 
 _log = logging.getLogger("atoll")
 LEAD_SAMPLES_MIN = 64
@@ -261,7 +261,7 @@ class FileReader:
             self._fail(0, Slice(file), error)
 
     def _unleased_pass_samples(self, earlier_passes: int) -> int:
-        if self.source.access is Access.WHOLE:
+        if self.source.access is FileAccess.WHOLE:
             return 1  # Each of its samples is a whole file.
         doublings = min(earlier_passes, 32)
         return min(UNLEASED_SAMPLES_MIN << doublings, UNLEASED_SAMPLES_MAX)
@@ -286,7 +286,7 @@ class FileReader:
         files = len(self.source.labels)
         if len(self._avoided) == files:  # Some may have been repaired.
             self._avoided.clear()
-        shares = 1 if self.source.access is Access.WHOLE else min(PARTS, math.ceil(self._readers / files))
+        shares = 1 if self.source.access is FileAccess.WHOLE else min(PARTS, math.ceil(self._readers / files))
         share = chance.randrange(shares)
         file = chance.randrange(files)
         while file in self._avoided:

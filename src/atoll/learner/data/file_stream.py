@@ -20,7 +20,15 @@ from atoll.learner.data.leases import Leases, newest_leases
 from atoll.learner.data.read_errors import public_label, unreadable_source
 from atoll.learner.data.sources import FileSource, SampleChunk, Slice, names_of
 from atoll.learner.machine.shared_files import FeedId
-from atoll.protocol.file_messages import FILES_MAX, PIECES_MAX, PROBES_MAX, SOURCES_MAX, Access, Source, joined_names
+from atoll.protocol.file_messages import (
+    FILES_MAX,
+    PIECES_MAX,
+    PROBES_MAX,
+    SOURCES_MAX,
+    FileAccess,
+    Source,
+    joined_names,
+)
 
 Item = TypeVar("Item")
 PROBE_BYTES = 4096
@@ -218,7 +226,7 @@ class _Paths(FileSource):
     """The `Files` of a list whose items the script reads by itself."""
 
     shuffles = True
-    access = Access.WHOLE
+    access = FileAccess.WHOLE
     workers = 1
     prefetched = 0
 

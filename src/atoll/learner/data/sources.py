@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from atoll.protocol.file_messages import NAME_BYTES, PARTS, Access
+from atoll.protocol.file_messages import NAME_BYTES, PARTS, FileAccess
 
 GOLDEN = (math.sqrt(5) - 1) / 2
 SITE_SPECIFIC = re.compile(r"\?\S*|(?<=::).*/")
@@ -69,7 +69,7 @@ class FileSource:
     """Whether its files may be read in any order."""
     is_mixed = False
     """Whether each of its files holds samples from all over the source."""
-    access = Access.SEQUENTIAL
+    access = FileAccess.SEQUENTIAL
 
     def chunks(self, part: Slice) -> Iterator[SampleChunk]:
         """Yield the samples that a slice holds. End with a chunk without samples, whose `end` is the file's length."""
@@ -96,7 +96,7 @@ class FileSource:
 class IndexedSource(FileSource):
     """Files with random access, of which a reader reads only the samples that it keeps."""
 
-    access = Access.RANDOM
+    access = FileAccess.RANDOM
 
     def length(self, file: int) -> int:
         """Return the number of samples in a file."""

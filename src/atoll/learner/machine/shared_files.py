@@ -17,11 +17,11 @@ from atoll.protocol.file_messages import (
     READ,
     FilesGranted,
     FilesRequest,
+    LeaseRequest,
     Piece,
     PieceKey,
     Source,
     UnreadableFile,
-    Want,
 )
 
 
@@ -99,7 +99,7 @@ class _OpenSource(NamedTuple):
 class _News:
     """Everything that the next request must carry."""
 
-    wants: list[tuple[FeedId, Want]] = field(default_factory=list)
+    wants: list[tuple[FeedId, LeaseRequest]] = field(default_factory=list)
     read: dict[PieceKey, Piece] = field(default_factory=dict)
     returned: list[Piece] = field(default_factory=list)
     has_new_sources: bool = False
@@ -156,7 +156,7 @@ class SharedFiles:
         feed_ids = [FeedId(source.key, reader) for reader in range(source.readers)]
         for feed_id in feed_ids:
             self._feeds[feed_id] = _TrackedFeed(FeedState(feed_id), is_asking=True)
-        want = Want(source.key, epochs=epochs())
+        want = LeaseRequest(source.key, epochs=epochs())
         if want.epochs:
             self._news.wants += [(feed_id, want._replace(is_trial=True)) for feed_id in feed_ids]
         self._news.wants += [(feed_id, want) for feed_id in feed_ids]
@@ -211,7 +211,7 @@ class SharedFiles:
         self._record_offsets(feed)
         if feed.needs_request:
             feed.is_asking = True
-            want = Want(source.key, round(state.lead_files * PARTS), state.file_samples, epochs())
+            want = LeaseRequest(source.key, round(state.lead_files * PARTS), state.file_samples, epochs())
             self._news.wants.append((state.feed, want))
 
     def _record_offsets(self, feed: _TrackedFeed) -> None:

@@ -17,7 +17,7 @@ from atoll.errors import AtollError, ConfigError, RunError
 from atoll.method.bands import matrices_of
 from atoll.protocol.config import STRETCH_MAX, Length, RunConfig, downloads_max_of
 from atoll.protocol.messages import Hello, Refuse
-from atoll.protocol.recipe import adapted
+from atoll.protocol.recipe import adapt_to_recipe
 from atoll.protocol.wire_limits import check_layout_fits
 from atoll.storage.directory.filesystem_check import check_filesystem
 from atoll.storage.directory.run_directory import (
@@ -155,7 +155,7 @@ class Bootstrap:
         options = self._options
         check_tensors(hello.tensors)
         keeps_interval = options.config.stretch_max != STRETCH_MAX or "fragments" in options.settings
-        config = adapted(options.config, length, hello.recipe, hello.tensors, keeps_interval=keeps_interval)
+        config = adapt_to_recipe(options.config, length, hello.recipe, hello.tensors, keeps_interval=keeps_interval)
         if "fragments" not in options.settings:
             config = replace(config, fragments=fragments_of(hello.tensors, config.interval, config.shards))
         config = config.with_length(length)

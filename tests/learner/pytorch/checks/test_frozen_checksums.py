@@ -10,7 +10,7 @@ import torch
 from torch import nn
 
 from atoll.learner.pytorch.checks.checksums import BATCHES, FrozenChecksums
-from atoll.protocol.notice_rules import other_weights
+from atoll.protocol.notice_rules import frozen_weights_differ
 
 
 def frozen_marks(model: nn.Module, call: Callable[[], object] | None = None) -> tuple[float, ...]:
@@ -43,14 +43,14 @@ def test_frozen_parameters__are_alike_in_any_precision(dtypes: tuple[torch.dtype
     nn.init.zeros_(model[-1].weight)  # training changes these weights
     for dtype in dtypes:
         model = model.to(dtype)
-    assert not other_weights(frozen_marks(model), ours)
+    assert not frozen_weights_differ(frozen_marks(model), ours)
 
 
 def test_one_frozen_tensor_that_differs__is_noticed() -> None:
     model = frozen_model()
     nn.init.normal_(model[57].weight)
-    assert other_weights(frozen_marks(model), frozen_marks(frozen_model()))
-    assert other_weights(frozen_marks(frozen_model(1)), frozen_marks(frozen_model()))
+    assert frozen_weights_differ(frozen_marks(model), frozen_marks(frozen_model()))
+    assert frozen_weights_differ(frozen_marks(frozen_model(1)), frozen_marks(frozen_model()))
 
 
 def test_frozen_parameters_that_the_model_does_not_use__may_differ() -> None:
@@ -64,8 +64,8 @@ def test_frozen_parameters_that_the_model_does_not_use__may_differ() -> None:
         return frozen_marks(model, lambda: [layer(torch.randn(1, 48)) for layer in list(model)[:-1]])
 
     assert checksums_of(1.0)
-    assert not other_weights(checksums_of(1.0), checksums_of(2.0))
-    assert other_weights(checksums_of(1.0), checksums_of(1.0, used=-1.0))
+    assert not frozen_weights_differ(checksums_of(1.0), checksums_of(2.0))
+    assert frozen_weights_differ(checksums_of(1.0), checksums_of(1.0, used=-1.0))
 
 
 def test_learners_that_use_other_parameters__are_not_compared() -> None:
@@ -73,8 +73,8 @@ def test_learners_that_use_other_parameters__are_not_compared() -> None:
         model = frozen_model(seed)
         return frozen_marks(model, lambda: model[:layers](torch.randn(1, 48)))
 
-    assert other_weights(checksums_of(0, 5), checksums_of(1, 5))
-    assert not other_weights(checksums_of(0, 5), checksums_of(1, 6))
+    assert frozen_weights_differ(checksums_of(0, 5), checksums_of(1, 5))
+    assert not frozen_weights_differ(checksums_of(0, 5), checksums_of(1, 6))
 
 
 def test_a_frozen_parameter_in_an_unknown_format__does_not_hide_the_others() -> None:
@@ -83,8 +83,8 @@ def test_a_frozen_parameter_in_an_unknown_format__does_not_hide_the_others() -> 
         model[0].extra = nn.Parameter(torch.ones(4, dtype=torch.uint8 if packed else None), requires_grad=False)
         return frozen_marks(model)
 
-    assert not other_weights(checksums_of(0, packed=True), checksums_of(0, packed=False))
-    assert other_weights(checksums_of(1, packed=True), checksums_of(0, packed=False))
+    assert not frozen_weights_differ(checksums_of(0, packed=True), checksums_of(0, packed=False))
+    assert frozen_weights_differ(checksums_of(1, packed=True), checksums_of(0, packed=False))
 
 
 def quantized_base(seed: int, kind: str) -> nn.Module:
@@ -111,15 +111,15 @@ def quantized_base(seed: int, kind: str) -> nn.Module:
 def test_quantized_parameters__are_like_their_original__and_unlike_another_model(kind: str) -> None:
     ours = frozen_marks(quantized_base(0, kind))
     for other in ("plain", kind):
-        assert not other_weights(ours, frozen_marks(quantized_base(0, other)))
-        assert other_weights(ours, frozen_marks(quantized_base(1, other)))
+        assert not frozen_weights_differ(ours, frozen_marks(quantized_base(0, other)))
+        assert frozen_weights_differ(ours, frozen_marks(quantized_base(1, other)))
 
 
 def test_nothing_is_compared__without_frozen_values() -> None:
     quantized = nn.Linear(2, 2)
     quantized.register_parameter("packed", nn.Parameter(torch.zeros(4, dtype=torch.uint8), requires_grad=False))
     assert frozen_marks(quantized) == frozen_marks(nn.Linear(2, 2)) == ()
-    assert not other_weights((), frozen_marks(frozen_model()))
+    assert not frozen_weights_differ((), frozen_marks(frozen_model()))
 
 
 def test_a_model_that_is_compiled_later__is_compiled_once() -> None:

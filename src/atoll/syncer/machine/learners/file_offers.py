@@ -11,7 +11,16 @@ import math
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import replace
 
-from atoll.protocol.file_messages import PARTS, Access, Piece, Source, UnreadableFile, Want, lease_pieces_max, names_in
+from atoll.protocol.file_messages import (
+    PARTS,
+    FileAccess,
+    LeaseRequest,
+    Piece,
+    Source,
+    UnreadableFile,
+    lease_pieces_max,
+    names_in,
+)
 from atoll.storage.tape.file_ledger import FileLedger, Position
 from atoll.syncer.machine.learners.lease_size import Supply, lease_files, preferred_files
 
@@ -146,7 +155,7 @@ class LeasePlanner:
         """Whether this epoch has nothing left for the learner."""
         return next(self._candidates(), None) is None
 
-    def lease(self, want: Want, pieces_max: int) -> tuple[Piece, ...]:
+    def lease(self, want: LeaseRequest, pieces_max: int) -> tuple[Piece, ...]:
         """Return the next lease, with at most this many pieces."""
         pieces: list[Piece] = []
         files: set[int] = set()
@@ -197,11 +206,11 @@ class LeasePlanner:
     def _cut(self, piece: Piece, parts: int) -> Piece:
         """Return the first `parts` of a piece, or all of it if little would be left or its file cannot be divided."""
         leaves_little = parts >= COMPLETE_SHARE * (piece.stop - piece.start)
-        if leaves_little or self._own.source.access is Access.WHOLE:
+        if leaves_little or self._own.source.access is FileAccess.WHOLE:
             return piece
         return piece._replace(stop=piece.start + parts)
 
-    def _supply_for(self, want: Want) -> Supply:
+    def _supply_for(self, want: LeaseRequest) -> Supply:
         """Estimate the rest of the epoch once, so that all readers of this request get equal leases."""
         if self._supply is None:
             untaken = (self._own.readable_mask & ~self.position.taken).bit_count()
@@ -211,7 +220,7 @@ class LeasePlanner:
         return self._supply
 
 
-def _piece_parts_max(source: Source, want: Want) -> int:
+def _piece_parts_max(source: Source, want: LeaseRequest) -> int:
     """Return the largest size of one piece. A run by epochs cuts its short leases, so that each mixes files."""
     if not want.epochs or want.is_trial or source.width <= 1:
         return PARTS

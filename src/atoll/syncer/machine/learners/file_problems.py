@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-from atoll.protocol.file_messages import Access, FilesRequest, Piece, UnreadableFile
+from atoll.protocol.file_messages import FileAccess, FilesRequest, Piece, UnreadableFile
 from atoll.protocol.problems import Problem
 from atoll.syncer.machine.learners.file_offers import OwnFiles, may_skip, unread_files
 
@@ -76,7 +76,7 @@ def early_repeats(held: Mapping[OwnFiles, Sequence[Piece]]) -> Problem | None:
     if not repeating or unread_share < UNREAD_SHARE_MIN:
         return None
     readers = sum(own.source.readers for own in held)
-    why = "its files cannot be divided" if source.access is Access.WHOLE else "the rest is leased to other readers"
+    why = "its files cannot be divided" if source.access is FileAccess.WHOLE else "the rest is leased to other readers"
     return Problem(
         f"about {_rough_percent(len(repeating) / len(open_pieces))} of the samples from a source of {source.files:,} "
         f"files are repeats although it is not used up, because {why}",

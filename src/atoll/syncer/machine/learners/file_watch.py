@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Sequence
 
-from atoll.protocol.file_messages import FilesRequest, Piece, UnreadableFile, Want
+from atoll.protocol.file_messages import FilesRequest, LeaseRequest, Piece, UnreadableFile
 from atoll.protocol.problems import Problem
 from atoll.syncer.machine.context import Context
 from atoll.syncer.machine.learners.file_offers import OwnFiles, unread_files
@@ -57,7 +57,7 @@ class FileWatch:
         self._publish(problems)
         return any(problem.is_blocking for problem in own_problems if problem is not None)
 
-    def skipped_passes(self, member: Member, wants: Sequence[Want], leases: Sequence[Sequence[Piece]]) -> float:
+    def skipped_passes(self, member: Member, wants: Sequence[LeaseRequest], leases: Sequence[Sequence[Piece]]) -> float:
         """Return the share of an epoch that was skipped as unreadable, if these leases begin the next epoch.
 
         Call this before the leases are in the ledger.

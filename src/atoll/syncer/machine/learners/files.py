@@ -14,9 +14,9 @@ from atoll.protocol.file_messages import (
     SOURCES_MAX,
     FilesGranted,
     FilesRequest,
+    LeaseRequest,
     Piece,
     Source,
-    Want,
     joined_names,
     names_in,
 )
@@ -97,7 +97,7 @@ class FileLeases:
         )
         ctx.send(member.stream, answer)
 
-    def _leases(self, member: Member, wants: Sequence[Want]) -> Iterator[tuple[Piece, ...]]:
+    def _leases(self, member: Member, wants: Sequence[LeaseRequest]) -> Iterator[tuple[Piece, ...]]:
         """Yield one lease for each reader's request. The learner's limit on pieces is divided among them."""
         if not wants:
             return

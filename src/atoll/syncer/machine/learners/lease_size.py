@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from atoll.protocol.file_messages import PARTS, Access, Source, Want
+from atoll.protocol.file_messages import PARTS, FileAccess, LeaseRequest, Source
 
 LEADS_MIN = 2
 LEADS_MAX = 256
@@ -50,7 +50,7 @@ class Supply(NamedTuple):
     """The unleased files, plus the unread parts of the leased ones."""
 
 
-def lease_files(source: Source, want: Want, supply: Supply) -> float:
+def lease_files(source: Source, want: LeaseRequest, supply: Supply) -> float:
     """Return the size of a reader's next lease."""
     files = min(preferred_files(source, want), _fair_files(source, want, supply))
     files = max(files, want.lead_parts / PARTS)  # A shorter lease would end before the next one arrives.
@@ -59,7 +59,7 @@ def lease_files(source: Source, want: Want, supply: Supply) -> float:
     return files
 
 
-def preferred_files(source: Source, want: Want) -> float:
+def preferred_files(source: Source, want: LeaseRequest) -> float:
     """Return the size that suits a reader while much of the epoch is left."""
     own_files = source.files / source.readers
     lead_files = want.lead_parts / PARTS
@@ -76,13 +76,13 @@ def preferred_files(source: Source, want: Want) -> float:
     return max(one_file, interleaved_files, small_files, LEADS_MIN * lead_files)
 
 
-def _fair_files(source: Source, want: Want, supply: Supply) -> float:
+def _fair_files(source: Source, want: LeaseRequest, supply: Supply) -> float:
     """Return the largest size that leaves enough for the other readers, and for sites that have yet to join."""
     files_per_reader = source.files / supply.readers
     unleased_per_reader = supply.unleased_files / supply.readers
     if 0 < want.epochs <= supply.epoch:  # This only keeps the reader busy until the others finish the last epoch.
         return FINE.smallest_of_source * files_per_reader
-    if want.epochs or source.access is Access.RANDOM:
+    if want.epochs or source.access is FileAccess.RANDOM:
         return max(FINE.of_unleased * unleased_per_reader, FINE.smallest_of_source * files_per_reader)
     files = max(COARSE.of_unleased * unleased_per_reader, COARSE.smallest_of_source * min(1, files_per_reader))
     if files_per_reader <= FEW_FILES_PER_READER:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from atoll.protocol.messages import GREETING, WASTED, Advice
-from atoll.protocol.notice_rules import other_weights
+from atoll.protocol.notice_rules import frozen_weights_differ
 from atoll.syncer.machine.context import Context
 from atoll.syncer.machine.learners.members import GENERATION_SHIFT, NAMES_MAX, Member, Roster
 
@@ -40,7 +40,7 @@ class LearnerNotices:
     def warn_of_another_base(self, member: Member) -> None:
         """Warn two learners whose frozen parameters differ, because their updates are incompatible."""
         for other in self._roster.present():
-            if member.warnings.base_warned or not other_weights(member.setup.frozen, other.setup.frozen):
+            if member.warnings.base_warned or not frozen_weights_differ(member.setup.frozen, other.setup.frozen):
                 continue
             names = " and ".join(sorted((member.session.name, other.session.name)))
             text = (

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from math import ceil
 
-from atoll.protocol.link_fit import LinkFit, decisive, describe
+from atoll.protocol.link_fit import LinkFit, decisive_link, describe
 from atoll.protocol.messages import LinkSpeed
 from atoll.syncer.machine.context import Context
 from atoll.syncer.machine.learners.members import Member, Roster
@@ -124,7 +124,7 @@ class TrafficControl:
     def _decisive(self, ready: list[Member], need: Callable[[LinkSpeed], float]) -> Member:
         """Return the learner whose link sets the traffic. With private data, that is the slowest link of all."""
         needs = [(need(m.link), self._roster.throughput(m)) for m in ready]
-        return ready[decisive(needs, everyone=self._ctx.fleet.private)]
+        return ready[decisive_link(needs, everyone=self._ctx.fleet.private)]
 
 
 def _download_s(link: LinkSpeed) -> float:
