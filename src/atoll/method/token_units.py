@@ -29,12 +29,12 @@ def token_worth(own_tokens: float, batch_tokens: float) -> float:
     return 1.0
 
 
-def units_problem(name: str, own_tokens: float, batch_tokens: float) -> str:
-    """Return a warning with remedies if a learner seems to count another unit; otherwise ""."""
+def units_problem(name: str, own_tokens: float, batch_tokens: float) -> str | None:
+    """Return a warning with remedies if a learner seems to count another unit, or else None."""
     if not own_tokens or not batch_tokens:
-        return ""
+        return None
     if 1 / UNITS_FACTOR <= own_tokens / batch_tokens <= UNITS_FACTOR:
-        return ""
+        return None
     effect = "its steps count for little" if own_tokens < batch_tokens else "each of its steps counts as one batch"
     return (
         f"learner {name} reports {own_tokens:,.0f} tokens per step, but the run's batch is {batch_tokens:,.0f}, so "

@@ -54,7 +54,8 @@ def subtract(whole: bytes, sent: bytes) -> bytes:
     """Return the decay that a later capture adds to an earlier one from the same anchor."""
     if not whole or not sent:
         return whole
-    return np.maximum(decode(whole) - decode(sent), 0).tobytes()
+    added: np.ndarray = np.maximum(decode(whole) - decode(sent), 0)
+    return added.tobytes()
 
 
 def plausible(decay: float, delta_norm: float, anchor_norm: float) -> float:

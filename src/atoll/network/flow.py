@@ -119,7 +119,7 @@ class Window:
 class _Baseline(NamedTuple):
     """The number of connections before a trial, and their bytes per round trip."""
 
-    count: int
+    connections: int
     rate: float
 
 
@@ -147,7 +147,7 @@ class ConnectionCount:
     @property
     def settled(self) -> int:
         """The number of connections, ignoring a trial in progress."""
-        return self.wanted if self._baseline is None else self._baseline.count
+        return self.wanted if self._baseline is None else self._baseline.connections
 
     def limit(self, most: int) -> None:
         """Use at most this many connections from now on."""
@@ -172,12 +172,12 @@ class ConnectionCount:
             self._start_trial(rate, busy_share, least)
 
     def _has_trial_succeeded(self, baseline: _Baseline, rate: float, busy_share: float) -> bool:
-        if self.wanted > baseline.count:
+        if self.wanted > baseline.connections:
             return rate >= GAIN_MIN * baseline.rate
         return rate >= LOSS_MAX * baseline.rate or busy_share < IDLE_SHARE
 
     def _undo_trial(self, baseline: _Baseline, least: int) -> None:
-        self.wanted = min(max(baseline.count, least), self._limit)
+        self.wanted = min(max(baseline.connections, least), self._limit)
         self._tries_more = not self._tries_more
         self._rest_left = self._next_rest
         self._next_rest = min(2 * self._next_rest + 1, REST_MAX)

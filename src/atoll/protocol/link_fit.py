@@ -28,7 +28,7 @@ MAJORITY = 0.4
 """Share of the fleet's throughput whose links the run adapts to. Below a half, so that two equal machines never tie."""
 
 
-class Bottleneck(StrEnum):
+class LinkLimit(StrEnum):
     """The property of a link that limits the pace of its rounds."""
 
     UPLINK = "uplink"
@@ -99,16 +99,14 @@ class LinkFit(NamedTuple):
         _, transfer_ns = self._choose_bits(sizes_bytes, bytes_per_s, ppm, round_ns=0)
         return 0.0 if transfer_ns <= self.fragments * BRIEF_NS else transfer_ns
 
-    def shortest_round(self, link: LinkSpeed) -> tuple[float, Bottleneck]:
+    def shortest_round(self, link: LinkSpeed) -> tuple[float, LinkLimit]:
         """Return the shortest round in ns in which the link takes part in every merge, and what limits it."""
         up_ns = self._shortest_transfer_ns(self.upload_bytes, link.up_bytes_per_s, link.up_ppm)
         down_ns = self._shortest_transfer_ns(self.update_bytes, link.down_bytes_per_s, link.down_ppm)
         latency_ns = ROUND_TRIPS * link.round_trip_ns
-        _, bottleneck = max(
-            (up_ns, Bottleneck.UPLINK), (down_ns, Bottleneck.DOWNLINK), (latency_ns, Bottleneck.ROUND_TRIP)
-        )
+        _, limit = max((up_ns, LinkLimit.UPLINK), (down_ns, LinkLimit.DOWNLINK), (latency_ns, LinkLimit.ROUND_TRIP))
         fragment_cycle_ns = (up_ns + down_ns) / self.fragments + latency_ns
-        return max(up_ns, down_ns, fragment_cycle_ns) / LOAD, bottleneck
+        return max(up_ns, down_ns, fragment_cycle_ns) / LOAD, limit
 
 
 def decisive_link(needs: list[tuple[float, float]], *, everyone: bool = False) -> int:
@@ -130,10 +128,10 @@ def decisive_link(needs: list[tuple[float, float]], *, everyone: bool = False) -
 
 
 def describe(link: LinkSpeed, limit: str) -> str:
-    """Return a phrase such as "an uplink of 20 Mbit/s". `limit` is the value of a `Bottleneck`."""
-    if limit == Bottleneck.ROUND_TRIP:
+    """Return a phrase such as "an uplink of 20 Mbit/s". `limit` is the value of a `LinkLimit`."""
+    if limit == LinkLimit.ROUND_TRIP:
         return f"a round trip of {link.round_trip_ns / 1e6:,.0f} ms"
-    if limit == Bottleneck.UPLINK:
+    if limit == LinkLimit.UPLINK:
         return f"an uplink of {_mbit(link.up_bytes_per_s)}"
     return f"a downlink of {_mbit(link.down_bytes_per_s)}"
 

@@ -77,10 +77,10 @@ Address = Annotated[str, Meta(max_length=ADDRESS_LENGTH_MAX)]
 Addresses = Annotated[tuple[Address, ...], Meta(max_length=SHARDS_MAX)]
 
 
-def protocol_fault(spoken: int, who: str = "learner") -> str:
-    """Return why a peer with another protocol version is refused; empty if the versions match."""
+def protocol_fault(spoken: int, who: str = "learner") -> str | None:
+    """Return why a peer with another protocol version is refused, or None if the versions match."""
     if spoken == PROTOCOL_VERSION:
-        return ""
+        return None
     versions = f"the {who} speaks protocol {spoken}, the syncer {PROTOCOL_VERSION} (Atoll {__version__})"
     text = f"{versions}; {SAME_VERSION}"
     if who == "learner":
