@@ -41,7 +41,8 @@ while running:
     optimizer.step()
     if learner.steps % 200 == 0 and dist.get_rank() == 0:
         print(f"{learner.name}: {learner.progress:4.0%} of the run, loss {loss.item():.3f}")
-    running = learner.step(tokens=64, loss=loss)  # 3: this rank's tokens; False on all ranks at the same step
+    # 3: Pass this rank's tokens. At the end of the run, all ranks get False at the same step.
+    running = learner.step(tokens=64, loss=loss)
 
 print(f"rank {dist.get_rank()} of {learner.name}: the run is over")  # each rank holds its part of the final parameters
 dist.destroy_process_group()

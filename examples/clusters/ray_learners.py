@@ -42,7 +42,7 @@ def train(config):
 
 @ray.remote(num_cpus=1, max_retries=-1)
 def serve(run, steps):
-    """Run the syncer. On another node it continues, because the run's directory is on a shared disk."""
+    """Run the syncer. If Ray restarts it on another node, it resumes from the run's directory on the shared disk."""
     subprocess.run([sys.executable, "-m", "atoll", "syncer", "--run", run, "--steps", str(steps)], check=True)
 
 

@@ -9,7 +9,7 @@ from types import SimpleNamespace
 from unittest.mock import MagicMock
 
 import torch
-import torch._inductor.compile_fx  # PyTorch must not take the stand-ins below for Triton
+import torch._inductor.compile_fx  # Once the stand-ins are installed, it would believe that Triton exists.
 import torch.nn.attention.varlen
 import torch.utils.flop_counter
 from torch.distributed import fsdp, pipelining

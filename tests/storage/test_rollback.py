@@ -20,7 +20,7 @@ from atoll.protocol.config import Length
 from atoll.protocol.messages import RowRange
 from atoll.protocol.reasons import NO_REASON
 from atoll.storage.checkpoints.merged_model import MergedReader
-from atoll.storage.checkpoints.reader import candidate, keep_best, read_best
+from atoll.storage.checkpoints.reader import candidate_for_best, keep_best, read_best
 from atoll.storage.directory.terms import take_term
 from atoll.storage.logs.evaluations import EvalLine, read_evals
 from atoll.storage.tape.files import Tape, load_past
@@ -192,9 +192,9 @@ def test_evaluations_on_two_machines__keep_each_others_checkpoint(tmp_path, monk
     run.save()
     run.tape.close()
     newest = MergedReader(run.path).checkpoints()[-1]
-    with candidate(run.path, newest) as first:
+    with candidate_for_best(run.path, newest) as first:
         monkeypatch.setattr("socket.gethostname", lambda: "other")
-        with candidate(run.path, newest):
+        with candidate_for_best(run.path, newest):
             pass
         keep_best(run.path, first)
     assert [each.name for each in run.path.glob("checkpoints/best-*")] == [first.name]

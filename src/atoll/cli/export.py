@@ -125,7 +125,7 @@ def saved_model(source: str) -> Path | None:
 
 
 def export_models(options: Export, every_s: float | None, write: Callable[[MergedModel], Path]) -> None:
-    """Read models from the run and pass them to `write`. Leaves no empty directory if there is none."""
+    """Read models from the run and pass them to `write`. If none is written, no new directory remains."""
     must_stay_empty = options.like is not None and every_s is None  # The finished folder is renamed to `--to`.
     feed = open_feed(options.source, scratch=options.to.parent if must_stay_empty else options.to)
     existed = options.to.exists()
@@ -185,7 +185,8 @@ class ExportFolder:
             raise RunError(
                 f"{self.path} holds models of run {self.newest.run_id!r}, not {model.run_id!r}; choose another --to"
             )
-        if self.has_model(model.run_id, model.versions):  # All newer checkpoints are damaged.
+        # The same model comes again if all newer checkpoints are damaged.
+        if self.has_model(model.run_id, model.versions):
             return
         path = self._write(model)
         self.newest = ModelId(model.run_id, json.dumps(model.versions))

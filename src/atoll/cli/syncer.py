@@ -22,7 +22,7 @@ from atoll.common.units import quantity
 from atoll.errors import AtollError, ConfigError, FencedError
 from atoll.launcher.first_options import store_options, with_stored_options
 from atoll.launcher.handles.stored_run import StoredRun
-from atoll.launcher.options import EXPECTED_LEARNERS_HELP, RENAMED_OPTIONS, USUAL, RunOptions
+from atoll.launcher.options import EXPECTED_LEARNERS_HELP, HELP_DEFAULTS, RENAMED_OPTIONS, RunOptions
 from atoll.launcher.preflight import check_port, check_run_dir, where_to_listen
 from atoll.launcher.process_registry import read_listening, register_syncer, report_listening, unregister_syncer
 from atoll.monitor.view.overview import keep_overview
@@ -66,7 +66,7 @@ class SyncerCommand(RunOptions, OutputOptions):
     expected_learners: int | None = option(f"{EXPECTED_LEARNERS_HELP} Default: 1.")
 
 
-@command(SyncerCommand, usual=USUAL, renamed=RENAMED_OPTIONS)
+@command(SyncerCommand, usual=HELP_DEFAULTS, renamed=RENAMED_OPTIONS)
 def main(options: SyncerCommand) -> int:
     """Return 0 when the run is over, and 128 plus the signal's number if one paused it."""
     if options.expected_learners is not None and options.expected_learners < 1:
@@ -186,7 +186,7 @@ def _report_end(options: SyncerCommand, console: Console, *, is_paused: bool) ->
 def syncer_options_of(
     options: SyncerCommand, console: Console, previous_term: int | None, set_ready: Callable[[bool], None]
 ) -> SyncerOptions:
-    """Convert the command line to options of the syncer. Raises ConfigError if no model could work with them."""
+    """Convert the command line to options of the syncer. Raises ConfigError for invalid ones."""
     settings = _run_settings(options)
     host, port = where_to_listen(options.run, options.listen)
     credentials, address = access_of(options, options.run, host, port)

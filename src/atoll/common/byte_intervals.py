@@ -35,7 +35,7 @@ class ByteIntervals:
             self._set(start, stop, is_present=False)
 
     def _set(self, start: int, stop: int, *, is_present: bool) -> None:
-        """Drop all borders within the range. Each of its ends becomes a border if its neighbor differs from it."""
+        """Mark a range as present or absent. An end needs a border only if the byte outside has the other state."""
         first = bisect_left(self._borders, start)
         last = bisect_right(self._borders, stop)
         is_present_before = first % 2 == 1

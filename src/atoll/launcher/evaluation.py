@@ -35,7 +35,7 @@ from atoll.protocol.bulk_messages import Observed
 from atoll.protocol.eval_faults import EvalFault, FaultKind
 from atoll.protocol.messages import Version
 from atoll.storage.checkpoints.merged_model import MergedModel, MergedReader, hash_of, write_merged
-from atoll.storage.checkpoints.reader import candidate, keep_best, read_best, remove_best
+from atoll.storage.checkpoints.reader import candidate_for_best, keep_best, read_best, remove_best
 from atoll.storage.directory.run_directory import EVALUATED_FOLDER
 from atoll.storage.logs.evaluations import EvalLine, ResetLine, append_eval, read_evals
 from atoll.storage.models.final_model import final_model_of
@@ -175,7 +175,7 @@ def evaluate_checkpoint(
     # A copy keeps the syncer from deleting the checkpoint while it is evaluated.
     should_copy = isinstance(run, Path) or checkpoint.size_bytes <= COPIED_BYTES_MAX
     try:
-        with candidate(run, checkpoint) if should_copy else contextlib.nullcontext(checkpoint) as saved:
+        with candidate_for_best(run, checkpoint) if should_copy else contextlib.nullcontext(checkpoint) as saved:
             model = reader.model_at(saved)
             if isinstance(final_model, Path):
                 path = final_model
@@ -199,7 +199,11 @@ def _keep_if_best(run: Location, saved: Checkpoint, model: Path) -> None:
     """Keep a model and its checkpoint unless an earlier one has a lower loss."""
     best = read_best(run)
     if best is None or best.loss is None or saved.loss is None or saved.loss <= best.loss:
-        with contextlib.nullcontext(saved) if saved.kind == CheckpointKind.BEST else candidate(run, saved) as kept:
+        with (
+            contextlib.nullcontext(saved)
+            if saved.kind == CheckpointKind.BEST
+            else candidate_for_best(run, saved) as kept
+        ):
             copy_model(model, run / "model" / BEST_FILE)
             keep_best(run, kept)
 

@@ -295,14 +295,14 @@ class LocalRun:
         if running_names:
             self.show(f"the run is over; waiting for the end of {', '.join(running_names)} (Ctrl-C ends them)")
         self._wait_for(finishing, math.inf)
-        # A learner that was killed during the run is a fault that the run has survived.
-        survived = [
+        # The run has survived the loss of these learners, so they do not make it fail.
+        killed_during_run = [
             script.child for script in self.scripts if script.child.was_killed and not script.record.is_run_over
         ]
         for child in finishing:
             if child.is_running:
                 self.failures[child.name] = f"{child.name} was interrupted; see {child.log}"
-            elif child.exit_status != EXIT_OVER and child not in survived:
+            elif child.exit_status != EXIT_OVER and child not in killed_during_run:
                 self.failures[child.name] = child.failure_text(child.how_it_ended())
 
     def _kill_latecomers(self) -> list[Script]:

@@ -13,8 +13,10 @@ from atoll.errors import ConfigError
 from atoll.method.outer_step import AUTO_RATE
 from atoll.protocol.config import Length, Method, RunConfig, between, length_of
 
-USUAL = {field.name: field.default for field in fields(RunConfig) if field.default not in (MISSING, 0, AUTO_RATE)}
-"""The defaults to show in the help for settings that are None. A default that Atoll chooses is left out."""
+HELP_DEFAULTS = {
+    field.name: field.default for field in fields(RunConfig) if field.default not in (MISSING, 0, AUTO_RATE)
+}
+"""The defaults of `RunConfig` that `--help` shows. Those that are computed at run time are left out."""
 EXPECTED_LEARNERS_HELP = (
     "Total number of learners expected across all machines. Atoll adapts short runs to this number. Training begins "
     "when all are ready, or after 30 seconds if some have not connected."

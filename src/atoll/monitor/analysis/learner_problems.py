@@ -47,7 +47,7 @@ def describe_missed_rounds(view: RunView) -> Iterator[str]:
 
 
 def describe_other_units(view: RunView) -> Iterator[str]:
-    """Report learners whose tokens per step differ strongly from the run's batch. Only the newest session counts."""
+    """Report learners whose tokens per step are so far from the run's batch that they may count another unit."""
     newest_sessions = {name: session for (name, _), session in sorted(view.sessions.items()) if session.steps}
     for name, session in newest_sessions.items():
         problem = units_problem(name, session.tokens_per_step, view.batch_tokens)

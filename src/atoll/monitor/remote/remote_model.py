@@ -57,7 +57,7 @@ from atoll.tensors.shard_parts import parts_of
 RESPONSE_TIMEOUT_S = 20.0
 FETCH_TRIES = 20
 END_OF_STREAM = encode(FetchPart())
-"""An empty message, which stands in for a missing one."""
+"""The empty message that a call returns in place of a real one, once its stream has ended."""
 
 
 def layout_of(observed: Observed) -> Layout:

@@ -135,7 +135,7 @@ def remove_files(run: Location, name: str, shard: int) -> None:
     with contextlib.suppress(OSError):
         for path in (run / CHECKPOINTS_FOLDER / name).glob(f"*-{shard}.safetensors"):
             path.unlink(missing_ok=True)
-        (run / CHECKPOINTS_FOLDER / name).rmdir()  # this fails until all shards have removed theirs
+        (run / CHECKPOINTS_FOLDER / name).rmdir()  # This fails until all shards have removed their files.
 
 
 def prune(run: Location, shard: int, newest: str, kept: Container[str]) -> None:

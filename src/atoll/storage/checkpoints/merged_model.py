@@ -139,7 +139,7 @@ class MergedReader:
         fragments = checkpoint.fragments
         return MergedModel(
             run_id=self.run_id,
-            slot=checkpoint.slot,  # After a rollback, the fragments have the slots of the discarded model instead.
+            slot=checkpoint.slot,  # The fragments' own slots would be wrong after a rollback.
             versions=tuple(fragment.version for fragment in fragments),
             layout=layout,
             payload=config.payload,

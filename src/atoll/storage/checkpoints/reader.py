@@ -118,8 +118,8 @@ def read_best(run: Location) -> Checkpoint | None:
 
 
 @contextlib.contextmanager
-def candidate(run: Location, checkpoint: Checkpoint) -> Iterator[Checkpoint]:
-    """Yield a copy of a checkpoint, so that the syncer cannot prune it during an evaluation.
+def candidate_for_best(run: Location, checkpoint: Checkpoint) -> Iterator[Checkpoint]:
+    """Yield a copy of a checkpoint for an evaluation. Unlike the original, the syncer never prunes it.
 
     The copy is removed after the block. If `keep_best` was called with it, the previous best is removed instead.
     """
@@ -144,7 +144,7 @@ def _best_name(run: Location) -> str | None:
 
 
 def keep_best(run: Location, checkpoint: Checkpoint) -> None:
-    """Make a `candidate` the best checkpoint. Raises OSError."""
+    """Make a `candidate_for_best` the best checkpoint. Raises OSError."""
     write_atomic(run / CHECKPOINTS_FOLDER / BEST_MANIFEST, msgspec.json.encode(checkpoint))
 
 

@@ -36,7 +36,7 @@ def reopening_lines(
 
     Args:
         snapshot: The state at the end of the tape.
-        target: A checkpoint without updates in fp32: its hashes must be those of the run's payload format.
+        target: The checkpoint, as `CheckpointReader.for_training` returns it.
         length: The present length of the run.
         term: The term of the writer.
         now_ns: Time on the run's clock.
@@ -95,8 +95,8 @@ def _other_checkpoints(committed: Committed, target: Checkpoint, *, is_rollback:
 def _new_undo_name(ancestors: Sequence[Checkpoint], target: Checkpoint) -> str | None:
     """Return the name of the checkpoint that can undo this rollback, which is the newest one.
 
-    The result is None if that is the target of this rollback or of an earlier one. So after several rollbacks in a
-    row, an undo returns to the state before the first.
+    Returns None if the newest checkpoint is itself the target of a rollback. So after several rollbacks in a row, an
+    undo returns to the state before the first.
     """
     if not ancestors:
         return None

@@ -56,7 +56,7 @@ class IdleRun:
         Args:
             target: The checkpoint.
             skip_data: Keep the present position in the data. A run by epochs then keeps its progress too.
-            lr_scale: A new value for that setting.
+            lr_scale: A new factor on all learners' learning rates.
 
         Returns:
             The progress from which the run continues.
@@ -66,7 +66,7 @@ class IdleRun:
         """
         target = self._checked(target)
         term = self._take_term()
-        if target.kind == CheckpointKind.BEST:  # the evaluation may replace its files
+        if target.kind == CheckpointKind.BEST:  # It is copied, because the evaluation may delete its files.
             target = copy_checkpoint(self._dir.path, target, checkpoint_name(term.number, 1))
         if skip_data:
             target = self._with_present_data(target)

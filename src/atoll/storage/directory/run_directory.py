@@ -227,8 +227,9 @@ def check_version(path: Location) -> None:
 
 
 def _refuse_old_run(settings: Mapping[str, Value], path: Location) -> None:
-    """Raise RunError if the settings lack one that every run has had since 0.8."""
-    is_complete = "stale_max" in settings  # Until a learner joins, run.toml may hold only the run's ID.
+    """Raise RunError for a run from Atoll 0.7 or older, which has no `recipe_batch_tokens`."""
+    # Every version writes `stale_max` when the first learner joins. Until then, the version cannot be told.
+    is_complete = "stale_max" in settings
     if not is_complete or "recipe_batch_tokens" in settings:
         return
     if isinstance(path, Path):

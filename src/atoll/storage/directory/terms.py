@@ -104,7 +104,7 @@ def heartbeat(run: Location, term: Term) -> None:
     check_term(run, term)
     path = _file(run, term.number)
     if isinstance(path, Path):
-        os.utime(path)  # this works on a full disk too
+        os.utime(path)  # Unlike a write, this works on a full disk.
     else:
         path.put(msgspec.json.encode(term))
 

@@ -12,7 +12,7 @@ from atoll.common.atomic_files import write_atomic
 from atoll.common.bucket import Location
 from atoll.protocol.messages import Version
 from atoll.storage.models.model_writer import find_model, writing_model
-from atoll.storage.models.weight_files import FILE
+from atoll.storage.models.weight_files import MODEL_FILE
 from atoll.tensors.hashing import whole_hash
 from atoll.tensors.layout import Layout
 
@@ -33,7 +33,7 @@ def export_model(directory: Location, run_id: str, layout: Layout, fragments: It
     """
     directory.mkdir(exist_ok=True)
     rows = list[dict[str, Any]]()
-    with writing_model(directory / FILE, layout, {"run_id": run_id}, fp32=True) as writer:
+    with writing_model(directory / MODEL_FILE, layout, {"run_id": run_id}, fp32=True) as writer:
         for fragment, final in zip(layout.fragments, fragments, strict=True):
             writer.write(fragment, final.theta)
             rows.append({"fragment": fragment.index, "version": list(final.version), "theta_hash": final.theta_hash})
@@ -52,7 +52,7 @@ def export_model(directory: Location, run_id: str, layout: Layout, fragments: It
 
 def final_model_of(run: Location) -> Location | None:
     """Return the file or folder of the model that a run saved at its end or pause; None without one."""
-    return find_model(run / "model" / FILE)
+    return find_model(run / "model" / MODEL_FILE)
 
 
 def saved_versions(directory: Location) -> tuple[Version, ...]:

@@ -17,7 +17,7 @@ import numpy as np
 from atoll.common.atomic_files import link_or_copy, remove_tree, replacing, sync_directory, write_large
 from atoll.common.bucket import Location
 from atoll.storage.models.tensor_file import HEADER_BYTES, TensorEntry, TensorFile
-from atoll.storage.models.weight_files import FILE, INDEX_FILE, NUMBERED_FILE, files_of
+from atoll.storage.models.weight_files import INDEX_FILE, MODEL_FILE, NUMBERED_FILE, files_of
 from atoll.tensors.hashing import file_digest
 from atoll.tensors.layout import CONSTANT, CONSTANT_BYTES, Fragment, Layout, TensorSpec
 
@@ -99,18 +99,19 @@ def writing_model(file: Location, layout: Layout, metadata: Mapping[str, str], *
 
 def copy_model(source: Path, file: Location) -> None:
     """Replace the model `file` with a file or folder that `writing_model` wrote, by hard links where possible."""
-    numbered = [path.name for path in files_of(source)] if source.is_dir() else []
+    is_split = source.is_dir()
+    numbered = [path.name for path in files_of(source)] if is_split else []
     with _replacing_model(file, numbered) as temporary_paths:
         for name, temporary_path in temporary_paths.items():
-            link_or_copy(source / name if numbered else source, temporary_path)
+            link_or_copy(source / name if is_split else source, temporary_path)
     # The old model may have been a folder, because it can need several files in fp32 and only one in bf16.
-    if not numbered and file.name != FILE:
+    if not is_split and file.name != MODEL_FILE:
         remove_tree(_folder_of(file))
 
 
 def remove_model(file: Location) -> None:
     """Delete the model `file`, whether it is one file or a folder."""
-    assert file.name != FILE, "its folder holds other models too"
+    assert file.name != MODEL_FILE, "its folder holds other models too"
     file.unlink(missing_ok=True)
     remove_tree(_folder_of(file))
 
@@ -125,7 +126,7 @@ def find_model(file: Location) -> Location | None:
 
 def _folder_of(file: Location) -> Location:
     """Return the folder that holds the model `file` if it is split."""
-    if file.name == FILE:
+    if file.name == MODEL_FILE:
         return file.parent
     return file.parent / file.name.removesuffix(".safetensors")
 
@@ -180,7 +181,7 @@ def _replacing_model(file: Location, numbered: Sequence[str]) -> Iterator[dict[s
             _remove_numbered(folder)
             file.unlink(missing_ok=True)
             sync_directory(file.parent)
-    if not numbered and (folder / INDEX_FILE).exists():  # readers would prefer the older index
+    if not numbered and (folder / INDEX_FILE).exists():  # Readers would prefer an old index to the new file.
         _remove_numbered(folder)
 
 

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 import msgspec
 from safetensors import safe_open
 
-FILE = "model.safetensors"
+MODEL_FILE = "model.safetensors"
 INDEX_FILE = "model.safetensors.index.json"
 BEST_FILE = "best.safetensors"
 """The model with the lowest `--eval` loss."""
@@ -118,14 +118,14 @@ def files_of(path: Path) -> list[Path]:
         return [path]
     if (path / INDEX_FILE).exists():
         return _files_in_index(path / INDEX_FILE)
-    if (path / FILE).exists():
-        return [path / FILE]
+    if (path / MODEL_FILE).exists():
+        return [path / MODEL_FILE]
     indexes = list(path.glob("*.safetensors.index.json"))
     if len(indexes) == 1:
         return _files_in_index(indexes[0])
     found = [file for file in path.glob("*.safetensors") if file.name != BEST_FILE]
     if len(found) != 1 or NUMBERED_FILE.fullmatch(found[0].name):
-        raise OSError(f"it has neither {FILE} nor {INDEX_FILE}; give the file or folder of one complete model")
+        raise OSError(f"it has neither {MODEL_FILE} nor {INDEX_FILE}; give the file or folder of one complete model")
     return found
 
 

@@ -28,7 +28,7 @@ class _SessionLeases:
     unread: list[LeasedRows] = field(default_factory=list)
     """Ranges in reading order."""
     seen: RowsRead = NO_ROWS
-    """Rows read, according to its newest line."""
+    """The rows that it has read, according to the tape."""
     source: int = 0
     """Number of the data set that it reads."""
     loader: int = 0
@@ -87,7 +87,7 @@ def _without(source: RowSource, leased: RowRange) -> RowSource:
 
 
 class DataLedger:
-    """State of every row: free, leased to one session, or read. `read_once` and `repeated` count over the whole run."""
+    """State of every row: free, leased to one session, or read. `DataState` describes the attributes."""
 
     def __init__(self, state: DataState = NO_DATA) -> None:
         self.sources = {source.number: source for source in state.sources}

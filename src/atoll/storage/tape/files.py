@@ -223,7 +223,7 @@ class TapeReader:
         path = self._folder / file.name
         for entry in read_lines(path, self._offset_bytes, file.size_bytes):
             self._offset_bytes = entry.stop_bytes
-            # A new term reuses the numbers of lines that the previous syncer wrote but never stored.
+            # Line numbers may go back at a new term, if the previous syncer wrote lines that it never stored.
             is_new_term = isinstance(entry.record, HeadLine) and file.name.endswith("-0000.jsonl")
             if self._expected_i is None or (is_new_term and entry.i < self._expected_i):
                 self._expected_i = entry.i

@@ -292,7 +292,7 @@ class Syncer:
         self._recover_values()
 
     def _recover_values(self) -> None:
-        """Start to bring the model back into memory. If version 0 is not committed yet, request that again."""
+        """Start to bring the model back into memory. An uncommitted version 0 is discarded, and requested anew."""
         if not self.fragments.seeded:
             self._checkpoints.cancel()
             self._seeding.drop()

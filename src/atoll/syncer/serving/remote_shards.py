@@ -78,8 +78,8 @@ def joined_by(layout: Layout, shards: int) -> JoinHashes:
 
     def join(fragment: int, hashes: Sequence[str]) -> str:
         digest_by_range: dict[int, bytes] = {}
-        for shard_parts, text in zip(parts, hashes, strict=True):
-            digests = bytes.fromhex(text)
+        for shard_parts, hex_digests in zip(parts, hashes, strict=True):
+            digests = bytes.fromhex(hex_digests)
             for index, range_index in enumerate(shard_parts[fragment].range_indices):
                 digest_by_range[range_index] = digests[index * DIGEST_BYTES : (index + 1) * DIGEST_BYTES]
         return identity(digest for _, digest in sorted(digest_by_range.items()))

@@ -26,15 +26,15 @@ class ExpectedUploads:
         """The withdrawn admission of each held contribution."""
         self._discarded: dict[SessionId, dict[int, int]] = {}
         """Newest discarded seq per session and fragment, kept until the session is over."""
-        self._turns: dict[int, int] = {}
-        """Newest request for the values of each fragment."""
+        self._newest_admissions: dict[int, int] = {}
+        """For each fragment, the `admission` of the newest request for its whole values."""
 
     def accept(self, arrival: Arrival) -> None:
         """Expect these bytes. If the action is repeated after a reconnect, bytes that have arrived are kept."""
         self._held.pop(arrival.id, None)
         self._incoming.setdefault(arrival.id, arrival)
         if is_values(arrival.id):
-            self._turns[arrival.id.fragment] = arrival.admission
+            self._newest_admissions[arrival.id.fragment] = arrival.admission
         self._waits.wake(arrival.id)
 
     def hold(self, key: ContributionId, admission: int = 0) -> None:
@@ -83,7 +83,7 @@ class ExpectedUploads:
 
     def _is_decided(self, key: ContributionId, admission: int) -> bool:
         if is_values(key):
-            return admission <= self._turns.get(key.fragment, -1)
+            return admission <= self._newest_admissions.get(key.fragment, -1)
         is_discarded = key.seq <= self._discarded.get(key.session, {}).get(key.fragment, -1)
         is_held = admission <= self._held.get(key, -1)
         return is_discarded or is_held or key in self._incoming

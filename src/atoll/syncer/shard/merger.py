@@ -441,12 +441,22 @@ def _mix(
     shares: Sequence[float],
     scale: float,
 ) -> Mix:
-    """Return the mix of one tensor, without its rule's gain. A delta's clip factor also applies to its decay."""
+    """Return the mix of one tensor, without its rule's gain.
+
+    Args:
+        coefficients: The merge rule's coefficient of each contribution.
+        clips: The clip factor of each. It applies to the delta, and to the weight decay within it.
+        decays: The share of the tensor that each learner's weight decay has removed; None without any.
+        shares: The weights of the contributions, normalized to a sum of 1.
+        scale: The factor on the whole sum.
+    """
     clipped = tuple(map(mul, coefficients, clips))
     if decays is None:
         return Mix(clipped, scale)
-    kept = weight_decay.kept_share(shares, list(map(mul, decays, clips)), scale)
-    return Mix((*clipped, math.fsum(map(mul, clipped, decays))), scale, kept)
+    clipped_decays = list(map(mul, decays, clips))
+    kept = weight_decay.kept_share(shares, clipped_decays, scale)
+    decay_coefficient = math.fsum(map(mul, clipped, decays))
+    return Mix((*clipped, decay_coefficient), scale, kept)
 
 
 def _encode(update: np.ndarray, previous: memoryview, out: np.ndarray, span: Range, bits: int) -> bytes | None:

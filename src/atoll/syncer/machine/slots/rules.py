@@ -28,8 +28,8 @@ def grace_ns(
 ) -> Number:
     """Return how long a slot waits for more learners than its quorum.
 
-    An update has `overlap` steps to return to the learners. The window is a share of the time that the usual waits
-    leave of these (Eq. 3 of the paper). It is never negative, and stays below one step (R5).
+    An update has `overlap` steps to return to the learners, so the window is factor * (overlap * step - waits), as in
+    Eq. 3 of the paper. It is never negative, and stays below one step (R5).
 
     Args:
         step_ns: The step time of the slowest learner in the quorum (xi_step in the paper).

@@ -74,9 +74,9 @@ class FaultState:
         """Whether it has the fault, or its newest round suggests so."""
         return self.faulty or self.contrary_rounds > 0
 
-    def add(self, contradicts: bool, weight: float = EVIDENCE_MIN) -> None:
+    def observe(self, *, looks_faulty: bool, weight: float = EVIDENCE_MIN) -> None:
         """Count the evidence of one round."""
-        if not contradicts:
+        if looks_faulty == self.faulty:
             self.contrary_rounds = 0
             self.weight = 0.0
             return
@@ -189,12 +189,12 @@ class Screening:
             evidence.length = FaultState()
         elif evidence.direction.faulty:
             own_min = noise_floor if expected is None else max(noise_floor / 2, AGREES_ABOVE * expected)
-            evidence.direction.add(own > own_min and ratio <= NORM_RATIO_MAX)
+            has_recovered = own > own_min and ratio <= NORM_RATIO_MAX
+            evidence.direction.observe(looks_faulty=not has_recovered)
         elif expected is not None:
-            evidence.direction.add(disagrees, expected)
+            evidence.direction.observe(looks_faulty=disagrees, weight=expected)
         if expected is not None:
-            is_too_long = ratio > NORM_RATIO_MAX
-            evidence.length.add(is_too_long != evidence.length.faulty)
+            evidence.length.observe(looks_faulty=ratio > NORM_RATIO_MAX)
         self._update_exclusion(member, faulty=evidence.direction.faulty, disagrees=disagrees)
         line = SimilarityLine(
             now_ns=self._ctx.now_ns,
