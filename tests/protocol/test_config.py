@@ -1,3 +1,5 @@
+"""Tests the defaults and limits of a run's settings."""
+
 from __future__ import annotations
 
 import dataclasses

@@ -1,3 +1,5 @@
+"""Tests how a model is cut into fragments."""
+
 from __future__ import annotations
 
 from itertools import product

@@ -1,3 +1,5 @@
+"""Tests how a learner counts its steps and tokens."""
+
 from __future__ import annotations
 
 from hypothesis import given

@@ -1,3 +1,5 @@
+"""Tests the syncer's table of contributions."""
+
 from __future__ import annotations
 
 from statistics import median

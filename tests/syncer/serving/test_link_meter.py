@@ -1,3 +1,5 @@
+"""Tests the syncer's measurement of its link."""
+
 from __future__ import annotations
 
 import asyncio

@@ -141,7 +141,7 @@ class Agent:
         """
         return self._syncer.refusal_of(welcome, self._now_ns)
 
-    def _dispatch(self, event: AgentEvent) -> None:
+    def _dispatch(self, event: AgentEvent) -> None:  # noqa: C901 (one flat case per type)
         match event:
             case Wake():
                 pass

@@ -294,7 +294,7 @@ class LearnerMachine:
         self._actions.clear()
         return actions
 
-    def _dispatch(self, event: LearnerEvent) -> None:
+    def _dispatch(self, event: LearnerEvent) -> None:  # noqa: C901 (one flat case per type)
         match event:  # The most frequent cases come first.
             case Stepped():
                 self._clock.reach_boundary()
@@ -335,7 +335,7 @@ class LearnerMachine:
 
     # ------------------------------------------------------------ messages of the syncer
 
-    def _on_message(self, message: SyncerMessage, received_ns: int) -> None:
+    def _on_message(self, message: SyncerMessage, received_ns: int) -> None:  # noqa: C901 (one flat case per type)
         match message:
             case Pace():
                 self._on_pace(message, received_ns)
