@@ -22,7 +22,7 @@ def train(config):
     os.environ["ATOLL_NAME"] = config["name"]
     device = get_device()
     generator = torch.Generator()
-    generator.seed()  # every rank reads other points
+    generator.seed()  # so that each rank draws different random points
     model = prepare_model(torch.nn.Sequential(torch.nn.Linear(2, 64), torch.nn.ReLU(), torch.nn.Linear(64, 2)))
     optimizer = torch.optim.AdamW(model.parameters(), lr=1e-2)
     try:

@@ -14,7 +14,7 @@ from atoll.cli.set import changes_of
 from atoll.cli.settings import respell
 from atoll.cli.syncer import SyncerCommand
 from atoll.launcher.options import RunOptions
-from atoll.launcher.processes import forwarded
+from atoll.launcher.processes import syncer_arguments
 from atoll.protocol.config import Method
 
 SETTINGS = [field.name.replace("_", "-") for field in fields(Method)]
@@ -57,7 +57,7 @@ def test_atoll_set__has_settings_of_its_own() -> None:
 
 def test_the_launcher__passes_every_kind_of_option_to_its_syncer() -> None:
     given = RunOptions(mode="streaming", outer_lr=1e-05, overlap=0, expected_learners=3, keep_recipe=True, tokens="2B")
-    received = parse(SyncerCommand, "syncer", ["--run", "run", *forwarded(given)])
+    received = parse(SyncerCommand, "syncer", ["--run", "run", *syncer_arguments(given)])
     assert RunOptions(**{field.name: getattr(received, field.name) for field in fields(RunOptions)}) == given
 
 

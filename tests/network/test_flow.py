@@ -41,12 +41,12 @@ class Path:
         self._answers: list[tuple[int, int, Flight]] = []
         self._now_ns = S
         self._link_free_ns = 0.0
-        self.flow.pinged(int(self.round_trip_ms * MS))
+        self.flow.on_ping(int(self.round_trip_ms * MS))
 
     def _send(self, number: int) -> None:
         window = self._windows[number]
         round_trip_ns = self.round_trip_ms * MS
-        flight = window.sent(window.piece_bytes(2**30), self._now_ns)
+        flight = window.on_send(window.piece_bytes(2**30), self._now_ns)
         tcp_ns = flight.size_bytes / self.tcp_window_bytes * round_trip_ns
         self._free_ns[number] = max(self._free_ns[number], self._now_ns) + tcp_ns
         self._link_free_ns = max(self._link_free_ns, self._now_ns) + flight.size_bytes * 8e3 / self.mbit
@@ -64,8 +64,8 @@ class Path:
                 while self._windows[number].has_room:
                     self._send(number)
             self._now_ns, number, flight = heapq.heappop(self._answers)
-            self._windows[number].answered(flight, self.flow.target_ns, self._now_ns)
-            self.flow.answered(flight.size_bytes, S, self._now_ns)
+            self._windows[number].on_answer(flight, self.flow.target_ns, self._now_ns)
+            self.flow.on_answer(flight.size_bytes, S, self._now_ns)
             moved_bytes += flight.size_bytes
             counts.append(self.flow.connections.wanted)
             queues_ms.append((self._link_free_ns - self._now_ns) / MS)
@@ -109,9 +109,9 @@ def test_rate__leaves_out_pauses_and_the_round_trip__even_one_that_grew_behind_a
     flow = Flow()
     assert flow.takes_ns(1000) == 0
     for round_trip_ms in (160, 900):
-        flow.pinged(round_trip_ms * MS)
+        flow.on_ping(round_trip_ms * MS)
     for begun_ns in range(S, 300 * S, S):
-        flow.answered(1000, begun_ns, begun_ns + 180 * MS)
+        flow.on_answer(1000, begun_ns, begun_ns + 180 * MS)
         assert flow.connections.wanted == 1, "a link that is mostly idle needs no more"
     assert flow.takes_ns(1000) == pytest.approx(20 * MS)
 
@@ -119,7 +119,7 @@ def test_rate__leaves_out_pauses_and_the_round_trip__even_one_that_grew_behind_a
 def test_answers_that_come_together_after_a_standstill__do_not_make_a_link_fast() -> None:
     flow = Flow()
     for number in range(3):
-        flow.answered(1000, S, 4 * S + number)
+        flow.on_answer(1000, S, 4 * S + number)
     assert flow.takes_ns(1000) == pytest.approx(S, rel=0.01)
 
 
@@ -129,22 +129,22 @@ def test_count__under_any_noise__stays_within_the_limit__and_does_not_collapse()
     for limit, _ in itertools.product((CONNECTIONS_MAX, 5, 0, 12), range(200)):
         count.limit(limit)
         assert count.wanted <= max(1, limit)
-        count.measured(chance.uniform(8, 40) * CONNECTION_BYTES, 1.0)
+        count.on_measurement(chance.uniform(8, 40) * CONNECTION_BYTES, 1.0)
         assert min(8, limit) <= count.wanted <= max(1, limit)
 
 
 def test_window__does_not_shrink_because_of_an_overloaded_syncer() -> None:
     for may_shrink in (True, False):
         window = Window()
-        window.answered(window.sent(1000, 0), 100 * MS, S, may_shrink=may_shrink)
+        window.on_answer(window.on_send(1000, 0), 100 * MS, S, may_shrink=may_shrink)
         assert (window.size_bytes < Window().size_bytes) is may_shrink
 
 
 @pytest.mark.parametrize("offset_ns", [5, 10**15])
 def test_wait_in_one_direction__is_not_blamed_on_the_other__whatever_the_peers_clock(offset_ns: int) -> None:
     delays = OneWayDelays()
-    delays.pinged(0, offset_ns + 20 * MS, 40 * MS)
-    delays.pinged(S, offset_ns + S + 90 * MS, S + 110 * MS)
+    delays.on_ping(0, offset_ns + 20 * MS, 40 * MS)
+    delays.on_ping(S, offset_ns + S + 90 * MS, S + 110 * MS)
     assert delays.queue_delays(2 * S, offset_ns + 2 * S + 120 * MS, 2 * S + 145 * MS) == (100 * MS, 5 * MS)
     assert delays.queue_delays(2 * S, 2**62, 2 * S + 145 * MS) == (105 * MS, 0)
 
@@ -155,12 +155,12 @@ def test_waits_for_a_core__are_not_a_slow_link(is_starved: bool, quickest_ms: in
     flow.is_starved = is_starved
     for number in range(100):
         span_ns = number * S // 8, number * S // 8 + (100 if number % 10 else quickest_ms) * MS
-        flow.answered(50_000, *span_ns)
-        flow.transferred(50_000, *span_ns)
+        flow.on_answer(50_000, *span_ns)
+        flow.on_transfer(50_000, *span_ns)
     assert flow.takes_ns(50_000) == pytest.approx(expected_ms * MS, rel=0.1)
     for begun_ns in (20 * S, 30 * S):  # the link becomes slow
-        flow.answered(50_000, begun_ns, begun_ns + 9 * S)
-        flow.transferred(50_000, begun_ns, begun_ns + 9 * S)
+        flow.on_answer(50_000, begun_ns, begun_ns + 9 * S)
+        flow.on_transfer(50_000, begun_ns, begun_ns + 9 * S)
     assert flow.takes_ns(50_000) > 8 * S
 
 
@@ -178,6 +178,6 @@ def test_tiny_or_few_transfers_on_busy_cores__never_lower_the_rate(first: list, 
     flow = Flow()
     flow.is_starved = True
     for number, (size_bytes, span_ms) in enumerate([*first, *[(5000, 50)] * 40]):
-        flow.answered(size_bytes, number * S, number * S + span_ms * MS)
-        flow.transferred(size_bytes, number * S, number * S + span_ms * MS)
+        flow.on_answer(size_bytes, number * S, number * S + span_ms * MS)
+        flow.on_transfer(size_bytes, number * S, number * S + span_ms * MS)
     assert flow.bytes_per_s == pytest.approx(bytes_per_s)

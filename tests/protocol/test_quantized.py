@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from atoll.protocol.quantized import encode_range
 from atoll.protocol.validation import WireError
-from atoll.tensors.bits import LEVELS, wire_bytes
+from atoll.tensors.bits import PRECISIONS, wire_bytes
 from atoll.tensors.kernels_numpy import widened
 from atoll.tensors.layout import BUFFER, TensorSpec, make_layout
 from atoll.tensors.ranges import RANGE_VALUES, Grid
@@ -40,7 +40,7 @@ CODE, _ = encoded(bf16(NOISE[: SIZE + 9]), None, GRID, 2)
 CONTENT = zstandard.decompress(CODE[4:])
 
 
-@given(st.lists(st.integers(1, 70_000), min_size=1, max_size=4), st.sampled_from(list(LEVELS)), st.booleans())
+@given(st.lists(st.integers(1, 70_000), min_size=1, max_size=4), st.sampled_from(list(PRECISIONS)), st.booleans())
 def test_sender_and_receiver__hold_the_same_bits(sizes: list[int], bits: int, based: bool) -> None:
     grid = grid_of(*sizes)
     base = bf16(NOISE[-sum(sizes) :]) if based else None
@@ -48,7 +48,7 @@ def test_sender_and_receiver__hold_the_same_bits(sizes: list[int], bits: int, ba
     assert decoded(code, base, grid) == values
 
 
-@pytest.mark.parametrize("bits", LEVELS)
+@pytest.mark.parametrize("bits", PRECISIONS)
 def test_size_and_error__are_as_planned__and_small_tensors_and_buffers_stay_exact(bits: int) -> None:
     large = RANGE_VALUES + 5001
     specs = [TensorSpec("a", (large,), "float32"), TensorSpec("b", (1023,), "float32")]
@@ -59,7 +59,7 @@ def test_size_and_error__are_as_planned__and_small_tensors_and_buffers_stay_exac
     values = decoded(code, None, grid)
     assert len(code) == pytest.approx(wire_bytes(fragment, "bf16", bits), rel=0.03)
     assert values[2 * large :] == data[2 * large :]
-    assert np.std(fp32(values)[:large] - NOISE[:large]) <= LEVELS[bits].spacing / 12**0.5
+    assert np.std(fp32(values)[:large] - NOISE[:large]) <= PRECISIONS[bits].spacing / 12**0.5
 
 
 HARD = {

@@ -82,7 +82,7 @@ class DataclassCommand(click.Command):
             raise
 
     def _misplaced_settings(self) -> dict[str, str]:
-        """Return the remedy for each name that is given to `--set` in vain."""
+        """Return the names that users may give to `--set` by mistake, each with its remedy."""
         remedies = dict.fromkeys(ONLY_DURING_A_RUN, "can only be changed during the run; use `atoll set`")
         for option in self._options():
             flag = option.opts[0]

@@ -48,11 +48,11 @@ def report_over(run: Location) -> int:
 def greater_length(options: RunOptions, run: Location) -> Length | None:
     """Return the length on the command line if it extends the run. Raises ConfigError if it contradicts the run's.
 
-    The initial length changes nothing, so that the command that started a run always continues it.
+    The length with which the run began is ignored, so that its first command still works after an extension.
     """
     opened = resumed_run(run)
     given = options.length()
-    if opened is None or not any(given):
+    if opened is None or not given.amount:
         return None
     length = opened.config.with_length(given).length
     if length == opened.config.length:
@@ -61,7 +61,7 @@ def greater_length(options: RunOptions, run: Location) -> Length | None:
     config = in_force(opened.config, past.snapshot.run_state().changes)
     if length == config.length or not past.lines:
         return None
-    return tuned(config, {given.unit: max(given)}).length
+    return tuned(config, {given.unit: given.amount}).length
 
 
 def extend_run(run: Location, length: Length, console: Console) -> int:

@@ -31,8 +31,8 @@ from atoll.launcher.handles.following import (
     ReadError,
     Reading,
     RunActivity,
+    explain_read_error,
     follow_models,
-    usual_explanation,
 )
 from atoll.launcher.handles.open_run import open_run
 from atoll.protocol.messages import Version
@@ -110,7 +110,11 @@ def export_pretrained(options: Export, like: str, every_s: float | None) -> int:
 
 
 def saved_model(source: str) -> Path | None:
-    """Return `source` if it is a model, or the fp32 model that a run saved at its end or pause, unless it is stale."""
+    """Return a model that is already on the disk, or None if it must be read from the run.
+
+    `source` may be a model's file or folder. It may also be a run that has saved its fp32 model at its end or at a
+    pause, and has not trained since.
+    """
     path = Path(source)
     if os.path.isfile(path):
         return path
@@ -251,7 +255,7 @@ class Exporter:
 
     def explain_wait(self, error: ReadError) -> str | None:
         """Explain the wait for a model. The other errors are printed with their own time limits."""
-        return usual_explanation(error) if isinstance(error, NothingMergedError | OvertakenError) else None
+        return explain_read_error(error) if isinstance(error, NothingMergedError | OvertakenError) else None
 
     def _on_answer(self) -> None:
         """Record that the feed has answered. Raises RunError if its address now serves another run."""

@@ -60,7 +60,8 @@ class LazyGroup(click.Group):
         if args[0] in REMOVED and not ctx.resilient_parsing:
             raise ConfigError(REMOVED[args[0]])
         name, _, rest = super().resolve_command(ctx, args)
-        # Strangers could fill the disk with gRPC's log. `atoll run` leaves it on, because its scripts inherit this.
+        # Turn gRPC's log off, or strangers who connect could fill the disk.
+        # `atoll run` is an exception, because the user's scripts would inherit the setting.
         if name != "run":
             os.environ.setdefault("GRPC_VERBOSITY", "NONE")
         command = None if name is None else importlib.import_module(f"atoll.cli.{name}").main
@@ -93,7 +94,7 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def _invoke(words: Sequence[str]) -> int:
-    """Bypass click's `main`. It would exit with status 1 for a closed pipe, which here means that the run failed."""
+    """Run a command without click's `main`, which would turn a closed pipe into status 1, meaning a failed run."""
     context = atoll.make_context("atoll", list(words))
     exit_status: int = atoll.invoke(context)
     return exit_status

@@ -75,7 +75,8 @@ class Pretrained:
 def _save_like(like: str, template: Path, file: Path, folder: Path, file_bytes_max: int) -> None:
     model = load_merged_model(file, like, template)
     shutil.copytree(template, folder, ignore=shutil.ignore_patterns(*SKIPPED_FILES, "checkpoint-*"))
-    is_transformers_model = hasattr(type(model), "config_class")  # Adapters and Sentence Transformers are not split.
+    is_transformers_model = hasattr(type(model), "config_class")
+    # Adapters and Sentence Transformers have no option to split their weights into several files.
     size_option = {"max_shard_size": file_bytes_max} if is_transformers_model else {}
     model.save_pretrained(str(folder), **size_option)
 
@@ -95,7 +96,7 @@ def folder_of(like: str) -> Path:
 
 
 def load_merged_model(file: Path, like: str, template: Path) -> Any:
-    """Return the model `like` with the values of `file`. Tensors that the file lacks keep theirs."""
+    """Return the model `like` with the values of `file`. Tensors that the file lacks keep their pretrained values."""
     from atoll.learner.pytorch.load import load_tensors, reading
 
     with reading(file) as weights:
@@ -134,8 +135,8 @@ def _remedy_for(names: Sequence[str]) -> str:
 
 
 def _build_model(like: str, template: Path, names: Sequence[str]) -> Any:
-    """Return the model `like` in fp32. Only its own `save_pretrained` can rename tensors as its loader expects."""
-    # Sentence Transformers number their modules.
+    """Return the model `like` in fp32. Its `save_pretrained` is needed, because that may rename tensors."""
+    # The tensors of a Sentence Transformer have names such as "0.auto_model.embeddings.weight".
     is_numbered = (template / "modules.json").exists() and all(name[0].isdigit() for name in names)
     if is_numbered:
         model = _sentence_transformer(like)
@@ -164,7 +165,11 @@ def _sentence_transformer(like: str) -> Any:
 
 
 def _rank_prefixes(names: Sequence[str], model: Any) -> list[tuple[str, int]]:
-    """Return each prefix that maps tensor names to the model's, with its match count, most common first."""
+    """Find the prefixes that a wrapper may have added to the model's tensor names.
+
+    For example, the stored "net.head.weight" matches the model's "head.weight" with the prefix "net.". Returns each
+    prefix with its number of matches, most common first.
+    """
     model_names = model.state_dict().keys()
     counts: Counter[str] = Counter()
     for name in names:

@@ -22,7 +22,7 @@ from atoll.launcher.idle.lender import Lender, borrowed_environment, check_idle_
 from atoll.launcher.local_run import LocalRun
 from atoll.launcher.nodes.site import site_of
 from atoll.launcher.options import HELP_DEFAULTS, RENAMED_OPTIONS, RunOptions
-from atoll.launcher.processes import Processes, forwarded
+from atoll.launcher.processes import Processes, syncer_arguments
 from atoll.learner.process.default_name import hold_default_name
 from atoll.protocol.ticket import JOIN, is_path, is_ticket, read_ticket, source_of
 from atoll.storage.directory.run_directory import (
@@ -135,7 +135,7 @@ def reject_options_of_the_run(options: Run) -> None:
     if options.eval:
         raise ConfigError("--eval applies only on the machine that starts the run; here, use: atoll eval -- COMMAND")
     without_own_options = replace(options, hang_timeout=RunOptions.hang_timeout)
-    misplaced = list(forwarded(without_own_options))
+    misplaced = list(syncer_arguments(without_own_options))
     if options.track:
         misplaced.append("--track")
     if misplaced:
@@ -152,7 +152,7 @@ def folder_for_logs(run_dir: Location) -> Path:
 
 
 def checked_ticket() -> str:
-    """Return the ticket or directory in ATOLL_JOIN. The script would find a fault only after loading its model."""
+    """Check and return the value of ATOLL_JOIN. Otherwise a typo would show only after the model has loaded."""
     source = source_of(None)
     if is_path(source):
         check_version(Path(source))

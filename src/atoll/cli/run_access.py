@@ -31,7 +31,7 @@ def urls_in(address: str) -> list[str]:
 
 
 def given_address(options: RunOptions, run: Location) -> str | None:
-    """Return `--address`. A continued run keeps it, because the tickets that others hold lead there."""
+    """Return `--address`, or else the address from the run's last start, which existing tickets contain."""
     last = read_listening(run)
     return last.address if options.address is None and last is not None else options.address
 

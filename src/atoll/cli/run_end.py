@@ -114,7 +114,7 @@ def _describe_learners(session_counts: Mapping[str, int]) -> str:
 
 
 def _describe_tokens(summary: Mapping[str, Any]) -> str:
-    """Describe the computed tokens, their rate, and those of their outcomes that have occurred."""
+    """Return a line such as "1,000,000 at 5,000/s; 98.0% merged, 2.0% lost"."""
     tokens = summary["tokens"]
     text = f"{tokens['computed']:,}"
     if summary["training_uptime"] and summary["tokens_per_s"] is not None:  # The first reports give no rate yet.

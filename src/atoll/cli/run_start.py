@@ -165,7 +165,8 @@ def _prepare(
     if extended_length is not None:
         extend_run(run_dir, extended_length, console)
     replayed_lines = replay_tape(run_dir, console, options.init) if (run_dir / TAPE_FOLDER).exists() else 0
-    if replayed_lines:  # `atoll set` may extend the run again, and a restarted syncer would then refuse this length.
+    if replayed_lines:
+        # The syncer reads the length from the tape. A length in its command would be wrong after an extension.
         options = replace(options, steps=None, tokens=None, epochs=None)
     open_rundir(run_dir, run_id)
     store_options(options, run_dir)
@@ -189,7 +190,7 @@ def _announce(prepared: PreparedRun, console: Console) -> None:
     ticket = prepared.ticket
     if prepared.replayed_lines:
         beginning = f"continues at {console.view.position}"
-    elif any(options.length()):
+    elif options.length().amount:
         beginning = f"starts, {options.length()}"
     else:
         beginning = "starts"
@@ -262,7 +263,10 @@ def _create_processes(prepared: PreparedRun, command: Sequence[str], console: Co
 
 
 def _local_ticket(prepared: PreparedRun) -> Ticket:
-    """Return the ticket for this machine, from which the public address may be unreachable. It keeps the standbys."""
+    """Return the ticket for this machine's learners.
+
+    It has the syncer's local address, because the public one may be unreachable from here. Standbys stay in it.
+    """
     addresses = [format_address(local_host(prepared.host), prepared.port)]
     public_addresses = addresses_in(prepared.ticket.address)
     if len(public_addresses) > 1:

@@ -58,18 +58,20 @@ def change_settings(run: StoredRun, changes: dict[str, int | float]) -> None:
     if run.is_over() or not run.has_syncer():
         raise RunError(f"the run in {run.location} has no running syncer; {_remedy_without_syncer(run, changes)}")
     earlier_changes = load_past(run.tape, opened.config.norm_steps_max).snapshot.run_state().changes
-    tuned(in_force(opened.config, earlier_changes), changes)  # This raises an error before anything is sent.
+    current_config = in_force(opened.config, earlier_changes)
+    tuned(current_config, changes)  # This only validates the changes, before anything is sent.
     answer = request_changes(run, changes)
     if answer.refused:
         raise ConfigError(answer.refused)
-    print(f"from slot {answer.slot} on: {respell(described(answer.changes), SPELLINGS)}")
+    description = described(answer.changes)
+    print(f"from slot {answer.slot} on: {respell(description, SPELLINGS)}")
     if answer.progress is not None:
         print(RESCALED.format(answer.progress))
 
 
 def _remedy_without_syncer(run: StoredRun, changes: dict[str, int | float]) -> str:
     length = length_in(changes)
-    if not any(length):
+    if not length.amount:
         return "settings can only change while it is running"
     option = f"--{length.unit} {max(length)}"
     return f"to continue it for {length} in total, use `atoll run --run {run.location} {option} SCRIPT`"

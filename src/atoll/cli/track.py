@@ -66,8 +66,9 @@ def follow(run_dir: Location, follower: TapeFollower, tracker: Tracker, stop: th
     sender = MetricsSender(tracker)
     notice = WaitNotice(warn)
     while True:
-        # Both checks come before the read, so that no line is missed. The launcher itself waits for this process.
+        # Check for the end before reading the tape, so that its last lines are not missed.
         is_stopping = stop.is_set()
+        # The launcher waits for this process, so waiting for the launcher would be a deadlock.
         running_names = living_pids(run_dir).keys() - {LAUNCHER, TRACKER}
         sender.evals = follower.evals.read()
         follower.follow_into(sender.feed, sender.view)
@@ -102,7 +103,7 @@ class SentTotals(NamedTuple):
 
 
 class MetricsSender:
-    """Sends metrics once per round of slots. The same tape always gives the same metrics, so a restart adds none."""
+    """Sends metrics once per round of slots. They depend only on the tape, so a restart adds no new points."""
 
     def __init__(self, tracker: Tracker) -> None:
         self.view = RunView(live=True)

@@ -264,9 +264,8 @@ class BucketPath:
     def copy_to(self, other: BucketPath) -> None:
         """Copy the object within its bucket. A large one passes through this machine."""
         if self.stat().st_size > COPY_BYTES_MAX:
-            with self.open("rb") as file, ThreadPoolExecutor(1) as pool:
-                # The library cannot read from within its own upload, so another thread does.
-                other.put(iter(lambda: pool.submit(file.read, PIECE_BYTES).result(), b""))
+            with self.open("rb") as file:
+                other.put(_read_in_thread(file))
             return
         with self._client() as store:
             store.copy(self.key, other.key)
@@ -392,6 +391,13 @@ def location_of(text: str, name: str = "run") -> Location:
         remedy = "renew them, and set" if "Expired" in str(error.strerror) else "check its name, and"
         raise RunError(f"{path} cannot be read: {error.strerror}; {remedy} {CREDENTIALS[scheme]}") from None
     return path
+
+
+def _read_in_thread(file: BinaryIO) -> Iterator[bytes]:
+    """Yield a file's pieces for an upload. Another thread reads them, because obstore cannot nest its calls."""
+    with ThreadPoolExecutor(1) as pool:
+        while piece := pool.submit(file.read, PIECE_BYTES).result():
+            yield piece
 
 
 def _check_variables(scheme: str) -> None:

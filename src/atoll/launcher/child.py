@@ -21,7 +21,9 @@ EXTERNAL_SIGNALS = (signal.SIGKILL, signal.SIGTERM, signal.SIGHUP, signal.SIGINT
 """Any other fatal signal, such as SIGSEGV, is the command's own crash."""
 
 
-def start_kept(command: Sequence[str], grace_s: float, **popen_options: Any) -> tuple[subprocess.Popen[bytes], int]:
+def start_under_keeper(
+    command: Sequence[str], grace_s: float, **popen_options: Any
+) -> tuple[subprocess.Popen[bytes], int]:
     """Start a command below a keeper. Return the keeper, and a pipe whose closing ends the command's processes."""
     read_end, write_end = os.pipe()
     words = [sys.executable, "-I", "-S", keeper.__file__, str(read_end), str(grace_s), *command]
@@ -39,7 +41,7 @@ class Backoff:
     """Decides when a process that died starts again."""
 
     steady_s: float = 20.0
-    """Lifetime after which a start counts as a success. Scripts need a merge instead."""
+    """Seconds for which one of Atoll's own processes must run before its start counts as a success."""
     failures_max: int | None = 3
     """Failed starts in a row after which it is given up; None: never."""
     first_delay_s: float = 0.5
@@ -68,7 +70,7 @@ class Child:
     log: Path
     environ: Mapping[str, str]
     grace_s: float = 8.0
-    """Seconds between SIGTERM and SIGKILL for processes behind a wrapper, or if the launcher dies."""
+    """Seconds that the keeper allows between SIGTERM and SIGKILL."""
     backoff: Backoff = field(default_factory=Backoff)
     started_s: float = 0.0
     restart_at_s: float | None = None
@@ -93,7 +95,7 @@ class Child:
         self.events.clear()
         with open_log(self.log) as log:
             self._log_start_bytes = log.tell()
-            self._process, self._keeper_pipe = start_kept(
+            self._process, self._keeper_pipe = start_under_keeper(
                 self.command, self.grace_s, stdout=log, stderr=log, env=self.environ
             )
 

@@ -25,7 +25,7 @@ CUDA = "CUDA_VISIBLE_DEVICES"
 HIP = "HIP_VISIBLE_DEVICES"
 XPU = "ZE_AFFINITY_MASK"
 NO_PREALLOCATION = {"XLA_PYTHON_CLIENT_PREALLOCATE": "false"}
-"""Otherwise JAX takes most of a GPU's memory at its start."""
+"""Keeps JAX from taking most of a GPU's memory at its start."""
 DRIVERS = ("nvidiactl", "kfd", "dri", "dxg")
 """Device files of NVIDIA, AMD, Intel and WSL. If none exists, there is no need for the slow import of torch."""
 COUNT_GPUS = f"""import torch
@@ -96,7 +96,7 @@ def learner_environment(environ: Mapping[str, str], learner: int, learners: int)
 
 
 def with_own_output(command: Sequence[str], name: str) -> list[str]:
-    """Point `--output_dir` to the learner's own folder, so that every path that the script derives from it agrees."""
+    """Append the learner's name to the command's `--output_dir`, so that learners do not overwrite each other."""
     words = list(command)
     for index, (before, word) in enumerate(pairwise(command), 1):
         option, _, value = word.partition("=")

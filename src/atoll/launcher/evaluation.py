@@ -26,8 +26,8 @@ from atoll.launcher.handles.following import (
     ReadError,
     Reading,
     RunActivity,
+    explain_read_error,
     follow_models,
-    usual_explanation,
 )
 from atoll.launcher.handles.remote_run import RemoteRun
 from atoll.launcher.handles.stored_run import StoredRun
@@ -45,7 +45,7 @@ from atoll.storage.tape.records import Checkpoint, CheckpointKind
 
 POLL_S = 1.0
 COPIED_BYTES_MAX = 10**9
-"""Largest checkpoint in a bucket that is copied before its evaluation. The syncer rarely replaces larger ones."""
+"""A checkpoint in a bucket is copied before its evaluation only up to this size. Larger ones are rarely replaced."""
 
 
 def evaluate_run(run: StoredRun | RemoteRun, evaluator: Evaluator) -> None:
@@ -126,7 +126,7 @@ class StoreEvaluation:
         raise error
 
     def explain_wait(self, error: ReadError) -> str:
-        return usual_explanation(error)
+        return explain_read_error(error)
 
     def _evaluate(self, checkpoint: Checkpoint, *, is_final: bool) -> None:
         try:
@@ -198,14 +198,13 @@ def evaluate_checkpoint(
 def _keep_if_best(run: Location, saved: Checkpoint, model: Path) -> None:
     """Keep a model and its checkpoint unless an earlier one has a lower loss."""
     best = read_best(run)
-    if best is None or best.loss is None or saved.loss is None or saved.loss <= best.loss:
-        with (
-            contextlib.nullcontext(saved)
-            if saved.kind == CheckpointKind.BEST
-            else candidate_for_best(run, saved) as kept
-        ):
-            copy_model(model, run / "model" / BEST_FILE)
-            keep_best(run, kept)
+    if best is not None and best.loss is not None and saved.loss is not None and saved.loss > best.loss:
+        return
+    is_copied_already = saved.kind == CheckpointKind.BEST
+    copy = contextlib.nullcontext(saved) if is_copied_already else candidate_for_best(run, saved)
+    with copy as kept:
+        copy_model(model, run / "model" / BEST_FILE)
+        keep_best(run, kept)
 
 
 # ------------------------------------------------------------ with a ticket
@@ -213,20 +212,21 @@ def _keep_if_best(run: Location, saved: Checkpoint, model: Path) -> None:
 
 @contextlib.contextmanager
 def _scratch_folder() -> Iterator[Path]:
-    """Yield a folder in the current one, because /tmp may be small. Remove those of killed evaluations."""
+    """Yield a temporary folder in the working directory, because /tmp may be small. Also remove abandoned ones."""
     for lock in Path().glob(".eval-*/lock"):
         if not is_locked(lock):
             shutil.rmtree(lock.parent, ignore_errors=True)
     with TemporaryDirectory(prefix=".eval-", dir=Path.cwd()) as name:
         folder = Path(name)
+        # The file gets its name only once it is locked. Otherwise another evaluation could take it for abandoned.
         with (folder / "new").open("w") as lock_file:
             try_lock(lock_file.fileno())
-            (folder / "new").rename(folder / "lock")  # Another evaluation would delete the folder of an unlocked file.
+            (folder / "new").rename(folder / "lock")
             yield folder
 
 
 class RemoteEvaluation:
-    """Downloads each model when the syncer saves it as a checkpoint, so that a rollback can choose that one."""
+    """Evaluates models from a syncer. It downloads them at checkpoints, so that a rollback can return to them."""
 
     def __init__(self, run: RemoteRun, evaluator: Evaluator) -> None:
         from atoll.monitor.remote.run_watch import RunWatch
@@ -270,7 +270,7 @@ class RemoteEvaluation:
         return not self._watch.is_over
 
     def explain_wait(self, error: ReadError) -> str:
-        return usual_explanation(error)
+        return explain_read_error(error)
 
     def _should_skip(self, run_id: str, versions: list[Version]) -> bool:
         """Return whether a model was evaluated already, or is still the initial one."""

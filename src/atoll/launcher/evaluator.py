@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from atoll.errors import ConfigError
-from atoll.launcher.child import start_kept
+from atoll.launcher.child import start_under_keeper
 from atoll.launcher.keeper import shell_status
 from atoll.protocol.eval_faults import EvalFault, FaultKind
 
@@ -150,7 +150,7 @@ class Evaluator:
 @contextlib.contextmanager
 def _running(command: Sequence[str]) -> Iterator[subprocess.Popen[bytes]]:
     """Run a command until the end of the block. However this process ends, no rank of the command keeps its GPU."""
-    process, pipe = start_kept(command, GRACE_S, stdout=subprocess.PIPE)
+    process, pipe = start_under_keeper(command, GRACE_S, stdout=subprocess.PIPE)
     with process:
         try:
             yield process

@@ -45,7 +45,7 @@ def with_stored_options(options: Options, run: Location) -> Options:
     stored = _read_options(run)
     if _has_begun(run):
         stored = {name: value for name, value in stored.items() if name in NOT_IN_RUN_TOML}
-    if any(options.length()):  # A new length may have another unit.
+    if options.length().amount:  # A new length may have another unit.
         stored = {name: value for name, value in stored.items() if name not in Length._fields}
     if "init" in stored and _has_model(run):
         del stored["init"]

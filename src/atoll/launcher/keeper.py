@@ -20,7 +20,7 @@ import time
 PR_SET_PDEATHSIG = 1
 PR_SET_CHILD_SUBREAPER = 36
 REST_S = 3.0
-"""Seconds that processes have to end by themselves after the command has."""
+"""Seconds between SIGTERM and SIGKILL for processes that outlive the command."""
 ABANDONED_S = 10.0
 """Longest time for a shutdown after the launcher has died, because a new one may need the GPUs."""
 POLL_S = 0.05
@@ -173,7 +173,7 @@ class GracefulShutdown:
 
 
 def is_shell(pid: int) -> bool:
-    """Return whether a process is a shell. Its name would be that of its script, so this looks at its program."""
+    """Return whether a process is a shell. This checks the executable, because a shell takes its script's name."""
     try:
         return os.path.basename(os.readlink(f"/proc/{pid}/exe")) in SHELLS
     except OSError:

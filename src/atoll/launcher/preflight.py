@@ -15,8 +15,8 @@ from atoll.errors import ConfigError, RunError
 from atoll.launcher.process_registry import read_listening
 from atoll.protocol.channel import parse_address
 from atoll.syncer.options import DEFAULT_PORT
-from atoll.syncer.serving.credentials import ANYWHERE
 
+ALL_INTERFACES = "0.0.0.0"
 ANY_PORT = 0
 """Lets the system choose a free port."""
 
@@ -56,27 +56,35 @@ def claim_run(run: Location) -> int:
     return fd
 
 
-def where_to_listen(run: Location, listen: str | None, warn: Callable[[str], None] | None = None) -> tuple[str, int]:
-    """Return host and port of the run's syncer, from `--listen` if it was given.
+def where_to_listen(
+    run: Location, listen: str | None, on_new_port: Callable[[str], None] | None = None
+) -> tuple[str, int]:
+    """Return host and port of the run's syncer. A continued run keeps its port, so that its learners find it.
 
-    A continued run keeps its port, so that its learners find it. If that port is in use, the run takes another one and
-    calls `warn`. Without `warn`, it raises RunError.
+    Args:
+        run: The run's directory or bucket.
+        listen: The value of `--listen`, if it was given.
+        on_new_port: Allows another port if the previous one is in use, and then receives a warning.
+
+    Raises:
+        RunError: The port cannot be opened.
     """
-    host, port = _default_address(run, warn) if listen is None else parse_address(listen, "listen")
+    host, port = _default_address(run, on_new_port) if listen is None else parse_address(listen, "listen")
     check_port("listen port", host, port)
     if port == ANY_PORT:
         port = free_port(host)
     return host, port
 
 
-def _default_address(run: Location, warn: Callable[[str], None] | None) -> tuple[str, int]:
+def _default_address(run: Location, on_new_port: Callable[[str], None] | None) -> tuple[str, int]:
+    """Return the address of the run's last start, or the default for a new run. See `where_to_listen`."""
     previous = read_listening(run)
     if previous is None:
-        host = ANYWHERE[0]
-        return host, DEFAULT_PORT if _reserve(host, DEFAULT_PORT) else ANY_PORT
-    host = previous.host if _is_own_host(previous.host) else ANYWHERE[0]
-    if warn is not None and not _is_free(host, previous.port):
-        warn(
+        port = DEFAULT_PORT if _reserve(ALL_INTERFACES, DEFAULT_PORT) else ANY_PORT
+        return ALL_INTERFACES, port
+    host = previous.host if _is_own_host(previous.host) else ALL_INTERFACES
+    if on_new_port is not None and not _is_free(host, previous.port):
+        on_new_port(
             f"port {previous.port} is in use, so this run listens at another one; "
             "other machines need the new line below"
         )
@@ -85,7 +93,11 @@ def _default_address(run: Location, warn: Callable[[str], None] | None) -> tuple
 
 
 def shard_ports(host: str, port: int, shards: int) -> list[int]:
-    """Return the shards' ports. If possible they follow the syncer's two, so that a provider can forward them."""
+    """Return the shards' ports.
+
+    The syncer uses `port`, and the next one for WebSocket. The shards take the following ports if these are free, so
+    that the user can open or forward a single range.
+    """
     if shards <= 1:
         return []  # The syncer runs a single shard itself.
     ports = list(range(port + 2, port + 2 + shards))

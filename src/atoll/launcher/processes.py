@@ -41,7 +41,7 @@ class Processes:
 
     def syncer(self, options: RunOptions) -> Child:
         """Return the syncer, which continues an existing run."""
-        words = ("--run", str(self.run_dir), "--quiet", *forwarded(options))
+        words = ("--run", str(self.run_dir), "--quiet", *syncer_arguments(options))
         return self._child(SYNCER, atoll_command("syncer", *words), first_delay_s=0.05)
 
     def shards(self, syncer_address: str, host: str, ports: Sequence[int]) -> list[Child]:
@@ -104,7 +104,7 @@ def atoll_command(*words: str) -> list[str]:
     return [sys.executable, "-P", "-m", "atoll", *words]
 
 
-def forwarded(options: RunOptions) -> Iterator[str]:
+def syncer_arguments(options: RunOptions) -> Iterator[str]:
     """Yield the words for `atoll syncer` that repeat these options."""
     for field in fields(RunOptions):
         value = getattr(options, field.name)

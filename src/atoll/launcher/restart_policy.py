@@ -46,7 +46,7 @@ class ScriptExit:
     earlier_failures: int = 0
     """Starts in a row that have brought no merge."""
     may_be_excused: bool = True
-    """Whether a preemption is forgiven. It is not once starts without a merge have taken too long."""
+    """Whether the endings in EXCUSED are still forgiven. That stops after a long time without any merge."""
     has_local_syncer: bool = False
 
 
@@ -72,7 +72,7 @@ def decide(facts: ScriptExit) -> RestartDecision:
             return RestartDecision(Action.GIVE_UP, ending)
         case Ending.MISTAKE if not facts.has_trained:  # Later on, one bad batch could cause these errors.
             return RestartDecision(Action.GIVE_UP, ending)
-        case Ending.SYNCER_ABSENT_AT_END if not facts.has_local_syncer:  # A local syncer restarts, and needs it.
+        case Ending.SYNCER_ABSENT_AT_END if not facts.has_local_syncer:  # A local syncer would come back.
             return RestartDecision(Action.GIVE_UP, ending)
     failures = _count_failures(facts, ending)
     if failures >= FAILURES_MAX:

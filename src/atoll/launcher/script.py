@@ -22,7 +22,7 @@ JOIN_SLOW_S = 600.0
 ADVICE_AFTER_S = 5.0
 """Seconds that a script has to join after an optimizer step. It may only be warming up."""
 HOOKLESS_S = 20.0
-"""Seconds before that notice if the command has replaced PYTHONPATH, so that Atoll cannot attach."""
+"""Replaces JOIN_SLOW_S if the command has overwritten PYTHONPATH, which keeps Atoll from attaching."""
 SILENT_NOTICE_S = 300.0
 ADD_JOIN = (
     "Atoll attaches to torchtitan, Megatron, MaxText, Hugging Face's Trainer and Lightning; any other script must call "

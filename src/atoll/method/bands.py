@@ -20,17 +20,17 @@ from atoll.tensors.layout import PARAMETER, PYTORCH, Fragment, Layout, TensorSpe
 BAND_ROWS = (64, 128, 256, 512, 1024)
 """The widths from which a syncer chooses."""
 FIRST_ROWS = 128
-"""The width with which a run begins. Its bands take about as long as the rest of a merge."""
+"""Band width at the start of a run. At this width, orthogonalization takes about half of a merge's time."""
 BAND_VALUES_MAX = 2**24
 """Longer bands are cut, so that one embedding does not keep all other cores waiting."""
 SHARE_ENOUGH = 1 / 4
 """The syncer warns if bands cover less than this share of the shorter side. That is 1,024 rows of 4,096."""
+
+# Measured costs of orthogonalization. Only their ratios matter. A band [rows, length] takes
+#     rows * length * (PASS_NS + PRODUCT_NS * rows) + DECOMPOSITION_NS * rows^3
 PASS_NS = 6.0
-"""Measured time per value. Only the ratios of these three times matter."""
 PRODUCT_NS = 0.07
-"""Measured time per value and row."""
 DECOMPOSITION_NS = 0.5
-"""Measured time per cubed number of rows."""
 
 
 class Matrices(NamedTuple):
@@ -44,9 +44,10 @@ class Matrices(NamedTuple):
 
 
 class Band(NamedTuple):
-    """A band of the tensor that begins at `start` of its fragment."""
+    """The location of one band within a fragment."""
 
     start: int
+    """Index of the tensor's first value in the flat fragment."""
     matrices: Matrices
     selection: tuple[int, slice, int, slice, int]
     """Index into the five axes of `matrices`."""
@@ -62,10 +63,10 @@ class Band(NamedTuple):
 def matrices_of(tensor: TensorSpec) -> Matrices | None:
     """Return the matrices of a tensor or of a slice of it; None if it is not orthogonalized.
 
-    A shape does not say whether it is a convolution, a set of attention heads, or a stack of layers or experts. Apart
-    from the declared `stack_axes`, the split with the largest possible rank is right for the layouts of PyTorch and
-    Flax. In Flax, the first dimension counts rows only if it is the largest, so that stacked adapters of low rank stay
-    apart too.
+    A tensor with more than two axes may be a convolution, a set of attention heads, or a stack of layers or experts,
+    and its shape does not say which. So this function ignores the declared `stack_axes`, and reshapes the other axes to
+    the matrices with the longest shorter side. For example, a convolution [64, 32, 3, 3] is one matrix of 64 x 288, and
+    experts [8, 512, 2048] are eight matrices of 512 x 2048.
     """
     whole = tensor.whole
     axes = _matrix_axes(whole)
@@ -73,6 +74,7 @@ def matrices_of(tensor: TensorSpec) -> Matrices | None:
         return None
 
     def split(shape: tuple[int, ...], row_axis: int, column_axis: int) -> Matrices:
+        """Use one axis for the rows. The columns extend from `column_axis` to the next stack axis, or to the end."""
         columns_end = min((axis for axis in whole.stack_axes if axis > column_axis), default=len(shape))
         borders = (0, row_axis, row_axis + 1, column_axis, columns_end, len(shape))
         return Matrices(*(prod(shape[low:high]) for low, high in pairwise(borders)))
@@ -84,7 +86,11 @@ def matrices_of(tensor: TensorSpec) -> Matrices | None:
 
 
 def _matrix_axes(tensor: TensorSpec) -> list[int]:
-    """Return the axes that may count rows or columns."""
+    """Return the axes that may count rows or columns.
+
+    In Flax, the first of three or more axes is taken for a stack unless it is the largest. Otherwise, a stack of
+    low-rank adapters would be mistaken for a single matrix.
+    """
     axes = [axis for axis in range(len(tensor.shape)) if axis not in tensor.stack_axes]
     if tensor.framework != PYTORCH and len(axes) > 2:
         sizes = [tensor.shape[axis] for axis in axes]
@@ -113,7 +119,7 @@ def _split_evenly(size: int, count: int) -> list[slice]:
 
 
 def bands_of(fragment: Fragment, band_rows: int) -> Iterator[Band]:
-    """Yield the bands of a fragment. Those of one matrix are nearly equal, and cover it exactly."""
+    """Yield the bands of a fragment. The bands of a matrix have nearly equal sizes, and cover it exactly."""
     for tensor, start, _ in fragment.offsets():
         matrices = matrices_of(tensor)
         if matrices is None:
@@ -139,13 +145,13 @@ def _all_matrices(layout: Layout) -> Iterator[Matrices]:
 
 
 class BandCost(NamedTuple):
-    """Estimated CPU time of orthogonalization, for comparison with that of other widths."""
+    """Estimated CPU time of orthogonalization. It only serves to compare band widths."""
 
     per_merge: float
     longest_band: float
 
     def span(self, threads: int) -> float:
-        """Return the wall time of a merge. One thread does all the work of a band."""
+        """Return the wall time of a merge. Threads cannot share a band, so the longest band is a lower bound."""
         return max(self.per_merge / threads, self.longest_band)
 
 

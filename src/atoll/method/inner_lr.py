@@ -18,19 +18,20 @@ from math import sqrt
 
 WARMUP_STEPS = 10
 ROUNDS_MIN = 16
-"""With fewer rounds, a fleet that lacks steps clearly falls behind the recipe."""
+"""A run with at most this many rounds raises its learning rate by the whole shortfall (power = 1)."""
 STEPS_MIN = 192
-"""With fewer steps, a recipe with a low learning rate can fall behind even at the shortest interval."""
+"""A run with at most this many steps per learner also gets power = 1, however short its interval is."""
 FADE_FROM_STEPS = 256
 FADE_TO_STEPS = 768
-"""In a long run, the outer momentum makes up for the missing steps, and a raise would harm a tuned recipe."""
+"""The raise fades out between these two run lengths, in steps per learner. In a long run, the outer momentum makes up
+for the missing steps, and a higher learning rate would harm a tuned recipe."""
 
 
 def warmup_factor(steps: int, progress_at_join: float) -> float:
     """Return the factor for a fresh optimizer that has made `steps` steps (R45).
 
-    Adam's first steps move every weight by the whole learning rate. At the start of a run, the script's own schedule
-    takes care of that.
+    A late learner warms up, because Adam's first steps move every weight by the whole learning rate. A learner that
+    joins at the start of the run already has the warm-up of its script's schedule.
     """
     return min(1.0, (steps + 1) / WARMUP_STEPS) if progress_at_join else 1.0
 
@@ -53,9 +54,16 @@ def lr_factor(shortfall: float, steps: float, interval: int, most: float) -> flo
 
 
 def length_factor(shortfall: float, rounds: float, factor: float) -> float:
-    """Estimate how many times longer a run must be to match a cautious recipe, if its learning rate is `factor` higher.
+    """Estimate how many times longer the run would have to be to reach the recipe's loss. Used only for advice.
 
-    The result never exceeds the shortfall, because each learner would then make all of the recipe's steps.
+    The estimate assumes the worst case: the recipe's learning rate is so low that progress is proportional to
+    steps * learning rate.
+
+    Args:
+        shortfall: The recipe's steps, divided by each learner's steps. The result never exceeds it.
+        rounds: The number of rounds in the whole run.
+        factor: The factor by which Atoll already raises the learning rate.
     """
-    momentum_gain = max(1.0, sqrt(4 * rounds / ROUNDS_MIN))
+    # A rule of thumb: the outer momentum doubles the progress of a run with ROUNDS_MIN rounds.
+    momentum_gain = max(1.0, 2 * sqrt(rounds / ROUNDS_MIN))
     return min(shortfall, shortfall / factor / momentum_gain)

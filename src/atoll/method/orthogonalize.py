@@ -1,4 +1,4 @@
-"""Orthogonalizes a merged delta, so that a few sharp directions no longer limit the outer step.
+"""Orthogonalizes a merged delta, so that its few largest singular values no longer dominate the outer step.
 
     X = U S V^T        X' = U S^(1 - power) V^T, scaled to the Frobenius norm of X
 
@@ -13,13 +13,14 @@ from math import sqrt
 import numpy as np
 
 NOISE_FLOOR = 0.01
-"""Singular values far below this share of the largest are not amplified. Rounding to bf16 stays below 0.002."""
+"""Singular values far below this share of the largest one count as noise, and are not amplified. For comparison, the
+noise from rounding to bf16 stays below 0.002."""
 UPDATE_RATIO_FROM = 0.003
 UPDATE_RATIO_TO = 0.02
 """Range of |delta| / |weights| over which orthogonalization fades in, if `update_ratio_gate` is set."""
 COSINE_FROM = 0.5
 COSINE_TO = 0.8
-"""Range of cos(delta, momentum) over which orthogonalization fades out. Tuned pretraining stays below it."""
+"""Range of cos(delta, momentum) over which orthogonalization fades out. A tuned pretraining has lower cosines."""
 MOMENTUM_MIN = 1e-12
 """Norm below which momentum counts as zero. An idle expert's momentum decays until its squares underflow."""
 BLOCK_VALUES = 2**18
@@ -29,9 +30,10 @@ BLOCK_LENGTH_MIN = 2048
 def orthogonalize(band: np.ndarray, momentum: np.ndarray, power: float) -> None:
     """Orthogonalize an fp32 view [rows, length] in place. Nothing changes if the decomposition fails.
 
-    A value stays zero if its momentum is zero too, because a weight that has never moved may be masked or pruned. The
-    zeros of quantization differ from merge to merge, so they do have momentum. Time and memory are least if
-    rows <= length.
+    Pruned weights must stay pruned. So a value that is zero in both `band` and `momentum` remains zero. A value that
+    quantization has rounded to zero still has momentum from earlier merges, and may move.
+
+    Pass the band with rows <= length, which takes the least time and memory.
     """
     with np.errstate(all="ignore"):
         dense_blocks = (_dense(block) for block in _blocks(band))
@@ -71,7 +73,10 @@ def _dot(a: np.ndarray, b: np.ndarray) -> float:
 
 
 def _mixer(gram: np.ndarray, power: float) -> np.ndarray | None:
-    """Return the matrix that orthogonalizes X from the left, given X X^T; None if X is zero or not finite."""
+    """Return M = U diag(gains) U^T, so that M @ X is the orthogonalized band; None if X is zero or not finite.
+
+    `gram` is X X^T = U S^2 U^T, which is far cheaper to decompose than X.
+    """
     if not 0 < np.trace(gram) < np.inf:
         return None
     try:
@@ -86,7 +91,8 @@ def _mixer(gram: np.ndarray, power: float) -> np.ndarray | None:
 def _gains(squares: np.ndarray, power: float) -> np.ndarray:
     """Return the factor of each singular value, given their squares in ascending order.
 
-    The floor is smooth, so that rounding errors cannot flip the result.
+    A singular value s, relative to the largest, gets the factor s^-power. Around NOISE_FLOOR, that factor fades
+    smoothly to 1, so that a rounding error cannot cause a jump. Finally, all factors are scaled to preserve the norm.
     """
     relative = np.maximum(squares.astype(np.float64) / squares[-1], 1e-30)
     is_signal = relative**2 / (relative**2 + NOISE_FLOOR**4)
@@ -97,10 +103,13 @@ def _gains(squares: np.ndarray, power: float) -> np.ndarray:
 
 
 def strength(band: np.ndarray, momentum: np.ndarray, weights: np.ndarray | None = None) -> float:
-    """Return how much to orthogonalize a band, from 0 to 1. Without `weights`, the update ratio does not count.
+    """Return how much to orthogonalize a band, from 0 (not at all) to 1 (fully).
 
-    A band that keeps its direction from round to round, or barely moves its weights in a fine-tuning, is limited by the
-    learning rate, not by sharp directions. Orthogonalization would only slow it down.
+    Orthogonalization would slow down training that is limited only by its learning rate. There are two signs of that,
+    and each lowers the result:
+
+    - The band points in the direction of its momentum, round after round.
+    - The band is tiny compared to its `weights`, as in a fine-tuning. This check is skipped if `weights` is None.
     """
 
     def dot(a: np.ndarray, b: np.ndarray) -> np.float64:

@@ -37,7 +37,7 @@ class MergeRule(NamedTuple):
     coefficients: Callable[[Sequence[float], Sequence[float]], Sequence[float]]
     """(shares, norms) -> one factor per contribution."""
     gain: Callable[[Sequence[float], Sequence[float], float], float] | None
-    """(shares, norms, norm of the weighted sum) -> factor of the sum. None: 1, which saves a pass over the bytes."""
+    """(shares, norms, norm of the weighted sum) -> factor on the sum. With None, the sum is not scaled."""
     schedule: Schedule
     orthogonalizes: bool = False
     """Whether each matrix of the result is orthogonalized (orthogonalize.py)."""
@@ -61,36 +61,44 @@ def _mean_direction(shares: Sequence[float], norms: Sequence[float]) -> Sequence
     return [share / norm if norm else 0.0 for share, norm in zip(shares, norms, strict=True)]
 
 
-def _to_mean_norm(shares: Sequence[float], norms: Sequence[float], sum_norm: float) -> float:
-    """Scale the sum to the mean norm, so that noise does not shorten the step: RDA of arXiv 2604.21428."""
+def _rda_gain(shares: Sequence[float], norms: Sequence[float], sum_norm: float) -> float:
+    """Return the factor that gives the merged delta the mean norm of the deltas, so that noise does not shorten it.
+
+    This is radial-directional averaging (RDA) of arXiv 2604.21428.
+    """
     mean = 0.0
     for share, norm in zip(shares, norms, strict=True):
         mean = mean + share * norm
     return mean / sum_norm if sum_norm >= CANCELLED_BELOW else 0.0
 
 
-def _toward_mean_norm(shares: Sequence[float], norms: Sequence[float], sum_norm: float) -> float:
-    """Scale the sum toward the mean norm, treating its own norm as at least 1/sqrt(n).
+def _capped_rda_gain(shares: Sequence[float], norms: Sequence[float], sum_norm: float) -> float:
+    """Return RDA's factor, but no more than independent deltas would get.
 
-    That is the norm for n independent deltas. A smaller one means that they conflict, or contain only weight decay.
+    The sum is a weighted mean of n unit vectors. If they are independent, its norm is 1/sqrt(n). A shorter sum means
+    that the deltas conflict, or contain only weight decay, so it should not be amplified further.
     """
-    return _to_mean_norm(shares, norms, max(sum_norm, 1 / sqrt(effective_learners(shares))))
+    independent_norm = 1 / sqrt(effective_learners(shares))
+    return _rda_gain(shares, norms, max(sum_norm, independent_norm))
 
 
-def _warming_up(learners: float, rounds: float, progress: float) -> tuple[float, float]:
+def _default_schedule(learners: float, rounds: float, progress: float) -> tuple[float, float]:
     """Return the default schedule's rates. More learners average out more noise, which allows more momentum."""
-    warm = min(1.0, rounds / WARMUP_ROUNDS)
+    warmup_share = min(1.0, rounds / WARMUP_ROUNDS)
     momentum = min(MOMENTUM_MAX, 1 - (1 - MOMENTUM_ONE) / sqrt(sqrt(learners)))
-    return LR_FIRST + warm * (LR - LR_FIRST), warm * momentum
+    lr = LR_FIRST + warmup_share * (LR - LR_FIRST)
+    return lr, warmup_share * momentum
 
 
-def _constant(*, lr: float, momentum: float) -> Schedule:
+def _constant_schedule(*, lr: float, momentum: float) -> Schedule:
     return lambda learners, rounds, progress: (lr, momentum)
 
 
 MERGE_RULES = {
-    "orthogonalize": MergeRule(_mean_direction, _toward_mean_norm, _warming_up, orthogonalizes=True, decays_once=True),
-    "rda": MergeRule(_mean_direction, _to_mean_norm, _constant(lr=0.7, momentum=0.5), averages_embeddings=True),
-    "average": MergeRule(_mean, None, _constant(lr=1.0, momentum=0.0)),
+    "orthogonalize": MergeRule(
+        _mean_direction, _capped_rda_gain, _default_schedule, orthogonalizes=True, decays_once=True
+    ),
+    "rda": MergeRule(_mean_direction, _rda_gain, _constant_schedule(lr=0.7, momentum=0.5), averages_embeddings=True),
+    "average": MergeRule(_mean, None, _constant_schedule(lr=1.0, momentum=0.0)),
 }
 """Atoll's rule, the paper's, and plain averaging of the learners' models."""

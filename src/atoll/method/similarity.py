@@ -1,7 +1,7 @@
 """Compares the contributions to one slot with each other, in direction and in norm.
 
-Sound learners agree less as models grow and training goes on, so a learner is compared with its peers, never with a
-constant. All learners of a site share one vote, and none of them is compared with its own site.
+Even healthy learners agree less as models grow and training goes on. So a learner is compared with the other sites,
+and never with a fixed threshold. Each site counts once, however many learners it has.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from typing import NamedTuple
 import numpy as np
 
 SITES_MIN = 3
-"""Sites needed to single out a faulty one. Near a minimum, even the deltas of two sound sites are opposed."""
+"""Sites needed to single out a faulty one. Near a minimum, even the deltas of two healthy sites point apart."""
 NORM_RATIO_MAX = 1.5
 """A delta with more than this many times its expected norm is clipped to that norm."""
 
@@ -24,12 +24,12 @@ class Direction(NamedTuple):
     """The direction of one contribution."""
 
     voter: str
-    """The site whose vote this contribution shares."""
+    """The learner's site."""
     unit: np.ndarray
     """The delta's sketch, scaled to length 1."""
     tokens: float
     votes: bool = True
-    """Whether the others are compared with it."""
+    """Whether this contribution serves as a reference for the other sites."""
 
 
 class Similarity(NamedTuple):
@@ -38,46 +38,72 @@ class Similarity(NamedTuple):
     own: float
     """Mean cosine with the other sites."""
     expected: float | None
-    """Mean cosine among the other sites, reduced if its token count differs from theirs; None with fewer than two."""
+    """The value that `own` should have: the mean cosine among the other sites, reduced if this contribution has more or
+    fewer tokens than theirs. None if there are fewer than two other sites."""
+
+
+class _SiteSums(NamedTuple):
+    """Sums over some sites. Subtracting one site from the total gives its peers, without visiting every pair."""
+
+    sites: int
+    direction: np.ndarray
+    """Sum of the sites' directions. A site's direction is the mean of its learners' unit vectors."""
+    squared_length: float
+    """Sum of the squared lengths of these directions."""
+    root_tokens: float
+    """Sum of each site's mean sqrt(tokens)."""
+
+    def without(self, site: _SiteSums) -> _SiteSums:
+        return _SiteSums(
+            sites=self.sites - site.sites,
+            direction=self.direction - site.direction,
+            squared_length=self.squared_length - site.squared_length,
+            root_tokens=self.root_tokens - site.root_tokens,
+        )
 
 
 def similarities(directions: Sequence[Direction]) -> list[Similarity | None]:
-    """Return the similarity of each contribution; None if no other site votes. The work is linear in their number."""
-    by_voter = defaultdict(list)
+    """Return the similarity of each contribution, or None where no other site serves as a reference."""
+    by_site = defaultdict(list)
     for direction in directions:
         if direction.votes:
-            by_voter[direction.voter].append(direction)
-    votes = {}
-    squared_lengths = {}
-    # A delta with few tokens is noisy, and one with many steps travels farther. Both lower its cosines with the others.
-    strengths = {}
-    for voter, members in by_voter.items():
-        vote = np.mean([member.unit for member in members], axis=0)
-        votes[voter] = vote
-        squared_lengths[voter] = _dot(vote, vote)
-        strengths[voter] = fmean(sqrt(member.tokens) for member in members)
-    vote_sum = np.sum(list(votes.values()), axis=0)
-    squared_length_sum = sum(squared_lengths.values())
-    strength_sum = sum(strengths.values())
+            by_site[direction.voter].append(direction)
+    sites = {name: _sums_of_site(members) for name, members in by_site.items()}
+    total = _SiteSums(
+        sites=len(sites),
+        direction=np.sum([site.direction for site in sites.values()], axis=0),
+        squared_length=sum(site.squared_length for site in sites.values()),
+        root_tokens=sum(site.root_tokens for site in sites.values()),
+    )
+    results = []
+    for direction in directions:
+        own_site = sites.get(direction.voter)
+        peers = total if own_site is None else total.without(own_site)
+        results.append(_compare(direction, peers))
+    return results
 
-    def compare_with_peers(direction: Direction) -> Similarity | None:
-        voter = direction.voter
-        peers = len(votes) - 1 if voter in votes else len(votes)
-        if peers == 0:
-            return None
-        peer_sum = vote_sum - votes.get(voter, 0.0)
-        own_cosine = _dot(direction.unit, peer_sum) / peers
-        if peers < SITES_MIN - 1:
-            return Similarity(own_cosine, expected=None)
-        # |sum of votes|^2 is the sum of their squared lengths plus the dot products of all ordered pairs.
-        pair_sum = _dot(peer_sum, peer_sum) - squared_length_sum + squared_lengths.get(voter, 0.0)
-        peer_cosine = pair_sum / (peers * (peers - 1))
-        own_strength = sqrt(direction.tokens)
-        peer_strength = (strength_sum - strengths.get(voter, 0.0)) / peers
-        expected = peer_cosine * min(own_strength, peer_strength) / max(own_strength, peer_strength)
-        return Similarity(own_cosine, expected)
 
-    return [compare_with_peers(direction) for direction in directions]
+def _sums_of_site(members: Sequence[Direction]) -> _SiteSums:
+    direction = np.mean([member.unit for member in members], axis=0)
+    root_tokens = fmean(sqrt(member.tokens) for member in members)
+    return _SiteSums(sites=1, direction=direction, squared_length=_dot(direction, direction), root_tokens=root_tokens)
+
+
+def _compare(own: Direction, peers: _SiteSums) -> Similarity | None:
+    """Compare one contribution with the other sites."""
+    if peers.sites == 0:
+        return None
+    own_cosine = _dot(own.unit, peers.direction) / peers.sites
+    if peers.sites < SITES_MIN - 1:
+        return Similarity(own_cosine, expected=None)
+
+    # |a + b + ...|^2 is the sum of the squared lengths, plus the dot products of all ordered pairs.
+    pair_sum = _dot(peers.direction, peers.direction) - peers.squared_length
+    peer_cosine = pair_sum / (peers.sites * (peers.sites - 1))
+
+    # A delta from few tokens is noisier than its peers, and a delta from many travels farther. Both lower the cosine.
+    smaller, larger = sorted([sqrt(own.tokens), peers.root_tokens / peers.sites])
+    return Similarity(own_cosine, expected=peer_cosine * smaller / larger)
 
 
 def _dot(a: np.ndarray, b: np.ndarray) -> float:
@@ -99,7 +125,7 @@ GROWTHS: tuple[Callable[[Size], float], ...] = (
     lambda size: sqrt(size.tokens),  # steps that straighten as the batch grows, as with Adam
     lambda size: size.steps / sqrt(size.tokens),  # noise that grows as the batch shrinks, as with SGD
 )
-"""Ways in which the norm of a sound delta can depend on its steps and tokens."""
+"""Ways in which the norm of a healthy delta can depend on its steps and tokens."""
 
 
 def norm_ratios(sizes: Sequence[Size]) -> list[float]:
@@ -113,19 +139,27 @@ def norm_ratios(sizes: Sequence[Size]) -> list[float]:
         by_voter[size.voter].append(size)
     if len(by_voter) < SITES_MIN:
         return [1.0] * len(sizes)
-    estimates = []
-    for growth in GROWTHS:
-        rates = {}
-        for voter, members in by_voter.items():
-            rates[voter] = median_high(member.norm / growth(member) for member in members)
-        peer_rates = _medians_of_others(rates)
-        estimates.append([peer_rates[size.voter] * growth(size) for size in sizes])
+    estimates = [_predict_norms(sizes, by_voter, growth) for growth in GROWTHS]
     expected_norms = [max(column) for column in zip(*estimates, strict=True)]
     return [size.norm / expected if expected else 1.0 for size, expected in zip(sizes, expected_norms, strict=True)]
 
 
+def _predict_norms(
+    sizes: Sequence[Size], by_site: dict[str, list[Size]], growth: Callable[[Size], float]
+) -> list[float]:
+    """Predict each contribution's norm from the other sites, assuming that norms are proportional to `growth`."""
+    rates = {}
+    for site, members in by_site.items():
+        rates[site] = median_high(member.norm / growth(member) for member in members)
+    peer_rates = _medians_of_others(rates)
+    return [peer_rates[size.voter] * growth(size) for size in sizes]
+
+
 def _medians_of_others(values: dict[str, float]) -> dict[str, float]:
-    """Return for each key the high median of all other values, so that one idle site cannot get a sound one clipped."""
+    """Return for each key the median of all other keys' values.
+
+    Of two middle values, the higher counts. Otherwise one site with a tiny norm could get a healthy site clipped.
+    """
     ordered = sorted(values, key=lambda key: values[key])
     middle = (len(ordered) - 1) // 2
     medians = {}

@@ -1,6 +1,7 @@
-"""Compares a learner's tokens per step with the run's batch, which is 0 while unknown.
+"""Compares a learner's tokens per step with the *run's batch*: the tokens that count as one step of the run.
 
-Steps are measured in the run's batch, so that a learner with small, quick steps does not shorten the run (R32).
+A learner with a smaller batch needs several steps for one step of the run, so its quick steps do not shorten the run
+(R32). In all functions here, `batch_tokens` is the run's batch, or 0 while that is unknown.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ UNITS_FACTOR = 100
 SIMILAR_FACTOR = 1.5
 """Ratio below which two batches count as equal, because padding makes them vary."""
 STRIDE_MAX = 1000
-"""Limit that keeps the waits of a slot bounded, whatever a learner reports."""
+"""Most steps of a learner per step of the run. Without a limit, a tiny batch could keep a slot waiting forever."""
 
 
 def stride_of(own_tokens: float, batch_tokens: float) -> int:
@@ -23,7 +24,10 @@ def stride_of(own_tokens: float, batch_tokens: float) -> int:
 
 
 def token_worth(own_tokens: float, batch_tokens: float) -> float:
-    """Return the factor of a learner's tokens in weights and budget: 1, unless it seems to count another unit."""
+    """Return how much each of a learner's tokens counts in merge weights and in the token budget.
+
+    That is normally 1. A batch far above the run's is probably in another unit, and counts as just one batch.
+    """
     if batch_tokens > 0 and own_tokens > UNITS_FACTOR * batch_tokens:
         return batch_tokens / own_tokens
     return 1.0

@@ -43,27 +43,27 @@ def decode(decay: bytes) -> np.ndarray:
 
 
 def is_valid(decay: bytes, parameters: int) -> bool:
-    """Return whether `decay` is empty, or has a share from 0 to 1 for each of so many parameters."""
+    """Return whether `decay` is empty, or has a share from 0 to 1 for each parameter."""
     if len(decay) not in (0, parameters * WIRE.itemsize):
         return False
     shares = decode(decay)
     return bool(np.all((shares >= 0) & (shares <= 1)))
 
 
-def subtract(whole: bytes, sent: bytes) -> bytes:
-    """Return the decay that a later capture adds to an earlier one from the same anchor."""
-    if not whole or not sent:
-        return whole
-    added: np.ndarray = np.maximum(decode(whole) - decode(sent), 0)
+def subtract(later: bytes, earlier: bytes) -> bytes:
+    """Return the decay between two captures of a fragment, given each capture's decay since their common anchor."""
+    if not later or not earlier:
+        return later
+    added: np.ndarray = np.maximum(decode(later) - decode(earlier), 0)
     return added.tobytes()
 
 
 def plausible(decay: float, delta_norm: float, anchor_norm: float) -> float:
-    """Cap a reported decay at |delta| / |anchor|. Nothing else checks it, and a false value could erase the model."""
+    """Cap a reported decay at the tensor's relative change, so that a false report cannot erase the model."""
     return min(decay, delta_norm / anchor_norm) if anchor_norm else 0.0
 
 
 def kept_share(shares: Sequence[float], decays: Sequence[float], scale: float) -> float:
-    """Return the factor that a merge applies to a tensor."""
+    """Return the share of a tensor that remains after the weight decay of one merge."""
     mean_decay = fsum(share * decay for share, decay in zip(shares, decays, strict=True))
     return max(0.0, 1 - scale * mean_decay)

@@ -33,14 +33,14 @@ FRESH_ROUNDS = 6
 
 
 class Work(NamedTuple):
-    """The size of one contribution."""
+    """The amount of training in one contribution."""
 
     steps: int
     tokens: int
     rounds: float
-    """Rounds since its learner was last merged into this fragment, or joined; at least 1."""
+    """Rounds since the learner was last merged into this fragment, or joined; at least 1."""
     data_weight: float = 0.0
-    """Weight of its private data; 0: shared data."""
+    """Weight of the learner's private data, or 0 if the learners share their data."""
     norm: float = 1.0
     """Norm of the delta, multiplied by `Contribution.clip`."""
 
@@ -51,7 +51,7 @@ class Absent(NamedTuple):
     last: Work
     """Its newest merged contribution to this fragment."""
     rounds: float
-    """Rounds that its next contribution will span at least."""
+    """Lower bound on the rounds of training in the learner's next contribution."""
 
 
 class Weighted(NamedTuple):

@@ -10,7 +10,7 @@ from typing import Any, cast
 
 import grpc
 
-from atoll.network.route import HopError, Route, find_route
+from atoll.network.route import Hop, HopError, Route, find_route
 from atoll.network.tunnel import in_background
 from atoll.protocol.channel import Options, addresses_in, credentials_of, format_address, on_host_of
 from atoll.protocol.ticket import Access
@@ -26,11 +26,11 @@ OWN_STATUSES = (
     grpc.StatusCode.FAILED_PRECONDITION,
     grpc.StatusCode.RESOURCE_EXHAUSTED,
 )
-"""Statuses whose text a server of Atoll wrote."""
+"""Status codes whose details come from Atoll's server instead of gRPC, and can be shown to the user."""
 
 
 class Endpoint:
-    """A syncer or shard. The route to it is searched for the first channel, and again after a failure."""
+    """A syncer or shard. Its route is found when the first channel opens, and again after a failure."""
 
     def __init__(self, access: Access) -> None:
         self.access = access
@@ -72,19 +72,19 @@ class Endpoint:
     def failure(self, code: grpc.StatusCode, details: str | None) -> HopError:
         """Explain how a call ended, without gRPC's own text. After a network error, the route is searched again."""
         if code is grpc.StatusCode.UNAUTHENTICATED:
-            return HopError("ticket", NO_TOKEN, final=True)
+            return HopError(Hop.TICKET, NO_TOKEN, final=True)
         if code is grpc.StatusCode.PERMISSION_DENIED:
-            return HopError("ticket", one_line(details or ""), final=True)
+            return HopError(Hop.TICKET, one_line(details or ""), final=True)
         if code is grpc.StatusCode.UNIMPLEMENTED:
-            return HopError("syncer", "the server there is not a syncer; is it a shard, or another service?")
+            return HopError(Hop.SYNCER, "the server there is not a syncer; is it a shard, or another service?")
         if code is grpc.StatusCode.OK:
             return HopError(
-                "syncer", "it closed the connection: it is exiting, or a newer connection replaced this one"
+                Hop.SYNCER, "it closed the connection: it is exiting, or a newer connection replaced this one"
             )
         if code in OWN_STATUSES:
-            return HopError("syncer", one_line(details or ""))
+            return HopError(Hop.SYNCER, one_line(details or ""))
         self._search = None
-        return HopError("TCP", "the connection was interrupted")
+        return HopError(Hop.TCP, "the connection was interrupted")
 
     def _start_search(self) -> Future[tuple[Route, str]]:
         """Return the running or successful search for a route, or else start a new one."""
@@ -102,7 +102,7 @@ class Endpoint:
 async def _find_any(addresses: list[str], tls: Tls) -> tuple[Route, str]:
     """Return the route to the first address that answers. A standby does not listen until it has taken over.
 
-    The order is random, so that a syncer that has lost the run without knowing it cannot keep all its learners.
+    The addresses are tried in random order. A replaced syncer may still answer, and would otherwise keep all learners.
     """
     if len(addresses) == 1:
         return await find_route(addresses[0], tls)

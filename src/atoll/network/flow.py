@@ -22,22 +22,24 @@ SPREAD_MIN_BYTES = 128 * KIB
 """Smallest piece that is worth a connection of its own."""
 QUEUE_NS = 100_000_000
 QUEUE_ROUND_TRIPS = 0.5
-"""A piece may wait for QUEUE_NS plus this many round trips. Each direction's round trip includes the queue of the
-other one, so with 1 or more both queues would grow without limit."""
+"""A piece may be queued for QUEUE_NS plus this many round trips. The value must be below 1: the upload queue lengthens
+the downloads' round trip and vice versa, so the two queues would otherwise inflate each other without limit."""
 ROUND_TRIPS_KEPT = 8
 BYTES_PER_NS_MAX = 4
 """Highest rate that a measurement may show. A piece can seem to take no time at all, because round trips vary."""
 
+# On an overloaded CPU, a transfer may be slow because a process waited for a core. That must not pass for a slow link.
 TRANSFERS_KEPT = 32
 TRANSFERS_KEPT_NS = 10 * SECOND_NS
-"""Age up to which a transfer counts as recent. While cores are scarce, the quickest recent one gives the rate."""
+"""Age up to which a transfer counts as recent."""
 CORE_WAIT_NS = SECOND_NS // 2
-"""Longest plausible wait for a core, which may be all that a shorter transfer measures. We have seen 0.3 s."""
+"""Longest plausible wait for a core. We have seen 0.3 s."""
 TINY_BYTES = 16 * KIB
 TRANSFERS_MIN = 4
-"""A transfer shorter than CORE_WAIT_NS may lower the rate only if it is not tiny, and after this many such ones."""
+"""A transfer shorter than CORE_WAIT_NS lowers the rate only once this many transfers have reached TINY_BYTES."""
 ASSUMED_BYTES_PER_S = 125e6
-"""The rate until a transfer may lower it. With an unknown rate, uploads would stay quantized, and so remain tiny."""
+"""The rate before the first reliable measurement: 1 Gbit/s. Without this guess, uploads would stay quantized, and so
+remain too small to measure."""
 
 NEARBY_NS = 3_000_000
 """Round trip below which one connection is enough."""
@@ -45,23 +47,31 @@ SETTLING_ROUND_TRIPS = 8
 """Time in which new connections open and finish TCP's slow start."""
 MEASURING_ROUND_TRIPS = 6
 CONNECTION_BYTES = 256 * KIB
-"""Bytes per round trip that one connection can be trusted with. A new one carries far more, until it loses packets."""
+"""Bytes per round trip that one connection sustains. A new connection carries far more, until it loses packets."""
 THIN_BYTES = 8 * KIB
-"""Bytes per round trip that even a lossy connection carries. With fewer, the link is the limit."""
+"""Bytes per round trip that even a lossy connection carries. Below this, more connections cannot help."""
 FORGETTING = 0.98
 """Factor applied to the highest measured number of bytes per round trip after each measurement."""
 GROWTH = 4
 """Factor by which a trial raises the number of connections."""
 GAIN_MIN = 1.25
 """A trial of more connections succeeds if the rate rises by this factor."""
-LOSS_MAX = 0.92
+RETAINED_RATE_MIN = 0.92
 """A trial of fewer connections succeeds if this share of the rate remains."""
 BUSY_SHARE = 0.2
-"""Share of the time in use above which a link tries more connections."""
+"""A link that is busy for at least this share of the time tries more connections."""
 IDLE_SHARE = 0.05
-"""Share of the time in use below which a link gives up connections, whatever the rate."""
+"""A link that is busy for less than this share of the time gives up connections, whatever the rate."""
 REST_MAX = 64
 """Largest number of measurements between two trials."""
+
+
+def _power_of_two_at_most(value: int) -> int:
+    return 1 << (value.bit_length() - 1)
+
+
+def _power_of_two_at_least(value: int) -> int:
+    return 1 << (value - 1).bit_length()
 
 
 class Flight(NamedTuple):
@@ -70,7 +80,7 @@ class Flight(NamedTuple):
     size_bytes: int
     sent_ns: int
     answered_bytes: int
-    """Bytes that its connection had delivered when it was sent."""
+    """Total bytes that the connection had delivered when this piece was sent."""
 
 
 class Window:
@@ -91,17 +101,19 @@ class Window:
 
     def piece_bytes(self, share_bytes: int) -> int:
         """Return the size of the next piece, a power of two. `share_bytes` is the connection's part of the transfer."""
-        # Rounding 2 * n - 1 down to a power of two rounds n up to one.
-        share_limit = 2 * max(share_bytes, SPREAD_MIN_BYTES) - 1
-        limit = min(int(self.size_bytes) // 2, share_limit, CHUNK_BYTES_MAX)
-        return 1 << (limit.bit_length() - 1)
+        share_limit = _power_of_two_at_least(max(share_bytes, SPREAD_MIN_BYTES))
+        half_window = int(self.size_bytes) // 2
+        return _power_of_two_at_most(min(half_window, share_limit, CHUNK_BYTES_MAX))
 
-    def sent(self, size_bytes: int, now_ns: int) -> Flight:
+    def on_send(self, size_bytes: int, now_ns: int) -> Flight:
         self.in_flight_bytes += size_bytes
         return Flight(size_bytes, now_ns, self._answered_bytes)
 
-    def answered(self, flight: Flight, target_ns: float, now_ns: int, *, may_shrink: bool = True) -> None:
-        """Grow after a quick answer, at most threefold per round trip, and shrink after a slow one."""
+    def on_answer(self, flight: Flight, target_ns: float, now_ns: int, *, may_shrink: bool = True) -> None:
+        """Move the window toward the number of bytes that the connection delivers within `target_ns`.
+
+        A quick answer grows it by at most twice the piece, which triples it per round trip. A slow answer shrinks it.
+        """
         self.in_flight_bytes -= flight.size_bytes
         self._answered_bytes += flight.size_bytes
         delivered_bytes = self._answered_bytes - flight.answered_bytes
@@ -126,9 +138,9 @@ class _Baseline(NamedTuple):
 class ConnectionCount:
     """Chooses the number of connections from the measured rate.
 
-    The least number follows from the bytes that the path has carried per round trip, so it grows for as long as more
-    connections raise the rate. A lossy path needs still more: those are tried now and then, and stay if they pay off.
-    Trials alone are not enough, because the rate of one connection varies fivefold from one second to the next.
+    It uses at least one connection per CONNECTION_BYTES that the path has carried in a round trip. A lossy path needs
+    more. So now and then, a *trial* uses more or fewer connections, and the change stays if it pays off. Trials alone
+    would not be enough, because the rate of one connection varies fivefold from one second to the next.
     """
 
     def __init__(self) -> None:
@@ -154,8 +166,13 @@ class ConnectionCount:
         self._limit = max(1, most)
         self.wanted = min(self.wanted, self._limit)
 
-    def measured(self, rate: float, busy_share: float) -> None:
-        """Record the bytes per round trip with `wanted` connections, and the share of the time in use."""
+    def on_measurement(self, rate: float, busy_share: float) -> None:
+        """Update `self.wanted` after a measurement.
+
+        Args:
+            rate: Bytes per round trip that all connections carried together.
+            busy_share: Share of the time for which the link was busy.
+        """
         baseline = self._baseline
         self._baseline = None
         self._path_bytes *= FORGETTING
@@ -174,7 +191,7 @@ class ConnectionCount:
     def _has_trial_succeeded(self, baseline: _Baseline, rate: float, busy_share: float) -> bool:
         if self.wanted > baseline.connections:
             return rate >= GAIN_MIN * baseline.rate
-        return rate >= LOSS_MAX * baseline.rate or busy_share < IDLE_SHARE
+        return rate >= RETAINED_RATE_MIN * baseline.rate or busy_share < IDLE_SHARE
 
     def _undo_trial(self, baseline: _Baseline, least: int) -> None:
         self.wanted = min(max(baseline.connections, least), self._limit)
@@ -183,6 +200,7 @@ class ConnectionCount:
         self._next_rest = min(2 * self._next_rest + 1, REST_MAX)
 
     def _start_trial(self, rate: float, busy_share: float, least: int) -> None:
+        """Try more or fewer connections. Trials keep their direction until one fails or reaches a limit."""
         can_grow = self.wanted < self._limit and busy_share >= BUSY_SHARE and rate >= self.wanted * THIN_BYTES
         self._tries_more = can_grow and (self._tries_more or self.wanted == least)
         trial = min(GROWTH * self.wanted, self._limit) if self._tries_more else max(least, self.wanted // 2)
@@ -194,13 +212,14 @@ class ConnectionCount:
 class OneWayDelays:
     """Splits the delay of a piece between the two directions, with timestamps of a clock that is not synchronized.
 
-    On a home line, the request for a download waits behind uploads. That says nothing about the downlink's rate.
+    On a home line, the request for a download waits behind uploads. That wait must not lower the downlink's measured
+    rate. Each one-way delay includes the offset between the clocks, which cancels when a ping's delay is subtracted.
     """
 
     def __init__(self) -> None:
         self._pings_ns: deque[tuple[int, int]] = deque(maxlen=ROUND_TRIPS_KEPT)
 
-    def pinged(self, sent_ns: int, clock_ns: int, now_ns: int) -> None:
+    def on_ping(self, sent_ns: int, clock_ns: int, now_ns: int) -> None:
         """Record a message without data. `clock_ns` is the peer's timestamp, or 0 if it sent none."""
         if clock_ns:
             self._pings_ns.append((clock_ns - sent_ns, now_ns - clock_ns))
@@ -222,7 +241,7 @@ class Flow:
         self.connections = ConnectionCount()
         self._round_trips_ns: deque[int] = deque(maxlen=ROUND_TRIPS_KEPT)
         self._free_ns = 0
-        """Time by which everything that was answered had crossed the link."""
+        """Time at which the last answered piece had crossed the link."""
         self._answered_ns = 0
         self._recent_bytes = 0.0
         """Exponentially decaying sum of answered bytes."""
@@ -237,7 +256,7 @@ class Flow:
         """The rate after the newest transfer that was not doubtful."""
         self.is_starved = False
         """Whether this side or the other has to wait for a core."""
-        self._measure_from(0)
+        self._measure_from(None)
 
     @property
     def round_trip_ns(self) -> int:
@@ -246,8 +265,10 @@ class Flow:
 
     @property
     def target_ns(self) -> float:
-        """Latency that windows aim for. It follows the newest round trip, so that others' queues do not starve us."""
-        return QUEUE_NS + (1 + QUEUE_ROUND_TRIPS) * (self._round_trips_ns[-1] if self._round_trips_ns else 0)
+        """Latency that windows aim for."""
+        # With the shortest round trip instead of the newest, other programs' traffic would starve our windows.
+        newest_ns = self._round_trips_ns[-1] if self._round_trips_ns else 0
+        return QUEUE_NS + (1 + QUEUE_ROUND_TRIPS) * newest_ns
 
     @property
     def bytes_per_s(self) -> float:
@@ -266,15 +287,15 @@ class Flow:
         return int(size_bytes / self.bytes_per_s * SECOND_NS) if self.bytes_per_s else 0
 
     def new_window(self) -> Window:
-        """Return the window of a new connection. On a slow link, the usual first one would take seconds."""
+        """Return the window of a new connection. It is smaller on a slow link, to meet the target latency."""
         fitting_bytes = WINDOW_FIRST_BYTES * self.target_ns / max(self.takes_ns(WINDOW_FIRST_BYTES), self.target_ns)
         return Window(max(fitting_bytes, WINDOW_MIN_BYTES))
 
-    def pinged(self, round_trip_ns: int) -> None:
+    def on_ping(self, round_trip_ns: int) -> None:
         """Record the round trip of a message that had no piece ahead of it."""
         self._round_trips_ns.append(round_trip_ns)
 
-    def transferred(self, size_bytes: int, begun_ns: int, now_ns: int) -> None:
+    def on_transfer(self, size_bytes: int, begun_ns: int, now_ns: int) -> None:
         """Record a whole transfer, from its first request to its last answer."""
         self._transfers.append((now_ns, size_bytes / max(1, now_ns - begun_ns) * SECOND_NS))
         while self._transfers[0][0] < now_ns - TRANSFERS_KEPT_NS:
@@ -287,11 +308,11 @@ class Flow:
         if not self._is_doubtful:
             self._trusted_bytes_per_s = self.bytes_per_s
 
-    def interrupted(self) -> None:
+    def discard_measurement(self) -> None:
         """Discard the current measurement, because a connection was lost or the syncer is overloaded."""
-        self._measure_from(0)
+        self._measure_from(None)
 
-    def answered(self, size_bytes: int, begun_ns: int, now_ns: int) -> None:
+    def on_answer(self, size_bytes: int, begun_ns: int, now_ns: int) -> None:
         """Record the answer to a piece of a transfer that began at `begun_ns`."""
         crossed_ns = now_ns - self.round_trip_ns
         started_ns = max(begun_ns, self._free_ns)
@@ -302,24 +323,29 @@ class Flow:
         self._recent_ns = decay * self._recent_ns + busy_ns
         self._free_ns = max(self._free_ns, crossed_ns)
         self._answered_ns = now_ns
-        if not self._since_ns:
+        self._add_to_measurement(size_bytes, busy_ns, span_ns, now_ns)
+
+    def _add_to_measurement(self, size_bytes: int, busy_ns: float, span_ns: int, now_ns: int) -> None:
+        """Count a piece for the choice of connections. A measurement ends once the link was busy for `span_ns`."""
+        if self._since_ns is None:
             self._measure_from(now_ns + SETTLING_ROUND_TRIPS * self.round_trip_ns)
         elif now_ns > self._since_ns:
             self._size_bytes += size_bytes
             self._busy_ns += busy_ns
             if self._busy_ns >= span_ns:
-                self._finish_measurement(now_ns)
+                self._finish_measurement(self._since_ns, now_ns)
 
-    def _finish_measurement(self, now_ns: int) -> None:
-        """Pass a finished measurement to the connection count. After a change, the next one waits for it to settle."""
+    def _finish_measurement(self, since_ns: int, now_ns: int) -> None:
+        """Let the measurement decide the number of connections, and start the next measurement."""
         count = self.connections.wanted
-        busy_share = 0.0 if self.round_trip_ns < NEARBY_NS else self._busy_ns / (now_ns - self._since_ns)
+        # A nearby peer is reported as idle, so that it keeps a single connection.
+        busy_share = 0.0 if self.round_trip_ns < NEARBY_NS else self._busy_ns / (now_ns - since_ns)
         bytes_per_round_trip = self._size_bytes * self.round_trip_ns / self._busy_ns
-        self.connections.measured(bytes_per_round_trip, busy_share)
-        self._measure_from(now_ns if self.connections.wanted == count else 0)
+        self.connections.on_measurement(bytes_per_round_trip, busy_share)
+        self._measure_from(now_ns if self.connections.wanted == count else None)
 
-    def _measure_from(self, since_ns: int) -> None:
-        """Start a measurement at `since_ns`. With 0, it starts SETTLING_ROUND_TRIPS after the next answer."""
-        self._since_ns = since_ns
+    def _measure_from(self, since_ns: int | None) -> None:
+        """Start a measurement at `since_ns`. With None, it starts SETTLING_ROUND_TRIPS after the next answer."""
+        self._since_ns: int | None = since_ns
         self._size_bytes = 0
         self._busy_ns = 0.0

@@ -103,7 +103,7 @@ class ConnectionPool:
         self._endpoint = endpoint
         self._opening = opening
         self._delays = OneWayDelays()
-        self.flow.interrupted()
+        self.flow.discard_measurement()
         self._resize()
 
     async def move(self, transfer: Transfer, spans: Sequence[tuple[int, int]]) -> None:
@@ -137,7 +137,7 @@ class ConnectionPool:
             moved_bytes += len(answer.chunk.data)
             answered_bytes += stop - start
             if answered_bytes == total_bytes:
-                self.flow.transferred(moved_bytes, begun_ns, time.monotonic_ns())
+                self.flow.on_transfer(moved_bytes, begun_ns, time.monotonic_ns())
             await transfer.receive(start, stop, answer)
 
         for start, end in spans:
@@ -160,7 +160,7 @@ class ConnectionPool:
     async def _wait_for_window(self) -> _PooledConnection:
         """Wait until a connection may send another piece, and return the least loaded one.
 
-        If the round trip has not been measured for DRAIN_NS, also wait until nothing is in flight, so that it can be.
+        If the round trip has not been measured for DRAIN_NS, also wait until the link is idle, which a ping needs.
         """
         self._resize()
         must_drain = False
@@ -181,6 +181,7 @@ class ConnectionPool:
     def _send(
         self, connection: _PooledConnection, request: Request, size_bytes: int, begun_ns: int
     ) -> asyncio.Future[Answer | None]:
+        """Queue a request, after a ping if one is due. Returns the future of its answer."""
         if connection not in self._connections:
             raise BrokenError(self._failure_reason)
         now_ns = time.monotonic_ns()
@@ -189,7 +190,7 @@ class ConnectionPool:
             self._expect_ping(connection)
             connection.outbox.put_nowait(PING)
         data = encode(request)
-        flight = connection.window.sent(size_bytes, now_ns)
+        flight = connection.window.on_send(size_bytes, now_ns)
         connection.pending.append(_Pending(flight, begun_ns, answer, len(data)))
         connection.outbox.put_nowait(data)
         return answer
@@ -210,6 +211,7 @@ class ConnectionPool:
         return answer
 
     def _receive(self, connection: _PooledConnection, answer: Answer) -> None:
+        """Match an answer with the connection's oldest request, and update the measurements of the link."""
         if not connection.pending:
             raise WireError("an answer arrived without a request")
         flight, begun_ns, future, request_bytes = connection.pending.popleft()
@@ -217,19 +219,19 @@ class ConnectionPool:
         self.flow.connections.limit(min(self._connections_max, answer.connections_max))
         self.flow.is_starved = self._starvation.is_starved(now_ns) or answer.starved
         if answer.overloaded:
-            self.flow.interrupted()
+            self.flow.discard_measurement()
         if flight.size_bytes:
-            connection.window.answered(flight, self.flow.target_ns, now_ns, may_shrink=not answer.overloaded)
+            connection.window.on_answer(flight, self.flow.target_ns, now_ns, may_shrink=not answer.overloaded)
             request_ns, answer_ns = self._delays.queue_delays(flight.sent_ns, answer.clock_ns, now_ns)
             size_bytes = request_bytes + len(answer.chunk.data)
-            # Time that the small message spent queued in the other direction does not count for this one's rate.
+            # An upload's answer and a download's request travel the opposite way, so their delays are left out.
             if answer.upload is not None:
-                self.flow.answered(size_bytes, begun_ns, now_ns - answer_ns)
+                self.flow.on_answer(size_bytes, begun_ns, now_ns - answer_ns)
             else:
-                self.flow.answered(size_bytes, begun_ns + request_ns, now_ns)
+                self.flow.on_answer(size_bytes, begun_ns + request_ns, now_ns)
         if future is None and flight.sent_ns:
-            self.flow.pinged(now_ns - flight.sent_ns)
-            self._delays.pinged(flight.sent_ns, answer.clock_ns, now_ns)
+            self.flow.on_ping(now_ns - flight.sent_ns)
+            self._delays.on_ping(flight.sent_ns, answer.clock_ns, now_ns)
         elif future is not None and not future.done():
             future.set_result(answer)
         self._resize()
@@ -259,6 +261,7 @@ class ConnectionPool:
         self._changed.set()
 
     async def _run(self, connection: _PooledConnection, endpoint: Endpoint) -> None:
+        """Serve one connection until it ends, and record why it did."""
         try:
             async with await endpoint.channel(BULK_OPTIONS) as channel:
                 self.unreachable_reason = None
@@ -274,7 +277,7 @@ class ConnectionPool:
         finally:
             if connection in self._connections:
                 self._lost_ns = time.monotonic_ns()
-                self.flow.interrupted()
+                self.flow.discard_measurement()
                 self._close(connection)
 
     async def _run_stream(self, connection: _PooledConnection, call: Any) -> None:
@@ -291,6 +294,6 @@ class ConnectionPool:
 
 
 async def _write(outbox: asyncio.Queue[bytes], call: Any) -> None:
-    with contextlib.suppress(grpc.aio.AioRpcError, asyncio.InvalidStateError):  # the reader sees the end too
+    with contextlib.suppress(grpc.aio.AioRpcError, asyncio.InvalidStateError):  # The reading task reports the failure.
         while True:
             await call.write(await outbox.get())

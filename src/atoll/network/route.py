@@ -18,6 +18,7 @@ import ssl
 import urllib.request
 from collections.abc import AsyncIterator, Mapping
 from dataclasses import dataclass, field
+from enum import StrEnum
 from urllib.parse import SplitResult, unquote_to_bytes, urlsplit
 
 from atoll.errors import SyncerGoneError
@@ -40,16 +41,28 @@ HTTP2_SETTINGS = b"\4"
 IS_IT_RUNNING = "check that the syncer is running and that its port is open or forwarded (docs/guide/networks.md)"
 
 
+class Hop(StrEnum):
+    """The stages of a connection, in order."""
+
+    DNS = "DNS"
+    PROXY = "proxy"
+    TCP = "TCP"
+    WEBSOCKET = "WebSocket"
+    TLS = "TLS"
+    TICKET = "ticket"
+    SYNCER = "syncer"
+
+
 class HopError(SyncerGoneError):
     """A connection failed.
 
     Args:
-        hop: DNS, proxy, TCP, WebSocket, TLS, ticket or syncer.
+        hop: The stage that failed.
         text: The problem and its remedy.
         final: Whether retrying cannot help.
     """
 
-    def __init__(self, hop: str, text: str, *, final: bool = False) -> None:
+    def __init__(self, hop: Hop, text: str, *, final: bool = False) -> None:
         super().__init__(f"{hop}: {text}")
         self.hop = hop
         self.text = text
@@ -61,8 +74,8 @@ class Route:
     """A way to `address`, which is HOST:PORT or a URL."""
 
     address: str
-    proxy: str = field(default="", repr=False)
-    """Value of https_proxy, which may contain a password. Empty for a direct route."""
+    proxy: str | None = field(default=None, repr=False)
+    """Value of https_proxy, which may contain a password. None for a direct route."""
 
     def __str__(self) -> str:
         way = f"through the proxy at {_proxy_address(_parse_proxy(self.proxy))}" if self.proxy else "without a proxy"
@@ -103,24 +116,24 @@ async def find_route(address: str, tls: Tls, environ: Mapping[str, str] = os.env
     proxied, direct = (probes[route].exception() for route in routes)
     assert isinstance(proxied, HopError)
     assert isinstance(direct, HopError)
-    if direct.hop not in ("DNS", "TCP") and proxied.hop == "proxy":
+    if direct.hop not in (Hop.DNS, Hop.TCP) and proxied.hop is Hop.PROXY:
         raise direct  # the direct attempt got further
     raise HopError(proxied.hop, f"{proxied.text} (a direct connection fails at {direct.hop})", final=proxied.final)
 
 
-def proxy_for(host: str, port: int, environ: Mapping[str, str]) -> str:
-    """Return `https_proxy`, or nothing for loopback and for the names, domains and networks in `no_proxy`."""
+def proxy_for(host: str, port: int, environ: Mapping[str, str]) -> str | None:
+    """Return `https_proxy`, or None for loopback and for the names, domains and networks in `no_proxy`."""
     proxy = environ.get("https_proxy", environ.get("HTTPS_PROXY", "")).strip()
     exempt = environ.get("no_proxy", environ.get("NO_PROXY", ""))
     entries = exempt.replace("*.", ".").replace(",", " ").split()
     for entry in entries:
         with contextlib.suppress(ValueError):
             if ipaddress.ip_address(host) in ipaddress.ip_network(entry, strict=False):
-                return ""
+                return None
     bypass = urllib.request.proxy_bypass_environment  # type: ignore[attr-defined]
     if is_loopback(host) or bypass(format_address(host, port), {"no": ",".join(entries)}):
-        return ""
-    return proxy
+        return None
+    return proxy or None
 
 
 async def _is_private(host: str) -> bool:
@@ -136,7 +149,7 @@ async def _probe(route: Route, tls: Tls) -> tuple[Route, str]:
     stream = await route.open()
     direct_target = None
     try:
-        async with _hop("TLS" if tls else "TCP", f"{route.address} is open, but no syncer answers", IS_IT_RUNNING):
+        async with _hop(Hop.TLS if tls else Hop.TCP, f"{route.address} is open, but no syncer answers", IS_IT_RUNNING):
             if isinstance(stream, TcpStream) and not route.proxy:
                 host, port, *_ = stream.sock.getpeername()
                 direct_target = format_address(host, port)
@@ -158,7 +171,7 @@ def _forwarder_port(route: Route, pid: int) -> int:
 
 
 @contextlib.asynccontextmanager
-async def _hop(hop: str, problem: str, remedy: str) -> AsyncIterator[None]:
+async def _hop(hop: Hop, problem: str, remedy: str) -> AsyncIterator[None]:
     """Limit the time of a hop, and turn its errors into a HopError."""
     try:
         async with asyncio.timeout(HOP_S):
@@ -181,9 +194,9 @@ def _describe_error(error: OSError | UnicodeError) -> str:
 async def open_tcp(host: str, port: int, remedy: str = IS_IT_RUNNING) -> TcpStream:
     """Connect to the first address of `host` that answers. Raises HopError."""
     loop = asyncio.get_running_loop()
-    async with _hop("DNS", f"the name {host} cannot be resolved", "check its spelling, or use an IP address"):
+    async with _hop(Hop.DNS, f"the name {host} cannot be resolved", "check its spelling, or use an IP address"):
         found = await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM)
-    async with _hop("TCP", f"cannot connect to {format_address(host, port)}", remedy):
+    async with _hop(Hop.TCP, f"cannot connect to {format_address(host, port)}", remedy):
         for family, *_, target in found[:-1]:
             with contextlib.suppress(OSError):
                 return await asyncio.wait_for(_connect(family, target), HOP_S / len(found))
@@ -193,21 +206,24 @@ async def open_tcp(host: str, port: int, remedy: str = IS_IT_RUNNING) -> TcpStre
 
 async def _connect(family: int, target: tuple[object, ...]) -> TcpStream:
     with contextlib.ExitStack() as on_failure:
-        stream = TcpStream(on_failure.enter_context(socket.socket(family)))
+        sock = on_failure.enter_context(socket.socket(family))
+        stream = TcpStream(sock)
         await asyncio.get_running_loop().sock_connect(stream.sock, target)
         on_failure.pop_all()
     return stream
 
 
 def _parse_proxy(proxy: str) -> SplitResult:
-    """Parse https_proxy. The error does not quote it, and no part of a malformed password passes for the host."""
+    """Parse https_proxy. Raises HopError without quoting the value, which may contain a password."""
     with contextlib.suppress(ValueError):
         url = urlsplit(proxy if "://" in proxy else f"http://{proxy}")
         has_unescaped_password = "@" in url.path + url.query + url.fragment
         if url.scheme == "http" and url.hostname and url.port != 0 and not has_unescaped_password:
             return url
     form = "http://HOST:PORT or http://USER:PASSWORD@HOST:PORT"
-    raise HopError("proxy", f"https_proxy must have the form {form}; percent-encode special characters in the password")
+    raise HopError(
+        Hop.PROXY, f"https_proxy must have the form {form}; percent-encode special characters in the password"
+    )
 
 
 def _proxy_address(proxy: SplitResult) -> str:
@@ -220,14 +236,14 @@ async def _open_through_proxy(proxy: str, host: str, port: int) -> TcpStream:
     try:
         stream = await open_tcp(str(url.hostname), url.port or 80, "check https_proxy")
     except HopError as error:
-        raise HopError("proxy", error.text) from None
+        raise HopError(Hop.PROXY, error.text) from None
     with contextlib.ExitStack() as on_failure:
         on_failure.enter_context(stream.sock)
-        async with _hop("proxy", f"{_proxy_address(url)} did not connect to {target}", IS_IT_RUNNING):
+        async with _hop(Hop.PROXY, f"{_proxy_address(url)} did not connect to {target}", IS_IT_RUNNING):
             status = await _request_tunnel(stream, url, target)
         if status // 100 != 2:
             remedy = PROXY_REMEDIES.get(status, IS_IT_RUNNING)
-            raise HopError("proxy", f"{_proxy_address(url)} did not connect to {target} (HTTP {status}); {remedy}")
+            raise HopError(Hop.PROXY, f"{_proxy_address(url)} did not connect to {target} (HTTP {status}); {remedy}")
         on_failure.pop_all()
     return stream
 
@@ -250,7 +266,7 @@ async def _request_tunnel(stream: TcpStream, proxy: SplitResult, target: str) ->
         raise ConnectionResetError
     if status := re.match(rb"HTTP/1\.[01] (\d{3})", reply):
         return int(status[1])
-    raise HopError("proxy", f"{_proxy_address(proxy)} is not an HTTP proxy; check https_proxy")
+    raise HopError(Hop.PROXY, f"{_proxy_address(proxy)} is not an HTTP proxy; check https_proxy")
 
 
 async def _upgrade_to_websocket(stream: TcpStream, url: str) -> WebStream:
@@ -260,7 +276,7 @@ async def _upgrade_to_websocket(stream: TcpStream, url: str) -> WebStream:
     remedy = "check that the syncer is running and that this URL leads to its WebSocket port (docs/guide/networks.md)"
     cert_file = os.environ.get("SSL_CERT_FILE")
     trust = _web_trust(cert_file) if url.startswith("https") else None
-    async with _hop("WebSocket", f"{url} did not open a connection", remedy):
+    async with _hop(Hop.WEBSOCKET, f"{url} did not open a connection", remedy):
         try:
             websocket_url = "ws" + url.removeprefix("http")
             websocket = await connect(websocket_url, sock=stream.sock, ssl=trust, **WEBSOCKET_OPTIONS)
@@ -269,15 +285,15 @@ async def _upgrade_to_websocket(stream: TcpStream, url: str) -> WebStream:
             problem = f"the web server's certificate at {url} is not trusted ({error.verify_message})"
             absent = f" ({cert_file} does not exist)" if cert_file and not os.path.exists(cert_file) else ""
             remedy = f"set SSL_CERT_FILE to its authority's certificate{absent}"
-            raise HopError("TLS", f"{problem}; {remedy}", final=True) from None
+            raise HopError(Hop.TLS, f"{problem}; {remedy}", final=True) from None
         except ssl.SSLError:
-            raise HopError("TLS", f"the server at {url} does not speak HTTPS; check the URL's port") from None
+            raise HopError(Hop.TLS, f"the server at {url} does not speak HTTPS; check the URL's port") from None
         except InvalidStatus as error:
             if error.response.status_code in (200, 426):
                 remedy = "the web server must forward the Upgrade and Connection headers (docs/guide/networks.md)"
-            raise HopError("WebSocket", f"{url} answers with HTTP {error.response.status_code}; {remedy}") from None
+            raise HopError(Hop.WEBSOCKET, f"{url} answers with HTTP {error.response.status_code}; {remedy}") from None
         except (WebSocketException, ValueError):
-            raise HopError("WebSocket", f"{url} redirects or does not speak WebSocket; {remedy}") from None
+            raise HopError(Hop.WEBSOCKET, f"{url} redirects or does not speak WebSocket; {remedy}") from None
 
 
 @functools.cache
@@ -301,17 +317,19 @@ async def _check_certificate(stream: Stream, tls: Tls) -> None:
             return await stream.write(outgoing.read())
         except ssl.SSLWantReadError:
             await stream.write(outgoing.read())
-            if not incoming.write(await stream.read()):
+            received = await stream.read()
+            if not received:
                 raise ConnectionResetError from None
+            incoming.write(received)
         except ssl.SSLCertVerificationError as error:
             problem = (
                 f"the server's certificate does not match the join ticket or {CREDENTIALS} ({error.verify_message})"
             )
             remedy = "check whether another run uses this port, or a proxy inspects TLS (docs/guide/networks.md)"
-            raise HopError("TLS", f"{problem}; {remedy}", final=True) from None
+            raise HopError(Hop.TLS, f"{problem}; {remedy}", final=True) from None
         except ssl.SSLError:
             remedy = f"check the port, or give the syncer the certificate in {CREDENTIALS} too"
-            raise HopError("TLS", f"the server there has no TLS; {remedy}", final=True) from None
+            raise HopError(Hop.TLS, f"the server there has no TLS; {remedy}", final=True) from None
 
 
 async def _check_plain(stream: Stream) -> None:
@@ -322,4 +340,4 @@ async def _check_plain(stream: Stream) -> None:
         while len(reply) < 4 and (data := await stream.read()):
             reply += data
     if reply[3:4] != HTTP2_SETTINGS:
-        raise HopError("TLS", "the server rejects a plain connection; if it uses TLS, set ATOLL_JOIN to its ticket")
+        raise HopError(Hop.TLS, "the server rejects a plain connection; if it uses TLS, set ATOLL_JOIN to its ticket")

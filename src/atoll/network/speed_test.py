@@ -28,7 +28,7 @@ class Speed(NamedTuple):
 
 
 class _Zeros:
-    """An endless transfer that counts the second half of `duration_s`, and then raises StopAsyncIteration."""
+    """Transfers zeros for `duration_s`, and then raises StopAsyncIteration. The first half is only a warm-up."""
 
     def __init__(self, duration_s: float, *, up: bool) -> None:
         self._up = up

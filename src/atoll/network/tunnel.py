@@ -64,7 +64,7 @@ class TcpStream:
 
 
 class WebStream:
-    """A stream in the binary messages of a connection of `websockets`."""
+    """A byte stream that travels in binary WebSocket messages."""
 
     def __init__(self, websocket: Any) -> None:
         from websockets.exceptions import ConnectionClosed
@@ -121,7 +121,7 @@ async def _copy(source: Stream, target: Stream) -> None:
 
 
 def forward(connect: Callable[[], Awaitable[Stream]]) -> int:
-    """Return a new loopback port, whose connections are spliced to `connect()` until this process ends."""
+    """Listen on a new loopback port, and return it. Each connection to it is forwarded to a stream from `connect`."""
     listener = socket.create_server(("127.0.0.1", 0))
     loop = asyncio.get_running_loop()
     listener.setblocking(False)

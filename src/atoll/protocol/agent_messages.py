@@ -9,7 +9,7 @@ from atoll.protocol.messages import AnchorRequest, Announce, LearnerMessage, Lea
 
 @dataclass(frozen=True, slots=True)
 class MessageReceived:
-    """A message of the syncer that the agent forwards (after a reconnect also Welcome).
+    """A message from the syncer, which the agent forwards to the learner.
 
     `at_ns` is its arrival at the agent, by the monotonic clock that both processes share.
     """
@@ -26,7 +26,7 @@ class StreamLost:
     refusal: str = ""
     """Kind of the syncer's Refuse; empty if no syncer answers."""
     of_agent: bool = False
-    """The agent itself is gone, so nothing is known about the syncer."""
+    """Whether the learner has lost its agent, instead of the agent losing the syncer."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,13 +39,14 @@ class UpdateArrived:
     inbox: int
     merged: Merged
     exact: bool = False
+    """Whether the update is in fp32, whatever the run's payload format."""
     bytes_per_s: float = 0.0
-    """Rate of the downlink; 0: unknown."""
+    """Rate of the downlink, or 0 if it is unknown."""
 
 
 @dataclass(frozen=True, slots=True)
 class UploadDone:
-    """An upload has left the uplink, or broke off. Unless `moved_bytes` is 0, it also measures the link's rate."""
+    """An upload has ended or failed. The learner estimates its uplink's rate from `moved_bytes` and `duration_ns`."""
 
     fragment: int
     seq: int
@@ -73,9 +74,10 @@ class Handover:
     unsettled: tuple[Announce, ...]
     """Contributions that are on their way."""
     captures: tuple[Announce, ...]
-    """Each fragment's unmerged work, without seq and slot. For unsettled fragments, it is in the spare buffer."""
+    """Each fragment's unmerged work. The agent fills in `seq` and `slot`. If a fragment's upload buffer is in use,
+    the bytes are in its spare buffer."""
     seq: int
-    """Newest seq of the session."""
+    """Sequence number of the session's newest contribution."""
     deadline_ns: int
     """Time at which the agent gives up."""
 
@@ -92,7 +94,7 @@ class AgentHistory:
     term: int = 0
     """Highest syncer term seen. The agent rejects syncers with a lower one, because they have been replaced."""
     holder: str = ""
-    """Holder of that term."""
+    """Random name of the syncer that has this term."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -111,7 +113,7 @@ class SeedOffered:
 
 @dataclass(frozen=True, slots=True)
 class AnchorOffered:
-    """The copy buffer of the request's fragment holds the anchor that the syncer asked for."""
+    """The learner has put a requested anchor into the fragment's copy buffer, for the agent to upload."""
 
     request: AnchorRequest
     size_bytes: int

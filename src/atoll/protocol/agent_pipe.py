@@ -50,7 +50,7 @@ class Setup:
     source: str = field(default="", repr=False)
     """The join ticket, if the learner has one (protocol.ticket). A secret."""
     lender_pid: int = 0
-    """PID of `atoll run --when-idle`. After a yield the agent outlives its learner, but not that process."""
+    """PID of `atoll run --when-idle`. The agent may outlive its learner, but ends with this process."""
     protocol: int = 0
     """Protocol version that a test makes the agent claim, or 0 for the real one."""
 
@@ -79,14 +79,14 @@ class BulkTrouble:
 
 @dataclass(frozen=True, slots=True)
 class _Received:
-    """Precedes the message of a `MessageReceived` in its frame. The codec cannot decode a field of several types."""
+    """Header of a `MessageReceived`. Its message follows separately, because the codec cannot decode a union field."""
 
     at_ns: int
 
 
 @dataclass(frozen=True, slots=True)
 class _ForSyncer:
-    """Precedes the message of a `FromLearner` in its frame."""
+    """Header of a `FromLearner`. Its message follows separately."""
 
 
 _KINDS = Kinds(
@@ -127,7 +127,7 @@ class Pipe(FrameSocket):
         self.flush()
 
     def put(self, item: Any) -> None:
-        """Send an item at the next `flush`, so that several wake up the other side once."""
+        """Queue an item for the next `flush`. A batch of items wakes the other process only once."""
         self.put_body(encode_item(item))
 
     def receive(self) -> list[Any]:

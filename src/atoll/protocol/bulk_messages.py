@@ -62,13 +62,14 @@ class UploadPiece:
     fragment: FragmentIndex
     seq: int
     admission: int = 0
-    """Number from the newest Admitted message, or for the initial model the `turn` of the SeedRequest."""
+    """Identifies the syncer's request for this upload, so that pieces of an older request can be ignored. It is copied
+    from Admitted, SeedRequest or AnchorRequest."""
     start: int = 0
     chunk: Chunk = Chunk()
     seal: Digests = b""
     """Digests of all ranges, in the last piece of each attempt. They cover the decoded payload."""
     coded_bytes: int = 0
-    """Size of the whole code if the payload is quantized; otherwise 0."""
+    """Total size of the upload after quantization, or 0 if it is not quantized."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -108,10 +109,10 @@ class DownloadHeader:
     """Size of the whole download."""
     hash: Hash
     digests: Digests
-    """Digests of its ranges, only with the piece that starts at 0; `hash` is the digest of these."""
+    """Digests of the payload's ranges, sent only with the first piece. Hashing them gives `hash`."""
     merged: Merged
     coded: bool = False
-    """The download is a chain of differences to `base`. It is empty if the base has these values already."""
+    """Whether the download consists of quantized differences from `DownloadPiece.base`. There may be none."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -133,7 +134,7 @@ class Answer:
     connections_max: int = 1
     """Number of connections that the receiver may use in each direction."""
     overloaded: bool = False
-    """Requests wait for the syncer's processor, so smaller pieces or more connections would only make that worse."""
+    """Whether the syncer's CPU is the bottleneck. Smaller pieces or more connections would then only add load."""
     starved: bool = False
     """The sender has recently had to wait for a core, so slow transfers may not be the link's fault."""
     clock_ns: int = 0
@@ -219,7 +220,7 @@ class WatchQuery:
 
 @dataclass(frozen=True, slots=True)
 class Watched:
-    """Answers of Watch: one at once, then one every 30 s, and a last one when the syncer exits."""
+    """Answer of Watch. The syncer sends it immediately, then every 30 s, and once more when it exits."""
 
     over: bool
 

@@ -57,8 +57,8 @@ def _options(message_bytes_max: int, ping_interval_ms: int = 10_000) -> Options:
 
 CONTROL_OPTIONS = _options(CONTROL_BYTES_MAX)
 AGENT_CONTROL_OPTIONS = _options(CONTROL_BYTES_MAX, ping_interval_ms=2_000)
-"""Options with frequent pings, so that all learners notice a silent syncer at nearly the same time. Once the first has
-reached the standby, recovery waits only a few seconds for the others, and may then undo their last merge (R12)."""
+"""Options with frequent pings, so that all learners notice a silent syncer at nearly the same time. A standby waits
+only a few seconds for learners that hold the newest model, so a late one could lose the last merge (R12)."""
 BULK_OPTIONS = _options(BULK_BYTES_MAX)
 SERVER_OPTIONS: Options = (
     # Two syncers must not share a port: the second one would receive half of the learners.
@@ -151,7 +151,7 @@ def is_loopback(host: str) -> bool:
 
 
 def load_token(environ: Mapping[str, str] = os.environ) -> str:
-    """Return the user's own token, or an empty one. Raises ConfigError if it cannot be sent."""
+    """Return the token in ATOLL_CREDENTIALS; empty if there is none. Raises ConfigError if it cannot be sent."""
     token = read_credential("token", environ).decode(errors="replace").strip()
     if len(token) > TOKEN_LENGTH_MAX or not token.isascii() or not token.isprintable():
         raise ConfigError(f"the token must be one line of at most {TOKEN_LENGTH_MAX} printable ASCII characters")

@@ -32,7 +32,7 @@ class Shape(Generic[T]):
         self._decode = msgspec.msgpack.Decoder(kind).decode
 
     def decode(self, data: Buffer) -> T:
-        """Decode a value of the right type, within the limits of that type."""
+        """Decode a value, and check only the limits in its type annotations. Use `read` for data from another site."""
         try:
             return self._decode(data)
         except (msgspec.DecodeError, RecursionError) as error:

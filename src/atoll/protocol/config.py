@@ -51,9 +51,9 @@ OUTER_LR_MAX = 100.0
 """Limit far above useful values (about 1). It catches a typing error that would spoil the model at the first merge."""
 INBOXES = 4
 INBOXES_BYTES = 128 * 2**20
-"""Memory up to which a model with small fragments gets more than INBOXES inboxes."""
+"""If fragments are small, a learner gets more than INBOXES inboxes, up to this total size."""
 COMPARABLE_INTERVALS = 4
-"""Length of the longest work, in intervals, whose norm is compared with that of other work."""
+"""The norms of contributions are compared only if they span at most this many intervals."""
 SYNCER_WAIT_NS = 24 * 3600 * SECOND_NS
 """How long a learner trains on without a syncer, unless its own steps reach the end of the run first."""
 LAST_UPLOAD_NS = 15 * 60 * SECOND_NS
@@ -222,8 +222,10 @@ def settings_of(method: Method, *, learners: int, counted_as: str = "learners") 
     if quorum is not None and mode != "decoupled":
         raise ConfigError(f"quorum={quorum} does nothing in mode={mode}, which waits for all; omit it")
     check_given_rates(explicit_fields(method, Method))
-    implied = {"fragments": 1, "overlap": 0} if mode == "diloco" else {}
-    if mode == "decoupled" and method.interval is None:
+    implied = {}
+    if mode == "diloco":
+        implied = {"fragments": 1, "overlap": 0}
+    elif mode == "decoupled" and method.interval is None:
         implied = {"stretch_max": STRETCH_MAX}
     return {"learners": learners, "interval": INTERVAL} | implied | explicit_fields(method, Method)
 
@@ -266,7 +268,7 @@ class RunConfig(Method):
     band_rows: int = BAND_ROWS[-1]
     """Limit on the width of the bands that are orthogonalized. A slow syncer chooses narrower ones."""
     update_ratio_gate: int = 1
-    """Switch (0 or 1) to orthogonalize a band less if it barely moves its weights. That suits cautious fine-tunings."""
+    """Switch (0 or 1) to orthogonalize a band less if it barely moves its weights. That suits fine-tuning."""
     spectral_power: float = 1.0
     """Largest power p of orthogonalization, which replaces each singular value s with s ** (1 - p). 0 turns it off."""
     exclusion: int = 1
@@ -310,6 +312,8 @@ class RunConfig(Method):
             choice(name, getattr(self, name), known)
         self._check_bits()
         self._check_counts()
+        self._check_mode()
+        self._check_times()
         self._check_rates()
         slots = min(ceil(self.steps / self.slot_steps), STEPS_MAX // self.slot_steps)
         object.__setattr__(self, "steps", slots * self.slot_steps)
@@ -326,7 +330,7 @@ class RunConfig(Method):
     def _check_counts(self) -> None:
         given_lengths = {unit: value for unit, value in self.length._asdict().items() if value}
         if length_of(**given_lengths) == NO_LENGTH:
-            between("steps", self.steps, 1, STEPS_MAX)
+            between("steps", self.steps, 1, STEPS_MAX)  # This reports the missing length.
         between("batch_tokens", self.batch_tokens, 0, COUNT_MAX)
         between("recipe_batch_tokens", self.recipe_batch_tokens, 0, COUNT_MAX)
         between("seed", self.seed, -SEED_MAX, SEED_MAX)
@@ -351,6 +355,8 @@ class RunConfig(Method):
         between("keep_recipe", self.keep_recipe, 0, 1)
         between("exclusion", self.exclusion, 0, 1)
         between("stale_max", self.stale_max, 0, STEPS_MAX)
+
+    def _check_mode(self) -> None:
         if self.mode == "diloco" and (self.fragments != 1 or self.overlap != 0):
             raise ConfigError(
                 f"mode=diloco needs fragments=1 and overlap=0, not fragments={self.fragments} "
@@ -358,6 +364,8 @@ class RunConfig(Method):
             )
         if self.mode == "streaming" and self.overlap >= self.interval:
             raise ConfigError(f"overlap={self.overlap} must be below interval={self.interval} in mode=streaming")
+
+    def _check_times(self) -> None:
         between("liveness_timeout_ns", self.liveness_timeout_ns, 1, WAIT_MAX_NS)
         if not 0 < self.heartbeat_interval_ns < self.liveness_timeout_ns:
             raise ConfigError(
@@ -413,7 +421,7 @@ class RunConfig(Method):
 
     @property
     def update_bits(self) -> tuple[int, ...]:
-        """The bits that updates may have. Synchronous modes have no final round to make up for rounding errors."""
+        """The bits that updates may have. Synchronous modes never quantize them, as no final round corrects that."""
         return (PLAIN,) if self.locked else tuple(max(bits, UPDATE_BITS_MIN) for bits in self.upload_bits)
 
     @property
@@ -442,12 +450,12 @@ class RunConfig(Method):
 
     @property
     def usual_stretch(self) -> int:
-        """Factor from an interval that Atoll has shortened back to the default; 1 if it has not."""
+        """The stretch that restores the default interval: 4 if a short run begins with 6 instead of 24, usually 1."""
         return max(1, self.stretch_max // STRETCH_MAX)
 
     @property
     def norm_steps_max(self) -> int:
-        """Steps up to which norms are comparable. Norms of longer work may grow in proportion to its steps."""
+        """Most steps of a contribution whose norm is comparable to the others'. A longer one may have a larger norm."""
         return COMPARABLE_INTERVALS * self.interval
 
     @property
@@ -456,7 +464,7 @@ class RunConfig(Method):
         return (self.steps or STEPS_MAX) // self.slot_steps
 
     def slot_limit(self, slot: int, progress: float, length: Length) -> int:
-        """Return `slots` for a run that has this progress at `slot`, and may be extended or rolled back."""
+        """Return the highest possible regular slot. After an extension or a rollback, it can exceed `self.slots`."""
         remaining_slots = round((1 - progress) * length.steps / self.slot_steps)
         return max(self.slots, slot + remaining_slots)
 

@@ -27,7 +27,7 @@ PIECES_MAX = 2**17
 LEASE_PIECES_MAX = 1024
 """Most pieces in one lease."""
 READ = 2**40
-"""The offset of a piece that is read to its end."""
+"""Special value of `Piece.offset`: the piece has been read completely."""
 UNREADABLE_MAX = 4096
 """Most unreadable files that a learner lists. It exceeds the number that a run may skip."""
 FILE_TEXT_MAX = 160
@@ -165,7 +165,7 @@ class FilesGranted:
     must_wait: bool = False
     """The learner must not train, because of unreadable files that the run may not skip."""
     skipped_passes: float = 0.0
-    """Skipped share of an epoch that has just ended. The learner counts it as read, so that no repeats replace it."""
+    """Share of the last epoch that was in skipped files. It counts as read, or the run would repeat other data."""
 
 
 def names_in(names: bytes) -> list[int]:
@@ -179,5 +179,5 @@ def joined_names(names: list[int]) -> bytes:
 
 
 def lease_pieces_max(files: int) -> int:
-    """Return the most pieces in a lease of a source with this many files. A tiny source lasts several epochs."""
+    """Return the most pieces in a lease of a source with this many files. A lease may span several epochs."""
     return min(LEASE_PIECES_MAX, 2 * files + 16)

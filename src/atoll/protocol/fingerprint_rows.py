@@ -11,7 +11,11 @@ JUMP_HASH_MULTIPLIER = 2862933555777941757
 
 
 def fingerprint_rows(rows: int) -> list[int]:
-    """Return random rows of a data set of this length. If rows are appended, each stays or moves to a new one."""
+    """Return the indices of the rows to checksum in a data set of this length.
+
+    If the data set grows, each index either stays the same or moves into the appended part. So the old and the new
+    fingerprint can still be compared at the indices that stayed.
+    """
     keys = [(index + 1) * GOLDEN_RATIO_64 % UINT64_MODULUS for index in range(FINGERPRINT_ROWS)]
     return [_jump_hash(key, rows) for key in keys]
 

@@ -23,9 +23,10 @@ ROUND_TRIPS = 2.5
 BRIEF_NS = 10_000_000
 """A shorter transfer consists mostly of overhead, which fewer bits would not reduce."""
 CODER_BYTES_PER_S = 300e6
-"""On a faster link, one thread would take about as long to code as to send. Each shard's part has its own thread."""
+"""Speed at which one thread quantizes. On a faster link, quantizing would cost more time than it saves."""
 MAJORITY = 0.4
-"""Share of the fleet's throughput whose links the run adapts to. Below a half, so that two equal machines never tie."""
+"""The run adapts to the best-connected learners that together have this share of the fleet's throughput. It is below
+one half, so that the better link of two equal machines always decides."""
 
 
 class LinkLimit(StrEnum):
@@ -54,11 +55,12 @@ class LinkFit(NamedTuple):
 
         upload_bytes = {bits: model_bytes(bits) for bits in config.upload_bits}
         update_bytes = {bits: model_bytes(bits) for bits in config.update_bits}
+        # One thread quantizes each shard's part of a fragment. Parts hold whole tensors, which limits the speedup.
         parallel_coders = max(1.0, min(config.shards, layout.size / layout.serial_size))
         return cls(config.fragments, upload_bytes, update_bytes, parallel_coders * CODER_BYTES_PER_S)
 
     def down_to(self, bits: int) -> LinkFit:
-        """Return these sizes without the precisions below `bits`, unless the run allows only those."""
+        """Return a copy without the precisions below `bits`. A direction that has no others keeps them all."""
 
         def without_coarser(sizes_bytes: dict[int, int]) -> dict[int, int]:
             kept = {choice: size for choice, size in sizes_bytes.items() if choice >= bits}
@@ -81,7 +83,10 @@ class LinkFit(NamedTuple):
     def _choose_bits(
         self, sizes_bytes: dict[int, int], bytes_per_s: int, ppm: int, round_ns: float
     ) -> tuple[int, float]:
-        """Return the most bits that fit into a round (or else the fewest), and the model's transfer time in ns."""
+        """Return the most bits that fit into a round (or else the fewest), and the model's transfer time in ns.
+
+        `ppm` is the measured size of quantized payloads, in millionths of their size in `sizes_bytes`.
+        """
         # A fragment must go up and come down within a round. With few fragments, that leaves less time for each way.
         available_ns = round_ns * min(1.0, self.fragments / 4)
         is_faster_than_coders = bytes_per_s > self.coders_bytes_per_s

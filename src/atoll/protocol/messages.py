@@ -69,7 +69,7 @@ FieldHashes = tuple[
 ]
 Fingerprint = Annotated[tuple[FieldHashes, ...], Meta(max_length=FIELDS_MAX)]
 FLOATS = "~"
-"""Prefix that marks a data field of floats in a fingerprint. These may be random, so a difference is never an error."""
+"""Prefix of float fields in a data fingerprint. Floats may come from random augmentation, so they may differ."""
 Metrics = Annotated[tuple[tuple[MetricName, float], ...], Meta(max_length=METRICS_MAX)]
 
 
@@ -152,7 +152,7 @@ class Progress(NamedTuple):
     """Progress that each of the receiver's steps adds until the next slot."""
     length: Length = NO_LENGTH
     epochs: float = 0.0
-    """The fleet's passes over the data. With private data, those of the learner with the fewest."""
+    """The fleet's passes over the data. With private data, the slowest learner's passes."""
     passes: float = 0.0
     """The receiver's own passes that `epochs` already includes."""
     slowest: bool = False
@@ -247,7 +247,7 @@ class Hello:
     length: Length = NO_LENGTH
     """The run length that the script requests. A new run uses it if the command line sets none."""
     resume_only: bool = False
-    """The learner has exited, so a new session would be of no use."""
+    """Whether the agent may only resume its session, and not start a new one, because its learner has exited."""
     recipe: Recipe = FIXED_RECIPE
     """The parts of the script's recipe that a new run may adapt."""
     weights: InitialWeights = UNKNOWN_WEIGHTS
@@ -309,7 +309,7 @@ class Announce:
     counters: Counters
     size_bytes: int
     final: bool = False
-    """Part of the final round. A regular contribution may name the same slot if a stop shortened the run."""
+    """Whether it belongs to the final round. After an early stop, the slot number alone does not show that."""
     bits: Annotated[int, Meta(le=PLAIN)] = PLAIN
     """Bits per parameter to which the agent quantizes it. `size_bytes` is the size before that."""
     decay: Annotated[bytes, Meta(max_length=4 * TENSORS_MAX)] = b""
@@ -343,12 +343,13 @@ class RowsRequest:
     """Length of the data set. With the fingerprint, it identifies the data set."""
     wanted: Count
     least: Count
+    """Smallest number of rows that the learner can use."""
     fingerprint: Fingerprint = ()
     """Name of each field, with a checksum byte for each of a few rows; empty if the learner's data is not compared."""
     strict: bool = False
     """Whether checksums that differ from another learner's are an error at the run's start, or only a warning."""
     order: Count = 0
-    """Checksum of the order of a sampler. Learners that differ in it draw independently."""
+    """Checksum of a custom sampler's order. Learners with different checksums do not divide the rows."""
     loader: Count = 0
     """How often the script has switched to other data. A switch returns the learner's unread rows."""
     switched_at: Count = 0
@@ -449,7 +450,7 @@ class AnchorQuery:
 
 @dataclass(frozen=True, slots=True)
 class AnchorRequest:
-    """Asks this learner to upload the anchor that it named in Anchors, with `seq` 0 and `turn` as its admission."""
+    """Asks a learner for its copy of a fragment that the syncer has lost. The upload has seq=0 and admission=turn."""
 
     fragment: FragmentIndex
     version: Version
@@ -520,16 +521,16 @@ class UpdateReady:
     fragment: FragmentIndex
     version: Version
     slot: int
-    """Newest settled slot of this fragment. Slots after the version's own were empty."""
+    """Newest settled slot of this fragment. If that slot merged nothing, the version is from an earlier slot."""
     size_bytes: int
     hash: Hash
     merged: Merged
     coded_bytes: int = 0
-    """Size of its quantized difference to the version before; 0: there is none."""
+    """Size of the quantized difference from the previous version, or 0 if the update is not quantized."""
     exact: bool = False
     """Whether the update is in fp32 regardless of the run's format, as the final one is."""
     bits: int = PLAIN
-    """Bits of the difference."""
+    """Bits per parameter of the quantized difference."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -9,7 +9,8 @@ from atoll.protocol.reasons import ReasonCode
 LOST_SHARE_MIN = 0.01
 """Smallest share of lost work that causes a notice. Sessions lose a little at the end of any run."""
 FROZEN_DISTANCE = 0.1
-"""Tolerance for signatures of frozen weights. Rounding to fp16 or bf16 moves one by under 0.03, other weights by 1."""
+"""Tolerance for signatures of frozen weights. Rounding to fp16 or bf16 changes a signature by under 0.03, while
+unrelated weights change it by about 1."""
 
 
 def is_power_of_two(count: int) -> bool:
@@ -20,8 +21,8 @@ def is_power_of_two(count: int) -> bool:
 def frozen_weights_differ(first: Sequence[float], second: Sequence[float]) -> bool:
     """Return whether the frozen parameters of two learners differ by more than rounding, given their `Report.frozen`.
 
-    The first value identifies the parameters in use; learners that use different ones cannot be compared. Pairs of a
-    signature and its tolerance for quantization follow.
+    Each report is [id, signature, tolerance, signature, tolerance, ...]. The id identifies the frozen parameters,
+    and reports with different ids cannot be compared. A tolerance allows for quantized weights.
     """
     if first[:1] != second[:1]:
         return False

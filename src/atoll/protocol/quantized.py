@@ -22,7 +22,7 @@ import zstandard
 
 from atoll.protocol.validation import WireError
 from atoll.tensors import kernels
-from atoll.tensors.bits import LEVELS, QUANTIZED_VALUES_MIN
+from atoll.tensors.bits import PRECISIONS, QUANTIZED_VALUES_MIN
 from atoll.tensors.hashing import Data, Sliced, Writable
 from atoll.tensors.ranges import Grid, Range
 
@@ -31,7 +31,7 @@ SCALE_BYTES = 4
 WORD_BYTES = 2
 LEVELS_PER_SYMBOL_BYTE = 4
 ZSTD = zstandard.ZstdCompressionParameters(strategy=zstandard.STRATEGY_FAST, min_match=7, hash_log=6, window_log=17)
-"""Mostly Huffman coding: repetitions in noise are accidental, and referring to them costs more than it saves."""
+"""Settings that reduce zstd to little more than Huffman coding. The data is noise, so it has no useful repetitions."""
 NO_LEVELS = np.empty(0, dtype=np.int8)
 
 
@@ -42,7 +42,7 @@ def encode_range(data: Data, base: Data | None, value_range: Range, bits: int) -
         data: The range's bytes in a bf16 payload.
         base: Earlier bytes of the same range. If given, only the difference to them is quantized.
         value_range: The range.
-        bits: The level of quantization, a key of LEVELS.
+        bits: The precision, a key of PRECISIONS.
     """
     values = _words(data).copy()
     base_values = None if base is None else _words(base)
@@ -51,9 +51,10 @@ def encode_range(data: Data, base: Data | None, value_range: Range, bits: int) -
     scales = []
     for span in quantized:
         span_base = None if base_values is None else base_values[span]
-        span_levels, span_scales = kernels.quantize(values[span], span_base, LEVELS[bits].spacing)
+        span_levels, span_scales = kernels.quantize(values[span], span_base, PRECISIONS[bits].spacing)
         if not np.isfinite(span_scales).all():
             return None
+        # Overwrite the values with their rounded version, which is what the receiver will get.
         kernels.dequantize(span_levels, span_scales, span_base, values[span])
         levels.append(span_levels)
         scales.append(span_scales)
@@ -145,7 +146,7 @@ def _words(data: Data) -> np.ndarray:
 
 
 def _compress(*streams: Data) -> bytes:
-    """Return one zstd frame after its length. Each stream begins a new block, and so gets its own Huffman code."""
+    """Return a length prefix and one zstd frame. Each stream begins a new block, and so gets its own Huffman code."""
     coder = zstandard.ZstdCompressor(compression_params=ZSTD).compressobj(size=sum(map(len, streams)))
     blocks = [coder.compress(stream) + coder.flush(zstandard.COMPRESSOBJ_FLUSH_BLOCK) for stream in streams]
     frame = b"".join([*blocks, coder.flush()])

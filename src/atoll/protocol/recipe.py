@@ -19,7 +19,7 @@ from typing import Annotated, NamedTuple
 
 from msgspec import Meta
 
-from atoll.protocol.config import INTERVAL, LR_FACTOR_MAX, STEPS_MAX, Length, RunConfig
+from atoll.protocol.config import INTERVAL, LR_FACTOR_MAX, NO_LENGTH, STEPS_MAX, Length, RunConfig
 from atoll.tensors.layout import TensorSpec
 
 ACCUMULATION_MAX = 2**20
@@ -31,7 +31,7 @@ SHORT_STEPS = ROUNDS * INTERVAL
 FRAGMENT_VALUES_MAX = 2**27
 """A shorter interval means fewer and larger fragments. Beyond this size, their buffers would take too much memory."""
 TINY_LR = 2e-6
-"""At such a learning rate, a round of Adam moves a weight of 0.02 by less than half the spacing of bf16."""
+"""Below this learning rate, a round of Adam changes a typical weight (0.02) so little that bf16 rounds it away."""
 
 
 class Recipe(NamedTuple):
@@ -85,6 +85,7 @@ def _steps_per_learner(config: RunConfig, length: Length, recipe: Recipe) -> flo
 
 
 def _choose_batch_divisor(accumulation: int, learners: int, steps: float) -> int:
+    """Return the number by which learners divide their accumulation, by the formula at the top of this module."""
     divisors = [divisor for divisor in range(1, learners + 1) if accumulation % divisor == 0]
     return max((divisor for divisor in divisors if divisor * steps <= SHORT_STEPS), default=1)
 
@@ -92,7 +93,7 @@ def _choose_batch_divisor(accumulation: int, learners: int, steps: float) -> int
 def _choose_interval(steps: float, model_values: int) -> int:
     """Return the longest interval that gives ROUNDS rounds, or a longer one if fragments would be too large."""
     for_rounds = max((interval for interval in INTERVALS if interval * ROUNDS <= steps), default=0)
-    for_memory = model_values / FRAGMENT_VALUES_MAX
+    for_memory = model_values / FRAGMENT_VALUES_MAX  # A run has at most one fragment per step of its interval.
     least = max(for_rounds, for_memory)
     return next((interval for interval in INTERVALS if interval >= least), INTERVAL)
 
@@ -106,13 +107,15 @@ def unmet_requests(config: RunConfig, length: Length, asked: Length, recipe: Rec
         asked: The length that the script asks for.
         recipe: The script's recipe.
     """
-    is_budget = length.tokens and not asked.tokens  # the operator has set a token budget on purpose
-    if any(asked) and not is_budget and config.with_length(asked).length != length:
-        asks_for_more = any(0 < current < wanted for current, wanted in zip(length, asked, strict=True))
+    has_token_budget = length.tokens and not asked.tokens  # The operator has overridden the script on purpose.
+    is_other_length = asked != NO_LENGTH and config.with_length(asked).length != length
+    if is_other_length and not has_token_budget:
+        asks_for_more = asked.unit == length.unit and asked.amount > length.amount
         if asks_for_more:
             remedy = f"to extend it, use `atoll set RUN {asked.unit}={asked.amount:.16g}` in another terminal"
         else:
             remedy = "to use the script's length, start a new run; to end this one early, use `atoll stop RUN`"
         yield f"this run lasts {length}, not the {asked} that the script asks for; {remedy}"
     if recipe.tiny_steps and config.payload != "fp32" and not config.bits:
+        # The format is fixed for a run. A new run chooses fp32, and --init lets it keep this run's model.
         yield "this run exchanges bf16, which is too coarse for the script's learning rate; start a new run with --init"

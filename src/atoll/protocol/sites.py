@@ -34,7 +34,8 @@ def name_at(name: str, site: str) -> str:
 def voter_of(name: str) -> str:
     """Return the voter that a learner belongs to when the syncer looks for faulty work.
 
-    A site's learners share one vote, so it cannot outvote others by adding learners (R42). The owner's have one each.
+    A site's learners share one vote, so it cannot outvote others by adding learners (R42).
+    Learners with the run's own ticket are trusted, and have one vote each.
     """
     _, at_sign, site = name.partition("@")
     return f"@{site}" if at_sign else name

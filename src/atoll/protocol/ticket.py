@@ -174,7 +174,7 @@ def access_to(source: str, environ: Mapping[str, str] = os.environ) -> Access:
 
 
 def site_of(source: str) -> str:
-    """Return the site whose ticket `source` leads to. A directory without a ticket will get the owner's."""
+    """Return the site of the ticket at `source`. If a run's directory has no ticket yet, the site is the owner."""
     with contextlib.suppress(JoinError, ConfigError):
         return site_of_token(access_to(source).token)
     return OWNER
@@ -193,7 +193,7 @@ def _ticket_file(path: Location) -> Location:
 
 
 def ticket_in(path: Location) -> Ticket:
-    """Read a ticket file, or that of a run's directory. Raises JoinError if there is none, or ConfigError."""
+    """Read the ticket in a file or a run's directory. Raises JoinError if there is none, or ConfigError."""
     file = _ticket_file(path)
     try:
         with file.open("rb") as opened:

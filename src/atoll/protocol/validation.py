@@ -74,7 +74,7 @@ def _fields(kind: type) -> dict[str, Any]:
 
 
 def one_line(text: str) -> str:
-    """Return `text` as one printable line that passes the checks, so that this side never breaks its own rules."""
+    """Return `text` as one printable line of limited length, which the receiver's `check` accepts."""
     line = " ".join(text.split())
     line = "".join(char if char.isprintable() else "?" for char in line)
     return line[:TEXT_LENGTH_MAX]

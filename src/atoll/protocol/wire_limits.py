@@ -18,11 +18,11 @@ from atoll.tensors.layout import Layout, TensorSpec
 from atoll.tensors.shard_parts import parts_of
 
 SPECS_BYTES_MAX = CONTROL_BYTES_MAX - MIB
-"""Leaves space for the other fields of the messages that list all tensors, such as the addresses of shards."""
+"""Largest size of the list of tensors. The rest of a message is reserved for its other fields."""
 PART_RANGES_MAX = DIGESTS_BYTES_MAX // DIGEST_BYTES
-"""The digests of one shard's part of a fragment travel in one message."""
+"""Most ranges in one shard's part of a fragment, because all their digests must fit into one message."""
 PARTS_MAX = 16_384
-"""Fragments times shards. A checkpoint's line and the header of an export list every part."""
+"""Limit on fragments times shards, because a checkpoint's tape line and an export's header list every part."""
 
 
 def check_specs_fit(tensors: Sequence[TensorSpec]) -> None:

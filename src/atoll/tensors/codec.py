@@ -41,11 +41,15 @@ def decode_fragment(data: np.ndarray | bytes | memoryview, fragment: Fragment, p
 
 
 def refill(upload: np.ndarray, spare: np.ndarray, fragment: Fragment, payload: str, *, subtract: bool) -> None:
-    """Replace the contribution `upload` with the later capture `spare`; with `subtract`, with their difference.
+    """Overwrite an upload buffer with the last capture of an exiting learner (R41).
 
-    An exiting learner's last capture includes the work in `upload`, which must not be merged twice (R41).
-
-    Both are uint8 [fragment.payload_bytes(payload)]. Buffers travel as values, so they are never subtracted.
+    Args:
+        upload: The previous contribution, uint8 [fragment.payload_bytes(payload)].
+        spare: The last capture, of the same size. It includes the work in `upload`.
+        fragment: The fragment of both.
+        payload: The format of both.
+        subtract: Whether to remove the work in `upload` from the result, so that it is not merged twice. The model's
+            buffers travel as values instead of deltas, so they are never subtracted.
     """
     if not subtract:
         upload[:] = spare

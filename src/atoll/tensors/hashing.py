@@ -1,7 +1,7 @@
 """BLAKE3 digests of payloads.
 
-A payload is identified by the digest over the digests of its ranges, in grid order. Ranges can therefore be hashed as
-soon as they are complete, in parallel, and a damaged one can be found.
+A payload is identified in two stages: each of its ranges (ranges.py) is hashed, and then the list of those digests.
+So ranges can be hashed in parallel as soon as they arrive, and a damaged range can be located.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ def digest_text(data: Data) -> str:
 
 
 def file_digest(path: Path) -> str:
-    """Return `digest_text` of a file. It is not mapped, because mapped pages count as the process's memory."""
+    """Return `digest_text` of a file. This avoids mmap, whose pages would count as the process's memory."""
     hasher = blake3()
     with path.open("rb") as file:
         while data := file.read(READ_BYTES):

@@ -93,25 +93,25 @@ def _is_fp32(payload: Payload) -> int:
     return int(payload.dtype == np.float32)
 
 
-def _checked(result: int) -> int:
+def _check_allocation(result: int) -> int:
     if result < 0:
         raise MemoryError("no memory for a pass over a fragment")
     return result
 
 
 def squares(payload: Payload) -> np.ndarray:
-    """Return the fp64 sum of squares of each block of 65,536 values. It is finite only if the whole block is."""
+    """Return the fp64 sum of squares of each block of 65,536 values. A NaN or infinity shows in its sum."""
     library = _load()
     if isinstance(library, str):
         return kernels_numpy.squares(payload)
     sums = np.empty(blocks(len(payload)), dtype=np.float64)
-    _checked(library.atoll_squares(address(payload), _is_fp32(payload), len(payload), address(sums)))
+    _check_allocation(library.atoll_squares(address(payload), _is_fp32(payload), len(payload), address(sums)))
     return sums
 
 
 def directions(sent: Sequence[Payload], coefficients: Sequence[float]) -> np.ndarray:
     """Return the fp64 sum of squares of each block of the weighted sum of contributions, sum_l c_l * -sent_l."""
-    if tuple(coefficients) == (1.0,):  # the same bits in less time
+    if tuple(coefficients) == (1.0,):  # A single contribution needs no sum.
         return squares(sent[0])
     library = _load()
     if isinstance(library, str):
@@ -119,8 +119,10 @@ def directions(sent: Sequence[Payload], coefficients: Sequence[float]) -> np.nda
     size = len(sent[0])
     sums = np.empty(blocks(size), dtype=np.float64)
     factors = np.array(coefficients, dtype=np.float64)
-    wide = _is_fp32(sent[0])
-    _checked(library.atoll_directions(len(sent), _addresses(sent), address(factors), wide, size, address(sums)))
+    is_fp32 = _is_fp32(sent[0])
+    _check_allocation(
+        library.atoll_directions(len(sent), _addresses(sent), address(factors), is_fp32, size, address(sums))
+    )
     return sums
 
 
@@ -161,7 +163,7 @@ def outer(merged: np.ndarray, state: kernels_numpy.OuterStepArrays) -> kernels_n
 
 
 def sketch(payload: Payload) -> np.ndarray:
-    """Return a random projection of up to a range of values, fp32 [SKETCH_VALUES]. It nearly preserves cosines."""
+    """Return a random projection (sketches.py) of at most RANGE_VALUES values, as fp32 [SKETCH_VALUES]."""
     library = _load()
     if isinstance(library, str):
         return kernels_numpy.sketch(payload)
@@ -214,7 +216,7 @@ def quantize(values: Payload, base: Payload | None, spacing: float) -> tuple[np.
     levels = np.zeros(len(values), dtype=np.int8)
     scales = np.empty(blocks(len(values)), dtype=np.float32)
     base_address = None if base is None else address(base)
-    _checked(
+    _check_allocation(
         library.atoll_quantize(address(values), base_address, len(values), spacing, address(levels), address(scales))
     )
     return levels, scales
@@ -232,9 +234,10 @@ def dequantize(levels: np.ndarray, scales: np.ndarray, base: Payload | None, val
 
 
 def pack(levels: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
-    """Return two bits for each level (0, -1, 1 or "other"), and an overflow byte for each other one. Both uint8.
+    """Pack four levels into each byte. Returns the packed symbols and the overflow, both uint8.
 
-    A Huffman code spends at least one bit on a byte, so it comes close to the entropy only with several levels in each.
+    Each level becomes a two-bit symbol: 0, -1, 1 or "other". For each "other", the overflow has a byte with its value.
+    Packing helps the Huffman code that follows, which spends at least one bit on every byte.
     """
     library = _load()
     levels = np.concatenate((levels, np.zeros(-len(levels) % 4, dtype=np.int8)))
@@ -252,7 +255,7 @@ def unpack(symbols: np.ndarray, overflow: np.ndarray, size: int) -> np.ndarray |
     if isinstance(library, str):
         return kernels_numpy.unpack(symbols, overflow, size)
     levels = np.empty(4 * len(symbols), dtype=np.int8)
-    padded = np.zeros(4 * len(symbols), dtype=np.uint8)
+    padded = np.zeros(4 * len(symbols), dtype=np.uint8)  # Damaged symbols may refer to more overflow than exists.
     padded[: len(overflow)] = overflow
-    taken = library.atoll_unpack(address(symbols), address(padded), len(symbols), address(levels))
-    return levels[:size] if taken == len(overflow) else None
+    used_overflow = library.atoll_unpack(address(symbols), address(padded), len(symbols), address(levels))
+    return levels[:size] if used_overflow == len(overflow) else None

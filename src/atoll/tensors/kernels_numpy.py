@@ -11,19 +11,23 @@ import numpy as np
 
 BLOCK_VALUES = 65_536
 SKETCH_VALUES = 2039
-"""A prime, so that the columns of a matrix spread over the whole sketch."""
+"""Length of a sketch. It is a prime, so that the columns of a matrix spread over the whole sketch."""
 SIGNS = np.where(np.frombuffer(shake_128(b"atoll").digest(1024), dtype=np.uint8) & 1, 1, -1).astype(np.float32)
-"""Signs of the rows that a sketch adds up; enough for a range."""
+"""A fixed random sign for each row that `sketch` adds up."""
 
 FP32_MAGNITUDE_MASK = 0x7FFFFFFF
 FP32_INFINITY = 0x7F800000
 BF16_QUIET_BIT = 0x40
 JUST_BELOW_HALF = 0x7FFF
-"""Half of bf16's last bit, minus 1, in the bits of an fp32 value. Adding 1 for odd values rounds ties to even."""
+"""Added to an fp32 bit pattern before its lower 16 bits are dropped, to round to the nearest bf16."""
 
 LEVEL_MAX = 127
 FINE = 64
-"""Subdivisions of a quantization step. Computing the least-squares scale in integers makes the sum order irrelevant."""
+"""A block's scale is fitted to values that are rounded to 1/FINE of a step. They are integers, so C and numpy get the
+same sums in any order."""
+MAGNITUDE_MAX = 2.0**100
+STEP_MIN = 2.0**-100
+"""Limits that keep the arithmetic of quantization within the range of fp32."""
 ESCAPE = 3
 """The two-bit symbol for a level that is stored in an overflow byte."""
 SHIFTS = np.array([0, 2, 4, 6], dtype=np.uint8)
@@ -66,7 +70,7 @@ def narrowed(values: np.ndarray, dtype: np.dtype) -> np.ndarray:
     bits = np.ascontiguousarray(values).view(np.uint32)
     truncated = bits >> 16  # bf16 is the upper half of fp32
     is_odd = truncated & np.uint32(1)
-    rounded = (bits + np.uint32(JUST_BELOW_HALF) + is_odd) >> 16
+    rounded = (bits + np.uint32(JUST_BELOW_HALF) + is_odd) >> 16  # In a tie, only an odd value is rounded up.
     is_nan = (bits & FP32_MAGNITUDE_MASK) > FP32_INFINITY
     quiet_nan = truncated | np.uint32(BF16_QUIET_BIT)
     return np.where(is_nan, quiet_nan, rounded).astype(np.uint16)
@@ -106,13 +110,13 @@ def mean(sent: Sequence[np.ndarray], shares: Sequence[float]) -> np.ndarray:
 
 
 def directions(sent: Sequence[np.ndarray], coefficients: Sequence[float]) -> np.ndarray:
-    """Return the sum of squares of each block of `mixed`."""
+    """Return the sum of squares of each block of the contributions' weighted sum."""
     values = mixed(sent, coefficients)
     return block_sums(values * values)
 
 
 def delta(sent: Sequence[np.ndarray], coefficients: Sequence[float], scale: float) -> np.ndarray:
-    """Return `mixed` times scale, fp32."""
+    """Return the weighted sum of the contributions times `scale`, in fp32."""
     with np.errstate(over="ignore", invalid="ignore"):
         return (mixed(sent, coefficients) * scale).astype(np.float32)
 
@@ -159,10 +163,10 @@ def quantize(values: np.ndarray, base: np.ndarray | None, spacing: float) -> tup
 def _quantize_block(x: np.ndarray, spacing: float) -> tuple[np.ndarray, float]:
     """Round a block to a grid, and return the levels and the scale with which they fit the block best."""
     largest = float(np.abs(x).max())
-    if not largest < 2.0**100:  # also true for NaN
+    if not largest < MAGNITUDE_MAX:  # also true for NaN
         return np.zeros(len(x)), np.nan
     root_mean_square = np.sqrt(squares(x)[0] / len(x))
-    step = max(spacing * root_mean_square, largest / LEVEL_MAX, 2.0**-100)
+    step = max(spacing * root_mean_square, largest / LEVEL_MAX, STEP_MIN)
     steps = x * np.float32(1 / step)
     levels = np.rint(steps).astype(np.int64)
     if not levels.any():
@@ -182,7 +186,7 @@ def dequantize(levels: np.ndarray, scales: np.ndarray, base: np.ndarray | None) 
 
 def pack(levels: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
     """Return the 2-bit symbols and the overflow bytes of `levels`, whose length must be a multiple of four."""
-    codes = ((levels << 1) ^ (levels >> 7)).view(np.uint8)  # 0, -1, 1, -2, 2 ... become 0, 1, 2, 3, 4 ...
+    codes = _zigzag(levels)
     groups_of_four = np.minimum(codes, ESCAPE).reshape(-1, 4)
     symbols = np.bitwise_or.reduce(groups_of_four << SHIFTS, axis=1)
     overflow = codes[codes >= ESCAPE]
@@ -195,5 +199,15 @@ def unpack(symbols: np.ndarray, overflow: np.ndarray, size: int) -> np.ndarray |
     if np.count_nonzero(codes == ESCAPE) != len(overflow):
         return None
     codes[codes == ESCAPE] = overflow
-    levels: np.ndarray = ((codes >> 1) ^ -(codes & 1)).view(np.int8)
-    return levels[:size]
+    return _undo_zigzag(codes)[:size]
+
+
+def _zigzag(levels: np.ndarray) -> np.ndarray:
+    """Map the int8 values 0, -1, 1, -2, 2 ... to the uint8 codes 0, 1, 2, 3, 4 ..."""
+    codes: np.ndarray = (levels << 1) ^ (levels >> 7)
+    return codes.view(np.uint8)
+
+
+def _undo_zigzag(codes: np.ndarray) -> np.ndarray:
+    levels: np.ndarray = (codes >> 1) ^ -(codes & 1)
+    return levels.view(np.int8)

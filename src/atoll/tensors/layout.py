@@ -33,18 +33,21 @@ SLICES_PER_FRAGMENT = 4
 """Slices of at most a quarter of a fragment keep the balance within BALANCE_MAX."""
 SLICE_VALUES_MIN = 65_536
 SLICE_VALUES_MAX = 80_000_000
-"""A tensor stays on one shard, so a larger one would keep the other shards waiting."""
+"""Larger tensors are sliced. A single shard merges each tensor, so a huge one would keep the other shards waiting."""
 SLICED_FRAGMENTS_MAX = 24
-"""Most fragments that a model gets by default if it has fewer tensors than that."""
+"""A model with few tensors is sliced into at most this many fragments by default."""
 TINY_FRAGMENTS_MAX = 6
-"""Default limit on fragments below SLICE_VALUES_MIN. Each slot costs CPU time, however few bytes it merges."""
+"""A tiny model gets at most this many fragments by default, because even a tiny merge has a fixed cost."""
+
+# With several shards, a model may get fewer and larger fragments (`fragments_of`). These constants limit that.
 SERIAL_VALUES_MIN = 200_000_000
-"""`Layout.serial_size` below which fragments are not enlarged, because one thread sends that much within seconds."""
+"""A `Layout.serial_size` this small is good enough, because one thread sends it within seconds."""
 SERIAL_SHARE_MAX = 0.85
 """Fragments are enlarged only if that lowers `Layout.serial_size` below this share of its previous value."""
 SHARDED_FRAGMENTS_MIN = 6
 SHARDED_FRAGMENT_VALUES_MAX = 6_000_000_000
-"""Limits on larger fragments for the sake of the shards. Their buffers take the memory of each site's first node."""
+"""Largest enlarged fragment. Each site's first node must hold its transfer buffers in memory."""
+
 SMALL_VALUES = 16_384
 """Mean size of a fragment's tensors below which they are copied together."""
 DTYPES = ("float32", "float16", "bfloat16", "float64")
@@ -68,7 +71,7 @@ PAYLOAD_BYTES = {"bf16": 2, "fp32": 4}
 class TensorSpec:
     """One tensor of the run's model. `embedding` marks lookup tables, which the paper's rule averages.
 
-    A tied tensor is listed once, under its first name; `aliases` are its learner names, sorted.
+    A tied tensor is listed once, under its first name; `aliases` are its other names, sorted.
     """
 
     name: TensorName
@@ -77,14 +80,14 @@ class TensorSpec:
     embedding: bool = False
     aliases: Annotated[tuple[TensorName, ...], Meta(max_length=ALIASES_MAX)] = ()
     kind: Word = PARAMETER
-    """parameter: trained and merged. buffer: floating-point, averaged. constant: integers, which keep their
-    values of version 0 everywhere."""
+    """A parameter is trained and merged. A buffer has floats, which are averaged. A constant has integers, which all
+    learners take from the run's first model."""
     value: Annotated[bytes, Meta(max_length=CONSTANTS_BYTES_MAX)] = b""
     """Values of a constant, row-major and little-endian. They may differ between learners when they join."""
     framework: Word = PYTORCH
     """Frameworks order the values of equal layers differently, so a run accepts only one."""
     stack_axes: Annotated[tuple[int, ...], Meta(max_length=DIMENSIONS_MAX)] = ()
-    """Axes that count layers or experts, in ascending order. Leading ones need no entry (method/bands.py)."""
+    """Axes that count layers or experts, in ascending order. Leading axes may be omitted (method/bands.py)."""
 
     @property
     def size(self) -> int:
@@ -188,17 +191,17 @@ class Fragment:
 
     @cached_property
     def has_small_tensors(self) -> bool:
-        """Whether a call per tensor costs more than copying all values once more."""
+        """Whether the tensors are so small that concatenating them is faster than copying each one separately."""
         return self.size < SMALL_VALUES * len(self.tensors)
 
     @cached_property
     def parameters(self) -> Fragment:
-        """The first part, which is trained and merged."""
+        """The fragment's parameters, which are trained and merged."""
         return Fragment(self.index, tuple(tensor for tensor in self.tensors if tensor.kind == PARAMETER))
 
     @cached_property
     def buffers(self) -> Fragment:
-        """The second part, which is averaged. Often empty."""
+        """The fragment's buffers, which are averaged. Often empty."""
         return Fragment(self.index, tuple(tensor for tensor in self.tensors if tensor.kind == BUFFER))
 
     def payload_bytes(self, payload: str) -> int:
@@ -251,7 +254,7 @@ class Layout:
 
     @property
     def serial_size(self) -> int:
-        """Sum of each fragment's largest parameter: the values per round that no number of shards can divide."""
+        """Total size of each fragment's largest parameter. More shards cannot speed up this part of a round."""
         return sum(max(tensor.size for tensor in fragment.parameters.tensors) for fragment in self.fragments)
 
     @property
@@ -332,23 +335,25 @@ def _of_kind(tensors: Iterable[TensorSpec], kind: str) -> list[TensorSpec]:
     return [tensor for tensor in tensors if tensor.kind == kind]
 
 
-def _rows_per_shard(rows: int, columns: int) -> int:
-    """Return the rows per slice. Slices of a tall matrix stay tall, so that its bands keep their orientation."""
+def _rows_per_slice(rows: int, columns: int) -> int:
+    """Return how many rows of a matrix go into one slice, so that a slice has about SLICE_VALUES_MAX values at most."""
     slices = ceil(rows * columns / SLICE_VALUES_MAX)
-    tall_slices = max(1, rows // (columns + slices))  # rounding shortens the last one
     if rows > columns:
-        slices = min(slices, tall_slices)
+        # Each slice of a tall matrix must stay tall, or it would be orthogonalized along its other side.
+        # The last slice can be up to `slices` rows shorter than the others, so add that margin.
+        rows_min = columns + slices
+        slices = min(slices, max(1, rows // rows_min))
     return ceil(rows / slices)
 
 
-def _sliced(tensors: Sequence[TensorSpec], fragments: int) -> Iterator[TensorSpec]:
+def _slice_large_tensors(tensors: Sequence[TensorSpec], fragments: int) -> Iterator[TensorSpec]:
     """Yield the tensors, with slices in place of the parameters that would unbalance the fragments or the shards."""
     mean_fragment_values = sum(tensor.size for tensor in _of_kind(tensors, PARAMETER)) // fragments
     slice_values = max(SLICE_VALUES_MIN, mean_fragment_values // SLICES_PER_FRAGMENT)
     whole_values_max = max(BALANCE_MAX * mean_fragment_values, slice_values)
     for tensor in tensors:
         rows = tensor.shape[0] if tensor.kind == PARAMETER and tensor.shape else 1
-        slice_rows = _rows_per_shard(rows, tensor.size // rows)
+        slice_rows = _rows_per_slice(rows, tensor.size // rows)
         if tensor.size > whole_values_max:
             balanced_rows = max(1, slice_values * rows // tensor.size)
             slice_rows = min(slice_rows, balanced_rows)
@@ -376,19 +381,16 @@ def make_layout(tensors: Sequence[TensorSpec], fragments: int, extra: str = "") 
     check_tensors(tensors)
     if fragments < 1:
         raise ConfigError(f"fragments={fragments} must be at least 1")
-    sliced = list(_sliced(tensors, fragments))
+    sliced = list(_slice_large_tensors(tensors, fragments))
     trained = len(_of_kind(sliced, PARAMETER))
     if fragments > trained:
         raise ConfigError(f"fragments={fragments} is more than the model's {trained} tensors; use at most that")
-    bins = _assign(sliced, fragments)
-    parts = tuple(
-        Fragment(
-            index, tuple(sorted(members, key=lambda tensor: (KINDS.index(tensor.kind), tensor.name, tensor.start)))
-        )
-        for index, members in enumerate(bins)
-    )
+    parts = []
+    for index, members in enumerate(_assign(sliced, fragments)):
+        members.sort(key=lambda tensor: (KINDS.index(tensor.kind), tensor.name, tensor.start))
+        parts.append(Fragment(index, tuple(members)))
     constants = tuple(sorted(_of_kind(tensors, CONSTANT), key=lambda tensor: tensor.name))
-    return Layout(parts, fingerprint(tensors, extra), constants, extra)
+    return Layout(tuple(parts), fingerprint(tensors, extra), constants, extra)
 
 
 def largest_balanced_fragments(tensors: Sequence[TensorSpec], limit: int, divides: int | None = None) -> int:
@@ -403,7 +405,7 @@ def largest_balanced_fragments(tensors: Sequence[TensorSpec], limit: int, divide
     for fragments in range(most, 1, -1):
         if divides is not None and divides % fragments:
             continue
-        bins = _assign(list(_sliced(trained, fragments)), fragments)
+        bins = _assign(list(_slice_large_tensors(trained, fragments)), fragments)
         loads = [sum(tensor.size for tensor in members) for members in bins]
         if min(loads) > 0 and max(loads) * fragments <= BALANCE_MAX * total:
             return fragments
@@ -413,21 +415,23 @@ def largest_balanced_fragments(tensors: Sequence[TensorSpec], limit: int, divide
 def fragments_of(tensors: Sequence[TensorSpec], interval: int, shards: int = 1) -> int:
     """Return the default number of fragments: the most that divide the interval, are balanced and keep shards busy.
 
-    A tensor stays on one shard, and a site downloads one fragment at a time. So if a fragment has too few tensors, most
-    shards wait. Downloads are only half of a shard's work, so the serial size may be twice a shard's share.
+    A tensor stays on one shard, and a site downloads one fragment at a time. If a fragment has too few tensors, most
+    shards are idle meanwhile. So a run with many shards gets fewer, larger fragments.
     """
     values = sum(tensor.size for tensor in tensors)
     worthwhile = max(TINY_FRAGMENTS_MAX, values // SLICE_VALUES_MIN)
     fragments = largest_balanced_fragments(tensors, limit=min(interval, worthwhile), divides=interval)
     if shards == 1:
         return fragments
-    return _fewer_fragments(tensors, fragments, interval, serial_goal=2 * values / shards)
+    # A shard spends half of its time on uploads, so downloads may take twice as long as an even split would.
+    serial_goal = 2 * values / shards
+    return _fewer_fragments(tensors, fragments, interval, serial_goal)
 
 
 def _fewer_fragments(tensors: Sequence[TensorSpec], fragments: int, interval: int, serial_goal: float) -> int:
-    """Return fewer fragments, so that `Layout.serial_size` reaches its goal.
+    """Lower the number of fragments until `Layout.serial_size` reaches its goal, and return that number.
 
-    A number is skipped if it barely helps. That happens if the slices of a large embedding grow with the fragments.
+    A step that barely lowers the serial size is skipped. That happens if a large embedding just gets larger slices.
     """
     layout = make_layout(tensors, fragments)
     fewer = fragments
@@ -442,7 +446,7 @@ def _fewer_fragments(tensors: Sequence[TensorSpec], fragments: int, interval: in
 
 
 def balance_warning(layout: Layout) -> str | None:
-    """Return a one-line warning if fragments are uneven (max/mean above 1.25), with the largest even P."""
+    """Return a one-line warning if fragments are uneven in size. It suggests a number that is balanced."""
     if layout.balance <= BALANCE_MAX:
         return None
     better = largest_balanced_fragments(layout.tensors(), len(layout.fragments))

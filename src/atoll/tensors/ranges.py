@@ -42,7 +42,7 @@ class Range(NamedTuple):
 class Part(Fragment):
     """One shard's part of a fragment: whole ranges of its grid, end to end. May be everything or nothing.
 
-    Its tensors are the ones with values in the part, shortened to these values.
+    `tensors` lists only the tensors with values in this part. A tensor that is partly here has a shortened shape.
     """
 
     ranges: tuple[Range, ...] = ()

@@ -1,8 +1,8 @@
 """Assigns the ranges of each fragment to the syncer's shards.
 
 Each shard holds whole ranges. The ranges of a parameter stay together in a *bundle*, because its norm covers the whole
-tensor. Those of buffers can be separated. Bundles are assigned largest first, each to the shard that holds the least of
-this fragment, and among those the least overall. A fragment that cannot be divided is therefore on one shard only.
+tensor. The ranges of a buffer can be separated. Bundles are assigned largest first, each to the shard that holds the
+least of this fragment. In a tie, the shard with the least of the whole model wins.
 """
 
 from __future__ import annotations
@@ -59,7 +59,7 @@ def _distribute(fragment: Fragment, totals: list[int]) -> list[Part]:
     largest_first = sorted(_bundles(fragment, ranges), key=lambda bundle: (-_count_values(ranges, bundle), bundle))
     for bundle in largest_first:
         values = _count_values(ranges, bundle)
-        # Large bundles differ a little. Without rounding, the shards that got the smaller ones would always get more.
+        # Loads are rounded to whole bundles, so that nearly equal ones tie, and the shards' totals decide.
         loads = [(round(fragment_loads[shard] / values), totals[shard]) for shard in shards]
         target = loads.index(min(loads))
         fragment_loads[target] += values

@@ -1,6 +1,7 @@
-"""A *sketch* is a short random projection of a delta. Two sketches have nearly the cosine of their deltas.
+"""A *sketch* is a short random projection of a delta. It makes comparing directions cheap.
 
-`kernels.sketch` computes that of a range. The projection is linear, so the sketches of ranges and shards add up.
+The cosine between two sketches is close to the cosine between their deltas. The projection is linear, so each range of
+a fragment is sketched separately (`kernels.sketch`), and the results are added.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ def range_signs(shard: int, index: int) -> np.ndarray:
 
 
 def combined(parts: Iterable[np.ndarray]) -> np.ndarray:
-    """Return the sketch of a whole from those of its parts, fp32 [SKETCH_VALUES]."""
+    """Add the sketches of a delta's parts, and return the whole delta's sketch as fp32 [SKETCH_VALUES]."""
     with np.errstate(over="ignore", invalid="ignore"):
         return sum(parts, np.zeros(SKETCH_VALUES, dtype=np.float32))
 

@@ -53,7 +53,8 @@ class Reading:
 
     activity: RunActivity
     read: Callable[[Callable[[MergedModel], None]], None] | None
-    """Passes the model to a function, and again an older one if it is damaged. None if the consumer has it already."""
+    """Calls a function with the model. If the model turns out to be damaged, it calls the function again with an older
+    checkpoint. This is None if the consumer already has the newest model."""
 
     @classmethod
     def of(cls, model: MergedModel, activity: RunActivity) -> Reading:
@@ -119,8 +120,8 @@ def follow_models(feed: ModelFeed, consumer: ModelConsumer, warn: Callable[[str]
             notice.clear()
 
 
-def usual_explanation(error: ReadError) -> str:
-    """Return the cause of the wait after this error, and the way out."""
+def explain_read_error(error: ReadError) -> str:
+    """Return the line to print while retrying after this error: what went wrong, and what the user can do."""
     match error:
         case NothingMergedError() | FileNotFoundError():
             return NO_MODEL_YET

@@ -67,7 +67,7 @@ def borrowed_environment(shutdown_timeout_s: float) -> dict[str, str]:
         LENDER: str(os.getpid()),
         RECLAIM_FILE: str(reclaim_file()),
         "CUDA_DEVICE_ORDER": "PCI_BUS_ID",  # CUDA must number the GPUs as the probe does
-        # The launcher kills a late script first, and reports that.
+        # One second more than the launcher allows, so that the launcher kills a late script and can report it.
         "ATOLL_SHUTDOWN_TIMEOUT": f"{shutdown_timeout_s + 1:g}",
     }
 
@@ -130,7 +130,7 @@ class Lender:
         return self._watch.is_over or any(script.record.is_run_over for script in self._scripts if script.is_done)
 
     def poll(self) -> list[Script]:
-        """Start and stop scripts. Return those to restart if they fail. Raises JoinError if waiting is pointless."""
+        """Start and stop scripts, and return the ones that may run now. Raises JoinError if waiting is pointless."""
         now_s = time.monotonic()
         if now_s >= self._probed_s + PROBE_EVERY_S:
             self._probed_s = now_s

@@ -15,7 +15,7 @@ WAIT_MAX_S = 3600.0
 BUSY_CORES = 0.5
 """Load of other programs above which the machine is busy."""
 BUSY_SHARE = 0.25
-"""Share of all cores that also counts as busy. On one core, the owner's job gets at most half beside a learner."""
+"""Lower limit for machines with a single core, where a job that competes with a learner never reaches BUSY_CORES."""
 OWN_LOAD_ERROR = 0.02
 """Share of our own load that may appear as foreign, because the kernel counts the two differently."""
 FREE_MEMORY_MIN = 0.1

@@ -58,12 +58,17 @@ class LoadProbe:
             raise ProbeError(f"the CPU load cannot be read ({error})") from error
 
 
+def _total_cpu_s(times: Any) -> float:
+    """Return the CPU time of a process, including its children that have exited."""
+    return float(times.user + times.system + times.children_user + times.children_system)
+
+
 def _sample_usage() -> Usage:
-    own_cpu_s = sum(os.times()[:4])
+    own_cpu_s = _total_cpu_s(os.times())
     own_bytes = 0
     for process in own_processes():
         with contextlib.suppress(psutil.Error):
-            own_cpu_s += sum(process.cpu_times()[:4])  # the sum includes children that have exited
+            own_cpu_s += _total_cpu_s(process.cpu_times())
             own_bytes += process.memory_info().rss
     usable = os.sched_getaffinity(0)
     cores = psutil.cpu_times(percpu=True)

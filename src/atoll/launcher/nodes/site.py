@@ -12,7 +12,7 @@ from atoll.common.jax_hosts import find_jax_hosts
 DEFAULT_PORT = 29500
 DEFAULT_RENDEZVOUS_PORT = 29400
 PORT_SHIFT = 1000
-"""Distance of the head's port from torchrun's. The ports next to that often belong to other jobs."""
+"""The launchers meet this far from torchrun's port, because its neighbors often belong to other jobs."""
 REMOTE_STARTERS = frozenset({"srun", "mpirun", "mpiexec", "ssh", "pdsh"})
 """With these in front of torchrun, one launcher starts all nodes."""
 LAUNCH = re.compile(

@@ -24,7 +24,9 @@ WINDOW_SLOTS_MIN = 32
 MERGED_SHARE_MIN = 0.6
 """Share of the merges below which a learner counts as limited."""
 SHORT_ROUND_NS = 100_000_000
-"""In shorter rounds, even a local upload is late."""
+"""If a round is shorter than this, even an upload on the same machine arrives late."""
+ROUND_SHARE_MAX = 0.5
+"""A step or a merge is blamed if it takes more than this share of a round."""
 
 
 class Bottleneck(NamedTuple):
@@ -49,7 +51,7 @@ def bottlenecks(view: RunView) -> list[Bottleneck]:
             continue
         slots = sum(row.closed_ns > since_ns for row in recent.rows)
         merged = [contributor for row, contributor in merges_by_name[name] if row.closed_ns > since_ns]
-        has_enough_slots = 2 * slots >= window_slots
+        has_enough_slots = slots >= window_slots / 2
         if has_enough_slots and len(merged) < MERGED_SHARE_MIN * slots:
             cause, evidence = _find_cause(view, name, session, merged, recent)
             observation = f"{name} took part in only {len(merged) / slots:.0%} of the last {slots} merges"
@@ -67,7 +69,7 @@ def _merges_by_name(recent: SlotWindow) -> defaultdict[str, list[tuple[SlotRow, 
 
 
 def _training_since_ns(view: RunView, name: str, session: SessionView) -> int | None:
-    """Return since when a session has been ready, now or at the end of training. None if it is not ready."""
+    """Return when a session became ready, or None if it is not ready. After training, its last state counts."""
     if not session.is_ready and not session.has_ended_well:
         return None
     spans = view.history.spans.get(name, [])
@@ -82,15 +84,16 @@ def _training_since_ns(view: RunView, name: str, session: SessionView) -> int | 
 def _find_cause(
     view: RunView, name: str, session: SessionView, merged: list[Contributor], recent: SlotWindow
 ) -> tuple[str, str]:
-    """Return the cause, and the evidence with a remedy if there is one."""
+    """Return why a learner misses merges, and the evidence. Checks its steps, then the syncer, and then its link."""
     assert view.config is not None
     slot_ns = 0.0 if recent.slot_ns is None else recent.slot_ns
     round_ns = slot_ns * view.fragments
     round_text = f"the whole model is merged every {_format_time(round_ns)}"
-    if 2 * session.speed.step_ns > round_ns:
+    if session.speed.step_ns > ROUND_SHARE_MAX * round_ns:
         return "slow steps", f"a step takes {_format_time(session.speed.step_ns)}, and {round_text}"
     merge_ns = fmean(row.settled_ns - row.closed_ns - row.collect_ns for row in recent.rows)
-    if 2 * merge_ns > round_ns or round_ns < SHORT_ROUND_NS:
+    if merge_ns > ROUND_SHARE_MAX * round_ns or round_ns < SHORT_ROUND_NS:
+        # A round has a fixed number of steps, so quick steps leave the syncer too little time.
         return "very short steps", f"{round_text}, and the syncer needs {_format_time(merge_ns)} for each merge"
     due_text = f"one is due every {_format_time(slot_ns)}; {_link_remedy(view.config)}"
     if merged:

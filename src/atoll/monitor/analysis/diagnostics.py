@@ -25,20 +25,20 @@ SETTLED_SLOTS_MIN = 8
 UNMERGED_ROUNDS = 3
 """Rounds without a merge after which a ready learner no longer takes part."""
 STARVED_SHARE = 0.5
-"""A fragment is starved if its participation is below this share of the run's."""
+"""A fragment is starved if its participation is below this share of the mean over all fragments."""
 MERGED_SHARE_MIN = 0.8
 DELAYED_SHARE_MAX = 0.1
 """Largest acceptable share of slots that wait for memory."""
 SILENT_S = 10.0
 SILENT_REPORTS = 4
-"""Number of missing reports of the slowest learner that count as silence."""
+"""The tape counts as silent after this many report intervals of the slowest learner."""
 RISE_OF_BEST = 0.2
-"""A clear rise of the evaluation exceeds this share of its lowest result."""
+"""The status warns if the held-out loss rises above its lowest value by more than this share."""
 NOISE_SHARE = 0.05
 NOISE_MAX = 0.05
 NOISE_RESULTS = 10
 OVERDUE_S = 60.0
-"""A checkpoint is overdue this long after twice its planned wait, if two rounds were merged since the last one."""
+"""A checkpoint is overdue after twice its planned interval, plus this margin."""
 
 
 class FindingKind(StrEnum):
@@ -92,7 +92,7 @@ def advice(view: RunView) -> list[Finding]:
         if not found:
             text = f"only {settled_slots} slots are settled; diagnostics need {SETTLED_SLOTS_MIN}"
             found.append(Finding(FindingKind.TOO_EARLY, text))
-    elif all(finding.kind is FindingKind.LOST_WORK for finding in found):  # No setting could have prevented that.
+    elif all(finding.kind is FindingKind.LOST_WORK for finding in found):  # Lost work needs no new setting.
         found.append(Finding(FindingKind.ALL_GOOD, "no problem found with learners, links or the syncer"))
     return found
 
@@ -104,7 +104,8 @@ def evaluation_rise(view: RunView, run: str = "RUN") -> str | None:
         return None
     newest = results[-1]
     best = min(reversed(results), key=lambda result: result.loss)
-    # Near zero, a rise must also exceed the noise. The estimate is capped, in case the largest result is wrong.
+    # If the best loss is near zero, any fluctuation is a large relative rise. So a rise must also exceed the noise.
+    # The noise is estimated from the largest recent result, and capped in case that result is an outlier.
     largest = max(abs(result.loss) for result in results[-NOISE_RESULTS:])
     noise = min(NOISE_SHARE * largest, NOISE_MAX)
     if newest.loss - best.loss <= max(RISE_OF_BEST * abs(best.loss), noise):
@@ -143,9 +144,10 @@ def _describe_most_common(counts: Counter[ReasonCode]) -> str:
 def _find_overdue_checkpoint(view: RunView) -> Iterator[Finding]:
     age_s = view.checkpoint_age_s
     checkpoint = view.lifecycle.checkpoint
-    if age_s is None or checkpoint is None or view.progress.closed_slot < checkpoint.slot + 2 * view.fragments:
+    if age_s is None or checkpoint is None:
         return
-    if age_s > 2 * checkpoint.wait_ns / 1e9 + OVERDUE_S:
+    has_two_new_rounds = view.progress.closed_slot >= checkpoint.slot + 2 * view.fragments
+    if has_two_new_rounds and age_s > 2 * checkpoint.wait_ns / 1e9 + OVERDUE_S:
         yield Finding(
             FindingKind.OVERDUE_CHECKPOINT,
             f"the last checkpoint is {duration(age_s)} old, and overdue; if the syncer and all learners fail at once, "

@@ -82,7 +82,7 @@ def remedies(view: RunView, learners: Sequence[LearnerStatus]) -> Iterator[str]:
 
 
 def _way_out(view: RunView) -> str | None:
-    """Return how to end a wait for a syncer or for learners, which has no time limit."""
+    """Return what the user can do if the run waits for a syncer or for learners; None if it does not wait."""
     if view.phase.is_suspended:
         return "To continue the run, repeat its command with --run RUN."
     if view.phase is ObservedPhase.WAITING and not view.lifecycle.has_model and not _joining_names(view):
@@ -157,7 +157,7 @@ def _without_syncer(view: RunView, names: Sequence[str]) -> Headline:
 
 
 def _with_caveat(view: RunView, level: Health, sentence: str) -> Headline:
-    """Finish the sentence. It is not good news if learners take part but add little."""
+    """Add the most important caveat to the sentence, if there is one. A caveat turns a green headline yellow."""
     caveat = _find_caveat(view)
     if caveat is None:
         return Headline(level, f"{sentence}.")

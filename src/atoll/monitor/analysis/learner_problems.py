@@ -23,6 +23,7 @@ def describe_refusals(view: RunView) -> Iterator[str]:
     for name, sessions in _matching_sessions(view, lambda session: session.outcomes.refused_count > 0).items():
         count = sum(session.outcomes.refused_count for session in sessions)
         refused_tokens = sum(session.outcomes.refused_tokens for session in sessions)
+        # Refused tokens are counted once per fragment, so the computed ones must be too.
         computed_tokens = view.fragments * sum(session.tokens for session in sessions)
         share = min(1.0, refused_tokens / max(1, computed_tokens))
         noun = "contribution" if count == 1 else "contributions"
@@ -56,7 +57,10 @@ def describe_other_units(view: RunView) -> Iterator[str]:
 
 
 def describe_wrong_pace(view: RunView) -> Iterator[str]:
-    """Report if the run's batch makes the strongest learner train far more or far fewer steps than `--steps`."""
+    """Report if the learner with the highest throughput will train far more or far fewer steps than `--steps`.
+
+    The run counts its steps in a fixed batch size (method/token_units.py), which may have come from another learner.
+    """
     config = view.config
     if config is None or not config.steps or config.quorum or config.locked:
         return
@@ -76,9 +80,9 @@ def describe_wrong_pace(view: RunView) -> Iterator[str]:
     )
     steps_per_run_step = run_step_ns / strongest.speed.step_ns
     has_too_many_steps = steps_per_run_step > SIMILAR_FACTOR
-    is_outpaced = (
-        SIMILAR_FACTOR * steps_per_run_step < 1 and own_batch * steps_per_run_step > SIMILAR_FACTOR * run_batch
-    )
+    has_too_few_steps = SIMILAR_FACTOR * steps_per_run_step < 1
+    trains_far_more_tokens = own_batch * steps_per_run_step > SIMILAR_FACTOR * run_batch
+    is_outpaced = has_too_few_steps and trains_far_more_tokens
     if (has_too_many_steps or is_outpaced) and not units_problem(name, own_batch, run_batch):
         yield (
             f"{name} is the strongest learner, but makes {steps_per_run_step:.2g} steps per step of the run, because "

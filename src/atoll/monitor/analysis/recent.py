@@ -44,7 +44,7 @@ def window(view: RunView, slot_count: int | None = None) -> SlotWindow:
 
 
 def newest_rows(view: RunView, slot_count: int) -> list[SlotRow]:
-    """Return the newest settled regular slots, oldest first. They stop where the view has thinned out its slots."""
+    """Return the newest settled regular slots, oldest first. A live view may have kept fewer than requested."""
     rows: list[SlotRow] = []
     for slot in range(view.progress.closed_slot, 0, -1):
         row = view.history.slots.get(slot)
@@ -58,7 +58,7 @@ def newest_rows(view: RunView, slot_count: int) -> list[SlotRow]:
 
 
 def _merged_share(view: RunView, rows: list[SlotRow]) -> float | None:
-    """Return the merged share of the tokens computed between these slots, both summed over fragments.
+    """Return the share of the tokens computed during these slots that was merged. Tokens count once per fragment.
 
     A learner that has just joined builds up work that only waits for its turn. That work does not count as computed.
     """
@@ -75,10 +75,10 @@ def _merged_share(view: RunView, rows: list[SlotRow]) -> float | None:
 
 
 def _backlog_growth(view: RunView, session: SessionView, rows: list[SlotRow]) -> float:
-    """Return by how many tokens a session's unmerged work should grow over these slots, summed over fragments.
+    """Return the normal growth of a session's unmerged tokens during these slots, summed over fragments.
 
-    At first nothing is merged. In the following round, each slot merges one fragment while the others wait. After that,
-    as much is merged as is computed.
+    Even a healthy learner has unmerged work, because each fragment waits for its turn. This backlog builds up from the
+    learner's first step to the end of its first round, and then stays constant.
     """
     tokens_per_slot = session.tokens / max(1, view.progress.closed_slot - session.ready_since_slot)
     slot_ns = (rows[-1].closed_ns - rows[0].closed_ns) / (len(rows) - 1)
@@ -86,7 +86,7 @@ def _backlog_growth(view: RunView, session: SessionView, rows: list[SlotRow]) ->
     slots_before_first_merge = 1 + slots_per_step
 
     def backlog_at(slot: int) -> float:
-        """Return the unmerged work in units of one slot's work on one fragment."""
+        """Return for how many slots each fragment has been waiting, summed over fragments."""
         slots_online = max(0, slot - session.ready_since_slot)
         slots_of_first_round = min(max(0.0, slots_online - slots_before_first_merge), view.fragments)
         computed = (min(slots_online, slots_before_first_merge) + slots_of_first_round) * view.fragments

@@ -66,11 +66,11 @@ class RunStatus:
     participation: float | None
     received_gb_per_hour: float | None
     sent_gb_per_hour: float | None
-    """Both directions count recent contributions and updates, but no retries or downloads of the whole model."""
+    """The syncer's recent traffic. Both figures leave out retries, and downloads of the whole model."""
     upload_bits: float | None
     """Mean bits per parameter of recent contributions."""
     exchange: str
-    """The interval and the bits of updates in words."""
+    """The current precision and interval, such as "4-bit downloads, interval 24"."""
     checkpoint_age_s: float | None
     """None before the first checkpoint, and while the run has no syncer."""
     syncer_restarts: int

@@ -20,7 +20,7 @@ SECOND_NS = 1e9
 WAIT_CAUSES = ("parameters", "start", "lock", "finish")
 """Causes of a learner's waits that the summary lists even if they took no time."""
 COPY_CAUSES = ("capture", "apply")
-"""Local copies. Learners time them together with their waits, but they are work."""
+"""Learners report these local copies among their waits. The summary lists them separately."""
 MERGE_GAP_SLOTS = 10
 OUTCOMES = ("merged", "overwritten", "lost", "pending")
 
@@ -92,7 +92,7 @@ def report_span_s(view: RunView) -> float:
 
 
 def fragment_ledgers(view: RunView) -> dict[str, list[int]]:
-    """Return the computed tokens of each fragment, and those with each outcome. The outcomes add up to the former."""
+    """Return token counts per fragment, for "computed" and for each of OUTCOMES. The outcomes add up to "computed"."""
     ledgers = {outcome: [0] * view.fragments for outcome in ("computed", *OUTCOMES)}
     for session in view.sessions.values():
         for fragment in range(view.fragments):

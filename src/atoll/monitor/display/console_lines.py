@@ -25,7 +25,7 @@ from atoll.storage.tape.records import (
 
 LINE_EVERY_PROGRESS = 0.2
 LINE_EVERY_NS = 60_000_000_000
-"""A round of slots gets a line if this much progress was made, or this much time has passed, since the last line."""
+"""A progress line is printed after this much progress or time, but at most once per round."""
 
 
 @dataclass(slots=True)
@@ -97,7 +97,10 @@ class ConsoleLines:
         return f"training begins with {count(len(line.ready), 'learner')}{shortfall}"
 
     def _describe_traffic(self, line: TrafficLine) -> list[str]:
-        """Report the limits of links and syncer. Changes of the recipe have a notice of their own."""
+        """Report when a slow link or syncer changes the bits or the interval.
+
+        A TrafficLine also records the adjustments for short runs. Those have their own notice.
+        """
         is_limited = line.bits_reason or line.stretch_reason
         limits = (line.bits, line.stretch) if is_limited else None
         if limits == self._exchange_limits:
@@ -115,7 +118,7 @@ class ConsoleLines:
         return lines
 
     def _describe_state_change(self, line: MemberLine) -> str | None:
-        """Return the rest of a sentence that begins with the learner's name; None if the change is not worth one."""
+        """Return the rest of a sentence that begins with the learner's name; None for an unimportant change."""
         if line.before == ObservedState.JOINING and line.state == ObservedState.READY:
             has_joined_before = line.session.name in self._joined_names
             self._joined_names.add(line.session.name)

@@ -22,7 +22,7 @@ from atoll.monitor.view.states import ObservedState
 UPDATE_INTERVAL_S = 1.0
 """Shortest time between two updates."""
 READING_S = 0.05
-"""A long tape is read in parts of this length with breaks in between, since the syncer needs the same interpreter."""
+"""Reading a long tape pauses after this many seconds, so that the syncer's own threads can take the GIL."""
 UNAVAILABLE = "503 Service Unavailable"
 
 

@@ -150,7 +150,10 @@ class TimeBins:
             )
 
     def _merged_percent(self, index: int, ready_slots: Sequence[int], merges: Sequence[int]) -> int:
-        """Return the percentage over one round around a bin, because a learner may take part in every other slot."""
+        """Return the percentage of slots that merged a learner, or TRAINING if there were no slots.
+
+        The value is smoothed over one round, because a slow learner may take part in only every other slot.
+        """
         nearby = slice(max(0, index - self._bins_per_half_round), index + self._bins_per_half_round + 1)
         slots = sum(ready_slots[nearby])
         return min(100, 100 * sum(merges[nearby]) // slots) if slots else TRAINING
@@ -224,7 +227,7 @@ def _loss_curve(view: RunView) -> dict[str, list[float]]:
 
 
 def _evaluations(view: RunView) -> dict[str, list[float]]:
-    """Place each result at the time and tokens of its slot. If that was thinned out, the next slot stands in."""
+    """Return the held-out losses, with the time and tokens of each one's slot, or of the next slot that was kept."""
     history = view.history
     slots = sorted(history.slots)
     curve: dict[str, list[float]] = {"t": [], "tokens": [], "loss": []}

@@ -23,7 +23,7 @@ import numpy as np
 
 from atoll.errors import AtollError, JoinError, NothingMergedError, OvertakenError, SyncerGoneError
 from atoll.network.endpoint import Endpoint
-from atoll.network.route import HopError
+from atoll.network.route import Hop, HopError
 from atoll.protocol import channel as wire_channel
 from atoll.protocol.bulk_messages import (
     FETCH_PART,
@@ -57,7 +57,7 @@ from atoll.tensors.shard_parts import parts_of
 RESPONSE_TIMEOUT_S = 20.0
 FETCH_TRIES = 20
 END_OF_STREAM = encode(FetchPart())
-"""The empty message that a call returns in place of a real one, once its stream has ended."""
+"""An empty message, which stands in for the next one after a stream has ended."""
 
 
 def layout_of(observed: Observed) -> Layout:
@@ -171,7 +171,7 @@ class NetworkReader:
             raise JoinError(f"the syncer at {self._address} broke the protocol: {error}; is it a syncer?") from error
 
     def _as_join_error(self, error: HopError) -> JoinError:
-        if error.hop == "syncer":
+        if error.hop is Hop.SYNCER:
             return JoinError(f"the syncer at {self._address} refused: {error.text}; use the run's directory")
         if error.final:
             return JoinError(f"cannot read the run at {self._address}. {error}")
@@ -228,7 +228,7 @@ class NetworkReader:
         assert self.run_id is not None
         for _ in range(FETCH_TRIES):
             with ThreadPoolExecutor(len(self._shards)) as pool, contextlib.ExitStack() as open_calls:
-                # All calls open at once, because at the end of a run a shard waits only for open calls.
+                # Open all calls before reading any. When the run ends, a shard without an open call exits.
                 calls = [
                     open_calls.enter_context(shard.call(self.run_id, wait_s, at_checkpoint=at_checkpoint))
                     for shard in self._shards
@@ -254,7 +254,7 @@ class NetworkReader:
         assert self.run_id is not None
         versions = tuple(_versions_of(header))
         if self._restored is not None and self._restored.versions == versions:
-            slot = self._restored.slot  # After a rollback, the fragments have the slots of the discarded model.
+            slot = self._restored.slot  # Right after a rollback, the fragments' slot numbers are misleading.
         else:
             slot = max(fragment.slot for fragment in header.fragments)
         read_fragment = partial(_join_parts, self._layout, self._payload, self._shards)
@@ -278,7 +278,7 @@ class ShardDownloader:
         self.payload = payload
         self._scratch = scratch
         self._hashes = [""] * len(parts)
-        """Hash of each stored part. The query sends them as they are, with an empty one for a missing part."""
+        """Hash of each stored part, in the format of `FetchQuery`: empty if the part is missing."""
         self._lengths = [0] * len(parts)
         # A part arrives in the run's payload format, or in fp32 at the end of the run.
         self._sizes = [(part.payload_bytes(payload), part.payload_bytes("fp32")) for part in parts]

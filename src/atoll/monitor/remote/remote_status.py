@@ -1,4 +1,4 @@
-"""The status for a site that has only a ticket. The site and the syncer do not trust item other."""
+"""The status for a site that has only a ticket. The site and the syncer do not trust each other."""
 
 from __future__ import annotations
 

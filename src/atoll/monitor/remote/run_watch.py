@@ -10,7 +10,7 @@ import grpc
 
 from atoll.errors import AtollError, ConfigError, JoinError
 from atoll.network.endpoint import Endpoint
-from atoll.network.route import HopError
+from atoll.network.route import Hop, HopError
 from atoll.protocol import channel as wire_channel
 from atoll.protocol.bulk_messages import WATCHED, WatchQuery
 from atoll.protocol.codec import encode
@@ -75,7 +75,10 @@ class RunWatch:
         self._outage = SyncerOutage(cause, since_s)
 
     def _watch_once(self) -> str | None:
-        """Watch until the call ends, and return why. Return None if the syncer only has too many watchers."""
+        """Watch until the call ends, and return why the syncer is unreachable.
+
+        Returns None if there is no outage: the run is known to be over, or the syncer just has too many watchers.
+        """
         if self._source == OVER or (is_path(self._source) and is_over(self._source)):
             self.is_over = True
             return None
@@ -94,6 +97,7 @@ class RunWatch:
         return f"no syncer answers at {access.address}. {failure}"
 
     def _stream_from(self, syncer: Endpoint, run_id: str) -> HopError | None:
+        """Follow one call to its end. Returns its failure, or None if the syncer has too many watchers."""
         try:
             with syncer.blocking_channel(wire_channel.CONTROL_OPTIONS) as channel:
                 call = channel.unary_stream(f"/{wire_channel.CONTROL}/{self._method}")
@@ -104,7 +108,7 @@ class RunWatch:
             if error.code() is grpc.StatusCode.RESOURCE_EXHAUSTED:
                 return None
             if error.code() is grpc.StatusCode.FAILED_PRECONDITION:
-                return HopError("syncer", syncer.failure(error.code(), error.details()).text, final=True)
+                return HopError(Hop.SYNCER, syncer.failure(error.code(), error.details()).text, final=True)
             return syncer.failure(error.code(), error.details())
         except HopError as error:
             return error

@@ -20,7 +20,7 @@ class Alerts:
     store_problem: Problem | None = None
     """A failure of the store. It cannot be on the tape, so only the syncer's own view has it."""
     wasted: dict[str, tuple[str, ...]] = field(default_factory=dict)
-    """Notices about wasted work, each with its learners, until one of these is restarted."""
+    """Maps each notice about wasted work to the learners that it concerns. Restarting one of them clears it."""
     local_state: str | None = None
     """The newest notice about tensors that the model file lacks."""
     shard_offline_since_ns: dict[int, int] = field(default_factory=dict)

@@ -155,7 +155,7 @@ class RecentLoss:
             self._window_tokens -= self._window.popleft().tokens
 
     def forget(self, kept_count: int) -> None:
-        """Combine neighboring entries into about `kept_count`. Equal sizes keep the start of the window precise."""
+        """Save memory by combining neighboring entries, until about `kept_count` entries of similar size remain."""
         target_tokens = self._window_tokens / kept_count
         combined = deque[LossEntry]()
         for entry in self._window:

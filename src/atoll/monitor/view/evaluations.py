@@ -39,7 +39,11 @@ class EvaluationView:
         return [result for result in self.results if result.slot > last_slot_before]
 
     def _is_discarded(self, slot: int) -> bool:
-        """Follow the model's ancestry backward, because a rollback can itself be undone."""
+        """Return whether a rollback has discarded the model of this slot.
+
+        A rollback from slot 90 to 50 discards slots 51 to 90. But a later rollback to slot 80 brings 51 to 80 back. So
+        the rollbacks are visited newest first, and those that a later one has undone are skipped.
+        """
         ancestor_slot = math.inf
         for last_slot_before, checkpoint_slot in reversed(self.rollbacks):
             if slot <= last_slot_before < ancestor_slot:

@@ -37,7 +37,7 @@ class UnmergedKey(NamedTuple):
 
 @dataclass(slots=True)
 class SlotRow:
-    """One slot up to its current state. Times are on the syncer's clock, and 0 until the event has happened."""
+    """The figures of one slot so far. Times are on the syncer's clock, and 0 until the event has happened."""
 
     slot: int
     fragment: int
@@ -54,7 +54,7 @@ class SlotRow:
     received_bytes: int = 0
     """Size of the merged contributions."""
     sent_bytes: int = 0
-    """Size of one update for each ready learner."""
+    """Size of the update, times the number of ready learners."""
     represented_slots: float = 1.0
     """Number of slots that this row represents, once older ones are thinned out."""
 
@@ -150,7 +150,7 @@ class History:
     # ------------------------------------------------------------ thinning out
 
     def forget(self, kept_count: int) -> None:
-        """Keep the newest `kept_count` entries of each kind, and an even sample of as many older slots and losses."""
+        """Keep the newest `kept_count` entries of each kind. Of older slots and losses, keep only a sample."""
         self._thin_out_slots(kept_count)
         self._thin_out_losses(kept_count)
         for spans in self.spans.values():
@@ -166,7 +166,10 @@ class History:
                 del self.slots[slot]
 
     def _thin_out_losses(self, kept_count: int) -> None:
-        """Keep the last older point in each bin of time. Widths are powers of two, so that later bins contain these."""
+        """Keep the newest `kept_count` points. Divide the older ones into bins of time, and keep one point per bin.
+
+        A bin's width is a power of two, so the bins of repeated calls line up.
+        """
         if not self.loss_ns:
             return
         even_width_ns = (self.loss_ns[-1] - self.loss_ns[0]) // kept_count
@@ -198,7 +201,7 @@ class History:
         return mean_losses(sums[stride - 1 :: stride])
 
     def reason_of(self, name: str) -> Reason:
-        """Return the reason for a learner's newest state. A live view has dropped those that left long ago."""
+        """Return the reason for a learner's newest state. It is LEFT if the view has dropped the learner."""
         return self.spans[name][-1].reason if name in self.spans else Reason(ReasonCode.LEFT)
 
     def absences(self, name: str) -> list[Absence]:

@@ -24,7 +24,7 @@ from atoll.storage.tape.records import TapeFile
 
 OVERVIEW_FILE = "overview.msgpack"
 BEHIND_BYTES = FILE_BYTES_MAX // 2
-"""The overview is updated once the closed files that it lacks have this size."""
+"""The overview is updated once it is this many bytes of tape behind."""
 POLL_S = 60.0
 
 

@@ -156,7 +156,7 @@ class RunView:
 
     @property
     def exchange(self) -> str:
-        """The interval and the bits of updates in words, with their reasons."""
+        """The current precision and interval with their reasons, such as `4-bit downloads (...), interval 24`."""
         if self.config is None:
             return ""
         line = self.traffic if self.traffic is not None else TrafficLine(0, 0, self.config.update_bits[0])
@@ -285,7 +285,7 @@ class RunView:
     def _on_outcome(self, line: OutcomeLine) -> None:
         self.history.on_outcome(line)
         self.merges.on_outcome(line)
-        if line.id.session.name not in self.fleet.excluded:  # The exclusion is reported by itself.
+        if line.id.session.name not in self.fleet.excluded:  # An exclusion has its own warning.
             self._session(line.id.session).outcomes.add_unmerged(line)
 
     # ------------------------------------------------------------ lines about a slot

@@ -11,7 +11,8 @@ from atoll.storage.tape.records import OutcomeLine, SessionEndLine
 NEWEST_REPORT_WEIGHT = 0.3
 """Weight of the newest report in the moving averages of the speed."""
 PAUSE_STEPS_MAX = 4
-"""A pause counts as training for up to this many average steps, or for the liveness timeout if that is longer."""
+"""A step counts as training time for at most this many times the mean step time, or for the liveness timeout if that
+is longer. The rest is a pause."""
 
 
 @dataclass(slots=True)

@@ -127,7 +127,7 @@ class ParticipationTotals:
         self._ready_at_close[slot] = (ready_count, ready_names)
 
     def on_slot(self, line: SlotLine, *, is_regular: bool) -> bool:
-        """Count a settled slot. Return False if it does not count."""
+        """Add a settled slot to the means. Returns False for a skipped slot, such as one after the end of training."""
         ready = self._ready_at_close.pop(line.slot, None)
         if ready is None or not is_regular:
             return False

@@ -24,7 +24,7 @@ from atoll.protocol.site_link.sockets import keep_alive
 HANDSHAKE_S = 10.0
 STRANGERS_MAX = 256
 CROWDED_HANDSHAKE_S = 1.0
-"""Replaces HANDSHAKE_S while strangers fill all places, so that callers behind them get their turn."""
+"""Shorter deadline while too many handshakes are pending, so that strangers cannot lock real callers out."""
 CHALLENGE_BYTES = 32
 SIGNATURE_BYTES = 32
 REFUSAL = bytes(SIGNATURE_BYTES)
@@ -90,7 +90,7 @@ class _Handshake:
 
 
 class CallerHandshake(_Handshake):
-    """The side that has connected. number: identifies it to the listener, such as a rank."""
+    """The side that has connected. `number`, such as a rank, identifies it to the listener."""
 
     def __init__(self, sock: socket.socket, number: int = 0) -> None:
         super().__init__(sock)

@@ -19,7 +19,7 @@ def keep_alive(sock: socket.socket) -> None:
 
 
 def tolerate_slow_reader(sock: socket.socket) -> None:
-    """Suspend the limit on unsent data until the next `keep_alive`. It also ends links whose reader is only busy."""
+    """Turn TCP_USER_TIMEOUT off until the next `keep_alive`, because it also fires if the reader is merely busy."""
     if sock.family != socket.AF_UNIX and hasattr(socket, "TCP_USER_TIMEOUT"):
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, 0)
 

@@ -101,7 +101,8 @@ def _new_undo_name(ancestors: Sequence[Checkpoint], target: Checkpoint) -> str |
     if not ancestors:
         return None
     newest = ancestors[-1]
-    # A rollback gives the fragments of its target the later slots of the discarded model.
+    # Slot numbers never go back. After a rollback from slot 90 to 50, the restored checkpoint still has slot 50, but
+    # its fragments have slots up to 90. In any other checkpoint, the two agree.
     was_restored = newest.slot != max(fragment.slot for fragment in newest.fragments)
     if newest.name == target.name or was_restored:
         return None
