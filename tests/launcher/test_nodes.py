@@ -95,7 +95,7 @@ def test_the_hosts_of_a_tpu_pod__are_found_by_its_own_variables(variables: dict[
 
 
 def idle(*ranks: int) -> dict[int, NodeState]:
-    return {rank: NodeState(f"node {rank}") for rank in ranks}
+    return {rank: NodeState(rank) for rank in ranks}
 
 
 def decided(attempts: Attempts, states: dict[int, NodeState]) -> Verdict:
@@ -112,7 +112,7 @@ def running() -> Attempts:
 
 
 def test_replacement__starts_only_after_the_others_have_ended_their_start(running: Attempts) -> None:
-    states = {rank: NodeState(f"node {rank}", "1", NodePhase.RUNNING) for rank in range(3)} | {7: NodeState("node 1")}
+    states = {rank: NodeState(rank, "1", NodePhase.RUNNING) for rank in range(3)} | {7: NodeState(1)}
     assert (decided(running, states).attempt, running.verdict_for(7).attempt) == ("1", None)
     del states[1]
     assert decided(running, states) == Verdict(end=AttemptEnd.NODE_LOST, cause="node 1 is lost")
@@ -121,28 +121,28 @@ def test_replacement__starts_only_after_the_others_have_ended_their_start(runnin
 
 
 def test_failure__ends_only_its_own_attempt(running: Attempts) -> None:
-    states = idle(0, 1) | {2: NodeState("node 2", "1", NodePhase.IDLE, "out of memory")}
+    states = idle(0, 1) | {2: NodeState(2, "1", NodePhase.IDLE, "out of memory")}
     assert decided(running, states).cause == "node 2 has failed: out of memory"
     assert decided(running, states) == decided(running, states) == Verdict("2")
 
 
 @pytest.mark.parametrize("phase", [NodePhase.DONE, NodePhase.GAVE_UP])
 def test_nothing_starts_after(running: Attempts, phase) -> None:
-    decided(running, idle(0, 1) | {2: NodeState("node 2", "1", phase)})
+    decided(running, idle(0, 1) | {2: NodeState(2, "1", phase)})
     assert decided(running, idle(0, 1, 2)).end == phase
 
 
 def test_new_node_that_cannot_train__does_not_end_those_that_could(running: Attempts) -> None:
-    veterans = {rank: NodeState(f"node {rank}", "1", has_trained=True) for rank in (0, 1)}
+    veterans = {rank: NodeState(rank, "1", has_trained=True) for rank in (0, 1)}
     assert (
-        decided(running, veterans | {2: NodeState("node 2", "1", NodePhase.GAVE_UP, "no driver")}).end
+        decided(running, veterans | {2: NodeState(2, "1", NodePhase.GAVE_UP, "no driver")}).end
         == AttemptEnd.NODE_FAILED
     )
-    assert decided(running, veterans | {7: NodeState("node 2")}).attempt == "2"
+    assert decided(running, veterans | {7: NodeState(2)}).attempt == "2"
 
 
 def test_two_nodes_of_one_rank__start_nothing() -> None:
-    verdict = decided(Attempts(3, iter("1")), idle(0, 1) | {7: NodeState("node 1")})
+    verdict = decided(Attempts(3, iter("1")), idle(0, 1) | {7: NodeState(1)})
     assert verdict == Verdict(waiting_for="a duplicate of node 1 to exit (check --node-rank)")
 
 

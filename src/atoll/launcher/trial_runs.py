@@ -16,10 +16,12 @@ from safetensors.numpy import load_file
 from atoll.errors import RunError, is_installed
 from atoll.launcher.environment import gpus_of, variables_selecting
 from atoll.launcher.processes import atoll_command
+from atoll.monitor.view.reader import fold_run
 from atoll.protocol.ticket import JOIN
 
 MODES = {"bf16": "with a kill and a slow evaluation", "fp16": "with an overflow", "compiled": "with torch.compile"}
 """Modes with two learners of one rank. Any other mode has one learner of two ranks."""
+KILLS = {"bf16": 1}
 TIMEOUT_S = 600
 LOSS_MAX = 3.5
 """Guessing gives a loss of 4.16."""
@@ -49,7 +51,7 @@ def trial_run(mode: str) -> str:
             )
         except subprocess.TimeoutExpired:
             raise RunError(f"it did not end in {TIMEOUT_S} s") from None
-        _check_output(done)
+        _check_restarts(done, Path(folder), planned_sessions=learners + KILLS.get(mode, 0))
         return f"{MODES.get(mode, 'on two ranks')}: {_check_result(Path(folder), learners)}"
 
 
@@ -60,14 +62,16 @@ def _command(mode: str, learners: int) -> list[str]:
     return atoll_command("run", *options, "--", *script)
 
 
-def _check_output(done: subprocess.CompletedProcess[str]) -> None:
-    """Raise RunError if the run has failed, or has restarted a script for any reason but the planned kill."""
+def _check_restarts(done: subprocess.CompletedProcess[str], folder: Path, planned_sessions: int) -> None:
+    """Raise RunError if the run has failed, or has restarted a process for any reason but the planned kill."""
+    if done.returncode == 0:
+        view = fold_run(folder / "run")
+        if len(view.sessions) <= planned_sessions and not view.lifecycle.syncer_restarts:
+            return
     lines = (done.stdout + done.stderr).splitlines()
     crashes = [line for line in lines if "restarting it" in line and "SIGKILL" not in line]
-    if crashes:
-        raise RunError(crashes[-1])
-    if done.returncode:
-        raise RunError(lines[-1] if lines else f"exit status {done.returncode}")
+    explanations = crashes or lines or [f"exit status {done.returncode}"]
+    raise RunError(explanations[-1])
 
 
 def _check_result(folder: Path, learners: int) -> str:

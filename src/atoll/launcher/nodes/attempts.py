@@ -53,7 +53,8 @@ FINAL_ENDS = (AttemptEnd.DONE, AttemptEnd.GAVE_UP)
 class NodeState(msgspec.Struct, frozen=True):
     """A node's report to the head."""
 
-    name: str
+    rank_or_host: int | str
+    """The node's rank, or its host name if torchrun's rendezvous assigns the ranks."""
     attempt: str | None = None
     """The newest attempt that it has begun."""
     phase: NodePhase = NodePhase.IDLE
@@ -62,6 +63,11 @@ class NodeState(msgspec.Struct, frozen=True):
     has_trained: bool = False
     ending: Ending | None = None
     """The kind of that failure."""
+
+    @property
+    def name(self) -> str:
+        """The node's name in messages."""
+        return f"node {self.rank_or_host}" if isinstance(self.rank_or_host, int) else self.rank_or_host
 
 
 class Verdict(msgspec.Struct, frozen=True):
@@ -136,10 +142,9 @@ class Attempts:
 
     def _find_obstacle(self, states: Sequence[NodeState]) -> str | None:
         """Return what the next attempt must wait for; None if it can begin."""
-        name_counts = Counter(state.name for state in states)
-        for name, count in name_counts.items():
-            if count > 1 and name.startswith("node "):  # Other names are host names, which nodes may share.
-                return f"a duplicate of {name} to exit (check --node-rank)"
+        for rank, count in Counter(_ranks_of(states)).items():
+            if count > 1:
+                return f"a duplicate of node {rank} to exit (check --node-rank)"
         if len(states) > self._nodes:
             return f"one of {len(states)} nodes to leave, because the command asks for {self._nodes}"
         if len(states) < self._nodes:
@@ -150,12 +155,16 @@ class Attempts:
         return None
 
     def _name_absent_nodes(self, states: Sequence[NodeState]) -> str:
-        names = {state.name for state in states}
-        absent_ranks = [str(rank) for rank in range(self._nodes) if f"node {rank}" not in names]
+        ranks = set(_ranks_of(states))
+        absent_ranks = [str(rank) for rank in range(self._nodes) if rank not in ranks]
         all_have_ranks = len(absent_ranks) + len(states) == self._nodes
         if all_have_ranks and len(absent_ranks) <= NAMED_MAX:
             return f"node {', '.join(absent_ranks)}"
         return "more nodes"
+
+
+def _ranks_of(states: Sequence[NodeState]) -> list[int]:
+    return [state.rank_or_host for state in states if isinstance(state.rank_or_host, int)]
 
 
 def _find_quitter(states: Sequence[NodeState]) -> NodeState | None:

@@ -36,7 +36,7 @@ class Node:
         self._script = script
         self._show = show
         self._endpoint = open_endpoint(site)
-        self._state = NodeState(socket.gethostname() if site.node_rank is None else f"node {site.node_rank}")
+        self._state = NodeState(socket.gethostname() if site.node_rank is None else site.node_rank)
         self._ticket_source = source_of(script.child.environ.get(JOIN))
         self._secret: bytes | None = None
         self._verdict = Verdict()
@@ -50,7 +50,7 @@ class Node:
         """Return whether a new attempt lets the script start now. The caller must then start it."""
         if self._verdict.attempt is None or self._verdict.attempt == self._state.attempt:
             return False
-        self._state = NodeState(self._state.name, self._verdict.attempt)
+        self._state = NodeState(self._state.rank_or_host, self._verdict.attempt)
         self._reported_obstacle = None
         self._show(f"{self._script.child.name} starts on all {self._site.nodes} nodes; the first reports its progress")
         return True
