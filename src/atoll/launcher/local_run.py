@@ -31,7 +31,7 @@ from atoll.launcher.script_supervisor import ScriptSupervisor
 from atoll.launcher.signals import SignalRecorder
 from atoll.launcher.tape_poller import TapePoller
 from atoll.storage.directory.run_directory import TAPE_FOLDER, gone_text
-from atoll.storage.directory.terms import PauseCause, announce_pause
+from atoll.storage.directory.terms import PauseCause, announce_pause, announced_pause
 
 POLL_S = 0.1
 POLL_EMPTY_S = 0.25
@@ -325,7 +325,8 @@ class LocalRun:
             self.show("leaving: learners upload their work; Ctrl-C skips this")
         for script in self.scripts:
             script.child.signal(signal.SIGTERM)
-        is_preempted = self._signals.first == signal.SIGTERM
+        # `atoll pause` sends SIGTERM too, but announces it first.
+        is_preempted = self._signals.first == signal.SIGTERM and announced_pause(self.run_dir) is PauseCause.PREEMPTED
         timeout_s = self.shutdown_timeout_s if is_preempted else max(self.shutdown_timeout_s, self.pause_timeout_s)
         self._wait_while(self._is_uploading, time.monotonic() + timeout_s)
         if self.syncer is not None:
