@@ -19,7 +19,7 @@ ON_LOOP_BYTES_MAX = 256 * 1024
 async def off_loop(work: Callable[[], Result], size_bytes: int) -> Result:
     """Run work over `size_bytes` bytes: small work in the event loop, larger work in a thread.
 
-    The work has ended when this returns, even if it is cancelled: it may write to a buffer that others use next.
+    Even if this call is canceled, it waits for the thread, which may be writing to a buffer that is about to be reused.
     """
     if size_bytes <= ON_LOOP_BYTES_MAX:
         return work()
@@ -33,7 +33,7 @@ async def off_loop(work: Callable[[], Result], size_bytes: int) -> Result:
 
 
 class ShardBuffers:
-    """The bytes that the agent exchanges with a shard. This class serves a run's only shard, with whole fragments."""
+    """Views of the shared memory for transfers with a run's only shard. `PartBuffers` handles several shards."""
 
     def __init__(self, memory: SharedMemory) -> None:
         self._memory = memory

@@ -67,7 +67,7 @@ class Bulk:
         self._layout = layout
         self._payload = config.payload
         self._on_progress = on_progress
-        self._holders = [holders_of(parts, fragment) for fragment in range(len(layout.fragments))]
+        self._shards_by_fragment = [holders_of(parts, fragment) for fragment in range(len(layout.fragments))]
         """For each fragment, the shards that hold a part of it."""
         self._addresses: list[str | None] = [None] * config.shards
         self.processes: list[TransferProcess] = []
@@ -112,7 +112,7 @@ class Bulk:
 
     async def upload(self, action: StartUpload) -> UploadEnded:
         """Send a shard its part of an upload buffer."""
-        if action.shard not in self._holders[action.fragment]:
+        if action.shard not in self._shards_by_fragment[action.fragment]:
             return UploadEnded(
                 action.fragment, action.seq, UploadResult.OK, moved_bytes=0, duration_ns=1, shard=action.shard
             )
@@ -140,26 +140,28 @@ class Bulk:
 
     async def download(self, action: StartDownload) -> DownloadEnded:
         """Fetch all parts of a fragment's newest version. Shards that lag behind others are asked again."""
-        holders = self._holders[action.fragment]
+        shards = self._shards_by_fragment[action.fragment]
         for shard, link in self._links.items():
-            if shard not in holders:
+            if shard not in shards:
+                # This download overwrites whatever that shard's broken download has left in the inbox.
                 link.forget_partial(action.inbox)
-        unrequested = set(holders)
+        unrequested = set(shards)
 
         def on_requested(shard: int) -> None:
+            """Let the next download begin once the last shard's pieces are requested."""
             if unrequested == {shard}:
                 self._on_progress(DownloadRequested(action.fragment))
             unrequested.discard(shard)
 
         results: dict[int, DownloadEnded] = {}
-        outdated = list(holders)
+        outdated = list(shards)
         while outdated:
             downloads = [self._links[shard].download(action, partial(on_requested, shard)) for shard in outdated]
             results |= zip(outdated, await asyncio.gather(*downloads), strict=True)
             versions = [part.version for part in results.values() if part.version is not None and part.hash_ok]
-            if len(versions) < len(holders):
+            if len(versions) < len(shards):
                 return failed_download(action)
             action = replace(action, version=max(versions))
-            outdated = [shard for shard in holders if results[shard].version != action.version]
+            outdated = [shard for shard in shards if results[shard].version != action.version]
         total_bytes_per_s = sum(part.bytes_per_s for part in results.values())
-        return replace(results[holders[0]], bytes_per_s=total_bytes_per_s)
+        return replace(results[shards[0]], bytes_per_s=total_bytes_per_s)

@@ -87,6 +87,7 @@ class ControlLink:
         self._spawn(self._run(self._stream, source, delay_ns, make_hello))
 
     def send(self, message: LearnerMessage) -> None:
+        """Queue a message. If too many are waiting, abort the stream, so that the agent reconnects."""
         stream = self._stream
         if stream.abort_reason is not None:
             return
@@ -111,24 +112,30 @@ class ControlLink:
                     await stream.ended.wait()
 
     async def _run(self, stream: _ControlStream, source: str, delay_ns: int, make_hello: Callable[[], Hello]) -> None:
+        """Run one stream after a random delay, and report its end unless a newer stream has replaced it."""
         if delay_ns:
             await asyncio.sleep(random.uniform(0.5, 1.0) * delay_ns / 1e9)
+        reason = await self._serve_catching_errors(stream, source, make_hello)
+        stream.ended.set()
+        if stream is self._stream:
+            self._on_lost(reason if stream.abort_reason is None else stream.abort_reason)
+
+    async def _serve_catching_errors(self, stream: _ControlStream, source: str, make_hello: Callable[[], Hello]) -> str:
+        """Run the stream, and return why it ended, even if it ended with an error."""
         try:
-            reason = await self._serve(stream, source, make_hello)
+            return await self._serve(stream, source, make_hello)
         except AtollError as error:
             reason = one_line(str(error))
-            if isinstance(error, HopError) and error.final and stream is self._stream:
+            is_permanent = isinstance(error, HopError) and error.final
+            if is_permanent and stream is self._stream:
                 self._on_message(Refuse("token", reason))
+            return reason
         except TimeoutError:
-            reason = f"syncer: no answer in {FIRST_ANSWER_S:.0f} s; check whether it is suspended"
+            return f"syncer: no answer in {FIRST_ANSWER_S:.0f} s; check whether it is suspended"
         except asyncio.CancelledError:
             if stream.abort_reason is None:
                 raise
-        stream.ended.set()
-        if stream.abort_reason is not None:
-            reason = stream.abort_reason
-        if stream is self._stream:
-            self._on_lost(reason)
+            return stream.abort_reason  # `send` has canceled the call, not this task.
 
     async def _serve(self, stream: _ControlStream, source: str, make_hello: Callable[[], Hello]) -> str:
         """Open the stream, run it until it ends, and return the reason for its end."""

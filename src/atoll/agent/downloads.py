@@ -32,7 +32,7 @@ from atoll.tensors.bits import CHAIN_MAX, PLAIN
 from atoll.tensors.hashing import DIGEST_BYTES, Writable, identity, range_digests
 from atoll.tensors.ranges import Grid
 
-ROUNDS_MAX = 4
+REQUEST_PASSES_MAX = 4
 """Number of times that one attempt requests the missing bytes. A resumed download may find a newer version."""
 MARGIN = 1.1
 """Safety factor on a download's estimated size. Requesting too little costs another round trip."""
@@ -42,7 +42,7 @@ FREE_MEMORY_FACTOR = 10
 
 @dataclass(slots=True)
 class _Partial:
-    """The bytes of one version that an inbox holds."""
+    """The progress of a download: which version it fetches, and which bytes have arrived."""
 
     inbox: int
     size_bytes: int
@@ -59,6 +59,7 @@ class _Partial:
         return self.header is not None and self.received.prefix == self.header.size_bytes
 
     def can_resume(self, action: StartDownload) -> bool:
+        """Return whether the bytes received so far have the size and format that this download needs."""
         if self.header is None or self.size_bytes != action.size_bytes:
             return False
         return not (action.exact and self.code)  # an update in fp32 is never quantized
@@ -216,7 +217,11 @@ class Downloads:
         )
 
     def _prepare_retry(self, fragment: int, progress: _Partial, error: WireError) -> None:
-        """Keep the usable bytes. After invalid data the base is suspect, so the retry does without differences."""
+        """Save the bytes of a failed download, so that the retry fetches only the rest.
+
+        If the data was invalid, the base may be the cause. The base and any differences to it are then dropped, and the
+        retry fetches the plain values.
+        """
         is_data_invalid = not isinstance(error, BrokenError)
         if is_data_invalid:
             self._bases[fragment] = None
@@ -226,12 +231,15 @@ class Downloads:
             self._partials[fragment] = progress
 
     async def _find_base(self, action: StartDownload) -> _Base | None:
-        """Return the values to which the shard may send differences, if there are any."""
+        """Return local values of the fragment, so that the shard can send only the differences to them; or None."""
         if action.exact:
             return None
-        if action.fragment in self._bases or action.version.n > CHAIN_MAX:
-            return self._bases.get(action.fragment)
-        # Before the first download, the upload buffer holds the learner's initial weights, which may equal the run's.
+        if action.fragment in self._bases:
+            return self._bases[action.fragment]
+        # This is the fragment's first download. The upload buffer still holds the learner's initial weights, which may
+        # equal version 0. That helps only early in a run, because the shard keeps at most CHAIN_MAX differences.
+        if action.version.n > CHAIN_MAX:
+            return None
         initial_weights = self._buffers.upload(action.fragment)
         cuts = self._grids[action.fragment].cuts
         digests = await off_loop(lambda: range_digests(initial_weights, cuts), cuts[-1])
@@ -255,7 +263,7 @@ class Downloads:
 
     async def _receive_all(self, attempt: _DownloadAttempt, progress: _Partial, expected_bytes: int) -> DownloadHeader:
         """Request the missing bytes until one version is complete, and return its header."""
-        for _ in range(ROUNDS_MAX):
+        for _ in range(REQUEST_PASSES_MAX):
             size_bytes = expected_bytes if progress.header is None else progress.header.size_bytes
             missing = list(progress.received.gaps(0, size_bytes))
             await self.pool.move(attempt, missing)
@@ -264,7 +272,11 @@ class Downloads:
         raise WireError("the pieces of a download belong to different versions")
 
     async def _keep_base(self, action: StartDownload, data: Writable, header: DownloadHeader) -> None:
-        """Keep a copy as the next base, if updates are quantized or this link may soon need them to be."""
+        """Copy a finished download, as the base for the next update's differences.
+
+        The copy costs memory, so it is made only if updates are quantized, or if the link is so slow that they soon may
+        be.
+        """
         old_base = self._bases.get(action.fragment)
         self._bases[action.fragment] = None
         if action.exact or not self._may_quantize:
@@ -300,6 +312,7 @@ def _expected_bytes(action: StartDownload, base: _Base | None, share: float) -> 
         return 1  # Nothing has changed, but the header must still be requested.
     if base is None or not action.coded_bytes:
         return action.size_bytes
+    # The download has one difference for each version since the base, and this shard sends its share of each.
     differences = max(1, action.version.n - base.version.n) * share
     if differences == 1:
         return min(action.size_bytes, action.coded_bytes)  # The syncer has announced this exact size.

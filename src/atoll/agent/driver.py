@@ -114,6 +114,7 @@ class AgentDriver:
         return [] if self._bulk is None else self._bulk.processes
 
     def _measure_cost(self, *, stays: bool = False) -> AgentCost:
+        """Return the CPU time and traffic of the agent and its children. `stays` means that it outlives the learner."""
         children_ns = sum(process.newest_pulse.cpu_ns for process in self._transfer_processes)
         return AgentCost(cpu_ns() + children_ns, self._start_cpu_ns, self._memory.progress_bytes, stays)
 
@@ -180,7 +181,7 @@ class AgentDriver:
         self._learner.detach(self._measure_cost(stays=True))
 
     def _pulse(self) -> None:
-        """Show the training process, every PULSE_S, that neither this process nor its children hang."""
+        """Write a heartbeat to shared memory every PULSE_S, unless a transfer process hangs. The learner watches it."""
         if all(process.is_responsive for process in self._transfer_processes):
             self._memory.heartbeat()
         self._loop.call_later(PULSE_S, self._pulse)
@@ -214,7 +215,8 @@ class AgentDriver:
 
     def _on_control_lost(self, reason: str) -> None:
         if self._bulk is not None:
-            self._bulk.disconnect()  # after a change of address, each bulk connection would wait for its timeout
+            # Close the bulk connections too. If an address has changed, they would hang until their timeouts.
+            self._bulk.disconnect()
         self.dispatch(ConnectionLost(reason))
 
     def _on_syncer_message(self, message: SyncerMessage) -> None:

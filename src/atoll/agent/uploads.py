@@ -62,7 +62,7 @@ class _UploadAttempt:
         self._code = b""
         """The quantized bytes. Empty if the buffer is sent as it is."""
         self._write_lock = threading.Lock()
-        """Held while quantization writes to the buffer. No write may follow `stop`, because the learner reuses it."""
+        """Keeps quantization from writing to the buffer after `stop`, when the learner may be reusing that buffer."""
         self.result = UploadResult.BROKEN
         """BROKEN until the shard's answer or `stop` settles the upload."""
         self.task = asyncio.create_task(self._run())
@@ -77,6 +77,7 @@ class _UploadAttempt:
         self.task.cancel()
 
     async def _run(self) -> None:
+        """Quantize and hash the buffer, and send the bytes that the shard lacks."""
         self._code = await self._quantize_once()
         self._spans: Sequence[tuple[int, int]] = [(0, self._size_bytes)]
         if self._action.again:
@@ -90,8 +91,9 @@ class _UploadAttempt:
         await self._pool.move(self, self._spans)
 
     async def _query_missing_spans(self) -> Sequence[tuple[int, int]]:
+        """Ask the shard which bytes it lacks, by sending an empty piece."""
         answer = await self._pool.ask(self._make_request(0, Chunk(), seal=b""))
-        missing = self._unsettled_state(answer).missing
+        missing = self._raise_if_settled(answer).missing
         if not all(start < stop <= self._size_bytes for start, stop in missing):
             raise WireError(f"the shard misses bytes outside the {self._size_bytes} of the upload")
         return missing
@@ -150,9 +152,9 @@ class _UploadAttempt:
 
     async def receive(self, start: int, stop: int, answer: Answer) -> None:
         self._buffers.count_moved(stop - start)
-        self._unsettled_state(answer)
+        self._raise_if_settled(answer)
 
-    def _unsettled_state(self, answer: Answer) -> UploadState:
+    def _raise_if_settled(self, answer: Answer) -> UploadState:
         """Return the shard's state if it needs more pieces. Otherwise record the result and raise _SettledError."""
         state = answer.upload
         if state is None:

@@ -191,6 +191,7 @@ class Agent:
     # ------------------------------------------------------------ the connection
 
     def _on_connected(self, welcome: SyncerMessage) -> None:
+        """Continue the session or begin a new one, as the Welcome says, and repeat messages that may be lost."""
         assert isinstance(welcome, Welcome)
         assert self.refusal_of(welcome) is None, "the driver asks first"
         syncer_restarted = self._syncer.is_restart(welcome)
@@ -244,7 +245,7 @@ class Agent:
         self._actions.append(Connect(self._generation, delay_ns))
 
     def _on_heartbeat_due(self, event: HeartbeatDue) -> None:
-        """Send a heartbeat, unless another message since the last one served the same purpose."""
+        """Send a heartbeat if the learner is waiting, or has sent no message since the previous heartbeat was due."""
         was_silent = not self._sent_since_heartbeat
         self._sent_since_heartbeat = False
         if self._is_connected and (was_silent or event.waiting):
@@ -265,7 +266,7 @@ class Agent:
             return
         self._repeated.record(message)
         if isinstance(message, Announce):
-            # Before this agent's first connection, the announcement may repeat one that its predecessor has uploaded.
+            # Before this agent's first connection, a previous agent may already have uploaded this contribution.
             maybe_sent = not self._was_ever_connected
             self.uploads.add(message.fragment, message.seq, message.size_bytes, message.bits, again=maybe_sent)
         if self._is_connected:

@@ -22,7 +22,7 @@ class _RunningDownload:
     """Whether the update is in fp32."""
     is_fully_requested: bool = False
     is_obsolete: bool = False
-    """Whether it was requested by the previous session, or before the syncer lost the fragment."""
+    """Whether to discard the result, because the session has changed or the syncer has lost the fragment."""
 
 
 class DownloadQueue:
@@ -102,7 +102,7 @@ class DownloadQueue:
         self._emit(ToLearner(arrived))
 
     def start_next(self, now_ns: int) -> int | None:
-        """Start the next download if possible. Return the time of a pending retry, if that is all it waits for."""
+        """Start the next download if possible. If only the retry delay prevents that, return when the delay ends."""
         waiting = [update for fragment, update in self._queued.items() if fragment not in self._running]
         is_link_free = all(download.is_fully_requested for download in self._running.values())
         if not (waiting and self._free_inboxes and is_link_free):

@@ -180,7 +180,7 @@ class StartUpload:
     again: bool = False
     """Whether the upload may have been tried before. If so, the shard is first asked which bytes it lacks."""
     admission: int = 0
-    """Number from the newest Admitted message; for version 0 or an anchor, the `turn` of the request."""
+    """Number of the syncer's request for these bytes: `Admitted.admission`, or the `turn` of a request for weights."""
     shard: int = 0
     bits: int = PLAIN
     """Bits to which the first attempt quantizes the buffer."""

@@ -1,8 +1,11 @@
 """Uploads the unmerged work of an exiting learner, so that a preemption does not lose it (R41).
 
-Fragments are offered one after the other, each for the first slot that its bytes can reach, and again if they miss it.
-If an earlier contribution of a fragment is unsettled, its outcome decides what the next one contains: the whole last
-capture if it was missed, and only the steps since if it was merged.
+The agent announces one fragment at a time, for the first slot that the upload can reach. If the upload misses that
+slot, the agent announces it again.
+
+A fragment may still have an earlier contribution without an outcome. The learner's last capture includes that work, so
+it waits in a *spare* buffer. If the earlier contribution is missed, the whole capture is sent. If it is merged, only
+the later steps are sent.
 """
 
 from __future__ import annotations
@@ -141,6 +144,7 @@ class LastUpload:
             self._on_not_merged(work, outcome)
 
     def _on_merged(self, work: _UnmergedWork) -> None:
+        """Prepare to upload the steps that came after the merged contribution, if there are any."""
         sent = work.announce
         spare = work.spare
         if spare is None:
@@ -155,6 +159,7 @@ class LastUpload:
         self._refill(work, later_steps, subtract_sent=True)
 
     def _on_not_merged(self, work: _UnmergedWork, outcome: Outcome) -> None:
+        """Prepare another offer after a miss, or give the fragment's work up."""
         if outcome.outcome == "refused":
             del self._work[outcome.fragment]  # later steps build on the refused work, so they are dropped too
         elif work.spare is not None:
@@ -166,6 +171,7 @@ class LastUpload:
                 del self._work[outcome.fragment]
 
     def _refill(self, work: _UnmergedWork, announce: Announce, *, subtract_sent: bool) -> None:
+        """Replace the upload buffer's content with the spare buffer's. `announce` describes the result."""
         self._uploads.drop(announce.fragment, work.announce.seq)
         work.announce = announce
         work.spare = None

@@ -1,4 +1,7 @@
-"""Keeps the learner's messages that the agent repeats after a reconnect, so that no lost message blocks the learner."""
+"""Keeps the learner's recent messages, so that the agent can send them again after a reconnect.
+
+A broken stream may lose messages, and the learner could then wait forever for an answer.
+"""
 
 from __future__ import annotations
 
@@ -8,15 +11,22 @@ from atoll.protocol.messages import Announce, Counters, Declare, LearnerMessage,
 
 
 class RepeatedMessages:
-    """The newest report and declaration of a session, and its announcements without an outcome."""
+    """The messages of one session that are sent again.
+
+    These are the newest `Report`, each `Announce` that has no outcome yet, and the `Declare` with which the learner
+    states that it has announced all its work for the final round.
+    """
 
     def __init__(self) -> None:
         self._announcements: dict[int, Announce] = {}
-        """Newest announcement of each fragment without an outcome. A merged one remains until the next capture."""
+        """Newest announcement of each fragment. An `Outcome` removes it, but a merge does not."""
         self._report: Report | None = None
         self._declare: Declare | None = None
         self._counters: Counters | None = None
-        """Newest counters of any message. Repeated messages carry these, or the counters would seem to run backward."""
+        """The learner's newest counts of steps and tokens.
+
+        They replace the counts in repeated messages, because the syncer evicts a learner whose counts decrease.
+        """
 
     def record(self, message: LearnerMessage) -> None:
         match message:
@@ -53,7 +63,7 @@ class RepeatedMessages:
         return [replace(announce, counters=self._counters) for announce in oldest_first]
 
     def status_messages(self, now_ns: int) -> list[LearnerMessage]:
-        """Return the report and the declaration to repeat, if the learner has sent them."""
+        """Return the `Report` and the `Declare` to repeat, if the learner has sent them."""
         messages: list[LearnerMessage] = []
         if self._report is not None and self._counters is not None:
             messages.append(replace(self._report, counters=self._counters, sent_ns=now_ns))

@@ -49,7 +49,7 @@ class _QueuedUpload:
     anchor: bool = False
     exact: bool = False
     newest_admission: int = 0
-    """If this is above `admission` when the upload ends, the upload is sent again."""
+    """Number of the syncer's newest request for these bytes. An upload that began before that request is repeated."""
     is_wanted: bool = True
 
 
@@ -120,7 +120,11 @@ class _ShardQueue:
         self.waiting.insert(0, upload)
 
     def on_admitted(self, message: Admitted, announce: Announce | None) -> bool:
-        """Handle an admission, and return whether the upload was requeued. A running one is requeued when it ends."""
+        """Queue an upload again because the syncer has requested it, and return whether it was queued now.
+
+        If the upload is already waiting or running, only the request's number is recorded. `on_ended` then repeats a
+        running upload.
+        """
         key = _Key(message.fragment, message.seq)
         upload = self.held.pop(key, None)
         if upload is None:
@@ -174,7 +178,7 @@ class _ShardQueue:
             self.held[key] = upload
 
     def start_next(self, now_ns: int) -> int | None:
-        """Start the next upload if possible. Return the time of a pending retry, if that is all it waits for."""
+        """Start the next upload if possible. If only the retry delay prevents that, return when the delay ends."""
         if self.sending is not None or not self.waiting:
             return None
         if self.waiting[0].key in self.unanswered:
@@ -294,6 +298,7 @@ class UploadQueues:
             self._report_requeued(announce.fragment, announce.seq)
 
     def _report_requeued(self, fragment: int, seq: int) -> None:
+        """Notify the learner that a contribution must be sent again, and so no longer counts as sent."""
         self._emit(ToLearner(UploadDone(fragment, seq, moved_bytes=0, duration_ns=0, left=False)))
 
     def on_sent(self, event: UploadSent, now_ns: int) -> None:

@@ -40,7 +40,7 @@ class WeightRequests:
             self._uploads.add_anchor(request, offer.size_bytes)
 
     def on_update_ready(self, fragment: int) -> None:
-        """Cancel the requests that an update makes needless: it shows that the syncer got the weights elsewhere."""
+        """Cancel the requests for a fragment's weights, because an update shows that the syncer has them now."""
         if self._seed_turn is not None:
             self.cancel_all()
         request = self._anchor_requests.pop(fragment, None)

@@ -37,7 +37,7 @@ from atoll.protocol.shared_memory import TRANSFER_PROCESSES_MAX, SharedMemory
 
 MAIN = "atoll.agent.transfer.main"
 PROCESS_VALUES_MIN = 50_000_000
-"""Fewest model values per transfer process. Fewer take a fraction of a second, so more processes only cost memory."""
+"""Fewest model values per transfer process. A smaller share moves too quickly to be worth a process's memory."""
 HANG_TIMEOUT_S = 5 * PULSE_S
 
 
