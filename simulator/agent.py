@@ -57,14 +57,14 @@ NAME_WAIT_NS = 60_000 * MS
 
 @dataclass(slots=True)
 class _ControlHealth:
-    """The impairments of a control connection, from which the checkers know whether messages were delayed."""
+    """Tracks the faults of a control connection, so that checkers can excuse delayed messages."""
 
     cuts: int = 0
     """Number of faults that currently block the connection."""
     is_welcomed: bool = False
     impaired_until_ns: int = -1
 
-    def is_sound_since(self, at_ns: int) -> bool:
+    def is_unimpaired_since(self, at_ns: int) -> bool:
         return self.is_welcomed and not self.cuts and self.impaired_until_ns < at_ns
 
 
@@ -104,7 +104,7 @@ class SimAgent:
 
     def feed(self, event: AgentEvent) -> None:
         """Handle an event, or queue it while the process is suspended."""
-        self.awake(lambda: self._feed(event))
+        self.when_awake(lambda: self._feed(event))
 
     def _feed(self, event: AgentEvent) -> None:
         if isinstance(event, DownloadEnded):
@@ -116,13 +116,14 @@ class SimAgent:
 
     def _carry_out(self, actions: list[AgentAction]) -> None:
         """Execute actions in order, even if one of them triggers further actions."""
+        # An action stays in the queue while it runs. So a nested call only appends, and the outer call does the work.
         busy = bool(self._actions)
         self._actions.extend(actions)
         while self._actions and not busy:
-            self._do(self._actions[0])
+            self._perform(self._actions[0])
             self._actions.popleft()
 
-    def _do(self, action: AgentAction) -> None:
+    def _perform(self, action: AgentAction) -> None:
         match action:
             case ToSyncer():
                 self._to_syncer(action)
@@ -153,7 +154,7 @@ class SimAgent:
         waiting = learner is not None and learner.blocked
         self._feed(HeartbeatDue(steps, waiting, 0))
         interval_ns = self._world.config.heartbeat_interval_ns
-        self._world.clock.call_after(interval_ns, lambda: self.awake(self._beat))
+        self._world.clock.call_after(interval_ns, lambda: self.when_awake(self._beat))
 
     # ------------------------------------------------------------ session and death
 
@@ -175,7 +176,7 @@ class SimAgent:
         if self.learner is not None:
             self.learner.agent_died()
 
-    def heir(self, past: AgentHistory) -> SimAgent:
+    def start_successor(self, past: AgentHistory) -> SimAgent:
         """Start the next agent of the same session, with the shared memory that this one left."""
         agent = SimAgent(self._world, self._syncer, self.spec, past)
         agent.session = self.session
@@ -193,7 +194,7 @@ class SimAgent:
 
     def was_undelayed_since(self, at_ns: int) -> bool:
         """Whether every message since `at_ns` has reached the syncer without delay."""
-        return self._control.is_sound_since(at_ns) and not self.asleep and not self.up.held
+        return self._control.is_unimpaired_since(at_ns) and not self.asleep and not self.up.held
 
     @property
     def asleep(self) -> bool:
@@ -204,7 +205,7 @@ class SimAgent:
         """Whether messages that arrived during a suspension are still unread."""
         return self._suspension.has_backlog
 
-    def awake(self, act: Callable[[], None]) -> None:
+    def when_awake(self, act: Callable[[], None]) -> None:
         """Call `act` now, or when the process resumes."""
         self._suspension.run(act)
 
@@ -252,7 +253,7 @@ class SimAgent:
 
     def _plan_connect(self, action: Connect) -> None:
         delay_ns = self._chance.uniform(0.5, 1.0) * action.delay_ns
-        self._world.clock.call_after(delay_ns, lambda: self.awake(lambda: self._connect(action.generation)))
+        self._world.clock.call_after(delay_ns, lambda: self.when_awake(lambda: self._connect(action.generation)))
 
     def _connect(self, generation: int) -> None:
         if not self.alive:
@@ -274,9 +275,10 @@ class SimAgent:
 
     def receive(self, stream: int, message: SyncerMessage) -> None:
         """Receive a message from the syncer."""
-        self.down.send(lambda: self.awake(lambda: self._deliver(stream, message)))
+        self.down.send(lambda: self.when_awake(lambda: self._deliver(stream, message)))
 
     def _deliver(self, stream: int, message: SyncerMessage) -> None:
+        """Pass a message of the syncer to the checkers and the state machine, unless its stream has ended."""
         if stream != self.stream or not self.alive:
             return
         if isinstance(message, Welcome):
@@ -308,13 +310,14 @@ class SimAgent:
                 self.stream = None
                 self._feed(ConnectionLost("closed by the syncer"))
 
-        self.down.send(lambda: self.awake(lost))
+        self.down.send(lambda: self.when_awake(lost))
 
     def syncer_died(self, stream: int) -> None:
         """Handle a connection reset."""
         self.stream_closed_by_syncer(stream)
 
     def _to_learner(self, event: LearnerEvent) -> None:
+        """Pass an event to the learner. The first Welcome creates that learner."""
         if self.learner is None and isinstance(event, MessageReceived) and isinstance(event.message, Welcome):
             assert self.session is not None
             self.learner = SimLearner(self._world, self, self.session)

@@ -32,7 +32,7 @@ class Disk:
         self.full = False
         self.slow = 1.0
         self._files: dict[str, _File] = {}
-        self._session = 0
+        self._crashes = 0
 
     def append(self, name: str, block: Any) -> None:
         """Append to the page cache; a crash may lose the block until it is synced."""
@@ -61,21 +61,22 @@ class Disk:
         """Sync all blocks appended so far, then call `done(True)`, or `done(False)` if the disk is full."""
         file = self._files.setdefault(name, _File())
         count = len(file.blocks)
-        self._answer(lambda: self._synced(file, count), done)
+        self._write_later(lambda: self._mark_synced(file, count), done)
 
     def replace(self, name: str, block: Any, done: Callable[[bool], None]) -> None:
         """Atomically replace the file's content with `block`."""
-        self._answer(lambda: self._files.__setitem__(name, _File([block], 1)), done)
+        self._write_later(lambda: self._files.__setitem__(name, _File([block], 1)), done)
 
-    def _synced(self, file: _File, count: int) -> None:
+    def _mark_synced(self, file: _File, count: int) -> None:
         file.synced = max(file.synced, count)
 
-    def _answer(self, act: Callable[[], None], done: Callable[[bool], None]) -> None:
-        session = self._session
+    def _write_later(self, act: Callable[[], None], done: Callable[[bool], None]) -> None:
+        """Call `act` after the write time unless the disk is full, and report that to `done`. A crash cancels both."""
+        crashes = self._crashes
         full = self.full
 
         def end() -> None:
-            if session != self._session:
+            if crashes != self._crashes:
                 return
             if not full:
                 act()
@@ -87,14 +88,14 @@ class Disk:
         """Return the current blocks, synced or not."""
         return list(self._files.get(name, _File()).blocks)
 
-    def safe(self, name: str) -> list[Any]:
+    def read_synced(self, name: str) -> list[Any]:
         """Return the blocks that are certain to survive a crash now."""
         file = self._files.get(name, _File())
         return file.blocks[: file.synced]
 
     def crash(self, chance: random.Random) -> None:
         """Simulate a power loss: synced blocks remain, and possibly some later ones, the last of them possibly torn."""
-        self._session += 1
+        self._crashes += 1
         for file in self._files.values():
             unsynced = len(file.blocks) - file.synced
             remaining = file.synced + chance.randint(0, unsynced)

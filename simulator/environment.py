@@ -35,11 +35,14 @@ class Environment:
 
     checkers: Any
     make_body: Callable[[Any, SessionId], Any]
+    """Creates the simulated model of a learner's session."""
     make_merger: Callable[[Any], Any]
     linger_ns: int
+    """Extra time until the syncer notices that a stream has broken."""
     lossy: bool
+    """Whether messages to the syncer are lost if their connection is cut while they travel."""
     dataset_rows: int
-    """Length of the shared data set; 0: learners have data of their own."""
+    """Number of rows in the shared data set, or 0 if each learner has its own data."""
 
     cores = 1
     """Threads of each shard."""
@@ -56,7 +59,7 @@ class Environment:
         self.agents: dict[str, Any] = {}
         """Newest process of each name."""
         self.processes: list[Any] = []
-        self._sites = {s.name: (Rate(s.up_bytes_per_s), Rate(s.down_bytes_per_s)) for s in sites}
+        self._sites = {site.name: (Rate(site.up_bytes_per_s), Rate(site.down_bytes_per_s)) for site in sites}
         self._streams = 0
 
     def new_stream(self) -> int:
@@ -69,7 +72,10 @@ class Environment:
 
     def site_rates(self, spec: LearnerSpec, *, up: bool) -> list[Rate]:
         """Return the shared link of a learner's site, if it has one."""
-        return [self._sites[spec.site][0 if up else 1]] if spec.site else []
+        if not spec.site:
+            return []
+        up_rate, down_rate = self._sites[spec.site]
+        return [up_rate if up else down_rate]
 
     def replace_agent(self, old: Any, new: Any, past: AgentHistory) -> None:
         """Register the new agent of an existing session."""
@@ -85,11 +91,11 @@ class Environment:
         return True, True, sqrt(announce.c_steps)
 
     def sketch_of(self, key: ContributionId) -> bytes:
-        """Return the sketch of a contribution without tensors; empty: its direction is unknown."""
+        """Return the random projection by which a fake contribution is compared with others, or b"" to skip that."""
         return b""
 
     def as_sent(self, agent: Any, message: LearnerMessage) -> LearnerMessage:
-        """Return the message that leaves an agent."""
+        """Return the message that an agent really sends. Tests override this to simulate a lying learner."""
         return message
 
     def after_delivery(self, agent: Any, message: SyncerMessage) -> None:
@@ -108,7 +114,10 @@ class Environment:
         return True
 
     def calm_from(self, name: str) -> int | None:
-        """Return the time from which on nothing disturbs this learner (empty: the syncer), or None if unknown."""
+        """Return the time after which no fault affects this learner, or None if there may be no such time.
+
+        The checkers expect steady progress from then on. An empty `name` stands for the syncer.
+        """
         return None
 
     def was_disturbed(self, name: str) -> bool:

@@ -1,9 +1,11 @@
-"""Token counts in place of tensors.
+"""Models that hold token counts in place of tensors.
 
-The displacement r = theta - A of each fragment is a number of tokens: a step adds its tokens, a capture must match the
-learner's token counts, and a rebase subtracts what was sent. The syncer's side counts the tokens in each version, and a
-learner that applies it must find what was committed. This immediately reveals weights that do not match the delta,
-work that is merged twice and parameters that were never committed.
+A fragment's *displacement* is its distance from its anchor. Here it is the number of unmerged tokens: a step adds its
+tokens, and applying an update subtracts the tokens that were merged. On the syncer, a version is the number of tokens
+merged into it.
+
+Exact counts reveal at once if a weight does not match its delta, if work is merged twice, or if a learner applies
+parameters that were never committed.
 """
 
 from __future__ import annotations
@@ -58,7 +60,7 @@ class Merger(Protocol):
         """Return the state with these published values, and the momentum of `loaded`, if any."""
 
     def measured(self, found: ContributionArrived, payload: Any) -> ContributionArrived:
-        """Return the result of a contribution's check, with what its values add to it."""
+        """Return the arrival event with the fields that depend on the payload, such as the sketch, filled in."""
 
     def merge(self, action: Merge, state: Any, payloads: list[Any], announces: list[Announce]) -> Any:
         """Return the state after a merge."""
@@ -76,15 +78,18 @@ class FakeModel:
     def __init__(self, world: Environment, session: SessionId) -> None:
         fragments = world.config.fragments
         self.displacement = [OWN_WEIGHTS] * fragments
-        """OWN_WEIGHTS stands for the learner's initial weights, which must never be sent."""
+        """Unmerged tokens of each fragment.
+
+        OWN_WEIGHTS marks the initial weights, which no contribution may contain.
+        """
         self.rounding = [False] * fragments
-        """Whether r contains a rounding error of the codec."""
+        """For each fragment, whether its displacement contains a rounding error from encoding a contribution."""
         self.anchors: list[int | None] = [None] * fragments
         self._sent = [0] * fragments
 
     def step(self, tokens: int) -> None:
         assert None not in self.anchors, "a learner trained before it had all first parameters"
-        self.displacement = [r + tokens for r in self.displacement]
+        self.displacement = [unmerged + tokens for unmerged in self.displacement]
 
     def capture(self, announce: Announce) -> int:
         assert self.displacement[announce.fragment] == announce.c_tokens, "the weight does not match the delta"

@@ -93,8 +93,8 @@ class Agent(Protocol):
     buffers: SharedBuffers
 
     def feed(self, event: ToAgent, /) -> None: ...
-    def awake(self, action: Callable[[], None], /) -> None: ...
-    def heir(self, past: AgentHistory, /) -> Agent: ...
+    def when_awake(self, action: Callable[[], None], /) -> None: ...
+    def start_successor(self, past: AgentHistory, /) -> Agent: ...
     def die(self) -> None: ...
 
 
@@ -115,7 +115,7 @@ class SimLearner:
     """One session of a learner, and the `Host` of its core during that session."""
 
     def __init__(self, world: Environment, agent: Agent, session: SessionId, before: SimLearner | None = None) -> None:
-        """Start a session. It takes over the core of the one `before`, which the syncer no longer accepts (R28)."""
+        """Start a session. If it replaces the session `before`, it reuses that session's core and reader (R28)."""
         self._world = world
         self.agent = agent
         self.session = session
@@ -136,8 +136,9 @@ class SimLearner:
             self._core.host = self
             self._core.executor = executor
         self.machine = self._core.machine
-        self._heir: SimLearner | None = None
+        self._successor: SimLearner | None = None
         self.held: list[tuple[int, int]] = [(-1, -1)] * len(world.fragment_bytes)
+        """The (term, n) of the newest applied version of each fragment."""
         self.hung_until_ns = 0
         self.slow = 1.0
         self.alive = True
@@ -147,6 +148,7 @@ class SimLearner:
         self._shutdown: ShutdownRequested | None = None
         """Set after SIGTERM."""
         self._diverted: set[int] = set()
+        """Fragments whose captures go to the spare buffer."""
         self._busy = False
         self._agent_died = False
 
@@ -191,7 +193,7 @@ class SimLearner:
         """Simulate SIGTERM: the learner hands over its work at its next step boundary, or now if it is waiting."""
         self._shutdown = ShutdownRequested(self._world.clock.now_ns + SHUTDOWN_TIMEOUT_NS, yielding)
         if self.blocked:
-            self.agent.awake(self._shut_down)
+            self.agent.when_awake(self._shut_down)
 
     def _shut_down(self) -> None:
         if self._shutdown is not None and self.alive and not self.machine.over:
@@ -202,25 +204,27 @@ class SimLearner:
         self._call_core(self._core.handle, event)
 
     def _call_core(self, method: Callable[..., None], *arguments: object) -> None:
+        """Call a method of the core. Afterward, end the session or start its successor if the call requires that."""
         self._world.checkers.touched(self)
         self._busy = True
         method(*arguments)
         self._busy = False
         if self.machine.ended is not None and self.alive:
             self._end(self.machine.ended)
-        if self._heir is not None:
-            heir = self._heir
-            self._heir = None
-            heir._busy = False
-            heir._drain()
-            heir._continue()
+        if self._successor is not None:
+            successor = self._successor
+            self._successor = None
+            successor._busy = False
+            successor._drain()
+            successor._continue()
 
     def _drain(self) -> None:
+        """Handle all queued events, and replace the agent if it has died."""
         while self._queue and self.alive:
             self._handle(self._queue.popleft())
         if self._agent_died and self.alive:
             self._agent_died = False
-            self.agent = self.agent.heir(self.machine.agent_history())
+            self.agent = self.agent.start_successor(self.machine.agent_history())
             self._handle(AgentRestarted())
 
     def agent_died(self) -> None:
@@ -242,17 +246,18 @@ class SimLearner:
         return Timings(tuple(sorted(self.blocked_ns.items())))
 
     def on_session_replaced(self, old: LearnerMachine) -> None:
+        """Create the learner of the next session. It stays idle until the current call of the core returns."""
         self.alive = False
         self._world.checkers.sessions.succeeded(self.session)
-        heir = SimLearner(self._world, self.agent, self._core.session, self)
-        self._heir = heir
-        self.agent.learner = heir
-        self._world.sessions.append(heir)
-        heir.hung_until_ns = self.hung_until_ns
-        heir.slow = self.slow
-        heir._shutdown = self._shutdown
-        heir._queue = self._queue
-        heir._busy = True
+        successor = SimLearner(self._world, self.agent, self._core.session, self)
+        self._successor = successor
+        self.agent.learner = successor
+        self._world.sessions.append(successor)
+        successor.hung_until_ns = self.hung_until_ns
+        successor.slow = self.slow
+        successor._shutdown = self._shutdown
+        successor._queue = self._queue
+        successor._busy = True
 
     def _begin(self, action: ModelAction) -> PendingCopy:
         match action:
@@ -285,7 +290,7 @@ class SimLearner:
         if not copy_ns:
             return PendingCopy(None, end)
         until_ns = clock.now_ns + int(self._chance.uniform(0.5, 1.5) * copy_ns)
-        clock.call_at(until_ns, lambda: self.agent.awake(self._check_copies))
+        clock.call_at(until_ns, lambda: self.agent.when_awake(self._check_copies))
         return PendingCopy(CopyEvent(clock, until_ns), end)
 
     def _check_copies(self) -> None:
@@ -346,7 +351,7 @@ class SimLearner:
         return spec.step_ns * factor
 
     def _wake(self) -> None:
-        self.agent.awake(self._check_events)
+        self.agent.when_awake(self._check_events)
 
     def _check_events(self) -> None:
         if self.blocked and self.alive:
@@ -357,9 +362,10 @@ class SimLearner:
             self._world.clock.call_after(WAKE_NS, self._wake)
 
     def _stepped(self) -> None:
-        self.agent.awake(self._boundary)
+        self.agent.when_awake(self._boundary)
 
     def _boundary(self) -> None:
+        """Finish a step: handle the queued events, count the step, and begin the next step or a wait."""
         if not self.alive:
             return
         now_ns = self._world.clock.now_ns

@@ -53,6 +53,7 @@ class Rate:
     def __init__(self, bytes_per_s: float) -> None:
         self.bytes_per_s = bytes_per_s
         self.factor = 1.0
+        """Slowdown of the link: 2 doubles the duration of each chunk."""
         self.active = 0
 
     def chunk_ns(self, size_bytes: int) -> float:
@@ -69,13 +70,14 @@ class Transfer:
         self.total_bytes = total_bytes
         self.moved_bytes = 0
         self.busy_ns = 0.0
+        """Total duration of the chunks that have begun."""
         self.begun_bytes = 0
-        """Time and size of the chunks that have begun, from which the rate is known."""
+        """Total size of the chunks that have begun."""
         self.stopped = False
         """Whether the syncer stopped it because the data is no longer needed."""
         self.broken = False
         self._rates = rates
-        self._ended = ended
+        self._on_ended = ended
 
     @property
     def bytes_per_s(self) -> float:
@@ -91,7 +93,7 @@ class Bulk:
 
     def __init__(self, clock: Clock, moved: Callable[[], None]) -> None:
         self._clock = clock
-        self._moved = moved
+        self._on_progress = moved
         self.cuts = 0
         self._holds = 0
         self._paused: list[Transfer] = []
@@ -101,34 +103,37 @@ class Bulk:
         """Start moving chunks."""
         if self.cuts:
             transfer.broken = True
-            self._clock.call_after(0, lambda: transfer._ended(transfer))
+            self._clock.call_after(0, lambda: transfer._on_ended(transfer))
             return
         self._running.append(transfer)
         for rate in transfer._rates:
             rate.active += 1
-        self._next(transfer)
+        self._move_next_chunk(transfer)
 
-    def _next(self, transfer: Transfer) -> None:
+    def _move_next_chunk(self, transfer: Transfer) -> None:
+        """Schedule the arrival of a transfer's next chunk, or end the transfer if all its bytes have arrived."""
+        # The transfer may have been stopped or cut while its previous chunk was moving.
         if transfer not in self._running:
             return
         if self._holds:
             self._paused.append(transfer)
             return
         if transfer.moved_bytes:
-            self._moved()
+            self._on_progress()
         if transfer.whole:
             self._end(transfer)
             return
-        chunk_bytes = -(-transfer.total_bytes // CHUNKS)
+        chunk_bytes = (transfer.total_bytes + CHUNKS - 1) // CHUNKS
+        # The slowest link on the path sets the duration.
         duration_ns = max((rate.chunk_ns(chunk_bytes) for rate in transfer._rates), default=0.0)
         transfer.busy_ns += duration_ns
-        if duration_ns == 0:
+        if duration_ns == 0:  # Unlimited links move everything at once.
             chunk_bytes = transfer.total_bytes
         transfer.begun_bytes += chunk_bytes
 
         def moved() -> None:
             transfer.moved_bytes = min(transfer.total_bytes, transfer.moved_bytes + chunk_bytes)
-            self._next(transfer)
+            self._move_next_chunk(transfer)
 
         self._clock.call_after(duration_ns, moved)
 
@@ -138,13 +143,13 @@ class Bulk:
         if transfer in self._running:
             self._end(transfer)
         else:
-            transfer._ended(transfer)
+            transfer._on_ended(transfer)
 
     def _end(self, transfer: Transfer) -> None:
         self._running.remove(transfer)
         for rate in transfer._rates:
             rate.active -= 1
-        transfer._ended(transfer)
+        transfer._on_ended(transfer)
 
     def cut(self) -> None:
         """Break all transfers; new ones fail until `mend`."""
@@ -167,7 +172,7 @@ class Bulk:
             held = self._paused
             self._paused = []
             for transfer in held:
-                self._next(transfer)
+                self._move_next_chunk(transfer)
 
     def drop(self) -> None:
         """Drop all transfers without notification, because the process died."""

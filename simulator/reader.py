@@ -30,7 +30,7 @@ class SimReader(Leases):
         return [self._held.popleft() for _ in range(self._batch_rows)]
 
     def stepped(self, now_ns: int) -> RowsRequest | None:
-        """Count what the loop has received. Returns a request if it is time for one."""
+        """Record the rows drawn so far, and return a request for more rows if one is due."""
         if not self.rows.dataset_rows:
             return None
         self.rows.record_step(self.drawn, now_ns)

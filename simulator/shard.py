@@ -60,7 +60,7 @@ class Published:
     newest_merged: dict[SessionId, int]
     payload: Any = None
     chain: tuple[tuple[Version, int], ...] = ()
-    """Base and size of the differences that led to it, oldest first."""
+    """The quantized differences that led to this version, oldest first, as (base version, size in bytes)."""
 
     def download_bytes(self, held: Version | None, whole_bytes: int) -> int:
         """Return the size of the download for a learner that holds this version."""
@@ -83,9 +83,9 @@ class Coordinator(Protocol):
     shards: list[SimShard]
 
     def feed(self, event: SyncerEvent, /) -> None: ...
-    def awake(self, action: Callable[[], None], /) -> None: ...
-    def living(self, action: Callable[[], None], /) -> Callable[[], None]: ...
-    def truth(self, key: Any, announce: Any, /) -> tuple[bool, bool, float]: ...
+    def when_awake(self, action: Callable[[], None], /) -> None: ...
+    def unless_dead(self, action: Callable[[], None], /) -> Callable[[], None]: ...
+    def check_result(self, key: Any, announce: Any, /) -> tuple[bool, bool, float]: ...
 
 
 @dataclass(slots=True)
@@ -94,7 +94,7 @@ class _Contributions:
 
     expected: dict[ContributionId, Accept] = field(default_factory=dict)
     held: dict[ContributionId, int] = field(default_factory=dict)
-    """The withdrawn admission of each held contribution."""
+    """For each contribution that waits for memory, the number of the upload attempt that was stopped."""
     payloads: dict[ContributionId, Any] = field(default_factory=dict)
     checks: dict[ContributionId, object] = field(default_factory=dict)
     """A token for the current check of each payload, so that the result of an earlier check is ignored."""
@@ -163,45 +163,49 @@ class SimShard:
         self._syncer = syncer
         self.number = number
         self.alive = True
-        self._apart = link_ns is not None
-        self._merge_times = _MergeTimes(world, number, merge_ns, varies=self._apart)
+        self._has_own_process = link_ns is not None
+        self._merge_times = _MergeTimes(world, number, merge_ns, varies=self._has_own_process)
         self._down = Line(world.clock, link_ns or 0)
         self._up = Line(world.clock, link_ns or 0)
-        self._session = 0
-        """Number of its deaths. Callbacks from before the last one are ignored."""
-        self._session_at_syncer = 0
-        """The value of `_session` that the syncer's messages are meant for."""
+        self._deaths = 0
+        """Number of times that the shard has died. Callbacks from before its last death are ignored."""
+        self._deaths_seen_by_syncer = 0
+        """The value of `_deaths` when the shard last connected. Actions for an earlier process are dropped."""
         self._merger = world.make_merger(world)
-        self._begin()
+        self._clear_memory()
 
-    def _begin(self) -> None:
+    def _clear_memory(self) -> None:
         """Start with empty memory."""
         self._contributions = _Contributions()
-        self._early: dict[Callable[[], bool], Callable[[], None]] = {}
-        """Uploads and downloads that arrived before the syncer's message about them: a function that returns True once
-        it could handle them, and a callback for a broken connection."""
-        self._wanted: dict[int, ExpectValues] = {}
-        self._turns: dict[int, int] = {}
-        """Newest request for each fragment's values."""
+        self._waiting_transfers: dict[Callable[[], bool], Callable[[], None]] = {}
+        """Transfers that arrived before the syncer's message about them.
+
+        Each key retries a transfer, and returns whether it was handled. Its value is called if the shard dies.
+        """
+        self._value_requests: dict[int, ExpectValues] = {}
+        self._newest_turns: dict[int, int] = {}
+        """Number of the syncer's newest request for each fragment's values."""
         self.states: dict[int, Any] = {}
         """Committed states, by fragment."""
-        self._made: dict[int, Any] = {}
+        self._uncommitted: dict[int, Any] = {}
+        """States from a merge or an upload that wait for their Publish, by fragment."""
         self._loaded: dict[int, Any] = {}
+        """States from a checkpoint that wait for their Publish, by fragment."""
         self._chains: dict[int, tuple[Version, tuple[tuple[Version, int], ...]]] = {}
-        """Version and chain of each fragment's newest merge."""
+        """For each fragment's newest merge, its version and the quantized differences that lead to that version."""
         self.published: dict[int, Published] = {}
 
     # ------------------------------------------------------------ between syncer and shard
 
     def receive(self, action: ShardAction) -> None:
         """Receive an action from the syncer."""
-        if not self._apart:
-            self._do(action)
+        if not self._has_own_process:
+            self._perform(action)
             return
-        session = self._session_at_syncer
-        self._down.send(lambda: self._do(action) if session == self._session else None)
+        deaths = self._deaths_seen_by_syncer
+        self._down.send(lambda: self._perform(action) if deaths == self._deaths else None)
 
-    def _do(self, action: ShardAction) -> None:
+    def _perform(self, action: ShardAction) -> None:
         match action:
             case Accept():
                 self._accept(action)
@@ -214,19 +218,19 @@ class SimShard:
             case Publish():
                 self._publish(action)
             case _:
-                self._do_with_values(action)
-        if self._early:
-            self._later(0, lambda: self.awake(self._retry_early))
+                self._perform_on_values(action)
+        if self._waiting_transfers:
+            self._later(0, lambda: self.when_awake(self._retry_waiting_transfers))
 
-    def _do_with_values(self, action: ExpectValues | DropValues | Save | Load | Prune) -> None:
+    def _perform_on_values(self, action: ExpectValues | DropValues | Save | Load | Prune) -> None:
         match action:
             case ExpectValues():
-                self._made.pop(action.fragment, None)
-                self._wanted[action.fragment] = action
-                self._turns[action.fragment] = action.turn
+                self._uncommitted.pop(action.fragment, None)
+                self._value_requests[action.fragment] = action
+                self._newest_turns[action.fragment] = action.turn
             case DropValues():
-                self._made.pop(action.fragment, None)
-                self._wanted.pop(action.fragment, None)
+                self._uncommitted.pop(action.fragment, None)
+                self._value_requests.pop(action.fragment, None)
             case Save():
                 self._save(action)
             case Load():
@@ -236,77 +240,80 @@ class SimShard:
             case _:
                 assert_never(action)
 
-    def _retry_early(self) -> None:
-        self._early = {check: broken for check, broken in self._early.items() if not check()}
+    def _retry_waiting_transfers(self) -> None:
+        self._waiting_transfers = {
+            check: on_shard_death for check, on_shard_death in self._waiting_transfers.items() if not check()
+        }
 
     def _answer(self, event: ShardAnswer) -> None:
         syncer = self._syncer
-        if self._apart:
+        if self._has_own_process:
             self._send_syncer(lambda: syncer.feed(FromShard(self.number, event)))
         else:
             syncer.feed(event)
 
     def _later(self, delay_ns: float, act: Callable[[], None]) -> None:
         """Call `act` after a delay, unless the shard dies before."""
-        session = self._session
-        self._world.clock.call_after(delay_ns, lambda: act() if session == self._session else None)
+        deaths = self._deaths
+        self._world.clock.call_after(delay_ns, lambda: act() if deaths == self._deaths else None)
 
-    def awake(self, act: Callable[[], None]) -> None:
-        """Call `act` now, or when the syncer resumes if this shard is alive and part of its process."""
-        if self._apart or not self.alive:
+    def when_awake(self, act: Callable[[], None]) -> None:
+        """Call `act` now. If this shard runs inside a suspended syncer, call it when the syncer resumes."""
+        if self._has_own_process or not self.alive:
             act()
         else:
-            self._syncer.awake(act)
+            self._syncer.when_awake(act)
 
     def die(self, for_ns: int) -> bool:
         """Simulate kill -9, followed by a restart after a time. Returns False if it cannot die separately."""
-        if not self._apart or not self.alive:
+        if not self._has_own_process or not self.alive:
             return False
         self.halt()
         self._send_syncer(lambda: self._syncer.feed(ShardLost(self.number)))
-        self._later(for_ns, self._return)
+        self._later(for_ns, self._restart)
         return True
 
     def _send_syncer(self, send: Callable[[], None]) -> None:
         """Send something to the syncer; it is lost if the syncer dies in the meantime."""
-        self._up.send(self._syncer.living(send))
+        self._up.send(self._syncer.unless_dead(send))
 
     def halt(self) -> None:
-        """Die together with the syncer."""
+        """Lose all memory, and break all transfers. Unlike `die`, this neither notifies the syncer nor restarts."""
         self.alive = False
-        self._session += 1
-        for broken in self._early.values():
-            broken()
-        self._begin()
+        self._deaths += 1
+        for on_shard_death in self._waiting_transfers.values():
+            on_shard_death()
+        self._clear_memory()
         for agent in self._world.processes:
             agent.shard_died(self.number)
 
-    def go_on(self) -> None:
+    def resume(self) -> None:
         """Continue beside a restarted syncer."""
         self.alive = True
-        self._session_at_syncer = self._session
+        self._deaths_seen_by_syncer = self._deaths
 
-    def _return(self) -> None:
+    def _restart(self) -> None:
         self.alive = True
-        session = self._session
+        deaths = self._deaths
         syncer = self._syncer
 
         def back() -> None:
-            self._session_at_syncer = session
+            self._deaths_seen_by_syncer = deaths
             syncer.feed(ShardBack(self.number))
 
-        self._send_syncer(lambda: syncer.awake(back))
+        self._send_syncer(lambda: syncer.when_awake(back))
 
     # ------------------------------------------------------------ merge and serve (R11)
 
     def _merge(self, action: Merge) -> None:
+        """Compute a merge at once, and answer when its simulated duration has passed."""
         world = self._world
         payloads = [self._contributions.payloads[weighted.id] for weighted in action.inputs]
         assert self.published[action.fragment].version == action.base
         state = self.states[action.fragment]
         announces = [self._contributions.expected[weighted.id].announce for weighted in action.inputs]
-        made = self._merger.merge(action, state, payloads, announces)
-        self._made[action.fragment] = made
+        new_state = self._merger.merge(action, state, payloads, announces)
+        self._uncommitted[action.fragment] = new_state
         coded_bytes = 0 if action.bits == PLAIN else world.wire_bytes(action.fragment, action.bits)
         chain = (*self.published[action.fragment].chain, (action.base, coded_bytes)) if coded_bytes else ()
         self._chains[action.fragment] = action.version, chain[-CHAIN_MAX:]
@@ -314,7 +321,7 @@ class SimShard:
         done = MergeDone(
             action.slot,
             world.merge_is_finite(),
-            self._merger.hash(made),
+            self._merger.hash(new_state),
             size_bytes,
             1.0,
             coded_bytes=self.part_bytes(coded_bytes),
@@ -328,14 +335,15 @@ class SimShard:
         return ceil(size_bytes / len(self._syncer.shards))
 
     def _publish(self, action: Publish) -> None:
+        """Serve a committed version. Its state comes from a merge or an upload, or else from a checkpoint."""
         fragment = action.fragment
         loaded = self._loaded.pop(action.fragment, None)
-        state = self._made.pop(fragment, loaded)
+        state = self._uncommitted.pop(fragment, loaded)
         self.states[fragment] = state
-        made, chain = self._chains.pop(fragment, (None, ()))
+        chain_version, chain = self._chains.pop(fragment, (None, ()))
         payload = self._merger.payload(state)
-        chain = chain if made == action.version else ()
-        self._wanted.pop(fragment, None)
+        chain = chain if chain_version == action.version else ()
+        self._value_requests.pop(fragment, None)
         self.published[fragment] = Published(action.version, action.slot, dict(action.merged), payload, chain)
         self._world.checkers.values.served(fragment, self.published[fragment])
 
@@ -355,25 +363,33 @@ class SimShard:
         if not check():
             self._wait(check, lambda: answer(None), lambda: answer(None))
 
-    def _wait(self, check: Callable[[], bool], give_up: Callable[[], None], broken: Callable[[], None]) -> None:
-        """Retry `check` after each message of the syncer, for up to WAIT_NS."""
-        self._early[check] = broken
+    def _wait(
+        self, check: Callable[[], bool], on_give_up: Callable[[], None], on_shard_death: Callable[[], None]
+    ) -> None:
+        """Let a transfer wait for the syncer's message about it.
 
-        def over() -> None:
-            if self._early.pop(check, None) is not None:
-                give_up()
+        `check` runs after each message of the syncer, until it returns True. If that takes longer than WAIT_NS,
+        `on_give_up` is called. If the shard dies first, `on_shard_death` is called.
+        """
+        self._waiting_transfers[check] = on_shard_death
 
-        self._later(WAIT_NS, lambda: self.awake(over))
+        def on_timeout() -> None:
+            if self._waiting_transfers.pop(check, None) is not None:
+                on_give_up()
+
+        self._later(WAIT_NS, lambda: self.when_awake(on_timeout))
 
     # ------------------------------------------------------------ checkpoints and values (R12, R39)
 
     def _save(self, action: Save) -> None:
-        states = self._made | self.states
-        session = self._session
+        """Write all fragments to one file after a delay, and report whether the disk had space."""
+        # Committed states take precedence. Only version 0 is saved before its commit.
+        states = self._uncommitted | self.states
+        deaths = self._deaths
         hashes = tuple(self._merger.hash(states[index]) for index in range(self._world.config.fragments))
 
         def stored(ok: bool) -> None:
-            if session == self._session:
+            if deaths == self._deaths:
                 self._answer(Saved(action.name, hashes) if ok else SaveFailed(action.name, NO_SPACE, no_space=True))
 
         file = f"{action.name}/{self.number}"
@@ -383,21 +399,23 @@ class SimShard:
         )
 
     def _load(self, action: Load) -> None:
+        """Drop all values in memory, read the action's checkpoints in order, and answer after a delay."""
         self.states = {}
         self.published = {}
-        self._made = {}
+        self._uncommitted = {}
         self._loaded = {}
-        self._wanted = {}
+        self._value_requests = {}
         self._chains = {}
         answer = Loaded(action.turn)
         merger = self._merger
         for checkpoint in action.checkpoints:
-            found = self._syncer.disk.safe(f"{checkpoint.name}/{self.number}")
+            found = self._syncer.disk.read_synced(f"{checkpoint.name}/{self.number}")
             if not found:
                 answer = Loaded(action.turn, checkpoint.name, "a file is missing")
                 break
             [(full, states)] = found
             for index, state in states.items():
+                # A checkpoint that is not full lacks the momentum, which then comes from the previous checkpoint.
                 before = self._loaded.get(index)
                 self._loaded[index] = state if full else merger.state_of(index, merger.payload(state), before)
         self._later(self._merge_times.draw_ns(), lambda: self._answer(answer))
@@ -411,26 +429,27 @@ class SimShard:
     def _values_arrived(self, key: ContributionId, payload: Any, admission: int, answer: Answer) -> bool:
         """Handle the values of a fragment; return False if the syncer's request for them has not arrived yet."""
         fragment = key.fragment
-        wanted = self._wanted.get(key.fragment)
-        if self._turns.get(fragment, -1) < admission:
+        request = self._value_requests.get(key.fragment)
+        if self._newest_turns.get(fragment, -1) < admission:
             return False
-        if wanted is None or (wanted.session, wanted.turn) != (key.session, admission):
+        if request is None or (request.session, request.turn) != (key.session, admission):
             answer("unwanted")
             return True
-        made = self._merger.state_of(fragment, payload)
-        self._made[fragment] = made
-        del self._wanted[fragment]
-        self._answer(ValuesArrived(fragment, admission, True, self._merger.hash(made)))
+        new_state = self._merger.state_of(fragment, payload)
+        self._uncommitted[fragment] = new_state
+        del self._value_requests[fragment]
+        self._answer(ValuesArrived(fragment, admission, True, self._merger.hash(new_state)))
         answer("ok")
         return True
 
     # ------------------------------------------------------------ what learners send (R6, R27)
 
     def _accept(self, action: Accept) -> None:
+        """Expect a contribution. If the syncer requests bytes that are already here, report their arrival again."""
         self._contributions.accept(action)
         found = self._contributions.results.get(action.id)
         if found is not None and found.admission < action.admission:
-            self._send(found)
+            self._report_arrival(found)
 
     def has(self, key: ContributionId) -> bool:
         """Whether all bytes of its part have arrived."""
@@ -450,6 +469,7 @@ class SimShard:
             self._wait(check, lambda: answer("unwanted"), lambda: answer("broken"))
 
     def _upload_arrived(self, key: ContributionId, payload: Any, admission: int, answer: Answer) -> bool:
+        """Store a contribution and start its check. Return False if the syncer's Accept has not arrived yet."""
         refusal = self._contributions.refusal(key, admission)
         if refusal is not None:
             answer(refusal)
@@ -459,34 +479,36 @@ class SimShard:
             return False
         if key not in self._contributions.payloads:  # a new agent may repeat an upload of the previous one
             self._contributions.payloads[key] = payload
-            hash_ok, finite, norm = self._part_of(key, expected.announce)
+            hash_ok, finite, norm = self._check_part(key, expected.announce)
             wire_bytes = self.part_bytes(self._world.wire_bytes(key.fragment, expected.announce.bits))
             found = ContributionArrived(key, str(key), hash_ok, finite, norm, wire_bytes=wire_bytes)
             found = self._merger.measured(found, payload)
             check = object()
             self._contributions.checks[key] = check
-            self._later(self._merge_times.usual_ns // 2, lambda: self.awake(lambda: self._checked(found, check)))
+            self._later(
+                self._merge_times.usual_ns // 2, lambda: self.when_awake(lambda: self._finish_check(found, check))
+            )
         answer("ok")
         return True
 
-    def _checked(self, found: ContributionArrived, check: object) -> None:
+    def _finish_check(self, found: ContributionArrived, check: object) -> None:
         """Report the result of a check, unless the bytes were dropped meanwhile."""
         if self._contributions.checks.get(found.id) is check:
-            self._send(found)
+            self._report_arrival(found)
 
-    def _send(self, found: ContributionArrived) -> None:
+    def _report_arrival(self, found: ContributionArrived) -> None:
         found = replace(found, admission=self._contributions.expected[found.id].admission)
         self._contributions.results[found.id] = found
         self._answer(found)
 
-    def _part_of(self, key: ContributionId, announce: Announce) -> tuple[bool, bool, float]:
-        """Return (hash ok, finite, norm) of its part. Faults affect only one part."""
-        hash_ok, finite, norm = self._syncer.truth(key, announce)
+    def _check_part(self, key: ContributionId, announce: Announce) -> tuple[bool, bool, float]:
+        """Return (hash ok, finite, norm) of this shard's part. A contribution's fault shows on only one shard."""
+        hash_ok, finite, norm = self._syncer.check_result(key, announce)
         count = len(self._syncer.shards)
-        here = announce.seq % count == self.number
-        return hash_ok or not here, finite or not here, norm if count == 1 else norm / sqrt(count)
+        gets_fault = announce.seq % count == self.number
+        return hash_ok or not gets_fault, finite or not gets_fault, norm if count == 1 else norm / sqrt(count)
 
 
 def whole_norm(norm: float, shards: int) -> float:
-    """Combine equal parts exactly as the syncer's state machine does."""
+    """Return a norm after splitting it over the shards and combining it, with the state machine's rounding errors."""
     return norm if shards == 1 else hypot(*[norm / sqrt(shards)] * shards)

@@ -24,14 +24,14 @@ class LearnerSpec:
     tokens: int = 1000
     """Tokens per step."""
     uneven: bool = False
-    """Whether it reads a stream, or unshuffled rows."""
+    """Whether its batches may not be a fair sample of the data, as with a stream or unshuffled rows."""
     private: bool = False
     data_weight: float = 0.0
     """Weight of its private data; 0: not given."""
     rows: int = 4
     """Rows per step, if the run shares its data."""
     batches: int = 0
-    """Length of its data loader, in batches; 0: it counts passes by its rows."""
+    """Length of its data loader in batches, or 0 to count its passes over the data by rows."""
     batches_ahead: int = 0
     """Batches that its data loader holds ready."""
     latency_ns: int = 1 * MS
@@ -44,7 +44,7 @@ class LearnerSpec:
     holds_version_0: bool = False
     """Its initial weights are the run's, so it does not download them."""
     copy_ns: int = 0
-    """Mean time of a copy between model and buffers, varied by half; 0: instantaneous."""
+    """Mean time of a copy between the model and the buffers. Each copy takes 50% to 150% of this time."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -57,7 +57,7 @@ class SimStandbys:
         self._is_loading = False
 
     def offered(self) -> None:
-        """Record that the syncer has paused. One that was deposed in its sleep releases only its own, older term."""
+        """Record that the syncer has paused and offers the run. This has no effect if a standby already took over."""
         if not self._is_loading:
             self.sign = self.sign._replace(released=True, offered=True)
 
@@ -68,10 +68,12 @@ class SimStandbys:
         self._clock.call_after(int(BEAT_S * S), self._beat)
 
     def _ask(self, standby: Standby) -> None:
-        answer = partial(self._answered, standby, None if self._syncer.disk.full else self.sign, self._clock.now_ns)
+        """Let a standby read the term file. One read in four is slow, and all fail while the disk is full."""
+        answer = partial(self._on_answer, standby, None if self._syncer.disk.full else self.sign, self._clock.now_ns)
         self._clock.call_after(self._chance.choice((20, 20, 20, 3000)) * MS, answer)
 
-    def _answered(self, standby: Standby, sign: Sign | None, asked_ns: int) -> None:
+    def _on_answer(self, standby: Standby, sign: Sign | None, asked_ns: int) -> None:
+        """Pass the result of a read to a standby, let it take over if it decides to, and schedule its next read."""
         if sign is None:
             standby.store_failed()
         else:

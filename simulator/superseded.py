@@ -11,7 +11,7 @@ from simulator.clock import Clock, Timer
 
 
 class Superseded:
-    """Keeps its learners, and sends them what needs no stored line. Nothing that it writes counts."""
+    """Keeps answering its learners until it needs to store a tape line. That never succeeds, so it then goes silent."""
 
     def __init__(self, clock: Clock, core: Syncer, streams: dict[int, Any], *, blocked: bool) -> None:
         """Take over a dying syncer's machine. If it is `blocked`, its messages already wait for a line."""

@@ -78,30 +78,38 @@ class SimSyncer:
         shards: int = 1,
         shard_link_ns: int = 0,
     ) -> None:
+        """Create the syncer and its shards.
+
+        `memory` is the number of contributions that fit into memory, or 0 for no limit. A `learners_max` of 0 keeps the
+        default limit.
+        """
         self._world = world
         self._limits = {"learners_max": learners_max} if learners_max else {}
         self.memory_bytes = memory * max(world.fragment_bytes) if memory else None
         self._term = 1
         self.alive = True
-        self.core = self._machine(shards)
+        self.core = self._make_machine(shards)
         self.disk = Disk(world.clock, commit_ns)
         self.tape: list[Record] = []
         self.notices: list[str] = []
         self.streams: dict[int, Peer] = {}
         self._closing: dict[int, Peer] = {}
+        """Streams that the machine has closed, but whose peers are notified only once the tape is stored."""
         self.over = False
         self.standbys: SimStandbys | None = None
         link_ns = shard_link_ns if shards > 1 else None
         self.shards = [SimShard(world, self, number, merge_ns=merge_ns, link_ns=link_ns) for number in range(shards)]
         self.published: dict[int, Published] = {}
         """Newest published version of each fragment."""
-        self._truths: dict[ContributionId, tuple[bool, bool, float]] = {}
+        self._check_results: dict[ContributionId, tuple[bool, bool, float]] = {}
+        """Cache of `check_result`, so that all shards see the same simulated fault of a contribution."""
         self._store = SimTapeStore(world, self)
         self._superseded: list[Superseded] = []
+        """Earlier syncers that kept running after they lost the run."""
         self._suspension = Suspension()
-        self._timer = Timer(world.clock, self.living(lambda: self.feed(Wake())))
+        self._timer = Timer(world.clock, self.unless_dead(lambda: self.feed(Wake())))
 
-    def _machine(self, shards: int) -> Syncer:
+    def _make_machine(self, shards: int) -> Syncer:
         return Syncer(
             self._world.config,
             self._world.layout,
@@ -141,22 +149,26 @@ class SimSyncer:
             shard.halt()
         if machine:
             self._store.lose_power()
-        self._world.clock.call_after(OPERATOR_NS if self.standbys else for_ns, self.living(self._restart))
+        self._world.clock.call_after(OPERATOR_NS if self.standbys else for_ns, self.unless_dead(self._restart))
         return True
 
     def replace(self, loading_ns: int) -> None:
         """Let a standby continue the run, after the time that it needs to load it."""
         self.wake()
         self.die(loading_ns, machine=True)
-        self._term += 1  # nobody else restarts it
+        self._term += 1  # This cancels the restart that `die` has scheduled.
         self._world.clock.call_after(loading_ns, self._restart)
 
-    def _paused(self) -> None:
-        if self.die(PAUSED_NS) and self.standbys:  # the simulated pause is that of SIGTERM
+    def _exit_for_pause(self) -> None:
+        """Exit as after SIGTERM, which offers the run to the standbys."""
+        if self.die(PAUSED_NS) and self.standbys:
             self.standbys.offered()
 
     def roll_back(self, target: Checkpoint, code: ReasonCode, for_ns: int = 0) -> bool:
-        """End the syncer, and return the run to a checkpoint. False if the syncer cannot end now."""
+        """End the syncer, and write the tape lines that return the run to a checkpoint.
+
+        The next syncer starts after `for_ns`. Returns False, and does nothing, if the syncer cannot end now.
+        """
         term = self._term
         if not self.die(for_ns):
             return False
@@ -168,13 +180,17 @@ class SimSyncer:
         return True
 
     def snapshot(self) -> RunSnapshot:
-        """Return the state of the run according to all written lines: the page cache survives a process."""
+        """Return the run's state from all written lines.
+
+        Unsynced lines count, because they survive a killed process.
+        """
         snapshot = RunSnapshot(self._world.config.norm_steps_max)
         for record in self.disk.read("tape"):
             snapshot.feed(record)
         return snapshot
 
     def _restart(self) -> None:
+        """Start a new state machine from the tape lines that are on the disk."""
         self.disk.sync_now("tape")
         records = self.disk.read("tape")
         snapshot = self.snapshot()
@@ -189,19 +205,19 @@ class SimSyncer:
         if self.standbys:
             self.standbys.started()
         self.alive = True
-        self.core = self._machine(len(self.shards))
-        self._timer = Timer(self._world.clock, self.living(lambda: self.feed(Wake())))
-        self._truths.clear()
+        self.core = self._make_machine(len(self.shards))
+        self._timer = Timer(self._world.clock, self.unless_dead(lambda: self.feed(Wake())))
+        self._check_results.clear()
         self._world.checkers.syncer_restarts(lines_lost=not known <= stored)
         for shard in self.shards:
-            shard.go_on()
+            shard.resume()
         committed = snapshot.committed
         self.feed(Started(self._term, False, snapshot.run_state(), committed.fragments(), committed.checkpoints))
 
-    def living(self, act: Callable[..., object]) -> Callable[..., Any]:
-        """Wrap a callback so that it does nothing if the syncer has died since."""
+    def unless_dead(self, act: Callable[..., object]) -> Callable[..., Any]:
+        """Wrap a callback, so that it does nothing if the current syncer process has died by the time of the call."""
         term = self._term
-        return lambda *found: act(*found) if term == self._term else None
+        return lambda *arguments: act(*arguments) if term == self._term else None
 
     def feed(self, event: SyncerEvent) -> None:
         """Handle an event and execute its actions in order, or queue it while the syncer is suspended."""
@@ -212,10 +228,10 @@ class SimSyncer:
             return
         self._world.checkers.before(event)
         for action in self.core.handle(event, now_ns=self._world.clock.now_ns):
-            self._do(action)
+            self._perform(action)
         self._world.after_syncer(event)
 
-    def _do(self, action: SyncerAction) -> None:
+    def _perform(self, action: SyncerAction) -> None:
         match action:
             case Send():
                 self._send(action)
@@ -242,7 +258,7 @@ class SimSyncer:
             case RunOver():
                 self._store.when_safe(self._run_over)
             case Paused():
-                self._store.when_safe(lambda: self._soon(self._paused))
+                self._store.when_safe(lambda: self._soon(self._exit_for_pause))
             case RollBack():
                 self._world.checkers.rolls_back(action.checkpoint)
                 roll_back = partial(self.roll_back, action.checkpoint, ReasonCode.ALL_LOST)
@@ -269,7 +285,7 @@ class SimSyncer:
             self.feed(ClockJumped(gap_ns))
         self._suspension.run_backlog()
 
-    def awake(self, act: Callable[[], None]) -> None:
+    def when_awake(self, act: Callable[[], None]) -> None:
         """Call `act` now, or when the syncer resumes. Calls to a dead syncer are lost."""
         if self.alive:
             self._suspension.run(act)
@@ -294,12 +310,12 @@ class SimSyncer:
 
     def _soon(self, act: Callable[[], object]) -> None:
         """Call `act` after the present event."""
-        self._world.clock.call_after(0, self.living(lambda: self.awake(self.living(act))))
+        self._world.clock.call_after(0, self.unless_dead(lambda: self.when_awake(self.unless_dead(act))))
 
     def _send_shards(self, action: Any) -> None:
-        """Send an action to all connected shards; others receive it when they are back."""
+        """Send an action to the shards that are online."""
         if isinstance(action, Discard):
-            self._truths.pop(action.id, None)
+            self._check_results.pop(action.id, None)
         for shard in self.shards:
             if shard.number not in self.core.shards.away:
                 shard.receive(action)
@@ -311,13 +327,13 @@ class SimSyncer:
         self.published[action.fragment] = published
         self._world.checkers.published(action.fragment, published)
 
-    def truth(self, key: ContributionId, announce: Announce) -> tuple[bool, bool, float]:
-        """Return (hash ok, finite, norm) of a contribution, equal for all its parts and repetitions."""
-        if key not in self._truths:
-            self._truths[key] = self._world.fault_of(announce)
-            hash_ok, finite, norm = self._truths[key]
+    def check_result(self, key: ContributionId, announce: Announce) -> tuple[bool, bool, float]:
+        """Return (hash ok, finite, norm) of a contribution. The world decides this once, when it first arrives."""
+        if key not in self._check_results:
+            self._check_results[key] = self._world.fault_of(announce)
+            hash_ok, finite, norm = self._check_results[key]
             self._world.checkers.arrived(key, ok=hash_ok and finite, norm=whole_norm(norm, len(self.shards)))
-        return self._truths[key]
+        return self._check_results[key]
 
     def _commit(self, action: Commit) -> None:
         self._world.checkers.committing(action.record)
@@ -335,7 +351,7 @@ class SimSyncer:
 
     def stream_opened(self, stream: int, agent: Peer, hello: Hello) -> None:
         if self.asleep:  # an earlier event in the queue may end the syncer, so the checks are repeated
-            self.awake(partial(self.stream_opened, stream, agent, hello))
+            self.when_awake(partial(self.stream_opened, stream, agent, hello))
         elif self.alive:
             self.streams[stream] = agent
             self.feed(StreamOpened(stream, hello))
@@ -347,7 +363,7 @@ class SimSyncer:
             self.streams.pop(stream, None)
             self.feed(StreamClosed(stream))
 
-        self.awake(closed)
+        self.when_awake(closed)
 
     def received(self, stream: int, message: object) -> None:
         for old in self._superseded:
@@ -358,4 +374,4 @@ class SimSyncer:
             if stream in self.streams:
                 self.feed(Received(stream, message))
 
-        self.awake(read)
+        self.when_awake(read)

@@ -20,8 +20,8 @@ class Writer(Protocol):
 
     disk: Disk
 
-    def awake(self, act: Callable[[], None], /) -> None: ...
-    def living(self, act: Callable[..., object], /) -> Callable[..., Any]: ...
+    def when_awake(self, act: Callable[[], None], /) -> None: ...
+    def unless_dead(self, act: Callable[..., object], /) -> Callable[..., Any]: ...
     def commit_done(self, record: Record, /) -> None: ...
 
 
@@ -88,12 +88,15 @@ class SimTapeStore:
         self._is_flushing = True
         syncer = self._syncer
         on_synced = partial(self._on_synced, len(self._held or ()), len(self._commits))
-        self._disk.sync("tape", syncer.living(lambda ok: syncer.awake(syncer.living(partial(on_synced, ok)))))
+        # The syncer may die during the sync, or while the result waits for a suspension to end. So it is checked twice.
+        self._disk.sync(
+            "tape", syncer.unless_dead(lambda ok: syncer.when_awake(syncer.unless_dead(partial(on_synced, ok))))
+        )
 
     def _on_synced(self, held_count: int, commit_count: int, ok: bool) -> None:
         """Release the actions and commits that were waiting when the flush began."""
         if not ok:
-            self._clock.call_after(RETRY_NS, self._syncer.living(self._flush_again))
+            self._clock.call_after(RETRY_NS, self._syncer.unless_dead(self._flush_again))
             return
         for _ in range(held_count):
             assert self._held is not None

@@ -123,11 +123,12 @@ class SimTransfers:
                 shard.upload_arrived(key, payload, action.admission, answer)
 
         clock = self._world.clock
-        clock.call_after(self._latency_ns, lambda: shard.awake(arrive))
+        clock.call_after(self._latency_ns, lambda: shard.when_awake(arrive))
         sent_ns = max(clock.now_ns - began_ns, 1)
         self._agent.feed(UploadSent(action.fragment, action.seq, transfer.moved_bytes, sent_ns, action.shard))
 
     def _end_upload(self, action: StartUpload, transfer: Transfer, result: str) -> None:
+        """Report an upload's result to the agent, once. The duration of a partial upload is scaled to its full size."""
         if self._sending.get(_upload_key(action)) is not transfer:
             return
         del self._sending[_upload_key(action)]
@@ -162,7 +163,7 @@ class SimTransfers:
         for number in numbers:
             shard = self._shards[number]
             serve = partial(shard.serve, download.action.fragment, version, partial(self._on_part, download, number))
-            self._world.clock.call_after(self._latency_ns, partial(shard.awake, serve))
+            self._world.clock.call_after(self._latency_ns, partial(shard.when_awake, serve))
 
     def _on_part(self, download: _Download, shard: int, published: Published | None) -> None:
         """Record a shard's answer. Start the transfer once all shards offer the same version."""

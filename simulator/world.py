@@ -168,4 +168,4 @@ class World(Environment):
 
     def records(self, kind: type[Line]) -> list[Line]:
         """Return tape records of one kind, in order."""
-        return [r for r in self.syncer.tape if isinstance(r, kind)]
+        return [record for record in self.syncer.tape if isinstance(record, kind)]

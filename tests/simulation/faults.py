@@ -247,7 +247,7 @@ class FaultWorld(World):
                 return syncer.die(for_ns, machine=True)
             case "pause":
                 syncer.feed(PauseRequested())
-                self.clock.call_after(for_ns, syncer.living(lambda: syncer.die(1)))
+                self.clock.call_after(for_ns, syncer.unless_dead(lambda: syncer.die(1)))
                 return True
         return self._strike_checkpoint(fault)
 

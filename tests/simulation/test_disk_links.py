@@ -51,7 +51,7 @@ class TestDisk:
         disk.sync("f", done.append)
         disk.append("f", 2)
         run(clock)
-        assert (done, disk.safe("f"), disk.read("f")) == ([True], [1], [1, 2])
+        assert (done, disk.read_synced("f"), disk.read("f")) == ([True], [1], [1, 2])
 
     def test_a_replaced_file_is_the_old_or_the_new_one(self) -> None:
         clock = Clock()
@@ -60,7 +60,7 @@ class TestDisk:
         disk.replace("f", "old", done.append)
         run(clock)
         disk.replace("f", "new", done.append)
-        assert disk.safe("f") == ["old"]
+        assert disk.read_synced("f") == ["old"]
         disk.crash(random.Random(1))
         run(clock)
         assert (disk.read("f"), done) == (["old"], [True]), "a write that was under way at the crash never answers"
