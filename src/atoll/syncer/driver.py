@@ -88,6 +88,7 @@ POLL_S = 1.0
 RESTART = -1
 """Exit status that makes `serve` restart the syncer after a rollback."""
 GOODBYE_S = 3.0
+"""Seconds that open calls get to finish when the port closes."""
 
 __all__ = ["Listening", "SyncerOptions", "serve"]
 
@@ -112,7 +113,7 @@ class SyncerServer:
     """Connects the state machine of one syncer to its ports, its store and its shards."""
 
     held: HeldTerm
-    """Set by `run`, like the port."""
+    """The syncer's term and its tape. `run` sets this attribute and the three below."""
     port: int
     _shards: ShardHost | RemoteShards
     _streams: LearnerStreams
@@ -124,7 +125,7 @@ class SyncerServer:
         self._bootstrap = Bootstrap(options)
         self._opened: Opened | None = None
         self._export: ModelExport | None = None
-        """None until the run has a model, like `_opened`."""
+        """Writes the final model. Both `_opened` and `_export` are None until the run has a model."""
         self._opening = asyncio.Lock()
         self.lifetime = Lifetime()
         self._runner = MachineRunner(self.lifetime, self._perform)
@@ -134,7 +135,7 @@ class SyncerServer:
         self._throttled_log = ThrottledLog(self._show)
         self._reserve = DescriptorReserve()
         self._tickets = TicketWatch(options.run_dir, self._set_tickets, self._lock_out)
-        self._gate = AccessControl(token, self._throttled_log.write, self._tickets.look_up)
+        self._access_control = AccessControl(token, self._throttled_log.write, self._tickets.look_up)
         self._observers = self._make_observers()
 
     def _make_observers(self) -> Observers:
@@ -212,6 +213,7 @@ class SyncerServer:
             self._tape_writer.close()
 
     async def _close(self, server: grpc.aio.Server, gateway: Gateway | None) -> None:
+        """Stop the background tasks, end all streams, and close the ports and the shards."""
         # The thread that opens the run cannot be canceled, and must not write after the term has ended.
         async with self._opening:
             self.lifetime.cancel_tasks()
@@ -228,7 +230,7 @@ class SyncerServer:
     def _open_port(self) -> tuple[grpc.aio.Server, int]:
         options = self._options
         server = grpc.aio.server(
-            interceptors=(self._gate,),
+            interceptors=(self._access_control,),
             options=wire_channel.CONTROL_OPTIONS + wire_channel.SERVER_OPTIONS,
             maximum_concurrent_rpcs=4 * options.streams_max + 2 * CONNECTIONS_TOTAL,
         )
@@ -285,7 +287,7 @@ class SyncerServer:
         return self._shards.handlers(), self._observers.bulk_handlers()
 
     def _set_tickets(self, tickets: tuple[SiteTicket, ...]) -> None:
-        self._gate.update(tickets)
+        self._access_control.update(tickets)
         if isinstance(self._shards, RemoteShards):
             self._shards.set_tickets(tickets)
 
@@ -318,6 +320,7 @@ class SyncerServer:
         return max((row.slot for row in self._tape_writer.tape.stored.committed.model()), default=-1)
 
     def _restored_model(self) -> RestoredModel | None:
+        """Describe the checkpoint that the run has been rolled back to, if there is one."""
         checkpoint = self._tape_writer.tape.stored.committed.restored()
         if checkpoint is None:
             return None
@@ -344,6 +347,7 @@ class SyncerServer:
                     self._observers.checkpoint_begins()
 
     def _perform_outward(self, action: Outward) -> None:
+        """Carry out an action that other processes can see. The tape lines that it depends on are stored by now."""
         match action:
             case Send():
                 self._streams.send(action.stream, action.message, self.held.term.holder)
@@ -362,6 +366,7 @@ class SyncerServer:
     # ------------------------------------------------------------ tape and notices
 
     def _write(self, record: Record, *, sync: bool = False) -> None:
+        """Append a line to the tape, and react if it ends a session or the training."""
         self._tape_writer.write(record, sync=sync)
         self._on_record(record)
         if isinstance(record, SessionEndLine):
@@ -473,21 +478,26 @@ class SyncerServer:
     # ------------------------------------------------------------ pause and end
 
     def _begin_pause(self, cause: str) -> None:
+        """Respond to a signal or to `atoll pause`. The response depends on how far the run has come."""
         assert self._pauses.exit_status is not None
         if self.lifetime.has_ended:
+            # The syncer is already exiting, and only waits for downloads of the final model.
             self._observers.give_up()
         elif self._runner.machine is None:
+            # No learner has joined yet, so there is nothing to save.
             self.lifetime.finish(self._pauses.exit_status)
         elif self.held.is_directory_gone():
+            # A pause needs a checkpoint, but there is nowhere to write it.
             self.lifetime.fail(RunError(f"{gone_text(self._options.run_dir)}, and it was stopped"))
         else:
             self._notice(f"the run pauses after the merges in progress ({cause}); Ctrl-C exits at once")
             self._runner.dispatch(PauseRequested())
-            if not isinstance(self._options.run_dir, Path):
+            is_in_bucket = not isinstance(self._options.run_dir, Path)
+            if is_in_bucket:
                 self.lifetime.spawn(self._exit_if_store_fails())
 
     async def _exit_if_store_fails(self) -> None:
-        """End a pause that the bucket cannot record, with the model in a local file."""
+        """Watch the bucket during a pause. If it keeps failing, save the model to a local file and exit."""
         assert self._opened is not None
         while not self._tape_writer.is_hopeless:
             await asyncio.sleep(POLL_S)

@@ -23,8 +23,8 @@ CHECKPOINTS_BYTES = 20
 """Disk bytes per value for two checkpoints. Any older ones are removed when the disk is full."""
 MODEL_BYTES = 4
 """Bytes per value of the final model."""
-SHARE = 4
-"""By default, contributions may use 1/SHARE of the free memory."""
+FREE_MEMORY_DIVISOR = 4
+"""By default, contributions may use the free memory divided by this number."""
 
 
 def memory_for_contributions(memory_bytes: int | None, config: RunConfig, layout: Layout) -> int:
@@ -37,7 +37,7 @@ def memory_for_contributions(memory_bytes: int | None, config: RunConfig, layout
     least_bytes = memory_bytes_min(config.learners, sizes)
     if memory_bytes is None:
         memory = free_memory()
-        return max(least_bytes, 0 if memory is None else memory.free_bytes // SHARE)
+        return max(least_bytes, 0 if memory is None else memory.free_bytes // FREE_MEMORY_DIVISOR)
     if memory_bytes < least_bytes:
         raise ConfigError(
             f"memory={gib(memory_bytes)} is too little: {config.learners} learners that send {gib(max(sizes))} each "
@@ -51,7 +51,8 @@ def check_memory(config: RunConfig, layout: Layout, *, shard: int | None = None)
 
     `shard` is this shard's index, or None for the syncer. A syncer with several shards holds no parameters itself.
     """
-    drop_spares()  # They would count twice, as free and as resident.
+    # Unmap the buffers that wait for reuse. They would count twice below, as free and as resident memory.
+    drop_spares()
     memory = free_memory()
     if memory is None or (shard is None and config.shards > 1):
         return

@@ -46,7 +46,7 @@ class DescriptorReserve:
 
     @contextmanager
     def lent(self) -> Iterator[None]:
-        """Free the reserved descriptors for files within the block."""
+        """Close the reserved descriptors during the block, so that it can open files. Reserve them again afterward."""
         with self._lock:
             self._borrowers += 1
             self._release()

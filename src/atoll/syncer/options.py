@@ -37,7 +37,7 @@ class Listening:
 class SyncerOptions:
     """Options of `serve`.
 
-    Raises ConfigError for settings that can work with no model.
+    Raises ConfigError for settings that are invalid whatever the model.
     """
 
     run_dir: Location
@@ -53,9 +53,12 @@ class SyncerOptions:
     Without `run_id` it is random; without `fragments` it depends on the first learner's model.
     """
     config: RunConfig = field(init=False)
-    """The checked `settings`, with one fragment and one step if the first learner is to decide these."""
+    """The validated `settings`. If the first learner decides the fragments or the length, 1 is their placeholder."""
     after_term: int | None = None
-    """A term that has ended, by default the newest. Only its successor is claimed, so that just one standby wins."""
+    """The term of the syncer to replace; by default, the newest term.
+
+    This syncer claims only the very next term. So if several standbys try at once, just one succeeds.
+    """
     has_standby: bool = False
     """Whether learners have another address to try, if this syncer cannot reach its store."""
     host: str = "127.0.0.1"

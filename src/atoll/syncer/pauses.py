@@ -56,6 +56,7 @@ class Pauses:
         return exit_status == SIGNAL_STATUS + signal.SIGTERM and not (was_announced or self.is_requested)
 
     def _on_signal(self, number: int) -> None:
+        """Pause at the first signal, and exit at once at the second."""
         earlier_count = self._signals.count
         count = self._signals.receive(number)
         if count == earlier_count:  # The same request has arrived by two routes.
@@ -63,6 +64,7 @@ class Pauses:
         if count > 1:
             os._exit(SIGNAL_STATUS + number)
         cause = terms.PauseCause.REQUESTED
+        # SIGTERM may be a preemption, unless its sender has announced another cause in the run's directory.
         if number == signal.SIGTERM and not self.is_requested:
             cause = terms.announced_pause(self._run_dir)
         self.is_requested = cause is terms.PauseCause.REQUESTED

@@ -91,7 +91,7 @@ def test_norms__as_large_as_was_usual_once__are_taken_and_told() -> None:
     burst = contribution(0.9)
     broken = contribution(1.1)
     judged = judge(history, [burst, broken, contribution(0.001)])
-    assert (judged.refused, judged.raised, judged.overruled) == ([broken], [burst], False)
+    assert (judged.refused, judged.tolerated, judged.overruled) == ([broken], [burst], False)
 
 
 def test_norms__as_large_as_in_the_first_rounds__are_taken() -> None:
@@ -113,10 +113,10 @@ def test_norms__what_is_refused_is_far_above_the_recent_and_above_all_that_was_u
         medians.append(usual)
         judged = judge(history, candidates)
         assert judged.usual == usual
-        assert len(seen) >= 16 or not judged.refused + judged.raised
+        assert len(seen) >= 16 or not judged.refused + judged.tolerated
         for each in judged.refused:
             assert each.norm > max(10 * usual, *medians) > 0
-        for each in judged.raised:
+        for each in judged.tolerated:
             assert 10 * usual < each.norm <= max(medians)
         seen += norms
 

@@ -13,7 +13,7 @@ from atoll.protocol.reasons import Reason, ReasonCode
 from atoll.storage.tape.data_ledger import DataLedger
 from atoll.storage.tape.records import DataLine, DataReturnLine, NoticeLine
 from atoll.syncer.machine.events import Send, StreamClosed, Write
-from atoll.syncer.machine.learners.data import LEAST_MAX, UNREAD_MAX
+from atoll.syncer.machine.learners.data import MINIMUM_LEASE_CAP, UNREAD_MAX
 from tests.support.syncer_bench import Bench, S, back, restarted, two
 
 ROWS = 1000
@@ -182,7 +182,7 @@ def test_short_epochs__do_not_put_off_the_return_of_an_absent_learners_rows() ->
 def test_greedy_learner__gets_a_bounded_number_of_rows__and_is_evicted_if_it_reads_none() -> None:
     bench = two()
     stream = bench.streams["a"]
-    assert ask(bench, "a", 1, wanted=2**53, least=2**53).ranges == (RowRange(0, LEAST_MAX),)
+    assert ask(bench, "a", 1, wanted=2**53, least=2**53).ranges == (RowRange(0, MINIMUM_LEASE_CAP),)
     for number in range(2, UNREAD_MAX + 3):
         assert not any(isinstance(each, Refuse) for each in bench.sent[stream][-1:])
         bench.say("a", RowsRequest(number, ROWS, 1, 1))

@@ -21,8 +21,11 @@ class Context:
 
     def __init__(self, config: RunConfig, layout: Layout) -> None:
         self.config = config
-        self.tuned = config
-        """The settings including operators' changes. They apply to slots that have not reached their quorum yet."""
+        self.live_config = config
+        """The current settings: `config` plus the changes from `atoll set`.
+
+        A slot that has already reached its quorum keeps the settings that it had then.
+        """
         self.fleet = NO_FLEET
         """The lead learner, the run's batch, its kind of data, and the excluded learners."""
         self.traffic = TrafficLine(0, 1, config.update_bits[0], band_rows=config.first_band_rows)
@@ -44,17 +47,17 @@ class Context:
     @property
     def batch_tokens(self) -> float:
         """Tokens in one step of the run: the user's setting, or else the lead learner's batch; 0 while unknown."""
-        if self.tuned.batch_tokens:
-            return self.tuned.batch_tokens
+        if self.live_config.batch_tokens:
+            return self.live_config.batch_tokens
         return self.fleet.batch_tokens
 
     @property
     def batch_ratio(self) -> float:
-        """Ratio between the recipe's batch and one learner's, for which the hyperparameters are translated.
+        """The recipe's batch divided by one learner's batch. Learners adapt their hyperparameters to this ratio.
 
-        Until a batch is known, each expected learner is assumed to have an equal part of the recipe's.
+        Until a learner's batch is known, the expected learners are assumed to split the recipe's batch evenly.
         """
-        config = self.tuned
+        config = self.live_config
         if not config.recipe_batch_tokens:
             return 1.0
         if self.traffic.batch_ratio:
@@ -78,7 +81,7 @@ class Context:
         self.act(Write(record, sync))
 
     def commit(self, record: Record) -> None:
-        """Request a commit. It cannot be withdrawn."""
+        """Ask the driver to store a line. A CommitDone event follows, and the request cannot be withdrawn."""
         self.pending_commits += 1
         self.act(Commit(record))
 
@@ -93,7 +96,10 @@ class Context:
         self._timer_ns = at_ns
 
     def next_turn(self) -> int:
-        """Return a new request number, so that late answers to earlier requests can be ignored."""
+        """Return a new *turn*: a number that identifies a request.
+
+        Each answer repeats the turn of its request, so that late answers to earlier requests can be ignored.
+        """
         return next(self._turns)
 
     def write_rows(self, session: SessionId, rows: RowsRead) -> None:
@@ -102,7 +108,10 @@ class Context:
             self.write(DataReadLine(self.now_ns, session, rows))
 
     def send(self, stream: int | None, message: SyncerMessage) -> None:
-        """Send a message on a member's stream. A member without one gets the current state when it reconnects."""
+        """Send a message on a learner's stream.
+
+        If the learner is disconnected, the message is dropped. The learner gets the current state when it reconnects.
+        """
         if stream is not None:
             self.act(Send(stream, message))
 

@@ -84,7 +84,7 @@ class ContributionArrived:
     norm: float
     """Norm of the delta, computed in fp64; meaningful only if the delta is finite."""
     admission: int = 0
-    """The `admission` of the Accept that this answers. If it is outdated, the bytes have been dropped since."""
+    """Number of the upload attempt, copied from the Accept. The bytes of an outdated attempt have been dropped."""
     wire_bytes: int = 0
     sketch: Annotated[bytes, Meta(max_length=SKETCH_BYTES)] = b""
     """Random projection of the delta (tensors/sketches.py); empty if this shard stores no part of it."""
@@ -96,6 +96,7 @@ class ValuesArrived:
 
     fragment: FragmentIndex
     turn: int
+    """Number of the request that this event answers."""
     sound: bool
     """Whether the bytes match their digests, and the values are finite."""
     update_hash: Hashes = ""
@@ -169,9 +170,10 @@ ShardAnswer = ContributionArrived | ValuesArrived | MergeDone | Saved | SaveFail
 
 @dataclass(frozen=True, slots=True)
 class FromShard:
-    """An answer of one of several shards, about its own part only.
+    """The answer of one shard, in a run with several shards. It covers only that shard's part of a fragment.
 
-    Its hashes are the digests of the part's ranges, one after the other. With a single shard, answers arrive unwrapped.
+    A hash in such an answer is the concatenated digests of the part's ranges. A run's only shard sends its answers
+    without this wrapper.
     """
 
     shard: int
@@ -333,6 +335,7 @@ class ExpectValues:
     turn: int
     """Number of the request. It grows with each new one."""
     exact: bool = False
+    """Whether the values arrive in fp32 instead of the run's payload format."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -344,9 +347,9 @@ class DropValues:
 
 @dataclass(frozen=True, slots=True)
 class Publish:
-    """Serve `version`, which is committed, for downloads, and use it as the base of the next merge of `fragment`.
+    """Serve a committed version for downloads, and use it as the base of the fragment's next merge.
 
-    Its values are those of the last Merge or ExpectValues, or else those of the last Load.
+    The values come from the fragment's last Merge or ExpectValues. If there was neither, they come from the last Load.
     """
 
     fragment: int
@@ -373,6 +376,7 @@ class CheckpointFiles(NamedTuple):
     name: CheckpointName
     hashes: Annotated[tuple[PerFragment[Hash], ...], Meta(max_length=SHARDS_MAX)]
     exact: PerFragment[bool]
+    """For each fragment, whether its published values are in fp32."""
 
 
 @dataclass(frozen=True, slots=True)

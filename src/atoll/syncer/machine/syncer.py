@@ -227,7 +227,7 @@ class Syncer:
                 changed = True
             else:
                 changed |= self.slots.merge_handed_over()
-        for slot in sorted(self.slots.live.values(), key=lambda s: s.number):
+        for slot in sorted(self.slots.live.values(), key=lambda slot: slot.number):
             changed |= self.slots.try_collect(slot)
             changed |= self.slots.merging.try_merge(slot)
         changed |= self.finish.advance()
@@ -380,6 +380,7 @@ class Syncer:
         member.setup.weights = hello.weights
         member.setup.model_settings = hello.extra
         self._seeding.check_for_unused_checkpoint(member)
+        constants = () if resumed else tuple((tensor.name, tensor.value) for tensor in self._ctx.layout.constants)
         self._ctx.send(
             member.stream,
             Welcome(
@@ -391,9 +392,7 @@ class Syncer:
                 slot_interval_ns=self.slots.interval_ns,
                 phase=self.finish.phase.value,
                 merged=self.fragments.newest_merged(member.session),
-                constants=()
-                if resumed
-                else tuple((tensor.name, tensor.value) for tensor in self._ctx.layout.constants),
+                constants=constants,
                 shards=self.shards.count,
                 progress=self.slots.progress_for(member),
             ),

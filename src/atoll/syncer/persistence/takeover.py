@@ -95,7 +95,7 @@ def beating(run: Location, term: Term) -> Iterator[None]:
 
 
 def ended_term(run: Location) -> Term | None:
-    """Return the newest term once its syncer is gone, or None at its first sign of life. Takes up to QUIET_S."""
+    """Watch the run's syncer for up to QUIET_S. Return its term if it is gone, or None if it is alive."""
     watch = TermWatch(run)
     first = None
     while not watch.poll():
@@ -158,6 +158,7 @@ def stand_by(
 
 
 def _stand_by(run: Location, is_over: Callable[[], bool], show: Callable[[str], None], watch: TermWatch) -> int | None:
+    """Poll the run's term for `stand_by`, show each change, and announce regularly that a standby is waiting."""
     log = LogOnce(show)
     shown_term: Term | None = None
     shown_failed = False

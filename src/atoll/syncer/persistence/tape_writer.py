@@ -24,9 +24,11 @@ WAITING_MAX = 1_000_000
 FLUSH_INTERVAL_S = 1.0
 BUCKET_INTERVAL_S = 10.0
 STALL_S = 5.0
+"""Seconds without an answer after which the store is reported as failing."""
 GIVE_UP_S = 10.0
+"""Seconds after which a pause gives up on a store that returns errors."""
 GIVE_UP_SLOW_S = 60.0
-"""Seconds after which a pause gives up on a store that returns errors, and on one that does not answer."""
+"""Seconds after which a pause gives up on a store that does not answer."""
 
 
 class TapeWriter:
@@ -47,15 +49,16 @@ class TapeWriter:
         self._thread = thread
         self._show = show
         self._unwritten: deque[Record] = deque()
-        self._count = 0
+        self._written_lines = 0
         """Number of lines written so far."""
-        self._stored = 0
+        self._stored_lines = 0
         """Number of those lines that are stored."""
-        self._needed = 0
+        self._needed_lines = 0
         """Number of lines that must be stored before `when_safe` acts."""
         self._held: deque[tuple[int, Callable[[], object]]] = deque()
         """The calls of `when_safe` that wait, each with the number of lines that it needs."""
         self._commits: deque[tuple[int, Callable[[], object]]] = deque()
+        """The line number and the callback of each commit that is not stored yet."""
         self.written_bytes = 0
         self._has_error = False
         self._flush_wanted = asyncio.Event()
@@ -65,36 +68,36 @@ class TapeWriter:
 
     def write(self, record: Record, *, sync: bool = False) -> None:
         """Append a line. With `sync`, later calls of `when_safe` wait until it is stored."""
-        if self._count - self._stored + len(self._held) > WAITING_MAX:
+        if self._written_lines - self._stored_lines + len(self._held) > WAITING_MAX:
             raise RunError(
                 f"{WAITING_MAX:,} tape lines could not be stored; repair the store, and start the syncer again"
             )
         self._unwritten.append(record)
-        self._count += 1
-        self.written_bytes += len(encode_line(self._count, record))
+        self._written_lines += 1
+        self.written_bytes += len(encode_line(self._written_lines, record))
         with contextlib.suppress(OSError):  # The next flush reports it.
             self._append()
         if sync:
-            self._needed = self._count
+            self._needed_lines = self._written_lines
             self._flush_wanted.set()
 
     def commit(self, record: Record, then: Callable[[], object]) -> None:
         """Append a line, and call `then` once it is stored."""
         self.write(record)
-        self._commits.append((self._count, then))
+        self._commits.append((self._written_lines, then))
         self._flush_wanted.set()
 
     def when_safe(self, act: Callable[[], object]) -> None:
         """Call `act` once all lines with `sync` so far are stored. Calls keep their order."""
-        if self._held or self._stored < self._needed:
-            self._held.append((self._needed, act))
+        if self._held or self._stored_lines < self._needed_lines:
+            self._held.append((self._needed_lines, act))
         else:
             act()
 
     async def all_stored(self) -> None:
         """Wait until all lines so far are stored."""
         done = asyncio.Event()
-        self._needed = self._count
+        self._needed_lines = self._written_lines
         self._flush_wanted.set()
         self.when_safe(done.set)
         await done.wait()
@@ -107,7 +110,7 @@ class TapeWriter:
             await self._flush_wanted.wait()
             timer.cancel()
             self._flush_wanted.clear()
-            if self._stored < self._count and not await self._flush():
+            if self._stored_lines < self._written_lines and not await self._flush():
                 await asyncio.sleep(FLUSH_INTERVAL_S)
                 self._flush_wanted.set()
 
@@ -145,7 +148,7 @@ class TapeWriter:
         stall = asyncio.get_running_loop().call_later(STALL_S, self._report_failure, f"no answer for {STALL_S:.0f} s")
         try:
             self._append()
-            count = self._count
+            count = self._written_lines
             await self._thread.wait(self.tape.flush)
         except OSError as error:
             self._has_error = True
@@ -156,7 +159,7 @@ class TapeWriter:
         if self._failing_since_s is not None:
             self.problem = None
             self._show(Advice(f"the run's store works again after {self.failing_s:.0f} s", AdviceKind.STORE_WORKS))
-        self._stored = count
+        self._stored_lines = count
         self._failing_since_s = None
         self._has_error = False
         for waiting in (self._held, self._commits):

@@ -106,12 +106,12 @@ class AccessControl(grpc.aio.ServerInterceptor):  # type: ignore[misc]
             return handler
         site = site_of_token(token)
         if site == OWNER:
-            return self._refusing(method, grpc.StatusCode.UNAUTHENTICATED, "the token is missing or wrong")
+            return self._make_refusing_handler(method, grpc.StatusCode.UNAUTHENTICATED, "the token is missing or wrong")
         if self._ticket_of(token) is None and self._on_unknown is not None:
             await self._on_unknown(site)
         if fault := self._fault(token, method):
-            return self._refusing(method, grpc.StatusCode.PERMISSION_DENIED, fault)
-        return grpc.stream_stream_rpc_method_handler(self._revocable(handler, token, method))
+            return self._make_refusing_handler(method, grpc.StatusCode.PERMISSION_DENIED, fault)
+        return grpc.stream_stream_rpc_method_handler(self._make_revocable(handler, token, method))
 
     def _ticket_of(self, token: str) -> SiteTicket | None:
         ticket = self.tickets.get(site_of_token(token))
@@ -130,7 +130,7 @@ class AccessControl(grpc.aio.ServerInterceptor):  # type: ignore[misc]
             return f"the ticket of site {ticket.site} is read-only; ask the run's owner for one that allows training"
         return None
 
-    def _revocable(self, handler: Any, token: str, method: str) -> Any:
+    def _make_revocable(self, handler: Any, token: str, method: str) -> Any:
         """Wrap a handler, so that `update` can end the call while it runs."""
 
         async def serve(requests: Any, context: Any) -> None:
@@ -148,7 +148,7 @@ class AccessControl(grpc.aio.ServerInterceptor):  # type: ignore[misc]
 
         return serve
 
-    def _refusing(self, method: str, code: grpc.StatusCode, text: str) -> Any:
+    def _make_refusing_handler(self, method: str, code: grpc.StatusCode, text: str) -> Any:
         caller = "an observer" if method in (*OBSERVERS_CALLS, "Evaluated", "EvaluationFailed") else "a learner"
 
         async def refuse(_: Any, context: Any) -> None:

@@ -145,20 +145,27 @@ class ControlService:
                 self._on_close(stream.number)
 
     async def _read(self, stream: ControlStream, context: Any) -> None:
+        """Pass on a learner's messages until its stream ends or it breaks the protocol. Then close the stream."""
         try:
             while not stream.closing:
                 data = await context.read()
                 if data is grpc.aio.EOF:
                     break
-                for kind, body in codec.unseal(data):
-                    message = codec.FROM_LEARNER.read(kind, body, self._fragments())
-                    await self._quota.wait()
-                    if not stream.closing:
-                        with self._quota.charged(OUTCOME_BYTES if isinstance(message, Announce) else 0):
-                            self._on_message(stream.number, message)
+                await self._handle_batch(stream, data)
         except WireError as error:
             with self._quota.charged():
                 self._on_fault(f"learner {stream.hello.name} was disconnected: {error}")
         except (grpc.aio.AioRpcError, grpc.aio.UsageError, asyncio.InvalidStateError):
             pass
         stream.close()
+
+    async def _handle_batch(self, stream: ControlStream, data: bytes) -> None:
+        """Decode a batch of messages, and pass each on as soon as the site's tape quota allows."""
+        for kind, body in codec.unseal(data):
+            message = codec.FROM_LEARNER.read(kind, body, self._fragments())
+            await self._quota.wait()
+            if stream.closing:
+                continue
+            extra_bytes = OUTCOME_BYTES if isinstance(message, Announce) else 0
+            with self._quota.charged(extra_bytes):
+                self._on_message(stream.number, message)

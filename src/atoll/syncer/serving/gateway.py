@@ -19,8 +19,10 @@ from atoll.protocol.channel import KIB, websocket_port
 from atoll.syncer.serving.credentials import local_host
 
 STRANGERS_MAX = 512
-"""Number of connections that the syncer has not answered yet. A new one replaces the oldest, so that a crowd of silent
-connections cannot lock learners out."""
+"""Limit on *strangers*: connections that the syncer has not answered yet.
+
+At the limit, a new connection replaces the oldest, so that silent connections cannot lock learners out.
+"""
 STRANGER_BYTES_MAX = 32 * KIB
 """Bytes that such a connection may send: the HTTP request and the first message of TLS."""
 ANSWERED_MAX = 4096
@@ -62,6 +64,7 @@ class Gateway:
         )
 
     def _check(self, connection: ServerConnection, request: Request) -> Response | None:
+        """Return an HTTP response that ends the request, or None to accept it as a WebSocket."""
         if "Upgrade" not in request.headers:  # The caller is a load balancer's health check, or a browser.
             return connection.respond(HTTPStatus.OK, GREETING)
         if len(self.answered) >= ANSWERED_MAX:

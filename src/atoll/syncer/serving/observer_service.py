@@ -58,6 +58,7 @@ RETURN_S = 10.0
 STALL_S = 60.0
 """Seconds after which a fetch ends if its receiver reads nothing."""
 LEARNERS_BUSY_NS = 300_000_000
+"""Time after a learner's last transfer during which fetches yield the link."""
 FREE_NS = 5_000_000
 """A write that is faster than this did not have to wait for the link."""
 YIELD_TIMES = 9
@@ -88,9 +89,9 @@ class Observers:
         self._all_served = asyncio.Event()
         self._all_served.set()
         self._returning: list[asyncio.TimerHandle] = []
-        """Observers that are saving a model and will ask for the next one."""
-        self._turn = asyncio.Semaphore(FETCHES_MAX)
-        self._site_turns: dict[str, asyncio.Semaphore] = defaultdict(lambda: asyncio.Semaphore(FETCHES_MAX - 1))
+        """One timer for each observer that is saving a model, and is expected to ask for the next model."""
+        self._fetch_limit = asyncio.Semaphore(FETCHES_MAX)
+        self._site_fetch_limits: dict[str, asyncio.Semaphore] = defaultdict(lambda: asyncio.Semaphore(FETCHES_MAX - 1))
         self._sending_fetches = 0
         self._ended = asyncio.Event()
         self._over = False
@@ -132,6 +133,7 @@ class Observers:
         self._checkpoint = None
 
     async def _next_checkpoint(self) -> Mapping[int, Published] | None:
+        """Wait for the next checkpoint to begin, and return its model. Return None if the syncer ends first."""
         if self._ended.is_set():
             return None
         if self._checkpoint is None:
@@ -229,20 +231,22 @@ class Observers:
             await context.write(encode(Watched(self._over)))
 
     async def fetch(self, data: bytes, context: Any) -> None:
-        """Wait as requested, then send all fragments of one instant that the observer does not have."""
+        """Wait as long as the observer requests, then send the fragments that it lacks, all from one instant."""
         async with self._admitted(context):
             query = FETCH_QUERY.read(data)
             if query.run_id != self._run_id:
                 await context.abort(grpc.StatusCode.FAILED_PRECONDITION, "this syncer serves another run")
+            # Only observers that follow the run ask to wait. So one of the expected observers has returned.
             if query.wait_ns and self._returning:
                 self._returning.pop().cancel()
             with suppress(TimeoutError):
                 await asyncio.wait_for(self._ended.wait(), query.wait_ns / 1e9)
             model = await self._next_checkpoint() if query.at_checkpoint else None
-            own_turn = self._site_turns[caller_site.get()]
-            if own_turn.locked() or self._turn.locked():  # Queued fetches must not each keep an old model in memory.
+            site_limit = self._site_fetch_limits[caller_site.get()]
+            must_queue = site_limit.locked() or self._fetch_limit.locked()
+            if must_queue:  # Queued fetches must not each keep an old model in memory.
                 model = None
-            async with own_turn, self._turn:
+            async with site_limit, self._fetch_limit:
                 over = self._over and model is None
                 if model is None:
                     model = self._published()
@@ -256,7 +260,10 @@ class Observers:
         """Send a header that lists all fragments, and then those whose hashes the observer does not `have`."""
         # These payloads are immutable, so later versions do not change the set.
         fragments = [published for _, published in sorted(model.items())]
-        rows = tuple(PublishedFragment(p.version, p.slot, len(p.data), p.hash) for p in fragments)
+        rows = tuple(
+            PublishedFragment(published.version, published.slot, len(published.data), published.hash)
+            for published in fragments
+        )
         await context.write(encode(FetchPart(FetchHeader(rows, over))))
         known_hashes = dict(enumerate(have))
         wanted = [published for index, published in enumerate(fragments) if known_hashes.get(index) != published.hash]

@@ -206,10 +206,12 @@ class RemoteShards:
     # ------------------------------------------------------------ streams
 
     def _send_welcome(self, shard: int, stream: _ShardStream, welcome: ShardWelcome) -> None:
+        """Send a shard the tickets, the run's description and all open sessions."""
         stream.begun = True
         stream.send(self._tickets)
         stream.send(replace(welcome, shard=shard))
         for session, stream_count in self._session_streams.items():
+            # The shard counts each session's streams, so it needs one message per stream.
             for _ in range(stream_count):
                 stream.send(self._sessions[session])
 

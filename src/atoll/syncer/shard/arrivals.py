@@ -43,8 +43,8 @@ def values_of(payload: np.ndarray, grid: Grid, index: int, kind: str) -> np.ndar
         kind: The format of the parameters, "bf16" or "fp32". Buffers are always in fp32.
     """
     part = payload[grid.bytes_of(index)]
-    narrow = kind == "bf16" and grid.ranges[index].trained
-    return np.require(part.view(np.uint16 if narrow else np.float32), requirements="A")
+    is_bf16 = kind == "bf16" and grid.ranges[index].trained
+    return np.require(part.view(np.uint16 if is_bf16 else np.float32), requirements="A")
 
 
 async def _await_uncancelable(job: asyncio.Future[None]) -> None:
@@ -124,11 +124,14 @@ class Arrival:
     kind: str
     """The payload format, "bf16" or "fp32"."""
     admission: int = 0
-    """The `admission` of its Accept, or the `turn` of its ExpectValues."""
+    """Number of the syncer's request for these bytes: `Accept.admission` or `ExpectValues.turn`."""
     payload: np.ndarray | None = None
     """The bytes, allocated when the first ones arrive."""
     coded_bytes: int = 0
-    """Size of the code of a quantized upload, which `payload` holds until it is complete; 0 for a plain one."""
+    """Size of a quantized upload on the wire, or 0 if it is not quantized.
+
+    `payload` holds the quantized bytes until all have arrived, and the decoded values afterward.
+    """
     cover: ByteIntervals = field(default_factory=ByteIntervals)
     """The intervals that have arrived."""
     seal: bytes = b""
@@ -140,7 +143,7 @@ class Arrival:
     _checks: dict[int, asyncio.Future[InspectedRange]] = field(default_factory=dict)
     """Digests and norms of complete ranges, by index."""
     _decoding: asyncio.Future[tuple[np.ndarray, tuple[InspectedRange, ...]]] | None = None
-    _damaged: int = 0
+    _failed_checks: int = 0
     """Number of checks that have failed."""
     _copying: asyncio.Lock = field(default_factory=asyncio.Lock)
 
@@ -233,22 +236,25 @@ class Arrival:
             if self.complete or self.cover.prefix < self.size_bytes:
                 return None
             # A connection that breaks now must not cancel the checks: the next call needs their results.
-            payload, inspected = await asyncio.shield(self._inspection(pool))
+            payload, inspected = await asyncio.shield(self._inspect(pool))
             digests = [result.digest for result in inspected]
-            wrong = [i for i, found in enumerate(digests) if not self.seal.startswith(found, i * DIGEST_BYTES)]
-            sound = bool(inspected) and not wrong
-            if not sound:
-                self._damaged += 1
-            self.complete = sound or self._damaged >= DAMAGED_MAX
+            damaged_ranges = [
+                index for index, found in enumerate(digests) if not self.seal.startswith(found, index * DIGEST_BYTES)
+            ]
+            is_intact = bool(inspected) and not damaged_ranges
+            if not is_intact:
+                self._failed_checks += 1
+            self.complete = is_intact or self._failed_checks >= DAMAGED_MAX
             if self.complete:
                 self.payload = payload
                 self._decoding = None
                 self.hash = identity(digests)
-                return inspected if sound else ()
-            self._forget(wrong)
+                return inspected if is_intact else ()
+            self._forget(damaged_ranges)
             return None
 
-    async def _inspection(self, pool: ThreadPool) -> tuple[np.ndarray, tuple[InspectedRange, ...]]:
+    async def _inspect(self, pool: ThreadPool) -> tuple[np.ndarray, tuple[InspectedRange, ...]]:
+        """Return the decoded payload, and the digest and norms of each range. All bytes must have arrived."""
         assert self.payload is not None
         if not self.coded_bytes:
             results = await asyncio.gather(*(self._checks[index] for index in range(len(self.grid))))

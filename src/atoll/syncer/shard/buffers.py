@@ -14,7 +14,7 @@ from collections import deque
 import numpy as np
 
 OWN_PAGES_BYTES = 1024 * 1024
-"""Larger buffers get pages of their own, because an allocator would never give its pages back."""
+"""Size from which buffers are mapped with mmap. The usual allocator would never return their memory to the system."""
 SIZE_BITS = 5
 """Sizes are rounded up to this many leading bits, so that fragments of nearly equal size can share pages."""
 SPARES_MAX = 12
@@ -70,6 +70,7 @@ def _map(size_bytes: int) -> mmap.mmap:
 
 
 def _release(pages: mmap.mmap) -> None:
+    """Keep a freed buffer's pages for reuse, but let the system reclaim them if it needs memory."""
     with contextlib.suppress(OSError, AttributeError):  # Without MADV_FREE, the pages are unmapped.
         pages.madvise(mmap.MADV_FREE)
         _spares.append(pages)

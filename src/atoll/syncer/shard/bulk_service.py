@@ -128,7 +128,7 @@ class BulkService:
                 return
             session = await self._admit(OPEN_TRANSFER.read(data), context)
             async with open_call(context) as call:
-                with self._tracking(session, call):
+                with self._track_stream(session, call):
                     await context.write(self._answer())
                     while (data := await context.read()) is not grpc.aio.EOF and session in self.sessions:
                         await context.write(await self._handle(session, data))
@@ -158,13 +158,17 @@ class BulkService:
         return max(1, min(CONNECTIONS_MAX, fair_share))
 
     @contextlib.contextmanager
-    def _tracking(self, session: SessionId, call: OpenCall) -> Iterator[None]:
-        """Count a stream. A session with over twice its share of streams loses the oldest, which are likely dead."""
+    def _track_stream(self, session: SessionId, call: OpenCall) -> Iterator[None]:
+        """Register a stream for the duration of the block.
+
+        If a session has more than twice its share of streams, its oldest streams are ended, because they are probably
+        dead.
+        """
         earlier_max = self._connections_max
-        own = self._streams.setdefault(session, [])
-        own.append(call)
+        session_streams = self._streams.setdefault(session, [])
+        session_streams.append(call)
         # A new session can shrink the share of all others.
-        affected = list(self._streams.values()) if self._connections_max < earlier_max else [own]
+        affected = list(self._streams.values()) if self._connections_max < earlier_max else [session_streams]
         streams_max = 2 * 2 * self._connections_max  # Twice the share, in both directions.
         for streams in affected:
             for oldest in streams[:-streams_max]:
@@ -172,8 +176,8 @@ class BulkService:
         try:
             yield
         finally:
-            own.remove(call)
-            if not own:
+            session_streams.remove(call)
+            if not session_streams:
                 del self._streams[session]
                 self._waits.forget(session)
 
@@ -193,6 +197,7 @@ class BulkService:
         queued = self._request_slots.locked()
         arrived_ns = time.monotonic_ns()
         await self._request_slots.acquire()
+        # Releasing in the next iteration of the event loop limits how many requests begin in this iteration.
         asyncio.get_running_loop().call_soon(self._request_slots.release)
         if queued and time.monotonic_ns() - arrived_ns > OVERLOAD_NS:
             self._overloaded_until_ns = time.monotonic_ns() + SECOND_NS
@@ -263,6 +268,7 @@ class BulkService:
             await asyncio.sleep(pause_s)
 
     def _report_progress(self, session: SessionId) -> None:
+        """Notify the state machine that a session's bytes are moving, at most once per PROGRESS_NS."""
         now_ns = time.monotonic_ns()
         self.learners_ns = now_ns
         if now_ns - self._progress_ns.get(session, 0) >= PROGRESS_NS:

@@ -25,7 +25,7 @@ from atoll.syncer.shard.worker_thread import WorkerThread
 
 HELD_BYTES_MIN = 256 * 1024 * 1024
 HELD_SHARE = 1 / 2
-"""Share of the free memory in which a checkpoint may keep values that merges replaced before they were written."""
+"""Share of the free memory that a checkpoint in progress may use for old versions that it has yet to write."""
 SPARE_BYTES = 16 * 1024 * 1024
 """Disk space that a checkpoint leaves for the tape."""
 LOADS_AT_ONCE = 4
@@ -145,7 +145,10 @@ class Checkpointer:
         self._thread.try_run(partial(prune, self._run, self._shard, action.newest, action.kept), lambda _: None)
 
     def load(self, action: Load, then: Callable[[tuple[Loaded, dict[int, FragmentValues]] | OSError], None]) -> None:
-        """Give up a checkpoint in progress, and read these. `then` receives the answer with the versions."""
+        """Abandon any save in progress, and read the action's checkpoints.
+
+        `then` receives the answer and the values.
+        """
         self._saving = None
         self._thread.try_run(partial(self._load, action), then)
 
@@ -162,7 +165,10 @@ class Checkpointer:
         return Loaded(action.turn), states
 
     def _read(self, checkpoint: CheckpointFiles, states: dict[int, FragmentValues], fragment: int) -> None:
-        """Replace a fragment in `states`, except for the momentum of an earlier checkpoint."""
+        """Read a fragment from a checkpoint into `states`.
+
+        If `states` already has the fragment, its momentum is kept.
+        """
         momentum = states.pop(fragment).momentum if fragment in states else None
         path = file_of(self._run, checkpoint.name, fragment, self._shard)
         size = self._merger.grids[fragment].ranges[-1].stop

@@ -180,6 +180,7 @@ class ShardDriver:
     # ------------------------------------------------------------ values from a file, a learner or a checkpoint
 
     def _expect_values(self, action: ExpectValues) -> None:
+        """Begin to get a fragment's values, from the initial model file or from a learner's upload."""
         fragment = action.fragment
         self._drop_values(fragment)
         self._value_requests[fragment] = action
@@ -294,13 +295,17 @@ class ShardDriver:
                 self._uncommitted[action.fragment] = new_values
             # The answer waits for the audit files, so that no committed merge lacks them after a crash.
             if self._keeps_contributions:
-                self._keep_then_answer(partial(self._keep, action, state, arrivals, delta), done)
+                self._write_audit_files_then_answer(
+                    partial(self._write_audit_files, action, state, arrivals, delta), done
+                )
             else:
                 self._dispatch(done)
 
         self._merge_thread.try_run(lambda: self._merger.merge(action, state, sent, delta), on_merged)
 
-    def _keep(self, action: Merge, base: FragmentValues, arrivals: Sequence[Arrival], delta: np.ndarray | None) -> None:
+    def _write_audit_files(
+        self, action: Merge, base: FragmentValues, arrivals: Sequence[Arrival], delta: np.ndarray | None
+    ) -> None:
         """Keep the inputs of a merge for an audit."""
         folder = self._rundir.contributions
         fragment = self._layout.fragments[action.fragment]
@@ -324,18 +329,18 @@ class ShardDriver:
                 kept_part,
             )
 
-    def _keep_then_answer(self, keep: Callable[[], None], done: MergeDone) -> None:
+    def _write_audit_files_then_answer(self, keep: Callable[[], None], done: MergeDone) -> None:
         """Save the audit files, then answer. Retry if the store is unreachable; skip them if it is full."""
 
-        def kept(error: OSError | None) -> None:
+        def on_written(error: OSError | None) -> None:
             what = "a contribution cannot be kept for the audit"
             if isinstance(error, BlockingIOError | FileNotFoundError):
-                self._retry_if_failed(what, error, partial(self._keep_then_answer, keep, done))
+                self._retry_if_failed(what, error, partial(self._write_audit_files_then_answer, keep, done))
             else:
                 self._log_once.report(what, error)
                 self._dispatch(done)
 
-        self._audit_thread.try_run(keep, kept)
+        self._audit_thread.try_run(keep, on_written)
 
     def _publish(self, action: Publish) -> None:
         """Make a committed version current, and serve it. It comes from a merge, an upload or a checkpoint."""

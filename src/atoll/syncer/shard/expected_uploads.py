@@ -23,7 +23,7 @@ class ExpectedUploads:
         self._waits = waits
         self._incoming: dict[ContributionId, Arrival] = {}
         self._held: dict[ContributionId, int] = {}
-        """The withdrawn admission of each held contribution."""
+        """For each contribution that waits for memory, the number of the upload attempt that was stopped."""
         self._discarded: dict[SessionId, dict[int, int]] = {}
         """Newest discarded seq per session and fragment, kept until the session is over."""
         self._newest_admissions: dict[int, int] = {}
@@ -82,6 +82,7 @@ class ExpectedUploads:
         return self.find(key, admission)
 
     def _is_decided(self, key: ContributionId, admission: int) -> bool:
+        """Return whether the state machine has accepted, held or discarded this attempt to upload."""
         if is_values(key):
             return admission <= self._newest_admissions.get(key.fragment, -1)
         is_discarded = key.seq <= self._discarded.get(key.session, {}).get(key.fragment, -1)

@@ -61,7 +61,10 @@ class Mix(NamedTuple):
     """The merge of one tensor: the sum of the deltas, each times its coefficient, all times `scale`."""
 
     coefficients: tuple[float, ...]
-    """One per contribution. With weight decay, one more applies to the published values, to take the decay out."""
+    """One factor per contribution.
+
+    With weight decay, a last factor applies to the published values. That term cancels the decay within the deltas.
+    """
     scale: float
     kept: float = 1.0
     """Share of the tensor that weight decay leaves."""
@@ -262,7 +265,7 @@ class Merger:
             self._sum_deltas(job, index, delta)
         if job.audit_delta is not None:
             job.audit_delta[here] = delta
-        old_theta = self._decayed(span, job.mixes, job.base)
+        old_theta = self._apply_decay(span, job.mixes, job.base)
         rates = job.action.rates
         arrays = kernels_numpy.OuterStepArrays(
             old_theta, job.base.momentum[here], job.theta[here], job.momentum[here], update, rates.lr, rates.momentum
@@ -351,7 +354,7 @@ class Merger:
                 sums[tensor] += block_sums
         return {tensor: norm(block_sums) for tensor, block_sums in sums.items()}
 
-    def _decayed(self, span: Range, mixes: Sequence[Mix], state: FragmentValues) -> np.ndarray:
+    def _apply_decay(self, span: Range, mixes: Sequence[Mix], state: FragmentValues) -> np.ndarray:
         """Return a range of parameters after their weight decay, in memory that the thread may reuse."""
         theta = state.theta[span.start : span.stop]
         decayed = self._scratch.theta[: span.stop - span.start]
@@ -363,6 +366,7 @@ class Merger:
         return decayed
 
     def _scratch_update(self, span: Range) -> np.ndarray:
+        """Return this thread's buffer for the update of one range, in the payload's dtype."""
         update = self._scratch.update
         if self._config.payload == "bf16":
             update = update.view(np.uint16)
@@ -395,8 +399,8 @@ class Merger:
         def orthogonalize_bands(bands: Sequence[Band]) -> None:
             for band in bands:
                 view = band.of(delta)
-                values = _gathered(view)
-                momentum = _gathered(band.of(job.base.momentum))
+                values = _gather_band(view)
+                momentum = _gather_band(band.of(job.base.momentum))
                 theta = band.of(job.base.theta) if config.update_ratio_gate else None
                 share = strength(values, momentum, theta)
                 if share:
@@ -410,14 +414,20 @@ class Merger:
         return time.perf_counter_ns() - started_ns
 
 
-def _gathered(band: np.ndarray) -> np.ndarray:
-    """Return a band, or a contiguous copy if it is a few columns of a wide tensor, which would miss the cache."""
+def _gather_band(band: np.ndarray) -> np.ndarray:
+    """Return a band in a form that is quick to compute on.
+
+    A few columns of a wide tensor are scattered in memory and would miss the cache, so they are copied.
+    """
     is_scattered = band.strides[1] > band.itemsize and len(band) <= FIRST_ROWS
     return band.copy("K") if is_scattered and band.size <= 2 * RANGE_VALUES else band
 
 
 def _group_into_jobs(bands: Iterable[Band]) -> list[list[Band]]:
-    """Group small bands. The largest come first, so that all threads end at about the same time."""
+    """Group bands into jobs for the thread pool, so that small bands share a job.
+
+    The largest bands come first, so that all threads finish at about the same time.
+    """
     jobs = list[list[Band]]()
     free_values = 0
     for band in sorted(bands, key=lambda band: -band.size):

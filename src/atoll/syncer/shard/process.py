@@ -235,7 +235,7 @@ class _SyncerConnection:
         self._files = files
         self._show = show
         self._syncer = Endpoint(Access(options.syncer, token, tls))
-        self._gate = AccessControl(token, ThrottledLog(show).write)
+        self._access_control = AccessControl(token, ThrottledLog(show).write)
         self.begun = False
         """Whether the syncer has accepted this shard."""
         self.over = False
@@ -248,7 +248,7 @@ class _SyncerConnection:
         self._call: Any = None
         self._handlers = _Handlers()
         self._server = grpc.aio.server(
-            interceptors=(self._gate,),
+            interceptors=(self._access_control,),
             options=wire_channel.BULK_OPTIONS + wire_channel.SERVER_OPTIONS,
             maximum_concurrent_rpcs=CALLS_MAX,
         )
@@ -264,20 +264,20 @@ class _SyncerConnection:
         try:
             channel = await self._syncer.channel(wire_channel.CONTROL_OPTIONS)
         except HopError as error:
-            return self._unless_final(error)
+            return self._raise_if_final(error)
         async with channel:
             call = channel.stream_stream(SHARD)(metadata=self._syncer.metadata)
-            reached = self._options.advertise or f":{self.port}"
-            self._outbox.send(ShardHello(__version__, self._files.run_id or "", self._files.number, reached))
+            address = self._options.advertise or f":{self.port}"
+            self._outbox.send(ShardHello(__version__, self._files.run_id or "", self._files.number, address))
             self._call = call
             writer = asyncio.ensure_future(self._write(call))
             try:
                 refusal = await self._read(call)
                 if refusal:
                     return refusal
-                return await self._end_of(call)
+                return await self._explain_end(call)
             except (grpc.aio.AioRpcError, asyncio.InvalidStateError):
-                return await self._end_of(call)
+                return await self._explain_end(call)
             except WireError as error:
                 return f"it broke the protocol: {error}"
             except asyncio.CancelledError:
@@ -305,7 +305,7 @@ class _SyncerConnection:
                     return refusal
         return None
 
-    async def _end_of(self, call: Any) -> str:
+    async def _explain_end(self, call: Any) -> str:
         """Return why a call has ended. Raises RunError if another attempt cannot help."""
         code = await call.code()
         details = await call.details()
@@ -313,10 +313,10 @@ class _SyncerConnection:
             raise RunError("the token is missing or wrong; set ATOLL_CREDENTIALS as for the syncer")
         if code is grpc.StatusCode.UNIMPLEMENTED:
             raise RunError(f"the server at {self._options.syncer} accepts no shards; start the syncer with --shards")
-        return self._unless_final(self._syncer.failure(code, details))
+        return self._raise_if_final(self._syncer.failure(code, details))
 
-    def _unless_final(self, error: HopError) -> str:
-        """Return the reason for another attempt. Raises RunError if that cannot help."""
+    def _raise_if_final(self, error: HopError) -> str:
+        """Raise RunError if retrying cannot fix this error. Otherwise return its message."""
         if error.final:
             raise RunError(f"cannot join the run at {self._options.syncer}. {error}")
         return str(error)
@@ -333,7 +333,7 @@ class _SyncerConnection:
             except FencedError as error:
                 return str(error)
         elif isinstance(message, SiteTickets):
-            self._gate.update(message.tickets)
+            self._access_control.update(message.tickets)
         elif isinstance(message, RunOver):
             await self._leave()
         else:
@@ -413,7 +413,7 @@ class _SyncerConnection:
             await self._observers.last_fetches(self._show)
 
     async def close(self) -> None:
-        """Release everything except the number of the port."""
+        """Close the port, and release the threads and descriptors. The next connection reopens the same port."""
         if self._observers is not None:
             self._observers.end(over=self.over)
         await close_port(self._server, GOODBYE_S if self.over else 0)

@@ -68,7 +68,10 @@ class ServedUpdates:
         return self._pin(session, piece)
 
     def _pin(self, session: SessionId, piece: DownloadPiece) -> Published:
-        """Return the version that this download began with. A slow link might never finish if the version changed."""
+        """Return the version that this download began with, and keep it in memory until all its pieces are sent.
+
+        If every merge restarted the download, a slow link might never finish.
+        """
         key = session, piece.fragment
         pinned = self._pinned.pop(key, None)
         if pinned is not None and pinned.expiry is not None:

@@ -39,7 +39,10 @@ class Update:
         return Tensors(update=np.frombuffer(self.data, dtype=np.uint8))
 
     def chain_with(self, code: memoryview) -> tuple[Difference, ...]:
-        """Return the next version's chain, without its oldest differences if it would be as large as the fragment."""
+        """Return the next version's chain of differences, which ends with `code`.
+
+        The oldest differences are dropped until the chain is smaller than the whole fragment.
+        """
         chain = (*self.chain, Difference(self.hash, code))[-CHAIN_MAX:]
         while sum(len(difference.code) for difference in chain) >= len(self.data):
             chain = chain[1:]
@@ -94,7 +97,7 @@ class FragmentValues:
     derived: Derived | None = None
     """The array that a checkpoint can omit, because it follows from the other; None if it needs both."""
     merged: bool = False
-    """Whether a merge of this process has made it."""
+    """Whether this version is the result of a merge in this process, as opposed to loaded or uploaded."""
 
     def tensors(self, *, full: bool) -> Tensors:
         """Return the arrays that a checkpoint must store. Unless it is `full`, those are the published values."""

@@ -15,6 +15,7 @@ from atoll.syncer.machine.learners.members import Member, Roster
 from atoll.syncer.machine.lifecycle.finish import Finish
 
 UPLOADERS_PER_NAME = 2
+"""Number of ended sessions with the same name whose agents may upload their last work at the same time."""
 
 
 class Departures:
@@ -72,6 +73,7 @@ class Departures:
             self.end_session(member, message.reason, Refuse("finished", "no more work is accepted"))
 
     def _accepts_uploader(self, name: str) -> bool:
+        """Return whether the agent of an exiting learner may stay connected to upload the learner's last work."""
         names = [uploader.session.name for uploader in self._roster.uploaders()]
         is_within_limits = names.count(name) < UPLOADERS_PER_NAME and len(names) < self._handshake.learners_max
         return is_within_limits and self._finish.phase in (Phase.WAITING, Phase.RUNNING, Phase.DRAINING)

@@ -63,6 +63,7 @@ class Handshake:
         return None
 
     def _refusal_of_new_session(self, hello: Hello) -> Refuse | None:
+        """Return why a learner may not start a new session, or None if it may."""
         member = self._roster.by_name(hello.name)
         if hello.resume_only:
             return Refuse("replaced", f"this session of learner {hello.name!r} has ended")
@@ -77,7 +78,11 @@ class Handshake:
         return self._conflict_with_others(hello)
 
     def _conflict_with_others(self, hello: Hello) -> Refuse | None:
-        """Compare the model's settings with those of online learners. The first learner may have lacked some."""
+        """Return a refusal if the learner's model settings conflict with the settings of an online learner.
+
+        Comparing with the run's layout is not enough. The layout comes from the first learner, which may not have
+        stated every setting.
+        """
         if hello.extra == self._layout.extra:
             return None
         for member in self._roster.present():

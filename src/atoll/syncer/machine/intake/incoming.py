@@ -57,13 +57,14 @@ class IncomingContributions:
         if message.seq <= newest_seq:
             self._answer_repetition(member, message)
             return None
-        fault = self._malformation(member, message)
+        fault = self._protocol_fault(member, message)
         if fault is None:
             fault = member.account.receive(message.counters)
         if fault is not None:
             return fault
         unsettled = member.account.unsettled(message.fragment)
-        # A claim of more tokens than the learner has ever computed is left to `_refusal`, which evicts nobody.
+        # Sending tokens that already have an outcome breaks the protocol. Claiming more tokens than were ever trained
+        # is only an invalid weight: `_refusal` refuses the contribution below, and the learner stays.
         if unsettled < message.c_tokens <= message.counters.tokens:
             return (
                 f"it sent {message.c_tokens} tokens for fragment {message.fragment}, but only {unsettled} have no "
@@ -74,7 +75,7 @@ class IncomingContributions:
         member.history.newest_seq[message.fragment] = message.seq
         refusal = self._refusal(member, message)
         if refusal is not None:
-            # Its first pieces are on their way, and would block their connections while they wait for an Accept.
+            # The upload has already begun. Without a Discard, it would block its connections waiting for an Accept.
             self._ctx.act(Discard(ContributionId(member.session, message.fragment, message.seq)))
             self._outcomes.send(member, message, refusal)
             return None
@@ -84,7 +85,7 @@ class IncomingContributions:
         self._admission.offer(contribution)
         return None
 
-    def _malformation(self, member: Member, message: Announce) -> str | None:
+    def _protocol_fault(self, member: Member, message: Announce) -> str | None:
         """Return how an announcement breaks the protocol, or None if it is well-formed."""
         config = self._ctx.config
         if not 0 <= message.fragment < config.fragments:
@@ -112,6 +113,7 @@ class IncomingContributions:
         # The last work of a learner that has exited may need extra slots, which do not count toward the length.
         may_add_slots = member.uploading and slots.reached < slots.last
         if message.slot > slots.last and not may_add_slots:
+            # After the last regular slot, only contributions to the open final round are accepted.
             slot = slots.live.get(message.slot)
             if slot is None or slot.state is not SlotState.FINAL or not message.final:
                 return Reason(ReasonCode.RUN_ENDING)
@@ -139,7 +141,7 @@ class IncomingContributions:
     # ------------------------------------------------------------ on its way
 
     def record_progress(self, member: Member) -> None:
-        """Record that some of its bytes arrived."""
+        """Record that bytes have arrived from a learner, which restarts the timeouts of all its uploads."""
         for contribution in member.open.values():
             if not contribution.complete:
                 contribution.progress_at_ns = self._ctx.now_ns
@@ -179,14 +181,15 @@ class IncomingContributions:
 
     # ------------------------------------------------------------ shards
 
-    def shard_lost(self, shard: int, kept: Container[ContributionId]) -> None:
-        """Mark the parts on a lost shard as missing, except for the `kept` contributions, which are already merged.
+    def shard_lost(self, shard: int, already_merged: Container[ContributionId]) -> None:
+        """Mark the parts that a lost shard stored as missing.
 
-        If its agent has left, a contribution cannot be sent again, so it is missed.
+        The `already_merged` contributions need no bytes anymore. Other contributions must be uploaded again, and count
+        as missed if their agent has left.
         """
         for member in self._roster.with_settling():
             for contribution in list(member.open.values()):
-                if contribution.id in kept:
+                if contribution.id in already_merged:
                     continue
                 contribution.parts.pop(shard, None)
                 if not contribution.complete:

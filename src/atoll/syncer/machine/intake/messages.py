@@ -27,7 +27,10 @@ TrainingMessage = Report | Announce | Declare | Leave | RowsRequest | FilesReque
 
 
 class TrainingMessages:
-    """Checks each message and passes it on. The sender of an impossible one is evicted."""
+    """Validates each message and passes it on. A learner that sends an invalid message is evicted.
+
+    The handlers return a *fault*, which describes how the message breaks the protocol, or None.
+    """
 
     def __init__(
         self,
@@ -59,7 +62,7 @@ class TrainingMessages:
             case Announce():
                 fault = self._on_announce(member, message)
             case Declare():
-                member.declared = True
+                member.has_announced_all = True
                 fault = None
             case Leave():
                 fault = self._on_leave(member, message)
@@ -120,7 +123,7 @@ class TrainingMessages:
     def _compare_setup(self, member: Member, report: Report) -> None:
         """Warn if the learner's model, data or learning rate does not fit those of the others."""
         member.setup.update(report)
-        member.data.uneven = report.uneven
+        member.data.may_be_skewed = report.uneven
         self._notices.show_notes(member, report.notes)
         self._notices.warn_of_same_batches(member, report.first_batches)
         self._notices.warn_of_another_base(member)
@@ -144,7 +147,7 @@ class TrainingMessages:
         return None
 
     def _check_data_kind(self, member: Member, counters: Counters) -> bool:
-        """Refuse a learner for good if its kind of data is not the run's. Return whether it may stay."""
+        """Return whether a learner has the run's kind of data, such as shared or private. If not, end its session."""
         refusal = self._fleet.check_data_kind(member.session.name, counters)
         if refusal is None:
             return True

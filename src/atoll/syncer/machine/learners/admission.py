@@ -56,8 +56,10 @@ class Admission:
         if self._has_memory and not self._held:
             return False
         assert self._memory_bytes is not None
-        # Those that a merge is reading come first. The sort is stable, so within a slot the latest ones are held.
-        ordered = sorted(self._open.values(), key=lambda c: (not c.merging, c.announce.slot))
+        # Inputs of running merges come first, then lower slots. Within a slot, earlier announcements come first.
+        ordered = sorted(
+            self._open.values(), key=lambda contribution: (not contribution.merging, contribution.announce.slot)
+        )
         lowest_slot = ordered[0].announce.slot
         total_bytes = 0
         changed = False
@@ -97,7 +99,10 @@ class Admission:
         self.send_request(contribution)
 
     def send_request(self, contribution: Contribution) -> None:
-        """Make the shards expect the bytes, and ask the learner for them unless its first upload is still valid."""
+        """Make the shards expect a contribution's bytes.
+
+        A learner starts its first upload unasked, so it gets a message only when it must upload again.
+        """
         admission = contribution.admission
         self._ctx.act(Accept(contribution.id, contribution.announce, admission))
         member = self._roster.by_session(contribution.session)

@@ -23,7 +23,10 @@ from atoll.syncer.machine.events import ContributionArrived
 NORM_HISTORY_MIN = 16
 """Minimum size of the norm history before any contribution is refused for its norm."""
 NORM_MEDIAN_MIN = 4
-"""Minimum size of the history before its median counts as the usual norm. Small, to capture the large early norms."""
+"""Number of norms that the history needs before their median counts as the usual norm.
+
+The number is small, so that the large norms at the start of training set the run's highest median.
+"""
 NORM_FACTOR_MAX = 10.0
 LR_JUMP_MIN = 3.0
 """Multiple of the run's peak learning rate above which the norm history is reset."""
@@ -135,22 +138,26 @@ class NormCheck(NamedTuple):
     """The result of comparing the contributions to one slot with the norm history."""
 
     refused: list[Contribution]
-    raised: list[Contribution]
-    """Contributions far above the usual norm that are merged, because this run once had norms as large."""
+    tolerated: list[Contribution]
+    """Outliers that are merged anyway, because norms this large were usual earlier in the run."""
     overruled: bool
-    """Whether more than half would be refused, so that none is."""
+    """Whether all refusals were canceled, because they would have hit more than half of the contributions."""
     usual: float
     """Median of norm / sqrt(steps) over the history; 0 while unknown."""
 
 
 class NormHistory:
-    """Detects exploding deltas from the last 64 norms *seen* for a fragment, including refused ones (R25).
+    """Detects exploding deltas by comparing them with a fragment's last 64 norms (R25).
 
-    A history of accepted norms alone would lock up: after honest norms rise, it would refuse them forever.
+    The history includes the norms of refused contributions. Otherwise it could never follow a real rise of the norms,
+    and all later work would be refused.
     """
 
     def __init__(self, norms: Iterable[float] = (), usual_max: float = 0.0) -> None:
-        """Start from the step norms before a restart, newest last, and the largest median until then."""
+        """Start an empty history, or continue the history of an earlier syncer.
+
+        `norms` are results of `Contribution.step_norm`, newest last. `usual_max` is the highest median so far.
+        """
         self._seen: deque[float] = deque(norms, maxlen=NORM_HISTORY)
         self._usual_max = usual_max
         self.usual = self._median()
@@ -162,29 +169,34 @@ class NormHistory:
     def check(
         self, candidates: Sequence[Contribution], *, steps_max: int, stretch: int = 1, typical: float = 0.0
     ) -> NormCheck:
-        """Decide which candidates are refused, then add those of up to `steps_max * stretch` steps to the history.
+        """Decide which of a slot's contributions are refused for their norms, and add the norms to the history.
 
-        A candidate is far if its step norm exceeds 10 times the median of the history, which must have at least 16
-        entries. It is refused if it is far and also exceeds the largest such median of this run. Late in training
-        honest norms are small, and an occasional one is as large as all of them once were; training has survived those
-        before.
+        An *outlier* has over 10 times the median norm of the history. It is refused only if it also exceeds the highest
+        median that the run has ever had, because training has already survived norms of that size.
 
-        If more than half of the candidates would be refused, none is, because then the history is wrong. A single
-        learner is no majority: one that is alone in its slot (with K = 1 most are) is refused until the history has
-        seen enough of its norms.
+        If several candidates would be refused and they are the majority, the history is probably outdated. Then all
+        candidates are accepted.
 
-        `typical` is this fragment's norm if its values moved like those of the median fragment. It replaces a smaller
-        median, because experts without tokens barely move, and may get their first tokens at any time.
+        Args:
+            candidates: The contributions to check.
+            steps_max: The most steps that a normal contribution has. Longer contributions stay out of the history.
+            stretch: The factor by which slow links have lengthened the slot, and with it that limit.
+            typical: The usual norm of all fragments, scaled to this fragment's size. It replaces a smaller median,
+                because the experts of an MoE model barely move until they get their first tokens.
         """
         usual = self.usual
         self._usual_max = max(self._usual_max, usual)
         has_history = usual > 0 and len(self._seen) >= NORM_HISTORY_MIN
         limit = NORM_FACTOR_MAX * max(usual, typical)
-        far = [c for c in candidates if has_history and c.step_norm(steps_max) > limit]
-        outside = [c for c in far if c.step_norm(steps_max) > self._usual_max]
-        overruled = len(outside) > max(1, len(candidates) // 2)
-        self._seen.extend(c.step_norm(steps_max) for c in candidates if c.announce.c_steps <= steps_max * stretch)
+        outliers = [
+            contribution for contribution in candidates if has_history and contribution.step_norm(steps_max) > limit
+        ]
+        too_large = [contribution for contribution in outliers if contribution.step_norm(steps_max) > self._usual_max]
+        overruled = len(too_large) > max(1, len(candidates) // 2)
+        for contribution in candidates:
+            if contribution.announce.c_steps <= steps_max * stretch:
+                self._seen.append(contribution.step_norm(steps_max))
         self.usual = self._median()
-        refused = [] if overruled else outside
-        raised = [c for c in far if c not in outside]
-        return NormCheck(refused, raised, overruled, usual)
+        refused = [] if overruled else too_large
+        tolerated = [contribution for contribution in outliers if contribution not in too_large]
+        return NormCheck(refused, tolerated, overruled, usual)

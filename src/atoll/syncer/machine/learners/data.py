@@ -24,7 +24,7 @@ from atoll.storage.tape.records import DataLine, DataReturnLine, RowSourceLine
 from atoll.syncer.machine.context import Context
 from atoll.syncer.machine.learners.members import Member, Roster
 
-LEAST_MAX = 2**22
+MINIMUM_LEASE_CAP = 2**22
 """Cap on the minimum lease size that a learner may request. Keeps positions within 64 bits."""
 DIFFERENT_MAX = 0.25
 """Share of the sampled rows that may differ between equal data sets, because some are augmented at random."""
@@ -60,7 +60,7 @@ def report_unread(ctx: Context) -> None:
     if len(ctx.data.sources) != 1:
         return
     [source] = ctx.data.sources.values()
-    end = int(ctx.tuned.epochs * source.rows)
+    end = int(ctx.live_config.epochs * source.rows)
     if not end or source.rows >= ROWS_MAX:  # An endless sequence of batch numbers has no epochs.
         return
     unread_share = ctx.data.unread_below(source, end) / end
@@ -83,6 +83,7 @@ class SharedData:
     def handle_request(self, member: Member, message: RowsRequest) -> str | None:
         """Lease rows to a learner. Return the fault if the request breaks the protocol."""
         share = self.ledger.held.get(member.session)
+        # A repeated request gets the same lease again.
         if share is not None and message.number == share.number:
             self._send_lease(member)
             return None
@@ -112,9 +113,10 @@ class SharedData:
         return None
 
     def _grant(self, member: Member, message: RowsRequest, source: int) -> None:
+        """Choose a lease from data set number `source`, record it on the tape, and send it."""
         member.data.rows_request = message
         member.data.identity = source
-        ranges = self._choose_ranges(source, message.wanted, min(message.least, LEAST_MAX))
+        ranges = self._choose_ranges(source, message.wanted, min(message.least, MINIMUM_LEASE_CAP))
         line = DataLine(self._ctx.now_ns, member.session, message.number, source, ranges, message.loader)
         self._ctx.write(line, sync=True)
         if self._roster.is_excluded(member):
@@ -131,8 +133,10 @@ class SharedData:
         ledger = self.ledger
         rows = ledger.sources[number].rows
         lease_end = ledger.sources[number].next + least
-        run_end = int(self._ctx.tuned.epochs * rows)
+        run_end = int(self._ctx.live_config.epochs * rows)
         is_last_epoch_over = 0 < run_end <= lease_end
+        # Positions keep counting across epochs. Take back the unread rows of all epochs before the one in which this
+        # lease ends. At the end of the run, take back all unread rows.
         free_before = lease_end if is_last_epoch_over else lease_end // rows * rows
         for member in self._roster:
             share = ledger.held.get(member.session)
@@ -143,7 +147,11 @@ class SharedData:
     # ------------------------------------------------------------ identity
 
     def _find_or_add_source(self, member: Member, message: RowsRequest) -> RowSource:
-        """Return the data set that a request describes, and add it to the ledger if it is new."""
+        """Return the data set that a request describes, and add it to the ledger if it is new.
+
+        A data set that extends a known one inherits its position. If a script's first loader has nearly the length of a
+        known data set, the two count as the same.
+        """
         rows = message.dataset_rows
         newest_first = list(reversed(self.ledger.sources.values()))
         fingerprint = _without_floats(message.fingerprint)
@@ -152,16 +160,18 @@ class SharedData:
                 return source
         new = RowSource(max(self.ledger.sources, default=0) + 1, rows, message.fingerprint)
         shorter = [source for source in newest_first if _has_grown(source, new)]
-        near = [source for source in newest_first if source.rows != rows and _is_near(rows, source.rows)]
+        similar_length = [
+            source for source in newest_first if source.rows != rows and _is_similar_length(rows, source.rows)
+        ]
         is_first_loader = not message.loader
         if shorter:
             new = _with_position_of(shorter[0], new)
             change = f"grew by {rows - shorter[0].rows:,} rows; the run keeps its position"
-        elif near and is_first_loader:
-            return near[0]
+        elif similar_length and is_first_loader:
+            return similar_length[0]
         else:
             change = "is new to the run, so rows that were also in its earlier data will be read again"
-        if newest_first and not (member.founder and message.number == 1):
+        if newest_first and not (member.is_founder and message.number == 1):
             self._ctx.notice(f"the data set of learner {member.session.name} {change}")
         in_use = {share.source for share in self.ledger.held.values()}
         oldest = newest_first[ROW_SOURCES_MAX - 1 :]
@@ -185,14 +195,14 @@ class SharedData:
             source = self.ledger.sources[self.ledger.held[other.session].source]
             other_request = replace(message, dataset_rows=source.rows, fingerprint=source.fingerprint)
         lengths = f"{ours} has {message.dataset_rows:,} rows of data, but {theirs} has {other_request.dataset_rows:,}"
-        if not _is_near(message.dataset_rows, other_request.dataset_rows):
-            return f"{lengths}; {SAME_DATA}" if member.founder and not other_request.loader else None
+        if not _is_similar_length(message.dataset_rows, other_request.dataset_rows):
+            return f"{lengths}; {SAME_DATA}" if member.is_founder and not other_request.loader else None
         if other_request.dataset_rows != message.dataset_rows:
             self._ctx.notice(f"{lengths}, {INDEPENDENT}; prepare the same files with the same num_proc everywhere")
         elif difference := _difference(message.fingerprint, other_request.fingerprint):
             fault = f"{ours} has other data than {theirs} in {difference}; {SAME_DATA}"
             integers_differ = _difference(_without_floats(message.fingerprint), other_request.fingerprint) is not None
-            if message.strict and member.founder and integers_differ:
+            if message.strict and member.is_founder and integers_differ:
                 return fault
             self._ctx.notice(fault, WASTED, (member.session.name, other.session.name))
             for learner in (member, other):  # Either may have the wrong data.
@@ -211,11 +221,12 @@ class SharedData:
         return min(seen, key=lambda member: member.stream is None, default=None)
 
 
-def _is_near(rows: int, other_rows: int) -> bool:
+def _is_similar_length(rows: int, other_rows: int) -> bool:
     return abs(rows - other_rows) <= LENGTH_TOLERANCE * other_rows
 
 
 def _without_floats(fingerprint: Fingerprint) -> Fingerprint:
+    """Return a fingerprint without its floating-point fields."""
     return tuple((name, hashes) for name, hashes in fingerprint if not name.startswith(FLOATS))
 
 

@@ -15,7 +15,7 @@ WINDOW_ROUNDS = 2
 DATA_WINDOWS = 10
 """Windows in a row in which the data may differ without a notice."""
 LR_FACTOR = 1.2
-"""Two learners' rates differ if, within a window, the lowest of one is this many times the highest of the other."""
+"""Learning rates differ if one learner's lowest rate in a window exceeds another's highest rate by this factor."""
 
 
 class Differences:
@@ -47,6 +47,7 @@ class Differences:
             self._lrs[member.session.name] = min(lowest, lr), max(highest, lr)
 
     def _compare_data(self) -> None:
+        """Warn once the learners have read different data for DATA_WINDOWS windows in a row."""
         groups: dict[Hashable, list[str]] = defaultdict(list)
         for member in self._roster.present():
             if member.data.identity is not None:
@@ -70,10 +71,10 @@ class Differences:
         low_lr = 0.0
         ratio = 1.0
         if lowest:
-            high = max(lowest, key=lowest.__getitem__)
-            low = min(highest, key=highest.__getitem__)
-            low_lr = highest[low]
-            ratio = lowest[high] / low_lr
+            high_learner = max(lowest, key=lowest.__getitem__)
+            low_learner = min(highest, key=highest.__getitem__)
+            low_lr = highest[low_learner]
+            ratio = lowest[high_learner] / low_lr
         is_catching_up = low_lr > self._last_low_lr and LR_FACTOR < ratio < self._last_ratio
         self._last_low_lr = low_lr
         self._last_ratio = ratio
@@ -82,7 +83,8 @@ class Differences:
         self._lr_windows = self._lr_windows + 1 if ratio > LR_FACTOR else 0
         if self._lr_windows == 2:  # In a single window, a learner that joins may have reported only once.
             self._ctx.notice(
-                f"learner {high} has a learning rate of {lowest[high]:.3g}, but learner {low} has {low_lr:.3g}; "
+                f"learner {high_learner} has a learning rate of {lowest[high_learner]:.3g}, "
+                f"but learner {low_learner} has {low_lr:.3g}; "
                 "give all scripts the run's original rate (a resumed checkpoint overrides the script's), and lower it "
                 "everywhere with `atoll set RUN lr-scale=X`"
             )

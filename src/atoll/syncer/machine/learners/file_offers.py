@@ -60,12 +60,14 @@ def _shuffled(names: Iterable[int], seed: int) -> list[int]:
 class OwnFiles:
     """The files of a source that one learner has.
 
-    A file is named by a hash, and has one bit in the masks of its source. `Position.taken` is such a mask.
+    A file's *name* is an integer hash. Each file of a source also has a bit index, so that a set of files fits into
+    one integer, a *mask*. For example, `mask & ~position.taken` is the set of this learner's files that nobody has
+    leased in this epoch.
 
     Args:
         source: The source as the learner has listed it.
-        number: The source's number in the run's catalog.
-        bits: The bit of each file in the catalog, by name.
+        number: The ID of the source in the run's catalog of sources.
+        bits: The bit index of each file that any learner has listed for this source, by name.
     """
 
     def __init__(self, source: Source, number: int, bits: dict[int, int]) -> None:
@@ -74,12 +76,15 @@ class OwnFiles:
         self.names = names_in(source.names)
         self.bits = {name: bits[name] for name in self.names}
         self.mask = _mask_of(self.bits.values(), len(bits))
+        """The set of files that the learner has."""
         self._queue: list[int] = []
+        """Names of the files to lease in epoch `_queue_epoch`. The next file is at the end."""
         self._queue_epoch: int | None = None
         self.unreadable: dict[int, UnreadableFile] = {}
         self.readable_mask = self.mask
+        """The set of files that the learner has, without the unreadable ones."""
         self.file_samples = 0
-        """Samples in a file, according to its newest request; 0 while that is unknown."""
+        """Samples per file, according to the learner's newest request; 0 while unknown."""
 
     def set_unreadable(self, files: Iterable[UnreadableFile]) -> None:
         """Replace the list of files that the learner cannot read."""
@@ -101,6 +106,7 @@ class OwnFiles:
         return not has_untaken and not any(self.can_read(piece.file) for piece in position.free.values())
 
     def _has_unreadable_left(self, position: Position) -> bool:
+        """Return whether a file that this learner cannot read has yet to be leased in this epoch."""
         has_untaken = self.mask & ~self.readable_mask & ~position.taken
         return bool(has_untaken) or any(piece.file in self.unreadable for piece in position.free.values())
 
@@ -109,7 +115,7 @@ class OwnFiles:
         return bool((position.taken >> self.bits[name]) & 1)
 
     def next_untaken(self, position: Position, salt: int) -> int | None:
-        """Return the name of its next file that nobody has taken in this epoch."""
+        """Return the name of the learner's next file that nobody has taken in this epoch, or None."""
         if self._queue_epoch != position.epoch:
             order = _shuffled(self.names, salt + position.epoch + 1) if self.source.shuffles else self.names
             self._queue_epoch = position.epoch
@@ -155,7 +161,7 @@ class LeasePlanner:
         """Whether this epoch has nothing left for the learner."""
         return next(self._candidates(), None) is None
 
-    def lease(self, want: LeaseRequest, pieces_max: int) -> tuple[Piece, ...]:
+    def lease(self, request: LeaseRequest, pieces_max: int) -> tuple[Piece, ...]:
         """Return the next lease, with at most this many pieces."""
         pieces: list[Piece] = []
         files: set[int] = set()
@@ -165,13 +171,13 @@ class LeasePlanner:
         parts = 0
         while len(pieces) < pieces_max and parts <= COMPLETE_SHARE * planned_parts:
             if self.is_exhausted:
-                lasts_until_next_lease = parts > want.lead_parts
+                lasts_until_next_lease = parts > request.lead_parts
                 if lasts_until_next_lease or not self._begin_epoch():
                     break
             if not planned_parts:
-                planned_files = lease_files(source, want, self._supply_for(want))
+                planned_files = lease_files(source, request, self._supply_for(request))
                 planned_parts = max(1, round(PARTS * planned_files))
-            piece_parts = min(planned_parts - parts, _piece_parts_max(source, want))
+            piece_parts = min(planned_parts - parts, _piece_parts_max(source, request))
             piece = self._cut(self._next_piece(files), piece_parts)
             self.position.take(piece, self._own.bits[piece.file])
             pieces.append(piece)
@@ -180,9 +186,10 @@ class LeasePlanner:
         return tuple(pieces)
 
     def _begin_epoch(self) -> bool:
-        """Begin the next epoch and return True, unless another learner must still read files of this one.
+        """Begin the next epoch if that is allowed, and return whether it has begun.
 
-        It does not begin either while this learner has unreadable files left that the run may not skip.
+        The current epoch continues while it has files left that only other learners have, or unreadable files that the
+        run may not skip.
         """
         lacking = ~self._own.mask & ~self.position.taken
         if any(other.readable_mask & lacking for other in self._others) or self._own.is_stuck(self.position):
@@ -192,6 +199,7 @@ class LeasePlanner:
         return True
 
     def _candidates(self) -> Iterator[Piece]:
+        """Yield pieces that could be leased next: first some returned pieces, then one untouched file."""
         yield from itertools.islice(self.position.free.values(), CANDIDATES_MAX)
         if (name := self._own.next_untaken(self.position, self._salt)) is not None:
             yield Piece(self._own.number, self.position.epoch, name)
@@ -210,22 +218,26 @@ class LeasePlanner:
             return piece
         return piece._replace(stop=piece.start + parts)
 
-    def _supply_for(self, want: LeaseRequest) -> Supply:
+    def _supply_for(self, request: LeaseRequest) -> Supply:
         """Estimate the rest of the epoch once, so that all readers of this request get equal leases."""
         if self._supply is None:
             untaken = (self._own.readable_mask & ~self.position.taken).bit_count()
-            unleased = untaken + unread_files(self.position.free.values(), want.file_samples)
-            unread = unleased + unread_files(self._held, want.file_samples)
+            unleased = untaken + unread_files(self.position.free.values(), request.file_samples)
+            unread = unleased + unread_files(self._held, request.file_samples)
             self._supply = Supply(self.position.epoch, self._readers, unleased, unread)
         return self._supply
 
 
-def _piece_parts_max(source: Source, want: LeaseRequest) -> int:
-    """Return the largest size of one piece. A run by epochs cuts its short leases, so that each mixes files."""
-    if not want.epochs or want.is_trial or source.width <= 1:
+def _piece_parts_max(source: Source, request: LeaseRequest) -> int:
+    """Return the most parts that one piece may have.
+
+    Usually that is a whole file. If the run's length is in epochs, leases are short, so their pieces must be smaller
+    for a lease to still mix several files.
+    """
+    if not request.epochs or request.is_trial or source.width <= 1:
         return PARTS
     files_to_mix = min(PIECES_MIXED, source.files)
-    return round(PARTS * preferred_files(source, want) / files_to_mix) + 1
+    return round(PARTS * preferred_files(source, request) / files_to_mix) + 1
 
 
 def unread_files(pieces: Iterable[Piece], file_samples: int) -> float:

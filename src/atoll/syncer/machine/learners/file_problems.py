@@ -38,11 +38,11 @@ def source_problem(unreadable: Sequence[UnreadableFile], files: int) -> Problem 
     if not unreadable:
         return None
     if may_skip(unreadable, files):
-        return Problem(f"the run skips {_listed(unreadable)}, which no site can decode", REPAIR)
+        return Problem(f"the run skips {_describe_files(unreadable)}, which no site can decode", REPAIR)
     unreachable = [file for file in unreadable if not file.is_damaged]
     if unreachable:
-        return Problem(f"no site can read {_listed(unreachable)}", RESTORE_ACCESS, is_blocking=True)
-    cause = f"{len(unreadable):,} of {files:,} files cannot be decoded, too many to skip: {_listed(unreadable)}"
+        return Problem(f"no site can read {_describe_files(unreachable)}", RESTORE_ACCESS, is_blocking=True)
+    cause = f"{len(unreadable):,} of {files:,} files cannot be decoded, too many to skip: {_describe_files(unreadable)}"
     return Problem(cause, f"check the code that reads them, or {REPAIR}", is_blocking=True)
 
 
@@ -51,11 +51,11 @@ def site_problem(name: str, unreadable: Sequence[UnreadableFile], *, is_waiting:
     if not unreadable:
         return None
     outcome = "and has no other files left" if is_waiting else "which is left to the other sites"
-    cause = f"learner {name} cannot read {_listed(unreadable)}, {outcome}"
+    cause = f"learner {name} cannot read {_describe_files(unreadable)}, {outcome}"
     return Problem(cause, "repair its copy or its access to the data, which it keeps trying", is_blocking=is_waiting)
 
 
-def _listed(files: Sequence[UnreadableFile]) -> str:
+def _describe_files(files: Sequence[UnreadableFile]) -> str:
     first, *others = files[:NAMED_FILES_MAX]
     text = ", ".join([f"{first.label} ({first.error})", *(file.label for file in others)])
     if len(files) > NAMED_FILES_MAX:
@@ -64,9 +64,10 @@ def _listed(files: Sequence[UnreadableFile]) -> str:
 
 
 def early_repeats(held: Mapping[OwnFiles, Sequence[Piece]]) -> Problem | None:
-    """Describe a source whose second epoch has begun too early.
+    """Return a problem if readers have begun a source's second epoch while much of the first is unread.
 
-    `held` has each learner's pieces of the source, oldest first. Its readers are reading the oldest ones.
+    `held` has the pieces that each learner has leased, oldest first. A learner with N readers is reading its N oldest
+    pieces.
     """
     source = next(iter(held)).source
     first_epoch = [piece for pieces in held.values() for piece in pieces if piece.epoch == 0]

@@ -42,15 +42,15 @@ class FileWatch:
         held = self._held_pieces()
         for source, readers in self._sources().items():
             everywhere = unreadable_everywhere(list(readers))
-            of_all_sites = source_problem(everywhere, max(own.source.files for own in readers))
-            if of_all_sites is not None:
+            shared_problem = source_problem(everywhere, max(own.source.files for own in readers))
+            if shared_problem is not None:
                 # Only a new key is logged. So the key changes when the run stops skipping the files, and waits.
-                problems[f"unreadable {source} {of_all_sites.is_blocking}"] = of_all_sites
+                problems[f"unreadable {source} {shared_problem.is_blocking}"] = shared_problem
             for own, reader in readers.items():
-                of_one_site = self._site_problem(reader, own, everywhere)
-                problems[f"unreadable {source} at {reader.session.name}"] = of_one_site
+                local_problem = self._site_problem(reader, own, everywhere)
+                problems[f"unreadable {source} at {reader.session.name}"] = local_problem
                 if reader is member:
-                    own_problems += [of_all_sites, of_one_site]
+                    own_problems += [shared_problem, local_problem]
             problems[f"repeats {source}"] = early_repeats({own: held[own] for own in readers})
         for name, problem in self._unleased.items():
             problems[f"unleased {name}"] = problem
@@ -80,6 +80,7 @@ class FileWatch:
         return len(untaken) + unread_files(free, own.file_samples)
 
     def _sources(self) -> defaultdict[int, SourceReaders]:
+        """Return the online learners of each source, by source number."""
         sources = defaultdict[int, SourceReaders](dict)
         for member in self._roster.present():
             for own in member.data.files.values():
@@ -87,6 +88,7 @@ class FileWatch:
         return sources
 
     def _site_problem(self, member: Member, own: OwnFiles, everywhere: list[UnreadableFile]) -> Problem | None:
+        """Describe the files that a learner cannot read, except for files that are unreadable `everywhere`."""
         common_names = {file.file for file in everywhere}
         files = [file for file in own.unreadable.values() if file.is_confirmed and file.file not in common_names]
         is_stuck = own.is_stuck(self._ctx.data.files.position(own.number))
@@ -106,6 +108,7 @@ class FileWatch:
         return held
 
     def _publish(self, problems: dict[str, Problem | None]) -> None:
+        """Replace the problems of the previous review with these."""
         for key in self._keys - problems.keys():
             self._ctx.set_problem(key, None)
         for key, problem in problems.items():

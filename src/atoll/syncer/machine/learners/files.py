@@ -68,6 +68,7 @@ class FileLeases:
         if message.unreadable is not None:
             for own in member.data.files.values():
                 own.set_unreadable(message.unreadable)
+        # A repeated request gets the same leases again.
         if held and message.number == number:
             must_wait = self._watch.review(member, message)
             ctx.send(member.stream, FilesGranted(number, held.granted, must_wait=must_wait))
@@ -131,7 +132,7 @@ class FileLeases:
         present = [other for other in self._roster.present() if other is not member]
         others = [files for other in present for files in other.data.files.values() if files.number == own.number]
         learners = 1 + len(present)
-        if member.founder:
+        if member.is_founder:
             learners = max(learners, ctx.config.learners)
         # Learners that have yet to ask probably have as many readers as this one.
         learners_like_this = max(1, learners - len(others))
@@ -160,6 +161,7 @@ class FileLeases:
                     f"or {CATALOG_SOURCES_MAX} sources, counted over all sites; give all sites the same data"
                 )
             member.data.files[source.key] = OwnFiles(source, number, self._ctx.data.files.bits(number))
+        # Names are hashes, so their count and their sum serve as a checksum of the list of files.
         member.data.identity = frozenset(
             (own.number, len(own.names), sum(own.names), round(own.source.weight, WEIGHT_DECIMALS))
             for own in member.data.files.values()
@@ -171,7 +173,7 @@ class FileLeases:
 
         At the start, a difference is a mistake. Later, the user may be changing the data site by site.
         """
-        if not member.founder:
+        if not member.is_founder:
             return None
         count = sum(len(source.names) for source in sources) // NAME_BYTES
         for other in self._roster.present():
@@ -212,7 +214,10 @@ class FileLeases:
         return number
 
     def _match_scores(self, source: Source) -> dict[int, float]:
-        """Return the known sources that this may be, each with the share of files that the two have in common."""
+        """Return the known sources that may be the same as `source`.
+
+        The result maps the number of each such source to the share of files that it has in common with `source`.
+        """
         ledger = self._ctx.data.files
         names = set(names_in(source.names))
         scores = {}
@@ -221,7 +226,8 @@ class FileLeases:
             probes = dict(entry.probes)
             probes_equal = [probes[name] == checksum for name, checksum in source.probes if name in probes]
             share = len(bits.keys() & names) / max(len(names), len(bits))
-            # If both have checksums of the same files, these decide. Otherwise half of the names must be equal.
+            # A probe is a checksum of a file's first sample. If both sources have probed the same files, one equal
+            # probe makes a match. Otherwise at least half of the file names must be equal.
             is_match = any(probes_equal) if probes_equal else share >= 1 / 2
             if is_match:
                 scores[number] = share
@@ -255,6 +261,7 @@ class FileLeases:
 
 
 def _request_fault(message: FilesRequest, number: int) -> str | None:
+    """Return how a request breaks the protocol, or None. `number` is the number of the previous request."""
     if message.number < max(1, number):  # Numbers may be skipped, because a crash can lose tape lines.
         return f"it asked for files with number {message.number} after {number}"
     if sum(len(source.names) for source in message.sources) > FILES_MAX * NAME_BYTES:

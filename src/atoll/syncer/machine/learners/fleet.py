@@ -36,14 +36,16 @@ def _data_kind(counters: Counters) -> str:
 
 
 def elect(candidates: Sequence[Member]) -> Member:
-    """Return the lead: the strong learner with the quickest steps. All candidates must have a measured speed.
+    """Return the lead: the learner with the quickest steps, among the learners with a high throughput.
 
-    A learner whose batch is far above the median probably miscounts its tokens, and is not eligible.
+    All candidates must have a measured speed. A learner whose batch is far above the median probably miscounts its
+    tokens, and is not eligible.
     """
-    batch_max = UNITS_FACTOR * median_low(m.batch_tokens for m in candidates)
-    eligible = [m for m in candidates if m.batch_tokens <= batch_max]
-    strong = STRONG_SHARE * max(m.tokens_per_ns for m in eligible)
-    return min((m for m in eligible if m.tokens_per_ns >= strong), key=lambda m: m.pace.mean_step_ns.get())
+    batch_max = UNITS_FACTOR * median_low(member.batch_tokens for member in candidates)
+    eligible = [member for member in candidates if member.batch_tokens <= batch_max]
+    throughput_min = STRONG_SHARE * max(member.tokens_per_ns for member in eligible)
+    productive = [member for member in eligible if member.tokens_per_ns >= throughput_min]
+    return min(productive, key=lambda member: member.pace.mean_step_ns.get())
 
 
 class Fleet:
@@ -80,9 +82,9 @@ class Fleet:
         # Each initial learner is compared at its first report, and again after an interval, when it has warmed up.
         ends_first_interval = earlier_steps < self._ctx.config.interval <= member.pace.reported_steps
         is_due = earlier_steps == 0 or ends_first_interval
-        if not lead or (member.founder and is_due):
-            timed = [m for m in self._roster if m.tokens_per_ns and not self._roster.is_excluded(m)]
-            candidates = [m for m in timed if m.founder] if lead else timed
+        if not lead or (member.is_founder and is_due):
+            timed = [member for member in self._roster if member.tokens_per_ns and not self._roster.is_excluded(member)]
+            candidates = [member for member in timed if member.is_founder] if lead else timed
             self._elect(candidates)
         self._warn_of_units(member)
 
@@ -103,9 +105,13 @@ class Fleet:
                 free_files(self._ctx, member)
 
     def _elect(self, candidates: Sequence[Member]) -> None:
-        """Elect the lead among these candidates. A current lead that is not among them stays."""
+        """Elect the lead among these candidates, and make its batch the run's batch.
+
+        If the current lead is no candidate, for example because it has left, there is no election. The run's steps are
+        measured in the lead's batch, and that unit must not change just because a learner is gone (R32).
+        """
         fleet = self._ctx.fleet
-        if not fleet.lead or any(m.session.name == fleet.lead for m in candidates):
+        if not fleet.lead or any(member.session.name == fleet.lead for member in candidates):
             lead = elect(candidates)
             self._change(replace(fleet, lead=lead.session.name, batch_tokens=lead.batch_tokens))
 
@@ -115,6 +121,7 @@ class Fleet:
             self._ctx.write(self._ctx.fleet)
 
     def _warn_of_units(self, member: Member) -> None:
+        """Warn once if a learner's batch is so far from the run's batch that it probably miscounts its tokens."""
         text = units_problem(member.session.name, member.batch_tokens, self._ctx.batch_tokens)
         if text and not member.warnings.units_warned:
             member.warnings.units_warned = True

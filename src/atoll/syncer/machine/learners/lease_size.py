@@ -23,7 +23,10 @@ USUAL_LEARNER_SHARE = 1 / 32
 TRIAL_LEARNER_SHARE = 1 / 384
 """Share that one learner gets in its short first leases, which show how many samples a file has."""
 FEW_FILES_PER_READER = 2
-"""With no more files than this, a whole file for each reader would be half of the source or more."""
+"""Number of files per reader up to which leases divide files freely.
+
+In such a small source, one whole file for each reader would take half of the source or more.
+"""
 
 
 class Taper(NamedTuple):
@@ -50,23 +53,23 @@ class Supply(NamedTuple):
     """The unleased files, plus the unread parts of the leased ones."""
 
 
-def lease_files(source: Source, want: LeaseRequest, supply: Supply) -> float:
+def lease_files(source: Source, request: LeaseRequest, supply: Supply) -> float:
     """Return the size of a reader's next lease."""
-    files = min(preferred_files(source, want), _fair_files(source, want, supply))
-    files = max(files, want.lead_parts / PARTS)  # A shorter lease would end before the next one arrives.
+    files = min(preferred_files(source, request), _fair_files(source, request, supply))
+    files = max(files, request.lead_parts / PARTS)  # A shorter lease would end before the next one arrives.
     if files > 1:
         return round(files)
     return files
 
 
-def preferred_files(source: Source, want: LeaseRequest) -> float:
+def preferred_files(source: Source, request: LeaseRequest) -> float:
     """Return the size that suits a reader while much of the epoch is left."""
     own_files = source.files / source.readers
-    lead_files = want.lead_parts / PARTS
+    lead_files = request.lead_parts / PARTS
     usual = USUAL_LEARNER_SHARE * own_files
-    if want.is_trial:
+    if request.is_trial:
         return min(1, TRIAL_LEARNER_SHARE * own_files)
-    if want.epochs:  # Progress is counted by finished leases, so they stay short even if that divides files.
+    if request.epochs:  # Progress is counted by finished leases, so they stay short even if that divides files.
         if 1 / 2 <= usual < 1:
             usual = 1
         return max(usual, LEADS_MIN * lead_files)
@@ -76,13 +79,13 @@ def preferred_files(source: Source, want: LeaseRequest) -> float:
     return max(one_file, interleaved_files, small_files, LEADS_MIN * lead_files)
 
 
-def _fair_files(source: Source, want: LeaseRequest, supply: Supply) -> float:
-    """Return the largest size that leaves enough for the other readers, and for sites that have yet to join."""
+def _fair_files(source: Source, request: LeaseRequest, supply: Supply) -> float:
+    """Return the largest lease that leaves enough files for the other readers, and for sites that join later."""
     files_per_reader = source.files / supply.readers
     unleased_per_reader = supply.unleased_files / supply.readers
-    if 0 < want.epochs <= supply.epoch:  # This only keeps the reader busy until the others finish the last epoch.
+    if 0 < request.epochs <= supply.epoch:  # This only keeps the reader busy until the others finish the last epoch.
         return FINE.smallest_of_source * files_per_reader
-    if want.epochs or source.access is FileAccess.RANDOM:
+    if request.epochs or source.access is FileAccess.RANDOM:
         return max(FINE.of_unleased * unleased_per_reader, FINE.smallest_of_source * files_per_reader)
     files = max(COARSE.of_unleased * unleased_per_reader, COARSE.smallest_of_source * min(1, files_per_reader))
     if files_per_reader <= FEW_FILES_PER_READER:

@@ -81,7 +81,10 @@ class SessionAccount:
         return received.tokens - self.merged[fragment] - received.overwritten[fragment] - received.lost[fragment]
 
     def overwritten_at_end(self) -> tuple[int, ...]:
-        """Return the overwritten tokens per fragment, without any that were merged after the learner claimed them."""
+        """Return the overwritten tokens per fragment.
+
+        Tokens that the learner reported as overwritten may still have been merged later. They count only as merged.
+        """
         pairs = zip(self.merged, self.received.overwritten, strict=True)
         return tuple(min(overwritten, self.received.tokens - merged) for merged, overwritten in pairs)
 

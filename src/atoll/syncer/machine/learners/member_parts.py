@@ -34,11 +34,11 @@ class StepTimer:
     reported_at_ns: int | None = None
     """Time of the last report, from which the next steps are timed; None before the first one."""
     catching_up: bool = False
-    """Whether queued reports are arriving together, as after an absence. They must not trigger a slot each."""
+    """Whether a burst of queued reports is arriving, as after an outage. Such reports must not open a slot each."""
     returned_ns: int = 0
-    """Time at which it last began to catch up."""
+    """Time at which the newest burst of queued reports began."""
     echo_ns: int = 0
-    """Time at which its newest report was sent, on the learner's clock."""
+    """Time at which the newest report was sent, on the learner's clock. `Pace` messages echo it back."""
     echo_at_ns: int = 0
     """Time at which that report was read, on the syncer's clock."""
 
@@ -87,7 +87,8 @@ class StepTimer:
     def _add_step_time(self, step_ns: float) -> None:
         self.step_ns.add_steady(step_ns)
         count = self.mean_step_ns.count
-        # The second report replaces the first, which includes compilation and warm-up.
+        # A rate of 1/n gives the plain mean of n reports. The rate is 1 for the second report too, so that it replaces
+        # the first report, which includes compilation and warm-up.
         self.mean_step_ns.rate = 1 / min(max(1, count), MEAN_REPORTS)
         self.mean_step_ns.add_steady(step_ns)
         if count:
@@ -130,14 +131,14 @@ class Liveness:
 
 @dataclass(slots=True)
 class RunPosition:
-    """A learner's progress in the run's units. `RunProgress` moves it together with the run's own."""
+    """A learner's progress in steps and epochs of the run. `RunProgress` updates it."""
 
     clock: int = 0
     """Position on the run's clock, in steps of the run; 0 after a slot for which the learner was not ready."""
     stride: int = 1
-    """Number of its steps that count as one step of the run; above 1 if its batch is much smaller than the run's."""
+    """Number of the learner's steps that count as one step of the run; above 1 for a much smaller batch."""
     passes: float = 0.0
-    """Its passes over the data that the run has counted."""
+    """The learner's passes over the data, according to its reports."""
     epochs: float = 0.0
     """The run's epochs when it joined or returned, plus its passes since then. Used only with private data."""
 
@@ -158,8 +159,8 @@ class MemberData:
     """The sources of its streams, by the learner's own keys."""
     identity: Hashable = None
     """A value that is equal for learners that read the same shared data; None while unknown."""
-    uneven: bool = False
-    """Whether it may read another kind of data than the others do, according to its newest report."""
+    may_be_skewed: bool = False
+    """Whether the learner's batches may not be a fair sample of the data, as with unshuffled rows."""
 
 
 @dataclass(slots=True)
@@ -186,7 +187,7 @@ class LastWork(NamedTuple):
     """A learner's newest merged contribution to one fragment."""
 
     slot: int
-    size: Work | None
+    work: Work | None
     """Steps and tokens of the contribution; None after an outage, when they are not typical."""
 
 
@@ -202,10 +203,10 @@ class WorkHistory:
     last_outcome: dict[int, Outcome] = field(default_factory=dict)
     """Outcome of its newest contribution that was not merged."""
 
-    def last_size(self, fragment: int) -> Work | None:
-        """Return the size of its newest merged contribution to a fragment, if that is known and typical."""
+    def previous_work(self, fragment: int) -> Work | None:
+        """Return the steps and tokens of the newest merged contribution to a fragment; None if unknown or untypical."""
         last = self.last_work.get(fragment)
-        return None if last is None else last.size
+        return None if last is None else last.work
 
     def rounds_since_merge(self, slot: int, config: RunConfig) -> float:
         """Return the rounds since the learner's last merge into this slot's fragment, or its join; at least 1."""
@@ -225,7 +226,7 @@ class WarningCounts:
     notes: int = 0
     """Number of its notes that were handled."""
     refusals: int = 0
-    raised: int = 0
+    large_norms: int = 0
     """Number of merged contributions whose norms were far above the usual."""
     _first_miss_ns: int | None = None
     _missed_fragments: set[int] = field(default_factory=set)

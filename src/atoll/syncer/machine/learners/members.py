@@ -47,7 +47,10 @@ NAMES_MAX = 2 * LEARNERS_MAX
 IDLE_STEPS = 4
 """A learner is idle after this many of its own steps, and at least the liveness timeout, without a new one."""
 KEEPING_UP = 1.04
-"""A learner affects the default quorum size only if its step time is at most this multiple of the fastest one's."""
+"""A learner keeps up if its steps take at most this many times as long as the fastest learner's steps.
+
+Only learners that keep up count toward the default size of the quorum.
+"""
 UPLOADER_WAIT_NS = 60 * SECOND_NS
 """Time to wait for a silent agent that still has to upload the last work of an ended session."""
 
@@ -117,7 +120,7 @@ class Member:
     state: MemberState = MEMBER.initial
     has_model: bool = False
     """Whether it has loaded its first parameters from the syncer."""
-    declared: bool = False
+    has_announced_all: bool = False
     """Whether it has announced all its work for the final round."""
     uploading: bool = False
     """Whether the session has ended, but its agent may still announce and upload its last work."""
@@ -137,12 +140,12 @@ class Member:
 
     @property
     def reachable(self) -> bool:
-        """Whether it receives the pace and the updates, and may be sending bytes."""
+        """Whether the learner's agent is connected. An agent may stay after its session, to upload the last work."""
         return self.present or (self.uploading and self.stream is not None)
 
     @property
     def upload_deadline_ns(self) -> int:
-        """Time at which its agent is no longer expected to upload."""
+        """Time at which the syncer stops waiting for the last work of this ended session."""
         return min(self.liveness.last_sign_ns, self.end.at_ns + LAST_UPLOAD_NS) + UPLOADER_WAIT_NS
 
     @property
@@ -155,8 +158,8 @@ class Member:
         return self.state in TRAINING_STATES
 
     @property
-    def founder(self) -> bool:
-        """Whether it joined before the first slot. Only such a learner may set the run's batch."""
+    def is_founder(self) -> bool:
+        """Whether the learner joined before the first slot. Only such a learner may set the run's batch."""
         return self.history.first_slot == 0
 
     @property
@@ -223,24 +226,24 @@ class Roster:
 
     def _sort_members(self) -> None:
         """Rebuild the sorted list. It is a new object, so that a loop over the old one may end sessions."""
-        self._ordered = sorted(self._current.values(), key=lambda m: m.session)
+        self._ordered = sorted(self._current.values(), key=lambda member: member.session)
         self._ready = None
 
     def present(self) -> list[Member]:
         """Return connected members in id order."""
-        return [m for m in self._ordered if m.present]
+        return [member for member in self._ordered if member.present]
 
     def reachable(self) -> list[Member]:
         """Return connected members and connected uploaders, in id order."""
-        return [m for m in self.with_settling() if m.reachable]
+        return [member for member in self.with_settling() if member.reachable]
 
     def uploaders(self) -> list[Member]:
         """Return the ended sessions whose agents may still upload."""
-        return [m for m in self._settling.values() if m.uploading]
+        return [member for member in self._settling.values() if member.uploading]
 
     def overdue_uploaders(self) -> list[Member]:
         """Return the uploaders that are no longer expected."""
-        return [m for m in self.uploaders() if self._ctx.now_ns >= m.upload_deadline_ns]
+        return [member for member in self.uploaders() if self._ctx.now_ns >= member.upload_deadline_ns]
 
     def within_timeout(self, member: Member) -> bool:
         """Return whether a member is connected, or has lost its stream so recently that it may still return."""
@@ -249,19 +252,19 @@ class Roster:
 
     def returning(self) -> list[Member]:
         """Return the members that are connected, or may still return after a broken connection."""
-        return [m for m in self._ordered if self.within_timeout(m)]
+        return [member for member in self._ordered if self.within_timeout(member)]
 
     def ready(self) -> list[Member]:
         """Return the members that count toward the quorum and that slots wait for."""
         if self._ready is None:
-            self._ready = [m for m in self._ordered if m.ready]
+            self._ready = [member for member in self._ordered if member.ready]
         return self._ready
 
     def with_settling(self) -> list[Member]:
         """Return the current sessions, and the ended ones that may still have open contributions, in id order."""
         if not self._settling:
             return self._ordered
-        return sorted([*self._current.values(), *self._settling.values()], key=lambda m: m.session)
+        return sorted([*self._current.values(), *self._settling.values()], key=lambda member: member.session)
 
     def by_name(self, name: str) -> Member | None:
         return self._current.get(name)
@@ -299,7 +302,8 @@ class Roster:
 
     def longest_away(self) -> Member:
         """Return the disconnected member with the oldest sign of life."""
-        return min((m for m in self if not m.present), key=lambda m: (m.liveness.last_sign_ns, m.session))
+        away = [member for member in self if not member.present]
+        return min(away, key=lambda member: (member.liveness.last_sign_ns, member.session))
 
     def kth_step_ns(self, k: int) -> float | None:
         """Return the time that the k-th fastest ready learner needs for a step of the run, if any is timed."""
@@ -309,10 +313,11 @@ class Roster:
         steps_ns = sorted(member.pace.step_ns.get() * member.position.stride for member in timed)
         return steps_ns[min(k, len(steps_ns)) - 1]
 
-    def behind(self) -> int:
+    def count_lagging(self) -> int:
         """Return the number of ready learners that are slower than the fastest, or not timed yet."""
         ready = self.ready()
-        steps_ns = [m.pace.mean_step_ns.get() * m.position.stride for m in ready if m.pace.mean_step_ns.count]
+        timed = [member for member in ready if member.pace.mean_step_ns.count]
+        steps_ns = [member.pace.mean_step_ns.get() * member.position.stride for member in timed]
         limit_ns = KEEPING_UP * min(steps_ns, default=0.0)
         keeping_up = [step_ns for step_ns in steps_ns if step_ns <= limit_ns]
         return len(ready) - len(keeping_up)
@@ -424,7 +429,7 @@ class Roster:
         self.record_sign(member)
 
     def detach(self, stream: int) -> Member | None:
-        """Remove a closed stream; return the member that used it, unless that has a newer one."""
+        """Remove a closed stream, and return its member. Return None if no member uses that stream anymore."""
         member = self._by_stream.pop(stream, None)
         if member is None:
             return None
@@ -590,13 +595,14 @@ class Roster:
 
     def next_deadline_ns(self) -> int | None:
         """Return the earliest time at which `expire` may have something to do, or an uploader is overdue."""
-        deadlines = [m.upload_deadline_ns for m in self.uploaders()]
+        deadlines = [member.upload_deadline_ns for member in self.uploaders()]
         if self._earliest_deadline_ns is not None:
             deadlines.append(self._earliest_deadline_ns)
         return min(deadlines, default=None)
 
 
 def _restored_history(merged: Mapping[int, MergedWork], outcomes: dict[int, Outcome], slot: int) -> WorkHistory:
+    """Rebuild a session's history from the merges and outcomes on the tape."""
     merged_seqs = {fragment: work.seq for fragment, work in merged.items()}
     later_seqs = {fragment: max(outcome.seq, merged_seqs.get(fragment, 0)) for fragment, outcome in outcomes.items()}
     return WorkHistory(

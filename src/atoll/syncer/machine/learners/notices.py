@@ -23,7 +23,10 @@ class LearnerNotices:
         """Name of the learner that began with these batches, by their checksum."""
 
     def show_notes(self, member: Member, notes: Sequence[tuple[str, str]]) -> None:
-        """Show a learner's new notes, given as (topic, text). Only notes on wasted work repeat for each learner."""
+        """Show a learner's new notes, given as (topic, text).
+
+        A note that several learners send is shown only once, unless it is about wasted work.
+        """
         name = member.session.name
         joined_earlier_syncer = member.session.generation < self._roster.term << GENERATION_SHIFT
         for topic, text in notes[member.warnings.notes :]:

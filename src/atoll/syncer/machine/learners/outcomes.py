@@ -45,12 +45,12 @@ class Outcomes:
         """Log a notice if a contribution is merged although its norm is `times` the usual one."""
         member = self._roster.by_session(contribution.session)
         assert member is not None, "a session outlives its open contributions"
-        member.warnings.raised += 1
-        if is_power_of_two(member.warnings.raised):
+        member.warnings.large_norms += 1
+        if is_power_of_two(member.warnings.large_norms):
             self._ctx.notice(
                 f"work of learner {member.session.name} on fragment {contribution.announce.fragment} has {times:.0f} "
-                f"times the usual norm; it was merged, because earlier norms were as large; {member.warnings.raised} "
-                f"so far ({ReasonCode.NORM_TOO_LARGE.remedy})"
+                f"times the usual norm; it was merged, because earlier norms were as large; "
+                f"{member.warnings.large_norms} so far ({ReasonCode.NORM_TOO_LARGE.remedy})"
             )
 
     def settle_merged(self, contribution: Contribution) -> None:

@@ -45,9 +45,11 @@ def wait_ns(size_bytes: int, uptime_ns: int) -> int:
 def least_useful(slots: Sequence[int]) -> int:
     """Return the index of the checkpoint to remove, given the checkpoints' slots in ascending order.
 
-    The aim is many recent checkpoints and a few old ones, so the one whose neighbors are closest in age goes. The
-    oldest stays, so that the run can return to its first half. So does its successor, which is at least twice as far
-    into the run, and which replaces the oldest once the run has doubled in length again.
+    The aim is many recent checkpoints and a few old ones. So the checkpoint whose two neighbors are closest in age is
+    removed.
+
+    The run must also be able to return to its first half. So the oldest checkpoint stays until the second oldest lies
+    in the first half too. That successor is protected if its slot is at least twice the oldest slot.
 
     For example, of the slots 100, 200, 300, 340 and 380, slot 300 goes. Once the newest is at 400, slot 100 goes.
     """
@@ -111,6 +113,7 @@ class Checkpoints:
         return not self._ctx.committed.merges_since(usable[-1])
 
     def _wait_ns(self, after: Checkpoint) -> int:
+        """Return the time from this checkpoint to the next."""
         if self._started_ns is None:
             self._started_ns = self._ctx.now_ns
         return wait_ns(max(after.size_bytes, STATE_BYTES * self._values), after.now_ns - self._started_ns)
@@ -125,6 +128,7 @@ class Checkpoints:
             self._begin(self._ctx.committed.model(), full=True)
 
     def _is_due(self) -> bool:
+        """Return whether a timed checkpoint should begin now, and update `_due_ns`."""
         usable = self.usable()
         if not usable:
             return True
@@ -187,15 +191,16 @@ class Checkpoints:
             now_ns=ctx.now_ns,
             slot=slot,
             fragments=fragments,
-            length=ctx.tuned.length,
+            length=ctx.live_config.length,
             progress=progress.done,
             epochs=progress.epochs,
-            tokens=max(self._roster.ended_tokens, progress.done * ctx.tuned.length.tokens),
+            tokens=max(self._roster.ended_tokens, progress.done * ctx.live_config.length.tokens),
             data=DataLedger(ctx.data.state()).release(),
         )
         ctx.act(Save(self._saving.name, full, ctx.config.fragment_of(slot + 1)))
 
     def _slot_of(self, fragments: tuple[FragmentVersion, ...]) -> int:
+        """Return the slot of a checkpoint with these versions. A model restored by a rollback keeps its old slot."""
         restored = self._ctx.committed.restored()
         if restored is not None and restored.fragments == fragments:
             return restored.slot
@@ -221,13 +226,16 @@ class Checkpoints:
             self._ctx.commit(SeedLine(self._ctx.now_ns, self._seeder, new, self._wait_ns(new)))
 
     def _replaced_by(self, new: Checkpoint) -> tuple[str, ...]:
-        """Return the checkpoints to remove. The one before always stays, in case the new one is damaged."""
+        """Return the names of the checkpoints to remove.
+
+        The previous full checkpoint stays, in case `new` is damaged.
+        """
         others = [
             checkpoint for checkpoint in self._ctx.committed.checkpoints if checkpoint.kind != CheckpointKind.UNDO
         ]
         broken = self.damaged - self.unreadable
-        sound = [checkpoint for checkpoint in others if checkpoint.full and checkpoint.name not in broken]
-        kept = thinned(sound, KEPT - 1) if new.full else sound
+        intact = [checkpoint for checkpoint in others if checkpoint.full and checkpoint.name not in broken]
+        kept = thinned(intact, KEPT - 1) if new.full else intact
         kept += self.newest_full()
         return tuple(checkpoint.name for checkpoint in others if checkpoint not in kept)
 

@@ -71,7 +71,8 @@ PHASE = Table(
 
 
 def _has_delivered(member: Member) -> bool:
-    return member.declared and all(c.complete for c in member.open.values())
+    """Return whether a learner has announced and uploaded all its work for the final round."""
+    return member.has_announced_all and all(contribution.complete for contribution in member.open.values())
 
 
 class Finish:
@@ -97,11 +98,11 @@ class Finish:
         self._first_ready_ns: int | None = None
         self._deadline_ns: int | None = None
         """Time at which the current phase of the finish ends, unless it is extended."""
-        self._latest_ns = 0
+        self._deadline_max_ns = 0
         """Time beyond which transfers cannot extend the phase."""
         self._began_ns = 0
         self._busy_reported = False
-        self._strongest: list[Member] = []
+        self._fastest: list[Member] = []
         """Learners with about the highest throughput when the final round began."""
         self.stopping = False
         """Whether the run ends early."""
@@ -114,6 +115,7 @@ class Finish:
     def restore(self, run_state: RunState) -> None:
         """Resume in the phase that the run had before the syncer's restart."""
         self.phase = Phase(run_state.phase)
+        # `last` is negative until the last slot is decided. If that happened before full progress, the run was stopped.
         self.stopping = run_state.last >= 0 and run_state.progress < 1
         if self.phase in (Phase.FINAL, Phase.FINISHED):
             self._dismiss_uploaders()
@@ -143,7 +145,7 @@ class Finish:
         if not everyone and now_ns < self._first_ready_ns + self._start_wait_ns():
             return False
         reason = ReasonCode.ALL_READY if everyone else ReasonCode.START_WAIT_OVER
-        self._ctx.write(StartLine(now_ns, tuple(m.session.name for m in ready), Reason(reason)))
+        self._ctx.write(StartLine(now_ns, tuple(member.session.name for member in ready), Reason(reason)))
         self.move(PhaseCause.START, reason)
         self._slots.begin()
         return True
@@ -179,7 +181,7 @@ class Finish:
         """Apply other settings from the next slot on. Slots that have their quorum keep the old ones."""
         slot = self._slots.reached + 1
         refused = ""
-        length = self._ctx.tuned.length
+        length = self._ctx.live_config.length
         changes = described(event.changes)
         try:
             if any(length_in(dict(event.changes))) and (self.stopping or self._slots.progress.done >= 1):
@@ -189,7 +191,7 @@ class Finish:
             self._slots.tune(dict(event.changes))
         except ConfigError as error:
             refused = str(error)
-        progress = None if self._ctx.tuned.length == length else self._slots.progress.done
+        progress = None if self._ctx.live_config.length == length else self._slots.progress.done
         line = SettingsLine(self._ctx.now_ns, slot, event.changes, event.request, refused, progress)
         self._ctx.write(line, sync=True)
         if progress is not None:
@@ -237,25 +239,26 @@ class Finish:
         The steps are included because a learner reads messages only at step boundaries.
         """
         present = self._roster.present()
-        transfer_ns = max((m.transfer_ns.get() for m in present), default=0.0)
-        step_ns = max((m.pace.step_ns.get() for m in present), default=0.0)
+        transfer_ns = max((member.transfer_ns.get() for member in present), default=0.0)
+        step_ns = max((member.pace.step_ns.get() for member in present), default=0.0)
         whole_ns = FINISH_TRANSFERS * self._config.fragments * transfer_ns
         return int(self._config.liveness_timeout_ns + whole_ns + 2 * step_ns)
 
     def _download_ns(self) -> int:
         """Return ample time for the slowest download of the final model, which is far larger than any upload."""
-        rates = [m.link.down_bytes_per_s for m in self._roster.present() if m.link.down_bytes_per_s]
+        rates = [member.link.down_bytes_per_s for member in self._roster.present() if member.link.down_bytes_per_s]
         if not rates:
             return 0
         size_bytes = FINISH_TRANSFERS * sum(self._ctx.layout.payload_sizes("fp32"))
         return min(size_bytes * SECOND_NS // min(rates), DOWNLOAD_MAX_NS)
 
     def _set_deadline(self) -> None:
+        """Start the timeout of the current phase, and limit how far transfers may extend it."""
         timeout_ns = self._phase_timeout_ns()
         self._deadline_ns = self._ctx.now_ns + timeout_ns
-        self._latest_ns = self._ctx.now_ns + EXTENSION_FACTOR_MAX * timeout_ns
+        self._deadline_max_ns = self._ctx.now_ns + EXTENSION_FACTOR_MAX * timeout_ns
         if self.phase is Phase.FINISHED:
-            self._latest_ns += self._download_ns()
+            self._deadline_max_ns += self._download_ns()
         self._began_ns = self._ctx.now_ns
 
     def _move_deadline(self, deadline_ns: int) -> None:
@@ -273,50 +276,52 @@ class Finish:
         assert self._deadline_ns is not None
         present = self._roster.present()
         now_ns = self._ctx.now_ns
-        busy = [m.session.name for m in present if not m.liveness.waiting]
-        if not busy or (self.phase is Phase.FINAL and any(m.declared for m in present)):
+        busy = [member.session.name for member in present if not member.liveness.waiting]
+        if not busy or (self.phase is Phase.FINAL and any(member.has_announced_all for member in present)):
             return
         waited_ns = now_ns - self._began_ns
         timeout_ns = self._phase_timeout_ns()
         until_ns = min(now_ns + waited_ns + timeout_ns, self._began_ns + self._config.hang_timeout_ns)
         if until_ns > self._deadline_ns:
             self._move_deadline(until_ns)
-            self._latest_ns = max(self._latest_ns, until_ns + EXTENSION_FACTOR_MAX * timeout_ns + self._download_ns())
+            self._deadline_max_ns = max(
+                self._deadline_max_ns, until_ns + EXTENSION_FACTOR_MAX * timeout_ns + self._download_ns()
+            )
         if waited_ns >= BUSY_NOTICE_NS and not self._busy_reported:
             self._busy_reported = True
             self._ctx.notice(f"the end of the run waits for {', '.join(busy)}, which may be evaluating, saving or hung")
 
-    def _find_strongest(self) -> list[Member]:
+    def _find_fastest(self) -> list[Member]:
         """Return the fastest learners. Once one of them has uploaded its last work, the others get less time.
 
         The synchronous modes and runs with private data need everyone's work, so they have no such learners.
         """
         if self._config.locked or self._ctx.fleet.private:
             return []
-        speeds = [(m, self._roster.throughput(m)) for m in self._roster.ready()]
+        speeds = [(member, self._roster.throughput(member)) for member in self._roster.ready()]
         highest = max((speed for _, speed in speeds), default=0.0)
         return [member for member, speed in speeds if speed > STRONG_SHARE * highest]
 
     def _shorten_final_round(self) -> None:
-        """Limit the wait for the others, because a strong learner has uploaded its last work (R22).
+        """Limit the wait for the others, because one of the fastest learners has uploaded its last work (R22).
 
         The others get the longest of these times: the final round's duration so far, the liveness timeout, the time
         that it would take to train their missing work again, and a few round trips to the farthest learner.
         """
         assert self._deadline_ns is not None
         now_ns = self._ctx.now_ns
-        round_trip_ns = max((m.link.round_trip_ns for m in self._roster.present()), default=0)
+        round_trip_ns = max((member.link.round_trip_ns for member in self._roster.present()), default=0)
         travel_ns = STRAGGLER_ROUND_TRIPS * min(round_trip_ns, self._config.liveness_timeout_ns)
         wait_ns = max(now_ns - self._began_ns, self._config.liveness_timeout_ns, self._missing_work_ns(), travel_ns)
-        self._latest_ns = min(self._latest_ns, now_ns + wait_ns)
-        self._move_deadline(min(self._deadline_ns, self._latest_ns))
+        self._deadline_max_ns = min(self._deadline_max_ns, now_ns + wait_ns)
+        self._move_deadline(min(self._deadline_ns, self._deadline_max_ns))
 
     def _missing_work_ns(self) -> int:
-        """Return the time in which the strongest learner would train the missing work, except work that is stale."""
+        """Return how long the fastest learner would need to train the missing work again. Stale work is left out."""
         fresh_ns = FRESH_ROUNDS * self._config.fragments * self._slots.interval_ns
-        missing = [m for m in self._roster.returning() if not _has_delivered(m)]
-        tokens = sum(self._roster.throughput(m) * min(m.unmerged_ns, fresh_ns) for m in missing)
-        return int(tokens / max(map(self._roster.throughput, self._strongest)))
+        missing = [member for member in self._roster.returning() if not _has_delivered(member)]
+        tokens = sum(self._roster.throughput(member) * min(member.unmerged_ns, fresh_ns) for member in missing)
+        return int(tokens / max(map(self._roster.throughput, self._fastest)))
 
     def _begin_final_round(self) -> bool:
         self._dismiss_uploaders()
@@ -324,7 +329,7 @@ class Finish:
         self._set_deadline()
         self._slots.collecting.final_deadline_ns = self._deadline_ns
         self._slots.open_final()
-        self._strongest = self._find_strongest()
+        self._fastest = self._find_fastest()
         for member in self._roster.present():
             self._ctx.send(member.stream, FinalRound(self._fragments.versions()))
         return True
@@ -345,16 +350,18 @@ class Finish:
         """Close the final round once all work is announced or time is up, and finish once it is merged."""
         if self._slots.settled:
             return self._try_finish()
-        if any(map(_has_delivered, self._strongest)):
+        if any(map(_has_delivered, self._fastest)):
             self._shorten_final_round()
         if not any(slot.state is SlotState.FINAL for slot in self._slots.live.values()):
             return False
         assert self._deadline_ns is not None
-        expected = [m for m in self._roster.returning() if m.has_model and not m.declared]
+        expected = [member for member in self._roster.returning() if member.has_model and not member.has_announced_all]
         late = self._ctx.now_ns >= self._deadline_ns
         if expected and not late:
             return False
-        missing = ", ".join(m.session.name for m in self._roster if m.has_model and not m.declared)
+        missing = ", ".join(
+            member.session.name for member in self._roster if member.has_model and not member.has_announced_all
+        )
         if missing:
             self._ctx.notice(f"the run finishes without {missing}; work that they had not sent is lost")
         self._slots.close_final(ReasonCode.TIME_OVER if expected else ReasonCode.ALL_DECLARED)
@@ -365,7 +372,7 @@ class Finish:
         assert self._deadline_ns is not None
         if not self._checkpoints.demand():  # The final checkpoint may have turned out to be damaged.
             return False
-        if not any(m.present or m.has_model for m in self._roster.returning()):
+        if not any(member.present or member.has_model for member in self._roster.returning()):
             self.move(PhaseCause.ALL_LEFT, ReasonCode.ALL_LEFT)
         elif self._ctx.now_ns >= self._deadline_ns:
             self.move(PhaseCause.TIME_OVER, ReasonCode.LEAVE_WAIT_OVER)
@@ -397,14 +404,14 @@ class Finish:
         """
         if self.phase not in (Phase.FINAL, Phase.FINISHED) or self._deadline_ns is None:
             return
-        until_ns = min(self._ctx.now_ns + self._config.liveness_timeout_ns, self._latest_ns)
+        until_ns = min(self._ctx.now_ns + self._config.liveness_timeout_ns, self._deadline_max_ns)
         self._move_deadline(max(self._deadline_ns, until_ns))
 
     def clock_jumped(self, gap_ns: int) -> None:
-        """Extend the deadlines after the syncer was suspended or its values were lost: nobody could upload."""
+        """Extend the deadlines by a time in which nobody could upload, such as a suspension or a recovery."""
         if self._deadline_ns is not None:
             self._deadline_ns += gap_ns
-            self._latest_ns += gap_ns
+            self._deadline_max_ns += gap_ns
         if self._slots.collecting.final_deadline_ns is not None:
             self._slots.collecting.final_deadline_ns += gap_ns
 

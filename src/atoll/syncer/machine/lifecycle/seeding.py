@@ -54,7 +54,7 @@ class Seeding:
         self._parts: list[dict[int, str]] = []
         """Hashes of the parts that have arrived, by fragment and shard."""
         self._arrived: dict[int, FragmentVersion] = {}
-        self._moved_ns = 0
+        self._last_activity_ns = 0
         """Time at which the seeder was asked, or last sent bytes."""
         self._progress_ns = 0
         """Time of the last progress message to the waiting learners."""
@@ -79,6 +79,7 @@ class Seeding:
             self._expect_values()
 
     def _follow_seeder(self) -> None:
+        """Choose a new seeder if there is none, or if the current seeder is no longer a candidate or has stalled."""
         current = self._roster.by_session(self._seeder) if self._seeder is not None else None
         candidates = self._candidates()
         self._ctx.set_problem("missing weights", None if candidates else self._missing_weights())
@@ -131,7 +132,7 @@ class Seeding:
         name = current.session.name
         silent_s = self._timeout_ns / 1e9
         text = f"first parameters are expected from learner {name}, which sent nothing for {silent_s:.0f} s"
-        self._moved_ns = self._ctx.now_ns
+        self._last_activity_ns = self._ctx.now_ns
         self._stalls += 1
         if not others:
             remedy = "no other learner can supply them, so check its log and its link, or start another"
@@ -149,7 +150,7 @@ class Seeding:
         if candidates:
             member = candidates[0]
             self._seeder = member.session
-            self._moved_ns = self._ctx.now_ns
+            self._last_activity_ns = self._ctx.now_ns
             self._record_origin(member)
             self._expect_values()
             self.resend_request(member)
@@ -179,10 +180,10 @@ class Seeding:
         """Record that bytes arrived from this session, and send the progress to the waiting learners."""
         if session != self._seeder:
             return
-        self._moved_ns = self._ctx.now_ns
+        self._last_activity_ns = self._ctx.now_ns
         self._ctx.set_problem("stalled seeder", None)
-        if self._moved_ns >= self._progress_ns + PROGRESS_NS:
-            self._progress_ns = self._moved_ns
+        if self._last_activity_ns >= self._progress_ns + PROGRESS_NS:
+            self._progress_ns = self._last_activity_ns
             for member in self._roster.present():
                 self._ctx.send(member.stream, SeedProgress(session.name, len(self._arrived)))
 
@@ -194,7 +195,7 @@ class Seeding:
 
     def clock_jumped(self, gap_ns: int) -> None:
         """Extend the seeder's time after the syncer was suspended."""
-        self._moved_ns += gap_ns
+        self._last_activity_ns += gap_ns
 
     def record_arrival(self, event: ValuesArrived, shard: int = 0) -> None:
         """Record that a shard has its whole part of a fragment of version 0."""
@@ -205,7 +206,7 @@ class Seeding:
             if member is not None:
                 self._evict(member, "its first parameters are not finite or arrived damaged")
             return
-        self._moved_ns = self._ctx.now_ns
+        self._last_activity_ns = self._ctx.now_ns
         self._parts[event.fragment][shard] = event.update_hash
         whole_hash = self._shards.whole_hash(event.fragment, self._parts[event.fragment])
         if whole_hash is not None:
@@ -220,12 +221,13 @@ class Seeding:
 
     @property
     def _timeout_ns(self) -> int:
+        """Time for which the seeder may send nothing. It doubles with each stall."""
         copy_ns = COPY_NS_PER_VALUE * sum(self._ctx.layout.fragment_sizes)
         return max(self._ctx.config.liveness_timeout_ns, copy_ns) << min(self._stalls, STALLS_MAX)
 
     @property
     def _deadline_ns(self) -> int:
-        return self._moved_ns + self._timeout_ns
+        return self._last_activity_ns + self._timeout_ns
 
     def next_deadline_ns(self) -> int | None:
         """Return when the seeder's time ends."""

@@ -37,7 +37,7 @@ class Shards:
         self._since_ns = 0
 
     def whole_hash(self, fragment: int, hashes: Mapping[int, str]) -> str | None:
-        """Return the hash of a fragment from those of its parts, by shard; None while a part is missing."""
+        """Combine the shards' hashes of their parts into the fragment's hash. Return None while a part is missing."""
         if len(hashes) != self.count:
             return None
         return self.join(fragment, [hashes[shard] for shard in sorted(hashes)])
@@ -76,6 +76,7 @@ def combine_merges(fragment: int, answers: Mapping[int, MergeDone], join: JoinHa
     parts = [answers[shard] for shard in shards]
     delta_norm = hypot(*(part.delta_norm for part in parts))
     momentum_norm = hypot(*(part.momentum_norm for part in parts))
+    # `follows` is a cosine. Cosines cannot be added up, but the dot products behind them can.
     dot_product = sum((part.follows or 0.0) * part.delta_norm * part.momentum_norm for part in parts)
     norms_product = delta_norm * momentum_norm
     return MergeDone(

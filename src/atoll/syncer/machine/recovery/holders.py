@@ -14,9 +14,12 @@ from atoll.syncer.machine.learners.members import Member, Roster
 ABSENT_TIMEOUTS = 1
 """Liveness timeouts to wait for an absent learner, if another one holds the model."""
 ALL_ABSENT_TIMEOUTS = 60
-"""Liveness timeouts to wait if no other learner holds it. Somebody may have to open the new syncer's port first."""
+"""Liveness timeouts to wait for an absent learner, if no online learner holds the model.
+
+The wait is long, because somebody may have to open the new syncer's port first.
+"""
 STOPPING_TIMEOUTS = 6
-"""Liveness timeouts to wait if no other learner holds it, but the run was stopped."""
+"""Replaces ALL_ABSENT_TIMEOUTS once the run has been stopped."""
 SILENT_TIMEOUTS = 12
 """Liveness timeouts after which a learner that sends nothing is passed over for one with older values."""
 WAIT_MAX_TIMEOUTS = 120
@@ -29,17 +32,17 @@ WINDOW = 4
 
 @dataclass(slots=True)
 class Holder:
-    """A session that existed when the values were lost."""
+    """A learner that may hold a copy of the lost values, because its session existed when they were lost."""
 
     member: Member
     seen_ns: int
     """Time at which it was last queried, or last seen online after answering."""
     versions: tuple[Version, ...] | None = None
     """The version of each fragment that it holds; None until it answers."""
-    wrong: set[int] = field(default_factory=set)
-    """Fragments for which it has uploaded other values than it claimed."""
+    damaged_fragments: set[int] = field(default_factory=set)
+    """Fragments whose upload from this learner was invalid, or did not match the hash on the tape."""
     uploads: set[int] = field(default_factory=set)
-    """Fragments that it is asked for."""
+    """Fragments that the learner has been asked to upload, and has not delivered yet."""
     moved_ns: int = 0
     """Time at which it last sent bytes, or at which its uploads began."""
     delivered_ns: int = 0
@@ -120,7 +123,7 @@ class Holders:
         history = {row.version: row for row in self._ctx.committed.history(fragment)}
         copies = []
         for holder in self._holders.values():
-            if holder.online and holder.versions and fragment not in holder.wrong:
+            if holder.online and holder.versions and fragment not in holder.damaged_fragments:
                 version = history.get(holder.versions[fragment])
                 if version is not None:
                     copies.append(FragmentCopy(holder, version))
@@ -159,7 +162,7 @@ class Holders:
 
 
 def quickest(holders: list[Holder]) -> Holder | None:
-    """Return the learner whose uplink would deliver one more fragment first; None while its window is full."""
+    """Return the learner that would deliver one more fragment first; None if it already has WINDOW uploads."""
     fastest_bytes_per_s = max(holder.member.link.up_bytes_per_s for holder in holders) or 1
 
     def delivery_time(holder: Holder) -> float:

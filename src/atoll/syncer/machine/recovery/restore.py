@@ -1,6 +1,6 @@
 """Brings the model back into memory, after the loss of a syncer or a shard (R12).
 
-    load the newest intact checkpoint -> fetch what the tape has newer from learners -> commit each fragment
+    load the newest intact checkpoint -> fetch newer versions from learners -> commit each fragment
 
 A fragment's merges resume as soon as its line is stored. If nobody holds its newest version, it continues from the
 newest that somebody holds. If no learner has survived, the whole run returns to the checkpoint.
@@ -40,6 +40,7 @@ class _Transfer:
     holder: Holder
     source: FragmentVersion
     turn: int
+    """Number of the request, which the shards repeat in their answers."""
     asked_ns: int
     parts: dict[int, str] = field(default_factory=dict)
     """Hashes of the parts that have arrived, by shard."""
@@ -120,7 +121,7 @@ class Recovery:
     # ------------------------------------------------------------ the checkpoint
 
     @property
-    def _base(self) -> Checkpoint | None:
+    def _checkpoint(self) -> Checkpoint | None:
         return self._loader.checkpoint
 
     def record_loaded(self, event: Loaded, shard: int) -> None:
@@ -133,7 +134,7 @@ class Recovery:
 
     def _review(self, fragment: int) -> None:
         """Take the next step for a lost fragment: wait, fetch it from a learner, use the checkpoint, or roll back."""
-        saved = None if self._base is None else self._base.fragments[fragment]
+        saved = None if self._checkpoint is None else self._checkpoint.fragments[fragment]
         copies = self._holders.copies_of(fragment)
         if saved is not None:
             copies = [copy for copy in copies if copy.source.merges > saved.merges]
@@ -152,6 +153,7 @@ class Recovery:
             self._commit(fragment, best)
 
     def _expects_better(self, fragment: int, best: FragmentVersion) -> bool:
+        """Return whether to wait for an absent learner, which may hold a newer version than `best`."""
         if best.merges == self._ctx.committed.newest(fragment).merges:
             return False
         return self._holders.expects_more(is_needed=not self._has_survivor(), stopping=self._finish.stopping)
@@ -159,7 +161,7 @@ class Recovery:
     def _has_survivor(self) -> bool:
         """Return whether a learner holds a fragment that is at least as new as the checkpoint."""
         return any(
-            self._base is None or version.merges >= self._base.fragments[fragment].merges
+            self._checkpoint is None or version.merges >= self._checkpoint.fragments[fragment].merges
             for fragment in range(self._ctx.config.fragments)
             for _, version in self._holders.copies_of(fragment)
         )
@@ -167,14 +169,15 @@ class Recovery:
     def _must_roll_back(self) -> bool:
         """Return whether no learner has any newer values, so that the whole run must return to the checkpoint.
 
-        It does not once merging has resumed, or if the checkpoint is from the final round.
+        There is no rollback once merging has resumed, or if the checkpoint is from the final round.
         """
-        assert self._base is not None
+        assert self._checkpoint is not None
         has_continued = self._loader.has_merged_since or any(line.learner for line in self._lines.values())
-        is_from_final_round = any(row.exact for row in self._base.fragments)
+        is_from_final_round = any(row.exact for row in self._checkpoint.fragments)
         return not (has_continued or is_from_final_round or self._has_survivor())
 
     def _report_wait(self) -> None:
+        """Publish a problem once the recovery has waited for a liveness timeout, and keep joining learners informed."""
         names = [holder.member.session.name for holder in self._holders.absent()][:NAMED_MAX]
         if names and self._has_reported_wait and not self._transfers:
             self._send_progress(SeedProgress(names[0], 0, offline=True))
@@ -186,27 +189,28 @@ class Recovery:
         cause = "the syncer needs a learner that holds the newest model"
         if names:
             cause += f" ({', '.join(names)})"
-        if self._base is None:
+        if self._checkpoint is None:
             remedy = "reconnect one, or restore the run's checkpoints/ from a copy"
         else:
             wait_s = ALL_ABSENT_TIMEOUTS * self._ctx.config.liveness_timeout_ns / 1e9
             remedy = (
-                f"reconnect one, or start any learner: {wait_s:.0f} s later, the run returns to slot {self._base.slot}"
+                f"reconnect one, or start any learner: {wait_s:.0f} s later, "
+                f"the run returns to slot {self._checkpoint.slot}"
             )
         return Problem(cause, remedy, is_blocking=True)
 
     def _roll_back(self) -> None:
-        assert self._base is not None
+        assert self._checkpoint is not None
         lost = [
             now.tokens - then.tokens
-            for now, then in zip(self._ctx.committed.model(), self._base.fragments, strict=True)
+            for now, then in zip(self._ctx.committed.model(), self._checkpoint.fragments, strict=True)
         ]
         self._ctx.notice(
-            f"no learner holds the newest model, so the run returns to the checkpoint of slot {self._base.slot}; "
+            f"no learner holds the newest model, so the run returns to the checkpoint of slot {self._checkpoint.slot}; "
             f"{self._mean_by_size(lost):,.0f} merged tokens are lost, and will be trained again"
         )
         self.rolled_back = True
-        self._ctx.act(RollBack(self._base))
+        self._ctx.act(RollBack(self._checkpoint))
 
     def _mean_by_size(self, tokens: list[int]) -> float:
         """Return the mean over the fragments, weighted by their sizes."""
@@ -297,29 +301,36 @@ class Recovery:
                     self._ctx.send(member.stream, progress)
 
     def record_arrival(self, event: ValuesArrived, shard: int = 0) -> None:
-        """Record that a shard has its part of a fragment. Once all have, compare it with the tape."""
+        """Record that a shard has its part of a fragment. The upload ends with the last part, or an invalid one."""
         fragment = event.fragment
         transfer = self._transfers.get(event.fragment)
         if transfer is None or transfer.turn != event.turn:
-            return
+            return  # This answers a request that has been canceled or replaced.
         transfer.parts[shard] = event.update_hash
-        holder = transfer.holder
-        whole_hash = self._shards.whole_hash(fragment, transfer.parts) if event.sound else None
-        if event.sound and whole_hash is None:
-            return  # Other shards have yet to answer.
+        is_part_valid = event.sound
+        if not is_part_valid:
+            self._end_transfer(fragment, is_intact=False)
+            return
+        whole_hash = self._shards.whole_hash(fragment, transfer.parts)
+        if whole_hash is not None:
+            self._end_transfer(fragment, is_intact=whole_hash == transfer.source.update_hash)
+
+    def _end_transfer(self, fragment: int, *, is_intact: bool) -> None:
+        """Commit an upload that matches the hash on the tape. Otherwise stop asking its learner for this fragment."""
+        holder = self._transfers[fragment].holder
         self._review_ns = self._ctx.now_ns
         holder.delivered_ns = self._ctx.now_ns
         holder.moved_ns = self._ctx.now_ns
         name = holder.member.session.name
-        if whole_hash == transfer.source.update_hash:
+        if is_intact:
             holder.uploads.remove(fragment)
             self._commit(fragment, self._transfers.pop(fragment).source, name)
             return
-        if not holder.wrong:
+        if not holder.damaged_fragments:  # Each learner gets only one notice.
             self._ctx.notice(
                 f"learner {name} uploaded a damaged copy of the model; check its machine for faulty memory"
             )
-        holder.wrong.add(fragment)
+        holder.damaged_fragments.add(fragment)
         self._drop_transfer(fragment)
 
     # ------------------------------------------------------------ commits
@@ -380,8 +391,8 @@ class Recovery:
         lines = [line for _, line in sorted(self._lines.items())]
         fetched = sum(1 for line in lines if line.learner)
         merges = sum(line.undone_merges for line in lines)
-        if not (fetched or merges) and self._base is not None:  # A rollback ends here too, so work may be lost.
-            return f"the model is back from the checkpoint of slot {self._base.slot}"
+        if not (fetched or merges) and self._checkpoint is not None:  # A rollback ends here too, so work may be lost.
+            return f"the model is back from the checkpoint of slot {self._checkpoint.slot}"
         tokens = self._mean_by_size([line.undone_tokens for line in lines])
         lost = f"{tokens:,.0f} merged tokens are lost" if tokens else "no work is lost"
         undone = (

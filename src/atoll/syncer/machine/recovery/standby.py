@@ -41,6 +41,7 @@ class Standby:
 
     def store_failed(self) -> None:
         """Restart the timeout once the store is back, because the syncer may have been cut off too."""
+        # No real heartbeat has this value, so the next sign counts as a new one.
         self.sign = self.sign._replace(heartbeat=-1.0)
         self.is_gone = False
 

@@ -31,6 +31,7 @@ class Adaptation:
         self._ctx = ctx
         self._roster = roster
         self._explained_learners = 0 if ctx.config.batch_divisor > 1 else 1
+        """Largest number of learners for which the changes to the recipe need no further notice."""
         self._warned = False
 
     def _speeds(self) -> list[float]:
@@ -42,10 +43,11 @@ class Adaptation:
         return [speed for speed in speeds if speed]
 
     def _shortfall(self, speeds: list[float]) -> float:
-        """Return the ratio of the recipe's steps on one machine to the steps of this run."""
+        """Return how many times more steps the recipe takes on one machine than in this run."""
         if not speeds:
             return 1.0
-        # Unlike the squares in `effective_learners`, hypot cannot underflow if a learner reports a tiny speed.
+        # This is sum(speeds)^2 / sum(speed^2), which is N for N equal learners. hypot avoids an underflow of the
+        # squares if a learner reports a tiny speed.
         effective_learners = (sum(speeds) / hypot(*speeds)) ** 2
         return effective_learners / self._ctx.config.batch_divisor
 
@@ -71,7 +73,7 @@ class Adaptation:
 
         After the first rounds, only the operator can change the ratio. The election of a new lead does not.
         """
-        config = self._ctx.tuned
+        config = self._ctx.live_config
         batch_tokens = self._ctx.batch_tokens
         is_election_over = slot > ELECTION_ROUNDS * config.fragments
         is_fixed = line.batch_ratio and is_election_over and not config.batch_tokens
@@ -87,7 +89,7 @@ class Adaptation:
 
     def explain(self, run_steps: float) -> None:
         """Log the recipe's changes when the fleet reaches a new peak size. Warn once if the run is too short."""
-        config = self._ctx.tuned
+        config = self._ctx.live_config
         traffic = self._ctx.traffic
         speeds = self._speeds()
         if len(speeds) < max(1, len(self._roster.ready())):
@@ -109,8 +111,8 @@ class Adaptation:
 
     def _describe_changes(self, learners: int, run_steps: float, interval: int) -> str:
         changes = []
-        if self._ctx.tuned.batch_divisor > 1:
-            changes.append(f"divides the gradient accumulation by {self._ctx.tuned.batch_divisor}")
+        if self._ctx.live_config.batch_divisor > 1:
+            changes.append(f"divides the gradient accumulation by {self._ctx.live_config.batch_divisor}")
         if self._ctx.traffic.lr_factor > 1:
             changes.append(f"multiplies the learning rate by {self._ctx.traffic.lr_factor:g}")
         actions = f"merges every {interval} steps"

@@ -30,7 +30,9 @@ class _Timing(NamedTuple):
     """The times of one merge, without its wait in the queue."""
 
     bands_ns_per_work: float
+    """Time of the orthogonalization, per unit of its estimated work."""
     rest_ns: float
+    """Time of the merge without the orthogonalization."""
     commit_ns: float
 
 
@@ -110,9 +112,11 @@ class BandWidth:
         return rows
 
     def _widest_fitting(self, round_ns: float) -> int:
+        """Return the largest width whose merges fit into a round of this duration, or else the narrowest width."""
         return max((rows for rows in self._widths if self.shortest_round_ns(rows) <= round_ns), default=self._widths[0])
 
     def _warn_of_narrow_bands(self, rows: int, round_ns: float) -> None:
+        """Warn that the bands are narrower than the model needs, and estimate how many cores would fix that."""
         self._reported_rows = rows
         wanted = next(width for width in self._widths if width >= self._enough_rows)
         core_counts = range(self._threads + 1, CORES_MAX)

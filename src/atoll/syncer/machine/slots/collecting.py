@@ -1,7 +1,11 @@
-"""Decides how long a closed slot waits for the bytes of its contributions.
+"""Decides how long a closed slot waits for its uploads.
 
-Uploads get `overlap` steps if a quorum of them is complete, and half an interval otherwise, so that one slow link
-cannot stall the merge (R5). The synchronous modes have no such deadline, and the final round has its own.
+When a slot closes, some of its contributions may still be uploading. The wait for them is limited, so that one slow
+link cannot stall the merge (R5). If a quorum of the uploads is complete, the wait ends `overlap` training steps after
+the closing. Otherwise it ends after `interval / 2` steps.
+
+The synchronous modes wait for every upload that makes progress. In the final round, lifecycle/finish.py sets the
+deadline.
 """
 
 from __future__ import annotations
@@ -25,6 +29,7 @@ class _Deadlines(NamedTuple):
     with_quorum_ns: int
     """Time at which collecting ends if a quorum of the uploads is complete."""
     latest_ns: int
+    """Time at which collecting ends even without a quorum."""
 
 
 class Collecting:
@@ -46,7 +51,7 @@ class Collecting:
         """Stop collecting if enough has arrived or time is up. Return whether the slot moved on."""
         if slot.state is not SlotState.COLLECTING or self._shards.away:
             return False
-        expects_bytes = any(self._is_on_its_way(c, final=final) for c in slot.participants)
+        expects_bytes = any(self._is_on_its_way(contribution, final=final) for contribution in slot.participants)
         if expects_bytes and not self._is_time_up(slot, final=final):
             return False
         slot.times.collected_ns = self._ctx.now_ns
@@ -59,8 +64,10 @@ class Collecting:
 
     def deadlines_ns(self, slot: Slot, *, final: bool) -> list[int]:
         """Return the times at which a slot may stop collecting without any further event."""
-        uploading = [c for c in slot.participants if c.state is ContributionState.ANNOUNCED]
-        deadlines_ns = [c.progress_at_ns + self._config.liveness_timeout_ns for c in uploading]
+        uploading = [
+            contribution for contribution in slot.participants if contribution.state is ContributionState.ANNOUNCED
+        ]
+        deadlines_ns = [contribution.progress_at_ns + self._config.liveness_timeout_ns for contribution in uploading]
         if final or not self._config.locked:
             deadlines_ns.extend(self._deadlines(slot, final=final))
         return deadlines_ns
@@ -78,32 +85,39 @@ class Collecting:
         return self._roster.within_timeout(member) if final else member.reachable
 
     def _is_time_up(self, slot: Slot, *, final: bool) -> bool:
-        waits_for_memory = any(c.state is ContributionState.HELD for c in slot.participants)
+        waits_for_memory = any(contribution.state is ContributionState.HELD for contribution in slot.participants)
         if waits_for_memory or (self._config.locked and not final):
             return False
         deadlines = self._deadlines(slot, final=final)
-        counted = [c for c in slot.participants if c.session.name not in self._ctx.fleet.excluded]
-        complete = sum(1 for c in counted if c.complete)
+        counted = [
+            contribution
+            for contribution in slot.participants
+            if contribution.session.name not in self._ctx.fleet.excluded
+        ]
+        complete = sum(1 for contribution in counted if contribution.complete)
         # Unlike the quorum that opens a slot, this one includes slow learners, so that their uploads get time.
-        has_quorum = complete >= min(self._ctx.tuned.quorum_of(len(self._roster.ready())), len(counted))
+        has_quorum = complete >= min(self._ctx.live_config.quorum_of(len(self._roster.ready())), len(counted))
         now_ns = self._ctx.now_ns
         return now_ns >= deadlines.latest_ns or (has_quorum and now_ns >= deadlines.with_quorum_ns)
 
     def _deadlines(self, slot: Slot, *, final: bool) -> _Deadlines:
+        """Return a slot's deadlines. Time that its uploads spent waiting for memory or a shard does not count."""
         if final:
             assert self.final_deadline_ns is not None
             return _Deadlines(self.final_deadline_ns, self.final_deadline_ns)
         step_ns = self._timing.step_ns()
-        start_ns = slot.times.closed_ns + max((c.deferred_ns for c in slot.participants), default=0)
+        deferred_ns = max((contribution.deferred_ns for contribution in slot.participants), default=0)
+        start_ns = slot.times.closed_ns + deferred_ns
         limit_ns = max(self._config.interval * step_ns // 2, 1)
-        if len(slot.participants) >= len(self._roster.ready()) and not any(c.complete for c in slot.participants):
+        has_complete_upload = any(contribution.complete for contribution in slot.participants)
+        if len(slot.participants) >= len(self._roster.ready()) and not has_complete_upload:
             # If all uploads are late, the syncer may be the slow one. It must merge once to measure that, so it waits.
             limit_ns = max(limit_ns, self._config.liveness_timeout_ns)
         return _Deadlines(start_ns + self._config.overlap * step_ns, start_ns + limit_ns)
 
     def _warn_of_memory_wait(self, slot: Slot) -> None:
         """Warn if the slot waited for memory, because late slots alone would not reveal the cause."""
-        slot.times.held_ns = max((c.held_ns for c in slot.participants), default=0)
+        slot.times.held_ns = max((contribution.held_ns for contribution in slot.participants), default=0)
         if slot.times.held_ns > self._timing.step_ns():
             self._memory_waits += 1
             if is_power_of_two(self._memory_waits):

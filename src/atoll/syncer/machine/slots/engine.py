@@ -43,6 +43,11 @@ WITHOUT_QUORUM_ROUNDS = 8
 """Number of rounds that may close without a quorum. Without a limit, one contribution could use up all slots."""
 
 
+def _has_announced(member: Member, number: int) -> bool:
+    """Return whether a learner has an open contribution to slot `number` or a later slot."""
+    return any(contribution.announce.slot >= number for contribution in member.open.values())
+
+
 class _SoleContributorWatch:
     """Logs a notice if a single learner fills slot after slot while others are ready."""
 
@@ -54,7 +59,7 @@ class _SoleContributorWatch:
 
     def record_close(self, slot: Slot) -> None:
         """Count the participants of a regular slot."""
-        sessions = {c.session for c in slot.participants}
+        sessions = {contribution.session for contribution in slot.participants}
         if len(sessions) != 1 or len(self._roster.ready()) < 2:
             self._slots_in_a_row = 0
             return
@@ -108,7 +113,11 @@ class SlotEngine:
         self.pausing = False
         """Whether no new slot may open, because the syncer is about to exit."""
         self._without_quorum: list[Member] | None = None
-        """The ready learners that lacked a quorum at the last check; None if a clock or setting has changed since."""
+        """The result of `Roster.ready` at the last check that found no quorum.
+
+        While the roster returns this same list, the check is skipped. A change of a clock or a setting resets it to
+        None.
+        """
         self._timing = SlotTiming(ctx, roster)
         self.collecting = Collecting(ctx, roster, outcomes, shards, self._timing)
         self._sole_contributor = _SoleContributorWatch(ctx, roster)
@@ -118,8 +127,8 @@ class SlotEngine:
 
         Slots that had begun were never committed, so they are recorded as empty. Their numbers are not reused.
         """
-        self._ctx.tuned = in_force(self._config, run_state.changes)
-        limit = self._config.slot_limit(run_state.reached, run_state.progress, self._ctx.tuned.length)
+        self._ctx.live_config = in_force(self._config, run_state.changes)
+        limit = self._config.slot_limit(run_state.reached, run_state.progress, self._ctx.live_config.length)
         self.last = limit if run_state.last < 0 else run_state.last
         self.reached = min(run_state.reached, self.last)
         self.closed = self.reached
@@ -140,10 +149,10 @@ class SlotEngine:
 
     def tune(self, changes: Mapping[str, int | float]) -> None:
         """Change the settings for slots that have no quorum yet. Raises ConfigError for invalid changes."""
-        old = self._ctx.tuned.length
-        self._ctx.tuned = tuned(self._ctx.tuned, changes)
+        old = self._ctx.live_config.length
+        self._ctx.live_config = tuned(self._ctx.live_config, changes)
         self._without_quorum = None
-        length = self._ctx.tuned.length
+        length = self._ctx.live_config.length
         if length != old:
             self.progress.done = old.rescaled(self.progress.done, length)
             self._closed_progress = old.rescaled(self._closed_progress, length)
@@ -162,8 +171,8 @@ class SlotEngine:
         return not self.live
 
     def _rates(self) -> OuterRates:
-        """Return the configured outer rates. One that the user has not set is AUTO_RATE."""
-        return OuterRates(self._ctx.tuned.outer_lr, self._ctx.tuned.outer_momentum)
+        """Return the outer learning rate and momentum. A value that the user has not set is AUTO_RATE."""
+        return OuterRates(self._ctx.live_config.outer_lr, self._ctx.live_config.outer_momentum)
 
     # ------------------------------------------------------------ pace and quorum
 
@@ -183,10 +192,14 @@ class SlotEngine:
             self._timing.record_vote()
 
     def _count_votes(self, number: int) -> int:
-        """Return how many ready learners vote for a slot: by clock, or in the synchronous modes by announcement."""
+        """Return how many ready learners are due for a slot.
+
+        A learner is due once it has trained the slot's steps. In the synchronous modes, it must have announced a
+        contribution instead.
+        """
         ready = self._roster.ready()
         if self._config.locked:
-            voters = [member for member in ready if any(c.announce.slot >= number for c in member.open.values())]
+            voters = [member for member in ready if _has_announced(member, number)]
             return len(voters)
         return len(self.progress.votes(ready))
 
@@ -213,7 +226,7 @@ class SlotEngine:
         Called during a pause, because that work would otherwise be lost. Returns whether a slot closed.
         """
         left = [member for member in self._roster.with_settling() if member.state is MemberState.ENDED]
-        return self._close_next_for(c for member in left for c in member.open.values())
+        return self._close_next_for(contribution for member in left for contribution in member.open.values())
 
     def merge_handed_over(self) -> bool:
         """If nobody trains, open and close the next slot for the last work of learners that have exited.
@@ -235,10 +248,17 @@ class SlotEngine:
         return self._close_next_for(contributions)
 
     def _close_next_for(self, contributions: Iterable[Contribution]) -> bool:
-        """Close the next slot without a quorum if any of these is complete and targets that slot or a later one."""
+        """Close the next slot without a quorum, to get these contributions merged. Return whether it closed.
+
+        The slot closes only if a complete contribution waits for it, or for a later slot.
+        """
         number = self.reached + 1
         slot_max = self._trained_slot + WITHOUT_QUORUM_ROUNDS * self._config.fragments
-        wanted_slots = [c.announce.slot for c in contributions if c.complete and c.announce.slot <= slot_max]
+        wanted_slots = [
+            contribution.announce.slot
+            for contribution in contributions
+            if contribution.complete and contribution.announce.slot <= slot_max
+        ]
         is_wanted = any(wanted >= number for wanted in wanted_slots)
         if not is_wanted or number > self.last or self._is_backed_up(self._config.fragment_of(number)):
             return False
@@ -281,7 +301,10 @@ class SlotEngine:
             self._traffic.review(number + 1, step_ns)
 
     def _advance_progress(self, slot: Slot, needed: int) -> None:
-        """Count a slot's steps toward the run's length. Far more steps than one slot has reveal an outage."""
+        """Count a slot's steps toward the run's length, and update the run's last slot.
+
+        If the learners have trained at least a round more than the slot covers, there was an outage without merges.
+        """
         trained_slots = self.progress.move_to_quorum(needed, self._timing.step_ns())
         slot.progress = self.progress.done
         unmerged_slots = trained_slots - slot.stretch if needed else 0
@@ -346,22 +369,27 @@ class SlotEngine:
             fragment = self._config.fragment_of(number)
             if self._fragments[fragment].settled_slot >= number:
                 continue
-            slot = Slot(number, fragment, SlotTimes(quorum_ns=self._ctx.now_ns), exact=True, rates=self._rates())
+            slot = Slot(
+                number, fragment, SlotTimes(quorum_ns=self._ctx.now_ns), is_final_round=True, rates=self._rates()
+            )
             slot.move(SlotCause.FINAL_ROUND)
             self.live[number] = slot
 
     def close_final(self, reason: ReasonCode) -> None:
         """Close the slots of the final round."""
-        for slot in sorted(self.live.values(), key=lambda s: s.number):
+        for slot in sorted(self.live.values(), key=lambda slot: slot.number):
             if slot.state is SlotState.FINAL:
                 self._close(slot, reason)
 
     def _close(self, slot: Slot, reason: ReasonCode) -> None:
         """Close a slot: the contributions announced so far take part, and no later one does."""
         now_ns = self._ctx.now_ns
-        open_contributions = [c for member in self._roster.with_settling() for c in member.open.values()]
-        participants = [c for c in open_contributions if rules.takes_part(c.announce.slot, slot.number)]
-        slot.participants = sorted(participants, key=lambda c: c.id)
+        participants = []
+        for member in self._roster.with_settling():
+            for contribution in member.open.values():
+                if rules.takes_part(contribution.announce.slot, slot.number):
+                    participants.append(contribution)
+        slot.participants = sorted(participants, key=lambda contribution: contribution.id)
         is_regular = slot.state is SlotState.GRACE
         slot.move(SlotCause.CLOSED)
         slot.times.closed_ns = now_ns
@@ -375,6 +403,7 @@ class SlotEngine:
             self._sole_contributor.record_close(slot)
 
     def _announce_pace(self, slot: Slot) -> None:
+        """Notify all learners that a slot has closed, and how much of its grace window was left."""
         slack_ns = max(0, slot.times.grace_end_ns - self._ctx.now_ns)
         for member in self._roster.reachable():
             self._send_pace(member, slot.number, slack_ns)
@@ -414,4 +443,4 @@ class SlotEngine:
                 deadlines.append(slot.times.grace_end_ns)
             elif slot.state is SlotState.COLLECTING:
                 deadlines.extend(self.collecting.deadlines_ns(slot, final=slot.number > self.last))
-        return min((d for d in deadlines if d > self._ctx.now_ns), default=None)
+        return min((deadline for deadline in deadlines if deadline > self._ctx.now_ns), default=None)

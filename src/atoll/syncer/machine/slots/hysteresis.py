@@ -18,8 +18,10 @@ class Hysteresis:
     def __init__(self, round_slots: int) -> None:
         self._round_slots = round_slots
         self._calm_rounds = CALM_ROUNDS
-        self._above: list[int] = []
-        self._below: list[int] = []
+        self._overloaded_slots: list[int] = []
+        """The `needed` value of each slot in the current streak of overload."""
+        self._calm_slots: list[int] = []
+        """The `ample` value of each slot in the current streak with spare capacity."""
         self._slots_since_fall: int | None = None
 
     def next(self, value: int, needed: int, ample: int, *, at_once: bool = False) -> int:
@@ -31,20 +33,20 @@ class Hysteresis:
             ample: The lowest value that works with capacity to spare.
             at_once: Rise without waiting for a whole round of overload.
         """
-        self._above = [*self._above, needed] if needed > value else []
-        self._below = [*self._below, ample] if ample < value else []
+        self._overloaded_slots = [*self._overloaded_slots, needed] if needed > value else []
+        self._calm_slots = [*self._calm_slots, ample] if ample < value else []
         if self._slots_since_fall is not None:
             self._slots_since_fall += 1
         overloaded_slots_max = 1 if at_once else self._round_slots
-        if len(self._above) >= overloaded_slots_max:
+        if len(self._overloaded_slots) >= overloaded_slots_max:
             if self._slots_since_fall is not None:
                 fell_too_early = self._slots_since_fall < CALM_ROUNDS_MAX * self._round_slots
                 self._calm_rounds = min(2 * self._calm_rounds, CALM_ROUNDS_MAX) if fell_too_early else CALM_ROUNDS
-            value = min(self._above)
-            self._above = []
+            value = min(self._overloaded_slots)
+            self._overloaded_slots = []
             self._slots_since_fall = None
-        elif len(self._below) >= self._calm_rounds * self._round_slots:
-            value = max(self._below)
-            self._below = []
+        elif len(self._calm_slots) >= self._calm_rounds * self._round_slots:
+            value = max(self._calm_slots)
+            self._calm_slots = []
             self._slots_since_fall = 0
         return value

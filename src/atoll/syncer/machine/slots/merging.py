@@ -60,7 +60,9 @@ class Merging:
 
     def try_merge(self, slot: Slot) -> bool:
         """Start the merge of a collected slot when all earlier slots of its fragment are settled."""
-        has_earlier_slot = any(s.fragment == slot.fragment and s.number < slot.number for s in self._live.values())
+        has_earlier_slot = any(
+            other.fragment == slot.fragment and other.number < slot.number for other in self._live.values()
+        )
         if (
             slot.state is not SlotState.WAITING
             or has_earlier_slot
@@ -88,7 +90,10 @@ class Merging:
             contribution.merging = True
         plan = self._plan(slot)
         slot.plan = plan
-        inputs = tuple(Input(c.id, weight, c.clip) for c, weight in zip(slot.inputs, plan.weights, strict=True))
+        inputs = tuple(
+            Input(contribution.id, weight, contribution.clip)
+            for contribution, weight in zip(slot.inputs, plan.weights, strict=True)
+        )
         merge = Merge(
             slot.number,
             slot.fragment,
@@ -96,7 +101,7 @@ class Merging:
             version=self._fragments.next_version(slot.fragment),
             inputs=inputs,
             rates=plan.rates,
-            exact=slot.exact,
+            exact=slot.is_final_round,
             bits=slot.bits,
             band_rows=plan.band_rows,
             adopts=plan.adopted is not None,
@@ -106,7 +111,7 @@ class Merging:
     def _plan(self, slot: Slot) -> MergePlan:
         """Choose the weights of a slot's inputs, and the rates of its outer step."""
         assert slot.rates is not None
-        works = [self._size_of(contribution, slot) for contribution in slot.inputs]
+        works = [self._work_of(contribution, slot) for contribution in slot.inputs]
         weights, scale = self._weigh(slot, works)
         rule = MERGE_RULES[self._config.merge]
         rounds = slot.number / self._config.fragments
@@ -120,7 +125,10 @@ class Merging:
             if adopted is not None:
                 rates = OuterRates(lr=1.0, momentum=0.0)
         # A delta that had to be clipped is mostly noise, so its weight shrinks too.
-        weights = [weight * c.clip * c.clip for c, weight in zip(slot.inputs, weights, strict=True)]
+        weights = [
+            weight * contribution.clip * contribution.clip
+            for contribution, weight in zip(slot.inputs, weights, strict=True)
+        ]
         return MergePlan(
             works=works,
             weights=weights,
@@ -132,25 +140,30 @@ class Merging:
         )
 
     def _weigh(self, slot: Slot, works: list[Work]) -> Weighted:
-        """Weight the inputs. Ready learners that missed this slot count with the size of their last contribution."""
-        present = {c.session for c in slot.inputs}
+        """Compute the weights of a slot's inputs.
+
+        A ready learner that missed the slot is assumed to have trained as much as for its previous contribution.
+        """
+        present = {contribution.session for contribution in slot.inputs}
         absent = []
         for member in slot.ready:
-            last_size = member.history.last_size(slot.fragment)
-            if member.session not in present and last_size is not None:
-                absent.append(Absent(last_size, member.history.rounds_since_merge(slot.number, self._config) + 1))
+            previous_work = member.history.previous_work(slot.fragment)
+            if member.session not in present and previous_work is not None:
+                absent.append(Absent(previous_work, member.history.rounds_since_merge(slot.number, self._config) + 1))
         if self._config.weighting == "paper":
             return weigh_as_paper(works, absent)
         return weigh(works, absent, self._ctx.batch_tokens)
 
-    def _size_of(self, contribution: Contribution, slot: Slot) -> Work:
+    def _work_of(self, contribution: Contribution, slot: Slot) -> Work:
+        """Return the amount of training in a contribution, from which its weight is computed."""
         announce = contribution.announce
         member = self._member(contribution)
         rounds = member.history.rounds_since_merge(slot.number, self._config)
-        last_size = member.history.last_size(slot.fragment)
-        if slot.exact and rounds == 1 and last_size is not None and self._config.weighting == "auto":
-            # A final contribution has few steps, so it keeps its previous size. Otherwise stale work would dominate.
-            return last_size
+        previous_work = member.history.previous_work(slot.fragment)
+        if slot.is_final_round and rounds == 1 and previous_work is not None and self._config.weighting == "auto":
+            # An up-to-date learner has only a few steps left for the final round. It is weighted like its previous
+            # contribution, because otherwise the stale work of a straggler would dominate the merge.
+            return previous_work
         data_weight = 0.0
         if self._ctx.fleet.private:
             data_weight = announce.counters.data_weight or 1.0
@@ -168,7 +181,7 @@ class Merging:
             assert age >= 0, "anchors were checked on arrival"
             if contribution.complete and age > self._config.stale_max:
                 self._outcomes.settle(contribution, Reason(ReasonCode.STALE, f"{age} versions"))
-        return [c for c in contributions if c.complete]
+        return [contribution for contribution in contributions if contribution.complete]
 
     def _check_norms(self, slot: Slot) -> list[Contribution]:
         """Return the contributions that may be merged, in id order, and end the others."""
@@ -183,12 +196,12 @@ class Merging:
                 f"slot {slot.number}: more than half of the contributions have norms far above the history of "
                 f"fragment {slot.fragment}; none is refused. If the loss rises, lower the inner learning rate"
             )
-        for contribution in check.raised:
+        for contribution in check.tolerated:
             self._outcomes.report_large_norm(contribution, contribution.step_norm(steps_max) / check.usual)
         for contribution in check.refused:
             times = contribution.step_norm(steps_max) / check.usual
             self._outcomes.settle(contribution, Reason(ReasonCode.NORM_TOO_LARGE, f"{times:.3g} times"))
-        inputs = [c for c in fresh if c not in check.refused]
+        inputs = [contribution for contribution in fresh if contribution not in check.refused]
         self._screening.clip_inputs(inputs)
         return inputs
 
@@ -198,7 +211,7 @@ class Merging:
         for contribution in contributions:
             if contribution.session.name in self._ctx.fleet.excluded:
                 self._outcomes.settle(contribution, Reason(ReasonCode.DISAGREES))
-        return [c for c in contributions if c.complete]
+        return [contribution for contribution in contributions if contribution.complete]
 
     def record_answer(self, event: MergeDone, shard: int = 0) -> None:
         """Handle the answer of one shard. The slot moves on once all shards have answered."""
@@ -207,6 +220,7 @@ class Merging:
         self._check_answers(slot)
 
     def _check_answers(self, slot: Slot) -> None:
+        """Once every shard has answered or is lost, commit the merge or collect its inputs again."""
         if len(slot.answers) < self._shards.count:
             return
         merges = {shard: answer for shard, answer in slot.answers.items() if answer is not None}
@@ -243,7 +257,7 @@ class Merging:
         kept = set[ContributionId]()
         for slot in list(self._live.values()):
             if slot.state is SlotState.COMMITTING:
-                kept |= {c.id for c in slot.inputs}
+                kept |= {contribution.id for contribution in slot.inputs}
             elif slot.state is SlotState.WAITING:
                 slot.move(SlotCause.BYTES_LOST)
             elif slot.state is SlotState.MERGING:
@@ -259,8 +273,8 @@ class Merging:
         self._fragments[slot.fragment].settled_slot = slot.number
         assert slot.plan is not None
         for contribution, work in zip(slot.inputs, slot.plan.works, strict=True):
-            typical_size = None if slot.plan.backlog_weight else work
-            self._member(contribution).history.last_work[slot.fragment] = LastWork(slot.number, typical_size)
+            typical_work = None if slot.plan.backlog_weight else work
+            self._member(contribution).history.last_work[slot.fragment] = LastWork(slot.number, typical_work)
             self._outcomes.settle_merged(contribution)
         self._fragments.publish(slot.fragment, slot.merge.coded_bytes, slot.bits)
         return slot

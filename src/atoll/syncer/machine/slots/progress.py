@@ -1,4 +1,4 @@
-"""The run's one account of its length and progress (R2, R33, R37).
+"""Tracks the run's length and progress (R2, R33, R37).
 
 The run's clock counts *steps*. Each learner has a clock on the same scale, and at every slot the run's clock moves up
 to that of the quorum. So steps count whether or not they could be merged at the time, and restarts change nothing.
@@ -56,7 +56,7 @@ class RunProgress:
 
     @property
     def _config(self) -> RunConfig:
-        return self._ctx.tuned
+        return self._ctx.live_config
 
     @property
     def _slots_left(self) -> int:
@@ -65,16 +65,19 @@ class RunProgress:
 
     @property
     def stretch(self) -> int:
-        """Factor on the next slot's length. A short remainder joins the last slot, or learners would miss it."""
+        """Factor on the next slot's length.
+
+        The last slot also covers any remainder of the run, because learners would miss a separate, very short slot.
+        """
         usual = self._ctx.traffic.stretch
         left = self._slots_left
         return left if left < 2 * usual else usual
 
     def total_steps(self) -> float:
         """Return the run's length in steps, at the recent speeds of the learners that train; inf while unknown."""
-        timed = [m for m in self._roster.ready() if m.pace.recent_step_ns]
-        step_ns = min((m.pace.recent_step_ns * m.position.stride for m in timed), default=0.0)
-        reading_speeds = [m.passes_per_ns for m in timed]
+        timed = [member for member in self._roster.ready() if member.pace.recent_step_ns]
+        step_ns = min((member.pace.recent_step_ns * member.position.stride for member in timed), default=0.0)
+        reading_speeds = [member.passes_per_ns for member in timed]
         # With private data, an epoch ends when the slowest learner has read its own. Shared data is read jointly.
         epochs_per_ns = min(reading_speeds, default=0.0) if self._ctx.fleet.private else sum(reading_speeds)
         step_epochs = step_ns * epochs_per_ns
@@ -88,25 +91,36 @@ class RunProgress:
         return 0 < self._config.epochs <= round(self.epochs, EPOCH_DECIMALS)
 
     def count_steps(self, member: Member, new_steps: int) -> None:
-        """Advance a learner's clock by a report.
+        """Advance a learner's clock by the `new_steps` of its report.
 
-        Quick steps on small batches count as parts of a step, so that they do not shorten the run (R32). With an
-        explicit quorum, every step counts.
+        If the learner's batch is small, `stride` of its steps count as one step of the run. Otherwise its quick steps
+        would shorten the run (R32). If the user has set the quorum, the stride is always 1.
         """
         position = member.position
         position.stride = 1 if self._config.quorum else stride_of(member.batch_tokens, self._ctx.batch_tokens)
-        own_steps = member.pace.reported_steps
-        new_run_steps = own_steps // position.stride - (own_steps - new_steps) // position.stride
-        was_left_behind = position.clock == 0 and self.steps > 0
-        if was_left_behind:
-            new_run_steps = 0
+        new_run_steps = self._to_run_steps(member, new_steps)
         member.pace.end_catching_up(self._ctx.now_ns, after_ns=self._config.heartbeat_interval_ns)
         # A slow learner's clock is pulled up to the run's, but not while its queued reports are still arriving.
         run_steps = 0 if member.pace.catching_up else self.steps
         position.clock = rules.clock_after(position.clock, new_run_steps, run_steps=run_steps)
 
+    def _to_run_steps(self, member: Member, new_steps: int) -> int:
+        """Convert the steps of a learner's newest report into steps of the run."""
+        # `move_to_quorum` resets the clock of a learner that is not ready. Other learners have advanced the run
+        # meanwhile, so the steps from that absence would count the same time twice.
+        was_left_behind = member.position.clock == 0 and self.steps > 0
+        if was_left_behind:
+            return 0
+        # Dividing the totals carries an incomplete stride over to the next report.
+        total_now = member.pace.reported_steps
+        total_before = total_now - new_steps
+        return total_now // member.position.stride - total_before // member.position.stride
+
     def keep_last_steps(self, member: Member) -> None:
-        """Save the uncounted steps of the last learner that trains, as it exits. No quorum will ever count them."""
+        """Remember the steps that the last active learner has made since its last slot, as it exits.
+
+        No quorum is left to count these steps, so `_count_last_steps` adds them to the clock.
+        """
         unreported_steps = (member.account.received.steps - member.pace.reported_steps) // member.position.stride
         self._last_steps += max(0, member.position.clock - self.steps) + unreported_steps
 
@@ -127,7 +141,9 @@ class RunProgress:
     def votes(self, members: Iterable[Member]) -> list[int]:
         """Return the clocks of those members that have trained enough for the open slot, in ascending order (R3)."""
         due = self.steps + self.stretch * self._config.slot_steps
-        return sorted(m.position.clock for m in members if m.position.clock >= due and not m.pace.catching_up)
+        return sorted(
+            member.position.clock for member in members if member.position.clock >= due and not member.pace.catching_up
+        )
 
     def count_passes(self, member: Member, passes: float) -> None:
         """Count a learner's passes over the data. With shared data they add up; otherwise the slowest one counts."""
@@ -137,7 +153,7 @@ class RunProgress:
             epochs += new_passes
         if self._ctx.fleet.private:
             member.position.epochs = max(member.position.epochs, self.epochs) + new_passes
-            epochs = min((m.position.epochs for m in self._roster.ready()), default=0.0)
+            epochs = min((member.position.epochs for member in self._roster.ready()), default=0.0)
         self.epochs = max(self.epochs, min(epochs, EPOCHS_MAX))
 
     def move_to_quorum(self, needed: int, step_ns: int) -> int:
@@ -151,6 +167,7 @@ class RunProgress:
         votes = self.votes(self._roster.ready())
         slots = self.stretch if needed else self._count_last_steps()
         if 0 < needed <= len(votes) and not config.locked:
+            # The votes are sorted, so this is the highest clock that `needed` learners have reached.
             quorum_clock = votes[-needed]
             slots = min((quorum_clock - self.steps) // config.slot_steps, self._slots_left)
         self.steps += slots * config.slot_steps
@@ -169,7 +186,10 @@ class RunProgress:
         return slots
 
     def report_outage(self, steps: int, done_before: float) -> None:
-        """Log how to make up for steps without merges. The run does not extend itself: its GPUs may be booked."""
+        """Log how far to extend the run to make up for steps without merges.
+
+        The run does not extend itself, because its GPUs may be booked for a fixed time.
+        """
         length = self._config.length
         lost_share = steps / self.total_steps()
         if not lost_share:  # A restarted syncer has measured no speeds yet.
@@ -190,7 +210,7 @@ class RunProgress:
         roster = self._roster
         if not self._first_slot_ns:
             self._first_slot_ns = self._ctx.now_ns
-        has_silent_founder = any(m.founder and not m.pace.reported_steps for m in roster.present())
+        has_silent_founder = any(member.is_founder and not member.pace.reported_steps for member in roster.present())
         self._electing = has_silent_founder and self._ctx.now_ns < self._first_slot_ns + config.start_wait_ns
         settled_tokens = roster.ended_tokens + sum(map(roster.budget_tokens, roster.with_settling()))
         trained = settled_tokens + self._unmerged_tokens(step_ns)
@@ -224,11 +244,12 @@ class RunProgress:
             self._ctx.traffic.lr_factor,
             self.begun,
             batch_ratio=self._ctx.batch_ratio,
-            lr_scale=self._ctx.tuned.lr_scale,
+            lr_scale=self._ctx.live_config.lr_scale,
             rollbacks=self._ctx.rollbacks,
         )
 
     def _per_step(self, member: Member) -> float:
+        """Return the progress that one step of this learner adds to the run."""
         if self._config.steps:
             return 1 / (self._config.steps * member.position.stride)
         step_tokens = self._roster.token_worth(member) * member.batch_tokens

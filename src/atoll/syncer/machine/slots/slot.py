@@ -108,7 +108,7 @@ class MergePlan:
     """The weights and settings with which a slot's inputs are merged."""
 
     works: list[Work]
-    """Size of each input."""
+    """Steps and tokens of each input."""
     weights: list[float]
     rates: OuterRates
     batch_tokens: float
@@ -128,7 +128,7 @@ class Slot:
     fragment: int
     times: SlotTimes = field(default_factory=SlotTimes)
     state: SlotState = SLOT.initial
-    exact: bool = False
+    is_final_round: bool = False
     """Whether it belongs to the final round, whose updates are in fp32."""
     progress: float = 1.0
     """Progress of the run when the slot reached its quorum."""
@@ -160,7 +160,7 @@ class Slot:
 def closed_line(slot: Slot, reason: Reason, present: int) -> ClosedLine:
     """Return the tape line of a slot that has just closed."""
     waited_ns = slot.times.closed_ns - slot.times.quorum_ns
-    participants = tuple(c.id for c in slot.participants)
+    participants = tuple(contribution.id for contribution in slot.participants)
     return ClosedLine(
         now_ns=slot.times.closed_ns,
         slot=slot.number,
@@ -209,7 +209,7 @@ def slot_line(slot: Slot, before: Version, version: Version, now_ns: int) -> Slo
         follows=_rounded(done.follows),
         step_norm=done.step_norm,
         held_ns=slot.times.held_ns,
-        exact=slot.exact,
+        exact=slot.is_final_round,
         usual_norm=slot.usual_norm,
         scale=rates.scale,
         lr=rates.lr,

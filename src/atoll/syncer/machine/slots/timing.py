@@ -31,7 +31,7 @@ class SlotTiming:
 
     def quorum_size(self) -> int:
         """Return the number of learners that a slot needs now."""
-        return self._ctx.tuned.quorum_of(len(self._roster.ready()), self._roster.behind())
+        return self._ctx.live_config.quorum_of(len(self._roster.ready()), self._roster.count_lagging())
 
     def quorum_step_ns(self) -> float | None:
         """Return the step time of the slowest learner that a quorum needs; None until one is timed."""
@@ -55,7 +55,7 @@ class SlotTiming:
             return 0
         step_ns *= self._ctx.traffic.stretch
         waits_ns = self.quorum_wait_ns.get() + self.commit_wait_ns.get()
-        return int(rules.grace_ns(step_ns, waits_ns, factor=self._ctx.tuned.grace_factor, overlap=config.overlap))
+        return int(rules.grace_ns(step_ns, waits_ns, factor=self._ctx.live_config.grace_factor, overlap=config.overlap))
 
     def record_vote(self) -> None:
         """Record that a learner has trained enough for the open slot."""

@@ -63,7 +63,7 @@ class TrafficControl:
             self._adaptation.explain(run_steps)
 
     def _next_stretch(self, slot: int, ready: list[Member], round_ns: float, run_steps: float) -> tuple[int, str]:
-        """Return the stretch and its cause."""
+        """Return the factor by which to lengthen the interval, and the reason for it as a text for the tape."""
         config = self._config
         current = self._ctx.traffic.stretch
         run_rounds = run_steps / config.interval
@@ -94,18 +94,19 @@ class TrafficControl:
         needs = [(link_ns, _cause(member, limit))]
         needs += [(merging_ns, f"the syncer needs {merging_ns / MERGE_SPARE / 1e9:.3g} s to merge a round")]
         if self._config.usual_stretch > 1:
-            weakest = max(ready, key=lambda m: self._fine_fit.shortest_round(m.link))
+            weakest = max(ready, key=lambda member: self._fine_fit.shortest_round(member.link))
             link_ns, limit = self._fine_fit.shortest_round(weakest.link)
             needs += [(min(link_ns, usual_ns - 1), _cause(weakest, limit))]
         return max(needs, key=lambda need: need[0])
 
     def _next_bits(self, ready: list[Member], round_ns: float) -> tuple[int, str]:
-        """Return the bits per parameter of updates, and the link that limits them.
+        """Return the bits per parameter of updates, and a description of the link that limits them.
 
-        Harmless quantization is used for the weakest link, but coarser levels only if the decisive link needs them.
+        Any slow link can lower the bits to UPDATE_BITS_HARMLESS, which does not hurt the loss. Only the link that
+        `_decisive` chooses can lower them further.
         """
         deciding = self._decisive(ready, _download_s)
-        weakest = max(ready, key=lambda m: _download_s(m.link))
+        weakest = max(ready, key=lambda member: _download_s(member.link))
 
         def bits_for(round_ns: float) -> int:
             for_weakest = max(self._fit.update_bits(weakest.link, round_ns), UPDATE_BITS_HARMLESS)
@@ -123,11 +124,12 @@ class TrafficControl:
 
     def _decisive(self, ready: list[Member], need: Callable[[LinkSpeed], float]) -> Member:
         """Return the learner whose link sets the traffic. With private data, that is the slowest link of all."""
-        needs = [(need(m.link), self._roster.throughput(m)) for m in ready]
+        needs = [(need(member.link), self._roster.throughput(member)) for member in ready]
         return ready[decisive_link(needs, everyone=self._ctx.fleet.private)]
 
 
 def _download_s(link: LinkSpeed) -> float:
+    """Return a link's relative time for downloading updates, by which links are ranked; 0 if it is unmeasured."""
     return link.down_ppm / link.down_bytes_per_s if link.down_bytes_per_s else 0.0
 
 

@@ -12,10 +12,12 @@ from atoll.errors import ConfigError
 from atoll.protocol.config import Length, RunConfig, check_given_rates, length_of
 
 RATES = ("outer_lr", "outer_momentum")
-DECOUPLED = ("quorum", "grace_factor", "exclusion")
-"""Settings without a meaning in the modes that wait for all learners."""
-TUNABLE = (*RATES, *DECOUPLED, "batch_tokens", "lr_scale", *Length._fields)
+DECOUPLED_ONLY = ("quorum", "grace_factor", "exclusion")
+"""Settings that apply only with mode=decoupled. The other modes wait for all learners, and reject changes to them."""
+TUNABLE = (*RATES, *DECOUPLED_ONLY, "batch_tokens", "lr_scale", *Length._fields)
+"""All settings that `atoll set` can change."""
 SWITCH = ("off", "on")
+"""The user's words for False and True, in this order."""
 ENDED = "the run is ending and its last merges have begun, so settings can no longer change"
 ENDING = "the run has reached its last slot; when it is over, continue it with `atoll run --run RUN` and the new length"
 RESCALED = "progress is now {:.0%}, so learning rate schedules that follow the run move back to that point"
@@ -31,11 +33,11 @@ def described(changes: Iterable[tuple[str, int | float]]) -> str:
 
 
 def tuned(config: RunConfig, changes: Mapping[str, int | float]) -> RunConfig:
-    """Return the settings with these changes. Raises ConfigError with the value, the rule and the remedy."""
+    """Return a copy of the settings with these changes. Raises ConfigError if a change is not allowed."""
     for name, value in changes.items():
         if name not in TUNABLE:
             raise ConfigError(f"{name}={value} cannot change during a run; choose from {', '.join(TUNABLE)}")
-        if name in DECOUPLED and config.locked:
+        if name in DECOUPLED_ONLY and config.locked:
             raise ConfigError(f"{name}={value} does nothing in mode={config.mode}, which waits for all; omit it")
     check_given_rates(changes)
     length = length_in(changes)
@@ -55,6 +57,7 @@ def length_in(changes: Mapping[str, int | float]) -> Length:
 
 
 def _check_longer(config: RunConfig, length: Length) -> None:
+    """Raise ConfigError if a new length has another unit than the run's length, or is shorter."""
     unit = config.length.unit
     if not getattr(length, unit):
         raise ConfigError(f"the run lasts {config.length}, so it cannot last {length}; give its length in {unit}")

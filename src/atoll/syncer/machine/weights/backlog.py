@@ -22,12 +22,15 @@ from atoll.syncer.machine.learners.contributions import Contribution
 from atoll.syncer.machine.learners.members import Member, Roster
 
 OPEN_ROUNDS = 2
-"""Rounds for which the shares stay valid despite a further outage, because some may not be merged yet."""
+"""Rounds for which the learners' shares of the outer step survive another outage. Some may not be merged yet."""
 APART_STEPS = 1024
 """Shortest outage after which the run adopts one model. benchmarks/trials.md has the trials."""
-NEARLY_AS_MUCH = 0.9
-"""Learners with at least this share of the largest backlog may be adopted. The one with the newest anchor is."""
-LEFT_OUT = 2.0**-40
+ADOPTABLE_SHARE_MIN = 0.9
+"""Share of the largest backlog that a learner needs for its model to be adopted.
+
+Among such learners, the run chooses the learner with the newest anchor.
+"""
+UNADOPTED_FACTOR = 2.0**-40
 """Factor on the weights of learners that are not adopted. It is not 0, because a merge needs positive weights."""
 
 
@@ -68,12 +71,12 @@ class Backlog:
         if are_models_apart:
             self._shares = {}
         self._slot = slot
-        self._steps = {m.session: m.account.received.steps for m in self._roster.with_settling()}
+        self._steps = {member.session: member.account.received.steps for member in self._roster.with_settling()}
         self._drop_outdated_shares(slot)
 
     def _drop_outdated_shares(self, slot: int) -> None:
         """Forget the shares that are too old, or that omit a learner that is ready now."""
-        ready = {m.session for m in self._roster.ready()}
+        ready = {member.session for member in self._roster.ready()}
         for fragment, (divided_at, shares) in list(self._shares.items()):
             is_old = slot >= divided_at + OPEN_ROUNDS * self._ctx.config.fragments
             if is_old or not ready.issubset(shares):
@@ -93,8 +96,8 @@ class Backlog:
         """Return the weights of a merge's inputs, and the total weight that makes a whole outer step."""
         fragment = self._ctx.config.fragment_of(slot)
         if fragment not in self._shares:
-            members = [m for m in self._roster.with_settling() if self._has_share(m, fragment)]
-            shares = {m.session: self._weight(m, slot, fragment) for m in members}
+            members = [member for member in self._roster.with_settling() if self._has_share(member, fragment)]
+            shares = {member.session: self._weight(member, slot, fragment) for member in members}
             if self._adopts:
                 shares = self._adopt_one(shares, inputs)
             self._shares[fragment] = slot, shares
@@ -103,16 +106,16 @@ class Backlog:
         weights = {}
         for contribution, usual_weight in zip(inputs, usual_weights, strict=True):
             weight = usual_weight * min(1.0, round_steps / contribution.announce.c_steps)
-            weights[contribution.session] = weight * LEFT_OUT if self._adopts else weight
+            weights[contribution.session] = weight * UNADOPTED_FACTOR if self._adopts else weight
         _, shares = self._shares[fragment]
         weights.update(shares)
-        return [weights[c.session] for c in inputs], fsum(weights.values())
+        return [weights[contribution.session] for contribution in inputs], fsum(weights.values())
 
     def _adopt_one(self, shares: dict[SessionId, float], inputs: Sequence[Contribution]) -> dict[SessionId, float]:
         """Return shares in which only the adopted learner counts. It is chosen once, for all fragments."""
         if self.adopted not in shares:
-            anchors = {c.session: c.announce.anchor.n for c in inputs}
-            share_min = NEARLY_AS_MUCH * max(shares.values(), default=0.0)
+            anchors = {contribution.session: contribution.announce.anchor.n for contribution in inputs}
+            share_min = ADOPTABLE_SHARE_MIN * max(shares.values(), default=0.0)
             candidates = [session for session, share in shares.items() if share >= share_min]
             if not candidates:
                 candidates = list(anchors)
@@ -121,9 +124,12 @@ class Backlog:
                 f"the learners' models are too far apart to be merged, so the run continues with that of "
                 f"{self.adopted.name}; if that learner fails within the next round, roll the run back"
             )
-        return {session: share * (1.0 if session == self.adopted else LEFT_OUT) for session, share in shares.items()}
+        return {
+            session: share * (1.0 if session == self.adopted else UNADOPTED_FACTOR) for session, share in shares.items()
+        }
 
     def _has_share(self, member: Member, fragment: int) -> bool:
+        """Return whether a part of the fragment's outer step is reserved for this learner's backlog."""
         if self._ctx.fleet.private:  # No other site has its data, so its share is kept even while it is offline.
             return member.has_model
         is_expected = member.reachable or fragment in member.open or member.session == self.adopted

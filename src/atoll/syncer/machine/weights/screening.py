@@ -36,7 +36,11 @@ from atoll.tensors.sketches import direction
 ROUNDS = 3
 """Rounds of evidence in a row that begin or end a fault."""
 EVIDENCE_MIN = 0.6
-"""Sum of the expected similarities that such rounds must reach. Where sites agree only weakly, that takes longer."""
+"""Total weight that those rounds need.
+
+A round in which a learner disagrees is weighted by how well the other sites agree. So if they agree only weakly, a
+fault takes more rounds to confirm.
+"""
 DOUBLINGS_MAX = 4
 """Limit on how often the rounds needed to clear a fault can double: from 3 up to 48."""
 DISAGREES_BELOW = 0.25
@@ -112,9 +116,12 @@ class Evidence:
 
 
 def _norm_ratios(contributions: Sequence[Contribution]) -> list[float]:
-    return norm_ratios(
-        [Size(voter_of(c.session.name), c.norm, c.announce.c_steps, c.announce.c_tokens) for c in contributions]
-    )
+    """Return the length of each delta, relative to the deltas of the other sites."""
+    sizes = []
+    for contribution in contributions:
+        announce = contribution.announce
+        sizes.append(Size(voter_of(contribution.session.name), contribution.norm, announce.c_steps, announce.c_tokens))
+    return norm_ratios(sizes)
 
 
 class Screening:
@@ -159,7 +166,7 @@ class Screening:
 
     def follow_settings(self) -> None:
         """Readmit all learners if an operator has turned exclusion off."""
-        self._fleet.exclude(self._ctx.fleet.excluded if self._ctx.tuned.exclusion else ())
+        self._fleet.exclude(self._ctx.fleet.excluded if self._ctx.live_config.exclusion else ())
 
     def _evidence_of(self, name: str) -> Evidence:
         if name not in self._evidence:
@@ -220,19 +227,19 @@ class Screening:
     def _reads_a_fair_sample(self, member: Member) -> bool:
         """Return whether a learner reads the same mix of data as the others, so that its deltas should agree.
 
-        A sound site may read another language for a day, or be the first that has a new mix of files.
+        A healthy site may read another language for a day, or be the first that has a new mix of files.
         """
         others = [other for other in self._roster.ready() if other is not member]
         has_other_files = member.data.files and all(other.data.identity != member.data.identity for other in others)
-        return not (member.data.uneven or has_other_files)
+        return not (member.data.may_be_skewed or has_other_files)
 
     def _may_exclude(self) -> bool:
         """Return whether exclusion is on, and the learners that agree have most of the throughput."""
-        if self._ctx.config.locked or not self._ctx.tuned.exclusion:
+        if self._ctx.config.locked or not self._ctx.live_config.exclusion:
             return False
-        training = [m for m in self._roster if m.training]
-        sound = [m for m in training if not self._evidence_of(m.session.name).direction.suspect]
-        return 2 * sum(map(self._roster.throughput, sound)) > sum(map(self._roster.throughput, training))
+        training = [member for member in self._roster if member.training]
+        agreeing = [member for member in training if not self._evidence_of(member.session.name).direction.suspect]
+        return 2 * sum(map(self._roster.throughput, agreeing)) > sum(map(self._roster.throughput, training))
 
     def _announce(self, member: Member, evidence: Evidence, line: SimilarityLine) -> None:
         """Notify the operator and the learner if its fault or its exclusion has changed."""
