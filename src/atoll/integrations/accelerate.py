@@ -1,6 +1,6 @@
 """An Accelerate loop as a learner: `for epoch in run_epochs(accelerator, args)`.
 
-A hook alone would be unsound, because it cannot end the script's loop over epochs when the run ends.
+The script must call `run_epochs` itself, because a hook could not end the script's loop over epochs when the run ends.
 Importing this module wraps `Accelerator.load_state`, because scripts resume before that loop.
 """
 
@@ -123,24 +123,25 @@ class Loop(contextlib.ExitStack):
         self._accelerator = accelerator
         self._learner = learner
         self._loader = copy_with(loader)
-        self._size: Any = None
+        self._batch_size: Any = None
         self._loss: Any = None
         self._has_trained = False
         self.callback(replace_iter(loader, self._batches))
         self.enter_context(patch.object(accelerator, "backward", partial(self._backward, accelerator.backward)))
-        # The run stores the position in the data, and the end of a lease must not end an optimizer step.
+        # Skip no batches on resuming, because the run stores the position in the data.
         self.enter_context(patch.object(accelerator, "skip_first_batches", lambda dataloader, *_, **__: dataloader))
+        # The end of a loop over the loader must not force an optimizer step.
         self.enter_context(patch.dict(accelerator.gradient_state.plugin_kwargs, sync_with_dataloader=False))
 
     def _batches(self) -> Iterator[Any]:
         accumulation = self._accelerator.gradient_accumulation_steps
         for batch in self._learner.batches(self._loader, verify=True, accumulation=accumulation):
-            self._size = batch_size(batch)
+            self._batch_size = batch_size(batch)
             yield batch
             self._report()
 
     def _backward(self, backward: Callable[..., None], loss: Any, **kwargs: Any) -> None:
-        if self._size is None:
+        if self._batch_size is None:
             raise ConfigError(
                 "the script trains on a loader that Atoll does not divide; pass it as run_epochs(..., loader=...), "
                 "loop over it in each epoch, and skip batches only with accelerator.skip_first_batches"
@@ -153,15 +154,16 @@ class Loop(contextlib.ExitStack):
         """Raise ConfigError after an epoch without training, or the run would never end."""
         self._report()  # The script may have left its loop over batches early.
         if not self._has_trained and self._learner.running:
+            # Raising inside this block makes the learner leave the run with the error.
             with self._learner:
                 raise ConfigError("an epoch ended without a call of accelerator.backward; use it, not loss.backward")
         self._has_trained = False
 
     def _report(self) -> None:
         """Report the last batch, if the script has trained on it."""
-        size = self._size
+        size = self._batch_size
         loss = self._loss
-        self._size = None
+        self._batch_size = None
         self._loss = None
         if loss is not None:
             skipped = self._accelerator.sync_gradients and self._accelerator.optimizer_step_was_skipped
@@ -177,8 +179,8 @@ def _load_state(accelerator: Any, input_dir: Any = None, *args: Any, **kwargs: A
         return
     expect_rollbacks(accelerator._optimizers, input_dir or Path(accelerator.project_dir or "", "checkpoints"))
     with mark_checkpoint_on_failure(accelerator.atoll_resumed):
-        _load_any_state(accelerator, input_dir, *args, **kwargs)
+        _original_load_state(accelerator, input_dir, *args, **kwargs)
 
 
-_load_any_state = Accelerator.load_state
+_original_load_state = Accelerator.load_state
 Accelerator.load_state = _load_state

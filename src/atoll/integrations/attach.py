@@ -1,4 +1,7 @@
-"""Decides whether `atoll run` attaches to a trainer."""
+"""Decides whether `atoll run` attaches to a trainer.
+
+A *stage* is one call of `train` or `fit`. If a command has several, `--stage` selects the stage that joins the run.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +18,7 @@ from atoll.common.script_events import StageDone, own_record, report_event
 from atoll.common.script_state import ATTACH, own_folder
 from atoll.errors import ConfigError
 
-HELPERS_DEEP = 3
+CALL_DEPTH_MAX = 3
 """Depth of nested calls down to which a trainer's methods are searched for `atoll.join`."""
 _trained_in: set[int] = set()
 """The PID of this process, once an attached trainer has trained in it. Forks inherit the set."""
@@ -52,7 +55,7 @@ def stages_done() -> int:
 
 
 def early_stage() -> int | None:
-    """Return the number of the next training if it comes before the one that `--stage` selects, and else None."""
+    """Return the number of the next stage if it precedes the stage that `--stage` selects; otherwise None."""
     stage = stages_done() + 1
     selected_stage = int(os.environ.get(ATTACH) or 1)
     return stage if stage < selected_stage else None
@@ -84,11 +87,11 @@ def separate_output_dir(args: Any, name: str) -> None:
 def calls_join(part: Any) -> bool:
     """Return whether a method of this object calls `atoll.join`, as those of AtollCallback do."""
     members = (member for kind in type(part).__mro__ for member in vars(kind).values())
-    return any(_calls_join(member, HELPERS_DEEP) for member in members)
+    return any(_calls_join(member, CALL_DEPTH_MAX) for member in members)
 
 
 def _calls_join(function: Any, depth: int) -> bool:
-    """Search the bytecode of a function, and of the user's functions that it names, down to `depth` calls."""
+    """Return whether a function calls `atoll.join`, directly or through up to `depth` of the user's functions."""
     if inspect.isfunction(function):
         function = inspect.unwrap(function)
     if not inspect.isfunction(function):
@@ -102,15 +105,20 @@ def _calls_join(function: Any, depth: int) -> bool:
             return True
     if depth == 0 or "site-packages" in code.co_filename:
         return False
-    return any(_calls_join(callee, depth - 1) for callee in _named_objects(function))
+    return any(_calls_join(callee, depth - 1) for callee in _possible_callees(function))
 
 
-def _named_objects(function: Any) -> list[Any]:
-    """Return the globals that a function names, and the attributes with such names in those that are modules."""
+def _possible_callees(function: Any) -> list[Any]:
+    """Return the objects that a function may call, judging by the names in its bytecode.
+
+    For `helper()`, that is the global `helper`. For `utils.helper()`, it is an attribute of the global module `utils`.
+    Names that match nothing give None.
+    """
     names = function.__code__.co_names
     named_globals = [function.__globals__.get(name) for name in names]
     modules = filter(inspect.ismodule, named_globals)
-    return named_globals + [vars(module).get(name) for module in modules for name in names]
+    module_attributes = [vars(module).get(name) for module in modules for name in names]
+    return named_globals + module_attributes
 
 
 def calling_trainer(kinds: type | tuple[type, ...]) -> Any:

@@ -14,11 +14,13 @@ from atoll.learner.data.sources import IndexedSource, Slice
 FILE_ROWS = 2**14
 """A source with random access is leased as files of this many rows."""
 ROW_FILES_MAX = 4096
-"""A source that would have more files than this has larger ones instead."""
+"""Limit on the number of files. A larger source gets more than FILE_ROWS rows per file."""
 
 
 class RowFiles(IndexedSource):
-    """A `MapDataset`. If the recipe's seed has shuffled it, another seed makes it another source.
+    """Presents ranges of a `MapDataset`'s rows as files, so that they can be leased.
+
+    The same data, shuffled with a different seed, counts as a different source.
 
     Args:
         rows: The data set.

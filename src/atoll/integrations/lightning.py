@@ -53,7 +53,7 @@ FOLDER_LOGGERS = {"CSVLogger", "TensorBoardLogger"}
 
 
 def _callback_classes() -> list[type]:
-    """Lightning exists under two names, and each Trainer accepts only callbacks of its own package."""
+    """Return the `Callback` class of each installed Lightning package. A Trainer accepts only its package's class."""
     names = [name for name in ("lightning", "pytorch_lightning") if importlib.util.find_spec(name)]
     return [importlib.import_module(name).Callback for name in names or ["lightning"]]
 
@@ -80,9 +80,10 @@ class AtollCallback(*_callback_classes()):  # type: ignore[misc]
         """Number of this call of `fit` if it comes before the one that joins."""
         self._first_epoch = 0
         self._resumed_run: str | None = None
+        """Id of the run that saved the resumed checkpoint; "none" if no run did, and None without a checkpoint."""
         self._patches = contextlib.ExitStack()
         """Closing it undoes all changes to the Trainer."""
-        self._loaders = contextlib.ExitStack()
+        self._loader_patches = contextlib.ExitStack()
         """Closing it undoes only the changes to the Trainer's loaders."""
         self._is_attached = False
         """Whether `atoll run` has added this callback."""
@@ -128,7 +129,8 @@ class AtollCallback(*_callback_classes()):  # type: ignore[misc]
         if trainer.state.fn == "fit" and self._early_stage is None:
             self._resumed_run = checkpoint.get(RUN_MARK, "none")
             check_checkpoint(trainer.ckpt_path, str(self._resumed_run), expected_run(self._arguments))
-            for timer in _timers(trainer):  # With the last job's time, the next one would stop before its first step.
+            # Drop the timers' saved state. With the last job's elapsed time, this job would stop at once.
+            for timer in _timers(trainer):
                 checkpoint.get("callbacks", {}).pop(timer.state_key, None)
 
     def on_train_start(self, trainer: Any, module: Any) -> None:
@@ -137,24 +139,34 @@ class AtollCallback(*_callback_classes()):  # type: ignore[misc]
             return
         # Stochastic weight averaging appends an epoch that recomputes BatchNorm's statistics after the run ends.
         has_swa = bool(_callbacks_of_class(trainer, "StochasticWeightAveraging"))
-        self._epochs_after = trainer.max_epochs - self._max_epochs if has_swa else 0
-        trainer.fit_loop.max_epochs -= self._epochs_after
+        self._epochs_after_run = trainer.max_epochs - self._max_epochs if has_swa else 0
+        trainer.fit_loop.max_epochs -= self._epochs_after_run
         self._join(trainer, module)
-        self._followed = [config for config in trainer.lr_scheduler_configs if has_schedule(config.scheduler)]
-        for config in self._followed:
+        self._check_after_join(trainer)
+        self._followed_schedulers = [
+            config for config in trainer.lr_scheduler_configs if has_schedule(config.scheduler)
+        ]
+        for config in self._followed_schedulers:
             self.learner.follow(config.scheduler, _schedule_length(trainer, config, self._first_epoch))
         self._adapt_recipe(trainer)
-        loop = trainer.fit_loop.epoch_loop
-        loop._num_ready_batches_reached = lambda: loop.batch_progress.is_last_batch
-        wrap(loop, "_should_check_val_fx", lambda check, fetcher: _validates(trainer, check, fetcher))
-        for name in ("_num_ready_batches_reached", "_should_check_val_fx"):
-            self._patches.callback(delattr, loop, name)
-        self._patches.callback(self._loaders.close)
-        # Lightning skips this hook after a checkpoint from the middle of an epoch.
+        self._patch_epoch_loop(trainer)
+        self._patches.callback(self._loader_patches.close)
+        # Call this hook here, because Lightning skips it after a checkpoint from the middle of an epoch.
         self.on_train_epoch_start(trainer, module)
 
+    def _patch_epoch_loop(self, trainer: Any) -> None:
+        """Let the run's epoch, instead of a count of batches, decide when the Trainer ends an epoch and validates."""
+        loop = trainer.fit_loop.epoch_loop
+        loop._num_ready_batches_reached = lambda: loop.batch_progress.is_last_batch
+        wrap(loop, "_should_check_val_fx", lambda check, fetcher: _should_validate(trainer, check, fetcher))
+        for name in ("_num_ready_batches_reached", "_should_check_val_fx"):
+            self._patches.callback(delattr, loop, name)
+
     def _adapt_recipe(self, trainer: Any) -> None:
-        """Divide the accumulation, and log the real learning rates. Schedules have their lengths by now."""
+        """Divide the gradient accumulation among the learners, and make monitors log the real learning rates.
+
+        Call this after the schedules' lengths are computed, because they depend on the script's accumulation.
+        """
         if self._accumulation > 1:
             self._patches.callback(setattr, trainer, "accumulate_grad_batches", self._accumulation)
             trainer.accumulate_grad_batches = divided_accumulation(self._accumulation, self.learner)
@@ -164,23 +176,34 @@ class AtollCallback(*_callback_classes()):  # type: ignore[misc]
             self._patches.callback(delattr, monitor, "_extract_stats")
 
     def _script_length(self, trainer: Any) -> dict[str, float]:
-        """Return the argument of `atoll.join` for the rest of the Trainer's limits; empty if it has none."""
+        """Return the Trainer's remaining `epochs` or `steps` as an argument of `atoll.join`; empty without a limit."""
         epochs = _script_epochs(trainer, self._first_epoch)
         if epochs:
             passes = epochs * self._epoch_passes
             return {"epochs": passes} if passes > 0 else {}
         earlier_steps = 0 if self._resumed_run else trainer.global_step
-        steps = math.ceil((trainer.max_steps - earlier_steps) / len(trainer.optimizers))  # Lightning counts each one's.
+        # Lightning's `global_step` adds up the steps of all optimizers.
+        steps = math.ceil((trainer.max_steps - earlier_steps) / len(trainer.optimizers))
         return {"steps": steps} if steps > 0 else {}
 
     def _join(self, trainer: Any, module: Any) -> None:
         loaders = trainer.fit_loop._combined_loader.flattened
-        batches = max(map(batch_count, loaders))
-        self._epoch_passes = min(1.0, trainer.num_training_batches / batches) if batches else 1.0
-        # A Trainer that has fitted an earlier stage counts on from there.
+        loader_batches = max(map(batch_count, loaders))
+        self._read_loop_settings(trainer, loader_batches)
+        program = self._describe_program(trainer, module, loaders)
+        steps_per_epoch = math.ceil(loader_batches / trainer.accumulate_grad_batches)
+        arguments = {"steps_per_epoch": steps_per_epoch, **self._arguments, "name": self._name}
+        self.learner = program.join(atoll.join, module, trainer.optimizers, **arguments)
+
+    def _read_loop_settings(self, trainer: Any, loader_batches: int) -> None:
+        """Record the length of the Trainer's epochs, its first epoch, and the accumulation that Atoll may divide."""
+        self._epoch_passes = min(1.0, trainer.num_training_batches / loader_batches) if loader_batches else 1.0
+        # After an earlier call of `fit`, the Trainer's epochs do not start at 0.
         self._first_epoch = 0 if self._resumed_run else trainer.current_epoch
         self._accumulation = 1 if _has_own_accumulation(trainer) else trainer.accumulate_grad_batches
-        program = Program(
+
+    def _describe_program(self, trainer: Any, module: Any, loaders: list[Any]) -> Program:
+        return Program(
             length=self._script_length(trainer),
             tokenizer=tokenizer_in(module, trainer.datamodule, *loaders),
             options={
@@ -191,9 +214,9 @@ class AtollCallback(*_callback_classes()):  # type: ignore[misc]
             title=f"Lightning's Trainer of {type(module).__name__}",
             announces=self._is_attached and trainer.is_global_zero,
         )
-        steps_per_epoch = math.ceil(batches / trainer.accumulate_grad_batches)
-        arguments = {"steps_per_epoch": steps_per_epoch, **self._arguments, "name": self._name}
-        self.learner = program.join(atoll.join, module, trainer.optimizers, **arguments)
+
+    def _check_after_join(self, trainer: Any) -> None:
+        """Refuse a checkpoint of another run, and warn about callbacks that average the weights."""
         if self._resumed_run:
             check_checkpoint(trainer.ckpt_path, self._resumed_run, self.learner.settings.run_id)
         if _callbacks_of_class(trainer, "StochasticWeightAveraging", "WeightAveraging"):
@@ -218,7 +241,7 @@ class AtollCallback(*_callback_classes()):  # type: ignore[misc]
         """Stop moving a scheduler that another callback has replaced, as stochastic weight averaging does."""
         if not self._is_running:
             return
-        for config in self._followed:
+        for config in self._followed_schedulers:
             if config not in trainer.lr_scheduler_configs:
                 self.learner._schedules.release(config.scheduler)
 
@@ -231,24 +254,24 @@ class AtollCallback(*_callback_classes()):  # type: ignore[misc]
 
     def _share_data(self, trainer: Any) -> None:
         """Draw the longest loader's batches from the learner, and shuffle any others with its seed."""
-        self._loaders.close()  # The Trainer may have replaced the loaders that were changed last time.
+        self._loader_patches.close()  # The Trainer may have replaced the loaders that were changed last time.
         combined = trainer.fit_loop._combined_loader
         longest = max(combined.flattened, key=batch_count)
         self._batches = RunBatches(self.learner, longest, trainer.accumulate_grad_batches)
-        self._loaders.callback(self._batches.end_pass)
+        self._loader_patches.callback(self._batches.end_pass)
         for index, loader in enumerate(combined.flattened):
             if loader is not longest:
                 seed = self.learner.data_seed + index
-                self._loaders.callback(reorder(loader, seed, trainer.world_size, epoch=trainer.current_epoch))
+                self._loader_patches.callback(reorder(loader, seed, trainer.world_size, epoch=trainer.current_epoch))
         for name in ("flattened", "limits"):
-            self._loaders.callback(setattr, combined, name, getattr(combined, name))
+            self._loader_patches.callback(setattr, combined, name, getattr(combined, name))
         combined.flattened = [self._batches if loader is longest else loader for loader in combined.flattened]
         combined.limits = ENDLESS
         iter(trainer.fit_loop._data_fetcher)  # This makes Lightning drop its iterators over the old loaders.
 
     def on_train_batch_end(self, trainer: Any, module: Any, outputs: Any, batch: Any, index: int) -> None:
         """Report the batch. End the Trainer's epoch when the run's epoch ends, and stop when the run is over."""
-        is_epoch_after_run = self._early_stage is None and self._epochs_after > 0 and not self._is_running
+        is_epoch_after_run = self._early_stage is None and self._epochs_after_run > 0 and not self._is_running
         if self._early_stage is not None or is_epoch_after_run:
             return
         loss = outputs.get("loss") if isinstance(outputs, Mapping) else outputs
@@ -261,8 +284,8 @@ class AtollCallback(*_callback_classes()):  # type: ignore[misc]
         if running:
             next_batch_epoch = trainer.current_epoch + 1 if epoch_ends else trainer.current_epoch
             _postpone_limits(trainer, epochs=next_batch_epoch + 1)
-        elif self._epochs_after and trainer.current_epoch + 1 == self._max_epochs:
-            trainer.fit_loop.max_epochs += self._epochs_after
+        elif self._epochs_after_run and trainer.current_epoch + 1 == self._max_epochs:
+            trainer.fit_loop.max_epochs += self._epochs_after_run
         else:
             trainer.should_stop = True
             trainer.fit_loop.min_epochs = 0
@@ -273,9 +296,10 @@ class AtollCallback(*_callback_classes()):  # type: ignore[misc]
         self._batches.end_pass()
         if not module.automatic_optimization:
             return
-        # Lightning steps such schedulers before this hook, when it did not yet know that the epoch ends.
+        # Step the per-epoch schedulers that do not follow the run. Lightning would do so before this hook, but the
+        # batch was not yet marked as the epoch's last.
         for config in trainer.lr_scheduler_configs:
-            if config not in self._followed and config.interval == "epoch" and not config.reduce_on_plateau:
+            if config not in self._followed_schedulers and config.interval == "epoch" and not config.reduce_on_plateau:
                 module.lr_scheduler_step(config.scheduler, None)
 
     def on_train_end(self, trainer: Any, module: Any) -> None:
@@ -353,7 +377,11 @@ def _separate_outputs(trainer: Any, name: str) -> None:
 
 
 def _watch_for_hidden_checkpoint(trainer: Any, callback: Any) -> None:
-    """Notice if `ckpt_path="last"` would have resumed from the script's folder, which the learner's own replaces."""
+    """Detect a checkpoint that `ckpt_path="last"` misses because of Atoll.
+
+    Atoll points the callback to the learner's own folder, which hides checkpoints in the script's original folder. A
+    learner that should have resumed such a checkpoint must not start the run from random weights.
+    """
     if not _is_a(callback, "ModelCheckpoint"):
         return
     hidden = max(callback._find_last_checkpoints(trainer), default=None)
@@ -362,6 +390,7 @@ def _watch_for_hidden_checkpoint(trainer: Any, callback: Any) -> None:
 
 
 def _select_checkpoint(hidden: str, select: Callable[..., Any], stage: str, wanted: Any, **kwargs: Any) -> Any:
+    """Call Lightning's `select`. If it finds no "last" checkpoint, record that the weights in `hidden` are missing."""
     found = select(stage, wanted, **kwargs)
     if stage == "fit" and wanted == "last" and found is None:
         declare_missing_weights(hidden, "load it as the model, and turn off resuming or move it")
@@ -427,14 +456,17 @@ def _schedule_length(trainer: Any, config: Any, first_epoch: int) -> int | None:
 
 
 def _postpone_limits(trainer: Any, epochs: int) -> None:
-    """Keep the Trainer's own limits ahead of it. They stay close to the script's values, which modules may read."""
+    """Raise `max_epochs` and `max_steps` just enough that the Trainer does not stop before the run does.
+
+    The limits are not simply removed, because modules may read them.
+    """
     if trainer.max_epochs != -1:
         trainer.fit_loop.max_epochs = max(trainer.max_epochs, epochs)
     if trainer.max_steps != -1:
         trainer.fit_loop.epoch_loop.max_steps = max(trainer.max_steps, trainer.global_step + 1)
 
 
-def _validates(trainer: Any, check: Callable[[Any], bool], fetcher: Any) -> bool:
+def _should_validate(trainer: Any, check: Callable[[Any], bool], fetcher: Any) -> bool:
     """Return whether to validate after this batch: at the end of the run's epoch, and at `val_check_interval`."""
     loop = trainer.fit_loop.epoch_loop
     interval = trainer.val_check_interval

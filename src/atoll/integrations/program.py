@@ -34,13 +34,13 @@ INNER_TOKENIZERS = ("tokenizer", "_tokenizer", "_tokenizer_model", "model")
 
 @dataclass(frozen=True, kw_only=True)
 class Program:
-    """Where a training program keeps the things that Atoll needs."""
+    """The properties of a training program that Atoll needs in order to join a run."""
 
     length: Mapping[str, float]
     """Its `steps` or its `epochs`; empty if it has neither."""
     tokenizer: Any = None
     settings: Mapping[str, object] = field(default_factory=dict)
-    """Its settings that change what the weights mean, by their usual names. `atoll.join` adds Hugging Face's."""
+    """Settings that change what the weights mean, by name. `atoll.join` adds a Hugging Face model's settings itself."""
     options: Mapping[str, Any] = field(default_factory=dict)
     """Fields of `JoinOptions` that follow from its settings."""
     title: str = "the training program"
@@ -53,7 +53,7 @@ class Program:
     def join(self, join: Callable[..., Any], *model: Any, **given: Any) -> Any:
         """Return `join(*model, **given)`, with the program's length and options unless they are given."""
         arguments = dict(given)
-        arguments["options"] = self._complete(given.get("options", DEFAULTS))
+        arguments["options"] = self._complete_options(given.get("options", DEFAULTS))
         if not any(given.get(unit) for unit in ("epochs", "steps", "tokens")):
             arguments.update(self.length)
         joined = join(*model, **arguments)
@@ -62,7 +62,7 @@ class Program:
             note(f"attached to {self.title}; each learner saves to its own folder{example}", GREETING)
         return joined
 
-    def _complete(self, options: JoinOptions) -> JoinOptions:
+    def _complete_options(self, options: JoinOptions) -> JoinOptions:
         """Add the program's options where the user has left the default, and everything that sites must agree on."""
         unset = {key: value for key, value in self.options.items() if getattr(options, key) == getattr(DEFAULTS, key)}
         settings: dict[str, object] = {}
@@ -154,7 +154,7 @@ def expected_run(given: Mapping[str, Any]) -> str:
 
 
 def checkpoint_folder(folder: str, name: str) -> str:
-    """Return the folder for a program that resumes any checkpoint in it. Each learner and each run needs its own."""
+    """Return a subfolder for this learner and this run, for programs that resume any checkpoint in their folder."""
     return os.path.join(own_folder(folder, name), expected_run({}))
 
 
@@ -164,7 +164,7 @@ def own_name(text: str, name: str) -> str:
 
 
 def name_tracker_runs(name: str) -> None:
-    """Keep learners from logging to the one run of Weights & Biases that the environment names."""
+    """Add the learner's name to the Weights & Biases run in the environment, so that each learner logs separately."""
     for variable in ("WANDB_RUN_ID", "WANDB_NAME"):
         if os.environ.get(variable):
             os.environ[variable] = own_name(os.environ[variable], name)

@@ -27,19 +27,22 @@ class ReferenceModel:
         self._precomputed = getattr(trainer.args, "precompute_ref_log_probs", False)
         self._trained = {name: tensor for name, tensor in _parameters(trainer.model).items() if tensor.requires_grad}
         self._copies = _copies(trainer, self._trained)
-        self._before = _sample(self._trained.values()) if self._copies or self._precomputed else []
-        # A reference that the script chose to be another model stays as it is.
-        self._is_copy = _sample(self._copies.values()) == self._before if self._copies else self._precomputed
+        self._sample_before_join = _sample(self._trained.values()) if self._copies or self._precomputed else []
+        self._is_copy = (
+            _sample(self._copies.values()) == self._sample_before_join if self._copies else self._precomputed
+        )
+        """Whether the reference equals the script's model. If the script chose another model, that model stays."""
 
     def update(self, learner: Any) -> None:
         """Give the reference the run's starting weights: from their file, or from the model before any training."""
         file = Path(self._args.output_dir).parent / f"reference-{learner.settings.run_id}.safetensors"
         if self._copies and file.exists():
             self._load(load_file(file))
-        elif self._is_copy and not learner.progress and _sample(self._trained.values()) != self._before:
-            self._replace(file)
+        elif self._is_copy and not learner.progress and _sample(self._trained.values()) != self._sample_before_join:
+            self._replace_reference(file)
 
-    def _replace(self, file: Path) -> None:
+    def _replace_reference(self, file: Path) -> None:
+        """Copy the model's weights into the reference, and save them to `file`. Only warn if that is impossible."""
         is_sharded = any(_local(tensor) is not tensor for tensor in self._trained.values())
         if self._precomputed or is_sharded:
             note_waste(f"the run starts from other weights than the script, so the reference is stale; {REMEDY}")

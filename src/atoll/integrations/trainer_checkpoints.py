@@ -18,34 +18,43 @@ _log = logging.getLogger("atoll")
 CHECKPOINTS = "checkpoint-[0-9]*"
 
 
-def choose_checkpoint(wanted: str | Path | bool | None, folder: Path, run: str) -> str | None:
+def choose_checkpoint(resume_from: str | Path | bool | None, folder: Path, run: str) -> str | None:
     """Return the checkpoint to resume, if any.
 
     Args:
-        wanted: The script's `resume_from_checkpoint`. Even None may resume, because the script may have searched its
-            usual folder instead of the learner's.
+        resume_from: The script's `resume_from_checkpoint`: a path, or True for the newest checkpoint. None may resume
+            too, because the script may have searched its usual folder instead of the learner's folder.
         folder: The learner's own output folder.
         run: The id of the run; empty if it is not known yet.
 
     Raises:
-        ConfigError: `wanted` is outside the learner's folder, and from another run.
+        ConfigError: `resume_from` is outside the learner's folder, and from another run.
     """
-    if wanted and not isinstance(wanted, bool) and _is_explicit_choice(Path(wanted), folder, run):
-        check_checkpoint(wanted, run_of(wanted), run)
-        if not has_failed(wanted):
-            return str(wanted)
-        declare_missing_weights(wanted, "repair it")
-    plain_checkpoint = max(folder.parent.glob(CHECKPOINTS), key=_saved_ns, default=None)
-    if wanted is True and plain_checkpoint is not None:  # Without Atoll, the Trainer would continue from it.
-        declare_missing_weights(plain_checkpoint, "load it as the model, and turn off resuming or move it")
+    named_path = None if isinstance(resume_from, bool) else resume_from
+    if named_path and _is_explicit_choice(Path(named_path), folder, run):
+        check_checkpoint(named_path, run_of(named_path), run)
+        if not has_failed(named_path):
+            return str(named_path)
+        declare_missing_weights(named_path, "repair it")
+    script_checkpoint = max(folder.parent.glob(CHECKPOINTS), key=_saved_ns, default=None)
+    if resume_from is True and script_checkpoint is not None:  # Without Atoll, the Trainer would continue from it.
+        declare_missing_weights(script_checkpoint, "load it as the model, and turn off resuming or move it")
+    return _newest_own_checkpoint(folder, run, is_requested=bool(resume_from))
+
+
+def _newest_own_checkpoint(folder: Path, run: str, *, is_requested: bool) -> str | None:
+    """Return this run's newest complete checkpoint in the learner's folder, if any.
+
+    While the run's id is unknown, any checkpoint qualifies, but only if the script has requested to resume.
+    """
     newest_first = sorted(folder.glob(CHECKPOINTS), key=_saved_ns, reverse=True)
     if run:
         candidates = [checkpoint for checkpoint in newest_first if run_of(checkpoint) == run]
     else:
-        candidates = newest_first if wanted else []
-    if wanted and newest_first and not candidates:
+        candidates = newest_first if is_requested else []
+    if is_requested and newest_first and not candidates:
         _log.warning("the checkpoints in %s are from another run, so none is resumed", folder)
-    return next((str(checkpoint) for checkpoint in candidates if _is_whole(checkpoint)), None)
+    return next((str(checkpoint) for checkpoint in candidates if _is_complete(checkpoint)), None)
 
 
 def run_of(checkpoint: str | Path) -> str:
@@ -59,26 +68,30 @@ def run_of(checkpoint: str | Path) -> str:
 def set_aside_broken_checkpoints(folder: Path) -> None:
     """Move half-written checkpoints aside, so that the learner resumes from a whole one."""
     aside = folder / "incomplete"
-    while (newest := get_last_checkpoint(folder)) and not _is_whole(Path(newest)):
+    while (newest := get_last_checkpoint(folder)) and not _is_complete(Path(newest)):
         shutil.rmtree(aside, ignore_errors=True)
         Path(newest).rename(aside)
         _log.warning("%s was not written completely, so it was moved to %s", newest, aside)
 
 
 def _is_explicit_choice(checkpoint: Path, folder: Path, run: str) -> bool:
-    """Return False for an earlier run's checkpoint in the learner's folder, which the script has merely found there."""
+    """Return whether to treat a path as the user's choice.
+
+    That holds for any path except an earlier run's checkpoint in the learner's folder, which the script has merely
+    found by searching there.
+    """
     return run_of(checkpoint) == run or checkpoint.resolve().parent != folder.resolve()
 
 
 def _saved_ns(checkpoint: Path) -> int:
-    """Return when a checkpoint was saved. Its step number cannot tell, because a fresh optimizer starts over."""
+    """Return when a checkpoint was saved. Step numbers do not show the order: they restart with a fresh optimizer."""
     mark = checkpoint / RUN_MARK
     last_written = mark if mark.exists() else checkpoint
     return last_written.stat().st_mtime_ns
 
 
-def _is_whole(checkpoint: Path) -> bool:
-    """Return whether the Trainer's state, which it writes last, exists, and no file is cut off."""
+def _is_complete(checkpoint: Path) -> bool:
+    """Return whether a checkpoint has trainer_state.json, which is written last, and none of its files is cut off."""
     try:
         json.loads((checkpoint / "trainer_state.json").read_bytes())
         for file in checkpoint.glob("*.safetensors"):

@@ -67,7 +67,10 @@ def one_writer(folder: Path | None) -> Iterator[None]:
 
 
 def may_thaw(model: Any, callbacks: Iterable[Any]) -> bool:
-    """Guess whether the script will unfreeze parameters. With an adapter, a wrong yes would exchange the base model."""
+    """Guess whether the script will unfreeze parameters.
+
+    With a PEFT adapter the answer is always False, because a wrong guess would exchange the whole base model.
+    """
     return any(map(thaws_layers, [*callbacks, model])) and not has_peft_adapter(model)
 
 
@@ -122,7 +125,10 @@ def mark_failure(checkpoint: Any, learner: Any, error: BaseException) -> None:
 
 
 def _is_lost_peer(error: BaseException | None) -> bool:
-    """Return whether a collective has failed. If a checkpoint has ended another rank, that rank marks it."""
+    """Return whether the error comes from a collective that has lost another rank.
+
+    If the checkpoint has caused that rank's failure, that rank marks the checkpoint itself.
+    """
     if error is None:
         return False
     is_gloo = "gloo/transport" in str(error)  # Gloo raises a plain RuntimeError.
@@ -152,6 +158,7 @@ def resumable(checkpoint: Any) -> Any:
     """Return the checkpoint if all ranks have found it and none has failed with it, or else None. Call on all ranks."""
     name_hash = zlib.crc32(os.fsencode(Path(checkpoint or "").name))
     failed_here = bool(checkpoint) and has_failed(checkpoint)
+    # One reduction finds both the highest and the lowest hash, because max(-x) = -min(x).
     failed, highest_hash, negated_lowest_hash = highest(failed_here, name_hash, -name_hash)
     is_same_on_all_ranks = highest_hash == -negated_lowest_hash
     if not checkpoint or (is_same_on_all_ranks and not failed):
@@ -242,7 +249,10 @@ def _has_arrays(row: Any) -> bool:
 
 
 def _size_of_fields(fields: list[Any]) -> int | Tensor:
-    """Measure the first field that can be measured. A matrix of integers holds tokens."""
+    """Return the batch size from the first mapping or array among `fields`, or else from the first list.
+
+    A matrix of integers is assumed to hold tokens, so all its entries count.
+    """
     for field in fields:
         if isinstance(field, Mapping):
             return batch_size(field)

@@ -76,13 +76,13 @@ class AtollCallback(TrainerCallback):  # type: ignore[misc]
         self._arguments = {"address": address, **join_arguments}
         self._trainer: Any = None
         self._resumed: str | None = None
-        self._over = False
+        self._is_run_over = False
         self._scheduler_given = False
-        self._steps = 0
+        self._run_steps = 0
         """Steps that one learner would need for the whole run."""
         self._epoch = 0
         """The run's epoch when the Trainer's current one began."""
-        self._unreported: list[tuple[int | Tensor, Tensor]] = []
+        self._unreported_batches: list[tuple[int | Tensor, Tensor]] = []
         """Size and loss of each batch since the last step."""
         self._metrics: dict[str, Any] = {}
         self._is_attached = False
@@ -120,12 +120,12 @@ class AtollCallback(TrainerCallback):  # type: ignore[misc]
         load(checkpoint)
 
     def _save_model(self, save: Callable[..., Any], output_dir: Any = None, *args: Any, **kwargs: Any) -> None:
-        """Let learners take turns in a folder that the script names itself, and show where the final model is."""
+        """Save the model, and log where the final model is. A folder that learners share is locked meanwhile."""
         settings = self._trainer.args
         is_shared = output_dir is not None and not Path(output_dir).is_relative_to(settings.output_dir)
         with one_writer(Path(output_dir) if is_shared and settings.should_save else None):
             save(output_dir, *args, **kwargs)
-        is_final = self._over and not self._trainer.is_in_train
+        is_final = self._is_run_over and not self._trainer.is_in_train
         if is_final and self._is_attached and settings.should_save:
             which = "its best checkpoint" if settings.load_best_model_at_end else "the merged model"
             _log.warning("saved %s to %s", which, output_dir or settings.output_dir)
@@ -168,11 +168,14 @@ class AtollCallback(TrainerCallback):  # type: ignore[misc]
         return get(self._batches, *args, **kwargs)
 
     def _training_step(self, step: Callable[..., Any], model: Any, inputs: Any, *args: Any, **kwargs: Any) -> Any:
-        """Record a batch. The Trainer scales its losses, so that those of one step add up to their mean."""
+        """Train on a batch, and record its size and loss.
+
+        The losses are scaled, so their sum is the step's mean loss.
+        """
         size = batch_size(inputs)  # This comes first, because a subclass may remove items from the batch.
         labels = inputs.get("labels") if isinstance(inputs, Mapping) else None
         loss = step(model, inputs, *args, **kwargs)
-        self._unreported.append((size, _zero_without_targets(loss.detach(), labels)))
+        self._unreported_batches.append((size, _zero_without_targets(loss.detach(), labels)))
         return loss
 
     def on_train_begin(
@@ -181,7 +184,7 @@ class AtollCallback(TrainerCallback):  # type: ignore[misc]
         """Join the run. The model then holds the run's parameters."""
         if self._trainer is None:
             raise ConfigError(f"AtollCallback was added too late; {PASS_IT}")
-        if self._over:
+        if self._is_run_over:
             _log.warning("the run is over, so this second call of train() trains nothing; start a new run to train on")
             control.should_training_stop = True
             return
@@ -189,12 +192,12 @@ class AtollCallback(TrainerCallback):  # type: ignore[misc]
         epoch_steps = math.ceil(batch_count(loader) / self._accumulation)
         learner = self._join(args, objects["model"], objects["optimizer"], epoch_steps)
         self._batches = RunBatches(learner, loader, args.gradient_accumulation_steps)
-        self._unreported = []
-        self._steps = learner.length.steps or math.ceil(learner.length.epochs * epoch_steps) or state.max_steps
+        self._unreported_batches = []
+        self._run_steps = learner.length.steps or math.ceil(learner.length.epochs * epoch_steps) or state.max_steps
         self._follow_schedule(script_steps=state.max_steps)
-        state.num_train_epochs = math.ceil(self._steps / (epoch_steps or self._steps))
-        state.compute_steps(args, self._steps)
-        self._position: int = round(self._steps * learner.progress)
+        state.num_train_epochs = math.ceil(self._run_steps / (epoch_steps or self._run_steps))
+        state.compute_steps(args, self._run_steps)
+        self._position: int = round(self._run_steps * learner.progress)
         """The step at which one learner would be, at the run's progress."""
         self._show_progress(state)
 
@@ -202,7 +205,8 @@ class AtollCallback(TrainerCallback):  # type: ignore[misc]
         if self.learner is not None:  # The Trainer starts again, for example with a smaller batch.
             self.learner.close()
         reference = ReferenceModel(self._trainer)
-        # GRPO and its kin derive their groups from the accumulation, and DeepSpeed's engine has its own copy of it.
+        # The accumulation must stay as it is for trainers like GRPO, which derive their groups from it, and for
+        # DeepSpeed, whose engine has its own copy of the setting.
         can_divide = not _generates_text(args) and not self._trainer.is_deepspeed_enabled
         program = Program(
             length={"steps": args.max_steps} if args.max_steps > 0 else {"epochs": args.num_train_epochs},
@@ -239,20 +243,21 @@ class AtollCallback(TrainerCallback):  # type: ignore[misc]
     def _follow_schedule(self, script_steps: int) -> None:
         """Make the scheduler follow the run.
 
-        The Trainer's own is created again for the run's length. One from `optimizers=` or DeepSpeed is stretched.
+        A scheduler that the Trainer has created is created again for the run's length. A scheduler from `optimizers=`
+        or DeepSpeed is stretched over the run instead.
         """
         trainer = self._trainer
-        in_engine = getattr(trainer.deepspeed, "lr_scheduler", None)
-        if not has_schedule(in_engine or trainer.lr_scheduler):
+        deepspeed_scheduler = getattr(trainer.deepspeed, "lr_scheduler", None)
+        if not has_schedule(deepspeed_scheduler or trainer.lr_scheduler):
             return
-        is_given = self._scheduler_given or in_engine is not None
+        is_given = self._scheduler_given or deepspeed_scheduler is not None
         if not is_given:
             for group in trainer.optimizer.param_groups:
                 group["lr"] = group.get("initial_lr", group["lr"])
             trainer.lr_scheduler = None
-            trainer.create_scheduler(num_training_steps=self._steps)
+            trainer.create_scheduler(num_training_steps=self._run_steps)
             trainer.callback_handler.lr_scheduler = trainer.lr_scheduler
-        total = script_steps if is_given else self._steps
+        total = script_steps if is_given else self._run_steps
         self.learner.follow(trainer.lr_scheduler, getattr(trainer.lr_scheduler, "total_steps", total))
 
     def on_epoch_begin(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any) -> None:
@@ -263,18 +268,18 @@ class AtollCallback(TrainerCallback):  # type: ignore[misc]
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **objects: Any
     ) -> None:
         """Report the step. End the Trainer's epoch when the run's epoch ends, and stop when the run is over."""
-        sizes, losses = zip(*self._unreported, strict=True)
+        sizes, losses = zip(*self._unreported_batches, strict=True)
         loss = self._trainer.accelerator.reduce(sum(losses), "mean")
         skipped = getattr(objects["optimizer"], "step_was_skipped", False)
         running = self.learner.step(sum(sizes), loss, skipped, metrics=self._metrics)
-        self._over = not running
-        self._unreported = []
+        self._is_run_over = not running
+        self._unreported_batches = []
         self._metrics = {}
         self._show_progress(state)
         if self.learner.length.epochs:
             self._schedule_by_progress(args, state, control)
         control.should_epoch_stop |= self.learner.epoch != self._epoch
-        if self._over:
+        if self._is_run_over:
             control.should_training_stop = True
             control.should_evaluate |= args.eval_strategy == "steps"
             control.should_save |= args.save_strategy == "steps"
@@ -282,9 +287,10 @@ class AtollCallback(TrainerCallback):  # type: ignore[misc]
     def _schedule_by_progress(self, args: TrainingArguments, state: TrainerState, control: TrainerControl) -> None:
         """Evaluate and save as often per epoch as the script would alone. The Trainer counts only its own steps."""
         before = self._position
-        self._position = round(self._steps * self.learner.progress)
+        self._position = round(self._run_steps * self.learner.progress)
 
         def is_due(every: int, requested: bool, delay: float = 0) -> bool:
+            # The Trainer requests only at multiples of `every`, so any other request comes from a callback.
             by_a_callback = requested and state.global_step % every != 0
             has_passed_multiple = self._position // every > before // every
             return by_a_callback or (has_passed_multiple and self._position >= delay)
@@ -295,9 +301,13 @@ class AtollCallback(TrainerCallback):  # type: ignore[misc]
             control.should_save = is_due(state.save_steps, control.should_save)
 
     def _show_progress(self, state: TrainerState) -> None:
-        """Show the Trainer the run's epoch and end. It must not reach `max_steps` by itself."""
-        remaining = max(2, math.ceil(self._steps * (1 - self.learner.progress)))
-        state.max_steps = state.global_step + (0 if self._over else remaining)
+        """Update the Trainer's epoch, `max_steps` and progress bar from the run's progress.
+
+        Until the run is over, `max_steps` stays at least two steps ahead, so that the next step does not stop the
+        Trainer.
+        """
+        remaining = max(2, math.ceil(self._run_steps * (1 - self.learner.progress)))
+        state.max_steps = state.global_step + (0 if self._is_run_over else remaining)
         state.epoch = round(self.learner.passes, 6)
         for callback in self._trainer.callback_handler.callbacks:
             bar = getattr(callback, "training_bar", None)
@@ -312,7 +322,7 @@ class AtollCallback(TrainerCallback):  # type: ignore[misc]
         logs: dict[str, float] | None = None,
         **_: Any,
     ) -> None:
-        """Keep metrics for the next step, and correct one that the Trainer computes from the script's length."""
+        """Keep metrics for the next step, and correct the samples per second, which assume the script's own length."""
         self._metrics |= {name: value for name, value in (logs or {}).items() if name in LOGGED}
         if logs and "train_samples_per_second" in logs:
             step_rows = args.train_batch_size * args.gradient_accumulation_steps * args.world_size
@@ -353,6 +363,7 @@ def attach(trainer: Any) -> None:
             callbacks = trainer.callback_handler.callbacks
             callbacks.insert(1, callbacks.pop())
             callback._take_over(trainer)
+            # Call again, now through the wrappers that `_take_over` has just installed.
             return trainer.train(*args, **kwargs)
         try:
             result = inner(*args, **kwargs)

@@ -54,6 +54,7 @@ class Counter(nn.Module):  # type: ignore[misc]
         self.embed = nn.Embedding(VOCABULARY, WIDTH)
         self.layers = nn.Sequential(nn.Linear(WIDTH, WIDTH), nn.Tanh(), nn.Linear(WIDTH, VOCABULARY))
         self.factor = 1.0
+        """Factor on the loss. Setting it to infinity simulates an overflow."""
 
     def forward(self, inputs: Tensor) -> dict[str, Tensor]:
         logits = self.layers(self.embed(inputs)).float()

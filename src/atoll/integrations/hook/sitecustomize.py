@@ -26,6 +26,7 @@ class AfterImport:
     def __init__(self, patches):
         self._patches = patches
         self._finding = set()
+        """Modules that are being looked up. That lookup calls this finder again, which must then pass."""
 
     def find_spec(self, name, path=None, target=None):
         if name not in self._patches or name in self._finding:
@@ -60,7 +61,7 @@ class Loader:
 
 
 def after_call(owner, name, then):
-    """Let each call of a function be followed by one of `then`, with the same positional arguments."""
+    """Patch `owner.name`, so that `then` runs after each call, with the same positional arguments."""
     import functools
 
     inner = getattr(owner, name)
@@ -100,14 +101,18 @@ def attach(trainer, *_):
 
 
 def attach_torchtitan(module):
-    """Attach once the Trainer is imported. Old releases lack its module, and get their error at once."""
+    """Attach when `torchtitan.trainer` is imported.
+
+    Old releases lack that module. For them, this attaches when `torchtitan` is imported, which reports the release as
+    unsupported.
+    """
     from importlib.util import find_spec
 
     if os.environ.get(ATTACH) and (module.__name__ == "torchtitan.trainer" or not find_spec("torchtitan.trainer")):
         integration("torchtitan").attach()
 
 
-def attaching(name):
+def make_attach_patch(name):
     """Return a patch that calls the `attach` of an integration, unless `atoll run` has --no-attach."""
 
     def patch(_):
@@ -224,7 +229,7 @@ def watch_keras(module):
     after_call(module.BaseOptimizer, "__init__", lambda *_: advise(text))
 
 
-def run_the_users_own():
+def import_user_sitecustomize():
     """Import the sitecustomize that this one hides, and leave sys.path as it would be without Atoll."""
     here = os.path.dirname(os.path.abspath(__file__))
     ours = sys.modules.pop(__name__)
@@ -244,8 +249,8 @@ PATCHES = {
     "transformers.trainer_utils": find_own_checkpoints,
     "torchtitan": attach_torchtitan,
     "torchtitan.trainer": attach_torchtitan,
-    "megatron.training.training": attaching("megatron"),
-    "maxtext.utils.train_utils": attaching("maxtext"),
+    "megatron.training.training": make_attach_patch("megatron"),
+    "maxtext.utils.train_utils": make_attach_patch("maxtext"),
     "accelerate.commands.launch": separate_ports,
     "torch.optim.optimizer": watch_torch,
     "optax": watch_optax,
@@ -254,4 +259,4 @@ PATCHES = {
 
 if __name__ == "sitecustomize":
     sys.meta_path.insert(0, AfterImport(PATCHES))
-    run_the_users_own()
+    import_user_sitecustomize()

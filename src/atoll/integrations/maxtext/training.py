@@ -50,14 +50,19 @@ SETTINGS = """
     original_max_position_embeddings beta_fast beta_slow rope_truncate partial_rotary_factor nope_layer_interval
     temperature_tuning
 """
+"""Settings that change what the weights mean, and so must be equal at all sites."""
 UNTESTED = """
     enable_diloco elastic_enabled enable_single_controller colocated_python_data_input using_pipeline_parallelism
     parameter_memory_host_offload optimizer_memory_host_offload enable_emergency_checkpoint enable_rampup_batch_size
     enable_multi_tier_checkpointing skip_step_on_spikes trainable_parameters_mask compiled_trainstep_file use_sft
     use_dpo use_multimodal load_full_state_path grain_use_elastic_iterator retry_dropless_first_steps
 """
+"""Modes that Atoll refuses, because they are not tested with it."""
 LOOP = ("jax_device_state", "python_vars", "immutable_data")
-"""The dictionaries in which `train_loop` keeps its state. Its module is `__main__`, so no function there is wrapped."""
+"""Local dictionaries in which `train_loop` keeps its state.
+
+Atoll changes these dictionaries instead of wrapping the loop's functions, because their module runs as `__main__`.
+"""
 
 
 def patch_training() -> None:
@@ -66,6 +71,7 @@ def patch_training() -> None:
 
 
 def _untested_modes(config: Any) -> dict[str, object]:
+    """Return the name of each unsupported mode, with a value that is true if the mode is turned on."""
     kind = plain_value(config.dataset_type)
     files = plain_value(config.grain_file_type)
     optimizer = plain_value(config.opt_type)
@@ -113,7 +119,7 @@ def _create_optimizer(config: Any, create: Callable[..., Any], /, *args: Any, **
 
 
 def _declare_weights(config: Any) -> None:
-    """Call this while `checkpoint_dir` is the folder from which MaxText would continue without Atoll."""
+    """Record where the initial weights come from. Call this before `_separate_outputs` changes `checkpoint_dir`."""
     if config.load_parameters_path:  # MaxText itself fails if it is missing.
         declare_loaded_weights(config.load_parameters_path)
         return
@@ -189,6 +195,10 @@ class MaxTextLoop:
             raise
 
     def _step(self, train_step: Callable[..., Any], state: Any, *batch: Any) -> tuple[Any, Any]:
+        """Train one step and exchange work.
+
+        Then allow one more iteration if the run goes on or needs a last evaluation.
+        """
         if not self._learner.running:  # This is the extra iteration that evaluates the final model.
             return state, {group: dict(values) for group, values in self._metrics.items()}
         self._reset_after_rollback(state)
@@ -258,6 +268,7 @@ def _params_of(state: Any) -> Any:
 
 
 def _control_of(state: Any) -> Any:
+    """Return the variables of `Control`, which is the last entry in the optimizer's chain of states."""
     chain = state["optimizer"]["opt_state"]
     return chain[max(chain)]
 
@@ -270,6 +281,9 @@ def _decay_mask(config: Any, params: Any) -> Any:
 
 
 def _assign(target: Any, values: Any) -> None:
-    """Change variables in place. The loop keeps references to its first ones, which must not pin a second model."""
+    """Copy values into the existing variables.
+
+    The loop keeps references to its original variables, so replacing them would keep a second model in memory.
+    """
     for (_, variable), (_, new) in zip(nnx.to_flat_state(target), nnx.to_flat_state(values), strict=True):
         variable.set_value(new.get_value())

@@ -30,7 +30,10 @@ from atoll.learner.pytorch.parallel.parallelism import Place
 FILE_TOKENS = 2**27
 SMALL_FILE_TOKENS = 2**11
 SMALL_FILES_MAX = 64
-"""A small data set has smaller files, because sites with different sequence lengths cannot share one."""
+"""A small data set is still cut into up to this many files, of about SMALL_FILE_TOKENS tokens or more.
+
+It needs several files, because sites with different sequence lengths cannot divide a single file.
+"""
 WIDTH = 8
 """Files that a reader reads at once."""
 
@@ -65,6 +68,7 @@ class TokenFiles(IndexedSource):
 
     def read(self, file: int, indices: np.ndarray) -> Iterable[Any]:
         dataset, samples = self._files[file]
+        # Shuffle within the file. The seed is constant, so that all sites get the same order.
         rows = rows_at(0, len(samples), len(samples), "")[indices].tolist()
         # Samples are loaded only when they are used, because each has an attention mask of its length squared.
         return (partial(_load_sample, dataset, samples[row]) for row in rows)
@@ -75,7 +79,10 @@ class TokenFiles(IndexedSource):
 
 
 def _load_sample(dataset: Any, index: int) -> Any:
-    """Raise DataError for a damaged data set. Each stretch has documents from all over it, so none can be skipped."""
+    """Return one sample. Raises DataError if the data set is damaged.
+
+    Skipping the leased file would not help, because each such file has documents from all over the data set.
+    """
     try:
         return dataset[index]
     except (OSError, ValueError, IndexError) as error:
@@ -111,9 +118,9 @@ class Blend:
         """Return the samples of the blend, given those of each source."""
         sources = [inputs(index) for index in range(len(self.sources))]
         weights = [source.weight for source in self.sources]
-        chance = random.Random(seed)
+        rng = random.Random(seed)
         while True:
-            [source] = chance.choices(sources, weights)
+            [source] = rng.choices(sources, weights)
             load_sample = next(source)
             yield load_sample()
 
@@ -130,8 +137,8 @@ def endless_loader(build: Callable[[Any, int], Any], dataset: Any, consumed_samp
 def shared_loader(dataset: Any, config: Any, place: Place) -> LoaderFiles:
     """Return the `Files` of a training set that was built for one epoch. Raises ConfigError."""
     blend = Blend(dataset)
-    own = build_pretraining_data_loader(dataset, 0)
-    options = {name: getattr(own, name) for name in ("num_workers", "pin_memory", "worker_init_fn")}
+    megatron_loader = build_pretraining_data_loader(dataset, 0)
+    options = {name: getattr(megatron_loader, name) for name in ("num_workers", "pin_memory", "worker_init_fn")}
     loader = DataLoader(ChainDataset([]), config.train.micro_batch_size, **options)
     files = LoaderFiles([loader, blend], blend, place.rank, place.ranks)
     if not can_lease(files):

@@ -51,12 +51,14 @@ LAYER_SETTINGS = """
     moe_router_topk moe_router_num_groups moe_router_group_topk moe_router_pre_softmax moe_router_topk_scaling_factor
     moe_router_score_function moe_apply_probs_on_input moe_mlp_glu_interleave_size
 """
+"""These and MODEL_SETTINGS change what the weights mean, and so must be equal at all sites."""
 UNTESTED = """
     use_precision_aware_optimizer fp8_param_gather fp4_param_gather use_megatron_fsdp use_torch_fsdp2 qk_clip
     optimizer_cpu_offload optimizer_cuda_graph use_layer_wise_distributed_optimizer embedding_min_norm rampup_batch_size
     overlap_param_gather_with_optimizer_step step_batch_size_schedule phase_transition_iterations iterations_to_skip
     train_full_dataset moe_use_upcycling dynamic_context_parallel sequence_packing_scheduler non_persistent_ckpt_type
 """
+"""Modes that Atoll refuses, because they are not tested with it."""
 
 
 def patch_pretrain() -> None:
@@ -76,6 +78,7 @@ def patch_pretrain() -> None:
 
 
 def _untested_modes(config: Any, arguments: dict[str, Any]) -> dict[str, object]:
+    """Return the name of each unsupported mode, with a value that is true if the mode is turned on."""
     args = get_args()
     layers = config.model.transformer
     optimizer = config.optimizer
@@ -96,18 +99,20 @@ def _untested_modes(config: Any, arguments: dict[str, Any]) -> dict[str, object]
     }
 
 
-def _declare_weights(saving: Any) -> None:
+def _declare_weights(checkpointing: Any) -> None:
     """Declare where the weights come from.
 
     If `--load` has no checkpoint, Megatron silently starts from random weights. That is intended only for the first
     job of a pretraining, which has the same folder as `--save`.
     """
-    if checkpoint_exists(saving.load):
-        declare_loaded_weights(saving.load)
-    elif saving.pretrained_checkpoint:  # Megatron itself fails if this one is missing.
-        declare_loaded_weights(saving.pretrained_checkpoint)
-    elif saving.load and (saving.finetune or Path(saving.load).resolve() != Path(saving.save or "").resolve()):
-        declare_missing_weights(saving.load, "correct --load; to train from random weights, omit --load")
+    if checkpoint_exists(checkpointing.load):
+        declare_loaded_weights(checkpointing.load)
+    elif checkpointing.pretrained_checkpoint:  # Megatron itself fails if this one is missing.
+        declare_loaded_weights(checkpointing.pretrained_checkpoint)
+    elif checkpointing.load and (
+        checkpointing.finetune or Path(checkpointing.load).resolve() != Path(checkpointing.save or "").resolve()
+    ):
+        declare_missing_weights(checkpointing.load, "correct --load; to train from random weights, omit --load")
     else:
         declare_random_weights()
 
@@ -133,7 +138,11 @@ def _pad_vocabulary_alike(model: Any) -> None:
 
 
 def _separate_step_counts(optimizer: Any) -> None:
-    """Give each parameter its own step count. Megatron resumes Adam with a shared one, which all would increase."""
+    """Give each parameter its own tensor for Adam's step count.
+
+    After Megatron resumes a checkpoint, all parameters share one such tensor. Adam would then increase the count once
+    per parameter in every step.
+    """
     for state in optimizer.state.values():
         if isinstance(state.get("step"), torch.Tensor):
             state["step"] = state["step"].clone()
@@ -148,8 +157,8 @@ class MegatronCallback(Callback):  # type: ignore[misc]
         self.cleanup = contextlib.ExitStack()
         self._learner: Any = None
         self._dataset: Any = None
-        self._exit: SystemExit | None = None
-        self._readers: list[bool] = []
+        self._delayed_exit: SystemExit | None = None
+        self._chunk_reads_data: list[bool] = []
         """Whether each of this rank's chunks of the model reads batches."""
         _declare_weights(config.checkpoint)
         self._separate_outputs(learner_name(None))
@@ -159,7 +168,7 @@ class MegatronCallback(Callback):  # type: ignore[misc]
             wrap(training, "build_pretraining_data_loader", endless_loader)
         if shares_data():
             provider = arguments["train_valid_test_dataset_provider"]
-            datasets = functools.update_wrapper(functools.partial(self._datasets, provider), provider)
+            datasets = functools.update_wrapper(functools.partial(self._build_datasets, provider), provider)
             arguments |= {
                 "train_valid_test_dataset_provider": datasets,
                 "next_train_iterator": lambda *_: self._batches,
@@ -168,26 +177,26 @@ class MegatronCallback(Callback):  # type: ignore[misc]
         arguments["callbacks"].add(self)
 
     def _separate_outputs(self, name: str) -> None:
-        saving = self._config.checkpoint
+        checkpointing = self._config.checkpoint
         logger = self._config.logger
         name_tracker_runs(name)
         if logger.tensorboard_dir:
             logger.tensorboard_dir = own_folder(logger.tensorboard_dir, name)
         if logger.wandb_exp_name:
             logger.wandb_exp_name = own_name(logger.wandb_exp_name, name)
-        saving.finetune = bool(saving.load)  # A checkpoint from before the run supplies only its weights.
-        if saving.save:
-            saving.save = checkpoint_folder(saving.save, name)
+        checkpointing.finetune = bool(checkpointing.load)  # A checkpoint from before the run supplies only its weights.
+        if checkpointing.save:
+            checkpointing.save = checkpoint_folder(checkpointing.save, name)
 
     def on_setup_start(self, context: Any) -> None:
         """Resume the learner's newest checkpoint, unless an earlier start has failed with it."""
-        saving = self._config.checkpoint
-        resumed = resumable(_newest_checkpoint(saving.save))
+        checkpointing = self._config.checkpoint
+        resumed = resumable(_newest_checkpoint(checkpointing.save))
         if resumed:
-            saving.load = saving.save
-            saving.finetune = False
-            saving.load_optim = saving.save_optim
-            saving.ckpt_step = None
+            checkpointing.load = checkpointing.save
+            checkpointing.finetune = False
+            checkpointing.load_optim = checkpointing.save_optim
+            checkpointing.ckpt_step = None
         self.cleanup.enter_context(mark_checkpoint_on_failure(resumed, lambda: self._learner))
 
     def on_data_init_start(self, context: Any) -> None:
@@ -195,13 +204,14 @@ class MegatronCallback(Callback):  # type: ignore[misc]
         train = self._config.train
         self._steps = train.train_iters
         self._samples = train.train_samples or train.train_iters * train.global_batch_size
-        # A resumed learner may already have made that many steps. Megatron would then neither train nor save.
+        # Allow at least one more iteration. A resumed learner may have reached `train_iters` already, and Megatron
+        # would then neither train nor save.
         train.train_iters = max(train.train_iters, context.train_state.iteration + 1)
 
-    def _datasets(self, provider: Callable[..., Any], sizes: Any, **stage: Any) -> tuple[Any, Any, Any]:
+    def _build_datasets(self, provider: Callable[..., Any], sizes: Any, **stage: Any) -> tuple[Any, Any, Any]:
         """Build the data sets. Asking for a single training sample makes Megatron build exactly one epoch."""
         dataset, valid, test = provider((1, *sizes[1:]), **stage)
-        self._readers.append(dataset is not None)
+        self._chunk_reads_data.append(dataset is not None)
         if dataset is not None:
             self._dataset = dataset
         return dataset, valid, test
@@ -244,8 +254,8 @@ class MegatronCallback(Callback):  # type: ignore[misc]
             iterators: list[Any] = [None] * chunks
         else:
             batches = self.cleanup.enter_context(contextlib.closing(self._learner.batches(files)))
-            copies = share_batches(iter(batches), sum(self._readers))
-            iterators = [RerunDataIterator(copies.pop()) if reads else None for reads in self._readers]
+            copies = share_batches(iter(batches), sum(self._chunk_reads_data))
+            iterators = [RerunDataIterator(copies.pop()) if reads else None for reads in self._chunk_reads_data]
         return iterators if len(iterators) > 1 else iterators[0]
 
     def _real_lr(self, get_lr: Callable[[Any], float | None], groups: Any) -> float | None:
@@ -253,7 +263,7 @@ class MegatronCallback(Callback):  # type: ignore[misc]
         return None if lr is None else float(lr * self._learner.lr_factor)
 
     def on_train_step_end(self, context: Any) -> None:
-        """Report the step. The last stage has the loss of the whole batch."""
+        """Report the step. Only the last pipeline stage has a loss, which covers the whole batch."""
         config = self._config
         learner = self._learner
         losses = context.loss_dict
@@ -267,7 +277,8 @@ class MegatronCallback(Callback):  # type: ignore[misc]
         except SystemExit as end:
             if not config.train.exit_signal_handler or config.train.exit_signal != signal.SIGTERM:
                 raise
-            self._exit = end  # Megatron has received the signal too, and saves first.
+            # Delay the exit until `on_train_end`. Megatron has received SIGTERM too, and saves a checkpoint first.
+            self._delayed_exit = end
             return
         # Updates go into the master weights, and the next step copies them into the model. After the last step, or if
         # a new session has replaced all weights, that would be too late.
@@ -277,8 +288,8 @@ class MegatronCallback(Callback):  # type: ignore[misc]
 
     def on_train_end(self, context: Any) -> None:
         """Keep the exit status of a preemption, for which Megatron would report success."""
-        if self._exit is not None:
-            raise self._exit
+        if self._delayed_exit is not None:
+            raise self._delayed_exit
 
     def _follow_run(self, context: Any, iteration: int) -> None:
         """Move Megatron's schedule to the run's progress, and its last iteration to the run's expected end."""

@@ -33,7 +33,10 @@ def shared_loader(trainer: Any, place: Place) -> Any:
 
 
 class _RestartableLoader:
-    """Builds a new loader for each pass. A lease may lie before the last one, and torchtitan's cannot start over."""
+    """Builds a new torchtitan loader for each pass.
+
+    A new lease may begin before the current position, and torchtitan's loader cannot go back.
+    """
 
     def __init__(self, trainer: Any, place: Place) -> None:
         self._trainer = trainer
@@ -70,7 +73,8 @@ class GrainFiles:
         seed = trainer.config.dataloader.seed
 
         def record(config: Any, weight: float, context: Any, dataset_iteration_policy: Any) -> Any:
-            # A mix adds each source's index to the seed, and that must not reorder it when another source is added.
+            # Use the recipe's plain seed. A mix adds each source's index to the seed, so adding a source would
+            # otherwise change the order of the other sources.
             policy = replace(dataset_iteration_policy, repeat=False, seed=seed)
             source = _source_of(config, context, policy)
             source.weight = weight
@@ -105,7 +109,7 @@ def _with_sources(node: Any, build: Callable[..., Any], weight: float = 1.0) -> 
 
 
 def _source_of(config: Any, context: Any, policy: Any) -> FileSource:
-    """Raise NotImplementedError unless the source has random access, or is a stream of Hugging Face."""
+    """Return the adapter for a source with random access or a Hugging Face stream, or raise NotImplementedError."""
     rows = config.build(context=context, dataset_iteration_policy=policy)
     if isinstance(rows, grain.MapDataset):
         return RowFiles(rows, context.read_options, sample_checksum, is_mixed=policy.shuffle)

@@ -58,7 +58,7 @@ class TitanRecipe:
     def save(self, file: Path, folder: Path, file_bytes_max: int) -> None:
         """Write a model's file or folder to a new folder. Memory holds one layer and one file at a time."""
         folder.mkdir()
-        # The files' final names include their number, which is known only at the end.
+        # Write under temporary names first, because the final names include the total number of files.
         parts = []
         for number, tensors in enumerate(self._parts(file, file_bytes_max), 1):
             parts.append(self._save_part(tensors, folder / str(number)))
@@ -85,6 +85,7 @@ class TitanRecipe:
         return {name: tensor.nbytes for name, tensor in tensors.items()}
 
     def _parts(self, file: Path, file_bytes_max: int) -> Iterator[dict[str, torch.Tensor]]:
+        """Yield the converted tensors of one output file at a time."""
         part = dict[str, torch.Tensor]()
         size_bytes = 0
         for layer in self._layers(file):
@@ -102,7 +103,7 @@ class TitanRecipe:
         is_tied = getattr(self._model, "enable_weight_tying", False)
         names_by_layer = defaultdict(list)
         with reading(file) as weights:
-            # The run may store a tied tensor under either name, but the converter expects that of the embedding.
+            # The run may store a tied tensor under either name, but the converter expects the embedding's name.
             stored = {EMBEDDING if is_tied and name == HEAD else name: name for name in weights.names()}
             names = stored.keys() | self._shapes.keys()
             if is_tied:
@@ -128,7 +129,10 @@ class TitanRecipe:
             raise ConfigError(f"like={self._like!r} is not the recipe of this run: {difference}")
 
     def _llama_config(self) -> dict[str, Any]:
-        """Return Hugging Face's config from the recipe. That of the tokenizer's model may have other sizes."""
+        """Build Hugging Face's config from the recipe.
+
+        The config beside the tokenizer may describe another model size.
+        """
         model = self._model
         layer = self._model.layers[0]
         attention = layer.attention

@@ -53,21 +53,23 @@ def _separate_outputs(config: Any, name: str) -> None:
     """Give each learner and each run its own folder, because torchtitan resumes any checkpoint that it finds there."""
     name_tracker_runs(name)
     config.dump_folder = own_folder(config.dump_folder, name)
-    saving = config.checkpointer
-    if saving is not None:
+    checkpointing = config.checkpointer
+    if checkpointing is not None:
         # A relative folder is inside `dump_folder`, which has the learner's name already.
-        is_elsewhere = os.path.isabs(saving.folder) or "://" in saving.folder
-        saving.folder = os.path.join(saving.folder, name if is_elsewhere else "", expected_run({}))
+        is_elsewhere = os.path.isabs(checkpointing.folder) or "://" in checkpointing.folder
+        checkpointing.folder = os.path.join(checkpointing.folder, name if is_elsewhere else "", expected_run({}))
 
 
 def _declare_weights(trainer: Any, plain_folder: str | None) -> None:
     """Declare where the weights come from. Without Atoll, torchtitan would resume a checkpoint in `plain_folder`."""
-    saving = trainer.config.checkpointer
-    if saving is None:
+    checkpointing = trainer.config.checkpointer
+    if checkpointing is None:
         declare_random_weights()
         return
-    if saving.initial_load_path or saving.initial_load_in_hf:  # torchtitan itself fails if these are missing.
-        declare_loaded_weights(saving.initial_load_path or trainer.config.hf_assets_path)
+    if (
+        checkpointing.initial_load_path or checkpointing.initial_load_in_hf
+    ):  # torchtitan itself fails if these are missing.
+        declare_loaded_weights(checkpointing.initial_load_path or trainer.config.hf_assets_path)
         return
     step = trainer.engine.checkpointer._find_load_step(plain_folder)
     if step > 0:
@@ -124,6 +126,7 @@ class TitanLoop:
         record_training_done()
 
     def _resume_and_join(self, load: Callable[[], bool]) -> bool:
+        """Load any checkpoint, join the run, and make the schedulers follow it. Returns the result of `load`."""
         engine = self._engine
         optim = self._engine.optim
         config = self._trainer.config
@@ -172,7 +175,7 @@ class TitanLoop:
         # Hiding the checkpoints makes torchtitan do its initial load, which frozen weights still need.
         with patch.object(checkpointer, "_find_load_step", lambda: -1):
             loaded = load()
-        # Steps count on from the skipped checkpoint, so that the next one is the newest.
+        # Continue the step count of the skipped checkpoint, so that the next checkpoint gets the highest number.
         [skipped_step] = highest(step)
         self._engine.num_completed_steps = max(self._engine.num_completed_steps, skipped_step)
         return loaded
@@ -183,12 +186,14 @@ class TitanLoop:
         return generate(batches)
 
     def _forward_backward(self, compute: Callable[..., Any], **step: Any) -> Any:
-        """Record this rank's tokens and their mean loss. torchtitan divides their sum by the tokens of all ranks."""
+        """Run the forward and backward passes, and record this rank's tokens and its mean loss per token."""
         result = compute(**step)
         engine = self._engine
         batches = (batch for group in step["microbatch_groups"] for batch in group)
         self._tokens = sum(int(batch.loss_token_counts.flatten()[0]) for batch in batches)
-        # Each rank of context parallelism has only a part of that sum, and Atoll averages over them.
+        # torchtitan divides this rank's summed loss by the tokens of all ranks, so rescale it to this rank's tokens.
+        # With context parallelism, each of `cp` ranks has only a part of the sum. Atoll averages over these ranks, so
+        # the loss is also multiplied by `cp`.
         scale = step["global_loss_token_counts"].flatten()[0] * engine.parallelism_context.cp / max(1, self._tokens)
         self._loss = result.loss * scale if engine.pp_has_last_stage else None
         return result
