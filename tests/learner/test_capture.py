@@ -35,12 +35,12 @@ def horizons(draw: st.DrawFn) -> Horizon:
         slot_interval_ns=interval_ns,
         slack_ns=draw(ms(3000)),
         delay_ns=draw(ms(4000)),
-        miss_ns=draw(ms(3000)),
+        prediction_error_ns=draw(ms(3000)),
         own_steps=0,
         last_slot=CONFIG.slots,
-        joined_at=0,
-        announce_late_ns=draw(st.floats(0, 0.5)) * P * interval_ns,
-        bytes_late_ns=draw(st.floats(0, 0.5)) * P * interval_ns,
+        joined_slot=0,
+        announce_margin_ns=draw(st.floats(0, 0.5)) * P * interval_ns,
+        bytes_margin_ns=draw(st.floats(0, 0.5)) * P * interval_ns,
     )
 
 
@@ -54,7 +54,7 @@ def early_enough_ns(at: Horizon, slot: int) -> float:
     """Until when announcement and bytes of `slot` are in time by all that is known and by experience."""
     closing_ns = at.closed_at_ns + (slot - T) * at.slot_interval_ns - at.delay_ns
     overlap_ns = CONFIG.overlap * at.slot_interval_ns / CONFIG.slot_steps
-    return min(closing_ns - at.announce_late_ns, closing_ns + overlap_ns - at.bytes_late_ns)
+    return min(closing_ns - at.announce_margin_ns, closing_ns + overlap_ns - at.bytes_margin_ns)
 
 
 @given(horizons())

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from atoll.errors import LayoutError
-from atoll.learner.join import JoinArguments, prepare
+from atoll.learner.join import JoinArguments, prepare_join
 from atoll.protocol import bulk_messages, channel, wire_limits
 from atoll.protocol.codec import encode
 from atoll.protocol.config import Length
@@ -63,4 +63,4 @@ def test_syncer__refuses_the_first_learner(tmp_path: Path, monkeypatch: pytest.M
 def test_learner__refuses_a_list_of_tensors_before_it_connects() -> None:
     tensors = tuple(TensorSpec(f"{index:0500}", (1,), "float32") for index in range(28_000))
     with pytest.raises(LayoutError, match=r"28,000 tensors take .* shorten the names"):
-        prepare(tensors, JoinArguments("127.0.0.1:1", "a"))
+        prepare_join(tensors, JoinArguments("127.0.0.1:1", "a"))

@@ -20,7 +20,7 @@ from atoll.learner.ranks.leader import RankGroup, total_of
 from atoll.learner.ranks.messages import CopyProgress, NextStep, RankSocket, RankStep, ReplicaSamples, frame_of
 from atoll.learner.ranks.replica_check import VALUES, ReplicaCheck, encode_changes
 from atoll.learner.ranks.routes import routes_of
-from atoll.learner.ranks.union import Holding, unite
+from atoll.learner.ranks.union import Holding, assign_roles
 from atoll.protocol.config import INTERVAL, RunConfig
 from atoll.protocol.messages import SessionId
 from atoll.protocol.shared_memory import plan_of
@@ -35,7 +35,7 @@ class Site:
     """The ranks of one learner."""
 
     def __init__(self, holdings: Sequence[Holding], config: RunConfig) -> None:
-        self._roles = unite(holdings)
+        self._roles = assign_roles(holdings)
         self._config = config
         self.layout: Layout = make_layout(self._roles[0].tensors, config.fragments)
         self._machines = [str(rank // MACHINE_RANKS) for rank in range(len(holdings))]

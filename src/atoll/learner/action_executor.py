@@ -89,7 +89,7 @@ class ActionExecutor:
 
     @property
     def ready(self) -> int:
-        """Number of copies, from the oldest on, that can end without waiting."""
+        """Number of copies at the front of the queue that can end without waiting."""
         for count, (copy, _) in enumerate(self._copies):
             if not copy.ready:
                 return count

@@ -37,7 +37,9 @@ from atoll.protocol.config import Length
 from atoll.protocol.reasons import NO_REASON, Reason, ReasonCode
 
 SEED_MAX = 2**31
-SWALLOWED = "an exception ended the training loop, and the script caught it; to stop early on purpose, use `break`"
+SWALLOWED_ERROR_TEXT = (
+    "an exception ended the training loop, and the script caught it; to stop early on purpose, use `break`"
+)
 _learners: set[BaseLearner] = set()
 """The open learners. The exit hook must find them, even if the script has dropped them."""
 
@@ -84,7 +86,10 @@ class BaseLearner:
         self._error: BaseException | None = None
         """An exception that Atoll has raised or passed on since the last step. The script may have swallowed it."""
         self._error_before_join = sys.exception()
-        """A script that tries again may do all its training inside an `except` block."""
+        """The exception that the script was handling when it joined, if any.
+
+        It is no failure of this learner: a script that retries may do all its training inside an `except` block.
+        """
         rank.data.seed = lambda: self.data_seed
         rank.data.epochs = lambda: self.length.epochs
         rank.report_hooks += [self._values.add_to, with_notes]
@@ -155,7 +160,7 @@ class BaseLearner:
                 self._check_epochs()
                 self._loop.find_training_function()
                 report_event(Trained())
-                self._rank.data.declare()
+                self._rank.data.decide_privacy()
         self._error = None
 
     def exchange(
@@ -215,7 +220,7 @@ class BaseLearner:
         if not self._is_open:
             return
         error = error or sys.exception()
-        failure = self._failure_behind(error)
+        failure = self._find_training_error(error)
         if failure is not None:
             self._close_after_error(failure)
         elif is_clean_exit(error):
@@ -262,8 +267,11 @@ class BaseLearner:
     def _is_open(self) -> bool:
         return self.running and os.getpid() == self._pid
 
-    def _failure_behind(self, error: BaseException | None) -> BaseException | None:
-        """Return the error that has ended training, also if the script has replaced it by a clean exit."""
+    def _find_training_error(self, error: BaseException | None) -> BaseException | None:
+        """Return the error that has ended training; None if there was no error.
+
+        The script may have hidden the error, by swallowing it or by calling `sys.exit(0)` in an `except` block.
+        """
         if error is not None and is_clean_exit(error):
             error = error.__context__
         if error is None or error is self._error_before_join or is_clean_exit(error):
@@ -280,9 +288,10 @@ class BaseLearner:
             return
         match self._loop.how_it_ended():
             case LoopExit.ERROR_SWALLOWED:
-                self._close_after_error(RunError(SWALLOWED))
+                self._close_after_error(RunError(SWALLOWED_ERROR_TEXT))
             case LoopExit.EXITED:
-                # A rank that exits with an error must not wait for the others, and its status is unknown here.
+                # A learner with several ranks does not upload here, because its ranks would wait for each other. A rank
+                # that exits with an error must not wait, and an exit hook cannot see the exit status.
                 is_only_rank = isinstance(self._rank, Driver)
                 self._end_job(can_upload=self._holds_model and is_only_rank)
             case LoopExit.RETURNED_THEN_EXITED:
@@ -298,7 +307,8 @@ class BaseLearner:
 
     def _end_job(self, *, can_upload: bool) -> None:
         """Leave so that the run waits for the next job."""
-        if self._rank.termination.deadline_ns is not None:  # A handler of SIGTERM may exit in the middle of a step.
+        # Nothing is uploaded after SIGTERM, because the script's handler may have exited in the middle of a step.
+        if self._rank.termination.deadline_ns is not None:
             report_end(Ending.PREEMPTED)
             self._release("closed", Reason(ReasonCode.INTERRUPTED))
         elif can_upload:
@@ -308,7 +318,11 @@ class BaseLearner:
             self._release("closed", Reason(ReasonCode.JOB_ENDED))
 
     def _stop_early(self, *, is_certain: bool) -> None:
-        """Leave without an error. If there is a launcher, it confirms the stop once the script has succeeded."""
+        """Leave the run without an error, as in early stopping.
+
+        `is_certain` is False if the script may still exit with an error. If there is a launcher, the stop is always
+        provisional, and the launcher confirms it once the script has succeeded.
+        """
         if self._rank.termination.deadline_ns is None:
             report_event(Ended(Ending.STOPPED, session=self._rank.status.session))
         else:
@@ -331,6 +345,7 @@ class BaseLearner:
         self._finished = ending is Ending.RUN_OVER
 
     def _release(self, end_reason: str, reason: Reason) -> None:
+        """Free the learner's resources. `end_reason` is for later error messages, and `reason` is for the syncer."""
         self._detach()
         self._loop.close()
         _learners.discard(self)

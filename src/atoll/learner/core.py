@@ -112,7 +112,7 @@ class LearnerCore:
             case Divert():
                 self.host.divert(action.fragment)
             case Handover():
-                leave = cast(Leave, self._complete(action.leave))
+                leave = cast(Leave, self._fill_in_fields(action.leave))
                 self.host.send(replace(action, leave=leave))
             case AnchorOffered():
                 self.host.send(action)
@@ -137,7 +137,7 @@ class LearnerCore:
         self._send_to_syncer(Report(self.machine.ledger.counters()))
 
     def end_copies(self, count: int) -> None:
-        """End the oldest copies. The machine is notified after the last of them, because it may begin others."""
+        """End the `count` oldest copies, and only then notify the machine, which may begin new copies."""
         for event in self.executor.end(count):
             self.handle(event)
 
@@ -166,9 +166,9 @@ class LearnerCore:
             self.host.send(InboxFreed(inbox))
 
     def _send_to_syncer(self, message: LearnerMessage) -> None:
-        self.host.send(FromLearner(self._complete(message)))
+        self.host.send(FromLearner(self._fill_in_fields(message)))
 
-    def _complete(self, message: LearnerMessage) -> LearnerMessage:
+    def _fill_in_fields(self, message: LearnerMessage) -> LearnerMessage:
         """Return the message with the fields that the machine does not track."""
         if isinstance(message, Report | Announce | Leave):
             data = self._data

@@ -50,11 +50,15 @@ from atoll.tensors.bits import CHAIN_MAX
 _log = logging.getLogger("atoll")
 WAKE_S = 0.25
 EMPTY_STEPS_MAX = 32
+"""A learner warns if its first steps, this many, all have tokens=0."""
 RECONNECT_WAIT_S = 60.0
 """Seconds that a planned exit waits for a syncer that is offline. A restart or a takeover takes less."""
 NEAR_THE_END = 0.8
 FINISH_WAIT_S = 2.0
-"""Seconds that a planned exit waits if the progress is above NEAR_THE_END, in case its last step completed the run."""
+"""Seconds that a planned exit waits for the run to finish, if the progress has reached NEAR_THE_END.
+
+The job's last step may have completed the run.
+"""
 
 
 class BoundaryStatus(NamedTuple):
@@ -124,9 +128,10 @@ class Driver:
         self.check_ranks: Callable[[], None] | None = None
         """Called again and again during a wait for data, if the learner has other ranks."""
         self._connection = connection
-        self._logs = logs
-        self._messages = LearnerLog(connection.setup.address, self.client)
+        self._step_logs = logs
+        self._user_log = LearnerLog(connection.setup.address, self.client)
         self._empty_steps = 0
+        """Number of steps with tokens=0."""
         self._lent_anchors: set[int] = set()
         """Fragments whose copy buffers hold an anchor for the syncer, until it has recovered them."""
         session = SessionId(connection.setup.name, connection.welcome.generation)
@@ -167,21 +172,21 @@ class Driver:
             length=machine.length,
             lr_factor=run.lr_factor,
             batch_ratio=run.batch_ratio,
-            has_merged=self._messages.has_merged,
+            has_merged=self._user_log.has_merged,
             lr_scale=run.lr_scale,
             rollbacks=run.rollbacks,
         )
 
     def start(self, timeout_s: float) -> None:
         """Wait until the model holds the run's parameters. Raises JoinError after `timeout_s` without a transfer."""
-        self._logs.begin(self._core.session.generation)
+        self._step_logs.begin(self._core.session.generation)
         self.client.enable_restart(lambda: self._machine.agent_history(), self.settings.run_id)
         if self._connection.welcome.slot < CHAIN_MAX * self.settings.fragments:
             # The run is young. If this model equals its version 0, the agent downloads only the changes since then.
             self.executor.start(CaptureSeed(check=False))
         for inbox in range(self.settings.inboxes):
             self.send(InboxFreed(inbox))
-        self._feed(self._connection.events)
+        self._handle_agent_events(self._connection.events)
         self.termination.watch()
         try:
             self._wait(time.monotonic() + timeout_s)
@@ -192,7 +197,7 @@ class Driver:
         if self._machine.ended is not None:
             self.client.finish()
             raise self._error_of_join(self._machine.ended)
-        self._messages.connection.joined = True
+        self._user_log.connection.joined = True
 
     def _error_of_join(self, end: End) -> BaseException:
         if end.kind is EndKind.TERMINATED:
@@ -202,7 +207,7 @@ class Driver:
         return run_over(self._address, end.reason) if end.ok else JoinError(end.reason)
 
     def step(self, tokens: int, loss: float | None, skipped: bool, decay: StepDecay) -> End | None:
-        self._feed(self.client.poll())
+        self._handle_agent_events(self.client.poll())
         self._wait(math.inf)  # Ctrl-C may have ended the previous step's wait.
         self.data.record_step()  # A skipped step has read its rows too, and the other ranks count them.
         if not tokens and not skipped:
@@ -214,52 +219,55 @@ class Driver:
                 self._core.handle(DataChecked(must_wait=True))
             self._wait(math.inf)
             self.client.flush()
-            self._messages.record_step(self._machine.progress, tokens, loss)
+            self._user_log.record_step(self._machine.progress, tokens, loss)
         end = self._machine.ended
         return None if end is None else self._save_last_work(end)
 
     def hand_over(self) -> End:
-        self._wait_for_news(RECONNECT_WAIT_S, lambda: self._messages.connection.is_offline)
-        self._wait_for_news(FINISH_WAIT_S, lambda: self._machine.progress >= NEAR_THE_END)
+        self._handle_messages_while(RECONNECT_WAIT_S, lambda: self._user_log.connection.is_offline)
+        self._handle_messages_while(FINISH_WAIT_S, lambda: self._machine.progress >= NEAR_THE_END)
         deadline_ns = self.termination.deadline_ns or self.now_ns() + LAST_UPLOAD_NS
         self._core.handle(ShutdownRequested(deadline_ns, is_planned=True))
         self._wait(math.inf)
         assert self._machine.ended is not None
         return self._save_last_work(self._machine.ended)
 
-    def _wait_for_news(self, limit_s: float, is_worth_waiting: Callable[[], bool]) -> None:
+    def _handle_messages_while(self, limit_s: float, is_worth_waiting: Callable[[], bool]) -> None:
         """Handle the syncer's messages for up to `limit_s`, unless SIGTERM has left no time for that."""
-        self._feed(self.client.poll())
+        self._handle_agent_events(self.client.poll())
         until_s = time.monotonic() + limit_s
         while is_worth_waiting() and time.monotonic() < until_s and self.termination.deadline_ns is None:
-            self._feed(self.client.wait(WAKE_S))
+            self._handle_agent_events(self.client.wait(WAKE_S))
 
     def _save_last_work(self, end: End) -> End:
-        """Wait for the agent's last upload, or save the model on this machine if the run may be lost."""
+        """Wait for the agent's last upload, or save the model on this machine if the run may be lost.
+
+        Returns `end`. If the syncer is lost, the result also has the instructions for continuing from the saved model.
+        """
         if end.kind is EndKind.SYNCER_LOST:
-            sentence = self._rescue()
-            if sentence is not None:
-                report_line(sentence, is_local=True)
-                return replace(end, rescue=sentence)
+            rescue_text = self._rescue()
+            if rescue_text is not None:
+                report_line(rescue_text, is_local=True)
+                return replace(end, rescue=rescue_text)
         elif end.kind is EndKind.TERMINATED:
             if not self._is_borrowed:
                 self._rescue_and_log()
             self._wait_for_upload(self.termination.left_s or 0.0)
         elif end.kind is EndKind.LEFT:
             self._rescue_and_log(script_ended=True)
-            if not self._messages.connection.is_offline:
+            if not self._user_log.connection.is_offline:
                 _log.warning("the job ends at %.0f%% of the run; uploading its last work", 100 * self._machine.progress)
             self._wait_for_upload(LAST_UPLOAD_NS / 1e9)
         return end
 
     def _wait_for_upload(self, limit_s: float) -> None:
         """Wait for the agent's last upload. The other ranks wait too, because their exit may kill the whole job."""
-        if self._messages.connection.store_fails:  # No merge will come.
+        if self._user_log.connection.store_fails:  # No merge will come.
             limit_s = min(limit_s, SHUTDOWN_TIMEOUT_S)
         self.client.wait_for_end(limit_s)
 
     def close(self, reason: Reason) -> AgentCost | None:
-        self._messages.report_activity(self._machine)
+        self._user_log.report_activity(self._machine)
         end = self._machine.ended
         if end is None:
             self._leave(reason)
@@ -269,11 +277,12 @@ class Driver:
             warn_at_the_end(self._name, self._sizes, self._machine.ledger)
         self.executor.drop_copies()
         self.client.finish()
-        self._logs.close()
+        self._step_logs.close()
         self.termination.close()
         return self.client.cost
 
     def _leave(self, reason: Reason) -> None:
+        """End a session that is still running, without uploading its unmerged work."""
         if self.termination.deadline_ns is not None:
             reason = Reason(ReasonCode.YIELDED if self._is_borrowed else ReasonCode.INTERRUPTED)
         warn_of_leaving(self._name, self._sizes, self._machine.ledger, self._machine.progress, reason.code)
@@ -285,7 +294,7 @@ class Driver:
 
     def _rescue(self, *, script_ended: bool = False) -> str | None:
         """Save the model if the run may be lost. Returns a sentence about the result; None if there was no need."""
-        is_unsaved = self._messages.connection.store_fails and self._machine.holds_run_model
+        is_unsaved = self._user_log.connection.store_fails and self._machine.holds_run_model
         if not is_unsaved and not self._machine.must_save(self.now_ns(), script_ended=script_ended):
             return None
         if self.rescuer is None:
@@ -294,10 +303,10 @@ class Driver:
         return rescue(self._connection, self.rescuer, self._core.session, length_option)
 
     def _rescue_and_log(self, *, script_ended: bool = False) -> None:
-        sentence = self._rescue(script_ended=script_ended)
-        if sentence is not None:
-            cause = "the run's store fails" if self._messages.connection.store_fails else "the syncer is offline"
-            _log.warning("learner %s ends while %s; %s", self._name, cause, sentence, extra=NOT_ON_THE_TAPE)
+        rescue_text = self._rescue(script_ended=script_ended)
+        if rescue_text is not None:
+            cause = "the run's store fails" if self._user_log.connection.store_fails else "the syncer is offline"
+            _log.warning("learner %s ends while %s; %s", self._name, cause, rescue_text, extra=NOT_ON_THE_TAPE)
 
     # ------------------------------------------------------------ called by the core
 
@@ -324,7 +333,7 @@ class Driver:
                 self._name,
                 pending_tokens(self._sizes, old.ledger),
             )
-        self._logs.begin(self._core.session.generation)
+        self._step_logs.begin(self._core.session.generation)
         self.timers.restart()
         self.client.memory.steps = 0
 
@@ -339,7 +348,7 @@ class Driver:
             )
         if self._machine.counts_steps:
             # The log comes before the report, so that a crash leaves no reported step without its line.
-            self._logs.write(tokens, loss)
+            self._step_logs.write(tokens, loss)
             self.client.memory.steps = step
         self._check_termination()
         self._core.step(tokens, loss, decay)
@@ -354,18 +363,18 @@ class Driver:
             self._core.report()  # The machine itself reports only after steps that count.
             self.client.flush()
 
-    def _feed(self, items: list[Any]) -> None:
+    def _handle_agent_events(self, items: list[Any]) -> None:
         """Pass the agent's events to the logs and to the state machine."""
-        self._messages.report_activity_if_due(self._machine)
+        self._user_log.report_activity_if_due(self._machine)
         for item in items:
-            self._messages.connection.receive(item, self._machine.progress)
+            self._user_log.connection.receive(item, self._machine.progress)
             self._core.handle(item)
             message = item.message if isinstance(item, MessageReceived) else None
-            self._messages.problems.receive(message)
+            self._user_log.problems.receive(message)
             if isinstance(message, UpdateReady) and message.fragment in self._lent_anchors:
                 self._lent_anchors.remove(message.fragment)
                 self.client.memory.free_copy(message.fragment)
-        self._messages.problems.log_due(time.monotonic())
+        self._user_log.problems.log_due(time.monotonic())
 
     def _wait(self, deadline_s: float) -> None:
         """Block while the machine waits. `deadline_s` limits only the wait for the first parameters."""
@@ -384,7 +393,7 @@ class Driver:
                 self._check_data()
             items = self._receive_while_waiting(cause, transfers)
             received_s = time.monotonic()
-            self._feed(items or [Wake()])
+            self._handle_agent_events(items or [Wake()])
             deadline_s += time.monotonic() - received_s  # Copying a large model does not count toward the timeout.
             self._check_termination()
             if self.interrupt.noted:
@@ -394,11 +403,13 @@ class Driver:
     def _log_transfers(self, transfers: TransferLog, cause: WaitCause) -> None:
         loaded = self._machine.loaded_fragments
         moved_bytes = self.client.memory.progress_bytes
-        is_explained = self._messages.problems.is_blocked
+        is_explained = self._user_log.problems.is_blocked
         transfers.update(cause, loaded, moved_bytes, time.monotonic(), is_explained=is_explained)
 
     def _receive_while_waiting(self, cause: WaitCause, transfers: TransferLog) -> list[Any]:
-        # A learner without data should count as idle instead, so that no slot waits for it.
+        """Wait up to WAKE_S for events from the agent, and return them."""
+        # The flag keeps the agent from reporting this learner as idle. A learner without data should count as idle, so
+        # that no slot waits for it.
         self.client.memory.waiting = cause is not WaitCause.DATA
         with self.timers.timed(cause.value):
             items = self.client.wait(WAKE_S)
@@ -421,7 +432,7 @@ class Driver:
 
     def _check_joining(self, *, timed_out: bool) -> None:
         """Raise JoinError if the first parameters cannot arrive."""
-        eviction = self._messages.connection.eviction
+        eviction = self._user_log.connection.eviction
         if eviction is not None:
             raise JoinError(eviction)
         trouble = self.client.bulk_trouble

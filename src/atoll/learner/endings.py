@@ -61,7 +61,10 @@ def is_clean_exit(error: BaseException | None) -> bool:
 
 
 def reason_of_error(error: BaseException) -> Reason:
-    """Return the reason for the tape. Of a foreign exception it has only the type, because the text may be private."""
+    """Return the reason that the tape records for an exception.
+
+    For most exceptions, the reason names only the type, because their text may be private.
+    """
     if isinstance(error, KeyboardInterrupt):
         return Reason(ReasonCode.INTERRUPTED)
     if isinstance(error, errors.OptimizerError):

@@ -1,4 +1,4 @@
-"""Carries the origin of a program's weights from the place where it loads them to the next `join` of this process."""
+"""Remembers where a program's weights come from, so that the next `join` can send that origin to the syncer."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def declare_missing_weights(checkpoint: object, remedy: str) -> None:
 
 
 def take_declared_weights() -> InitialWeights:
-    """Return the newest declaration, and forget all."""
+    """Return the origin that was recorded last, and clear the records for the next `join`."""
     newest = _declared[-1] if _declared else UNKNOWN_WEIGHTS
     _declared.clear()
     return newest

@@ -51,10 +51,16 @@ RESTARTS = "TORCHELASTIC_RESTART_COUNT"
 """Environment variable that torchrun sets."""
 NAME_WAIT_S = 60.0
 """Seconds that a process restarted by torchrun waits for its name, until its last session times out."""
-UNSUPPORTED = {"keras": "Keras", "tf_keras": "Keras", "tensorflow": "TensorFlow", "mlx": "MLX", "paddle": "Paddle"}
+UNSUPPORTED_FRAMEWORKS = {
+    "keras": "Keras",
+    "tf_keras": "Keras",
+    "tensorflow": "TensorFlow",
+    "mlx": "MLX",
+    "paddle": "Paddle",
+}
 """Names of other frameworks, by their package."""
 RESOLUTION = {"bfloat16": 256, "float16": 2048}
-"""Inverse of the smallest relative change of a value in this format."""
+"""A value in one of these formats changes by at least 1/N of itself, or not at all. This is N."""
 
 
 @dataclass(frozen=True)
@@ -81,7 +87,7 @@ class JoinArguments:
             raise ConfigError(f"steps_per_epoch={steps!r:.60} must be a whole number, such as len(loader)")
 
 
-class Prepared(NamedTuple):
+class PreparedJoin(NamedTuple):
     """Everything that `join` decides before it connects."""
 
     setup: Setup
@@ -113,7 +119,7 @@ def join_run(
         return ActionExecutor(fragments.begin, timers, async_copies=fast is not None)
 
     prepare_process()
-    prepared = prepare(backend.specs(), arguments)
+    prepared = prepare_join(backend.specs(), arguments)
     return start_driver(backend, prepared, attach)
 
 
@@ -134,10 +140,10 @@ def prepare_process() -> None:
     _log.addFilter(report_warning)
 
 
-def prepare(
+def prepare_join(
     tensors: tuple[TensorSpec, ...], arguments: JoinArguments, *, leads: bool = True, scales_lr: bool = False
-) -> Prepared:
-    """Check the arguments and the environment.
+) -> PreparedJoin:
+    """Check the arguments and the environment, and return everything that is needed to connect.
 
     Args:
         tensors: The model's tensors. Only the first rank needs them.
@@ -149,9 +155,10 @@ def prepare(
     source = source_of(arguments.address)
     options.check()
     check_waits(timeout_s=arguments.timeout_s)
+    # This raises an error for a wrong value before anything is started.
     load_shutdown_timeout_s()
     data_choice = _data_choice(arguments)
-    access = _access(source)
+    access = _resolve_access(source)
     if leads:
         check_tensors(tensors)
         check_specs_fit(tensors)
@@ -178,7 +185,7 @@ def prepare(
         lender_pid=lender_pid(),
     )
     logs = SessionLogs(step_log_folder, setup.name)
-    return Prepared(setup, arguments.timeout_s + name_wait_s, logs, options, data_choice)
+    return PreparedJoin(setup, arguments.timeout_s + name_wait_s, logs, options, data_choice)
 
 
 def _name_wait_s(options: JoinOptions) -> float:
@@ -189,7 +196,7 @@ def _name_wait_s(options: JoinOptions) -> float:
 
 
 def start_driver(
-    backend: ModelBackend, prepared: Prepared, attach: Callable[[Connection, Timers], ActionExecutor]
+    backend: ModelBackend, prepared: PreparedJoin, attach: Callable[[Connection, Timers], ActionExecutor]
 ) -> Driver:
     """Connect, `attach` the model to the session, and wait for the parameters. Leaves nothing behind on failure."""
     timers = Timers()
@@ -221,8 +228,8 @@ def check_framework(*objects: object) -> None:
     for instance in objects:
         for base in type(instance).__mro__:
             package = base.__module__.partition(".")[0]
-            if package in UNSUPPORTED:
-                raise ConfigError(f"{UNSUPPORTED[package]} is not supported; Atoll supports PyTorch and JAX")
+            if package in UNSUPPORTED_FRAMEWORKS:
+                raise ConfigError(f"{UNSUPPORTED_FRAMEWORKS[package]} is not supported; Atoll supports PyTorch and JAX")
 
 
 def _data_choice(arguments: JoinArguments) -> DataChoice:
@@ -235,7 +242,8 @@ def _data_choice(arguments: JoinArguments) -> DataChoice:
         raise ConfigError(f"{DATA_WEIGHT}={weight!r:.60} must be a number; set it with --data-weight") from None
 
 
-def _access(source: str) -> Access:
+def _resolve_access(source: str) -> Access:
+    """Return how to reach the run that a ticket, address or directory names. Raises RunOverError if it has ended."""
     if source == OVER:  # The ticket file of a finished run holds this word.
         raise run_over("", "the run is over")
     if not is_path(source):
@@ -247,6 +255,7 @@ def _access(source: str) -> Access:
 
 
 def _choose_name(given: str | None, source: str, *, leads: bool) -> str:
+    """Return the learner's name: from the script, from ATOLL_NAME, or else this machine's default name."""
     name = given or os.environ.get("ATOLL_NAME")
     if not name:
         name = hold_default_name() if leads else "follower"

@@ -142,6 +142,7 @@ class ModelFragments:
         self._fast = fast
         self._anchors: dict[int, np.ndarray] = {}
         self._anchor_writes: dict[int, Completion | None] = {}
+        """For each fragment, the background copy that may still be writing its anchor."""
         self.is_quantized: dict[int, bool] = {}
         """Whether the agent quantizes a fragment's newest contribution, which changes the values in its buffer."""
 
@@ -174,7 +175,7 @@ class ModelFragments:
     def begin_apply(
         self, index: int, inbox: int, mode: ApplyMode, *, subtract_sent: bool, exact: bool = False
     ) -> PendingCopy:
-        """Start applying an update. The model changes when the copy ends."""
+        """Start applying an update, which is in fp32 if `exact` is set. The model changes when the copy ends."""
         start = self._prepare_apply(index, inbox, mode, subtract_sent=subtract_sent, exact=exact)
         return start()
 
@@ -186,6 +187,7 @@ class ModelFragments:
         is_first_or_last = mode is ApplyMode.ADOPT or exact
         if self._fast is None or is_first_or_last or not self._fast.supports(fragment):
             apply = partial(self.apply, index, inbox, mode, subtract_sent=subtract_sent, exact=exact)
+            # The plain path has no background work. It applies the whole update when the copy ends.
             return partial(PendingCopy, None, apply)
         update = self._inbox(index, inbox, self._payload)
         sent = self._upload(index) if subtract_sent else None
@@ -221,6 +223,7 @@ class ModelFragments:
             after_each()
 
     def _capture_values(self, fragment: Fragment, *, check: bool) -> None:
+        """Write the fragment's values into its upload buffer, without subtracting an anchor."""
         values = self.theta(fragment.index)
         if check:
             _check_finite(fragment, values)
@@ -231,6 +234,7 @@ class ModelFragments:
         self._encode(action)
 
     def _encode(self, action: CopyOut) -> np.ndarray:
+        """Write the requested values into the copy buffer, and return that buffer."""
         fragment = self._layout.fragments[action.fragment]
         values = self.anchor(fragment.index) if action.anchor else self.theta(fragment.index)
         target = copy_of(self._buffers, fragment, action.payload)
@@ -261,6 +265,7 @@ class ModelFragments:
         return change[: fragment.parameters.size]
 
     def _write(self, fragment: Fragment, update: np.ndarray, unmerged: np.ndarray | None) -> None:
+        """Set the model's fragment to the update plus any unmerged change. The first write is read back and checked."""
         values = self._decode(update, fragment)
         if unmerged is not None:
             values[: len(unmerged)] += unmerged
@@ -273,6 +278,7 @@ class ModelFragments:
         self._backend.write(self._layout.fragments[index], self.anchor(index))
 
     def _rebase(self, fragment: Fragment, payload: np.ndarray, sent: np.ndarray | None, kept_share: float) -> None:
+        """Apply the update in `payload` in place, keep `kept_share` of the unmerged change, and replace the anchor."""
         update, new_buffers = self._split(payload, fragment)
         anchor, anchor_buffers = self._split(self._anchor_payload(fragment.index), fragment)
         merged = None
@@ -287,7 +293,7 @@ class ModelFragments:
         def rebase_buffers(theta: np.ndarray, span: slice) -> None:
             new = new_buffers[span]
             rebased = new + (theta - base_buffers[span])
-            # That sum could make a variance negative, so it is kept between the two valid statistics.
+            # The sum could make a variance negative, so it is clipped to lie between the new and the local value.
             np.clip(rebased, np.minimum(new, theta), np.maximum(new, theta), out=theta)
 
         self._visit(fragment.parameters, rebase_parameters, write=True)
@@ -295,7 +301,10 @@ class ModelFragments:
         anchor_buffers[:] = new_buffers
 
     def _visit(self, part: Fragment, work: Callable[[np.ndarray, slice], None], *, write: bool) -> None:
-        """Call `work(theta, its span in the part)` on the model's own memory if possible, otherwise on a copy."""
+        """Call `work(values, span)` until the whole part is covered. `span` locates the values in the flat part.
+
+        The values are the model's own memory if possible. Otherwise they are a copy, which `write` writes back.
+        """
         views = self._backend.views(part, write=write) if part.tensors else []
         if views is not None:
             for view, (_, start, stop) in zip(views, part.offsets(), strict=True):

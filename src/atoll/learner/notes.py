@@ -27,7 +27,7 @@ def note_waste(text: str) -> None:
 
 
 def note_local_state(names: list[str], what: str, remedy: str) -> None:
-    """Report tensors that the run's model file lacks, if there are any. The end of the run repeats this."""
+    """Warn about tensors that the run's model file lacks, if any. The warning is shown again when the run ends."""
     if names:
         listed = f"{names[0]}, ..." if len(names) > 1 else names[0]
         note(f"{what} stay with each learner, and are not in the model file ({listed}); {remedy}", LOCAL_STATE)

@@ -44,7 +44,7 @@ def rescue(connection: Connection, executor: ActionExecutor, session: SessionId,
 
 
 def _layout_with_run_constants(connection: Connection) -> Layout:
-    """Return the layout with the run's values of its integer tensors, instead of those that the script began with."""
+    """Return the layout, with the script's initial values of integer tensors replaced by the run's values."""
     values = dict(connection.welcome.constants)
     specs = tuple(replace(spec, value=values.get(spec.name, spec.value)) for spec in connection.layout.constants)
     return replace(connection.layout, constants=specs)
@@ -56,7 +56,7 @@ def command_of(argv: list[str]) -> str:
 
 
 def _folders() -> Iterator[Path]:
-    """Yield the places to try: the directory of `atoll run`, the working directory, and that for temporary files."""
+    """Yield the folders to try: the directory of `atoll run`, the working directory, and the temporary directory."""
     events_file = own_events_file()
     if events_file is not None:
         yield events_file.parent.parent

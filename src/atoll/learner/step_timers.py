@@ -17,7 +17,7 @@ class Timers:
     def __init__(self) -> None:
         self._began_ns = 0
         self._waited_ns = 0
-        self._ended_ns = 0
+        self._ended_ns: int | None = None
         self.restart()
 
     def restart(self) -> None:
@@ -39,7 +39,7 @@ class Timers:
         spent = now_ns - self._began_ns - self._waited_ns
         self.step_ns += spent
         self.step_ns_max = max(self.step_ns_max, spent)
-        if self._ended_ns:
+        if self._ended_ns is not None:
             self.gap_ns_max = max(self.gap_ns_max, now_ns - self._ended_ns)
         self._ended_ns = now_ns
 
@@ -57,7 +57,7 @@ class Timers:
 
     @property
     def by_name(self) -> dict[str, int]:
-        """Nanoseconds by cause, and of `step` itself, for the script."""
+        """The result of `learner.timings`: nanoseconds by cause, and the durations of `step` itself."""
         own = {"step": self.step_ns, "step_max": self.step_ns_max, "gap_max": self.gap_ns_max}
         return {**self.by_cause, **own}
 

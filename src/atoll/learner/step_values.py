@@ -65,10 +65,13 @@ class StepValues:
         self._batch_tokens = 0
         """The newest known size of a batch, which is the estimate for the following ones."""
         self._unreported_tokens = 0
-        """The error of past estimates, which the next step makes up for."""
+        """Real tokens minus reported tokens so far. The next step adds this difference to its count."""
 
     def add_batch(self, tokens: Any, loss: Any, metrics: Any = None, *, first: bool = True) -> None:
-        """Record a batch. Raises ConfigError for an invalid value; for metrics only in the `first` step."""
+        """Record a batch. Raises ConfigError for invalid tokens or an invalid loss.
+
+        Invalid metrics raise that error only in the learner's `first` step.
+        """
         tokens = self._scalar(tokens)
         loss = self._scalar(loss)
         if _is_ready(tokens) or not self._batch_tokens:
@@ -89,6 +92,7 @@ class StepValues:
         has_loss = any(batch.loss is not None for batch in batches)
         needs_first_loss = has_loss and self._loss is None
         self._receive(wait=needs_first_loss or len(self._pending) > PENDING_STEPS_MAX)
+        # Correct earlier estimates, but report at least one token, or the step would not count.
         tokens = max(1, estimate + self._unreported_tokens)
         self._unreported_tokens -= tokens - estimate
         return tokens, self._loss if has_loss else None
@@ -109,23 +113,24 @@ class StepValues:
         """Correct the estimate of a step's tokens, and return the (tokens, loss) pairs that count."""
         batches = [(self._read_tokens(tokens), loss) for tokens, loss in step.batches]
         self._unreported_tokens += sum(tokens for tokens, _ in batches) - step.estimated_tokens
-        losses = [(tokens, float(_get(loss))) for tokens, loss in batches if tokens and loss is not None]
+        losses = [(tokens, float(_wait_for_value(loss))) for tokens, loss in batches if tokens and loss is not None]
         if all(math.isfinite(loss) for _, loss in losses):
             self._overflows = 0
             return losses
         self._overflows += 1
-        is_excused = self.loss_scaling and self._overflows < OVERFLOWS_MAX
-        return [] if is_excused else losses
+        is_skipped_overflow = self.loss_scaling and self._overflows < OVERFLOWS_MAX
+        return [] if is_skipped_overflow else losses
 
     def _read_tokens(self, tokens: Any) -> int:
-        tokens = _get(tokens)
+        """Wait for a token count, validate it, and keep it as the estimate for the following batches."""
+        tokens = _wait_for_value(tokens)
         count = -1
         with contextlib.suppress(*NOT_A_NUMBER):
             count = operator.index(tokens)
         if isinstance(tokens, bool) or not 0 <= count <= TOKENS_MAX:
             raise ConfigError(
-                f"tokens={_shown(tokens)} must be a whole number from 0 to 2**48: the tokens of this step (0: an empty "
-                "batch)"
+                f"tokens={_format_value(tokens)} must be a whole number from 0 to 2**48: the tokens of this step (0: "
+                "an empty batch)"
             )
         self._batch_tokens = count or self._batch_tokens
         return count
@@ -148,7 +153,8 @@ class StepMetrics:
         self._receive()
         try:
             self._check_names(metrics)
-            # If each step replaced the copy in progress, no value might ever reach the host.
+            # Skip metrics whose last value is still on its way to the host. If each step replaced that value, none
+            # might ever arrive.
             names = [name for name in metrics if name not in self._pending]
             self._pending |= {name: _as_number(self._scalar(metrics[name]), f"metrics[{name!r}]") for name in names}
             self._names.update(names)
@@ -169,14 +175,14 @@ class StepMetrics:
     def _receive(self) -> None:
         arrived = [name for name, value in self._pending.items() if _is_ready(value)]
         for name in arrived:
-            self._newest[name] = float(_get(self._pending.pop(name)))
+            self._newest[name] = float(_wait_for_value(self._pending.pop(name)))
 
     def _check_names(self, metrics: Any) -> None:
         if not isinstance(metrics, dict):
-            raise ConfigError(f"metrics={_shown(metrics)} must be a dict, such as {{'grad_norm': 1.2}}")
+            raise ConfigError(f"metrics={_format_value(metrics)} must be a dict, such as {{'grad_norm': 1.2}}")
         for name in metrics.keys() - self._names:
             if not isinstance(name, str) or not METRIC_NAME.fullmatch(name):
-                raise ConfigError(f"the name {_shown(name)} in metrics must be {METRIC_RULE}")
+                raise ConfigError(f"the name {_format_value(name)} in metrics must be {METRIC_RULE}")
         count = len(self._names | metrics.keys())
         if count > METRICS_MAX:
             raise ConfigError(
@@ -189,7 +195,7 @@ def _is_ready(value: Any) -> bool:
     return not isinstance(value, DeviceScalar) or value.ready()
 
 
-def _get(value: Any) -> Any:
+def _wait_for_value(value: Any) -> Any:
     return value.get() if isinstance(value, DeviceScalar) else value
 
 
@@ -205,10 +211,12 @@ def _as_number(value: Any, name: str) -> float | DeviceScalar:
     if not isinstance(value, str | bytes | bytearray):
         with contextlib.suppress(*NOT_A_NUMBER):
             return float(value)
-    raise ConfigError(f"{name}={_shown(value)} must be a number or a tensor of one real value, such as a batch's mean")
+    raise ConfigError(
+        f"{name}={_format_value(value)} must be a number or a tensor of one real value, such as a batch's mean"
+    )
 
 
-def _shown(value: Any) -> str:
+def _format_value(value: Any) -> str:
     """Format a value for a message, including numbers with too many digits for `repr`."""
     if getattr(value, "shape", ()):
         return f"a tensor {list(value.shape)}"

@@ -56,7 +56,7 @@ def test_transfer_processes__share_the_bytes__and_their_death_loses_nothing(
     change = torch.rand(WIDTH, WIDTH) + 1
     with atoll.join(model, torch.optim.SGD(model.parameters()), address=address) as learner:
         client = learner._rank.client
-        client._hung = HangDetector(8.0)
+        client._hang_detector = HangDetector(8.0)
 
         def train_until(done) -> None:
             while learner.running and not done():

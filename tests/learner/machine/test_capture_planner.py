@@ -19,7 +19,7 @@ def view(**kw: Any) -> FragmentView:
         "anchor_n": 0,
         "newest_n": 0,
         "newest_slot": 0,
-        "last_named_slot": 10**6,
+        "last_target_slot": 10**6,
         "last_merged_slot": 0,
         "passed_slot": 0,
     }
@@ -36,10 +36,10 @@ def planner(fragments: list[FragmentView], **kw: Any) -> CapturePlanner:
         "slot_interval_ns": 300 * MS,
         "slack_ns": 0,
         "delay_ns": 2 * MS,
-        "miss_ns": 0,
+        "prediction_error_ns": 0,
         "own_steps": 0,
         "last_slot": 3000,
-        "joined_at": 0,
+        "joined_slot": 0,
     }
     return CapturePlanner(config, Horizon(**{**base, **kw}), fragments)
 
@@ -62,18 +62,18 @@ def test_plan__a_slow_step_covers_all_slots_that_close_within_it() -> None:
 
 def test_plan__a_fragment_that_missed_its_turn_goes_first_longest_unmerged_first() -> None:
     fragments = [view() for _ in range(8)]
-    fragments[3] = view(last_named_slot=0, last_merged_slot=20)
-    fragments[5] = view(last_named_slot=0, last_merged_slot=10)
+    fragments[3] = view(last_target_slot=0, last_merged_slot=20)
+    fragments[5] = view(last_target_slot=0, last_merged_slot=10)
     assert planner(fragments).plan([], 1e9) == [(5, 45), (3, 43)]
 
 
 def test_plan__the_uplink_is_kept_free_for_a_fragment_that_waits_twice_as_long_as_any_other() -> None:
     """It was just overwritten and has nothing to send at this boundary; at the next it has."""
-    others = [view(last_named_slot=0, last_merged_slot=20) for _ in range(7)]
-    starved = view(worked=False, last_named_slot=0, last_merged_slot=-1)
+    others = [view(last_target_slot=0, last_merged_slot=20) for _ in range(7)]
+    starved = view(worked=False, last_target_slot=0, last_merged_slot=-1)
     assert planner([*others, starved]).plan([], 100 / 0.3) == []
-    assert planner([*others, view(worked=False, last_named_slot=0, last_merged_slot=1)]).plan([], 100 / 0.3) != []
-    [first, *_] = planner([*others, view(last_named_slot=0, last_merged_slot=-1)]).plan([], 100 / 0.3)
+    assert planner([*others, view(worked=False, last_target_slot=0, last_merged_slot=1)]).plan([], 100 / 0.3) != []
+    [first, *_] = planner([*others, view(last_target_slot=0, last_merged_slot=-1)]).plan([], 100 / 0.3)
     assert first[0] == 7
 
 
@@ -88,7 +88,7 @@ def test_plan__rounds_that_made_no_version_do_not_make_an_anchor_old() -> None:
 
 
 def test_plan__the_uplink_holds_at_most_one_more_at_the_next_boundary() -> None:
-    fragments = [view(last_named_slot=0) for _ in range(8)]
+    fragments = [view(last_target_slot=0) for _ in range(8)]
     slow_link = planner(fragments).plan([], 100 / 0.3)
     assert len(slow_link) == 2
     assert planner(fragments).plan([100, 100], 100 / 0.3) == []
@@ -97,7 +97,7 @@ def test_plan__the_uplink_holds_at_most_one_more_at_the_next_boundary() -> None:
 
 def test_plan__a_transfer_that_cannot_arrive_in_time_names_the_round_after() -> None:
     fragments = [view() for _ in range(8)]
-    fragments[1] = view(last_named_slot=0, anchor_n=5, newest_n=5, newest_slot=33)
+    fragments[1] = view(last_target_slot=0, anchor_n=5, newest_n=5, newest_slot=33)
     [(fragment, slot)] = planner(fragments).plan([], 100 / 1.5)
     assert (fragment, slot) == (1, 49)
 
@@ -105,7 +105,7 @@ def test_plan__a_transfer_that_cannot_arrive_in_time_names_the_round_after() -> 
 def test_plan__a_slot_that_closes_while_the_announcement_is_on_its_way_is_left_out() -> None:
     """80 ms away: the slot that closes in 50 ms is lost; one whose time is long past is late, and open."""
     fragments = [view() for _ in range(4)]
-    fragments[1] = view(last_named_slot=0, newest_slot=37)
+    fragments[1] = view(last_target_slot=0, newest_slot=37)
     far: dict[str, Any] = {"delay_ns": 160 * MS, "slot_interval_ns": 50 * MS, "closed_at_ns": 10_080 * MS}
     assert (1, 45) in planner(fragments, now_ns=10_000 * MS, **far).plan([], None)
     late = planner(fragments, now_ns=10_400 * MS, **far).plan([], None)
@@ -113,7 +113,7 @@ def test_plan__a_slot_that_closes_while_the_announcement_is_on_its_way_is_left_o
 
 
 def test_plan__an_idle_link_that_looked_bad_is_tried_with_one_fragment() -> None:
-    fragments = [view(last_named_slot=0, newest_slot=40) for _ in range(8)]
+    fragments = [view(last_target_slot=0, newest_slot=40) for _ in range(8)]
     hopeless = 100 / 3600
     assert planner(fragments).plan([], hopeless) == []
     [(fragment, slot)] = planner(fragments, probe=True).plan([], hopeless)
@@ -123,13 +123,13 @@ def test_plan__an_idle_link_that_looked_bad_is_tried_with_one_fragment() -> None
 
 def test_plan__bytes_are_waited_for_at_most_half_a_round() -> None:
     """overlap 2 of H = 3: collecting ends after 1.5 steps."""
-    one = [view(last_named_slot=0, newest_slot=40)]
+    one = [view(last_target_slot=0, newest_slot=40)]
     assert planner(one, own_steps=0).plan([], 100 / 0.24) == [(0, 41)]
     assert planner(one, own_steps=0).plan([], 100 / 0.47) != [(0, 41)]
 
 
 def test_plan__the_way_of_the_last_byte_is_part_of_a_transfer() -> None:
     """Of 200 ms to the syncer and back."""
-    one = [view(last_named_slot=0, newest_slot=40)]
+    one = [view(last_target_slot=0, newest_slot=40)]
     assert planner(one, delay_ns=200 * MS, slack_ns=500 * MS).plan([], 100 / 0.24) == [(0, 41)]
     assert planner(one, delay_ns=200 * MS, slack_ns=500 * MS).plan([], 100 / 0.26) != [(0, 41)]

@@ -24,7 +24,7 @@ from atoll.learner.pytorch.parallel import parallelism
 from atoll.learner.pytorch.parallel.parallelism import GlobalNames, Place, module_of
 from atoll.learner.ranks.leader import total_of
 from atoll.learner.ranks.regions import Block, Region, flat_regions
-from atoll.learner.ranks.union import Holding, unite
+from atoll.learner.ranks.union import Holding, assign_roles
 from atoll.tensors.layout import TensorSpec
 
 SHAPE = (5, 3)
@@ -48,7 +48,7 @@ def holding_of(model: Any, **declared: Any) -> Holding:
 def uploads(holdings: list[Holding]) -> np.ndarray:
     """Return how often each value is uploaded."""
     counts = np.zeros(SHAPE, dtype=int)
-    for block in (block for role in unite(holdings) for block in role.blocks if block.uploads):
+    for block in (block for role in assign_roles(holdings) for block in role.blocks if block.uploads):
         block.region.of(counts)[...] += 1
     return counts
 
@@ -64,7 +64,7 @@ CUTS = st.lists(st.integers(0, WEIGHT.size), max_size=4)
 def test_value_of_several_ranks__is_uploaded_once__and_compared(cuts: list[int], replicas: int, random: Any) -> None:
     random.shuffle(holdings := partition(cuts) * replicas)
     assert (uploads(holdings) == 1).all()
-    assert {block.is_replicated for role in unite(holdings) for block in role.blocks} == {replicas > 1}
+    assert {block.is_replicated for role in assign_roles(holdings) for block in role.blocks} == {replicas > 1}
 
 
 @given(CUTS, CUTS)
@@ -87,7 +87,7 @@ def test_two_different_splits_of_a_tensor__are_uploaded_once(first: list[int], s
 )
 def test_ranks_that_contradict_each_other__are_refused(holdings: list[Holding], words: str) -> None:
     with pytest.raises(ConfigError, match=words):
-        unite(holdings)
+        assign_roles(holdings)
 
 
 @pytest.mark.parametrize(
@@ -105,7 +105,7 @@ def test_ranks_that_contradict_each_other__are_refused(holdings: list[Holding], 
     ids=["replicas", "tp", "outer tp", "stages", "a stage of one tensor", "experts", "3D", "declared"],
 )
 def test_data_parallel_dimension(holdings: list[Holding], data_ranks: list[int]) -> None:
-    roles = unite(holdings)
+    roles = assign_roles(holdings)
     assert [role.data_rank for role in roles] == data_ranks
     assert {role.data_ranks for role in roles} == {len(set(data_ranks))}
 
@@ -135,7 +135,7 @@ def ends(*names: str) -> nn.Module:
     ],
 )
 def test_tied_stages__are_the_model_of_one_process(ranks: list[Any], tied: Any) -> None:
-    roles = unite([holding_of(stages, tied=tied) for stages in ranks])
+    roles = assign_roles([holding_of(stages, tied=tied) for stages in ranks])
     assert roles[0].tensors == specs_of(ends("words", "out"))
     assert [block.uploads for role in roles for block in role.blocks] == [True, False]
 
@@ -153,7 +153,7 @@ def mixture(experts: int, first: int = 0) -> nn.Module:
 @pytest.mark.parametrize("pattern", ["*experts", "*experts*"])
 def test_declared_experts__are_the_model_of_one_process(monkeypatch: pytest.MonkeyPatch, pattern: str) -> None:
     monkeypatch.setattr(parallelism, "place_in", lambda _, place: place)
-    roles = unite([holding_of(mixture(2, 2 * rank), experts={pattern: Place(rank, 2)}) for rank in range(2)])
+    roles = assign_roles([holding_of(mixture(2, 2 * rank), experts={pattern: Place(rank, 2)}) for rank in range(2)])
     assert roles[0].tensors == specs_of(mixture(4))
     assert {block.name.split(".")[0] for block in roles[1].blocks if block.is_replicated} == {"router"}
 
@@ -168,7 +168,7 @@ def test_documented_pattern__leaves_shared_experts_replicated(monkeypatch: pytes
 @pytest.mark.parametrize("tied", [{"out.wieght": "words.weight"}, {"out": "words"}, {"out.weight": "word.weight"}])
 def test_misspelled_tie__is_refused(tied: dict[str, str]) -> None:
     with pytest.raises(ConfigError, match=r"tied= names '.*', which no rank has"):
-        unite([holding_of([ends(name)], tied=tied) for name in ("words", "out")])
+        assign_roles([holding_of([ends(name)], tied=tied) for name in ("words", "out")])
 
 
 def test_load__refuses_a_file_that_a_partial_model_cannot_belong_to(monkeypatch, tmp_path: Path) -> None:

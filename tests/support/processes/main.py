@@ -178,7 +178,7 @@ def learner(
         options=atoll.JoinOptions(name_wait_s=name_wait_s, offline_timeout_s=offline_timeout_s),
     )
     if hung_s:
-        join._rank.client._hung = HangDetector(hung_s)
+        join._rank.client._hang_detector = HangDetector(hung_s)
     agent = join._rank.client.process.pid
     say("joined", generation=join.generation, agent=agent, grpc="grpc" in sys.modules, pid=os.getpid())
     go = True

@@ -51,32 +51,35 @@ class Feed:
     """
 
     is_held = _Cell(0)
+    """While this is set, the reader must wait before it reads a new pass."""
     lead_samples = _Cell(1)
     """How far the reader looks ahead for the end of a file, so that it can ask for a lease in time."""
     taken_failures = _Cell(2)
+    """Number of failures that the training thread has collected."""
     started = _Cell(3)
     """Number of the newest pass, from 1."""
     wanted = _Cell(4)
     """Newest pass in which the reader has asked for a lease."""
     samples = _Cell(5)
-    """Samples that have entered the source's stages."""
+    """Samples that have entered the source's processing stages, such as shuffling and tokenizing."""
     outputs = _Cell(6)
-    """Items that have left those stages."""
+    """Items that the processing stages have yielded to the loader."""
     file_samples = _Cell(7)
     """Mean samples per file; 0 while unknown."""
     file_outputs = _Cell(8)
     """Mean outputs per file; 0 while unknown."""
     read_files = _Cell(9)
-    """Data that counts toward the run's epochs."""
+    """Files read so far, including fractions. The run counts its epochs from this number."""
     unleased_samples = _Cell(10)
     failures = _Cell(11)
+    """Number of failures that the reader has published."""
 
     def __init__(self, files: int) -> None:
         self._pieces_max = lease_pieces_max(files)
         self._lease_cells = LEASE_HEADER_CELLS + SLICE_CELLS * self._pieces_max
         self.header: Any = RawArray("d", HEADER_CELLS)
         self.offsets: Any = RawArray("q", self._pieces_max)
-        """Offset up to which each piece of the newest pass has left the source's stages."""
+        """For each piece of the current lease: the offset up to which its samples have left the processing stages."""
         self._leases: Any = RawArray("q", LEASES * self._lease_cells)
         self._written_leases = 0
         self._failures_max = self._pieces_max + SPARE_FAILURES
@@ -100,6 +103,7 @@ class Feed:
         return failures
 
     def _failure_cells(self, number: int) -> slice:
+        """Return the cells of the ring buffer that store the failure with this number."""
         start = number % self._failures_max * FAILURE_CELLS
         return slice(start, start + FAILURE_CELLS)
 
@@ -118,6 +122,7 @@ class Feed:
         return pass_number in self._leased_passes()
 
     def _leased_passes(self) -> list[int]:
+        """Return the pass number of each lease in the ring, which is the lease's first cell."""
         return list(self._leases[:: self._lease_cells])
 
     def begin_pass(self) -> tuple[list[Slice], bool]:
@@ -125,7 +130,8 @@ class Feed:
         self.offsets[:] = [0] * self._pieces_max
         pass_number = int(self.started) + 1
         self.started = pass_number
-        # The pass is published before this check. So the training thread either sees it, or is waited for here.
+        # `started` is written before `is_held` is read. So either the training thread sees the new pass number, or the
+        # reader waits here until that thread has assigned its leases.
         while self.is_held:
             time.sleep(HOLD_POLL_S)
         if not self.has_lease(pass_number):

@@ -12,9 +12,9 @@ from atoll.learner.data.sources import Slice
 from atoll.learner.machine.shared_files import Assignment, FeedId, FeedState
 
 LEAD_STEPS = 4
-"""Steps between a reader's request and its need. Requests and answers are exchanged only at step boundaries."""
+"""A reader requests a lease this many steps early, because requests and answers travel only at step boundaries."""
 LEAD_BURSTS = 2
-"""A reader also asks at least this many of its largest bursts ahead."""
+"""A reader also requests early enough to supply this many bursts. A burst is its largest output in one step."""
 OFFSETS_EVERY_S_MAX = 30.0
 """Longest time between two reports of the offsets. After a kill, the data since the last report is read again."""
 OFFSETS_EVERY_SHARE = 0.02
@@ -29,7 +29,7 @@ class OwnFeed:
     files: dict[int, int]
     """Index of each file by the hash of its name."""
     lead_steps: int
-    """Steps by which the reader's requests must precede its need."""
+    """The reader requests a lease this many steps before it needs that lease."""
     first_step: int
     counts_epochs: bool
     read_files: deque[float]
@@ -46,14 +46,18 @@ class OwnFeed:
     """Number of pieces in the lease of each pass."""
 
     def observe(self, steps: int) -> bool:
-        """Read the feed after this many of its steps. Returns whether it has news that cannot wait."""
+        """Copy the feed's counters, `steps` steps after the feed was opened.
+
+        Returns whether rank 0 needs a report now: the reader has begun a pass, wants a lease, or has failed on a file.
+        """
         feed = self.feed
         started = int(feed.started)
         wanted = int(feed.wanted)
         outputs = feed.outputs
         has_moved = started != self.started or wanted != self.wanted
         if steps > self.lead_steps:  # The first steps fill the loader's buffers, and are no bursts.
-            # One output may be a table with a whole lease. If it counted, each lease would be longer than the last.
+            # Subtract one, because a single output may be a table with a whole lease. If that counted as a burst, each
+            # lease would be longer than the last.
             self.burst_outputs = max(self.burst_outputs, outputs - self.outputs - 1)
         self.started = started
         self.wanted = wanted
@@ -85,7 +89,7 @@ class OwnFeed:
 
     def _lead_share(self, steps: int) -> float:
         """Return the data that the reader uses while a request is on its way, as a share of all that it has read."""
-        # The loader has also read the steps that it prefetches. Without them, the first steps would overstate the rate.
+        # Add the steps that the loader has prefetched. Otherwise the data per step would be overestimated at first.
         read_steps = steps + self.lead_steps / 2
         burst_share = LEAD_BURSTS * self.burst_outputs / max(1, self.outputs)
         return max(self.lead_steps / read_steps, burst_share)
@@ -120,7 +124,10 @@ class FileFeeds:
                 feed.is_held = False
 
     def collect_states(self, steps: int, now_s: float) -> list[FeedState]:
-        """Return the state of the feeds that have begun a pass, want a lease or have failed, and at times of all."""
+        """Return the states that rank 0 needs at this step.
+
+        A feed is included if it has urgent news or counts the run's epochs. All feeds are included at intervals.
+        """
         if not self.feeds:
             return []
         is_due = now_s >= self._next_report_s

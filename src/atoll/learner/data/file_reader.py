@@ -32,12 +32,18 @@ _log = logging.getLogger("atoll")
 LEAD_SAMPLES_MIN = 64
 LEAD_SAMPLES_MAX = 2**14
 UNLEASED_SAMPLES_MIN = 32
-"""Size of the first pass without a lease. Each further one is twice as long, because it fills the buffers anew."""
+"""Samples in the first pass without a lease.
+
+Each further such pass is twice as long, because every pass must fill the shuffle buffers again.
+"""
 UNLEASED_SAMPLES_MAX = 2**14
-BARREN_EPOCHS_MAX = 4
+EMPTY_EPOCHS_MAX = 4
 """A source that is read this many times without any output is an error."""
 FAILED_FILES_MAX = 64
-"""Files that may fail in a row before the reader gives up. Without a batch, its learner could not even wait."""
+"""Files that may fail in a row before the reader raises an error.
+
+A learner can wait for repaired files only at a step boundary, which it never reaches without a batch.
+"""
 NAMED_FILES_MAX = 8
 
 
@@ -68,8 +74,8 @@ class FileReader:
         self._failed_at: dict[int, int] = {}
         """The offset at which each failed piece of this lease has ended, by its index."""
         self._failed_in_a_row: set[int] = set()
-        self._avoided: set[int] = set()
-        """Files that have failed, and are not read without a lease."""
+        self._failed_files: set[int] = set()
+        """Files that have failed. Passes without a lease do not choose them."""
         self._unleased_part = Slice(0)
 
     def samples(self, wait_for_lease: Callable[[Feed], None]) -> Iterator[Any]:
@@ -87,7 +93,7 @@ class FileReader:
             else:
                 yield from self._unleased_pass(unleased_chunks, unleased_passes)
                 unleased_passes += 1
-            if self._files_without_output > BARREN_EPOCHS_MAX * len(self.source.labels):
+            if self._files_without_output > EMPTY_EPOCHS_MAX * len(self.source.labels):
                 raise ConfigError("the loader has no batches; check its files and filters")
 
     def _run_stages(self, raws: list[Raw]) -> Iterator[Any]:
@@ -130,13 +136,16 @@ class FileReader:
                 raise unreadable_source(label, error) from error
             _log.warning("cannot read %s (%s); it will be tried again", public_label(label), public_error(error))
             self._failed_at[index] = rest.offset
-            self._avoided.add(rest.file)
+            self._failed_files.add(rest.file)
             self._files_without_output = 0.0
             self.feed.put_failure(ReadFailure(int(self.feed.started), index, rest.file, rest.offset))
             self._request_lease()
 
-    def _undecodable_file(self, error: Exception, parts: Iterable[Slice]) -> int:
-        """Return the file that a later stage could not decode. Any other error is raised, with the open files."""
+    def _blame_file_or_raise(self, error: Exception, parts: Iterable[Slice]) -> int:
+        """Return the index of the file that caused a decoding error.
+
+        If no file is to blame, raise the error again, with a note that names the files of `parts`.
+        """
         file = self.source.file_to_blame(error)
         if file is not None:
             return file
@@ -148,6 +157,7 @@ class FileReader:
     # ------------------------------------------------------------ with a lease
 
     def _leased_pass(self, parts: list[Slice], *, is_surplus: bool) -> Iterator[Any]:
+        """Yield the outputs of one lease, and publish the reader's progress with each output."""
         leased_files = sum(part.share for part in parts)
         entered_before = self._buffered.entered
         self._counter.begin_lease(is_surplus=is_surplus)
@@ -168,28 +178,30 @@ class FileReader:
         """Yield the outputs of a lease. If a stage cannot decode one file, begin the stages again for the others."""
         self._opened = []
         self._failed_at = {}
-        rests = dict(enumerate(parts))
-        while rests:
+        unread_parts = dict(enumerate(parts))
+        while unread_parts:
             try:
-                yield from self._run_stages([partial(self._read_piece, index, rest) for index, rest in rests.items()])
+                yield from self._run_stages(
+                    [partial(self._read_piece, index, rest) for index, rest in unread_parts.items()]
+                )
                 return
             except Exception as error:
-                file = self._undecodable_file(error, self._opened)
-                if all(rest.file != file for rest in rests.values()):
+                file = self._blame_file_or_raise(error, self._opened)
+                if all(rest.file != file for rest in unread_parts.values()):
                     raise
-                rests = self._drop_file(file, rests, error)
+                unread_parts = self._drop_file(file, unread_parts, error)
 
     def _drop_file(self, file: int, parts: dict[int, Slice], error: Exception) -> dict[int, Slice]:
-        """Report the pieces of one file as unreadable, and return the unread rests of the others."""
+        """Report the pieces of one file as unreadable, and return what remains to be read of all other pieces."""
         self._buffered.clear()  # The failed stages have lost their buffers.
-        rests = {}
+        unread_parts = {}
         for index, part in parts.items():
             rest = part._replace(offset=max(part.offset, self.feed.offsets[index]))
             if rest.file == file:
                 self._fail(index, rest, error)
             elif rest.offset != READ and index not in self._failed_at:
-                rests[index] = rest
-        return rests
+                unread_parts[index] = rest
+        return unread_parts
 
     def _read_share(self, index: int, part: Slice) -> float:
         """Estimate how much of a file the finished pass has read for this piece."""
@@ -257,7 +269,7 @@ class FileReader:
                     self._counter.count_unleased_output()
                 yield output
         except Exception as error:
-            file = self._undecodable_file(error, [self._unleased_part])
+            file = self._blame_file_or_raise(error, [self._unleased_part])
             self._fail(0, Slice(file), error)
 
     def _unleased_pass_samples(self, earlier_passes: int) -> int:
@@ -268,27 +280,27 @@ class FileReader:
 
     def _unleased_chunks(self) -> Iterator[SampleChunk]:
         """Yield the chunks of random pieces. An empty piece yields one empty chunk, so that the pass can end."""
-        chance = random.Random(self._seed)
+        rng = random.Random(self._seed)
         while True:
-            part = self._choose_part(chance)
+            part = self._choose_part(rng)
             self._unleased_part = part
             self._files_without_output += part.share
             is_first = True
             for chunk in self._chunks(0, part):
-                if part.file in self._avoided:
+                if part.file in self._failed_files:
                     break
                 if chunk.samples or is_first:
                     is_first = False
                     yield chunk
 
-    def _choose_part(self, chance: random.Random) -> Slice:
+    def _choose_part(self, rng: random.Random) -> Slice:
         """Return a random file, or a share of one if the learner has more readers than files."""
         files = len(self.source.labels)
-        if len(self._avoided) == files:  # Some may have been repaired.
-            self._avoided.clear()
+        if len(self._failed_files) == files:  # Some may have been repaired.
+            self._failed_files.clear()
         shares = 1 if self.source.access is FileAccess.WHOLE else min(PARTS, math.ceil(self._readers / files))
-        share = chance.randrange(shares)
-        file = chance.randrange(files)
-        while file in self._avoided:
-            file = chance.randrange(files)
+        share = rng.randrange(shares)
+        file = rng.randrange(files)
+        while file in self._failed_files:
+            file = rng.randrange(files)
         return Slice(file, share * PARTS // shares, (share + 1) * PARTS // shares)

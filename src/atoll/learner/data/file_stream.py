@@ -35,7 +35,7 @@ PROBE_BYTES = 4096
 FAIR_FILES = 32
 """A batch from this many random files is a fair sample of their source."""
 UNFAIR_SHARE_MAX = 0.1
-"""Share of a mix that may come from unfairly sampled sources before the learner's batches count as unfair."""
+"""A learner's batches count as representative if at most this share of its mix is sampled unrepresentatively."""
 
 
 class Inputs:
@@ -54,6 +54,7 @@ class Inputs:
         return self._readers[source][worker].samples(self._wait)
 
     def _wait(self, feed: Feed) -> None:
+        """Wait for a lease, but only in the training thread. Workers cannot receive the syncer's answer."""
         if os.getpid() == self._pid and threading.current_thread() is threading.main_thread():
             self._wait_for_lease(feed)
 
@@ -83,7 +84,10 @@ def can_lease(files: Files) -> bool:
 
 
 def is_fair(files: Files) -> bool:
-    """Return whether a learner's batches are a fair sample of all its data (R42)."""
+    """Return whether a learner's batches are representative of all its data (R42).
+
+    That holds for a source if each of its files is well mixed, or if many random files are read at once.
+    """
     readers = files.ranks * files.workers
     unfair_share = 0.0
     for source in files.sources:
@@ -156,6 +160,7 @@ class LeasedStream:
         return checksum >> 2  # Some libraries add to a seed, and need the sum to fit into an int32.
 
     def _whole_epochs(self) -> int:
+        """Return the run's epochs, rounded up. FILES_MAX only serves to make an infinite number finite."""
         return math.ceil(min(self._epochs(), FILES_MAX))
 
     def _open(self, keys: list[int]) -> list[list[FileReader]]:
@@ -208,7 +213,7 @@ def _probe(source: FileSource, indices: dict[int, int]) -> tuple[tuple[int, int]
     These are the first file and those with the lowest hashes, because they are likely to stay if the list changes.
 
     Raises:
-        DataError: None of them can be read. By its names alone, the source might be mistaken for another.
+        DataError: None of these files can be read. File names alone might match a different source.
     """
     first = min(indices, key=lambda name: source.labels[indices[name]])
     names = sorted({first, *sorted(indices)[: PROBES_MAX - 1]})
@@ -242,7 +247,10 @@ class _Paths(FileSource):
         yield SampleChunk(end=1)
 
     def checksum(self, file: int) -> int | None:
-        """Read from the middle of a local file, because files of tokens may have equal headers and sizes."""
+        """Return a checksum of bytes from the middle of a local file.
+
+        Files of tokens may have equal headers and sizes.
+        """
         if not os.path.isfile(self.labels[file]):
             return None
         with open(self.labels[file], "rb") as opened:

@@ -93,12 +93,13 @@ class Leases:
         """The leases of files for all ranks; None on all ranks but the first."""
         self.feeds = FileFeeds()
         self.keys = itertools.count()
+        """Yields the number that identifies each newly opened source."""
         self.own_stream_batches = 0
         """This rank's estimate of the batches in a pass over the files."""
         self.stream_batches = 0
-        """Rank 0's estimate. Schedules use this one, so that all ranks have the same learning rate."""
+        """`own_stream_batches` of rank 0. Schedules use this value, so that all ranks have the same learning rate."""
         self.restarts = 0
-        """Number of times that the streams had to drop their leases: in a new session, or to bring ranks into step."""
+        """How often the streams had to drop their leases: for a new session, or because ranks got out of sync."""
         self.unreadable = UnreadableFiles()
         self.script_file: str | None = None
         """The newest file from `atoll.files`. The script reads it, so Atoll cannot see whether that fails."""
@@ -109,15 +110,19 @@ class Leases:
         self.drawn = 0
         """Index after the newest row that the sampler has drawn, counted over all ranks."""
         self.uneven = False
-        """Whether its batches may be unrepresentative, as when it reads one file about one topic for a long time."""
+        """Whether this learner's batches may be unrepresentative of the whole data set.
+
+        For example, the learner may read one file about one topic for a long time. Reports carry this flag to the
+        syncer, which considers it when it compares learners.
+        """
         self.choice = DataChoice()
         self.has_private_loader = False
         """Whether `batches` was called with shared=False."""
         self.private = False
-        """Whether the learner reports its data as its own. `declare` sets this."""
+        """Whether the learner reports its data as its own. `decide_privacy` sets this."""
         self.weight = 0.0
         self.loader_passes: float | None = None
-        """Batches from `batches` since the last step, in passes over the loader; None without a loader."""
+        """Passes over the loader that `learner.batches` has yielded since the last step; None without a loader."""
         self.steps = 0
         """Number of calls of `record_step`."""
         self._taken_rows = 0
@@ -156,7 +161,10 @@ class Leases:
         self.loader_passes = (self.loader_passes or 0.0) + passes
 
     def share(self, dataset_rows: int) -> None:
-        """Return when rows of a data set of this length are leased. Raises ConfigError if the syncer refuses it."""
+        """Use a shared data set of this length, and wait for its first lease.
+
+        Raises ConfigError if the syncer refuses.
+        """
         if self.rows.dataset_rows not in (0, dataset_rows):
             self.rows.switch()
         self.rows.dataset_rows = dataset_rows
@@ -195,8 +203,11 @@ class Leases:
                 self.script_file,
             )
 
-    def declare(self) -> None:
-        """Decide at the first step whether the data is private. It is not if the script also has a shared loader."""
+    def decide_privacy(self) -> None:
+        """Decide at the first step whether the learner reports its data as private.
+
+        The data is private if `join` got shared=False, or if a loader got shared=False and no other data is leased.
+        """
         self.private = not self.choice.shared or (self.has_private_loader and not self.is_divided)
         self.weight = self.choice.weight
 
@@ -210,14 +221,18 @@ class Leases:
             self.files.receive(answer)
 
     def begin_session(self) -> None:
-        """Continue in a new session. This travels like an answer, so that all ranks switch at the same point."""
+        """Continue in a new session.
+
+        The switch is passed on like a lease, so that all ranks make it at the same point.
+        """
         self.receive(NEW_SESSION)
 
 
 class FollowerData(Leases):
     """The leases of a follower rank, which receives them from rank 0.
 
-    `receive_first` waits for the first leases of new data, and returns them with its length or checksum on rank 0.
+    `receive_first` waits for the first leases of new data, and returns them together with the length or checksum that
+    this data has on rank 0.
     """
 
     has_one_process = False
@@ -288,6 +303,7 @@ class LeasedData(Leases):
         self.poll()
 
     def _serve_feeds(self, keys: Sequence[int] | None = None) -> None:
+        """Collect the progress of this rank's readers, and assign the granted leases of these sources, or of all."""
         if not self.feeds.feeds:
             return
         with self.feeds.held():
@@ -300,7 +316,7 @@ class LeasedData(Leases):
             self._answers = self._answers._replace(files=(*self._answers.files, *assignments))
 
     def _handle_failures(self) -> None:
-        """List the files on which readers have failed (R49)."""
+        """Record the files on which readers have failed (R49). Restart the streams if the ranks' failures differ."""
         are_out_of_step = False
         for feed, failures_by_rank in self.files.take_failures().items():
             for failure in itertools.chain(*failures_by_rank):
@@ -356,6 +372,7 @@ class LeasedData(Leases):
             self._wait_while(is_late, NEXT_LEASE_S)
 
     def _wait_while(self, condition: Callable[[], bool], timeout_s: float) -> None:
+        """Request and receive leases while `condition` holds. All other events are put back for the driver."""
         others: list[Any] = []
         give_up_s = time.monotonic() + timeout_s
         while condition() and time.monotonic() < give_up_s:

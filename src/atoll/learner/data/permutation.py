@@ -36,7 +36,8 @@ def rows_at(start: int, stop: int, rows: int, run_id: str, growth: Sequence[Grow
 def _permute_with_growth(values: Array, rows: int, key: str, growth: Sequence[Growth]) -> Array:
     """Permute an epoch during which the data set has grown.
 
-    The positions before the growth keep their rows. The later ones get the unread old rows, shuffled with the new.
+    The positions before the growth keep their rows. The later positions get a shuffled mix of the unread old rows
+    and the new rows.
     """
     if not growth:
         return _permute(values, rows, key)
@@ -50,6 +51,7 @@ def _permute_with_growth(values: Array, rows: int, key: str, growth: Sequence[Gr
 
 
 def _permute(values: Array, rows: int, key: str) -> Array:
+    """Replace each of `values` with its image in the permutation of `range(rows)` that `key` selects."""
     half_bits = max(1, ((rows - 1).bit_length() + 1) // 2)
     digest = hashlib.blake2b(key.encode(), digest_size=8 * ROUNDS).digest()
     round_keys = np.frombuffer(digest, dtype="<u8")

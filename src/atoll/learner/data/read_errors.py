@@ -50,7 +50,7 @@ def _chain_of(error: BaseException | None) -> list[BaseException]:
 
 
 def public_label(label: str) -> str:
-    """Return a file's folder and name. Other sites see them, and the rest of a URL or a command may hold secrets."""
+    """Return only a file's folder and name, for other sites to see. The rest of a URL or a command may hold secrets."""
     if label.startswith("pipe:"):
         paths = re.findall(r"\w+://[^\s'\"]+|[^\s'\"]+\.t(?:ar|gz)\b", label)
         label = paths[0] if paths else ""

@@ -9,11 +9,17 @@ from atoll.learner.data.feed import Feed
 from atoll.learner.data.sources import SampleChunk
 
 BUFFERED_SHARE = 0.5
-"""Share of a lease's outputs that counts before their offsets are published. After a kill, it would count twice."""
+"""Share of a lease's outputs that counts toward the epoch before their offsets are published.
+
+They do not count in full, because after a kill they would be read and counted again.
+"""
 UNFINISHED_SHARE_MAX = 0.95
 """Limit on the counted share of a lease until it has really ended, because that share is only an estimate."""
 SURPLUS_WEIGHT = 0.25
-"""Weight of leases beyond the run's last epoch. They must not end the run while others still read that epoch."""
+"""Factor on the progress from leases beyond the run's last epoch.
+
+It is below 1, so that such leases do not end the run while other learners still read the last epoch.
+"""
 
 
 class _BufferedChunk(NamedTuple):

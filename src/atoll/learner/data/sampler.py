@@ -32,7 +32,7 @@ class Sampler:
         self._rows = len(dataset)
         self._shuffle = shuffle
         self.leases: Leases | None = None
-        """The leases from which it draws. None: those of the learner that joined last in this process."""
+        """The leases from which it draws. None: the leases of this process's newest learner."""
         self.split_again: bool | None = None
         """Whether Accelerate divides the rows among the ranks. None: it does if it is in use."""
         if not self._rows:
@@ -58,7 +58,8 @@ class Sampler:
             leases.uneven = True
         for index, row in leased_positions(leases, self._rows, FIRST_ROWS, shuffle=self._shuffle):
             if index % ranks == rank:
-                leases.drawn = (index // ranks + 1) * ranks  # The other ranks draw the rest of this turn.
+                # Round up to a multiple of `ranks`, because each of the other ranks draws one row too.
+                leases.drawn = (index // ranks + 1) * ranks
                 yield row % self._rows
 
 
@@ -79,7 +80,7 @@ def leased_positions(
     leases.share(dataset_rows)
     index = rows.begin_pass(prefetched)
     leases.drawn = index
-    loader = rows.loader
+    switches_at_start = rows.loader
     while True:
         index = max(index, rows.received)  # Another pass over the same data may be ahead of this one.
         start, stop = rows.at(index)
@@ -91,7 +92,7 @@ def leased_positions(
         for position in positions:
             yield index, position
             index += 1
-            if rows.loader != loader:
+            if rows.loader != switches_at_start:
                 raise ConfigError(ONE_AT_A_TIME)
 
 

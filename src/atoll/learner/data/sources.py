@@ -23,7 +23,7 @@ Raw = Callable[[], Iterator[Any]]
 
 
 class Slice(NamedTuple):
-    """Parts `start` to `stop` of a source's file with this index, without its first `offset` samples.
+    """Parts `start` to `stop` of one file, without the file's first `offset` samples. `file` is its index.
 
     Each sample belongs to one of the file's `PARTS` parts. A slice with half of them has about every second sample.
     """
@@ -35,11 +35,11 @@ class Slice(NamedTuple):
 
     @property
     def share(self) -> float:
-        """Size of its parts, in files."""
+        """Share of the file that the slice covers, from 0 to 1."""
         return (self.stop - self.start) / PARTS
 
     def holds(self, index: Any) -> Any:
-        """Return whether it holds the file's sample of this index; for an array of them, a mask."""
+        """Return whether the slice contains the sample with this index. For an array of indices, return a mask."""
         # Multiples of the golden ratio spread the samples evenly over the parts, without the file's length being known.
         part = index * GOLDEN % 1 * PARTS
         return (self.start <= part) & (part < self.stop) & (self.offset <= index)
@@ -55,16 +55,19 @@ class SampleChunk(NamedTuple):
 
 
 class FileSource:
-    """A list of files, and the stages that turn their samples into those of the training."""
+    """A list of files, and the *stages* that process their samples, such as shuffling, decoding and tokenizing."""
 
     labels: Sequence[str] = ()
     """Path or URL of each file."""
     weight = 1.0
-    """Its share of a mix."""
+    """This source's share of a mix of several sources."""
     width = 1
-    """Number of files that it reads at once."""
+    """Number of files that a reader reads at once."""
     buffer_samples = 0
-    """Size of a shuffle buffer that fills only gradually. The reader measures any other."""
+    """Size of a shuffle buffer that fills gradually.
+
+    The reader measures buffers that fill before their first output.
+    """
     shuffles = False
     """Whether its files may be read in any order."""
     is_mixed = False

@@ -75,16 +75,17 @@ class RepeatedStream:
         self._warned = False
         self.divides = False
         if leases is None or isinstance(loader, Iterator) or can_reseed(getattr(loader, "dataset", loader)):
-            self.batches = self._repeated(seed % SEEDS)
+            self.batches = self._repeat_passes(seed % SEEDS)
         else:
             self.divides = True
-            self.batches = self._divided(leases)
+            self.batches = self._draw_leased_batches(leases)
 
-    def _repeated(self, seed: int) -> Generator[Any, None, None]:
-        for turn in itertools.count():
+    def _repeat_passes(self, seed: int) -> Generator[Any, None, None]:
+        """Yield the loader's batches pass after pass, with a new seed for each pass."""
+        for pass_number in itertools.count():
             for part in (getattr(self.loader, "dataset", ()), self.loader):
                 if hasattr(part, "set_epoch"):
-                    part.set_epoch(turn + seed)
+                    part.set_epoch(pass_number + seed)
             yield from self._one_pass()
             if self._by_epoch and isinstance(self.loader, Iterator):
                 return
@@ -108,9 +109,9 @@ class RepeatedStream:
             raise no_batches(self.loader)
         self.length = count
 
-    def _divided(self, leases: Leases) -> Generator[Any, None, None]:
+    def _draw_leased_batches(self, leases: Leases) -> Generator[Any, None, None]:
         """Yield the batches whose numbers are leased. To the syncer, they are the rows of an endless data set."""
-        batches: Iterator[Any] = self._repeated(0)
+        batches: Iterator[Any] = self._repeat_passes(0)
         first_batch = next(batches)
         batches = itertools.chain([first_batch], batches)
         # Drawing that batch has shown whether the stream itself uses `atoll.files` or `atoll.Sampler`.
@@ -121,9 +122,10 @@ class RepeatedStream:
         last_leased = 0
         for index, number in leased_positions(leases, ROWS_MAX, FIRST_BATCHES, prefetched=0):
             if number < last_leased:  # Another learner has left this lease unread, so the stream must start over.
-                batches = self._repeated(0)
+                batches = self._repeat_passes(0)
                 next_number = 0
-            # Without a lease, the numbers come from half an epoch away. The learner then just reads on.
+            # Skip ahead only to leased numbers. Without a lease, the numbers are at least ROWS_MAX / 2, and the learner
+            # simply takes the next batch.
             if number < ROWS_MAX // 2:
                 self._skip(batches, max(0, number - next_number))
                 next_number = max(next_number, number)
@@ -133,7 +135,8 @@ class RepeatedStream:
             yield next(batches)
 
     def _skip(self, batches: Iterator[Any], count: int) -> None:
-        slow_s = time.monotonic() + SKIP_SLOW_S
+        """Discard `count` batches, and warn once if that is slow."""
+        warn_at_s = time.monotonic() + SKIP_SLOW_S
         while True:
             if self.length:  # Whole passes need not be read. The length may become known during this loop.
                 count %= self.length
@@ -141,7 +144,7 @@ class RepeatedStream:
                 return
             next(batches)
             count -= 1
-            if not self._warned and time.monotonic() > slow_s:
+            if not self._warned and time.monotonic() > warn_at_s:
                 self._warned = True
                 _log.warning(
                     "skipping the batches of other learners in this stream is slow (%d to go); shuffle it with a "

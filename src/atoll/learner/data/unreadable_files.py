@@ -57,7 +57,7 @@ class UnreadableFiles:
         self._faults: dict[_File, _Fault | None] = {}
         """Why each file is unreadable; None until it has been retried."""
         self._last_failures: dict[_File, _LastFailure] = {}
-        self._round: Future[dict[_File, _Fault | None]] | None = None
+        self._retry_round: Future[dict[_File, _Fault | None]] | None = None
         self._round_began_s = 0.0
         self._due_s = 0.0
 
@@ -65,13 +65,13 @@ class UnreadableFiles:
         """Follow a source. names: the hashes of its files' names."""
         self._sources[key] = source
         self._names[key] = names
-        self._list()
+        self._update_listed()
 
     def close(self, key: int) -> None:
         """Stop following a source."""
         self._sources.pop(key, None)
         self._names.pop(key, None)
-        self._list()
+        self._update_listed()
 
     def add(self, key: int, failure: ReadFailure, now_s: float) -> None:
         """Record that a reader has failed on a file of an open source."""
@@ -82,20 +82,22 @@ class UnreadableFiles:
         if last is None or last.offset != failure.offset:
             self._faults[file] = None
             self._last_failures[file] = _LastFailure(failure.offset)
-        else:  # Another node may have its own copy, which only its readers can try.
+        else:
+            # The file has passed a retry here, but a reader has failed at the same offset again. That reader's node may
+            # have its own copy of the file, which this rank cannot test.
             error = "it works on the first rank, but fails in another process, whose log has the error"
             self._faults[file] = _Fault(error, is_damaged=False, retry_at_s=now_s + last.next_pause_s)
             self._last_failures[file] = last._replace(next_pause_s=min(2 * last.next_pause_s, RELAPSE_PAUSE_S_MAX))
-        self._list()
+        self._update_listed()
 
     def poll(self, now_s: float) -> None:
         """Collect the results of a round of tries, and begin the next round when it is due."""
-        if self._round is not None and self._round.done():
-            self._record(self._round.result())
-            self._round = None
+        if self._retry_round is not None and self._retry_round.done():
+            self._record(self._retry_round.result())
+            self._retry_round = None
             pause_s = PAUSE_S_MIN + PAUSE_FACTOR * (now_s - self._round_began_s)
             self._due_s = now_s + min(pause_s, PAUSE_S_MAX)
-        if self._round is not None or not self.listed:
+        if self._retry_round is not None or not self.listed:
             return
         files = [file for file in self._faults if self._is_due(file, now_s)]
         if files:
@@ -109,11 +111,12 @@ class UnreadableFiles:
 
     def _begin_round(self, files: list[_File], now_s: float) -> None:
         results = Future[dict[_File, _Fault | None]]()
-        self._round = results
+        self._retry_round = results
         self._round_began_s = now_s
         run_in_background(lambda: results.set_result({file: _find_fault(file) for file in files}))
 
     def _record(self, results: dict[_File, _Fault | None]) -> None:
+        """Store the results of a round of retries. None means that the file can be read again."""
         for file, fault in results.items():
             known = self._faults[file]
             if fault is None:
@@ -123,9 +126,9 @@ class UnreadableFiles:
             self._last_failures.pop(file, None)
             if known is None or known.is_damaged != fault.is_damaged:  # A changed error text alone is no news.
                 self._faults[file] = fault
-        self._list()
+        self._update_listed()
 
-    def _list(self) -> None:
+    def _update_listed(self) -> None:
         keys = {source: key for key, source in self._sources.items()}
         listed = []
         for file, fault in self._faults.items():
@@ -148,5 +151,5 @@ def _find_fault(file: _File) -> _Fault | None:
 
 
 def run_in_background(work: Callable[[], None]) -> None:
-    """Use a daemon thread, because a read that hangs must not keep the process alive."""
+    """Run `work` in a daemon thread, so that a read that hangs cannot keep the process alive."""
     threading.Thread(target=work, name="atoll-retry-files", daemon=True).start()

@@ -49,7 +49,10 @@ class Learner(BaseLearner):
         """The newest `rollbacks` that the script has read."""
 
     def _check_script_follows_run(self) -> None:
-        """Report changes of the run that the script has not read. It owns its optimizer, so only it can apply them."""
+        """Warn or raise if the script has not read a new translation or rollback.
+
+        A JAX script owns its optimizer, so Atoll cannot apply these changes for it.
+        """
         status = self._rank.status
         has_new_scale = status.lr_scale != self._lr_scale
         self._lr_scale = status.lr_scale

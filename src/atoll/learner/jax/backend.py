@@ -51,7 +51,7 @@ class JaxBackend(ModelBackend):
             if kind != PARAMETER and not shares_buffer(buffers, name):
                 self.local_names.append(name)
             else:
-                leaves[position] = _concrete(name, leaf)
+                leaves[position] = _as_readable_array(name, leaf)
                 self._add_tensor(name, kind, axis, position, leaves[position])
         if not self._specs:
             raise ConfigError(
@@ -106,7 +106,10 @@ class JaxBackend(ModelBackend):
         return tuple(sorted(self._specs, key=lambda spec: spec.name))
 
     def blocks(self) -> tuple[Block, ...]:
-        """Return the shards of this process, each once. From now on, their keys name tensors too."""
+        """Return one block for each distinct shard of this process.
+
+        This also registers the blocks' keys, so that `read` and `write` accept them like the names of tensors.
+        """
         blocks = []
         for spec in self._specs:
             place = self._places[spec.name]
@@ -151,8 +154,9 @@ class JaxBackend(ModelBackend):
     def _write_array(self, place: _LeafPlace, slices: list[ShardRows], keep: float) -> None:
         """Replace one array, with at most one call per device."""
         old = self._array(place)
-        leaves = self._flat()
-        donate = self.donate and sum(leaf is old for leaf in leaves) == 1  # A tied leaf still needs the array.
+        leaves = self._held_leaves()
+        # An array that occurs twice in the pytree is not donated, because the other leaf still needs it.
+        donate = self.donate and sum(leaf is old for leaf in leaves) == 1
         shards = []
         for device, data in self._shards(place).items():
             device_slices = [rows for rows in slices if rows.device == device]
@@ -161,7 +165,8 @@ class JaxBackend(ModelBackend):
             elif donate:
                 shards.append(data)
             else:
-                shards.append(jax.device_put(data, may_alias=False))  # The script may donate either array.
+                # Copy the unchanged shard, because the script may donate the old array or the new array.
+                shards.append(jax.device_put(data, may_alias=False))
         if old.committed:
             leaves[place.position] = jax.make_array_from_single_device_arrays(old.shape, old.sharding, shards)
         else:
@@ -182,7 +187,7 @@ class JaxBackend(ModelBackend):
         return {shard.device: shard.data for shard in self._array(place).addressable_shards}
 
     def _rows(self, spec: TensorSpec, flat: np.ndarray) -> Iterator[ShardRows]:
-        """Yield the parts of a fragment's tensor on each device that has some."""
+        """Yield the rows of `spec` that each local device holds, with a view of the same rows in `flat`."""
         place = self._places[spec.name]
         array = self._array(place)
         host = flat.reshape(spec.shape)
@@ -199,7 +204,7 @@ class JaxBackend(ModelBackend):
                 yield ShardRows(shard.device, region, place.axis, first_row, common.relative_to(wanted).of(host))
 
     def scalar(self, value: Any) -> Any:
-        if not isinstance(value, jax.Array) or _concrete("a loss, metric or token count", value).size != 1:
+        if not isinstance(value, jax.Array) or _as_readable_array("a loss, metric or token count", value).size != 1:
             return value
         value = value if value.is_fully_addressable else value.addressable_data(0)
         if value.is_ready():
@@ -212,7 +217,8 @@ class JaxBackend(ModelBackend):
         kinds = " and ".join(sorted({device.device_kind for device in self.devices}))
         return f"JAX on {len(self.devices)} x {kinds}, {self.copies} copies"
 
-    def _flat(self) -> list[Any]:
+    def _held_leaves(self) -> list[Any]:
+        """Return the leaves of the held pytree. Raises LayoutError if its structure has changed since `join`."""
         if self._leaves is None:
             leaves, structure = jax.tree.flatten(self._params)
             if structure != self._structure:
@@ -224,8 +230,9 @@ class JaxBackend(ModelBackend):
         return self._leaves
 
     def _array(self, place: _LeafPlace) -> Any:
+        """Return the current array of a tensor. Raises LayoutError if its shape has changed since `join`."""
         spec = place.spec
-        array = _concrete(spec.name, self._flat()[place.position])
+        array = _as_readable_array(spec.name, self._held_leaves()[place.position])
         if array.ndim != len(spec.shape) or layers_first(array.shape, place.axis) != spec.shape:
             raise LayoutError(
                 f"parameter {spec.name!r} is {list(array.shape)}, but was {list(spec.shape)} at join; pass the same "
@@ -241,7 +248,7 @@ class _LeafPlace(NamedTuple):
     position: int
     """Index of its array among the pytree's leaves."""
     axis: int
-    """The array's axis that is the first in the run."""
+    """The array's axis of stacked layers, or 0. The run stores the tensor with this axis first."""
     region: Region
 
 
@@ -249,7 +256,7 @@ def _is_trainable(leaf: Any) -> bool:
     return isinstance(leaf, jax.Array | np.ndarray) and jnp.issubdtype(leaf.dtype, jnp.inexact) and leaf.size > 0
 
 
-def _concrete(name: str, leaf: Any) -> Any:
+def _as_readable_array(name: str, leaf: Any) -> Any:
     """Return a leaf as a JAX array whose values this process can read. Raises ConfigError."""
     if isinstance(leaf, jax.core.Tracer):
         raise ConfigError(f"{name} is being traced; call join and learner.step outside jax.jit")

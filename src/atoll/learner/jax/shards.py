@@ -1,6 +1,7 @@
 """Reads and writes rows of one device's part of an array, without a collective and without waiting for the device.
 
-Shapes and rows are those of the run, whose tensors have their layers first. `axis` is where the array has them.
+The run stores stacked layers along the first axis, while the script's array stacks them along `axis`. All shapes and
+row numbers here refer to the run's order.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ Item = TypeVar("Item")
 
 
 def layers_first(items: tuple[Item, ...], axis: int) -> tuple[Item, ...]:
-    """Reorder a shape or an index of an array for the run."""
+    """Move the entry for `axis` to the front of a shape or an index."""
     return (items[axis], *items[:axis], *items[axis + 1 :]) if axis else items
 
 
@@ -59,11 +60,12 @@ def write_shard(data: Any, slices: Sequence[ShardRows], keep: float, *, donate: 
 
 
 def _put_beside(data: Any, values: Any) -> Any:
+    """Put `values` on the device of `data`. The result is committed to that device only if `data` is."""
     [device] = data.devices()
     return jax.device_put(values, device if data.committed else None)
 
 
-# The first row and `keep` are arguments, so each shape is compiled once, during `join`.
+# The first row and `keep` are not static arguments, so each shape is compiled only once, during `join`.
 @partial(jax.jit, static_argnums=(2, 3))
 def _read_rows(data: Any, start: Any, count: int, axis: int) -> Any:
     if not data.ndim:
@@ -82,6 +84,7 @@ _write_in_place = jax.jit(_write_slices, static_argnums=3, donate_argnums=0)
 
 
 def _write_rows(data: Any, rows: Any, keep: Any, start: Any, axis: int) -> Any:
+    """Return `data`, with its rows from `start` on replaced by `rows + keep * old rows`."""
     rows = jnp.moveaxis(rows, 0, axis) if axis else rows
     old = jax.lax.dynamic_slice_in_dim(data, start, rows.shape[axis], axis) if data.ndim else data
     precise_old = old.astype(jnp.result_type(old.dtype, np.float32))

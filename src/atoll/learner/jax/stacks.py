@@ -38,7 +38,7 @@ def stack_axes_of(params: Any, names: Sequence[str], declared: Any) -> list[int 
             if not 0 <= axis < len(shapes[index]):
                 raise ConfigError(f"{names[index]} is {list(shapes[index])} and has no axis {axis}; correct stack_axes")
             axes[index] = axis
-    return [_existing_axis(axis, shape) for axis, shape in zip(axes, shapes, strict=True)]
+    return [_clamp_axis(axis, shape) for axis, shape in zip(axes, shapes, strict=True)]
 
 
 def _checked_patterns(declared: Any) -> Mapping[str, int]:
@@ -52,8 +52,8 @@ def _checked_patterns(declared: Any) -> Mapping[str, int]:
     return dict(declared)
 
 
-def _existing_axis(axis: int | None, shape: tuple[int, ...]) -> int | None:
-    """Limit an axis from MaxText's metadata, which names the same one for arrays of any number of dimensions."""
+def _clamp_axis(axis: int | None, shape: tuple[int, ...]) -> int | None:
+    """Clamp an axis to the array's dimensions. MaxText's metadata names the same axis for arrays of any shape."""
     if axis is None or not shape:
         return None
     return min(axis, len(shape) - 1)

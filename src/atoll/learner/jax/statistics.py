@@ -28,9 +28,9 @@ def kinds_of(params: Any, names: Sequence[str]) -> list[str | None]:
     The best evidence is the type of a leaf's node, then its collection in Flax Linen, and last its name.
     """
     by_type = []
-    for node in jax.tree.leaves(params, is_leaf=lambda node: _declared_kind(node) is not None):
-        by_type += [_declared_kind(node)] * len(jax.tree.leaves(node))
-    by_collection = _collections(names)
+    for node in jax.tree.leaves(params, is_leaf=lambda node: _kind_by_type(node) is not None):
+        by_type += [_kind_by_type(node)] * len(jax.tree.leaves(node))
+    by_collection = _kinds_by_collection(names)
     kinds = []
     for name, declared in zip(names, by_type, strict=True):
         by_name = BUFFER if MOMENT.search(name) else PARAMETER
@@ -39,27 +39,29 @@ def kinds_of(params: Any, names: Sequence[str]) -> list[str | None]:
     return kinds
 
 
-def _collections(names: Sequence[str]) -> dict[str, str]:
-    """Return the kinds of the leaves in the collections of Flax Linen: "params", and the dictionaries beside it.
+def _kinds_by_collection(names: Sequence[str]) -> dict[str, str]:
+    """Return the kinds of the leaves in Flax Linen's collections.
 
-    A dictionary whose leaves have the names of parameters, such as "kernel", is another part of the model.
+    Leaves under "params" are parameters. A sibling of "params", such as "batch_stats", holds buffers or scratch values.
+    But a sibling whose leaves are named like parameters, such as "kernel", is another part of the model, and is left
+    out.
     """
     paths = [tuple(name.split(".")) for name in names]
     trained = [path for path in paths if "params" in path[:-1]]
     roots = {path[: path.index("params")] for path in trained}
     leaf_names = {path[-1] for path in trained}
-    beside: dict[tuple[str, ...], list[tuple[str, ...]]] = {}
+    leaves_by_sibling: dict[tuple[str, ...], list[tuple[str, ...]]] = {}
     for path, root in itertools.product(set(paths) - set(trained), roots):
         if path[: len(root)] == root and len(path) > len(root) + 1:
-            beside.setdefault(path[: len(root) + 1], []).append(path)
+            leaves_by_sibling.setdefault(path[: len(root) + 1], []).append(path)
     kinds = dict.fromkeys(trained, PARAMETER)
-    for collection, leaves in beside.items():
+    for collection, leaves in leaves_by_sibling.items():
         if leaf_names.isdisjoint(path[-1] for path in leaves):
             kinds |= dict.fromkeys(leaves, LOCAL if SCRATCH.fullmatch(collection[-1]) else BUFFER)
     return {".".join(path): kind for path, kind in kinds.items()}
 
 
-def _declared_kind(node: Any) -> str | None:
+def _kind_by_type(node: Any) -> str | None:
     """Return the kind that the type of a node gives to the arrays in it, if any."""
     nnx = sys.modules.get("flax.nnx")
     equinox = sys.modules.get("equinox.nn")
@@ -82,7 +84,10 @@ def omitted_statistics(params: Any, specs: Sequence[TensorSpec]) -> list[str]:
 
 
 def _omitted_variables(params: Any) -> list[str]:
-    """Search the modules of Flax NNX for statistics beside the given parameters, whose names do not show them."""
+    """Return the Flax NNX modules that have parameters in `params`, but also statistics that `params` lacks.
+
+    The pytree does not show such statistics, so this searches all live objects for the modules.
+    """
     paths = jax.tree_util.tree_flatten_with_path(params)[0]
     names = {id(leaf): jax.tree_util.keystr(path[:-2], simple=True, separator=".") for path, leaf in paths}
     found = set()
@@ -98,7 +103,7 @@ def _omitted_variables(params: Any) -> list[str]:
 
 def _floats(node: Any) -> list[tuple[str, Any]]:
     """Return the floating-point arrays of a variable, each with its kind; none for any other object."""
-    kind = _declared_kind(node)
+    kind = _kind_by_type(node)
     if kind is None:
         return []
     return [(kind, leaf) for leaf in jax.tree.leaves(node) if "float" in str(getattr(leaf, "dtype", ""))]

@@ -37,7 +37,10 @@ STARVATION_FACTOR = 2
 RESERVATION_ROUNDS = 2
 """Rounds for which the uplink is reserved for a starving fragment."""
 EXTRA_RESERVATIONS_FROM_ROUNDS = 8
-"""From this wait on, a second reservation lies between two powers of two, in case the first capture is too late."""
+"""The uplink is reserved after waits of 2, 4, 8... rounds. From this wait on, it is also reserved halfway between.
+
+The extra reservation helps if the previous capture was too late.
+"""
 
 
 @dataclass(slots=True)
@@ -55,7 +58,7 @@ class FragmentView:
     """Newest version number that the syncer has announced."""
     newest_slot: int
     """The slot that produced this newest version."""
-    last_named_slot: int
+    last_target_slot: int
     """Slot that the last capture targeted; 0 if it missed that slot, or if there was none."""
     last_merged_slot: int
     passed_slot: int
@@ -102,6 +105,7 @@ class CapturePlanner:
             view = self._fragments[fragment]
             slot = self._first_reachable_slot(fragment, slots, uplink) if view.ready else None
             if slot is None:
+                # If this fragment starves, keep the uplink free for it, and capture no less urgent fragment.
                 if view.settled and self._has_reserved_uplink(fragment):
                     break
             elif uplink.has_room_for(view.size_bytes):
@@ -146,7 +150,7 @@ class CapturePlanner:
         late = []
         for fragment, view in enumerate(self._fragments):
             last_turn = self._config.next_slot_of(fragment, self._horizon.closed) - self._config.fragments
-            if last_turn > self._horizon.joined_at and view.last_named_slot < last_turn:
+            if last_turn > self._horizon.joined_slot and view.last_target_slot < last_turn:
                 late.append((view.last_merged_slot, last_turn, fragment))
         return [fragment for _, _, fragment in sorted(late)]
 
@@ -199,11 +203,11 @@ class CapturePlanner:
         if horizon.own_steps >= steps_until_slot:
             return True
         closing_ns = self.closing_ns(slot)
-        next_arrival_ns = arrival_ns + horizon.step_ns + horizon.bytes_late_ns
+        next_arrival_ns = arrival_ns + horizon.step_ns + horizon.bytes_margin_ns
         if next_arrival_ns > closing_ns + self._overlap_ns():
             return True
-        uncertainty_ns = STEP_JITTER * horizon.step_ns + ERROR_MARGIN_FACTOR * horizon.miss_ns
-        margin_ns = uncertainty_ns + horizon.delay_ns + horizon.announce_late_ns
+        uncertainty_ns = STEP_JITTER * horizon.step_ns + ERROR_MARGIN_FACTOR * horizon.prediction_error_ns
+        margin_ns = uncertainty_ns + horizon.delay_ns + horizon.announce_margin_ns
         next_announcement_ns = horizon.now_ns + horizon.step_ns + margin_ns
         # A slot that still lacks this learner stays open for up to `slack_ns` longer.
         return next_announcement_ns >= closing_ns + horizon.slack_ns
@@ -230,11 +234,12 @@ class CapturePlanner:
         """Return whether the slot is predicted to close before an announcement that is sent now arrives."""
         horizon = self._horizon
         one_way_ns = horizon.delay_ns / 2
-        announcement_ns = one_way_ns + horizon.announce_late_ns
-        if horizon.miss_ns >= announcement_ns or not horizon.slot_interval_ns:
+        announcement_ns = one_way_ns + horizon.announce_margin_ns
+        if horizon.prediction_error_ns >= announcement_ns or not horizon.slot_interval_ns:
             return False  # The prediction is too imprecise to decide.
-        # If the slot had closed longer ago than this, the syncer's message would be here. So it is late, and open.
-        news_delay_ns = one_way_ns + ERROR_MARGIN_FACTOR * horizon.miss_ns + horizon.announce_late_ns
+        # If the predicted closing is more than `news_delay_ns` ago, the syncer's message about it would have arrived by
+        # now. So such a slot is running late, and is still open.
+        news_delay_ns = one_way_ns + ERROR_MARGIN_FACTOR * horizon.prediction_error_ns + horizon.announce_margin_ns
         earliest_ns = horizon.now_ns - news_delay_ns
         latest_ns = horizon.now_ns + announcement_ns - horizon.slack_ns
         return earliest_ns < self.closing_ns(slot) < latest_ns
@@ -242,7 +247,7 @@ class CapturePlanner:
     def _arrives_in_time(self, slot: int, uplink: _Uplink, size_bytes: int) -> bool:
         """Return whether the bytes are expected before the syncer stops waiting, with a margin from earlier misses."""
         closing_ns = max(self.closing_ns(slot), self._horizon.now_ns + self._horizon.delay_ns)
-        arrival_ns = uplink.arrival_ns(size_bytes) + self._horizon.bytes_late_ns
+        arrival_ns = uplink.arrival_ns(size_bytes) + self._horizon.bytes_margin_ns
         return arrival_ns <= closing_ns + self._overlap_ns()
 
 

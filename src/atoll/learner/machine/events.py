@@ -74,7 +74,7 @@ class ShutdownRequested:
     """The process will exit, as after SIGTERM. Hand the remaining work over to the agent at the next boundary."""
 
     deadline_ns: int
-    """Time at which it is killed."""
+    """Time at which the process is killed."""
     yielding: bool = False
     """The owner needs this borrowed machine, so the process exits without waiting for the upload."""
     is_planned: bool = False
@@ -119,7 +119,7 @@ class WaitCause(StrEnum):
     FINISH = "finish"
     """The final round."""
     SHUTDOWN = "shutdown"
-    """Its last captures, before the process exits."""
+    """The learner's last captures, before the process exits."""
 
 
 # ---------------------------------------------------------------- actions
@@ -189,7 +189,7 @@ class ApplyUpdate:
     subtract_sent: bool
     """The update includes the contribution in the upload buffer, so a rebase must not keep that work a second time."""
     exact: bool = False
-    """The update is in fp32."""
+    """Whether the update is in fp32 instead of the run's payload format, as the run's last updates are."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -223,11 +223,11 @@ class EndKind(StrEnum):
     TERMINATED = "terminated"
     """The learner has received SIGTERM."""
     EVICTED = "evicted"
-    """A newer session has its name."""
+    """A newer session has taken this learner's name."""
     LOCKED_OUT = "locked out"
     """Its site's ticket is no longer valid."""
     REFUSED = "refused"
-    """Its kind of data is not the run's."""
+    """The learner's kind of data, such as shared or private, does not match the run."""
     SYNCER_LOST = "syncer lost"
 
 

@@ -64,6 +64,7 @@ class FinalRoundState:
         return False
 
     def _adopt_final_model(self, versions: tuple[Version, ...]) -> bool:
+        """Reset the model to the final versions once all of them are applied. Returns whether that has happened."""
         if not self._has_applied(versions) or any(fragment.is_copying for fragment in self._fragments):
             return False
         # This drops the leftover quantization error, so that all learners end with identical weights (R22).
@@ -74,7 +75,7 @@ class FinalRoundState:
     def _upload(self, versions: tuple[Version, ...], now_ns: int) -> None:
         """Upload the remaining work of each fragment once, as soon as its anchor is recent enough for the merge.
 
-        The other learners wait for these uploads, so they should not wait for the newest update.
+        A fragment does not wait for its newest update first, because the other learners are waiting for these uploads.
         """
         assert self.last_slot is not None
         config = self._config

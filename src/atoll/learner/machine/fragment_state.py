@@ -69,7 +69,7 @@ class LearnerFragment:
     applying: PendingUpdate | None = None
     """The update that is being written into the model."""
     unsettled: Unsettled | None = None
-    last_named_slot: int = 0
+    last_target_slot: int = 0
     """Slot that the last capture targeted; 0 if it missed that slot."""
     last_merged_slot: int = 0
     passed_slot: int = 0
@@ -112,7 +112,7 @@ class LearnerFragment:
             self.newest = message
 
     def keep_newest_download(self, event: UpdateArrived) -> int | None:
-        """Keep either this update or the one that is waiting. Returns the inbox of the other, if there were two."""
+        """Keep the newer of this update and the waiting update. Returns the inbox that becomes free, if any."""
         older = self.arrived
         if older is not None and older.version >= event.version:
             return event.inbox
@@ -143,7 +143,7 @@ class LearnerFragment:
         """Remember a contribution that is on its way to the syncer."""
         assert self.unsettled is None, "one contribution per fragment is unsettled (R6)"
         self.unsettled = Unsettled(announce, is_probe)
-        self.last_named_slot = announce.slot
+        self.last_target_slot = announce.slot
 
     def record_rejection(self, slot: int, *, was_missed: bool) -> None:
         """Settle a contribution that has missed its slot, or was refused.
@@ -154,7 +154,7 @@ class LearnerFragment:
         self.unsettled = None
         self.passed_slot = max(self.passed_slot, slot)
         if was_missed:
-            self.last_named_slot = 0
+            self.last_target_slot = 0
 
     def view(self, size_bytes: int) -> FragmentView:
         """Return the planner's input for a contribution of this size."""
@@ -171,7 +171,7 @@ class LearnerFragment:
             anchor_n=self.anchor.n,
             newest_n=newest_n,
             newest_slot=newest_slot,
-            last_named_slot=self.last_named_slot,
+            last_target_slot=self.last_target_slot,
             last_merged_slot=self.last_merged_slot,
             passed_slot=self.passed_slot,
         )

@@ -17,7 +17,7 @@ from atoll.protocol.messages import Outcome
 
 DAMPED_FROM = 1 / 8
 DAMPED_TO = 1 / 2
-"""A rebase is damped if the steps since the capture are between these two shares of the contribution's own steps."""
+"""A rebase is damped if (steps since the capture) / (steps in the contribution) is between these two limits."""
 
 
 class IncomingUpdates:
@@ -53,7 +53,11 @@ class IncomingUpdates:
             self._act(Free(unused_inbox))
 
     def receive_outcome(self, outcome: Outcome) -> None:
-        """Keep an outcome for the next boundary. A revert before that would drop a step that is not counted yet."""
+        """Keep an outcome until the next boundary.
+
+        A refusal resets the fragment. In the middle of a step, that would drop work that the ledger has not counted
+        yet.
+        """
         self._outcomes.append(outcome)
 
     def apply(self, now_ns: int, urgent: Container[int], *, is_joining: bool) -> None:

@@ -403,6 +403,7 @@ class LearnerMachine:
     # ------------------------------------------------------------ the boundary
 
     def _on_stepped(self, event: Stepped) -> None:
+        """Count the step, apply the updates that have arrived, and capture the fragments that are due."""
         if self.state is LearnerState.JOINING and self._is_rejoining:
             self._step_uncounted()
             return
@@ -503,6 +504,7 @@ class LearnerMachine:
         self._apply_arrived()  # Updates that waited for the copy belong to the same boundary.
 
     def _apply_arrived(self) -> None:
+        """Apply the waiting updates and outcomes, and answer the syncer's requests for anchors."""
         if self._shutdown.has_begun:
             return
         urgent = self._anchor_requests.fragments
@@ -548,7 +550,11 @@ class LearnerMachine:
     # ------------------------------------------------------------ the end of the run
 
     def _may_finish(self) -> bool:
-        """Return whether the last slot has closed, and the synchronous modes have trained out their overlap."""
+        """Return whether training may stop for the final round.
+
+        The last regular slot must have closed. In the synchronous modes, the learner must also have trained `overlap`
+        steps since each unsettled capture.
+        """
         if self._final_round.last_slot is None:
             return False
         if not self._config.locked:
@@ -606,6 +612,7 @@ class LearnerMachine:
         return request.yielding or self._can_reach_syncer_before(request.deadline_ns)
 
     def _hand_over(self, request: ShutdownRequested) -> None:
+        """Pass the last captures to the agent, which uploads them after the learner has ended."""
         if request.yielding:
             deadline_ns = self._now_ns + LAST_UPLOAD_NS
         else:
@@ -616,6 +623,7 @@ class LearnerMachine:
         self._actions.append(Handover(leave, announced, captures, self._outgoing.seq, deadline_ns))
 
     def _leave(self, reason: Reason) -> None:
+        """Count all unmerged work as lost, and send `Leave` to the syncer."""
         for ledger in self.ledger.fragments:
             ledger.lose_pending()
         self.ledger.check()

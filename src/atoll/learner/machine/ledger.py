@@ -27,7 +27,7 @@ class FragmentLedger:
     """Sum of lr * weight_decay over the local steps, for each parameter of the fragment; 0 if none has any."""
     in_flight_decay: np.ndarray | float = 0.0
     detached: bool = False
-    """Whether an update has overwritten the work in flight in the model, so that only the upload still holds it."""
+    """Whether the work in flight now exists only in the upload, because an update has overwritten it in the model."""
     merged: int = 0
     overwritten: int = 0
     lost: int = 0

@@ -10,7 +10,7 @@ from atoll.protocol.link_fit import LinkFit
 from atoll.protocol.messages import MILLION, LinkSpeed
 
 SAMPLES = 5
-"""Number of transfers in the median. The median ignores a single stall, and follows a real change after three."""
+"""Number of transfers in the median. The median ignores one stall, and shows a real change after three transfers."""
 UNMEASURED_BITS = 2
 """Bits before the first transfer. Too few bits cost little, but too many cost whole merges."""
 ASYMMETRY = 8

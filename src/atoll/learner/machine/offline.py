@@ -11,7 +11,10 @@ MAY_HAVE_FINISHED = "this learner has reached the end of the run, which may have
 DECIMALS = 14
 """Progress is rounded to this many decimals, so that the last step reaches exactly 1."""
 RETURN_TIMEOUTS = 12
-"""Liveness timeouts that a syncer's restart may take. Learners stay that long, because it needs their model."""
+"""Time that a syncer's restart may take, in liveness timeouts.
+
+Learners wait at least that long, because the new syncer fetches the model from them.
+"""
 
 
 class OfflineProgress:
@@ -29,7 +32,7 @@ class OfflineProgress:
         self.slot_limit = config.slots
         """Highest slot that the run may reach before its final round."""
         self.epochs = 0.0
-        """Passes of the fleet over the data. Stays below the length, so the last epoch ends with the run."""
+        """Passes of all learners over the data. It stays just below the run's length, so that no extra epoch begins."""
         self.passes = 0.0
         """This session's own passes over the data."""
         self.has_private_data = False

@@ -143,7 +143,7 @@ class OutgoingContributions:
     def _backlog_bytes(self) -> list[int]:
         """Return the size of each unfinished upload, in order.
 
-        The running one counts in full, because a lower estimate gave worse results
+        The running upload counts in full, because a lower estimate gave worse results
         (docs/internals/design-decisions.md).
         """
         unfinished = [unsettled.announce for unsettled in self.unsettled if not unsettled.is_uploaded]

@@ -76,7 +76,7 @@ class Assignment(NamedTuple):
 class _TrackedFeed:
     state: FeedState
     leases: dict[int, dict[int, Piece]] = field(default_factory=dict)
-    """The unfinished leases by their pass. Each maps indices to pieces."""
+    """The unfinished leases, as {pass number: {index in the lease: piece}}."""
     is_asking: bool = False
     read_files: float = 0.0
     failures: dict[int, list[ReadFailure]] = field(default_factory=dict)
@@ -114,7 +114,7 @@ class _News:
 class _OpenRequest(NamedTuple):
     message: FilesRequest
     feeds: list[FeedId]
-    """The feed behind each of the message's wants."""
+    """The feed that has made each request in `message.wants`."""
 
 
 class SharedFiles:
@@ -157,6 +157,7 @@ class SharedFiles:
         for feed_id in feed_ids:
             self._feeds[feed_id] = _TrackedFeed(FeedState(feed_id), is_asking=True)
         want = LeaseRequest(source.key, epochs=epochs())
+        # In a run by epochs, each reader first gets a small trial lease, from which it measures its files.
         if want.epochs:
             self._news.wants += [(feed_id, want._replace(is_trial=True)) for feed_id in feed_ids]
         self._news.wants += [(feed_id, want) for feed_id in feed_ids]
@@ -202,6 +203,7 @@ class SharedFiles:
                 self._advance_feed(feed, state, is_main_source=state.feed.key == main_key)
 
     def _advance_feed(self, feed: _TrackedFeed, state: FeedState, *, is_main_source: bool) -> None:
+        """Record a reader's progress, and queue a request for its next lease if it needs one."""
         source, epochs = self._sources[state.feed.key]
         new_files = max(0.0, state.read_files - feed.read_files)
         if is_main_source:
@@ -296,6 +298,7 @@ class SharedFiles:
         return bool(news.wants or news.read or news.returned) or self.unreadable != self._reported_unreadable
 
     def _take_news(self) -> _OpenRequest:
+        """Build the next request from everything that has not been sent yet."""
         news = self._news
         self._news = _News()
         message = FilesRequest(
@@ -326,7 +329,9 @@ class SharedFiles:
             if request.message.wants:
                 self._repeat_with_sources(request)
                 return
-        else:  # A restarted syncer, which needs the sources, lacks the list of unreadable files too.
+        else:
+            # `must_wait` is valid only here. A syncer that needs the sources has restarted, and also lacks the list of
+            # unreadable files.
             self._syncer_demands_wait = answer.must_wait
         self._answered_number = answer.number
         self._open_request = None

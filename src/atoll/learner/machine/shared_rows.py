@@ -27,7 +27,7 @@ NEW_SESSION = RowsGranted(0)
 """Marker between the answers of two sessions, so that all ranks switch sessions at the same point."""
 
 
-class _Span(NamedTuple):
+class _StreamSegment(NamedTuple):
     """Consecutive positions in the stream."""
 
     start: int
@@ -90,10 +90,11 @@ class SharedRows:
         self.loader = 0
         """How often the script has switched to other data."""
         self.growth: tuple[Growth, ...] = ()
+        """The points at which the data set has grown during the run, which change its shuffled order."""
         self.first_rows = 1
         """Rows to request while the learner's speed is unknown."""
-        self.first_least = 1
-        """Smallest useful size of that first lease."""
+        self.first_rows_min = 1
+        """Minimum number of rows in the first lease: enough to fill the loader and to train until the next lease."""
         self.received = 0
         """Number of rows that the training loop has received, which is also the index of the next one."""
         self.read = RowsRead()
@@ -101,7 +102,7 @@ class SharedRows:
         self.fault: str | None = None
         """Why the syncer does not share the data with this learner."""
         self._pace = _LoaderPace()
-        self._spans: deque[_Span] = deque()
+        self._segments: deque[_StreamSegment] = deque()
         """The stream from index `received` on."""
         self._stop = 0
         """Index after the last row of the stream."""
@@ -124,14 +125,17 @@ class SharedRows:
         while index >= self._stop:
             self._extend_without_lease()
         offset = index - self.received
-        for span in self._spans:
-            if offset < span.rows:
-                return RowRange(span.start + offset, span.stop)
-            offset -= span.rows
+        for segment in self._segments:
+            if offset < segment.rows:
+                return RowRange(segment.start + offset, segment.stop)
+            offset -= segment.rows
         raise AssertionError(f"row {index} was received before")
 
     def _extend_without_lease(self) -> None:
-        """Append rows from half an epoch away, because other learners are reading those after the last lease."""
+        """Append unleased rows to the stream.
+
+        They start half an epoch after the last lease, because other learners are reading the rows right after it.
+        """
         last_position = 0 if self._newest_range is None else self._newest_range.start
         epoch, offset = divmod(last_position, self.dataset_rows)
         if self._unleased_offset is None:
@@ -141,12 +145,12 @@ class SharedRows:
         start = self._unleased_offset
         stop = min(start + count, self.dataset_rows)
         epoch_start = epoch * self.dataset_rows
-        self._append(_Span(epoch_start + start, epoch_start + stop, is_leased=False))
+        self._append(_StreamSegment(epoch_start + start, epoch_start + stop, is_leased=False))
         self._unleased_offset = stop % self.dataset_rows
 
-    def _append(self, span: _Span) -> None:
-        self._spans.append(span)
-        self._stop += span.rows
+    def _append(self, segment: _StreamSegment) -> None:
+        self._segments.append(segment)
+        self._stop += segment.rows
 
     def begin_pass(self, prefetched: int | None = None) -> int:
         """Return the index at which a new pass over the loader begins. The loader has dropped its prefetched rows.
@@ -171,13 +175,14 @@ class SharedRows:
             self._count_as_read(drawn - self._pace.prefetched)
 
     def _count_as_read(self, stop_index: int) -> None:
+        """Remove the rows before `stop_index` from the stream, and add them to `read`."""
         leased, repeated = self.read
         while self.received < stop_index:
-            span = self._spans.popleft()
-            count = min(stop_index - self.received, span.rows)
-            if count < span.rows:
-                self._spans.appendleft(span._replace(start=span.start + count))
-            if span.is_leased:
+            segment = self._segments.popleft()
+            count = min(stop_index - self.received, segment.rows)
+            if count < segment.rows:
+                self._segments.appendleft(segment._replace(start=segment.start + count))
+            if segment.is_leased:
                 leased += count
             else:
                 repeated += count
@@ -203,17 +208,17 @@ class SharedRows:
 
     def _new_request(self) -> RowsRequest | None:
         """Return a request once half of the newest lease is drawn, or less than a minimal lease is left."""
-        wanted_rows, least_rows = self._lease_size()
-        leased_rows = sum(span.rows for span in self._spans if span.is_leased)
+        wanted_rows, min_rows = self._lease_size()
+        leased_rows = sum(segment.rows for segment in self._segments if segment.is_leased)
         undrawn_rows = leased_rows - (self._pace.drawn - self.received)
         newest_lease_rows = sum(stop - start for start, stop in self._newest_lease)
-        if self._newest_range is not None and undrawn_rows >= max(newest_lease_rows // 2, least_rows):
+        if self._newest_range is not None and undrawn_rows >= max(newest_lease_rows // 2, min_rows):
             return None
         return RowsRequest(
             number=self._answered_number + 1,
             dataset_rows=self.dataset_rows,
             wanted=wanted_rows,
-            least=least_rows,
+            least=min_rows,
             fingerprint=self.fingerprint or (),
             strict=self.strict,
             order=self.order,
@@ -225,11 +230,11 @@ class SharedRows:
         """Return the wanted and the smallest number of rows for a lease."""
         pace = self._pace
         if pace.row_ns.value is None:
-            return max(self.first_rows, self.first_least), self.first_least
+            return max(self.first_rows, self.first_rows_min), self.first_rows_min
         row_ns = max(pace.row_ns.value, 1)
         rows_until_answer = 2 * pace.rows_per_step + (pace.prefetched or 0)
-        least_rows = max(rows_until_answer, self.first_least // 2, int(LEASE_MIN_NS / row_ns))
-        return max(least_rows, int(LEASE_NS / row_ns)), least_rows
+        min_rows = max(rows_until_answer, self.first_rows_min // 2, int(LEASE_MIN_NS / row_ns))
+        return max(min_rows, int(LEASE_NS / row_ns)), min_rows
 
     def receive(self, answer: RowsGranted) -> None:
         """Append the rows that the syncer has leased to the stream."""
@@ -243,7 +248,7 @@ class SharedRows:
         self.growth = answer.growth
         self._newest_lease = answer.ranges
         for leased in answer.ranges:
-            self._append(_Span(leased.start, leased.stop, is_leased=True))
+            self._append(_StreamSegment(leased.start, leased.stop, is_leased=True))
             self._newest_range = leased
             self._unleased_offset = None
 
@@ -254,7 +259,7 @@ class SharedRows:
 
     def begin_session(self) -> None:
         """Continue in a new session. The old leases may go to others, so their rows count as repeated."""
-        self._spans = deque(span._replace(is_leased=False) for span in self._spans)
+        self._segments = deque(segment._replace(is_leased=False) for segment in self._segments)
         self._answered_number = 0
         self._open_request = None
         self.read = RowsRead()
@@ -268,12 +273,13 @@ class SharedRows:
         self.fingerprint = None
         self.order = 0
         self.growth = ()
-        self._spans = deque()
+        self._segments = deque()
         self._stop = self.received
         self._pace.drawn = self.received
         self._newest_range = None
         self._unleased_offset = None
-        if self._open_request is not None:  # Its number is used up, although its answer will be ignored.
+        # The answer to an open request will be ignored, but the next request must still get a new number.
+        if self._open_request is not None:
             abandoned, _ = self._open_request
             self._answered_number = abandoned.number
             self._open_request = None

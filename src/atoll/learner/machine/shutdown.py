@@ -33,7 +33,7 @@ class Shutdown:
     def _can_capture(self, fragment: LearnerFragment) -> bool:
         if fragment.is_copying or not fragment.ledger.local_steps:
             return False
-        # Only a rebase keeps the steps that follow an unsettled contribution.
+        # With an unsettled contribution, a second capture makes sense only under a rebase, which keeps later steps.
         return fragment.unsettled is None or self._rebases
 
     def on_captured(self, index: int) -> None:

@@ -21,7 +21,11 @@ CONTROL_DELAY_NS = 2_000_000
 ROUND_TRIPS_KEPT = 16
 """Number of recent round trips to keep. Only the shortest is used, because longer ones include queuing delays."""
 MARGIN_GROWTH = 0.5
-"""Growth of a margin after a miss: in slots for announcements, and in steps (or itself, if more) for bytes."""
+"""Growth of a margin after a miss.
+
+The margin for announcements grows by this share of a slot. The margin for bytes grows by this share of a step or of the
+current margin, whichever is longer.
+"""
 MARGIN_DECAY = {ReasonCode.SLOT_CLOSED: 0.8, ReasonCode.BYTES_LATE: 0.85}
 """Factor applied to each margin after a merge."""
 MARGIN_ROUNDS_MAX = 0.5
@@ -38,24 +42,24 @@ class Horizon:
     closed: int
     """Newest slot that is known to have closed."""
     closed_at_ns: int
-    """When the message about that slot arrived."""
+    """When the message arrived that slot `closed` has closed."""
     slot_interval_ns: int
     """Time between two closings; 0 while unknown."""
     slack_ns: int
     """How much longer the newest slot would have waited for one more learner."""
     delay_ns: int
     """Round trip of a control message."""
-    miss_ns: int
+    prediction_error_ns: int
     """Moving average of the prediction error."""
     own_steps: int
-    """This learner's steps since that slot closed. If the syncer has doubled the interval, each counts half."""
+    """This learner's steps since slot `closed` closed, divided by the factor by which the interval is stretched."""
     last_slot: int
     """Highest slot that a contribution may target."""
-    joined_at: int
-    """Newest closed slot when this session began to train. It cannot have missed earlier ones."""
-    announce_late_ns: float = 0.0
+    joined_slot: int
+    """Newest closed slot when this session began to train. Slots up to this number do not count as missed."""
+    announce_margin_ns: float = 0.0
     """Safety margin for announcements."""
-    bytes_late_ns: float = 0.0
+    bytes_margin_ns: float = 0.0
     """Safety margin for bytes."""
     probe: bool = False
     """Whether the learner has sent nothing for a round, so that the link may be faster than its measured rate."""
@@ -162,11 +166,11 @@ class Forecast:
             slot_interval_ns=self.interval_ns,
             slack_ns=self._slack_ns,
             delay_ns=self.round_trip_ns,
-            miss_ns=int(self._error_ns.get()),
+            prediction_error_ns=int(self._error_ns.get()),
             own_steps=self.steps_since_closing // self._stretch,
             last_slot=last_slot,
-            joined_at=self.joined_slot,
-            announce_late_ns=self._margins_ns[ReasonCode.SLOT_CLOSED] + copy_ns,
-            bytes_late_ns=self._margins_ns[ReasonCode.BYTES_LATE] + copy_ns,
+            joined_slot=self.joined_slot,
+            announce_margin_ns=self._margins_ns[ReasonCode.SLOT_CLOSED] + copy_ns,
+            bytes_margin_ns=self._margins_ns[ReasonCode.BYTES_LATE] + copy_ns,
             probe=may_probe,
         )

@@ -34,7 +34,7 @@ EXIT_WAIT_S = 5.0
 RESTART_FIRST_S = 1.0
 RESTART_LAST_S = 60.0
 STEADY_S = 60.0
-"""Seconds after which an agent counts as healthy: its successor starts without a delay."""
+"""If an agent has run for this many seconds before it dies, the next agent starts without a delay."""
 HUNG_S = 60.0
 """Seconds without a heartbeat in shared memory after which an agent counts as hung."""
 START_S = 300.0
@@ -50,7 +50,7 @@ class AgentClient:
 
     def __init__(self, setup: Setup, *, hung_s: float = HUNG_S) -> None:
         self._setup = setup
-        with _startable():
+        with _explain_start_failure():
             self._memory_fd = create_file()
         self.memory = SharedMemory(self._memory_fd)
         self.cost: AgentCost | None = None
@@ -61,12 +61,12 @@ class AgentClient:
         self._waiting_items: list[Any] = []
         self._closing = False
         self._closed = False
-        self._hung = HangDetector(hung_s)
+        self._hang_detector = HangDetector(hung_s)
         self._restart_at_s = 0.0
         self._restart_wait_s = 0.0
         with contextlib.ExitStack() as undo:
             undo.callback(self.memory.release)
-            with _startable():
+            with _explain_start_failure():
                 self._start(setup)
             undo.pop_all()
         _clients.add(self)
@@ -78,17 +78,17 @@ class AgentClient:
         self._setup = replace(self._setup, run_id=run_id, name_wait_ns=0)
 
     def _start(self, setup: Setup) -> None:
-        ours, theirs = socket.socketpair()
-        self.pipe: Pipe | None = Pipe(ours)
+        learner_end, agent_end = socket.socketpair()
+        self.pipe: Pipe | None = Pipe(learner_end)
         self._started_s = time.monotonic()
-        self._hung.begin(self.memory.heartbeats, self._started_s)
-        with theirs:
-            numbers = [str(theirs.fileno()), str(self._memory_fd), str(self._pid)]
+        self._hang_detector.begin(self.memory.heartbeats, self._started_s)
+        with agent_end:
+            numbers = [str(agent_end.fileno()), str(self._memory_fd), str(self._pid)]
             try:
                 with held_signals():
                     self.process = subprocess.Popen(
                         python_command("atoll.agent.main", *numbers),
-                        pass_fds=(theirs.fileno(), self._memory_fd),
+                        pass_fds=(agent_end.fileno(), self._memory_fd),
                         stdin=subprocess.DEVNULL,
                     )
             except OSError:
@@ -168,8 +168,8 @@ class AgentClient:
     # ------------------------------------------------------------ an agent that ends or hangs
 
     def _check_heartbeat(self) -> None:
-        if self._hung.is_hung(self.memory.heartbeats, time.monotonic()):
-            raise LinkLostError(f"it has sent no heartbeat for {self._hung.limit_s:.0f} s")
+        if self._hang_detector.is_hung(self.memory.heartbeats, time.monotonic()):
+            raise LinkLostError(f"it has sent no heartbeat for {self._hang_detector.limit_s:.0f} s")
 
     def _restart_if_hung(self) -> None:
         try:
@@ -271,7 +271,7 @@ class AgentClient:
 
 
 @contextlib.contextmanager
-def _startable() -> Iterator[None]:
+def _explain_start_failure() -> Iterator[None]:
     """Raise JoinError if the system lacks descriptors, processes or memory for an agent."""
     try:
         yield

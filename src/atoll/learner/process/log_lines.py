@@ -27,7 +27,7 @@ class ConnectionLog:
     def __init__(self, address: str) -> None:
         self._address = address.replace(",", " or ")
         self._outage: StreamLost | None = None
-        self._refused = 0
+        self._refusal_count = 0
         self._is_shard_offline = False
         self._is_paused = False
         self.store_fails = False
@@ -47,7 +47,7 @@ class ConnectionLog:
         return self._outage.reason
 
     def receive(self, item: Any, progress: float) -> None:
-        """Handle one event of the agent. `progress` is that of the run, from 0 to 1."""
+        """Handle one event of the agent. `progress` is the run's progress, from 0 to 1."""
         if isinstance(item, StreamLost):
             self._on_stream_lost(item, progress)
             return
@@ -103,9 +103,9 @@ class ConnectionLog:
 
     def _on_refusal(self, reason: Reason) -> None:
         """Log the first refusal, and again whenever their number has doubled."""
-        self._refused += 1
-        if is_power_of_two(self._refused):
-            often = "" if self._refused == 1 else f" ({self._refused} times so far)"
+        self._refusal_count += 1
+        if is_power_of_two(self._refusal_count):
+            often = "" if self._refusal_count == 1 else f" ({self._refusal_count} times so far)"
             _log.warning("the syncer refused work of this learner%s: %s", often, reason.with_remedy())
 
 
@@ -201,7 +201,10 @@ class TransferLog:
         return self._moved_s - self._begun_s
 
     def on_seed_progress(self, seed: SeedProgress, now_s: float) -> None:
-        """Record that the syncer is still getting the model. News of an upload is more useful than `preparing`."""
+        """Record the syncer's progress in getting the model.
+
+        A message that only says `preparing` does not replace an unlogged message, which may have more detail.
+        """
         if self._seed is None or not seed.preparing:
             self._seed = seed
         self._moved_s = now_s
@@ -233,7 +236,7 @@ class TransferLog:
 
 def pending_tokens(sizes: Sequence[int], ledger: LearnerLedger) -> float:
     """Return the tokens whose work has no outcome yet: the mean over the fragments, weighted by size."""
-    return _mean(sizes, [fragment.pending for fragment in ledger.fragments])
+    return _mean_weighted_by_size(sizes, [fragment.pending for fragment in ledger.fragments])
 
 
 def warn_of_leaving(
@@ -260,8 +263,8 @@ def warn_of_leaving(
 
 
 def warn_at_the_end(name: str, sizes: Sequence[int], ledger: LearnerLedger) -> None:
-    """Warn if a learner stayed to the end and lost more of its work than the end of any run costs."""
-    lost = _mean(sizes, [fragment.lost for fragment in ledger.fragments])
+    """Warn if a learner has stayed to the end of the run, and still lost more than the usual share of its work."""
+    lost = _mean_weighted_by_size(sizes, [fragment.lost for fragment in ledger.fragments])
     if lost > LOST_SHARE_MIN * ledger.tokens:
         _log.warning(
             "the run is over, and %.1f%% of the work of learner %s (%.0f of %d tokens) is not merged: it was refused, "
@@ -273,5 +276,5 @@ def warn_at_the_end(name: str, sizes: Sequence[int], ledger: LearnerLedger) -> N
         )
 
 
-def _mean(sizes: Sequence[int], tokens: Sequence[int]) -> float:
+def _mean_weighted_by_size(sizes: Sequence[int], tokens: Sequence[int]) -> float:
     return sum(size * count for size, count in zip(sizes, tokens, strict=True)) / sum(sizes)

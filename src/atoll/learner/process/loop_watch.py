@@ -29,7 +29,7 @@ class LoopWatch:
     """Watches the call stack of one learner's script. Create it during `join`."""
 
     def __init__(self) -> None:
-        # A frame keeps its local variables alive, so those of functions that only set things up must not be held.
+        # Store ids instead of frames. A frame would keep the local variables of a finished setup function alive.
         self._at_join = [(id(frame), frame.f_code) for frame in _call_stack()]
         self._frames: list[FrameType] = []
         """The training function's callers, outermost first, and then that function."""
@@ -59,7 +59,7 @@ class LoopWatch:
 
 
 def _call_stack() -> list[FrameType]:
-    """Return the running frames, outermost first. Those of this module are left out, or they would form a cycle."""
+    """Return the running frames, outermost first. This module's frames are left out, to avoid a reference cycle."""
     frames = []
     frame = inspect.currentframe()
     while frame is not None:

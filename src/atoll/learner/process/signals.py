@@ -15,7 +15,7 @@ from atoll.learner.options import check_waits
 
 SHUTDOWN_TIMEOUT = "ATOLL_SHUTDOWN_TIMEOUT"
 SHUTDOWN_TIMEOUT_S = 8.0
-"""Docker kills a container 10 s after SIGTERM. The rest is for leaving the run and for the end of the script."""
+"""Default seconds for the last upload. Docker kills 10 s after SIGTERM, which leaves 2 s for the script to exit."""
 EXIT_TERMINATED = 128 + signal.SIGTERM
 
 
@@ -58,6 +58,7 @@ class Termination:
                 signal.signal(signal.SIGTERM, self._receive)
 
     def _receive(self, number: int, frame: FrameType | None) -> None:
+        """Set the deadline at the first SIGTERM, and call the script's own handler."""
         if os.getpid() != self._pid:  # This process is a forked data loader worker.
             signal.signal(number, self._previous)
             os.kill(os.getpid(), number)
@@ -98,6 +99,7 @@ class DeferredInterrupt:
 
     def __init__(self) -> None:
         self.noted = False
+        """Whether SIGINT has arrived within the block."""
         self._handler: Any = None
         self._lock = threading.Lock()
 

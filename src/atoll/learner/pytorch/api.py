@@ -116,7 +116,8 @@ class Learner(BaseLearner):
         if warmup == 1 and translation.lr_scale == 1 and not self._policy.follows_run:
             self._hyperparameters.suspend()
         elif self._schedules.is_held:
-            # The hold saves and restores the learning rate around each step, and would make a changed one permanent.
+            # Leave the learning rate unchanged. `Schedule.hold` saves and restores the rate around each step, and so
+            # would make a change permanent.
             self._hyperparameters.follow(1.0, translation=translation)
         else:
             self._hyperparameters.follow(short_run_factor * translation.lr_factor, warmup, translation)
@@ -127,7 +128,7 @@ class Learner(BaseLearner):
         self._adjust_hyperparameters()
 
     def _undo_step(self) -> bool:
-        """Restore the run's final parameters after a step on a surplus batch."""
+        """Restore the run's final parameters, because the script has trained on a batch after the end of the run."""
         for fragment in range(self.settings.fragments):
             self._local.begin(Revert(fragment)).finish()
         return False
@@ -220,7 +221,8 @@ class Learner(BaseLearner):
     def _is_epoch_over(self, epoch: int, loader: Iterable[Batch]) -> bool:
         if not self._by_epoch or self.epoch == epoch:
             return False
-        # A generator is read to its end, because the next epoch's new one would repeat its start instead.
+        # A generator is read to its end. Otherwise the next epoch's generator would repeat the first batches, and the
+        # last batches would never be read.
         is_own_generator = isinstance(loader, Iterator) and not self._rank.data.is_divided
         return not is_own_generator
 
@@ -234,6 +236,10 @@ class Learner(BaseLearner):
             )
 
     def _after_the_run(self, loader: Iterable[Batch]) -> Iterator[Batch]:
+        """Yield one batch to a script with epochs, so that it can still average over an epoch.
+
+        Warn any other script.
+        """
         if self._finished and self._by_epoch:
             self._has_surplus_batch = True
             yield from itertools.islice(loader, 1)

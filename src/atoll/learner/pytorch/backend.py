@@ -123,13 +123,17 @@ class TorchBackend(ModelBackend):
         return PIECE_VALUES if self.gpu_copies is None else self.gpu_copies.piece_values
 
     def _before_copy(self) -> None:
+        """Refresh the list of tensors, and read all pending scalars, because the copy waits for the device anyway."""
         self.tensors.refresh()
         self._cut_trace()
         while self._unread:
             self._unread.pop().get()
 
     def _cut_trace(self) -> None:
-        """Keep copies out of the training step's graph, which would otherwise be compiled again for each fragment."""
+        """End the graph that a lazy device, such as XLA, is recording.
+
+        If copies became part of the training step's graph, that graph would be compiled again for each fragment.
+        """
         for device in self.devices:
             if device.type in TRACED:
                 importlib.import_module(TRACED[device.type]).mark_step()

@@ -32,7 +32,7 @@ FREE_MEMORY_SHARE = 0.1
 AMPLE_BYTES = 2**20
 """A budget that holds the whole model of the self-check."""
 SCARCE_BYTES = 2**12
-"""A budget with which that model is copied piece by piece."""
+"""A budget so small that the model of the self-check is copied piece by piece."""
 
 
 def copies_setting() -> str:
@@ -93,12 +93,12 @@ def self_check(device: torch.device, accelerator: Accelerator | None, dtypes: It
     Checks plain copies and, given an accelerator, background copies with and without room in the budget.
     """
     names = sorted({"float32", *dtypes})
-    expected = _exercise(_scratch_model(torch.device("cpu"), names), payload, None, 0)
+    expected = _run_copies(_scratch_model(torch.device("cpu"), names), payload, None, 0)
     paths: list[tuple[str, Accelerator | None, int]] = [("plain", None, 0)]
     if accelerator is not None:
         paths += [("background", accelerator, AMPLE_BYTES), ("piecewise", accelerator, SCARCE_BYTES)]
     for path, path_accelerator, budget_bytes in paths:
-        found = _exercise(_scratch_model(device, names), payload, path_accelerator, budget_bytes)
+        found = _run_copies(_scratch_model(device, names), payload, path_accelerator, budget_bytes)
         for result, checksum in expected.items():
             if found[result] != checksum:
                 raise RuntimeError(f"with {path} copies on {device}, the {result} differs from the CPU's")
@@ -107,13 +107,13 @@ def self_check(device: torch.device, accelerator: Accelerator | None, dtypes: It
 def large_check(device: torch.device, accelerator: Accelerator | None, values: int) -> None:
     """Like `self_check`, with a model whose copies take long enough to show races."""
     model = nn.ParameterList([torch.zeros(values, dtype=torch.float32, device=device)])
-    if _exercise(model, "bf16", accelerator, 10 * values) != _large_results(values):
+    if _run_copies(model, "bf16", accelerator, 10 * values) != _large_checksums_on_cpu(values):
         raise RuntimeError(f"copies of {values:,} values on {device} differ from the CPU's")
 
 
 @functools.cache
-def _large_results(values: int) -> dict[str, int]:
-    return _exercise(nn.ParameterList([torch.zeros(values, dtype=torch.float32, device="cpu")]), "bf16", None, 0)
+def _large_checksums_on_cpu(values: int) -> dict[str, int]:
+    return _run_copies(nn.ParameterList([torch.zeros(values, dtype=torch.float32, device="cpu")]), "bf16", None, 0)
 
 
 def _scratch_model(device: torch.device, dtypes: list[str]) -> nn.Module:
@@ -124,7 +124,7 @@ def _scratch_model(device: torch.device, dtypes: list[str]) -> nn.Module:
     return model
 
 
-def _exercise(model: nn.Module, payload: str, accelerator: Accelerator | None, budget_bytes: int) -> dict[str, int]:
+def _run_copies(model: nn.Module, payload: str, accelerator: Accelerator | None, budget_bytes: int) -> dict[str, int]:
     """Capture and update the model in every way, while it changes as in training. Returns checksums by name."""
     backend = TorchBackend(model)
     random = np.random.default_rng(0)

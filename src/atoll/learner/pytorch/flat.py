@@ -35,10 +35,11 @@ def tensors_of(params: Mapping[str, Tensor], fragment: Fragment) -> list[Tensor]
     with contextlib.suppress(AttributeError):  # A missing tensor is None. The slow path below reports it.
         if not fragment.has_slices and all(map(operator.eq, map(_SHAPE, found), fragment.shapes)):
             return cast(list[Tensor], found)
-    return [_checked(parameter, spec) for parameter, spec in zip(found, specs, strict=True)]
+    return [_check_and_slice(parameter, spec) for parameter, spec in zip(found, specs, strict=True)]
 
 
-def _checked(parameter: Tensor | None, spec: TensorSpec) -> Tensor:
+def _check_and_slice(parameter: Tensor | None, spec: TensorSpec) -> Tensor:
+    """Return the tensor, or the rows that `spec` selects. Raises LayoutError if it is missing or has another shape."""
     if parameter is None:
         raise LayoutError(
             f"tensor {spec.name!r} is missing in the model; join with the run's model, and do not remove or replace "
@@ -67,10 +68,12 @@ def pieces(tensors: Iterable[Tensor], values_max: int) -> Iterator[Tensor]:
             yield tensor
         elif tensor.is_contiguous():
             yield from tensor.detach().view(-1).split(values_max)
-        elif rows := values_max * len(tensor) // tensor.numel():
-            yield from tensor.detach().split(rows)
         else:
-            yield from pieces(tensor.detach().unbind(), values_max)
+            values_per_row = tensor.numel() // len(tensor)
+            if values_per_row <= values_max:
+                yield from tensor.detach().split(values_max // values_per_row)
+            else:  # Even one row is too large, so each row is cut further.
+                yield from pieces(tensor.detach().unbind(), values_max)
 
 
 def gather(params: Mapping[str, Tensor], fragment: Fragment, piece_values: int = PIECE_VALUES) -> Tensor:
@@ -78,11 +81,11 @@ def gather(params: Mapping[str, Tensor], fragment: Fragment, piece_values: int =
     tensors = tensors_of(params, fragment)
     flat = torch.empty(fragment.size, dtype=torch.float32, device="cpu")
     with torch.no_grad():
-        if isinstance(params, ModelTensors) and _copy_together(fragment, tensors):
+        if isinstance(params, ModelTensors) and _should_copy_together(fragment, tensors):
             scratch, views = params.scratch(fragment)
             torch._foreach_copy_(views, tensors)
             return flat.copy_(scratch)
-        for piece, view in _paired(tensors, flat, piece_values):
+        for piece, view in _pair_with_flat(tensors, flat, piece_values):
             view.copy_(piece.cpu())
     return flat
 
@@ -95,16 +98,16 @@ def scatter_(params: Mapping[str, Tensor], fragment: Fragment, flat: Tensor, pie
     _check_flat(flat, fragment)
     tensors = tensors_of(params, fragment)
     with torch.no_grad():
-        if isinstance(params, ModelTensors) and _copy_together(fragment, tensors):
+        if isinstance(params, ModelTensors) and _should_copy_together(fragment, tensors):
             scratch, views = params.scratch(fragment)
             scratch.copy_(flat)
             torch._foreach_copy_(tensors, views)
             return
-        for piece, view in _paired(tensors, flat, piece_values):
+        for piece, view in _pair_with_flat(tensors, flat, piece_values):
             piece.copy_(view.to(piece.dtype))
 
 
-def _copy_together(fragment: Fragment, tensors: list[Tensor]) -> bool:
+def _should_copy_together(fragment: Fragment, tensors: list[Tensor]) -> bool:
     """Return whether one `_foreach_copy_` should copy all tensors.
 
     CUDA's version is avoided, because it corrupted lists of mixed dtypes until pytorch/pytorch#173531.
@@ -112,7 +115,8 @@ def _copy_together(fragment: Fragment, tensors: list[Tensor]) -> bool:
     return fragment.has_small_tensors and all(map(_IS_CPU, tensors))
 
 
-def _paired(tensors: list[Tensor], flat: Tensor, piece_values: int) -> Iterator[tuple[Tensor, Tensor]]:
+def _pair_with_flat(tensors: list[Tensor], flat: Tensor, piece_values: int) -> Iterator[tuple[Tensor, Tensor]]:
+    """Yield each piece of the tensors, together with the matching view of `flat`."""
     start = 0
     for piece in pieces(tensors, piece_values):
         yield piece, flat[start : start + piece.numel()].view(piece.shape)

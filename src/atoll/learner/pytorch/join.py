@@ -17,7 +17,7 @@ from atoll.learner.action_executor import ActionExecutor
 from atoll.learner.api import running_learners
 from atoll.learner.driver import Rank
 from atoll.learner.endings import report_failed_join
-from atoll.learner.join import JoinArguments, prepare, prepare_process, start_driver
+from atoll.learner.join import JoinArguments, prepare_join, prepare_process, start_driver
 from atoll.learner.options import DEFAULTS, JoinOptions
 from atoll.learner.process.connection import Connection
 from atoll.learner.pytorch.api import Learner
@@ -46,7 +46,7 @@ from atoll.learner.ranks.blocks import Share
 from atoll.learner.ranks.follower import FollowerRank
 from atoll.learner.ranks.leader import LeaderRank
 from atoll.learner.ranks.rendezvous import Connections
-from atoll.learner.ranks.union import Role, unite
+from atoll.learner.ranks.union import Role, assign_roles
 from atoll.learner.step_timers import Timers
 from atoll.protocol.config import length_of
 
@@ -139,33 +139,40 @@ def join(
     if isinstance(model, nn.Module):
         arguments = replace(arguments, settings=settings_of(model))
     group = None if options.one_learner_per_rank else group_of(process_group, model)
-    create = partial(_local_model, model, optimizer, options, experts=experts, tied=tied, data_group=data_group)
-    local, rank = _start(create, arguments, group)
+    build_local_model = partial(
+        _check_and_wrap_model, model, optimizer, options, experts=experts, tied=tied, data_group=data_group
+    )
+    local, rank = _start_rank(build_local_model, arguments, group)
     learner = Learner(local, rank, arguments.length, options)
     if scheduler is not None:
         learner.follow(scheduler)
     return learner
 
 
-def _start(create: Callable[..., LocalModel], arguments: JoinArguments, group: Group | None) -> tuple[LocalModel, Rank]:
+def _start_rank(
+    build_local_model: Callable[..., LocalModel], arguments: JoinArguments, group: Group | None
+) -> tuple[LocalModel, Rank]:
+    """Build this rank's `LocalModel` and join the run: as a single process, or as one rank of `group`."""
     if group is None:
-        local = create(leads=True)
+        local = build_local_model(leads=True)
         with _without_garbage_collection():
-            [role] = unite([local.holding])
-            prepared = prepare(role.tensors, arguments, scales_lr=local.scales_lr)
+            # A single process is a learner with one rank. Its role lists all tensors and blocks of the model.
+            [role] = assign_roles([local.holding])
+            prepared = prepare_join(role.tensors, arguments, scales_lr=local.scales_lr)
         driver = start_driver(local.backend, prepared, partial(_attach, local, role))
         return local, driver
     connections = Connections(group.rank, group.all_gather)
     leads = group.rank == 0
     rank_class = LeaderRank if leads else FollowerRank
-    rank = rank_class(partial(create, leads=leads), arguments, connections)
+    rank = rank_class(partial(build_local_model, leads=leads), arguments, connections)
     return cast(LocalModel, rank.local), rank
 
 
 @_without_garbage_collection()
-def _local_model(
+def _check_and_wrap_model(
     model: nn.Module, optimizer: Any, options: JoinOptions, *, experts: Any, tied: Any, data_group: Any, leads: bool
 ) -> LocalModel:
+    """Validate the model and its optimizers, and wrap this rank's part of them. Only rank 0 (`leads`) warns."""
     check_model(model)
     reshard(model)
     _check_not_joined(model)
@@ -188,6 +195,7 @@ def _local_model(
 
 @_without_garbage_collection()
 def _attach(local: LocalModel, role: Role, connection: Connection, timers: Timers) -> ActionExecutor:
+    """Connect the model of a single process to the agent's memory, and return the executor for its copies."""
     share = Share(connection.layout, role.blocks)
     constants = dict(connection.welcome.constants)
     local.attach(share, connection.settings, connection.client.memory, constants, leads=True, alone=True)

@@ -88,35 +88,54 @@ def load_tensors(
         LayoutError: A tensor does not fit. The model is unchanged then.
     """
     held = HeldBlocks(model, names)
-    sources = _sources(held, weights, stored_names, path)
-    for local, stored in sources.items():
-        for block in held.blocks(local, stored):
-            values = block.region.of(weights.get_slice(stored)) if block.region.shape else weights.get_tensor(stored)
+    sources = _match_stored_names(held, weights, stored_names, path)
+    for local_name, stored_name in sources.items():
+        for block in held.blocks(local_name, stored_name):
+            values = (
+                block.region.of(weights.get_slice(stored_name))
+                if block.region.shape
+                else weights.get_tensor(stored_name)
+            )
             with torch.no_grad():
                 held[block.key].copy_(values)
-        held.release([local])
-    ours = ModelTensors(model)
-    loaded = {id(ours[local]) for local in sources}
-    return sorted(held.names.name(local) for local, tensor in ours.items() if id(tensor) not in loaded)
+        held.release([local_name])
+    model_tensors = ModelTensors(model)
+    loaded_ids = {id(model_tensors[local_name]) for local_name in sources}
+    return sorted(
+        held.names.name(local_name) for local_name, tensor in model_tensors.items() if id(tensor) not in loaded_ids
+    )
 
 
-def _sources(held: HeldBlocks, weights: WeightFiles, stored_names: Mapping[str, str], path: Path) -> dict[str, str]:
-    """Return the stored name of each local tensor that the file has, in the order of the file."""
-    local_names = defaultdict(list)
-    for local in held:
-        name = held.names.name(local)
-        for alias in held.names.tied_to(name) | {name}:
-            local_names[alias].append(local)
+def _match_stored_names(
+    held: HeldBlocks, weights: WeightFiles, stored_names: Mapping[str, str], path: Path
+) -> dict[str, str]:
+    """Return {local name: name in the file} for this rank's tensors, in the order of the file.
+
+    The two are matched through the tensor's *global* name, which it has in the whole model. For example, a rank's
+    "experts.0.weight" may be the whole model's "experts.4.weight". A tied tensor has several global names.
+    """
+    local_names = _local_names_by_global_name(held)
     sources = {}
-    for name, stored in stored_names.items():
-        if name not in local_names and not held.names.may_be_elsewhere(name):
-            raise LayoutError(f"tensor {name!r} of {path} is not in the model; build the model that the run trained")
-        for local in local_names.get(name, ()):
-            shape = held.whole_shape(local)
-            if shape != weights.shape(stored):
-                shapes = f"{list(weights.shape(stored))} in {path} and {list(shape)} in the model"
-                raise LayoutError(f"tensor {name!r} is {shapes}; build the model that the run trained")
-            sources[local] = stored
+    for global_name, stored_name in stored_names.items():
+        if global_name not in local_names and not held.names.may_be_elsewhere(global_name):
+            raise LayoutError(
+                f"tensor {global_name!r} of {path} is not in the model; build the model that the run trained"
+            )
+        for local_name in local_names.get(global_name, ()):
+            shape = held.whole_shape(local_name)
+            if shape != weights.shape(stored_name):
+                shapes = f"{list(weights.shape(stored_name))} in {path} and {list(shape)} in the model"
+                raise LayoutError(f"tensor {global_name!r} is {shapes}; build the model that the run trained")
+            sources[local_name] = stored_name
     if not sources and held.is_trained:
         raise LayoutError(f"no tensor of {path} is in the model; {KEEP_NAMES}")
     return sources
+
+
+def _local_names_by_global_name(held: HeldBlocks) -> dict[str, list[str]]:
+    local_names = defaultdict(list)
+    for local_name in held:
+        global_name = held.names.name(local_name)
+        for alias in held.names.tied_to(global_name) | {global_name}:
+            local_names[alias].append(local_name)
+    return local_names

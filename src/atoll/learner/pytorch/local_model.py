@@ -62,9 +62,10 @@ class LocalModel:
         self.specs = backend.specs()
         """The tensors that take part, with their local names."""
         self._whole_specs = tuple(map(backend.tensors.whole_spec, self.specs))
-        self.holding = self._holding(data_place)
+        self.holding = self._list_held_blocks(data_place)
 
-    def _holding(self, data_place: Place | None) -> Holding:
+    def _list_held_blocks(self, data_place: Place | None) -> Holding:
+        """List this rank's tensors and blocks, from which rank 0 assembles the whole model."""
         held = self.backend.tensors
         name_counts = Counter(spec.name for spec in self._whole_specs if spec.kind == PARAMETER)
         for name, count in name_counts.items():
@@ -122,7 +123,7 @@ class LocalModel:
         The rank that uploads a tensor's first block reports it, so that each is reported once.
         """
         local_specs = self._local_specs(self.share.whole)
-        # This optimizer steps each parameter on only one of its replicas, so all replicas must watch it.
+        # ZeroRedundancyOptimizer steps each parameter on only one replica, so all replicas must report decay.
         kinds = {type(unwrapped(optimizer)).__name__ for optimizer in self.optimizers}
         replicas_report = "ZeroRedundancyOptimizer" in kinds
         for block in (part.block for parts in self.share.parts for part in parts):
@@ -141,7 +142,10 @@ class LocalModel:
         return found
 
     def _own_constants(self, layout: Layout, constants: Mapping[str, bytes]) -> Iterator[tuple[str, bytes]]:
-        """Yield the local name and the values of each integer tensor. Of stacked experts, these are this rank's."""
+        """Yield the local name and the bytes of each integer tensor.
+
+        For stacked experts, yield only this rank's rows.
+        """
         local_specs = self._local_specs(layout) if constants else {}
         for name, value in constants.items():
             for own in local_specs.get(name, ()):
@@ -149,7 +153,10 @@ class LocalModel:
                 yield own.name, value[rank * len(value) // ranks : (rank + 1) * len(value) // ranks]
 
     def _local_layout(self, layout: Layout) -> Layout:
-        """Return the local tensors that each fragment changes, whether or not this rank holds a block of them there."""
+        """Return a layout in which each fragment lists the local tensors that its update changes.
+
+        A tensor is listed even if only other ranks hold its blocks of that fragment.
+        """
         local_specs = self._local_specs(layout)
         fragments = []
         for index, fragment in enumerate(layout.fragments):

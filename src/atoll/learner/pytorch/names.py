@@ -96,7 +96,7 @@ def identity_of(tensor: Tensor) -> Hashable:
 
 
 @dataclass(frozen=True, slots=True)
-class _Group:
+class _NamedTensor:
     """A tensor with all its names, sorted."""
 
     names: list[str]
@@ -104,9 +104,9 @@ class _Group:
     tensor: Tensor
 
 
-def _groups(model: nn.Module, *, frozen: bool = False) -> dict[str, list[_Group]]:
-    """Return the tensors of each kind, sorted by name. A buffer that is also a parameter counts only as that."""
-    found: dict[str, dict[Hashable, _Group]] = {kind: {} for kind in KINDS}
+def _tensors_by_kind(model: nn.Module, *, frozen: bool = False) -> dict[str, list[_NamedTensor]]:
+    """Return the tensors of each kind, sorted by name. A tensor that is both buffer and parameter is a parameter."""
+    found: dict[str, dict[Hashable, _NamedTensor]] = {kind: {} for kind in KINDS}
     parameters = set()
     for name, ref in refs_of(model):
         tensor = ref.tensor
@@ -117,21 +117,21 @@ def _groups(model: nn.Module, *, frozen: bool = False) -> dict[str, list[_Group]
         if not ref.buffer:
             parameters.add(identity)
         if kind is not None:
-            found[kind].setdefault(identity, _Group([], ref, tensor)).names.append(name)
+            found[kind].setdefault(identity, _NamedTensor([], ref, tensor)).names.append(name)
     order = name_order(model)
     kinds = {}
-    for kind, groups in found.items():
-        chosen = [group for identity, group in groups.items() if kind == PARAMETER or identity not in parameters]
-        for group in chosen:
-            group.names.sort(key=order)
-        kinds[kind] = sorted(chosen, key=lambda group: group.names[0])
+    for kind, named_tensors in found.items():
+        chosen = [named for identity, named in named_tensors.items() if kind == PARAMETER or identity not in parameters]
+        for named in chosen:
+            named.names.sort(key=order)
+        kinds[kind] = sorted(chosen, key=lambda named: named.names[0])
     return kinds
 
 
 def name_order(model: nn.Module) -> Callable[[str], tuple[bool, str]]:
     """Return the sort key for the names of a tied tensor. Those that a Hugging Face model does not save come last."""
-    declarations = (getattr(type(module), "_tied_weights_keys", None) for module in model.modules())
-    outermost = next(filter(None, declarations), ())
+    tied_key_lists = (getattr(type(module), "_tied_weights_keys", None) for module in model.modules())
+    outermost = next(filter(None, tied_key_lists), ())
     omitted = [re.compile(pattern) for pattern in outermost]
     return lambda name: (any(pattern.search(name) for pattern in omitted), name)
 
@@ -183,33 +183,33 @@ def specs_of(
         global_name: Returns a tensor's name in the whole model, which the patterns of `buffers` must match.
         frozen: Whether to include frozen parameters.
     """
-    groups = _groups(model, frozen=frozen)
+    named_tensors = _tensors_by_kind(model, frozen=frozen)
     embeddings = _embedding_weights(model)
     specs = [
         TensorSpec(
-            name=group.names[0],
-            shape=tuple(group.tensor.shape),
-            dtype=_dtype(group.tensor),
-            embedding=identity_of(group.tensor) in embeddings,
-            aliases=tuple(group.names[1:]),
+            name=named.names[0],
+            shape=tuple(named.tensor.shape),
+            dtype=_dtype(named.tensor),
+            embedding=identity_of(named.tensor) in embeddings,
+            aliases=tuple(named.names[1:]),
         )
-        for group in groups[PARAMETER]
+        for named in named_tensors[PARAMETER]
     ]
 
-    def is_shared(group: _Group) -> bool:
-        return shares_buffer(buffers, global_name(group.names[0]))
+    def is_shared(named: _NamedTensor) -> bool:
+        return shares_buffer(buffers, global_name(named.names[0]))
 
-    specs += [_buffer_spec(group) for group in groups[BUFFER] if is_shared(group)]
-    specs += _constants([group for group in groups[CONSTANT] if is_shared(group)])
+    specs += [_buffer_spec(named) for named in named_tensors[BUFFER] if is_shared(named)]
+    specs += _constants([named for named in named_tensors[CONSTANT] if is_shared(named)])
     return tuple(sorted(specs, key=lambda spec: spec.name))
 
 
-def _buffer_spec(group: _Group, kind: str = BUFFER, value: bytes = b"") -> TensorSpec:
-    first, *others = group.names
+def _buffer_spec(named: _NamedTensor, kind: str = BUFFER, value: bytes = b"") -> TensorSpec:
+    first, *others = named.names
     return TensorSpec(
         name=first,
-        shape=tuple(group.tensor.shape),
-        dtype=_dtype(group.tensor),
+        shape=tuple(named.tensor.shape),
+        dtype=_dtype(named.tensor),
         embedding=False,
         aliases=tuple(others),
         kind=kind,
@@ -217,21 +217,21 @@ def _buffer_spec(group: _Group, kind: str = BUFFER, value: bytes = b"") -> Tenso
     )
 
 
-def _constants(groups: list[_Group]) -> list[TensorSpec]:
-    """Return constants, smallest first, up to the size limit."""
+def _constants(named_tensors: list[_NamedTensor]) -> list[TensorSpec]:
+    """Return the specs of integer buffers, smallest first, as long as they fit into CONSTANTS_BYTES_MAX together."""
     specs = []
-    memory_bytes = CONSTANTS_BYTES_MAX
-    for group in sorted(groups, key=lambda group: (group.tensor.nbytes, group.names[0])):
-        memory_bytes -= group.tensor.nbytes
-        if memory_bytes >= 0:
-            value = group.tensor.detach().cpu().contiguous().numpy().tobytes()
-            specs.append(_buffer_spec(group, CONSTANT, value))
+    remaining_bytes = CONSTANTS_BYTES_MAX
+    for named in sorted(named_tensors, key=lambda named: (named.tensor.nbytes, named.names[0])):
+        remaining_bytes -= named.tensor.nbytes
+        if remaining_bytes >= 0:
+            value = named.tensor.detach().cpu().contiguous().numpy().tobytes()
+            specs.append(_buffer_spec(named, CONSTANT, value))
     return specs
 
 
 def parameters_by_name(model: nn.Module) -> dict[str, nn.Parameter]:
     """Return name -> Parameter for the parameters of `specs_of(model)`."""
-    return {group.names[0]: group.tensor for group in _groups(model)[PARAMETER]}
+    return {named.names[0]: named.tensor for named in _tensors_by_kind(model)[PARAMETER]}
 
 
 def local_names(model: nn.Module, specs: tuple[TensorSpec, ...]) -> list[str]:
@@ -277,7 +277,10 @@ class ModelTensors(Mapping[str, Tensor]):
         self._parents = [(module, len(module._modules)) for _, module in modules_of(self._model) if module._modules]
         self._refs = dict(refs_of(self._model))
         self._lookups: dict[int, tuple[tuple[TensorSpec, ...], list[tuple[dict[str, Any], str]]]] = {}
-        """By the id of a tuple of specs: that tuple, which keeps the id in use, and each tensor's home and key."""
+        """Cache of `several`: {id(specs): (specs, [(module's dictionary, key) for each tensor])}.
+
+        It keeps `specs` alive, so that no other tuple can get the same id.
+        """
         self._views: dict[int, list[Tensor]] = {}
         self._copy = torch.empty(0, dtype=torch.float32, device="cpu")
 

@@ -65,7 +65,8 @@ class TransferEvent:
 class _ArrivingUpdate:
     """The completion of two copies in a row: from the agent's memory to this rank, and from there to its device.
 
-    Only the training thread may use the device, so the second copy begins when that thread first finds the first done.
+    Only the training thread may use the device, so `query` or `synchronize` starts the second copy once the first
+    copy is done.
     """
 
     def __init__(self, fetched: Completion, begin: Callable[[], PendingCopy]) -> None:
@@ -145,16 +146,18 @@ class BlockFragments(ModelFragments):
         begin = self._prepare_apply(index, inbox, mode, subtract_sent=subtract_sent, exact=exact)
         payload = "fp32" if exact else self._payload
         own = self._inbox(index, inbox, payload)
-        if subtract_sent and self.is_quantized.get(index):  # This rank's copy of the contribution is outdated.
+        # The agent has quantized the contribution in its own memory, so fetch the values that were really sent.
+        if subtract_sent and self.is_quantized.get(index):
             self._transfer(self._memory.read, index, None, self._payload, self._upload(index))
         fetched = self._transfer(self._memory.read, index, inbox, payload, own)
         if exact:
-            return PendingCopy(fetched, lambda: self._end_exact(index, inbox, begin()))
+            return PendingCopy(fetched, lambda: self._end_final_update(index, inbox, begin()))
         update = _ArrivingUpdate(fetched, begin)
         return PendingCopy(update, lambda: update.copy().end())
 
-    def _end_exact(self, index: int, inbox: int, copy: PendingCopy) -> None:
-        """Apply one of the run's last updates. Its fp32 anchor takes twice the memory, so free the buffers."""
+    def _end_final_update(self, index: int, inbox: int, copy: PendingCopy) -> None:
+        """Apply a fragment's final update, and free its buffers, because the new fp32 anchor takes twice the memory."""
         copy.end()
         self._own_buffers.free(index, inbox)
-        self.is_quantized[index] = True  # The freed contribution must be fetched again too, if it is needed.
+        # This flag makes a later update fetch the contribution again, whose local copy was just freed.
+        self.is_quantized[index] = True

@@ -86,7 +86,7 @@ class _BlockBytes(NamedTuple):
 
 
 class Blocks:
-    """Copies a rank's blocks between a whole fragment's payload and one with only these blocks."""
+    """Copies between the payload of a whole fragment and a rank's own payload, which has only that rank's blocks."""
 
     def __init__(self, share: Share, payload: str, buffers: TransferBuffers) -> None:
         self._share = share

@@ -14,7 +14,7 @@ from atoll.errors import RankError, RunError
 from atoll.learner.action_executor import ActionExecutor
 from atoll.learner.data.leases import Answers, FollowerData
 from atoll.learner.driver import BoundaryStatus
-from atoll.learner.join import JoinArguments, prepare
+from atoll.learner.join import JoinArguments, prepare_join
 from atoll.learner.machine.events import End
 from atoll.learner.process.learner_log import ACTIVITY_EVERY_S
 from atoll.learner.process.signals import DeferredInterrupt, Termination
@@ -69,31 +69,33 @@ class FollowerRank:
         with contextlib.ExitStack() as self._resources, self._sharing_errors():
             self._resources.callback(connections.close)
             self.local = create()
-            prepared = prepare((), arguments, leads=False)
+            prepared = prepare_join((), arguments, leads=False)
             self._send(Introduction(self.local.holding, common_options(prepared, arguments)))
             role, *route = map(self._raise_if_failed, self._receive())
             connections.open_route(*route)
             self._attach(role)
             self.data = FollowerData(self.settings.run_id, role.data_rank, role.data_ranks, self._first_leases)
             self.data.choice = prepared.data_choice
-            self._follow("parameters")
+            self._follow_orders("parameters")
             self._executor.sampler.record_baseline()
             self._resources = self._resources.pop_all()
         self.termination.watch()
 
     def _attach(self, role: Role) -> None:
+        """Wait until rank 0 has joined the run, and connect this rank's blocks to the agent's memory."""
         self._log_long_wait()
         [message], descriptor = self._link.receive_with_descriptor()
-        begin = self._raise_if_failed(message)
-        self.status = BoundaryStatus(SessionId(begin.name, begin.generation), steps=0)
-        self.settings = RunConfig.from_dict(begin.settings)
+        session_start = self._raise_if_failed(message)
+        self.status = BoundaryStatus(SessionId(session_start.name, session_start.generation), steps=0)
+        self.settings = RunConfig.from_dict(session_start.settings)
         share = Share(make_layout(role.tensors, self.settings.fragments), role.blocks)
         memory = self._open_memory(share, descriptor)
-        self.local.attach(share, self.settings, memory, begin.constants, leads=False)
+        self.local.attach(share, self.settings, memory, session_start.constants, leads=False)
         self._executor = RankExecutor(self.local, self.timers)
         self.executor: ActionExecutor = self._executor
 
     def _open_memory(self, share: Share, descriptor: int | None) -> SharedMemory | RemoteBlocks:
+        """Map the agent's shared memory or, on another machine, return the network link to it."""
         if self._connections.remote is not None:
             return self._connections.remote
         assert descriptor is not None, "ranks on the agent's machine receive its memory"
@@ -118,14 +120,14 @@ class FollowerRank:
                 decay=dict(decay),
             )
             self._send(report)
-            return self._follow("ranks")
+            return self._follow_orders("ranks")
 
     def hand_over(self) -> End:
         with self._sharing_errors():
             self._send(Leaving())
             if not self._link.wait_readable(LEAVE_WAIT_S):
                 raise RunError(LEFT_ALONE)
-            end = self._follow("shutdown")
+            end = self._follow_orders("shutdown")
         assert end is not None
         return end
 
@@ -135,7 +137,7 @@ class FollowerRank:
         self._resources.close()
         self.termination.close()
 
-    def _follow(self, cause: str) -> End | None:
+    def _follow_orders(self, cause: str) -> End | None:
         """Carry out orders until the next step may be trained, or the learner has ended. `cause` names the wait."""
         while True:
             with self.timers.timed(cause):
@@ -161,7 +163,7 @@ class FollowerRank:
                     self._send(self._executor.progress())
 
     def _report_activity(self) -> None:
-        """Report to this node's launcher, which may not be that of rank 0."""
+        """Show this node's launcher that the script does not hang. Rank 0 may have a different launcher."""
         if time.monotonic() >= self._active_s + ACTIVITY_EVERY_S:
             self._active_s = time.monotonic()
             self._activity.report(was_merged=self.status.has_merged)
@@ -181,7 +183,7 @@ class FollowerRank:
             _log.warning("this rank has waited %.0f s for rank 0; see that rank's output; %s", LONG_WAIT_S, IF_IT_HANGS)
 
     def _send(self, message: Any) -> None:
-        """Send a message. If rank 0 is gone, the next receive finds its error or its end."""
+        """Send a message to rank 0. A lost link is ignored here, because the next `_receive` reports the cause."""
         with contextlib.suppress(LinkLostError):
             self._link.send(message)
 

@@ -17,7 +17,7 @@ from typing import Any
 from atoll.errors import RankError, RunError
 from atoll.learner.action_executor import DONE, ActionExecutor, PendingCopy
 from atoll.learner.driver import BoundaryStatus, Driver
-from atoll.learner.join import JoinArguments, Prepared, prepare, start_driver
+from atoll.learner.join import JoinArguments, PreparedJoin, prepare_join, start_driver
 from atoll.learner.machine.events import Captured, CaptureSeed, CopyOut, End, ModelAction, UpdateApplied
 from atoll.learner.process.connection import Connection
 from atoll.learner.ranks.blocks import Share
@@ -46,7 +46,7 @@ from atoll.learner.ranks.rank_executor import Order, RankExecutor
 from atoll.learner.ranks.rendezvous import Connections, check_agreement, common_options
 from atoll.learner.ranks.replica_check import ReplicaCheck
 from atoll.learner.ranks.routes import routes_of
-from atoll.learner.ranks.union import unite
+from atoll.learner.ranks.union import assign_roles
 from atoll.learner.step_timers import Timers
 from atoll.learner.step_values import mean_loss
 from atoll.method.weight_decay import StepDecay
@@ -207,9 +207,9 @@ class LeaderRank:
         self._group = RankGroup(connections.links)
         with self._sharing_errors():
             self.local = create()
-            prepared = self._assign_roles(arguments)
+            prepared = self._distribute_roles(arguments)
             self._driver: Driver = start_driver(self.local.backend, prepared, self._attach)
-            self._release(None)
+            self._end_boundary(None)
         driver = self._driver
         self.settings = driver.settings
         self.timers = driver.timers
@@ -224,11 +224,11 @@ class LeaderRank:
         driver.check_ranks = self._check_ranks
         self._executor.own.sampler.record_baseline()
 
-    def _assign_roles(self, arguments: JoinArguments) -> Prepared:
+    def _distribute_roles(self, arguments: JoinArguments) -> PreparedJoin:
         """Combine what all ranks hold into one model, and send each its role and its route."""
         introductions = self._group.answers()
-        self._roles = unite([self.local.holding, *(other.holding for other in introductions)])
-        prepared = prepare(self._roles[0].tensors, arguments, scales_lr=self.local.scales_lr)
+        self._roles = assign_roles([self.local.holding, *(other.holding for other in introductions)])
+        prepared = prepare_join(self._roles[0].tensors, arguments, scales_lr=self.local.scales_lr)
         check_agreement([common_options(prepared, arguments), *(other.options for other in introductions)])
         routes = routes_of([role.blocks for role in self._roles], self._connections.machines)
         self._group.scatter(list(zip(self._roles[1:], routes[1:], strict=True)))
@@ -242,8 +242,8 @@ class LeaderRank:
         layout = connection.layout
         memory = connection.client.memory
         constants = dict(welcome.constants)
-        begin = SessionStart(connection.setup.name, welcome.generation, dict(welcome.settings), constants)
-        self._group.send(begin, descriptors=(memory.fd,))
+        session_start = SessionStart(connection.setup.name, welcome.generation, dict(welcome.settings), constants)
+        self._group.send(session_start, descriptors=(memory.fd,))
         self._group.memory = memory
         self.local.attach(Share(layout, self._roles[0].blocks), settings, memory, constants, leads=True)
         self._connections.serve(layout, settings.payload, memory)
@@ -265,7 +265,7 @@ class LeaderRank:
             all_decay.update(decay)
             total_tokens, total_loss = total_of(batches, [role.data_rank for role in self._roles])
             end = self._driver.step(total_tokens, total_loss, skipped, all_decay)
-            self._release(end)
+            self._end_boundary(end)
         return end
 
     def hand_over(self) -> End:
@@ -278,7 +278,7 @@ class LeaderRank:
                 raise RunError(LEFT_ALONE)
             self._executor.synchronize()
             end = self._driver.hand_over()
-            self._release(end)
+            self._end_boundary(end)
         return end
 
     def close(self, reason: Reason) -> AgentCost | None:
@@ -288,6 +288,7 @@ class LeaderRank:
             return self._driver.close(reason)
 
     def _receive_steps(self, skipped: bool) -> list[RankStep]:
+        """Wait for the other ranks' reports of this step, and process their shutdown deadlines, feeds and copies."""
         with self.timers.timed("ranks"):
             steps: list[RankStep] = self._group.answers()
         for step in steps:
@@ -312,7 +313,7 @@ class LeaderRank:
             if answer.shutdown_timeout_s is not None:
                 self._driver.termination.request(answer.shutdown_timeout_s)
 
-    def _release(self, end: End | None) -> None:
+    def _end_boundary(self, end: End | None) -> None:
         """Let all ranks carry out their orders, and then train their next step or end."""
         if end is None:
             self._executor.send_orders(NextStep(self.status, self._driver.data.take_answers()))

@@ -33,7 +33,10 @@ from atoll.protocol.site_link.sockets import keep_alive, tolerate_slow_reader
 WINDOW_BYTES = 16 * 1024
 """A frame of this size fits into the receive buffer of a rank that is not reading."""
 LONG_WAIT_S = 60.0
-"""A wait for another rank is logged after this time. Only once, because output postpones --hang-timeout."""
+"""Seconds after which a wait for another rank is logged.
+
+Each wait is logged only once, because any output restarts the launcher's --hang-timeout.
+"""
 RESTART_RANKS = "restart all of the learner's ranks (`atoll run` does this automatically)"
 LEAVE_WAIT_S = 120.0
 """Seconds that a leaving rank waits for the others. They may be saving, or stuck in a collective without it."""
@@ -275,7 +278,7 @@ class RankSocket:
 
     def receive(self) -> list[Any]:
         """Return the messages of the next frame."""
-        return self._body(self._read(HEADER.size))
+        return self._receive_body(self._read(HEADER.size))
 
     def receive_with_descriptor(self) -> tuple[list[Any], int | None]:
         """Return the messages of the next frame, and the descriptor that came with it, if any."""
@@ -284,10 +287,11 @@ class RankSocket:
         except OSError as error:
             raise LinkLostError(str(error)) from error
         header += self._read(HEADER.size - len(header))
-        messages = self._body(header)
+        messages = self._receive_body(header)
         return messages, descriptors[0] if descriptors else None
 
-    def _body(self, header: bytes) -> list[Any]:
+    def _receive_body(self, header: bytes) -> list[Any]:
+        """Read and decode the rest of a frame. The other rank is responding, so the usual timeouts apply again."""
         body = self._read(read_header(header))
         if self._tolerates_slow_reader:
             self._tolerates_slow_reader = False

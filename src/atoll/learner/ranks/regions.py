@@ -34,7 +34,7 @@ class Region:
         return tuple(map(add, self.starts, self.shape))
 
     def within(self, rows: slice) -> Region:
-        """Return the part in these rows of the tensor, counted from the first of them."""
+        """Return the part of this region that lies in `rows`, with row numbers relative to `rows.start`."""
         first = max(rows.start, self.starts[0])
         last = min(rows.stop, self.starts[0] + self.shape[0])
         return Region((first - rows.start, *self.starts[1:]), (max(0, last - first), *self.shape[1:]))

@@ -35,7 +35,7 @@ class RemoteBlocks:
 
     def write(self, fragment: int, own: np.ndarray, copy: str | None = None) -> None:
         self._source.send(PutBlocks(fragment, copy))
-        # The source serves its links in turn, and a link whose bytes are not read for long would count as lost.
+        # Wait until the source is ready to read. It serves one link at a time, and unread bytes would time out.
         self._expect(ReadyForBlocks())
         self._source.send_bytes(own.data)
         self._expect(BlocksStored())
@@ -53,7 +53,8 @@ class RemoteBlocks:
             raise
 
     def _relay(self, request: GetBlocks, own: memoryview) -> None:
-        # Bytes flow only once all replicas below have asked. A link that is not read for long would count as lost.
+        """Receive blocks from the source into `own`, and forward each piece to this rank's replicas."""
+        # Wait until all replicas have asked, and so are ready to read. A link with unread bytes would time out.
         for replica in self._replicas:
             if replica.receive() != [request]:
                 raise LinkLostError("a replica asked for other blocks")
@@ -74,6 +75,7 @@ def serve(shares: Mapping[RankSocket, Share], payload: str, buffers: TransferBuf
 
 
 def _serve(shares: Mapping[RankSocket, Share], payload: str, buffers: TransferBuffers) -> None:
+    """Answer the requests on these links, one at a time, until all links are closed. Runs in a server thread."""
     # Unlike epoll, poll notices that the training thread has closed a link.
     with selectors.PollSelector() as selector:
         for link, share in shares.items():
@@ -99,6 +101,7 @@ def _answer_next(link: RankSocket, share: Share, blocks: Blocks, payload: str) -
 
 
 def _answer(link: RankSocket, share: Share, blocks: Blocks, payload: str) -> None:
+    """Receive one request, and copy the remote rank's blocks into the agent's memory or out of it."""
     [request] = link.receive()
     fragment = share.own.fragments[request.fragment]
     if isinstance(request, PutBlocks):

@@ -15,7 +15,7 @@ import msgspec
 
 from atoll.common.open_files_limit import raise_limit
 from atoll.errors import ConfigError
-from atoll.learner.join import JoinArguments, Prepared
+from atoll.learner.join import JoinArguments, PreparedJoin
 from atoll.learner.model_fragments import TransferBuffers
 from atoll.learner.ranks.blocks import Share
 from atoll.learner.ranks.listener import Listener, RankAddress, connect
@@ -69,7 +69,7 @@ def _decode_padded(message: bytes) -> RankInfo:
     return _read_info(message[LENGTH_BYTES : LENGTH_BYTES + length])
 
 
-def common_options(prepared: Prepared, arguments: JoinArguments) -> dict[str, str]:
+def common_options(prepared: PreparedJoin, arguments: JoinArguments) -> dict[str, str]:
     """Return the arguments of `join` that must agree between the ranks that pass them."""
     name = arguments.name or os.environ.get("ATOLL_NAME")
     options = {"address": prepared.setup.address}

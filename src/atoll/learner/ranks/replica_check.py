@@ -33,22 +33,22 @@ class ReplicaSampler:
         self._model = model
         share = model.share
         self._blocks = [[part.block for part in parts if part.block.is_replicated] for parts in share.parts]
-        self._all = list({block.key: block for blocks in self._blocks for block in blocks}.values())
+        self._all_blocks = list({block.key: block for blocks in self._blocks for block in blocks}.values())
         self._at_join: dict[str, np.ndarray] = {}
         self._captures = 0
         self._unreported: deque[tuple[int, list[Block], PendingSamples]] = deque()
 
     def record_baseline(self) -> None:
         """Remember the run's values, which all ranks hold right after joining."""
-        samples = self._sample(self._all).get()
-        self._at_join = {block.key: values for block, values in zip(self._all, samples, strict=True)}
+        samples = self._sample(self._all_blocks).get()
+        self._at_join = {block.key: values for block, values in zip(self._all_blocks, samples, strict=True)}
 
     def take(self, fragment: int) -> PendingSamples | None:
         """Begin a sample for the capture of a fragment; None if there is nothing to sample."""
         self._captures += 1
         # The first round checks the whole model, so that a wrong setup fails before any of its work is merged.
         is_first_round = self._captures <= len(self._blocks)
-        blocks = self._all if is_first_round else self._blocks[fragment]
+        blocks = self._all_blocks if is_first_round else self._blocks[fragment]
         if not blocks:
             return None
         samples = self._sample(blocks)
@@ -85,8 +85,11 @@ class ReplicaCheck:
         self._first: dict[int, dict[str, tuple[int, bytes]]] = defaultdict(dict)
         """For each capture and block: the first rank that has reported it, and that rank's values."""
         self._checked: dict[int, dict[bytes, bytes]] = defaultdict(dict)
-        """For each capture: the samples that were compared. The key is a part of their bytes, which hashes faster."""
-        self._ended = 0
+        """For each capture: the samples that were already compared, so that identical samples can be skipped.
+
+        The key is every KEY_STRIDE-th byte of a sample, which is faster to hash than the whole sample.
+        """
+        self._ended_captures = 0
 
     def add(self, rank: int, samples: Sequence[ReplicaSamples]) -> None:
         """Raise ConfigError if this rank's values differ from those of another."""
@@ -105,9 +108,9 @@ class ReplicaCheck:
 
     def forget_oldest_capture(self) -> None:
         """Forget the oldest capture, which all ranks have reported."""
-        self._ended += 1
-        self._first.pop(self._ended, None)
-        self._checked.pop(self._ended, None)
+        self._ended_captures += 1
+        self._first.pop(self._ended_captures, None)
+        self._checked.pop(self._ended_captures, None)
 
 
 def _differ(one: bytes, other: bytes) -> bool:

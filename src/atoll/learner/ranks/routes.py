@@ -30,7 +30,7 @@ class BlockRoute:
 
 
 def routes_of(blocks: Sequence[tuple[Block, ...]], machines: Sequence[str]) -> list[BlockRoute]:
-    """Return the route of each rank, given its blocks and its machine. The agent is on that of rank 0."""
+    """Return the route of each rank, given its blocks and its machine. The agent is on rank 0's machine."""
     routes = [BlockRoute() for _ in blocks]
     local_followers = [rank for rank, machine in enumerate(machines) if rank and machine == machines[0]]
     servers = cycle(local_followers or [0])  # Rank 0 is busy with the messages of all ranks, so it is the last choice.
@@ -46,6 +46,7 @@ def routes_of(blocks: Sequence[tuple[Block, ...]], machines: Sequence[str]) -> l
 
 
 def _remote_replicas(blocks: Sequence[tuple[Block, ...]], machines: Sequence[str]) -> list[list[int]]:
+    """Group the ranks outside the agent's machine by the blocks that they hold."""
     groups: dict[Hashable, list[int]] = defaultdict(list)
     for rank, own in enumerate(blocks):
         if machines[rank] != machines[0]:

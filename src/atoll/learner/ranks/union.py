@@ -23,7 +23,7 @@ SHARED = re.compile("embed|wte|wpe|lm_head", re.IGNORECASE)
 
 @dataclass(frozen=True, slots=True)
 class Holding:
-    """What one rank holds of the model."""
+    """The tensors and blocks that one rank holds. Each rank sends this list to rank 0 when the learner joins."""
 
     tensors: tuple[TensorSpec, ...]
     """Its tensors, with their names and shapes in the whole model."""
@@ -38,7 +38,7 @@ class Holding:
 
 @dataclass(frozen=True, slots=True)
 class Role:
-    """The part of one rank in its learner."""
+    """Rank 0's answer to a `Holding`: the whole model, and the rank's part in uploading blocks and reading data."""
 
     tensors: tuple[TensorSpec, ...]
     """The learner's whole model."""
@@ -48,10 +48,13 @@ class Role:
     data_ranks: int
 
 
-def unite(holdings: Sequence[Holding]) -> list[Role]:
-    """Return the role of each rank. Raises ConfigError if the ranks contradict each other, or leave a gap."""
+def assign_roles(holdings: Sequence[Holding]) -> list[Role]:
+    """Combine the blocks of all ranks into one model, and return the role of each rank.
+
+    Raises ConfigError if the ranks contradict each other, or if no rank holds some part of a tensor.
+    """
     _check_tied(holdings)
-    by_name = _united_specs(holdings)
+    by_name = _merge_specs(holdings)
     split_names = {block.name for holding in holdings for block in holding.blocks if any(block.region.starts)}
     tensors = []
     for name, spec in sorted(by_name.items()):
@@ -63,7 +66,7 @@ def unite(holdings: Sequence[Holding]) -> list[Role]:
     data_ranks = _data_ranks(holdings)
     return [
         Role(model, blocks, data_rank, max(data_ranks) + 1)
-        for blocks, data_rank in zip(_assigned_blocks(holdings, by_name), data_ranks, strict=True)
+        for blocks, data_rank in zip(_assign_blocks(holdings, by_name), data_ranks, strict=True)
     ]
 
 
@@ -93,8 +96,11 @@ def _stack_constant(spec: TensorSpec, holdings: Sequence[Holding]) -> TensorSpec
     return replace(spec, value=bytes(value))
 
 
-def _united_specs(holdings: Sequence[Holding]) -> dict[str, TensorSpec]:
-    """Return the tensor of each name. A tied tensor may have only some of its names on a rank."""
+def _merge_specs(holdings: Sequence[Holding]) -> dict[str, TensorSpec]:
+    """Map every name and alias to one spec for all ranks. Raises ConfigError if the ranks' specs disagree.
+
+    A rank may have only some names of a tied tensor, so the spec with the most names wins.
+    """
     ranks: dict[TensorSpec, int] = {}
     for rank, holding in enumerate(holdings):
         for spec in holding.tensors:
@@ -124,7 +130,7 @@ def _format(spec: TensorSpec) -> Hashable:
 # ---------------------------------------------------------------- blocks
 
 
-def _assigned_blocks(holdings: Sequence[Holding], by_name: dict[str, TensorSpec]) -> list[tuple[Block, ...]]:
+def _assign_blocks(holdings: Sequence[Holding], by_name: dict[str, TensorSpec]) -> list[tuple[Block, ...]]:
     """Return the blocks of each rank. The lowest rank that holds a block uploads it."""
     holders: dict[str, dict[Region, list[tuple[int, str]]]] = defaultdict(lambda: defaultdict(list))
     for rank, holding in enumerate(holdings):
@@ -189,7 +195,7 @@ def _data_ranks(holdings: Sequence[Holding]) -> list[int]:
     """Return the position of each rank along the data-parallel dimension."""
     if any(holding.data_place for holding in holdings):
         return _declared_data_ranks([holding.data_place for holding in holdings])
-    stages = _components(map(_stage_marks, holdings))
+    stages = _components(map(_stage_keys, holdings))
     replicas = _components(holding.peers for holding in holdings)
     # Within each pipeline stage, the replicas are numbered in the order of their first ranks.
     numbers_by_stage: dict[int, dict[int, int]] = defaultdict(dict)
@@ -217,22 +223,26 @@ def _declared_data_ranks(places: list[tuple[int, int] | None]) -> list[int]:
     return data_ranks
 
 
-def _stage_marks(holding: Holding) -> list[Hashable]:
-    """Return keys that a rank shares only with its own pipeline stage. Different stages may share an embedding."""
+def _stage_keys(holding: Holding) -> list[Hashable]:
+    """Return keys that only ranks of the same pipeline stage have in common.
+
+    The keys are the set of all parameter names, and each single name. Names of embeddings and tied tensors are no keys,
+    because several stages may hold them.
+    """
     parameters = [spec for spec in holding.tensors if spec.kind == PARAMETER]
     own = [spec.name for spec in parameters if not (spec.embedding or spec.aliases or SHARED.search(spec.name))]
     return [frozenset(spec.name for spec in parameters), *own]
 
 
-def _components(marks: Iterable[Iterable[Hashable]]) -> list[int]:
-    """Label the connected components of the ranks. Two ranks are connected if they have a mark in common."""
+def _components(keys_by_rank: Iterable[Iterable[Hashable]]) -> list[int]:
+    """Label the connected components of the ranks. Two ranks are connected if they have a key in common."""
     labels: list[int] = []
     first_rank: dict[Hashable, int] = {}
-    for rank, own in enumerate(marks):
+    for rank, own in enumerate(keys_by_rank):
         labels.append(rank)
         joined = {rank}
-        for mark in own:
-            neighbor = first_rank.setdefault(mark, rank)
+        for key in own:
+            neighbor = first_rank.setdefault(key, rank)
             joined.add(labels[neighbor])
         labels = [rank if label in joined else label for label in labels]
     return labels

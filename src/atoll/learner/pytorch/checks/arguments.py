@@ -26,7 +26,8 @@ _log = logging.getLogger("atoll")
 FSDP1 = "FullyShardedDataParallel"
 
 
-def _ranks() -> int:
+def _initialized_ranks() -> int:
+    """Return the world size of torch.distributed; 1 if it is not initialized."""
     distributed = torch.distributed
     if not distributed.is_available() or not distributed.is_initialized():
         return 1
@@ -159,7 +160,7 @@ def _check_memory(trainable: dict[str, Tensor]) -> None:
 
 
 def _share_a_byte(first: _Extent, second: _Extent) -> bool:
-    """Return whether two parameters whose extents overlap really do, or only lie in each other's gaps."""
+    """Return whether two parameters with overlapping address ranges share memory, or are only interleaved."""
     if first.is_dense and second.is_dense:
         return True
     start = min(first.start, second.start)
@@ -202,14 +203,14 @@ def check_optimizers(model: nn.Module, optimizers: list[Any]) -> None:
     if any(map(zero.is_deepspeed, optimizers)) or any(map(zero.has_master, model.parameters())):
         _check_masters(model)
         return
-    held = tensors_in(optimizers)
-    held_ids = {id(parameter) for parameter in held}
-    own = {id(parameter): (name, parameter) for name, parameter in model.named_parameters()}
-    for identity, (name, parameter) in own.items():
-        if parameter.requires_grad and identity not in held_ids:
+    optimized = tensors_in(optimizers)
+    optimized_ids = {id(parameter) for parameter in optimized}
+    model_parameters = {id(parameter): (name, parameter) for name, parameter in model.named_parameters()}
+    for identity, (name, parameter) in model_parameters.items():
+        if parameter.requires_grad and identity not in optimized_ids:
             raise ConfigError(f"parameter {name!r} is trainable but not in the optimizer; add it, or freeze it")
-    for parameter in held:  # These may include frozen parameters, which torch skips.
-        if id(parameter) not in own:
+    for parameter in optimized:  # These may include frozen parameters, which torch skips.
+        if id(parameter) not in model_parameters:
             shape = list(parameter.shape)
             raise ConfigError(
                 f"the optimizer holds a tensor {shape} that is not a parameter of the model; to train several "
@@ -258,7 +259,7 @@ def name_of_rank(*, one_learner_per_rank: bool) -> str | None:
         return None
     if one_learner_per_rank:
         return f"{name}.{os.environ.get('RANK', '0')}"
-    if _ranks() == 1:
+    if _initialized_ranks() == 1:
         raise ConfigError(
             f"torchrun started {_started_ranks()} processes of this script, but torch.distributed is not initialized; "
             "call torch.distributed.init_process_group() before atoll.join, and they are one learner"
@@ -267,12 +268,13 @@ def name_of_rank(*, one_learner_per_rank: bool) -> str | None:
 
 
 def _started_ranks() -> int:
+    """Return the number of processes that a launcher such as torchrun has started."""
     found = os.environ.get("WORLD_SIZE", "")
     return int(found) if found.isdecimal() else 1
 
 
 def limit_threads() -> None:
-    """Use no more threads than the container has cores: PyTorch counts those of the machine."""
+    """Limit PyTorch's threads to the container's cores. By default, PyTorch counts all cores of the machine."""
     cores = usable_cores()
     if torch.get_num_threads() > cores:
         _log.warning("using %d threads instead of %d, one per core of this job", cores, torch.get_num_threads())
@@ -281,7 +283,7 @@ def limit_threads() -> None:
 
 def warn_of_environment() -> None:
     """Warn about ranks without a process group, which may be meant as one learner."""
-    if _started_ranks() > 1 and _ranks() == 1:
+    if _started_ranks() > 1 and _initialized_ranks() == 1:
         message = (
             "WORLD_SIZE=%d is set, but torch.distributed is not initialized: each process becomes a learner of its "
             "own. To make them one learner, call torch.distributed.init_process_group() before atoll.join"

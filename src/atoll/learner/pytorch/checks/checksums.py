@@ -23,19 +23,19 @@ FROZEN_SUMS = 16
 QUANTIZED_TOLERANCE = 0.6
 """Five times the typical change of a signature by quantization to 4 bits."""
 UNREADABLE_TOLERANCE = math.sqrt(VALUES)
-"""The largest possible signature."""
+"""Tolerance for a parameter whose values cannot be read. It equals the largest possible signature."""
 
 
-class _Use:
-    """Records whether a module has been called. Its hook only assigns, so a compiled model stays one graph."""
+class _CallWatch:
+    """Records whether a module has been called. The hook only sets attributes, so it causes no graph break."""
 
     def __init__(self, module: nn.Module) -> None:
-        self.seen = False
+        self.was_called = False
         self.compiled = False
-        self.hook = module.register_forward_pre_hook(self._see)
+        self.hook = module.register_forward_pre_hook(self._on_call)
 
-    def _see(self, module: nn.Module, args: tuple[Any, ...]) -> None:
-        self.seen = True
+    def _on_call(self, module: nn.Module, args: tuple[Any, ...]) -> None:
+        self.was_called = True
         self.compiled = torch.compiler.is_compiling()
 
 
@@ -47,7 +47,7 @@ class FrozenChecksums:
 
     def __init__(self, model: nn.Module) -> None:
         self._signatures = _frozen_signatures(model)
-        self._uses = {model: _Use(model)} if self._signatures else {}
+        self._watches = {model: _CallWatch(model)} if self._signatures else {}
         self._steps = 0
         self.checksums: tuple[float, ...] = ()
         """A checksum of which parameters are used, followed by the sum and the tolerance of each bucket.
@@ -60,18 +60,19 @@ class FrozenChecksums:
         if not self._signatures:
             return
         self._steps += 1
-        was_traced = any(use.compiled for use in self._uses.values())
+        was_traced = any(watch.compiled for watch in self._watches.values())
         if was_traced or any(_is_compiled(signature.module) for signature in self._signatures):
             self._signatures = []  # The hooks stay, because removing one would compile the model again.
         elif self._steps == 1:
-            modules = {signature.module for signature in self._signatures} - self._uses.keys()
-            self._uses |= {module: _Use(module) for module in modules}
+            modules = {signature.module for signature in self._signatures} - self._watches.keys()
+            self._watches |= {module: _CallWatch(module) for module in modules}
         elif self._steps > BATCHES:
-            self.checksums = self._sum_up()
+            self.checksums = self._compute_checksums()
             self.close()
 
-    def _sum_up(self) -> tuple[float, ...]:
-        used = [index for index, signature in enumerate(self._signatures) if self._uses[signature.module].seen]
+    def _compute_checksums(self) -> tuple[float, ...]:
+        """Compute `checksums` from the parameters whose modules were called."""
+        used = [index for index, signature in enumerate(self._signatures) if self._watches[signature.module].was_called]
         if not used:
             return ()
         checksums = [float(zlib.crc32(repr(used).encode()))]
@@ -83,10 +84,10 @@ class FrozenChecksums:
 
     def close(self) -> None:
         """Remove the hooks."""
-        for use in self._uses.values():
-            use.hook.remove()
+        for watch in self._watches.values():
+            watch.hook.remove()
         self._signatures = []
-        self._uses = {}
+        self._watches = {}
 
 
 def _is_compiled(module: nn.Module) -> bool:
@@ -95,7 +96,7 @@ def _is_compiled(module: nn.Module) -> bool:
 
 
 class _Signature(NamedTuple):
-    """A number that depends on the values of a frozen parameter. Those of unrelated parameters differ by about 1."""
+    """A number that summarizes a frozen parameter. The signatures of unrelated parameters differ by about 1."""
 
     module: nn.Module
     value: float = 0.0

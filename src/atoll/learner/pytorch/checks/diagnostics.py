@@ -79,7 +79,7 @@ class Diagnostics:
         self._copies(lambda check: check.after_join(at_the_start=progress == 0))
 
     def after_batch(self, *, is_divided: bool = False) -> None:
-        """Run the checks of a batch. Data that the syncer divides cannot equal another learner's, and needs none."""
+        """Run the checks of a batch. If the syncer divides the data, the check for identical batches is not needed."""
         if is_divided:
             self._batches.close()
         self._batches(FirstBatches.after_batch)
@@ -92,7 +92,7 @@ class Diagnostics:
         self._copies(lambda check: check.after_step(step))
 
     def watch_update(self, fragment: int, write: Callable[[], None]) -> None:
-        """Call `write`, which changes this fragment of the model."""
+        """Call `write`, which updates a fragment. Sample the fragment before and after, to detect an undone update."""
         if self._may_sample:
             self._monitor(lambda check: check.updates.before_update(fragment))
         write()

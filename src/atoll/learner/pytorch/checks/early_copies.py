@@ -27,7 +27,7 @@ from atoll.learner.pytorch.parallel.local_tensors import local_of
 
 VALUES = 32
 CHECK_EVERY_STEPS = 4
-TOWARD_MIN = 0.9
+COSINE_MIN = 0.9
 """A copy counts as a moving average if its change points toward the model with at least this cosine."""
 FROZEN_STEPS = 128
 """Steps after which a copy that has not changed is taken for a reference model."""
@@ -44,7 +44,7 @@ class _Copy:
     """A copy of the model. Only one of its tensors, the *probe*, is watched."""
 
     pairs: list[tuple[weakref.ref[Tensor], Tensor]]
-    """Each of its tensors, which the script may free, with the model's."""
+    """(Tensor of the copy, tensor of the model) pairs. The references are weak, so the script can free its copy."""
     probe: int
     """Index of the probe in `pairs`."""
     before: Tensor
@@ -59,7 +59,7 @@ class _Copy:
         if probe is None:
             return True
         if self.pending is None:
-            self.pending = (AsyncHostCopy(_values(probe)), AsyncHostCopy(_values(original)))
+            self.pending = (AsyncHostCopy(_sample_values(probe)), AsyncHostCopy(_sample_values(original)))
         probe_sample, model_sample = self.pending
         if not (probe_sample.ready and model_sample.ready):
             return False
@@ -68,8 +68,9 @@ class _Copy:
         now = probe_sample.get()
         model = model_sample.get()
         self.before = now
-        if torch.cosine_similarity(now - before, model - before, dim=0, eps=1e-20) < TOWARD_MIN:
+        if torch.cosine_similarity(now - before, model - before, dim=0, eps=1e-20) < COSINE_MIN:
             return False  # It has not changed, or it was cast or trained.
+        # A copy that has moved most of the way to the model needs no reset.
         is_nearer_to_old_weights = (now - before).norm() < (now - model).norm()
         if is_nearer_to_old_weights:
             self._overwrite()
@@ -100,7 +101,7 @@ class EarlyCopies:
                 probe = distances.index(max(distances))
                 probe_tensor, _ = pairs[probe]
                 weak_pairs = [(weakref.ref(copy), original) for copy, original in pairs]
-                self._copies.append(_Copy(weak_pairs, probe, _values(probe_tensor).cpu().clone()))
+                self._copies.append(_Copy(weak_pairs, probe, _sample_values(probe_tensor).cpu().clone()))
         self._found = []
         self._reports_frozen = at_the_start
 
@@ -133,21 +134,21 @@ class _CopyFinder:
         if not is_readable or "vllm" in sys.modules:
             return []
         objects = _objects_except_tuples()
-        taken = {_address(tensor) for tensor in (*self._trained, *_optimized_tensors(objects))}
+        known_addresses = {_address(tensor) for tensor in (*self._trained, *_optimized_tensors(objects))}
         trained_ids = set(map(id, self._trained))
         copies = []
         for tensors in sorted(self._containers(objects), key=len, reverse=True):
-            if all(_address(tensor) in taken for tensor in tensors):
+            if all(_address(tensor) in known_addresses for tensor in tensors):
                 continue
             pairs = [
                 (copy, original)
                 for copy, original in self._match(tensors)
-                if id(original) in trained_ids and _address(copy) not in taken
+                if id(original) in trained_ids and _address(copy) not in known_addresses
             ]
             # Constant tensors prove nothing: all fresh norm layers are equal.
             if any(self._has_varied_values(original) for _, original in pairs):
                 copies.append(pairs)
-                taken.update(_address(copy) for copy, _ in pairs)
+                known_addresses.update(_address(copy) for copy, _ in pairs)
         return copies
 
     def _containers(self, objects: list[Any]) -> Iterator[list[Tensor]]:
@@ -192,7 +193,7 @@ class _CopyFinder:
     def _signature(self, tensor: Tensor) -> Signature:
         if id(tensor) not in self._signatures:
             is_readable = tensor.is_floating_point() and has_address(local_of(tensor))
-            values = tuple(_rounded(tensor).tolist()) if is_readable else ()
+            values = tuple(_sample_in_bf16(tensor).tolist()) if is_readable else ()
             self._signatures[id(tensor)] = (tuple(local_of(tensor).shape), values)
         return self._signatures[id(tensor)]
 
@@ -208,7 +209,7 @@ def _matrix_distance(copy: Tensor, original: Tensor) -> float:
     """Return the distance between samples of two tensors; 0 for vectors, which make poor probes."""
     if original.ndim <= 1:
         return 0.0
-    return float((_rounded(copy) - _rounded(original)).norm())
+    return float((_sample_in_bf16(copy) - _sample_in_bf16(original)).norm())
 
 
 def _objects_except_tuples() -> list[Any]:
@@ -244,9 +245,9 @@ def _address(tensor: Tensor) -> int:
     return int(local.data_ptr()) if has_address(local) else id(tensor)
 
 
-def _values(tensor: Tensor) -> Tensor:
+def _sample_values(tensor: Tensor) -> Tensor:
     return sample(local_of(tensor), VALUES)
 
 
-def _rounded(tensor: Tensor) -> Tensor:
-    return _values(tensor).cpu().to(torch.bfloat16).float()
+def _sample_in_bf16(tensor: Tensor) -> Tensor:
+    return _sample_values(tensor).cpu().to(torch.bfloat16).float()

@@ -85,11 +85,14 @@ class ModelMonitor:
         sharded = sorted(name for name in self._unsharded_at_join & trainable.keys() if _is_dtensor(trainable[name]))
         if sharded:
             raise ConfigError(
-                f"{_names(sharded)} was sharded after atoll.join; call fully_shard or parallelize_module before it"
+                f"{_quote(sharded)} was sharded after atoll.join; call fully_shard or parallelize_module before it"
             )
 
     def _check_optimizers(self, trainable: dict[str, Tensor], stepped: dict[int, Any]) -> None:
-        """Raise if the learner's optimizer steps foreign tensors, while no optimizer holds some of the model's own."""
+        """Raise OptimizerError if the optimizer steps copies in place of the model's parameters.
+
+        That is the case if it steps tensors outside the model, and some trainable parameters are in no optimizer.
+        """
         own = {identity_of(tensor) for tensor in self._tensors.values()}
         updated = tensors_in([optimizer for optimizer in self._given_optimizers if id(optimizer) in stepped])
         # A DTensor may seem foreign, because FSDP2 swaps the model's sharded tensors for whole ones in a forward pass.
@@ -101,7 +104,7 @@ class ModelMonitor:
         )
         if orphans:
             raise OptimizerError(
-                f"the optimizer updates tensors other than the model's {_names(orphans)}, so its steps are never "
+                f"the optimizer updates tensors other than the model's {_quote(orphans)}, so its steps are never "
                 "merged; use an optimizer without master weights, and do not replace parameters after creating the "
                 "optimizer"
             )
@@ -117,7 +120,7 @@ class ModelMonitor:
         trained = sorted(name for name in new if identity_of(trainable[name]) in updated)
         if trained:
             raise OptimizerError(
-                f"{_names(trained)} was unfrozen or added during training, so the run's model would lack it; create "
+                f"{_quote(trained)} was unfrozen or added during training, so the run's model would lack it; create "
                 "all parameters first, and start a new run with options=atoll.JoinOptions(exchange_frozen=True) in "
                 "atoll.join or AtollCallback"
             )
@@ -130,7 +133,7 @@ class ModelMonitor:
         if still_frozen:
             self._warn_once(
                 "frozen",
-                f"{_names(still_frozen)} was frozen after atoll.join: it is still exchanged, and changes with every "
+                f"{_quote(still_frozen)} was frozen after atoll.join: it is still exchanged, and changes with every "
                 "update",
             )
 
@@ -147,13 +150,13 @@ class ModelMonitor:
         if untied:
             self._warn_once(
                 "untied",
-                f"{_names(untied)} was tied to another parameter at atoll.join and is not any more: it is not "
+                f"{_quote(untied)} was tied to another parameter at atoll.join and is not any more: it is not "
                 "exchanged, and the merged model has it tied; join again with the model as it is now",
             )
         if newly_tied:
             self._warn_once(
                 "tied",
-                f"{_names(newly_tied)} became one parameter after atoll.join: the run holds them apart, and each "
+                f"{_quote(newly_tied)} became one parameter after atoll.join: the run holds them apart, and each "
                 "update of one overwrites the other; join again with the model as it is now",
             )
 
@@ -167,6 +170,7 @@ def _is_dtensor(tensor: Tensor | None) -> bool:
     return hasattr(tensor, "placements")
 
 
-def _names(names: list[str]) -> str:
+def _quote(names: list[str]) -> str:
+    """Format up to two names for a message, followed by the number of the others."""
     more = f" and {len(names) - 2} more" if len(names) > 2 else ""
     return f"{', '.join(map(repr, names[:2]))}{more}"

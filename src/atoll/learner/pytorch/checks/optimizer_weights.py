@@ -32,9 +32,10 @@ class OptimizerWeights:
         self._optimizers = list(optimizers)
         self._steps = 0
         self._parameter: Tensor | None = None
-        self._others: list[weakref.ref[Tensor]] = []
+        self._candidates: list[weakref.ref[Tensor]] = []
         self._comparisons: deque[tuple[int, AsyncHostCopy]] = deque()
         self._differed: set[int] = set()
+        """Indices of the candidates that have differed from the parameter at some step."""
 
     def after_step(self) -> None:
         """Compare the parameter as the optimizer has left it."""
@@ -42,31 +43,32 @@ class OptimizerWeights:
             return
         self._steps += 1
         if self._steps == FIRST_STEP:
-            self._find()
-        for index, other in enumerate(self._others):
+            self._find_candidates()
+        for index, other in enumerate(self._candidates):
             tensor = other()
             if self._parameter is not None and tensor is not None:
                 self._comparisons.append((index, AsyncHostCopy(_equal(tensor, self._parameter))))
         while self._comparisons and self._comparisons[0][1].ready:
             index, comparison = self._comparisons.popleft()
-            self._record(index, equal=bool(comparison.get()))
+            self._record_comparison(index, equal=bool(comparison.get()))
         if self._steps > LAST_STEP:
             self._end()
 
-    def _find(self) -> None:
+    def _find_candidates(self) -> None:
+        """Choose the largest parameter, and collect the optimizer's other tensors of the same shape."""
         parameters = [tensor for tensor in tensors_in(self._optimizers) if tensor.requires_grad and _is_plain(tensor)]
         if not parameters:
             return
         largest = max(parameters, key=Tensor.numel)
         self._parameter = largest
         parameter_addresses = {parameter.data_ptr() for parameter in parameters}
-        held = {id(tensor): tensor for tensor in _tensors(self._optimizers, set())}
+        held = {id(tensor): tensor for tensor in _find_tensors(self._optimizers, set())}
         for tensor in held.values():
             is_alike = _is_plain(tensor) and tensor.shape == largest.shape and tensor.device == largest.device
             if is_alike and tensor.data_ptr() not in parameter_addresses:
-                self._others.append(weakref.ref(tensor))
+                self._candidates.append(weakref.ref(tensor))
 
-    def _record(self, index: int, *, equal: bool) -> None:
+    def _record_comparison(self, index: int, *, equal: bool) -> None:
         if not equal:
             self._differed.add(index)
         elif index in self._differed:
@@ -81,7 +83,7 @@ class OptimizerWeights:
         self._steps = LAST_STEP + 1
         self._optimizers = []
         self._parameter = None
-        self._others = []
+        self._candidates = []
         self._comparisons.clear()
 
 
@@ -94,14 +96,14 @@ def _equal(one: Tensor, other: Tensor) -> Tensor:
     return (sample(one, VALUES).to(other.dtype) == sample(other, VALUES)).all()
 
 
-def _tensors(parts: Any, seen: set[int]) -> Iterator[Tensor]:
+def _find_tensors(parts: Any, seen: set[int]) -> Iterator[Tensor]:
     """Find the tensors that optimizers hold, also inside of other optimizers."""
     if isinstance(parts, Tensor):
         yield parts
     elif hasattr(parts, "param_groups"):
-        yield from _tensors(vars(parts), seen)
+        yield from _find_tensors(vars(parts), seen)
     elif isinstance(parts, Mapping | list | tuple) and id(parts) not in seen:
         seen.add(id(parts))
         children = parts.values() if isinstance(parts, Mapping) else parts
         for part in children:
-            yield from _tensors(part, seen)
+            yield from _find_tensors(part, seen)

@@ -21,7 +21,7 @@ UPDATES_WATCHED = 50
 UPDATES_UNDONE_MAX = 3
 """Undone updates in a row that cause the warning."""
 NEAR = 0.5
-"""Weights count as close to other weights within this share of the update's length."""
+"""Two samples count as close if their distance is below this share of the update's norm."""
 
 
 class _SampledUpdate(NamedTuple):
@@ -92,10 +92,12 @@ class UndoneUpdates:
         return AsyncHostCopy(sample(local_of(tensor), SAMPLE_VALUES))
 
     def _compare(self, update: _SampledUpdate, stepped: AsyncHostCopy) -> None:
+        """Check whether the optimizer's step has undone an update, and warn after several such steps in a row."""
         before = update.before.get()
         after = update.after.get()
         now = stepped.get()
-        # Stock optimizers are exempt: after an outer step has overshot, their step looks like an undone update.
+        # PyTorch's own optimizers keep no copy, so they are not checked. After an outer step has overshot, their step
+        # back would look like an undone update.
         are_all_stock = bool(self._is_stock) and all(self._is_stock.values())
         if now.shape != after.shape or are_all_stock:
             return

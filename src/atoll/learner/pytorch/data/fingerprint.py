@@ -1,6 +1,6 @@
 """Fingerprints a data set, so that the syncer notices a learner whose rows differ.
 
-Three things may differ between sound machines, and do not count:
+Three things may differ between machines with the same data, and do not count:
 - whatever all rows have in common, such as today's date in a chat template
 - the last digits of floats, and of decoded images and sound
 - fields that differ between two reads of a row, because they are augmented at random
@@ -39,7 +39,10 @@ class Field(NamedTuple):
 
 
 def data_fingerprint(loader: Any) -> Fingerprint:
-    """Return the fingerprint of a few rows of the loader's data set; empty if no field is stable or readable."""
+    """Return the fingerprint of a few rows of the loader's data set; empty if no field is stable or readable.
+
+    Each row is read twice, and a field is *stable* if both reads agree.
+    """
     indices = fingerprint_rows(len(loader.dataset))
     try:
         with global_seed(0):
@@ -64,7 +67,10 @@ def sample_checksum(sample: Any) -> int:
 
 
 def _field_loader(loader: Any, indices: list[int]) -> Any:
-    """Return a loader of these rows' fields. It has a worker if the script's does, because files may open there."""
+    """Return a loader that yields the fields of these rows.
+
+    It uses a worker if the script's loader does, because some data sets open their files only in workers.
+    """
     inner = getattr(loader, "loader", loader)  # timm wraps its DataLoader.
     workers = {name: getattr(inner, name, None) for name in ("multiprocessing_context", "worker_init_fn")}
     workers["num_workers"] = min(1, getattr(inner, "num_workers", 0))
@@ -78,7 +84,10 @@ def _min_hashes(column: list[Field]) -> bytes:
 
 
 def _fields(row: Any) -> dict[str, Field]:
-    """Return the fields of a row, and change torch's seed, from which some data sets derive their augmentation."""
+    """Return the fields of a row.
+
+    This also changes torch's seed. Augmentations that derive from that seed then differ between two reads.
+    """
     torch.default_generator.manual_seed(random.getrandbits(32))
     return dict(_field(name, value) for name, value in _named_fields(row))
 
@@ -102,19 +111,25 @@ def _parts(value: Any) -> list[tuple[Any, Any]]:
 
 
 def _field(name: Any, value: Any) -> tuple[str, Field]:
+    """Return the label and the checksums of one field. The label has a prefix if all values are floats."""
     values = list(itertools.islice(_values(value), VALUES_MAX))
-    exact = [item for item in values if not isinstance(item, float)]
+    non_floats = [item for item in values if not isinstance(item, float)]
     floats = np.array([item for item in values if isinstance(item, float)])
-    shingles = [*itertools.pairwise([None, *exact]), _summary(floats[np.isfinite(floats)])]
-    has_only_floats = bool(values) and not exact
+    shingles = [*itertools.pairwise([None, *non_floats]), _summarize_floats(floats[np.isfinite(floats)])]
+    has_only_floats = bool(values) and not non_floats
     label = f"{FLOATS}{name}" if has_only_floats else str(name)
     return label[:FIELD_LENGTH_MAX], Field(_checksum(values), frozenset(map(_checksum, shingles)))
 
 
-def _summary(floats: np.ndarray) -> str:
-    """Return the first digit of a fixed random projection. The mean is removed, or it would hide the rest."""
+def _summarize_floats(floats: np.ndarray) -> str:
+    """Reduce floats to one rounded number, which small numerical differences rarely change.
+
+    The number is a weighted sum with fixed pseudo-random weights, rounded to one significant digit. The mean is
+    subtracted first, because a large mean would hide the differences between rows.
+    """
     centered = floats - floats.mean() if len(floats) > 1 else floats
-    return f"{centered @ np.cos(np.arange(len(floats)) ** 2):.0e}"
+    weights = np.cos(np.arange(len(floats)) ** 2)
+    return f"{centered @ weights:.0e}"
 
 
 def _values(value: Any) -> Iterator[Any]:
@@ -133,11 +148,11 @@ def _values(value: Any) -> Iterator[Any]:
 
 def _sample_array(value: Any) -> list[Any]:
     """Return some entries of an array. Narrow integers become floats, because they may be decoded images or sound."""
-    is_exact = str(getattr(value, "dtype", "")).endswith(("int32", "int64"))
+    is_wide_integer = str(getattr(value, "dtype", "")).endswith(("int32", "int64"))
     array = sample(value, VALUES_MAX).cpu().numpy() if torch.is_tensor(value) else np.asarray(value)
     array = array.ravel()[:: odd_stride(array.size, VALUES_MAX)]
     if array.dtype.kind in "biuf":
-        array = array.astype(int if is_exact else float)
+        array = array.astype(int if is_wide_integer else float)
     return list(array.tolist())
 
 

@@ -25,7 +25,7 @@ HUB_STAGES = re.compile(
 )
 """Stages of a Hugging Face stream that work on any part of it. Others, such as `skip`, need all of it."""
 CHUNK_ROWS = 16
-"""Tables are cut into chunks of this size, because an offset can only lie between two."""
+"""Rows per chunk of a table. Chunks are small, because a reader can record its position only between two chunks."""
 
 
 class HubSource(FileSource):
@@ -75,7 +75,7 @@ class HubSource(FileSource):
 
 
 def _file_labels(files: Any) -> list[str]:
-    """Return a label for each file. The leaf stage has them in those of its arguments that list one entry per file."""
+    """Return a label for each file, made from the leaf stage's arguments that have one entry per file."""
     count = files.num_shards
     lists = [value for value in files.kwargs.values() if isinstance(value, list) and len(value) == count]
     labels = []
@@ -123,7 +123,7 @@ class HubStream:
 
 
 def _sources(stage: Any, weight: float, above: list[Any]) -> Iterator[HubSource]:
-    """Yield the sources below a stage that has this weight, and these stages above it."""
+    """Yield the sources below `stage`. `weight` is the stage's share of the stream, and `above` lists its ancestors."""
     if _has_mix(stage):
         inputs = _inputs(stage)
         weights = getattr(stage, "probabilities", None)
@@ -131,7 +131,7 @@ def _sources(stage: Any, weight: float, above: list[Any]) -> Iterator[HubSource]
             share = 1 / len(inputs) if weights is None else float(weights[index])
             yield from _sources(below, weight * share, [*above, stage])
         return
-    # A stage that reads several files at once needs those of one source, so it moves from above the mix to below it.
+    # Move each stage that interleaves files from above the mix to below it, where it sees the files of one source.
     for interleaver in filter(_interleaves, above):
         stage = copy_with(interleaver, ex_iterable=stage)
     shuffles = any("Shuffled" in type(other).__name__ for other in above + _stages(stage))
@@ -139,7 +139,7 @@ def _sources(stage: Any, weight: float, above: list[Any]) -> Iterator[HubSource]
 
 
 def _rebuild(stage: Any, seed: int, is_input: Callable[[Any], bool], replacement: Callable[[Any], Any]) -> Any:
-    """Return a copy of a tree of stages with this seed, in which `replacement` replaces each stage that `is_input`."""
+    """Copy a tree of stages with a new seed. Where `is_input(stage)` is true, use `replacement(stage)` instead."""
     if is_input(stage):
         return replacement(stage)
     inputs = [_rebuild(below, seed, is_input, replacement) for below in _inputs(stage)]
@@ -152,6 +152,7 @@ def _rebuild(stage: Any, seed: int, is_input: Callable[[Any], bool], replacement
 
 @functools.cache
 def _endless_stage() -> type:
+    """Return the class `Endless`. It is defined here, because `datasets` is an optional dependency."""
     from datasets.iterable_dataset import _BaseExamplesIterable
 
     class Endless(_BaseExamplesIterable):  # type: ignore[misc]

@@ -74,7 +74,8 @@ class DataOrder:
     ) -> Generator[Any, None, None]:
         """Yield batches without end. Of several loaders at the same time, only the first is shared and counted.
 
-        A new loop over the same loader takes the place of the first, which may be a forgotten peek at one batch.
+        A new loop over the same loader closes the older loop, which the script may have opened only to look at one
+        batch.
         """
         request = LoopRequest(loader, shared, by_epoch, verify, accumulation)
         older = self._loops.pop(id(loader), None)
@@ -84,7 +85,8 @@ class DataOrder:
         self._loops[id(loader)] = loop
         yield from loop
         was_replaced = self._loops.get(id(loader)) is not loop
-        if was_replaced:  # The script still uses this loop, so it was no peek.
+        # A newer loop has closed this loop, but the script still reads from it, so it is opened again.
+        if was_replaced:
             yield from self._loop(request)
 
     def close_files(self) -> None:
@@ -122,6 +124,7 @@ class DataOrder:
         return self._own_order.batches(request)
 
     def _count(self, counted: CountedBatch) -> None:
+        """Add a batch to the learner's passes. While the loader's length is unknown, batches are saved up for later."""
         self.batch_count += 1
         self.batches_per_pass = counted.pass_length
         self._uncounted += counted.weight

@@ -58,7 +58,7 @@ class Replay:
         self._source: Iterator[Any] | None = None
         """The pass over the sampler that is in progress."""
         self._ahead: list[Any] = []
-        """Batches that were drawn from it, and belong to later chunks."""
+        """Batches that were already drawn from `_source`, and belong to later chunks."""
         self.length = 0
         """Batches of the loader in the newest epoch. Some samplers only estimate their `len`."""
 
@@ -66,8 +66,8 @@ class Replay:
         """Let new passes over the loader take their batches from `draw`. Returns a function that undoes this."""
         name = "sampler" if getattr(loader, "batch_sampler", None) is None else "batch_sampler"
         self._rows = batch_count(getattr(loader, "dataset", None))
-        is_regular = name == "sampler" or any(type(part) is BatchSampler for part in samplers_of(loader))
-        is_drawn_whole = self._rows <= (0 if is_regular else WHOLE_ROWS_MAX)
+        has_reliable_len = name == "sampler" or any(type(part) is BatchSampler for part in samplers_of(loader))
+        is_drawn_whole = self._rows <= (0 if has_reliable_len else WHOLE_ROWS_MAX)
         self._chunks_per_epoch = 1 if is_drawn_whole else math.ceil(self._rows / CHUNK_ROWS)
         sampler = getattr(loader, name)
         if sampler is not self._sampler:  # A new sampler may have other rows or batch sizes.
@@ -87,8 +87,8 @@ class Replay:
     def leased(self, leases: Leases) -> Iterator[Any]:
         """Yield the batches in a learner's leases, without end.
 
-        With 1,000 rows and 100 groups, each group spans 10 positions. It belongs to the one in its middle, so that no
-        lease can cut it in two.
+        With 1,000 rows and 100 groups, each group spans 10 positions. The whole group goes to the learner that has
+        leased its middle position, so no group is divided between two learners.
         """
         if not leases.rows.order:
             first_batches = [group[0] for group in self._groups(0)[:ORDER_BATCHES]]
@@ -99,6 +99,7 @@ class Replay:
             chunk_start = self._first_position(chunk)
             group_rows = (self._first_position(chunk + 1) - chunk_start) / len(groups)
             offset = position - chunk_start
+            # This slice has the groups whose middle lies at this position. For most positions, it is empty.
             for group in groups[round(offset / group_rows) : round((offset + 1) / group_rows)]:
                 for number, batch in enumerate(group, 1):
                     undrawn_rows = round(group_rows * (1 - number / len(group)))
@@ -109,21 +110,24 @@ class Replay:
         """Return the first position of a chunk: chunk * rows / chunks per epoch, rounded up."""
         return (chunk * self._rows + self._chunks_per_epoch - 1) // self._chunks_per_epoch
 
-    def whole_epoch(self, epochs: Iterator[int], chance: random.Random) -> Iterator[Any]:
-        """Yield the next epoch. It begins anywhere, so that restarts do not repeat the start of a fixed order."""
+    def whole_epoch(self, epochs: Iterator[int], rng: random.Random) -> Iterator[Any]:
+        """Yield the next epoch from a random batch on, so that restarts do not repeat the start of a fixed order."""
         first = next(epochs) * self._chunks_per_epoch
         self._next_chunk = first
         if self._chunks_per_epoch > 1:  # The previous epoch began at a random chunk, so its pass is still open.
             self._rewind(first)
         chunks: Iterable[int] = range(first, first + self._chunks_per_epoch)
         if self._seed is not None:  # Going back to an earlier chunk needs a pass that can be drawn again.
-            chunks = rotated(chunks, chance)
+            chunks = rotated(chunks, rng)
         for chunk in chunks:
-            for group in rotated(self._groups(chunk), chance):
+            for group in rotated(self._groups(chunk), rng):
                 yield from group
 
     def _groups(self, chunk: int) -> list[Group]:
-        """Return a chunk. Earlier epochs are drawn too, because a sampler may shuffle in place."""
+        """Return the groups of a chunk.
+
+        The sampler runs through all earlier chunks first, as it may shuffle in place.
+        """
         if chunk not in self._chunks:
             if chunk < self._next_chunk:
                 self._rewind(chunk)
@@ -135,11 +139,14 @@ class Replay:
         return self._chunks[chunk]
 
     def _store_chunk(self, number: int, batches: list[Any]) -> None:
-        """Keep a chunk in memory, together with the one that was stored before it."""
+        """Store a chunk, and drop all others except the newest.
+
+        An incomplete last step is filled with random batches.
+        """
         missing_in_last_step = -len(batches) % self._accumulation
         batches += random.Random(number).choices(batches, k=missing_in_last_step)
         self._chunks = dict(list(self._chunks.items())[-1:])
-        self._chunks[number] = _grouped(batches, self._accumulation)
+        self._chunks[number] = _group_by_step(batches, self._accumulation)
 
     def _rewind(self, chunk: int) -> None:
         """Go back to the start of this chunk's epoch."""
@@ -148,17 +155,17 @@ class Replay:
         self._ahead = []
 
     def _draw_chunk(self, chunk: int, *, keep: bool) -> list[Any]:
-        """Return the batches of the next chunk, or skip them."""
-        with self._seeded(chunk), self._original_sampler():
+        """Advance the sampler by one chunk. Returns the chunk's batches, or an empty list unless `keep` is set."""
+        with self._seed_for_chunk(chunk), self._original_sampler():
             if self._source is None:
                 self._source = iter(self._sampler)
                 self._look_ahead(1)
             if not self._ahead:
                 raise no_batches(self._loader)
-            claimed = batch_count(self._sampler)
-            size, total = self._chunk_size(chunk % self._chunks_per_epoch, claimed)
+            sampler_len = batch_count(self._sampler)
+            size, total = self._chunk_size(chunk % self._chunks_per_epoch, sampler_len)
             # A wrapper of the loader may make one batch of several items of the sampler.
-            items_per_batch = max(1, round(claimed / (batch_count(self._loader) or 1)))
+            items_per_batch = max(1, round(sampler_len / (batch_count(self._loader) or 1)))
             self.length = total // items_per_batch
             if keep:
                 self._look_ahead(size)
@@ -179,14 +186,14 @@ class Replay:
         finally:
             _set_class(self._sampler, installed_class)
 
-    def _chunk_size(self, part: int, claimed: int) -> tuple[int, int]:
-        """Return the number of batches in this part of an epoch, and in all of it.
+    def _chunk_size(self, part: int, sampler_len: int) -> tuple[int, int]:
+        """Return the number of batches in chunk number `part` of an epoch, and in the whole epoch.
 
-        `claimed` is the sampler's `len`, or 0. That may be an estimate, so the last part takes the rest of the pass.
-        A sampler that does not end soon after is endless, and continues in the next epoch.
+        `sampler_len` is 0 if unknown. It may be an estimate, so the last chunk takes all remaining batches. If far more
+        remain than expected, the sampler counts as endless, and its pass continues in the next epoch.
         """
         batch_rows = batch_count(self._ahead[0]) or 1
-        total = claimed or math.ceil((self._rows or CHUNK_ROWS) / batch_rows)
+        total = sampler_len or math.ceil((self._rows or CHUNK_ROWS) / batch_rows)
         first_step = part * total // self._chunks_per_epoch // self._accumulation
         stop_step = (part + 1) * total // self._chunks_per_epoch // self._accumulation
         steps_max = DRAWN_ROWS_MAX // batch_rows // self._accumulation
@@ -194,7 +201,7 @@ class Replay:
         if part < self._chunks_per_epoch - 1:
             return size, total
         # Without a `len`, the estimate comes from the first batch, and later ones may be far smaller.
-        expected = size if claimed else max(8 * size, CHUNK_ROWS // batch_rows)
+        expected = size if sampler_len else max(8 * size, CHUNK_ROWS // batch_rows)
         is_endless = self._look_ahead(2 * expected + self._accumulation)
         if is_endless:
             return size, total
@@ -209,33 +216,33 @@ class Replay:
         return len(self._ahead) >= count
 
     @contextlib.contextmanager
-    def _seeded(self, chunk: int) -> Iterator[None]:
+    def _seed_for_chunk(self, chunk: int) -> Iterator[None]:
         """Seed the global generators. Before an epoch or a pass, also seed the sampler and all samplers in it."""
         epoch, part = divmod(chunk, self._chunks_per_epoch)
         continues_pass = part > 0 and bool(self._ahead)
         samplers = [] if continues_pass else samplers_of(self._loader)
-        chance = random.Random(f"{self._seed} {chunk}")
-        seeding = contextlib.nullcontext() if self._seed is None else global_seed(chance.getrandbits(SEED_BITS))
+        rng = random.Random(f"{self._seed} {chunk}")
+        seeding = contextlib.nullcontext() if self._seed is None else global_seed(rng.getrandbits(SEED_BITS))
         with seeding:
             for sampler in samplers:
                 if hasattr(sampler, "set_epoch"):
                     sampler.set_epoch(epoch)
                 if self._seed is not None:
-                    _seed_generators(sampler, chance)
+                    _seed_generators(sampler, rng)
             yield
 
 
-def _seed_generators(sampler: Any, chance: random.Random) -> None:
+def _seed_generators(sampler: Any, rng: random.Random) -> None:
     """Seed the generators among a sampler's attributes. Its `seed` stays, because that may choose held-out rows."""
     for name, value in list(getattr(sampler, "__dict__", {}).items()):
         if isinstance(value, torch.Generator):
-            value.manual_seed(chance.getrandbits(SEED_BITS))
+            value.manual_seed(rng.getrandbits(SEED_BITS))
         elif isinstance(value, random.Random | np.random.RandomState):
-            value.seed(chance.getrandbits(SEED_BITS))
+            value.seed(rng.getrandbits(SEED_BITS))
         elif isinstance(value, np.random.Generator):
-            object.__setattr__(sampler, name, np.random.default_rng(chance.getrandbits(SEED_BITS)))
+            object.__setattr__(sampler, name, np.random.default_rng(rng.getrandbits(SEED_BITS)))
         elif name == "initial_seed":  # Accelerate's sampler seeds its generator from this attribute.
-            object.__setattr__(sampler, name, chance.getrandbits(SEED_BITS))
+            object.__setattr__(sampler, name, rng.getrandbits(SEED_BITS))
 
 
 def _skip(items: Iterator[Any], count: int) -> None:
@@ -254,7 +261,7 @@ def _set_class(part: Any, kind: type) -> None:
     vars(object)["__class__"].__set__(part, kind)
 
 
-def _grouped(batches: list[Any], accumulation: int) -> list[Group]:
+def _group_by_step(batches: list[Any], accumulation: int) -> list[Group]:
     """Group the batches of each step. A step that repeats the previous batch, as in GRPO, joins the previous group."""
     steps = range(accumulation, len(batches), accumulation)
     is_equal = operator.eq if isinstance(batches[0], list | int) else np.array_equal
@@ -262,9 +269,9 @@ def _grouped(batches: list[Any], accumulation: int) -> list[Group]:
     return [batches[start:stop] for start, stop in itertools.pairwise([0, *starts, len(batches)])]
 
 
-def rotated(items: Any, chance: random.Random) -> Iterator[Any]:
+def rotated(items: Any, rng: random.Random) -> Iterator[Any]:
     """Yield all items of a sequence, from a random one on."""
-    first = chance.randrange(len(items) or 1)
+    first = rng.randrange(len(items) or 1)
     return (items[(first + index) % len(items)] for index in range(len(items)))
 
 

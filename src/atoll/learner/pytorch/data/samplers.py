@@ -18,7 +18,7 @@ from atoll.learner.data.sampler import CHUNK_ROWS, Sampler
 from atoll.learner.data.streams import batch_count
 from atoll.learner.pytorch.data.replay import Replay, replace_iter, samplers_of
 
-PLAIN = {"RandomSampler", "SeedableRandomSampler", "SequentialSampler", "DistributedSampler"}
+PLAIN_SAMPLERS = {"RandomSampler", "SeedableRandomSampler", "SequentialSampler", "DistributedSampler"}
 """Samplers of PyTorch and Accelerate that can draw each row once. Their subclasses may do anything."""
 
 
@@ -62,9 +62,10 @@ def reorder(loader: Any, seed: int, ranks: int, accumulation: int = 1, epoch: in
     # Ranks need the same order if the sampler divides it among them, and different orders otherwise.
     has_common_order = ranks == 1 or counts_own_rank_only(loader)
     if _is_plain(loader, owner, innermost):
+        # True is only a constant that is equal on all ranks.
         rank_seed = True if has_common_order else torch.initial_seed()
-        chance = random.Random(f"{seed} {epoch} {rank_seed}")
-        return replace_iter(innermost, partial(_plain_rows, innermost, rows_of(loader), chance))
+        rng = random.Random(f"{seed} {epoch} {rank_seed}")
+        return replace_iter(innermost, partial(_plain_rows, innermost, rows_of(loader), rng))
     replay = Replay(str(seed) if has_common_order else None, accumulation)
     return replay.install(loader, partial(replay.whole_epoch, itertools.count(epoch), random.Random(seed)))
 
@@ -81,23 +82,23 @@ def _is_accelerated(loader: Any) -> bool:
 def _is_plain(loader: Any, owner: Any, sampler: Any) -> bool:
     """Return whether `sampler` draws each row once, and its `owner` only batches them."""
     is_whole = isinstance(sampler, DistributedSampler) or batch_count(sampler) == rows_of(loader)
-    is_known = type(sampler).__name__ in PLAIN and type(owner).__iter__ is BatchSampler.__iter__
+    is_known = type(sampler).__name__ in PLAIN_SAMPLERS and type(owner).__iter__ is BatchSampler.__iter__
     return is_known and is_whole and not getattr(sampler, "replacement", False)
 
 
-def _shuffles(plain: Any) -> bool:
-    return getattr(plain, "shuffle", not isinstance(plain, SequentialSampler))
+def _shuffles(sampler: Any) -> bool:
+    return getattr(sampler, "shuffle", not isinstance(sampler, SequentialSampler))
 
 
-def _plain_rows(plain: Any, rows: int, chance: random.Random) -> Iterator[int]:
+def _plain_rows(sampler: Any, rows: int, rng: random.Random) -> Iterator[int]:
     """Yield a pass of a plain sampler chunk by chunk, because its own `__iter__` would list all rows at once."""
-    rank = getattr(plain, "rank", 0)
-    ranks = getattr(plain, "num_replicas", 1)
-    key = chance.getrandbits(48)
-    total = len(plain) * ranks
+    rank = getattr(sampler, "rank", 0)
+    ranks = getattr(sampler, "num_replicas", 1)
+    key = rng.getrandbits(48)
+    total = len(sampler) * ranks
     for start in range(0, total, CHUNK_ROWS * ranks):
         stop = min(start + CHUNK_ROWS * ranks, total)
         # A fixed order begins at a random row, so that learners and restarts do not all read its start.
-        order = rows_at(start, stop, rows, str(key)) if _shuffles(plain) else range(key + start, key + stop)
+        order = rows_at(start, stop, rows, str(key)) if _shuffles(sampler) else range(key + start, key + stop)
         for row in order[rank::ranks]:
             yield int(row) % rows

@@ -29,7 +29,7 @@ UNDIVIDED = (
 FIRST_LEASE_STEPS = 3
 """Steps that the first lease of rows must last, because requests and answers are exchanged only at step boundaries."""
 STREAMS_MAX = 4
-"""Streams that keep their place between epochs. A script may create a new one for each."""
+"""Number of streams whose position is kept. It is limited, because a script may create a new stream in each epoch."""
 
 
 class LoopRequest(NamedTuple):
@@ -110,6 +110,7 @@ class Streams:
         return next((stream for stream in self._recent if _identity(stream.loader) == _identity(loader)), None)
 
     def _open(self, request: LoopRequest, *, is_shared: bool) -> RepeatedStream | LeasedStream:
+        """Open a stream over leased files if possible, and otherwise a stream that repeats the whole loader."""
         leased = self._lease_files(request) if is_shared else None
         if leased is not None:
             return leased
@@ -163,9 +164,10 @@ class SharedDataset:
         self._use_dataset(request)
         length = batch_count(loader)
         ranks = 1 if counts_own_rank_only(loader) else self._leases.ranks
-        self._leases.rows.first_least = _first_lease_rows(loader, ranks, request.accumulation)
+        self._leases.rows.first_rows_min = _first_lease_rows(loader, ranks, request.accumulation)
         try:
-            # Such a pass has no end of its own, but another loop over the same persistent workers can end it.
+            # A pass over leased rows is endless, unless another loop takes over the loader's persistent workers. Then a
+            # new pass begins. `share` returns None for a custom sampler.
             while (restore := share(loader, self._leases)) is not None:
                 for batch in _one_pass(loader, restore):
                     yield CountedBatch(batch, length, weight=ranks)
@@ -192,7 +194,8 @@ class SharedDataset:
     def _replayed_batches(self, request: LoopRequest, ranks: int) -> Iterator[CountedBatch]:
         """Yield the leased batches of a custom sampler."""
         if self._replay is None:
-            # If no known sampler divides the batches among the ranks, only their own seeds may keep them apart.
+            # If the loader does not divide its batches among the ranks, the sampler keeps its own seeds. With a common
+            # seed, all ranks would draw the same batches.
             seed = self._leases.run_id if ranks == 1 else None
             self._replay = Replay(seed, request.accumulation)
         replay = self._replay
@@ -235,6 +238,7 @@ class OwnOrder:
 
 
 def _first_lease_rows(loader: Any, ranks: int, accumulation: int) -> int:
+    """Return the rows that all ranks need to fill their loaders' queues and train FIRST_LEASE_STEPS steps."""
     rows = rows_of(loader)
     batch_rows = math.ceil(rows / (batch_count(loader) or rows))
     prefetch_factor = getattr(loader, "prefetch_factor", None) or 0
@@ -248,7 +252,10 @@ def _identity(loader: Any) -> tuple[int, int | None]:
 
 
 def _one_pass(loader: Any, restore: Callable[[], None]) -> Iterator[Any]:
-    """Begin a pass, and then restore the loader's sampler so that other loops over it still end."""
+    """Begin a pass with Atoll's endless sampler, and call `restore` once the first batch is drawn.
+
+    Other loops over the same loader then get the script's sampler, and end as usual.
+    """
     try:
         batches = iter(loader)
         first = list(itertools.islice(batches, 1))

@@ -27,12 +27,14 @@ class WebSource(FileSource):
     def __init__(self, dataset: Any, first: int, stop: int) -> None:
         self.shuffles = web_shuffles(dataset)
         self._dataset = dataset
-        self._stages = list(_with_end_check(dataset.pipeline[first:stop]))
-        self._later = [stage for stage in dataset.pipeline[stop:] if _stage_name(stage) != "check_empty"]
+        self._reading_stages = list(_with_end_check(dataset.pipeline[first:stop]))
+        self._processing_stages = [stage for stage in dataset.pipeline[stop:] if _stage_name(stage) != "check_empty"]
         urls = dataset.pipeline[0].urls
         self._urls = sorted(urls) if self.shuffles else urls
         self.labels = list(map(file_label, self._urls))
-        self.buffer_samples = sum(_buffer_of(stage) for stage in self._later if _stage_name(stage) in WEB_SHUFFLERS)
+        self.buffer_samples = sum(
+            _buffer_size_of(stage) for stage in self._processing_stages if _stage_name(stage) in WEB_SHUFFLERS
+        )
         self.sources: Sequence[FileSource] = [self]
 
     @classmethod
@@ -50,29 +52,34 @@ class WebSource(FileSource):
         return cls(dataset, reading[0], reading[-1] + 1)
 
     def _file(self, file: int) -> Iterator[Any]:
-        return iter(copy_with(self._dataset, pipeline=[[{"url": self._urls[file]}], *self._stages]))
+        return iter(copy_with(self._dataset, pipeline=[[{"url": self._urls[file]}], *self._reading_stages]))
 
     def chunks(self, part: Slice) -> Iterator[SampleChunk]:
         return chunks_of(self._file(part.file), part)
 
     def process(self, raws: list[Raw], seed: int) -> Iterator[Any]:
-        return iter(copy_with(self._dataset, pipeline=[partial(super().process, raws, seed), *self._later]))
+        return iter(copy_with(self._dataset, pipeline=[partial(super().process, raws, seed), *self._processing_stages]))
 
     def checksum(self, file: int) -> int | None:
         return next(map(sample_checksum, self._file(file)), None)
 
     def verify(self, file: int) -> None:
-        decoders = list(filter(_is_decoder, self._later))[:1]
+        decoders = list(filter(_is_decoder, self._processing_stages))[:1]
         try:
             for _ in copy_with(self._dataset, pipeline=[partial(self._file, file), *decoders]):
                 pass
         except Exception:
-            _download(self.labels[file])  # A broken download looks like a truncated file, until its command ends.
+            # A failed download looks like a truncated file. Downloading to the end raises the real error, if any.
+            _download(self.labels[file])
             raise
 
     def file_to_blame(self, error: Exception) -> int | None:
         url = getattr(error, "url", None)
-        if type(error).__name__ == "DecodingError" and url in self._urls and any(map(_is_decoder, self._later)):
+        if (
+            type(error).__name__ == "DecodingError"
+            and url in self._urls
+            and any(map(_is_decoder, self._processing_stages))
+        ):
             return int(self._urls.index(url))
         return None
 
@@ -127,7 +134,7 @@ def _is_disabled(shuffler: Any) -> bool:
     return (len(arguments) > 0 and not arguments[0]) or not getattr(shuffler, "bufsize", True)
 
 
-def _buffer_of(shuffler: Any) -> int:
+def _buffer_size_of(shuffler: Any) -> int:
     given = getattr(shuffler, "args", ()) or [getattr(shuffler, "kw", {}).get("bufsize", WEB_BUFFER)]
     return int(getattr(shuffler, "bufsize", given[0]))
 

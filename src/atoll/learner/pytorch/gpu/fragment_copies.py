@@ -44,7 +44,7 @@ class FragmentPiece(NamedTuple):
     is_parameter: bool
 
     def load(self, payload: Tensor) -> Tensor:
-        """Return its values in a payload (uint8, on the host or the device), on the device."""
+        """Return this piece's values from a payload, as a tensor on the device. The payload may be on the host."""
         raw = payload[self.span]
         # fp32 buffers are misaligned after an odd number of bf16 values.
         misaligned = raw.storage_offset() % self.dtype.itemsize != 0
@@ -100,6 +100,7 @@ class GpuCopies:
         return all(tensor.device == self._accelerator.device for tensor in tensors_of(self._tensors, fragment))
 
     def capture(self, fragment: Fragment, anchor: np.ndarray, upload: np.ndarray) -> PendingCopy:
+        """Snapshot the fragment, and encode it in the background. Without memory, encode on the training stream."""
         model = list(self._pieces(fragment))
         encode = partial(_encode, anchor=torch.from_numpy(anchor), upload=torch.from_numpy(upload))
         buffers = self._reserve(1, fragment.size * torch.float32.itemsize)
@@ -115,6 +116,7 @@ class GpuCopies:
     def apply(
         self, fragment: Fragment, update: np.ndarray, anchor: np.ndarray, sent: np.ndarray | None, mode: ApplyMode
     ) -> PendingCopy:
+        """Move the payloads to the device in the background, if memory allows. The model changes when the copy ends."""
         on_host = [torch.from_numpy(raw) for raw in (update, anchor, sent) if raw is not None]
         buffers = self._reserve(len(on_host), len(update))
         if not buffers:
@@ -173,6 +175,7 @@ def _copy(targets: list[Tensor], sources: list[Tensor]) -> None:
 
 
 def _encode(model: list[FragmentPiece], anchor: Tensor, upload: Tensor) -> None:
+    """Write theta - anchor for parameters, and the plain values for buffers, into `upload`."""
     for piece in model:
         theta = piece.theta.float()
         piece.store(upload, theta - piece.load(anchor) if piece.is_parameter else theta)
@@ -187,6 +190,7 @@ def _update(
     *,
     store_anchor: bool = False,
 ) -> None:
+    """Apply an update to the model piece by piece. With `store_anchor`, also write the update into `anchor`."""
     for piece in model:
         theta = piece.theta
         new = piece.load(update)

@@ -166,9 +166,9 @@ def _spare_bytes(device: torch.device) -> int:
 
 @functools.lru_cache(1)
 def _graph_bytes(device: torch.device, _reserved_bytes: int) -> int:
-    """Return the memory in private pools that looks unused. A CUDA graph replays there without allocating.
+    """Return the memory that looks free, but that CUDA graphs use in their private pools when they replay.
 
-    A snapshot is slow. The second argument is only the cache's key, so that it is repeated when that has changed.
+    A memory snapshot is slow, so the result is cached until `_reserved_bytes` changes.
     """
     if torch.cuda.get_allocator_backend() != "native":  # The other allocators have no snapshots.
         return 0

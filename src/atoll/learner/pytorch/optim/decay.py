@@ -22,16 +22,16 @@ from atoll.learner.pytorch.parallel import zero
 from atoll.learner.pytorch.parallel.declared import shard_of
 from atoll.protocol.messages import Report
 
-FLAGS = ("decoupled_weight_decay", "adam_w_mode", "adamw_mode")
+DECOUPLED_FLAGS = ("decoupled_weight_decay", "adam_w_mode", "adamw_mode")
 """Attributes by which an optimizer declares decoupled decay. Users set the first, DeepSpeed and Apex the others."""
-PACKAGES = ("torch", "torchao", "bitsandbytes", "transformers", "lion_pytorch")
+KNOWN_PACKAGES = ("torch", "torchao", "bitsandbytes", "transformers", "lion_pytorch")
 DECOUPLED = re.compile(r"adamw|muon|lion|adafactor|ademamix|bitsandbytes\.optim\.adam\.", re.IGNORECASE)
-"""The optimizers of PACKAGES that multiply weights by 1 - lr * weight_decay."""
-PRECISE = (torch.float32, torch.float64)
+"""The optimizers of KNOWN_PACKAGES that multiply weights by 1 - lr * weight_decay."""
+PRECISE_DTYPES = (torch.float32, torch.float64)
 """The dtypes in which decay has an effect. In 16 bits, the decay of one step is rounded away."""
 
 
-class _Numbers:
+class _HyperparameterReader:
     """Reads hyperparameters without waiting for a GPU. A value in a GPU tensor is a step or two old, and at first 0."""
 
     def __init__(self) -> None:
@@ -47,7 +47,10 @@ class _Numbers:
         return self._values.get((id(group), name), 0.0)
 
     def refresh(self) -> None:
-        """Read the finished copies, and start new ones. Within a step, a copy could become part of a CUDA graph."""
+        """Read the finished copies, and start new copies.
+
+        Call this between steps. Within a step, a copy could be recorded as part of a CUDA graph.
+        """
         for key, tensor in self._tensors.items():
             copy = self._copies.get(key)
             if copy is None or copy.ready:
@@ -72,27 +75,27 @@ class DecayReader:
                 self._names[id(master)] = [name for member in members for name in self._names.get(id(member), ())]
         self._decay: dict[str, float] = {}
         self._lrs: dict[int, float] = {}
-        self._numbers = _Numbers()
+        self._reader = _HyperparameterReader()
         hook = torch.compiler.disable(self._after_step)
         self._hooks = [optimizer.register_step_post_hook(hook) for optimizer in with_hooks(optimizers)]
 
     def _after_step(self, optimizer: Any, *_: object) -> None:
-        self._lrs[id(optimizer)] = max(self._numbers.get(group, "lr") for group in optimizer.param_groups)
+        self._lrs[id(optimizer)] = max(self._reader.get(group, "lr") for group in optimizer.param_groups)
         for group in optimizer.param_groups:
-            decay = self._numbers.get(group, "lr") * self._numbers.get(group, "weight_decay")
+            decay = self._reader.get(group, "lr") * self._reader.get(group, "weight_decay")
             if 0 < decay < 1 and is_decoupled(optimizer, group):
                 self._record(group["params"], decay)
 
     def _record(self, tensors: Iterable[Tensor], decay: float) -> None:
         for tensor in tensors:
-            if tensor.grad is not None and tensor.dtype in PRECISE:
+            if tensor.grad is not None and tensor.dtype in PRECISE_DTYPES:
                 # This overwrites instead of adding, because the hook runs twice if a subclass calls super().step().
                 for name in self._names.get(id(tensor), ()):
                     self._decay[name] = decay
 
     def take(self, factor: float = 1.0) -> dict[str, float]:
         """Return factor * lr * weight_decay by name, for the parameters that have stepped since the last call."""
-        self._numbers.refresh()
+        self._reader.refresh()
         decay = self._decay
         self._decay = {}
         return decay if factor == 1 else {name: factor * value for name, value in decay.items()}
@@ -129,15 +132,15 @@ def _number(value: Any) -> float:
 
 def is_decoupled(optimizer: Any, group: dict[str, Any]) -> bool | None:
     """Return whether a group's decay multiplies its weights by 1 - lr * weight_decay; None if that is unknown."""
-    for flag in FLAGS:
+    for flag in DECOUPLED_FLAGS:
         value = getattr(optimizer, flag, None)
         if value is not None:
             return bool(value)
-    if type(optimizer).step.__module__.partition(".")[0] not in PACKAGES:
+    if type(optimizer).step.__module__.partition(".")[0] not in KNOWN_PACKAGES:
         return None
     if "decoupled_weight_decay" in group:
         return bool(group["decoupled_weight_decay"])
     if group.get("scale_parameter"):  # With this option, Adafactor of transformers has a learning rate per tensor.
         return False
-    kinds = (kind for kind in type(optimizer).__mro__ if kind.__module__.partition(".")[0] in PACKAGES)
+    kinds = (kind for kind in type(optimizer).__mro__ if kind.__module__.partition(".")[0] in KNOWN_PACKAGES)
     return any(DECOUPLED.search(f"{kind.__module__}.{kind.__name__}") for kind in kinds)

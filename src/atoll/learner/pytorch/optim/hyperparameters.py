@@ -27,7 +27,9 @@ OTHER_NAMES = frozenset({"wd", "adamw_wd", "adamw_lr", "adamw_betas", "mu"})
 def is_scalable(optimizers: Sequence[Any]) -> bool:
     """Return whether all optimizers are of Adam's kind."""
     return all(
-        _is_named(optimizer, "adam") and hasattr(optimizer, "register_step_pre_hook") and _has_plain_lr(optimizer)
+        _has_class_name_with(optimizer, "adam")
+        and hasattr(optimizer, "register_step_pre_hook")
+        and _has_plain_lr(optimizer)
         for optimizer in map(unwrapped, optimizers)
     )
 
@@ -64,33 +66,35 @@ def _translation_problem(optimizer: Any) -> str | None:
         if names := OTHER_NAMES & group.keys():
             return f"has the unknown hyperparameter {min(names)!r}; use PyTorch's AdamW and Muon"
         values = group.get("lr"), group.get("weight_decay", 0), group.get("momentum", 0), *group.get("betas", ())
-        if not all(map(_is_plain, values)):
+        if not all(map(_is_number, values)):
             return "keeps a hyperparameter in a tensor, which Atoll cannot change; use Python numbers"
         if group.get("capturable"):
             return "has capturable=True, and Atoll cannot change the steps of a CUDA graph; set it to False"
     return None
 
 
-def _is_named(optimizer: Any, word: str) -> bool:
+def _has_class_name_with(optimizer: Any, word: str) -> bool:
     return any(word in kind.__name__.lower() for kind in type(optimizer).__mro__)
 
 
 def _is_adam(optimizer: Any, group: Group) -> bool:
     # The class matters, because Lion has betas with another meaning. A Muon often has groups that use Adam.
-    return len(group.get("betas") or ()) == 2 and (_is_named(optimizer, "adam") or _is_named(optimizer, "muon"))
+    return len(group.get("betas") or ()) == 2 and (
+        _has_class_name_with(optimizer, "adam") or _has_class_name_with(optimizer, "muon")
+    )
 
 
 def _is_muon(optimizer: Any, group: Group) -> bool:
-    return "momentum" in group and _is_named(optimizer, "muon")
+    return "momentum" in group and _has_class_name_with(optimizer, "muon")
 
 
-def _is_plain(value: Any) -> bool:
-    """Return whether a value may be changed. One in a tensor may belong to a CUDA graph."""
+def _is_number(value: Any) -> bool:
+    """Return whether a hyperparameter is a Python number. Tensors are never changed, as a CUDA graph may use them."""
     return isinstance(value, int | float)
 
 
 def _has_plain_lr(optimizer: Any) -> bool:
-    return all(_is_plain(group.get("lr")) for group in optimizer.param_groups)
+    return all(_is_number(group.get("lr")) for group in optimizer.param_groups)
 
 
 class _Change(NamedTuple):
@@ -106,7 +110,7 @@ class _Change(NamedTuple):
         """Return the changed hyperparameters of a parameter group."""
         translation = self.translation
         values = {}
-        if _is_plain(group.get("lr")):
+        if _is_number(group.get("lr")):
             values["lr"] = group["lr"] * self.lr_factor
         if translation.batch_ratio == 1:
             return values
@@ -127,14 +131,15 @@ class _ChangedGroup:
         self._group = group
         self._change = change
         self._changed = change.values(optimizer, group)
-        self._own = {name: group[name] for name in self._changed}
+        self._script_values = {name: group[name] for name in self._changed}
         group.update(self._changed)
 
     def restore(self) -> None:
-        # Another hook may have replaced a changed value. Undo the change in it, or that would compound every step.
+        # Another hook may have computed a new value from Atoll's changed value. The new value is kept, but Atoll's
+        # factor is divided out of it. Otherwise the factor would compound with every step.
         replaced = [name for name, value in self._changed.items() if self._group[name] != value]
         undone = self._change.inverse().values(self._optimizer, self._group) if replaced else {}
-        restored = dict(self._own)
+        restored = dict(self._script_values)
         for name in replaced:
             restored[name] = undone.get(name, self._group[name])
         self._group.update(restored)
@@ -150,6 +155,7 @@ class Hyperparameters:
         self._warmup = 1.0
         self._translation = UNTRANSLATED
         self._is_fresh = not any(optimizer.state for optimizer in self._optimizers)
+        """Whether the optimizers' state was not restored from a checkpoint, so that they need the warm-up."""
         self._changed: list[_ChangedGroup] = []
         self._hooks = self._register_step_hooks()
         self._load_hooks = [
@@ -232,7 +238,7 @@ class Hyperparameters:
 
     @contextlib.contextmanager
     def visible(self) -> Iterator[None]:
-        """Show the real values within this block, for a logger."""
+        """Apply the changes within this block, so that a logger reads the values that the steps really use."""
         self._apply()
         try:
             yield

@@ -23,7 +23,10 @@ from atoll.learner.pytorch.parallel import zero
 from atoll.protocol.config import STEPS_MAX, Length
 
 OBSERVED_STEPS = 2
-"""Steps after which the script's calls show what a scheduler counts. It may call before or after `learner.step`."""
+"""Steps that it takes to count the script's calls of `scheduler.step()` per optimizer step.
+
+One step is not enough, because the call may come before or after `learner.step`.
+"""
 ROUNDING = 1e-6
 
 
@@ -43,7 +46,7 @@ class Schedule:
 
     def __init__(self, scheduler: Any, on_call: Callable[..., None]) -> None:
         self.scheduler = scheduler
-        self._kind = type(scheduler)
+        self._original_class = type(scheduler)
         self.total: float | None = None
         """Number of positions in the whole run; None while it is unknown, or if the scheduler counts epochs."""
         self.calls = 0
@@ -61,7 +64,7 @@ class Schedule:
             for group in self._optimizer.param_groups:
                 _assign(group, "lr", group["initial_lr"])
             _restart(scheduler)
-        self._holding: list[Any] = []
+        self._hold_hooks: list[Any] = []
         """The hooks of `hold`."""
         group_settings = [_settings(group) for group in self._optimizer.param_groups]
         self._initial = copy.deepcopy((scheduler.state_dict(), group_settings))
@@ -71,30 +74,30 @@ class Schedule:
         methods = {
             "step": lambda _, *args, **kwargs: on_call(self, *args, **kwargs),
             "load_state_dict": lambda *_: None,
-            "__reduce__": lambda _: (object.__new__, (self._kind,), vars(scheduler)),
-            "_atoll_kind": self._kind,
+            "__reduce__": lambda _: (object.__new__, (self._original_class,), vars(scheduler)),
+            "_atoll_kind": self._original_class,
         }
-        scheduler.__class__ = type(self._kind.__name__, (self._kind,), methods)
+        scheduler.__class__ = type(self._original_class.__name__, (self._original_class,), methods)
 
     @property
     def is_held(self) -> bool:
         """Whether `hold` is in effect."""
-        return bool(self._holding)
+        return bool(self._hold_hooks)
 
     def seek(self, position: int) -> None:
         """Move to a position. Going back, as after a rollback, replays the schedule from its start."""
-        while self._holding:
-            self._holding.pop().remove()
+        while self._hold_hooks:
+            self._hold_hooks.pop().remove()
         if position < self._position:
             self._rewind()
         for _ in range(position - self._position):
-            self._kind.step(self.scheduler)
+            self._original_class.step(self.scheduler)
         self._position = position
 
     def seek_epoch(self, epoch: float) -> None:
         """Move a scheduler that takes fractions of epochs."""
         self.seek(0)
-        self._kind.step(self.scheduler, epoch)
+        self._original_class.step(self.scheduler, epoch)
 
     def hold(self) -> None:
         """Let the optimizer step at a learning rate of 0 until the next `seek`."""
@@ -109,37 +112,46 @@ class Schedule:
             for group, rate in zip(optimizer.param_groups, rates, strict=True):
                 group["lr"] = rate
 
-        self._holding = [self._optimizer.register_step_pre_hook(before), self._optimizer.register_step_post_hook(after)]
+        self._hold_hooks = [
+            self._optimizer.register_step_pre_hook(before),
+            self._optimizer.register_step_post_hook(after),
+        ]
 
     def _rewind(self) -> None:
         state, groups = copy.deepcopy(self._initial)
-        self._kind.load_state_dict(self.scheduler, state)
+        self._original_class.load_state_dict(self.scheduler, state)
         for group, settings in zip(self._optimizer.param_groups, groups, strict=False):
             for name, value in settings.items():
                 _assign(group, name, value)
         self._position = 0
 
     def _reload(self) -> None:
-        """Replace the learning rates of a checkpoint. Many schedulers compute each rate from the previous one."""
+        """Recompute the learning rates after the optimizer has loaded a checkpoint.
+
+        The checkpoint's rates must not stay, because many schedulers compute each rate from the previous rate.
+        """
         position = self._position
         self._rewind()
         if position:
             self.seek(position)
 
 
-def _restart(scheduler: Any, *, first: bool = True) -> None:
-    """Return a scheduler to position 0, as its constructor does. Only one that runs `first` sets the learning rate."""
+def _restart(scheduler: Any, *, sets_lr: bool = True) -> None:
+    """Return a scheduler to position 0, as its constructor does.
+
+    `sets_lr` is False for the later parts of a `SequentialLR`, which must not set the learning rate yet.
+    """
     if parts := getattr(scheduler, "_schedulers", None):
         for index, part in enumerate(parts):
             waits_for_its_turn = isinstance(scheduler, SequentialLR) and index > 0
-            _restart(part, first=first and not waits_for_its_turn)
+            _restart(part, sets_lr=sets_lr and not waits_for_its_turn)
         scheduler.last_epoch = 0
         return
     scheduler.last_epoch = -1
     if hasattr(scheduler, "T_cur"):
         scheduler.T_cur = -1
         scheduler.T_i = scheduler.T_0
-    if first:
+    if sets_lr:
         scheduler._initial_step()
 
 
@@ -160,7 +172,8 @@ class Schedules:
     def __init__(
         self, optimizers: Sequence[Any], script: Length, data: DataOrder, status: Callable[[], BoundaryStatus]
     ) -> None:
-        self._script = script
+        self._script_length = script
+        self._has_script_length = bool(script.steps or script.tokens or script.epochs)
         self._data = data
         self._status = status
         self._schedules: list[Schedule] = []
@@ -169,10 +182,10 @@ class Schedules:
         self._rates: list[float] = []
         """Learning rates as the followed schedulers left them."""
         self._warned = False
-        # torch marks the `step` of an optimizer that has a scheduler. One that reads `learner.progress` needs no
-        # following, but is created only after this.
+        # Detect a scheduler that exists at `join`: torch marks the `step` method of its optimizer. A scheduler that
+        # reads `learner.progress` is created after `join`, so it causes no warning.
         steps = (getattr(optimizer, "step", None) for optimizer in (*optimizers, *map(unwrapped, optimizers)))
-        self._unfollowed = any(hasattr(step, "_wrapped_by_lr_sched") for step in steps)
+        self._has_unfollowed_scheduler = any(hasattr(step, "_wrapped_by_lr_sched") for step in steps)
 
     @property
     def is_held(self) -> bool:
@@ -182,7 +195,7 @@ class Schedules:
     def follow(self, scheduler: Any, total: int | None) -> None:
         """Implement `Learner.follow`."""
         scheduler = torch_scheduler(scheduler)
-        self._unfollowed = False
+        self._has_unfollowed_scheduler = False
         if total is not None and not (isinstance(total, int) and 1 <= total <= STEPS_MAX):
             raise ConfigError(f"total={total!r:.60} must be the number of scheduler steps in the whole schedule")
         if isinstance(scheduler, ReduceLROnPlateau):
@@ -197,12 +210,13 @@ class Schedules:
             schedule.hold()
 
     def _declared_total(self, scheduler: Any) -> Any:
-        """Return the length that a scheduler states itself, if any."""
+        """Return the scheduler's length from its own attributes; None if they do not show it."""
         for name in ("total_steps", "total_num_steps"):
             if hasattr(scheduler, name):
                 return getattr(scheduler, name)
-        # A cosine may be meant to end before or after the script does, so its period is only the last resort.
-        return None if any(self._script) else getattr(scheduler, "T_max", None)
+        # A cosine may be meant to end before or after the script does. So its period `T_max` counts only if the script
+        # has passed no length to `join`.
+        return None if self._has_script_length else getattr(scheduler, "T_max", None)
 
     def release(self, scheduler: Any) -> None:
         """Stop moving a scheduler, and let the script's calls move it again."""
@@ -232,7 +246,10 @@ class Schedules:
         return [group["lr"] for group in groups if not isinstance(group["lr"], Tensor)]  # Reading a tensor would wait.
 
     def _on_script_call(self, schedule: Schedule, epoch: float | None = None) -> None:
-        """Count a call by the script. Calls between two epochs count epochs, and all others count steps."""
+        """Record the script's call of `scheduler.step()`, to infer how often it calls per optimizer step.
+
+        Calls between two epochs, or with a fractional epoch, are not counted, because such a scheduler counts epochs.
+        """
         if isinstance(epoch, float):
             schedule.fractional = True
         if self._data.between_epochs or schedule.fractional:
@@ -250,7 +267,7 @@ class Schedules:
         """Set `schedule.total` to the number of calls that the script would make by itself, unless it is known."""
         if schedule.total is not None:
             return
-        length = self._script if any(self._script) else self._status().length
+        length = self._script_length if self._has_script_length else self._status().length
         steps_per_epoch = math.ceil(self._data.batches_per_pass / max(1, self._batches_per_step))
         steps = length.steps or length.epochs * steps_per_epoch
         calls = calls_per_step * max(0, steps - idle_steps)
@@ -262,8 +279,9 @@ class Schedules:
             )
 
     def _move(self, schedule: Schedule) -> None:
+        """Move a scheduler to the position that matches the run's progress, but never past its last position."""
         status = self._status()
-        total = schedule.total or self._script.epochs or status.length.epochs
+        total = schedule.total or self._script_length.epochs or status.length.epochs
         if total:
             position = min(status.progress * total + ROUNDING, total - ROUNDING)
         else:  # The scheduler counts epochs, and the run has no fixed number of them.
@@ -282,7 +300,7 @@ class Schedules:
             )
 
     def _warn_if_unfollowed(self) -> None:
-        if self._unfollowed:
+        if self._has_unfollowed_scheduler:
             note(
                 "the learning rate scheduler counts only this learner's steps, so it will not end with the run; pass "
                 "scheduler=... to atoll.join, or compute the learning rate from learner.progress"

@@ -59,12 +59,13 @@ class UndoneState:
             self._check(optimizer)
 
     def _check(self, optimizer: Any) -> None:
+        """Reset an optimizer whose state is older than the newest rollback, and store the count of rollbacks."""
         rollbacks = self._rollbacks()
         has_count = any(ROLLBACKS in group for group in optimizer.param_groups)
-        seen = max((group.get(ROLLBACKS, 0) for group in optimizer.param_groups), default=0)
+        rollbacks_in_state = max((group.get(ROLLBACKS, 0) for group in optimizer.param_groups), default=0)
         for group in optimizer.param_groups:
             group[ROLLBACKS] = rollbacks
-        if seen >= rollbacks:
+        if rollbacks_in_state >= rollbacks:
             return
         name = type(optimizer).__name__
         states = [state for state in optimizer.state.values() if state]
@@ -83,10 +84,10 @@ class UndoneState:
 def _reset(optimizer: Any, states: list[dict[str, Any]]) -> None:
     for state in states:
         for key in MOMENTS & state.keys():
-            state[key] = _zeroed(state[key])
+            state[key] = _set_to_zero(state[key])
     for group in optimizer.param_groups:
         if "step" in group:  # FusedAdam counts its steps there.
-            group["step"] = _zeroed(group["step"])
+            group["step"] = _set_to_zero(group["step"])
 
 
 def _report_reset(name: str, *, has_count: bool) -> None:
@@ -105,7 +106,7 @@ def _can_reset(state: dict[str, Any]) -> bool:
     return all(key in MOMENTS and type(value) is Tensor for key, value in tensors.items())
 
 
-def _zeroed(value: Any) -> Any:
+def _set_to_zero(value: Any) -> Any:
     if isinstance(value, Tensor):
         return value.zero_()
     return None if value is None else 0

@@ -42,7 +42,7 @@ class HeldBlocks(LocalTensors):
         names = set(map(self.names.name, (local.name, *local.aliases)))
         name, *aliases = sorted(names.union(*map(self.names.tied_to, names)), key=self._name_order)
         if local.kind == CONSTANT:
-            # Repeating the local values gives the whole size. `unite` then takes each rank's rows from that rank.
+            # Repeat the local bytes as a placeholder of the full size. `assign_roles` later fills in each rank's rows.
             local = replace(local, value=local.value * self.names.stack_of(local.name).ranks)
         elif self.has_masters:  # The model may have 16 bits, but the run trains its master weights.
             local = replace(local, dtype="float32")
@@ -101,6 +101,8 @@ def _parts_of(name: str, tensor: Tensor) -> list[tuple[Region, View | None]]:
     regions = regions_of(name, tensor)
     if not zero.is_managed(tensor):
         return [(region, local.of if len(regions) > 1 else None) for region, local in regions]
+    # Under ZeRO, this rank has only a flat range of the local tensor's master weights. Cut that range into rectangles,
+    # and intersect each rectangle with the tensor's regions.
     held = zero.range_of(tensor)
     parts = list[tuple[Region, View | None]]()
     start = 0
@@ -108,12 +110,12 @@ def _parts_of(name: str, tensor: Tensor) -> list[tuple[Region, View | None]]:
         for region, local in regions:
             common = flat.common(local)
             if common.size:
-                parts.append((common.relative_to(local, region), partial(_unflattened, start, flat, common)))
+                parts.append((common.relative_to(local, region), partial(_view_in_flat_values, start, flat, common)))
         start += flat.size
     return parts
 
 
-def _unflattened(start: int, flat: Region, part: Region, values: Tensor) -> Tensor:
+def _view_in_flat_values(start: int, flat: Region, part: Region, values: Tensor) -> Tensor:
     """Return a view of `part`, which lies within the region `flat`. That region's values begin at `values[start]`."""
     flat_values = values[start : start + flat.size].view(flat.shape)
     return part.relative_to(flat).of(flat_values)

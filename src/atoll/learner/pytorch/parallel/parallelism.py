@@ -65,7 +65,7 @@ class GlobalNames:
 
     def __init__(self, model: nn.Module, experts: Any = None, tied: Any = None) -> None:
         self._has_stages = isinstance(model, Stages)
-        self._tied = _mapping("tied", tied, '{"lm_head.weight": "embed.weight"}')
+        self._tied = _check_mapping("tied", tied, '{"lm_head.weight": "embed.weight"}')
         if not all(isinstance(name, str) for name in self._tied.values()):
             raise ConfigError(f"tied={tied!r:.60} must map names of parameters to names of parameters")
         shards = {local: shard_of(ref.tensor) for local, ref in refs_of(model)}
@@ -76,10 +76,14 @@ class GlobalNames:
         """Number of experts in each list of the whole model, by its prefix."""
         self._stacked: dict[str, Place] = {}
         """Prefixes of the tensors that continue on other ranks along their first dimension."""
-        for pattern, ranks in _mapping("experts", experts, '{"*.experts": expert_group}').items():
+        for pattern, ranks in _check_mapping("experts", experts, '{"*.experts": expert_group}').items():
             self._add_experts(model, pattern, place_in("experts", ranks))
 
     def _add_experts(self, model: nn.Module, pattern: str, place: Place) -> None:
+        """Record the experts that match a pattern.
+
+        Entries of a `ModuleList` are renumbered, and all others are stacked.
+        """
         tensors = ((f"{name}.", None) for name, _ in refs_of(model))
         for prefix, module in (*modules_of(model), *tensors):
             prefix = self._without_stage(prefix)
@@ -107,6 +111,7 @@ class GlobalNames:
         return index.isdecimal() and int(index) < self._list_lengths[prefix]
 
     def _without_stage(self, local: str) -> str:
+        """Remove the leading index that `Stages` adds to a name."""
         return local.partition(".")[2] if self._has_stages else local
 
     def name(self, local: str) -> str:
@@ -122,7 +127,7 @@ class GlobalNames:
         return sources | {target} if sources else set()
 
     def stack_of(self, local: str) -> Place:
-        """Return the position of a tensor among those that are concatenated along their first dimension."""
+        """Return this rank's position among the ranks whose tensors of this name are concatenated as experts."""
         prefix = _prefix_in(self._stacked, self._without_stage(local))
         return Place() if prefix is None else self._stacked[prefix]
 
@@ -131,7 +136,7 @@ class GlobalNames:
         return any(_prefix_in(prefixes, name) is not None for prefixes in (self._renumbered, self._stacked))
 
 
-def _mapping(argument: str, given: Any, example: str) -> Mapping[str, Any]:
+def _check_mapping(argument: str, given: Any, example: str) -> Mapping[str, Any]:
     if given is not None and not (isinstance(given, Mapping) and all(isinstance(name, str) for name in given)):
         raise ConfigError(f"{argument}={given!r:.60} must be a dictionary, such as {example}")
     return given or {}

@@ -86,7 +86,8 @@ def _splits(name: str, tensor: Any) -> list[tuple[int, int]]:
         split_factor = placement.split_factor if kind == STRIDED else 1
         later = [other for other, _ in splits if tensor.placements[other].dim == placement.dim]
         if split_factor > 1 and split_factor == prod(map(tensor.device_mesh.size, later)):
-            # This is FSDP2 on top of tensor parallelism. It splits the result of that, even if it is uneven.
+            # This is FSDP2 on top of tensor parallelism. FSDP2 splits each tensor-parallel shard again, even if the
+            # shards differ in size. So it counts as a plain split that comes last.
             splits.append((mesh_dim, 1))
         else:
             splits.insert(0, (mesh_dim, split_factor))
@@ -107,6 +108,7 @@ def _chunk(runs: list[range], count: int, index: int) -> list[range]:
 
 
 def _regions(placed_runs: Sequence[tuple[range, int]]) -> tuple[Region, Region]:
+    """Return the block with one run per dimension, as a region of the whole tensor and of the local tensor."""
     shape = tuple(len(run) for run, _ in placed_runs)
     whole_starts = tuple(run.start for run, _ in placed_runs)
     local_starts = tuple(start for _, start in placed_runs)

@@ -94,7 +94,7 @@ class MasterWeights:
         if (shard := shard_of(parameter)) is not None and shard.master is not None:
             return shard.master.detach().view(-1)
         if id(parameter) not in self._fetched:
-            with self._accessible(parameter):
+            with self._expose_masters(parameter):
                 self._fetched[id(parameter)] = _fetch(parameter).detach()
         return self._fetched[id(parameter)]
 
@@ -103,12 +103,12 @@ class MasterWeights:
         for parameter in written:
             if shard_of(parameter) is not None:
                 continue  # Megatron's master weights were written in place.
-            with torch.no_grad(), self._accessible(parameter):
+            with torch.no_grad(), self._expose_masters(parameter):
                 self._store(parameter)
         self._fetched.clear()
 
     @contextmanager
-    def _accessible(self, parameter: Tensor) -> Iterator[None]:
+    def _expose_masters(self, parameter: Tensor) -> Iterator[None]:
         """Restore `requires_grad` as it was at `join` within this block, or DeepSpeed would hide the master weights."""
         before = parameter.requires_grad
         parameter.requires_grad = id(parameter) in self._trained
@@ -118,6 +118,7 @@ class MasterWeights:
             parameter.requires_grad = before
 
     def _store(self, parameter: Any) -> None:
+        """Write changed master weights back to DeepSpeed, and into the model's own copy of the parameter."""
         accessors = import_module("deepspeed.utils")
         if not is_partitioned(parameter):
             parameter.copy_(accessors.safe_get_full_fp32_param(parameter))
