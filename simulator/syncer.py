@@ -7,7 +7,7 @@ from functools import partial
 from typing import Any, Protocol
 
 from atoll.common.state_machine import SetTimer, Wake
-from atoll.protocol.config import in_force
+from atoll.protocol.config import with_changes
 from atoll.protocol.messages import Announce, ContributionId, Hello, SyncerMessage
 from atoll.protocol.reasons import ReasonCode
 from atoll.storage.checkpoints.reopening import reopening_lines
@@ -173,7 +173,7 @@ class SimSyncer:
         if not self.die(for_ns):
             return False
         snapshot = self.snapshot()
-        length = in_force(self._world.config, snapshot.run_state().changes).length
+        length = with_changes(self._world.config, snapshot.run_state().changes).length
         for line in reopening_lines(snapshot, target, length, term, self._world.clock.now_ns, code):
             self.disk.append("tape", line)
         self.disk.sync_now("tape")

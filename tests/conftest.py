@@ -39,7 +39,7 @@ LONG = (
     "end_to_end/test_restart.py",
     "end_to_end/test_attacks.py",
     "end_to_end/test_shards.py",
-    "launcher/test_damage.py",
+    "launcher/test_damaged_runs.py",
     "examples/clusters/test_slurm.py",
     "examples/clusters/test_ray.py",
     "benchmarks/test_goodput_slots.py",

@@ -48,7 +48,7 @@ def train() -> None:
 
 def check() -> None:
     assert "site-packages" in kernels.__file__, f"{kernels.__file__} does not come from a wheel"
-    assert not kernels.missing(), kernels.missing()
+    assert not kernels.load_problem(), kernels.load_problem()
     for name in ("py.typed", "monitor/page/page.html"):
         assert files("atoll").joinpath(name).is_file(), f"the wheel lacks {name}"
     with tempfile.TemporaryDirectory() as folder:

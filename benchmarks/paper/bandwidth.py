@@ -15,7 +15,7 @@ from atoll.cli.tables import table
 from atoll.common.options import option
 from atoll.common.units import format_quantity, quantity
 from atoll.errors import ConfigError
-from atoll.protocol.config import STEPS_MAX, between
+from atoll.protocol.config import STEPS_MAX, check_between
 from benchmarks import charts
 from benchmarks.cli import as_json, run_module
 from benchmarks.paper import bandwidth_model as sim
@@ -60,7 +60,7 @@ def bandwidth(options: Bandwidth) -> int:
         return 0
     if options.picture is not None:
         raise ConfigError("picture needs --table: it shows the published points")
-    between("interval", options.interval, 1, STEPS_MAX)
+    check_between("interval", options.interval, 1, STEPS_MAX)
     if not 0 < options.bits <= 64:
         raise ConfigError(f"bits={options.bits:g} must be above 0 and at most 64")
     network = sim.Network(

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from statistics import fmean
 
 from atoll.common.options import option
-from atoll.protocol.config import between
+from atoll.protocol.config import check_between
 from benchmarks.cli import run_module
 from benchmarks.paper.published import table
 from benchmarks.speedup.results import FLEETS, PRETRAINING, RESULTS, Job, Results, spread, stored_trials
@@ -83,7 +83,7 @@ def unequal(results: Results, seeds: int) -> Iterator[str]:
 
 def main(options: Options) -> int:
     """Train and print."""
-    between("seeds", options.seeds, 1, 100)
+    check_between("seeds", options.seeds, 1, 100)
     with stored_trials(RESULTS, again=options.again) as results:
         print("\n".join([*scavenging(results, options.seeds), *unequal(results, options.seeds)]))
     return 0

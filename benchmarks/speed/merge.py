@@ -75,7 +75,7 @@ class Bench:
     def payload(self, seed: int) -> np.ndarray:
         """A contribution."""
         chance = np.random.default_rng(seed)
-        return kernels_numpy.narrowed(
+        return kernels_numpy.to_payload(
             chance.standard_normal(self.values, dtype=np.float32) * 1e-3, np.dtype(np.uint16)
         ).view(np.uint8)
 
@@ -108,7 +108,7 @@ def main() -> None:
         parser.error("--width must be at least 8, and --learners, --threads and --repeat at least 1")
     tune_allocator()  # these two as in the syncer
     threadpool_limits(1, "blas")
-    assert not kernels.missing(), kernels.missing()
+    assert not kernels.load_problem(), kernels.load_problem()
     bench = Bench(layer(args.width), args.threads, args.merge)
     measure = partial(timed, values=bench.values, repeat=args.repeat)
     payloads = [bench.payload(seed) for seed in range(args.learners)]

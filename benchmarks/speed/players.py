@@ -52,7 +52,7 @@ from atoll.protocol.messages import (
 )
 from atoll.protocol.ticket import access_to
 from atoll.tensors.hashing import range_digests
-from atoll.tensors.kernels_numpy import narrowed
+from atoll.tensors.kernels_numpy import to_payload
 from atoll.tensors.layout import Layout
 from atoll.tensors.ranges import grids
 
@@ -269,7 +269,7 @@ def play(ticket: str, names: list[str], layout: Layout, slots: int) -> list[Play
     """All of these in this process, from one buffer, until so many slots have closed."""
     size = max(layout.payload_sizes("bf16"))
     values = np.random.default_rng(0).standard_normal(size // 2, dtype=np.float32) * 1e-3
-    payload = narrowed(values, np.dtype(np.uint16)).data.cast("B")
+    payload = to_payload(values, np.dtype(np.uint16)).data.cast("B")
     seals = seals_of(layout, payload)
     players = [Player(name, ticket, layout, payload, seals) for name in names]
 

@@ -21,7 +21,7 @@ from pathlib import Path
 
 import psutil
 
-from atoll.method.bands import work_of
+from atoll.method.bands import estimate_band_cost
 from atoll.monitor.view.reader import fold_run
 from atoll.protocol.config import RunConfig
 from atoll.protocol.shared_memory import plan_of
@@ -163,7 +163,7 @@ def rows(run: Path, usage: Usage, costs: Costs) -> Iterator[dict[str, object]]:
     for line in merges:
         for each in line.merged:
             moved[each.id.session.name] += sizes[line.fragment]
-    bands_ns = sum(costs.work_ns * work_of(layout, line.band_rows).per_merge for line in merges)
+    bands_ns = sum(costs.work_ns * estimate_band_cost(layout, line.band_rows).per_merge for line in merges)
     syncer_ns = (
         costs.shard_ns * sum(moved.values()) + costs.merge_ns * sum(sizes[line.fragment] for line in merges) + bands_ns
     )

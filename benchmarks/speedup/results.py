@@ -19,7 +19,7 @@ from typing import Any, NamedTuple
 import torch
 
 from atoll.errors import DataError
-from atoll.protocol.config import Method, choice
+from atoll.protocol.config import Method, check_choice
 from benchmarks.common import OUT, ROOT, circumstances
 from benchmarks.recipe.data import load_corpus
 from benchmarks.speedup.faults import FAULTS
@@ -179,7 +179,7 @@ def train(job: Job, data: Path) -> Outcome:
 def setting_of(word: str) -> tuple[str, Any]:
     """Parse NAME=VALUE. Raises ConfigError."""
     name, _, value = word.partition("=")
-    choice(
+    check_choice(
         "setting",
         name,
         (

@@ -21,7 +21,7 @@ from pathlib import Path
 from statistics import fmean
 
 from atoll.common.options import option
-from atoll.protocol.config import between, choice
+from atoll.protocol.config import check_between, check_choice
 from benchmarks.common import OUT, ROOT
 from benchmarks.speedup import short_runs
 from benchmarks.speedup.faults import FAULTS
@@ -187,11 +187,11 @@ def draw(studies: Sequence[Study], path: Path) -> None:
 
 def main(options: Options) -> int:
     """Run, print and draw."""
-    between("seeds", options.seeds, 1, 100)
-    between("jobs", options.jobs, 1, 1024)
+    check_between("seeds", options.seeds, 1, 100)
+    check_between("jobs", options.jobs, 1, 1024)
     for kind, names, known in (("recipe", options.recipes, RECIPES), ("fleet", options.fleets, FLEETS)):
         for name in names:
-            choice(kind, name, tuple(known))
+            check_choice(kind, name, tuple(known))
     studies = []
     with stored_trials(options.results, options.data, again=options.again, jobs=options.jobs) as results:
         if options.short:

@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from atoll.method.orthogonalize import orthogonalize, strength
-from atoll.tensors.kernels_numpy import narrowed, widened
+from atoll.tensors.kernels_numpy import to_fp32, to_payload
 from tests.support.audit_tool import AUDIT
 
 POWER = 1.0
@@ -56,7 +56,7 @@ def test_any_spectrum__keeps_its_norm__and_is_within_the_audit_tolerance(
 @pytest.mark.parametrize("rank", [1, 4])
 def test_low_rank__does_not_turn_the_rounding_of_bf16_into_a_step(shape: tuple[int, int], rank: int) -> None:
     exact = matrix(*shape, np.ones(rank))
-    found = orthogonalized(widened(narrowed(exact, np.dtype(np.uint16))))
+    found = orthogonalized(to_fp32(to_payload(exact, np.dtype(np.uint16))))
     assert np.linalg.norm(found - exact) < 0.003 * np.linalg.norm(exact)
 
 

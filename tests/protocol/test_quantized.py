@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from atoll.protocol.quantized import encode_range
 from atoll.protocol.validation import WireError
 from atoll.tensors.bits import PRECISIONS, wire_bytes
-from atoll.tensors.kernels_numpy import widened
+from atoll.tensors.kernels_numpy import to_fp32
 from atoll.tensors.layout import BUFFER, TensorSpec, make_layout
 from atoll.tensors.ranges import RANGE_VALUES, Grid
 from tests.support.payloads import NOISE, bf16, decoded, encoded
@@ -28,7 +28,7 @@ def grid_of(*sizes: int) -> Grid:
 
 
 def fp32(data: bytes) -> np.ndarray:
-    return widened(np.frombuffer(data, dtype=np.uint16))
+    return to_fp32(np.frombuffer(data, dtype=np.uint16))
 
 
 def framed(frame: bytes) -> bytes:

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from atoll.method.bands import work_of
+from atoll.method.bands import estimate_band_cost
 from atoll.storage.tape.records import SlotLine, TrafficLine
 from atoll.tensors.layout import TensorSpec, make_layout
 from simulator.specs import MS, LearnerSpec, S
@@ -27,7 +27,10 @@ class Merging(World):
         super().__init__(seed=1, learners=[LearnerSpec(name=name) for name in "ab"], layout=layout, **settings)
 
     def bands_ns(self, band_rows: int) -> int:
-        share = work_of(self.layout, band_rows).span(self.cores) / work_of(self.layout, 1024).per_merge
+        share = (
+            estimate_band_cost(self.layout, band_rows).span(self.cores)
+            / estimate_band_cost(self.layout, 1024).per_merge
+        )
         return int(self.widest_s * S / 8 * share)
 
     def widths(self) -> list[int]:

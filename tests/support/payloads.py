@@ -5,14 +5,14 @@ from __future__ import annotations
 import numpy as np
 
 from atoll.protocol.quantized import decode, encode_range
-from atoll.tensors.kernels_numpy import narrowed
+from atoll.tensors.kernels_numpy import to_payload
 from atoll.tensors.ranges import RANGE_VALUES, Grid
 
 NOISE = np.random.default_rng(0).standard_normal(RANGE_VALUES + 200_000, dtype=np.float32)
 
 
 def bf16(values: np.ndarray) -> bytes:
-    return narrowed(values.astype(np.float32), np.dtype(np.uint16)).tobytes()
+    return to_payload(values.astype(np.float32), np.dtype(np.uint16)).tobytes()
 
 
 def encoded(data: bytes, base: bytes | None, grid: Grid, bits: int) -> tuple[bytes, bytes]:

@@ -40,14 +40,14 @@ def payload(seed: int, size: int, kind: str) -> np.ndarray:
 
 
 def test_library__was_built_where_this_suite_runs() -> None:
-    assert not kernels.missing(), "run `make install` with a C compiler"
+    assert not kernels.load_problem(), "run `make install` with a C compiler"
 
 
 def test_without_the_library__numpy_works_and_the_remedy_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(kernels, "LIBRARY", "_none")
     kernels._load.cache_clear()
     try:
-        assert "install Atoll from a wheel, or with a C compiler (cc)" in kernels.missing()
+        assert "install Atoll from a wheel, or with a C compiler (cc)" in kernels.load_problem()
         assert kernels.squares(np.ones(3, np.float32)).tolist() == [3.0]
     finally:
         monkeypatch.undo()

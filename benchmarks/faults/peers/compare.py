@@ -23,7 +23,7 @@ from typing import Any, NamedTuple
 import torch
 
 from atoll.common.options import option
-from atoll.protocol.config import between
+from atoll.protocol.config import check_between
 from benchmarks import charts
 from benchmarks.cli import run_module
 from benchmarks.common import OUT, ROOT, circumstances
@@ -164,7 +164,7 @@ def draw(runs: Runs, ideal_loss: float, path: Path) -> None:
 
 def main(options: Options) -> int:
     """Train, print and draw."""
-    between("seeds", options.seeds, 0, 100)
+    check_between("seeds", options.seeds, 0, 100)
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # SIGTERM acts like Ctrl-C, so that all processes end
     runs = Runs(options)
     for system, name in product(TUNED if options.tune else (), CHOICES):

@@ -13,7 +13,7 @@ from atoll.cli.tables import table
 from atoll.common.options import option
 from atoll.common.units import format_quantity, quantity
 from atoll.errors import ConfigError
-from atoll.protocol.config import LEARNERS_MAX, between, choice
+from atoll.protocol.config import LEARNERS_MAX, check_between, check_choice
 from benchmarks import charts
 from benchmarks.cli import as_json, run_module, tracked
 from benchmarks.paper import published
@@ -86,10 +86,10 @@ def goodput(options: Goodput) -> int:
 
 def job_of(options: Goodput) -> compare.Job:
     """What the options describe; ConfigError where they cannot be."""
-    between("learners", options.learners, 1, LEARNERS_MAX)
-    between("days", options.days, 2, DAYS_MAX)
-    between("slow", options.slow, 0, options.learners)
-    between("seed", options.seed, 0, 2**63 - 1)
+    check_between("learners", options.learners, 1, LEARNERS_MAX)
+    check_between("days", options.days, 2, DAYS_MAX)
+    check_between("slow", options.slow, 0, options.learners)
+    check_between("seed", options.seed, 0, 2**63 - 1)
     if not 0 <= options.quorum <= options.learners:
         raise ConfigError(f"quorum={options.quorum} must be between 1 and learners={options.learners}")
     if not 0 <= options.slow_by < 100:
@@ -97,10 +97,10 @@ def job_of(options: Goodput) -> compare.Job:
     if not 0 <= options.variance < 1:
         raise ConfigError(f"variance={options.variance:g} must be at least 0 and below 1")
     if options.sweep:
-        choice("sweep", options.sweep, SWEEPS)
+        check_choice("sweep", options.sweep, SWEEPS)
     if options.picture is not None and not options.table:
         raise ConfigError("picture needs --table: it shows the published points")
-    choice("law", options.law, tuple(LAWS))
+    check_choice("law", options.law, tuple(LAWS))
     chips = quantity(options.chips, "count", "chips")
     failures = Failures(
         mtbi_s=quantity(options.mtbi, "time", "mtbi"),

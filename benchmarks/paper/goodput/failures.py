@@ -15,7 +15,7 @@ from typing import Any
 import numpy as np
 
 from atoll.errors import ConfigError
-from atoll.protocol.config import choice
+from atoll.protocol.config import check_choice
 
 Array = np.ndarray[Any, Any]
 YEAR_S = 365 * 86_400.0
@@ -52,7 +52,7 @@ class Failures:
     """A job that is not elastic: until it has caught up with where it was."""
 
     def __post_init__(self) -> None:
-        choice("law", self.law, tuple(LAWS))
+        check_choice("law", self.law, tuple(LAWS))
         if not 0 < self.mtbi_s < float("inf"):
             raise ConfigError(f"mtbi={self.mtbi_s:g} s must be above 0")
         for name in ("down_s", "up_s", "repair_s", "restart_s"):

@@ -19,7 +19,7 @@ import torch
 from threadpoolctl import threadpool_limits
 
 from atoll.common.allocator import tune_allocator
-from atoll.method.bands import BAND_ROWS, work_of
+from atoll.method.bands import BAND_ROWS, estimate_band_cost
 from atoll.protocol.config import RunConfig
 from atoll.protocol.shared_memory import TRANSFER_PROCESSES_MAX
 from atoll.tensors.layout import fragments_of, make_layout
@@ -51,7 +51,8 @@ def measure_costs() -> Costs:
         agent_ns=1e3 / moved["serial_million_per_s"],
         shard_ns=1e3 / moved["syncer"]["million_per_cpu_s"]["event_loop"],
         merge_ns=times_ns["rda"] / bench.values,
-        work_ns=(times_ns["orthogonalize"] - times_ns["rda"]) / work_of(make_layout(specs, 1), BAND_ROWS[-1]).per_merge,
+        work_ns=(times_ns["orthogonalize"] - times_ns["rda"])
+        / estimate_band_cost(make_layout(specs, 1), BAND_ROWS[-1]).per_merge,
     )
 
 

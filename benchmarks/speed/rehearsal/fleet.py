@@ -8,7 +8,7 @@ from functools import cache, partial
 from typing import NamedTuple
 
 from atoll.agent.transfer.client import shards_by_process
-from atoll.method.bands import work_of
+from atoll.method.bands import estimate_band_cost
 from atoll.protocol.config import INTERVAL, STRETCH_MAX
 from atoll.storage.tape.records import TrafficLine
 from atoll.syncer.machine.learners.admission import memory_bytes_min
@@ -41,7 +41,7 @@ class Costs(NamedTuple):
     merge_ns: float
     """For checks and the merge, without orthogonalization."""
     work_ns: float
-    """Per unit of `work_of`, not per parameter."""
+    """Per unit of `estimate_band_cost`, not per parameter."""
 
 
 class Outcome(NamedTuple):
@@ -73,7 +73,7 @@ class Fleet(World):
         self._by_shard = [[part.size for part in row] for row in parts_of(layout, shards)]
         groups = shards_by_process(self._values, shards, CORES) or [range(shards)]
         self._by_process = [[*map(sum, zip(*(self._by_shard[each] for each in own), strict=True))] for own in groups]
-        self._work = cache(partial(work_of, layout))
+        self._work = cache(partial(estimate_band_cost, layout))
         self._slowest = _slowest(self._by_shard)
         round_ns = max(
             costs.agent_ns * _limiting(self._by_process),

@@ -16,7 +16,7 @@ from atoll.network.endpoint import Endpoint
 from atoll.network.route import HopError
 from atoll.protocol import codec
 from atoll.protocol.channel import AGENT_CONTROL_OPTIONS, CONTROL
-from atoll.protocol.messages import Hello, LearnerMessage, Refuse, SyncerMessage
+from atoll.protocol.messages import Hello, LearnerMessage, RefusalKind, Refuse, SyncerMessage
 from atoll.protocol.ticket import Access, access_to
 from atoll.protocol.validation import one_line
 
@@ -128,7 +128,7 @@ class ControlLink:
             reason = one_line(str(error))
             is_permanent = isinstance(error, HopError) and error.final
             if is_permanent and stream is self._stream:
-                self._on_message(Refuse("token", reason))
+                self._on_message(Refuse(RefusalKind.TOKEN, reason))
             return reason
         except TimeoutError:
             return f"syncer: no answer in {FIRST_ANSWER_S:.0f} s; check whether it is suspended"
@@ -171,7 +171,7 @@ class ControlLink:
         failure = self.syncer.failure(code, details)
         reason = one_line(str(failure))
         if failure.final:
-            kind = "ticket" if code is grpc.StatusCode.PERMISSION_DENIED else "token"
+            kind = RefusalKind.TICKET if code is grpc.StatusCode.PERMISSION_DENIED else RefusalKind.TOKEN
             self._on_message(Refuse(kind, reason))
         return reason
 

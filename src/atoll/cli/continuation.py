@@ -11,14 +11,14 @@ from atoll.common.limits import COUNT_MAX
 from atoll.errors import NothingMergedError
 from atoll.launcher.options import RunOptions
 from atoll.monitor.view.reader import fold_run
-from atoll.protocol.config import Length, in_force
+from atoll.protocol.config import Length, with_changes
 from atoll.protocol.ticket import OVER as TICKET_OVER
 from atoll.protocol.ticket import is_over as is_ticket_over
 from atoll.storage.checkpoints.merged_model import MergedReader
 from atoll.storage.directory.run_directory import TAPE_FOLDER
 from atoll.storage.directory.terms import newest_number, newest_term
 from atoll.storage.tape.files import load_past
-from atoll.syncer.machine.slots.tuning import RESCALED, tuned
+from atoll.syncer.machine.slots.tuning import RESCALED, apply_changes
 from atoll.syncer.persistence.bootstrap import resumed_run
 from atoll.syncer.serving.credentials import (
     store_ticket,
@@ -58,10 +58,10 @@ def greater_length(options: RunOptions, run: Location) -> Length | None:
     if length == opened.config.length:
         return None
     past = load_past(run / TAPE_FOLDER, COUNT_MAX, until_damage=True)
-    config = in_force(opened.config, past.snapshot.run_state().changes)
+    config = with_changes(opened.config, past.snapshot.run_state().changes)
     if length == config.length or not past.lines:
         return None
-    return tuned(config, {given.unit: given.amount}).length
+    return apply_changes(config, {given.unit: given.amount}).length
 
 
 def extend_run(run: Location, length: Length, console: Console) -> int:

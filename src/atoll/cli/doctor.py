@@ -103,8 +103,9 @@ def find_source(argument_text: str) -> str | None:
 def machine_checks(*, thorough: bool = False) -> Iterator[Check]:
     """Check what a learner needs from its machine. A thorough check copies a large model on every device."""
     yield Check("Atoll", f"version {__version__}, Python {platform.python_version()}, {platform.platform()}")
-    if kernels.missing():
-        yield Check("install", kernels.missing(), ok=False)
+    kernel_problem = kernels.load_problem()
+    if kernel_problem is not None:
+        yield Check("install", kernel_problem, ok=False)
     installed = [topic for topic, package in FRAMEWORKS.items() if is_installed(package)]
     if not installed:
         yield Check("install", "neither PyTorch nor JAX is installed, so this machine can be a syncer, but no learner")

@@ -20,7 +20,7 @@ from atoll.launcher.idle.lender import IdleOptions
 from atoll.launcher.options import RunOptions
 from atoll.learner.data.leases import data_choice_of
 from atoll.learner.options import JoinOptions
-from atoll.protocol.config import LEARNERS_MAX, SHARDS_MAX, between
+from atoll.protocol.config import LEARNERS_MAX, SHARDS_MAX, check_between
 
 SHUTDOWN_TIMEOUT_S = 8.0
 PAUSE_TIMEOUT_S = 60.0
@@ -99,11 +99,11 @@ class Run(RunOptions, IdleOptions, OutputOptions):
 
     def check_values(self) -> None:
         """Raise ConfigError if a number is out of range, or two options contradict each other."""
-        between("learners", self.learner_count(), 1, LEARNERS_MAX)
+        check_between("learners", self.learner_count(), 1, LEARNERS_MAX)
         if self.expected_learners is not None:
-            between("expected_learners", self.expected_learners, 1, LEARNERS_MAX)
+            check_between("expected_learners", self.expected_learners, 1, LEARNERS_MAX)
         if self.shards:
-            between("shards", self.shards, 1, SHARDS_MAX)
+            check_between("shards", self.shards, 1, SHARDS_MAX)
         self.length()
         self.script_variables()
         if not 0 <= self.shutdown_timeout_s <= 3600:
@@ -114,7 +114,7 @@ class Run(RunOptions, IdleOptions, OutputOptions):
         """Return the environment variables that bring options to the scripts. Raises ConfigError."""
         if self.data_weight is not None and not self.private_data:
             raise ConfigError(f"data_weight={self.data_weight:g} is for private data; add --private-data, or omit it")
-        between("stage", self.stage, 1, 1000)
+        check_between("stage", self.stage, 1, 1000)
         weight = data_choice_of(not self.private_data, self.data_weight).weight
         JoinOptions(gpu_buffer_limit=self.gpu_buffer_limit or "auto").check()
         return {

@@ -12,9 +12,9 @@ from atoll.common.options import argument
 from atoll.errors import ConfigError, RunError
 from atoll.launcher.handles.control import request_changes
 from atoll.launcher.handles.stored_run import StoredRun
-from atoll.protocol.config import RunConfig, in_force
+from atoll.protocol.config import RunConfig, with_changes
 from atoll.storage.tape.files import load_past
-from atoll.syncer.machine.slots.tuning import RESCALED, SWITCH, TUNABLE, described, length_in, tuned
+from atoll.syncer.machine.slots.tuning import RESCALED, SWITCH, TUNABLE, apply_changes, describe_changes, length_in
 from atoll.syncer.persistence.bootstrap import resumed_run
 
 SPELLINGS = {name: spelling_of(name) for name in TUNABLE}
@@ -58,12 +58,12 @@ def change_settings(run: StoredRun, changes: dict[str, int | float]) -> None:
     if run.is_over() or not run.has_syncer():
         raise RunError(f"the run in {run.location} has no running syncer; {_remedy_without_syncer(run, changes)}")
     earlier_changes = load_past(run.tape, opened.config.norm_steps_max).snapshot.run_state().changes
-    current_config = in_force(opened.config, earlier_changes)
-    tuned(current_config, changes)  # This only validates the changes, before anything is sent.
+    current_config = with_changes(opened.config, earlier_changes)
+    apply_changes(current_config, changes)  # This only validates the changes, before anything is sent.
     answer = request_changes(run, changes)
     if answer.refused:
         raise ConfigError(answer.refused)
-    description = described(answer.changes)
+    description = describe_changes(answer.changes)
     print(f"from slot {answer.slot} on: {respell(description, SPELLINGS)}")
     if answer.progress is not None:
         print(RESCALED.format(answer.progress))

@@ -11,7 +11,7 @@ from atoll.common.options import advanced, option
 from atoll.common.units import interval_s, quantity
 from atoll.errors import ConfigError
 from atoll.method.outer_step import AUTO_RATE
-from atoll.protocol.config import Length, Method, RunConfig, between, length_of
+from atoll.protocol.config import Length, Method, RunConfig, check_between, length_of
 
 HELP_DEFAULTS = {
     field.name: field.default for field in fields(RunConfig) if field.default not in (MISSING, 0, AUTO_RATE)
@@ -89,7 +89,7 @@ class RunOptions(Method):
         """Return the fields of RunConfig that say how the recipe may change. Raises ConfigError."""
         given = self.recipe_batch_tokens
         tokens = 0 if given is None else ceil(quantity(given, "count", "recipe_batch_tokens"))
-        between("recipe_batch_tokens", tokens, 0, COUNT_MAX)
+        check_between("recipe_batch_tokens", tokens, 0, COUNT_MAX)
         if tokens and self.keep_recipe:
             raise ConfigError(f"recipe_batch_tokens={given} changes the recipe, but --keep-recipe keeps it; omit one")
         return {"keep_recipe": int(self.keep_recipe), "recipe_batch_tokens": tokens}

@@ -270,8 +270,8 @@ def _choose_name(given: str | None, source: str, *, leads: bool) -> str:
 
 
 def _warn_of_inefficiencies(tensors: tuple[TensorSpec, ...]) -> None:
-    if kernels.missing():
-        _log.warning("exchanging fragments is many times slower than necessary: %s", kernels.missing())
+    if kernels.load_problem():
+        _log.warning("exchanging fragments is many times slower than necessary: %s", kernels.load_problem())
     if not has_lora(tensors):  # An adapter's steps are large compared to its weights, so a coarse dtype suffices.
         warn_of_coarse_dtypes({spec.dtype for spec in tensors if spec.kind == PARAMETER})
 

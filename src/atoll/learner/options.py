@@ -11,7 +11,7 @@ from atoll.common.limits import NAME_PATTERN
 from atoll.common.script_state import GPU_BUFFER_LIMIT
 from atoll.common.units import quantity
 from atoll.errors import ConfigError
-from atoll.protocol.config import SYNCER_WAIT_NS, choice
+from atoll.protocol.config import SYNCER_WAIT_NS, check_choice
 from atoll.protocol.recipe import ACCUMULATION_MAX
 from atoll.tensors.layout import EXTRA_LENGTH_MAX
 
@@ -74,7 +74,7 @@ class JoinOptions:
             check_waits(name_wait_s=self.name_wait_s)
         has_patterns = isinstance(self.buffers, tuple) and all(isinstance(pattern, str) for pattern in self.buffers)
         if not has_patterns:
-            choice("buffers", self.buffers, BUFFERS)  # type: ignore[arg-type]
+            check_choice("buffers", self.buffers, BUFFERS)  # type: ignore[arg-type]
         if self.gpu_buffer_bytes is not None and self.gpu_buffer_bytes < GPU_BUFFER_MIN_BYTES:
             raise ConfigError(f"gpu_buffer_limit={self.gpu_buffer_limit!r} must be 'auto', or '64 KiB' or more")
         tag = self.compatibility_tag

@@ -155,7 +155,7 @@ class BandCost(NamedTuple):
         return max(self.per_merge / threads, self.longest_band)
 
 
-def work_of(layout: Layout, band_rows: int) -> BandCost:
+def estimate_band_cost(layout: Layout, band_rows: int) -> BandCost:
     """Estimate the cost of orthogonalizing a model in bands of this width."""
     total = 0.0
     longest = 0.0

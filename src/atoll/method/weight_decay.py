@@ -58,7 +58,7 @@ def subtract(later: bytes, earlier: bytes) -> bytes:
     return added.tobytes()
 
 
-def plausible(decay: float, delta_norm: float, anchor_norm: float) -> float:
+def cap_decay(decay: float, delta_norm: float, anchor_norm: float) -> float:
     """Cap a reported decay at the tensor's relative change, so that a false report cannot erase the model."""
     return min(decay, delta_norm / anchor_norm) if anchor_norm else 0.0
 

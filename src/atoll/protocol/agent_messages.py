@@ -4,7 +4,16 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from atoll.protocol.messages import AnchorRequest, Announce, LearnerMessage, Leave, Merged, SyncerMessage, Version
+from atoll.protocol.messages import (
+    AnchorRequest,
+    Announce,
+    LearnerMessage,
+    Leave,
+    Merged,
+    RefusalKind,
+    SyncerMessage,
+    Version,
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -23,8 +32,8 @@ class StreamLost:
     """The agent lost the syncer, or could not reach it. It keeps trying, and the learner trains on."""
 
     reason: str = ""
-    refusal: str = ""
-    """Kind of the syncer's Refuse; empty if no syncer answers."""
+    refusal: RefusalKind | None = None
+    """Why the syncer refuses this learner; None if no syncer answers."""
     of_agent: bool = False
     """Whether the learner has lost its agent, instead of the agent losing the syncer."""
 

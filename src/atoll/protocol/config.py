@@ -60,14 +60,14 @@ LAST_UPLOAD_NS = 15 * 60 * SECOND_NS
 """Time limit for an agent's last upload, after its learner has given a borrowed machine back to its owner."""
 
 
-def choice(name: str, value: str, known: tuple[str, ...]) -> str:
+def check_choice(name: str, value: str, known: tuple[str, ...]) -> str:
     """Return `value` if it is one of `known`. Raises ConfigError, which lists them."""
     if value not in known:
         raise ConfigError(f"{name}={value!r} is unknown; choose one of {', '.join(known)}")
     return value
 
 
-def between(name: str, value: int, least: int, most: int) -> None:
+def check_between(name: str, value: int, least: int, most: int) -> None:
     """Raise ConfigError unless least <= value <= most."""
     if not least <= value <= most:
         raise ConfigError(f"{name}={value} must be between {least} and {most}")
@@ -138,7 +138,7 @@ def _check_length(unit: str, value: Any) -> None:
     if isinstance(value, bool) or not hasattr(value, "__float__"):
         raise ConfigError(f"{unit}={value!r:.60} must be a number")
     if unit != "epochs":
-        between(unit, value, 1, STEPS_MAX if unit == "steps" else COUNT_MAX)
+        check_between(unit, value, 1, STEPS_MAX if unit == "steps" else COUNT_MAX)
     elif not 0 < value <= EPOCHS_MAX:
         raise ConfigError(f"{unit}={value} must be above 0 and at most {EPOCHS_MAX}")
 
@@ -214,7 +214,7 @@ def settings_of(method: Method, *, learners: int, counted_as: str = "learners") 
     Raises:
         ConfigError: The quorum is impossible.
     """
-    mode = choice("mode", method.mode, MODES)
+    mode = check_choice("mode", method.mode, MODES)
     quorum = method.quorum
     if quorum is not None and not 1 <= quorum <= learners:
         remedy = f"; raise {counted_as} with it" if quorum > learners else ""
@@ -305,11 +305,11 @@ class RunConfig(Method):
     def __post_init__(self) -> None:
         if not re.fullmatch(NAME_PATTERN, self.run_id):  # learners use it in file names, and the syncer may be hostile
             raise ConfigError(f"run_id={self.run_id[:80]!r} must be {NAME_RULE}")
-        choice("mode", self.mode, MODES)
+        check_choice("mode", self.mode, MODES)
         if not self.merge:
             object.__setattr__(self, "merge", "rda" if self.locked else "orthogonalize")
         for name, known in CHOICES.items():
-            choice(name, getattr(self, name), known)
+            check_choice(name, getattr(self, name), known)
         self._check_bits()
         self._check_counts()
         self._check_mode()
@@ -330,31 +330,31 @@ class RunConfig(Method):
     def _check_counts(self) -> None:
         given_lengths = {unit: value for unit, value in self.length._asdict().items() if value}
         if length_of(**given_lengths) == NO_LENGTH:
-            between("steps", self.steps, 1, STEPS_MAX)  # This reports the missing length.
-        between("batch_tokens", self.batch_tokens, 0, COUNT_MAX)
-        between("recipe_batch_tokens", self.recipe_batch_tokens, 0, COUNT_MAX)
-        between("seed", self.seed, -SEED_MAX, SEED_MAX)
-        between("fragments", self.fragments, 1, FRAGMENTS_MAX)
+            check_between("steps", self.steps, 1, STEPS_MAX)  # This reports the missing length.
+        check_between("batch_tokens", self.batch_tokens, 0, COUNT_MAX)
+        check_between("recipe_batch_tokens", self.recipe_batch_tokens, 0, COUNT_MAX)
+        check_between("seed", self.seed, -SEED_MAX, SEED_MAX)
+        check_between("fragments", self.fragments, 1, FRAGMENTS_MAX)
         if self.interval < 1 or self.interval % self.fragments:
             remedy = self.fragments * max(1, round(self.interval / self.fragments))
             raise ConfigError(
                 f"interval={self.interval} must be a multiple of fragments={self.fragments}; try {remedy}"
             )
-        between("interval", self.interval, 1, STEPS_MAX)
-        between("overlap", self.overlap, 0, STEPS_MAX)
-        between("learners", self.learners, 1, LEARNERS_MAX)
-        between("shards", self.shards, 1, SHARDS_MAX)
+        check_between("interval", self.interval, 1, STEPS_MAX)
+        check_between("overlap", self.overlap, 0, STEPS_MAX)
+        check_between("learners", self.learners, 1, LEARNERS_MAX)
+        check_between("shards", self.shards, 1, SHARDS_MAX)
         if self.quorum < 0 or self.quorum > self.learners:
             raise ConfigError(f"quorum={self.quorum} must be between 1 and learners={self.learners}")
-        between("downloads_max", self.downloads_max, 1, FRAGMENTS_MAX)
-        between("stretch_max", self.stretch_max, 1, 1 if self.locked else INTERVAL_MAX)
-        between("steps_per_epoch", self.steps_per_epoch, 0, STEPS_MAX)
-        between("batch_divisor", self.batch_divisor, 1, LEARNERS_MAX)
-        between("band_rows", self.band_rows, 2, BAND_ROWS[-1])
-        between("update_ratio_gate", self.update_ratio_gate, 0, 1)
-        between("keep_recipe", self.keep_recipe, 0, 1)
-        between("exclusion", self.exclusion, 0, 1)
-        between("stale_max", self.stale_max, 0, STEPS_MAX)
+        check_between("downloads_max", self.downloads_max, 1, FRAGMENTS_MAX)
+        check_between("stretch_max", self.stretch_max, 1, 1 if self.locked else INTERVAL_MAX)
+        check_between("steps_per_epoch", self.steps_per_epoch, 0, STEPS_MAX)
+        check_between("batch_divisor", self.batch_divisor, 1, LEARNERS_MAX)
+        check_between("band_rows", self.band_rows, 2, BAND_ROWS[-1])
+        check_between("update_ratio_gate", self.update_ratio_gate, 0, 1)
+        check_between("keep_recipe", self.keep_recipe, 0, 1)
+        check_between("exclusion", self.exclusion, 0, 1)
+        check_between("stale_max", self.stale_max, 0, STEPS_MAX)
 
     def _check_mode(self) -> None:
         if self.mode == "diloco" and (self.fragments != 1 or self.overlap != 0):
@@ -366,14 +366,14 @@ class RunConfig(Method):
             raise ConfigError(f"overlap={self.overlap} must be below interval={self.interval} in mode=streaming")
 
     def _check_times(self) -> None:
-        between("liveness_timeout_ns", self.liveness_timeout_ns, 1, WAIT_MAX_NS)
+        check_between("liveness_timeout_ns", self.liveness_timeout_ns, 1, WAIT_MAX_NS)
         if not 0 < self.heartbeat_interval_ns < self.liveness_timeout_ns:
             raise ConfigError(
                 f"heartbeat_interval_ns={self.heartbeat_interval_ns} must be above 0 and below "
                 f"liveness_timeout_ns={self.liveness_timeout_ns}"
             )
-        between("hang_timeout_ns", self.hang_timeout_ns, 0, WAIT_MAX_NS)
-        between("start_wait_ns", self.start_wait_ns, 0, WAIT_MAX_NS)
+        check_between("hang_timeout_ns", self.hang_timeout_ns, 0, WAIT_MAX_NS)
+        check_between("start_wait_ns", self.start_wait_ns, 0, WAIT_MAX_NS)
 
     def _check_rates(self) -> None:
         if not 0 < self.outer_lr <= OUTER_LR_MAX and self.outer_lr != AUTO_RATE:
@@ -523,7 +523,7 @@ def downloads_max_of(layout: Layout) -> int:
     return max(INBOXES, affordable)
 
 
-def in_force(config: RunConfig, changes: Iterable[tuple[str, int | float]]) -> RunConfig:
+def with_changes(config: RunConfig, changes: Iterable[tuple[str, int | float]]) -> RunConfig:
     """Return the settings with the changes that the tape has accepted."""
     return RunConfig.from_dict(config.to_dict() | dict(changes))
 

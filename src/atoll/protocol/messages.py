@@ -34,7 +34,7 @@ from atoll.protocol.config import INTERVAL_MAX, LR_FACTOR_MAX, LR_SCALE_MIN, NO_
 from atoll.protocol.file_messages import FilesGranted, FilesRequest
 from atoll.protocol.initial_weights import UNKNOWN_WEIGHTS, InitialWeights
 from atoll.protocol.problems import Problems
-from atoll.protocol.reasons import Reason
+from atoll.protocol.reasons import OutcomeKind, Reason
 from atoll.protocol.recipe import FIXED_RECIPE, Recipe
 from atoll.tensors.bits import PLAIN
 from atoll.tensors.layout import CONSTANTS_BYTES_MAX, EXTRA_LENGTH_MAX, TENSORS_MAX, TensorName, TensorSpec
@@ -414,21 +414,52 @@ class ShardsAt:
     addresses: Addresses
 
 
-@dataclass(frozen=True, slots=True)
-class Refuse:
-    """The learner may not join, or not stay. The stream ends.
+class RefusalKind(StrEnum):
+    """Why a learner is refused.
 
-    `kind` is run, protocol, layout, name, token, settings, finished, or one of these:
-
-        replaced   A newer session has the learner's name.
-        length     Neither the run nor the script has a length.
-        start      The first model does not fit the run's options.
-        evicted    This session was ended. The learner may request a new one.
-        data       The learner's kind of data is not the run's.
-        ticket     The learner's site is locked out, or its name belongs to another site.
+    - `run`: The syncer serves another run.
+    - `protocol`: The learner has another version of Atoll, or has sent an invalid message.
+    - `layout`: The learner's model differs from the run's.
+    - `name`: A live learner has this name.
+    - `token`: The token or the certificate is wrong.
+    - `settings`: The syncer has reached its limit of learners or connections.
+    - `finished`: The run is over.
+    - `replaced`: A newer session has the learner's name.
+    - `length`: Neither the run nor the script has a length.
+    - `start`: The first model does not fit the run's options.
+    - `evicted`: This session was ended. The learner may request a new one.
+    - `data`: The learner's kind of data is not the run's.
+    - `ticket`: The learner's site is locked out, or its name belongs to another site.
+    - `term`: The agent rejects this syncer, because another one has replaced it.
+    - `unknown`: Any other value, from a newer version of Atoll.
     """
 
-    kind: Word
+    RUN = "run"
+    PROTOCOL = "protocol"
+    LAYOUT = "layout"
+    NAME = "name"
+    TOKEN = "token"
+    SETTINGS = "settings"
+    FINISHED = "finished"
+    REPLACED = "replaced"
+    LENGTH = "length"
+    START = "start"
+    EVICTED = "evicted"
+    DATA = "data"
+    TICKET = "ticket"
+    TERM = "term"
+    UNKNOWN = "unknown"
+
+    @classmethod
+    def _missing_(cls, value: object) -> RefusalKind:
+        return cls.UNKNOWN
+
+
+@dataclass(frozen=True, slots=True)
+class Refuse:
+    """The learner may not join, or not stay. The stream ends."""
+
+    kind: RefusalKind
     message: str
 
 
@@ -492,15 +523,12 @@ class Pace:
 
 @dataclass(frozen=True, slots=True)
 class Outcome:
-    """A contribution will not be merged. Merged contributions are reported in UpdateReady instead.
-
-    `outcome` is "missed" if the learner keeps the work for its next contribution, or "refused" if it must drop it.
-    """
+    """A contribution will not be merged. Merged contributions are reported in UpdateReady instead."""
 
     fragment: FragmentIndex
     seq: int
     slot: int
-    outcome: Word
+    outcome: OutcomeKind
     reason: Reason
 
 

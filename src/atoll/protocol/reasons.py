@@ -150,6 +150,13 @@ HANDOVERS = frozenset({ReasonCode.INTERRUPTED, ReasonCode.YIELDED, ReasonCode.JO
 """Reasons for leaving after which the agent may still upload the learner's last work."""
 
 
+class OutcomeKind(StrEnum):
+    """After a missed slot, a learner keeps the work for its next contribution. It must drop refused work."""
+
+    MISSED = "missed"
+    REFUSED = "refused"
+
+
 class Reason(NamedTuple):
     """[code, detail]: a code, and the number or text that belongs to it. `str(reason)` is the sentence."""
 
@@ -160,9 +167,9 @@ class Reason(NamedTuple):
         return f"{self.code.sentence} ({self.detail})" if self.detail else self.code.sentence
 
     @property
-    def outcome(self) -> str:
-        """Outcome of a contribution with this reason: refused | missed."""
-        return "refused" if self.code in REFUSALS else "missed"
+    def outcome(self) -> OutcomeKind:
+        """Outcome of a contribution with this reason."""
+        return OutcomeKind.REFUSED if self.code in REFUSALS else OutcomeKind.MISSED
 
     def with_remedy(self) -> str:
         """Return the sentence, followed by the likely cause and its remedy if there is one."""

@@ -27,7 +27,7 @@ from atoll.errors import RunError
 from atoll.network.endpoint import close_port, open_port
 from atoll.protocol import channel as wire_channel
 from atoll.protocol.bulk_messages import RestoredModel
-from atoll.protocol.config import NO_LENGTH, in_force
+from atoll.protocol.config import NO_LENGTH, with_changes
 from atoll.protocol.messages import Advice, AdviceKind, Refuse
 from atoll.protocol.reasons import ReasonCode
 from atoll.storage.checkpoints.reopening import reopening_lines
@@ -35,6 +35,7 @@ from atoll.storage.directory import terms
 from atoll.storage.directory.run_directory import gone_text
 from atoll.storage.directory.site_tickets import SiteTicket
 from atoll.storage.tape.records import Checkpoint, NoticeLine, PhaseLine, Record, SessionEndLine
+from atoll.storage.tape.states import Phase
 from atoll.syncer.lifetime import Lifetime
 from atoll.syncer.machine.events import (
     CloseStream,
@@ -371,7 +372,7 @@ class SyncerServer:
         self._on_record(record)
         if isinstance(record, SessionEndLine):
             self._shards.session_over(record.session)
-        elif isinstance(record, PhaseLine) and record.phase == "finished":
+        elif isinstance(record, PhaseLine) and record.phase == Phase.FINISHED:
             assert self._export is not None
             self.lifetime.spawn(self._export.write_early())
 
@@ -503,7 +504,7 @@ class SyncerServer:
             await asyncio.sleep(POLL_S)
             self._tape_writer.store_soon()
         run_state = self._tape_writer.tape.stored.run_state()
-        config = in_force(self._opened.config, run_state.changes)
+        config = with_changes(self._opened.config, run_state.changes)
         layout = self._opened.layout
         advice = save_locally(self._options.run_dir, config, layout, self._shards.published, run_state.progress)
         self._show(advice)
@@ -526,7 +527,7 @@ class SyncerServer:
         assert self._opened is not None
         await self._tape_writer.all_stored()
         snapshot = self._tape_writer.tape.stored
-        length = in_force(self._opened.config, snapshot.run_state().changes).length
+        length = with_changes(self._opened.config, snapshot.run_state().changes).length
         now_ns = self._runner.now_ns()
         for line in reopening_lines(snapshot, target, length, self.held.term.number, now_ns, ReasonCode.ALL_LOST):
             self._write(line)

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from atoll.common.bucket import Location
 from atoll.common.thread_pool import THREADS_MAX
-from atoll.protocol.config import LEARNERS_MAX, Length, RunConfig, between
+from atoll.protocol.config import LEARNERS_MAX, Length, RunConfig, check_between
 from atoll.protocol.problems import Problem
 from atoll.storage.tape.records import Record
 from atoll.syncer.serving.credentials import Credentials
@@ -107,4 +107,4 @@ class SyncerOptions:
         settings |= length._asdict()
         object.__setattr__(self, "config", RunConfig.from_dict(settings))
         if self.shard_threads is not None:
-            between("shard_threads", self.shard_threads, 1, THREADS_MAX)
+            check_between("shard_threads", self.shard_threads, 1, THREADS_MAX)

@@ -61,10 +61,10 @@ def _load() -> ctypes.CDLL | str:
     return library
 
 
-def missing() -> str:
-    """Return why the C extension failed to load, or an empty string if it is loaded."""
+def load_problem() -> str | None:
+    """Return why the C extension failed to load, or None if it is loaded."""
     found = _load()
-    return found if isinstance(found, str) else ""
+    return found if isinstance(found, str) else None
 
 
 # ------------------------------------------------------------------------------------------------ passes
@@ -178,7 +178,7 @@ def capture(theta: np.ndarray, anchor: Payload, sent: Payload) -> None:
     """Write a contribution, the fp32 weights `theta` minus `anchor`, to `sent` in its payload format."""
     library = _load()
     if isinstance(library, str):
-        sent[:] = kernels_numpy.narrowed(theta - kernels_numpy.widened(anchor), sent.dtype)
+        sent[:] = kernels_numpy.to_payload(theta - kernels_numpy.to_fp32(anchor), sent.dtype)
     else:
         library.atoll_capture(address(theta), address(anchor), _is_fp32(sent), len(theta), address(sent))
 
@@ -193,10 +193,10 @@ def rebase(theta: np.ndarray, anchor: Payload, update: Payload, sent: Payload | 
     """
     library = _load()
     if isinstance(library, str):
-        unmerged = theta - kernels_numpy.widened(anchor)
+        unmerged = theta - kernels_numpy.to_fp32(anchor)
         if sent is not None:
-            unmerged = unmerged - kernels_numpy.widened(sent)
-        theta[:] = kernels_numpy.widened(update) + unmerged * keep
+            unmerged = unmerged - kernels_numpy.to_fp32(sent)
+        theta[:] = kernels_numpy.to_fp32(update) + unmerged * keep
         anchor[:] = update
     else:
         sent_address = None if sent is None else address(sent)

@@ -56,14 +56,14 @@ class OuterStepResult(NamedTuple):
     """Four values for display: |Delta|^2, Delta.momentum, |momentum|^2 and |Theta' - Theta|^2."""
 
 
-def widened(payload: np.ndarray) -> np.ndarray:
+def to_fp32(payload: np.ndarray) -> np.ndarray:
     """Return an fp32 copy of a payload (uint16 holds bf16)."""
     if payload.dtype == np.float32:
         return payload.copy()
     return (payload.astype(np.uint32) << 16).view(np.float32)
 
 
-def narrowed(values: np.ndarray, dtype: np.dtype) -> np.ndarray:
+def to_payload(values: np.ndarray, dtype: np.dtype) -> np.ndarray:
     """Convert fp32 values to a payload, rounding to nearest with ties to even. NaN stays NaN."""
     if dtype == np.float32:
         return values
@@ -89,23 +89,23 @@ def block_sums(values: np.ndarray) -> np.ndarray:
 
 def squares(payload: np.ndarray) -> np.ndarray:
     """Return the sum of squares of each block."""
-    values = widened(payload).astype(np.float64)
+    values = to_fp32(payload).astype(np.float64)
     return block_sums(values * values)
 
 
 def mixed(sent: Sequence[np.ndarray], coefficients: Sequence[float]) -> np.ndarray:
     """Return sum_l c_l * -sent_l in fp64, added in the given order."""
-    total = (-widened(sent[0])).astype(np.float64) * coefficients[0]
+    total = (-to_fp32(sent[0])).astype(np.float64) * coefficients[0]
     for payload, coefficient in zip(sent[1:], coefficients[1:], strict=True):
-        total = total + (-widened(payload)).astype(np.float64) * coefficient
+        total = total + (-to_fp32(payload)).astype(np.float64) * coefficient
     return total
 
 
 def mean(sent: Sequence[np.ndarray], shares: Sequence[float]) -> np.ndarray:
     """Return sum_l share_l * sent_l in fp64, added in the given order."""
-    total = widened(sent[0]).astype(np.float64) * shares[0]
+    total = to_fp32(sent[0]).astype(np.float64) * shares[0]
     for payload, share in zip(sent[1:], shares[1:], strict=True):
-        total = total + widened(payload).astype(np.float64) * share
+        total = total + to_fp32(payload).astype(np.float64) * share
     return total
 
 
@@ -136,8 +136,8 @@ def outer(delta: np.ndarray, state: OuterStepArrays) -> OuterStepResult:
         products = np.array([delta64 @ delta64, delta64 @ momentum64, momentum64 @ momentum64, step64 @ step64])
     state.theta_new[:] = theta
     state.momentum_new[:] = momentum
-    state.update[:] = narrowed(theta, state.update.dtype)
-    finite = bool(np.isfinite(widened(state.update)).all() and np.isfinite(momentum).all())
+    state.update[:] = to_payload(theta, state.update.dtype)
+    finite = bool(np.isfinite(to_fp32(state.update)).all() and np.isfinite(momentum).all())
     return OuterStepResult(finite, products)
 
 
@@ -146,7 +146,7 @@ def sketch(payload: np.ndarray) -> np.ndarray:
     sums = np.zeros(SKETCH_VALUES, dtype=np.float32)
     with np.errstate(over="ignore", invalid="ignore"):
         for sign, start in zip(SIGNS, range(0, len(payload), SKETCH_VALUES), strict=False):
-            row = widened(payload[start : start + SKETCH_VALUES])
+            row = to_fp32(payload[start : start + SKETCH_VALUES])
             sums[: len(row)] += sign * row
     return sums
 
@@ -154,7 +154,7 @@ def sketch(payload: np.ndarray) -> np.ndarray:
 def quantize(values: np.ndarray, base: np.ndarray | None, spacing: float) -> tuple[np.ndarray, np.ndarray]:
     """Return the levels and scales of values - base (docs/internals/numerics.md, section 10)."""
     with np.errstate(all="ignore"):
-        x = widened(values) - (np.float32(0) if base is None else widened(base))
+        x = to_fp32(values) - (np.float32(0) if base is None else to_fp32(base))
     blocks = [_quantize_block(x[start : start + BLOCK_VALUES], spacing) for start in range(0, len(x), BLOCK_VALUES)]
     levels, scales = zip(*blocks, strict=True)
     return np.concatenate(levels).astype(np.int8), np.array(scales, dtype=np.float32)
@@ -180,8 +180,8 @@ def dequantize(levels: np.ndarray, scales: np.ndarray, base: np.ndarray | None) 
     """Return base + levels * scales in bf16."""
     with np.errstate(all="ignore"):
         change = levels.astype(np.float32) * scales.repeat(BLOCK_VALUES)[: len(levels)]
-        origin = np.float32(0) if base is None else widened(base)
-        return narrowed(origin + change, np.dtype(np.uint16))
+        origin = np.float32(0) if base is None else to_fp32(base)
+        return to_payload(origin + change, np.dtype(np.uint16))
 
 
 def pack(levels: np.ndarray) -> tuple[np.ndarray, np.ndarray]:

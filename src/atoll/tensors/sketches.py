@@ -22,7 +22,7 @@ def range_signs(shard: int, index: int) -> np.ndarray:
     return np.where(drawn & 1, np.float32(1), np.float32(-1))
 
 
-def combined(parts: Iterable[np.ndarray]) -> np.ndarray:
+def add_sketches(parts: Iterable[np.ndarray]) -> np.ndarray:
     """Add the sketches of a delta's parts, and return the whole delta's sketch as fp32 [SKETCH_VALUES]."""
     with np.errstate(over="ignore", invalid="ignore"):
         return sum(parts, np.zeros(SKETCH_VALUES, dtype=np.float32))
@@ -30,7 +30,7 @@ def combined(parts: Iterable[np.ndarray]) -> np.ndarray:
 
 def direction(parts: Iterable[bytes]) -> np.ndarray | None:
     """Return the unit vector of a sketch that is given in parts; None if it is missing, zero or not finite."""
-    whole = combined(np.frombuffer(part, dtype=np.float32) for part in parts if len(part) == SKETCH_BYTES)
+    whole = add_sketches(np.frombuffer(part, dtype=np.float32) for part in parts if len(part) == SKETCH_BYTES)
     wide = whole.astype(np.float64)
     length = np.sqrt((wide * wide).sum())
     return wide / length if 0 < length < np.inf else None

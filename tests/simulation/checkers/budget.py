@@ -6,7 +6,7 @@ from collections import Counter
 from math import isclose
 from typing import TYPE_CHECKING
 
-from atoll.protocol.config import Length, in_force
+from atoll.protocol.config import Length, with_changes
 from atoll.protocol.messages import SessionId
 from atoll.storage.tape.records import (
     FleetLine,
@@ -65,7 +65,7 @@ class Budget:
                 self._ended += min(tokens, record.budget_tokens) if was_excluded else tokens
             case SettingsLine() if record.progress is not None:
                 old = self._config
-                self._config = in_force(self._config, record.changes)
+                self._config = with_changes(self._config, record.changes)
                 assert isclose(record.progress * sum(self._config.length), self._progress * sum(old.length))
                 self._progress = record.progress
                 self._floors = [0.0] * len(self._floors)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
-from atoll.protocol.config import in_force
+from atoll.protocol.config import with_changes
 from atoll.protocol.messages import SessionId
 from atoll.protocol.reasons import ReasonCode
 from atoll.storage.tape.records import ClosedLine, OutcomeLine, PhaseLine, QuorumLine, Record, SettingsLine, SlotLine
@@ -97,7 +97,7 @@ class Pace:
             case PhaseLine():
                 self._moved(record)
             case SettingsLine() if record.progress is not None:
-                self._length_slots = in_force(self._config, record.changes).slots
+                self._length_slots = with_changes(self._config, record.changes).slots
                 self._last = self._length_slots
                 self._keep_slots_for_the_rest(record.slot - 1, record.progress)
 

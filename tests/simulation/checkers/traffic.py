@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from atoll.protocol.config import in_force
+from atoll.protocol.config import with_changes
 from atoll.storage.tape.records import QuorumLine, Record, SettingsLine, SlotLine, TrafficLine
 
 if TYPE_CHECKING:
@@ -35,7 +35,7 @@ class Traffic:
             case TrafficLine():
                 self._changed(record)
             case SettingsLine() if not record.refused:
-                self._config = in_force(self._config, record.changes)
+                self._config = with_changes(self._config, record.changes)
             case QuorumLine():
                 stretch = self.open_stretch if record.needed else 1
                 assert record.stretch == stretch, f"slot {record.slot} is {record.stretch} times as long"

@@ -33,7 +33,7 @@ from torch import Tensor
 from atoll.errors import ConfigError
 from atoll.method.rules import CANCELLED_BELOW
 from atoll.method.weighting import normalized
-from atoll.protocol.config import choice
+from atoll.protocol.config import check_choice
 from atoll.tensors.kernels_numpy import BLOCK_VALUES
 from atoll.tensors.layout import Fragment
 
@@ -153,7 +153,7 @@ def merge_fragment(
     Finite input is the caller's duty (`is_finite`, protocol R25). norms: `tensor_norms` of each delta, where known.
     scale: factor of the result, as in `OuterRates`.
     """
-    choice("merge", method, ("rda", "average"))
+    check_choice("merge", method, ("rda", "average"))
     _check_deltas(deltas, weights, fragment)
     shares = normalized(weights)
     merged = torch.empty(fragment.size, dtype=torch.float32, device="cpu")

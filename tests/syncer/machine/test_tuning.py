@@ -8,7 +8,7 @@ from atoll.errors import ConfigError
 from atoll.protocol.config import RunConfig
 from atoll.storage.tape.records import QuorumLine, SettingsLine, SlotLine
 from atoll.syncer.machine.events import SettingsRequested
-from atoll.syncer.machine.slots.tuning import tuned
+from atoll.syncer.machine.slots.tuning import apply_changes
 from simulator.specs import MS, LearnerSpec, S
 from tests.simulation.world import World
 from tests.support.syncer_bench import Bench
@@ -30,14 +30,14 @@ CONFIG = RunConfig(run_id="r", steps=100, fragments=2, interval=4, learners=3)
 )
 def test_tuned__says_value_rule_and_remedy(changes, text) -> None:
     with pytest.raises(ConfigError, match=text):
-        tuned(CONFIG, changes)
+        apply_changes(CONFIG, changes)
 
 
 def test_tuned__modes_that_wait_for_all_have_no_quorum() -> None:
     locked = RunConfig(run_id="r", steps=100, fragments=2, interval=4, learners=3, mode="streaming")
     with pytest.raises(ConfigError, match="quorum=1 does nothing in mode=streaming"):
-        tuned(locked, {"quorum": 1})
-    assert tuned(locked, {"outer_lr": 0.5}).outer_lr == 0.5
+        apply_changes(locked, {"quorum": 1})
+    assert apply_changes(locked, {"outer_lr": 0.5}).outer_lr == 0.5
 
 
 def test_change__holds_from_the_next_slot_on__also_for_the_next_syncer() -> None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from atoll.protocol.messages import Refuse, Setting, Welcome
+from atoll.protocol.messages import RefusalKind, Refuse, Setting, Welcome
 
 HOLDER_WAIT_NS = 10_000_000_000
 """Delay before following another syncer with the same term. The run may have been restarted after a lost disk."""
@@ -30,17 +30,17 @@ class FollowedSyncer:
         """
         if welcome.term < self._term:
             text = f"an older syncer of the run answers there: its term is {welcome.term}, the newest {self._term}"
-            return Refuse("term", text)
+            return Refuse(RefusalKind.TERM, text)
         if self._is_rival(welcome) and now_ns - self._lost_at_ns < HOLDER_WAIT_NS:
             text = (
                 f"two syncers of the run have term {self._term}: this learner obeys the one held by {self._holder}, "
                 f"and there answers the one held by {welcome.holder}; one has a copy of the run's directory: end it, "
                 "or resume the run once more"
             )
-            return Refuse("term", text)
+            return Refuse(RefusalKind.TERM, text)
         if self._settings is not None and welcome.settings != self._settings:
             text = "the syncer there is of another run: its settings are not those that this learner joined by"
-            return Refuse("run", text)
+            return Refuse(RefusalKind.RUN, text)
         return None
 
     def _is_rival(self, welcome: Welcome) -> bool:

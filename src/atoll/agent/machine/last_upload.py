@@ -19,7 +19,7 @@ from atoll.method import weight_decay
 from atoll.protocol.agent_messages import Handover
 from atoll.protocol.config import next_slot
 from atoll.protocol.messages import Announce, Merged, Outcome, Pace, SyncerMessage, UpdateReady, Welcome
-from atoll.protocol.reasons import ReasonCode
+from atoll.protocol.reasons import OutcomeKind, ReasonCode
 
 MARGIN = 1.5
 """Safety factor on the expected duration of an upload."""
@@ -160,7 +160,7 @@ class LastUpload:
 
     def _on_not_merged(self, work: _UnmergedWork, outcome: Outcome) -> None:
         """Prepare another offer after a miss, or give the fragment's work up."""
-        if outcome.outcome == "refused":
+        if outcome.outcome == OutcomeKind.REFUSED:
             del self._work[outcome.fragment]  # later steps build on the refused work, so they are dropped too
         elif work.spare is not None:
             self._refill(work, work.spare, subtract_sent=False)

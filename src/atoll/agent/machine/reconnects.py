@@ -7,7 +7,7 @@ those in FINAL_REFUSALS (R28).
 from __future__ import annotations
 
 from atoll.protocol.agent_messages import StreamLost
-from atoll.protocol.messages import Refuse
+from atoll.protocol.messages import RefusalKind, Refuse
 
 BACKOFF_FIRST_NS = 100_000_000
 BACKOFF_LAST_NS = 2_000_000_000
@@ -17,7 +17,7 @@ REFUSED_LAST_NS = 30_000_000_000
 """Longest delay between two attempts after a refusal."""
 NAME_RETRY_NS = 500_000_000
 """Delay between two attempts to join under a name that is still in use."""
-FINAL_REFUSALS = ("finished", "replaced", "data", "ticket")
+FINAL_REFUSALS = (RefusalKind.FINISHED, RefusalKind.REPLACED, RefusalKind.DATA, RefusalKind.TICKET)
 """Refusals that end a granted session: its run is over, its name has a newer session, its data does not fit, or its
 site is locked out."""
 
@@ -49,7 +49,7 @@ class Reconnects:
         if has_session:
             return refusal.kind in FINAL_REFUSALS
         assert self._started_ns is not None
-        waits_for_name = refusal.kind == "name" and now_ns < self._started_ns + self._name_wait_ns
+        waits_for_name = refusal.kind == RefusalKind.NAME and now_ns < self._started_ns + self._name_wait_ns
         return not waits_for_name
 
     def on_refused(self, refusal: Refuse) -> None:

@@ -14,6 +14,7 @@ from atoll.learner.machine.slot_forecast import Forecast
 from atoll.protocol.agent_messages import UpdateArrived
 from atoll.protocol.config import RunConfig
 from atoll.protocol.messages import Outcome
+from atoll.protocol.reasons import OutcomeKind
 
 DAMPED_FROM = 1 / 8
 DAMPED_TO = 1 / 2
@@ -92,7 +93,7 @@ class IncomingUpdates:
         unsettled = fragment.unsettled
         if unsettled is None or unsettled.seq != outcome.seq:
             return
-        was_missed = outcome.outcome == "missed"
+        was_missed = outcome.outcome == OutcomeKind.MISSED
         fragment.record_rejection(outcome.slot, was_missed=was_missed)
         self._forecast.record_outcome()
         if was_missed:

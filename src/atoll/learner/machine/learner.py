@@ -69,6 +69,7 @@ from atoll.protocol.messages import (
     Outcome,
     Pace,
     Progress,
+    RefusalKind,
     Refuse,
     Replaced,
     Report,
@@ -100,17 +101,27 @@ class LearnerState(StrEnum):
     OVER = "over"
 
 
+class LearnerCause(StrEnum):
+    """Reasons for a session to enter its next phase."""
+
+    ADOPTED = "adopted"
+    """The learner has loaded the run's model."""
+    LAST_SLOT_CLOSED = "last slot closed"
+    FINISHED = "finished"
+    ENDED = "ended"
+
+
 LEARNER = Table(
     name="learner",
     initial=LearnerState.JOINING,
     final=frozenset({LearnerState.OVER}),
     rows={
-        (LearnerState.JOINING, "adopted"): LearnerState.TRAINING,
-        (LearnerState.TRAINING, "last slot closed"): LearnerState.FINISHING,
-        (LearnerState.FINISHING, "finished"): LearnerState.OVER,
-        (LearnerState.JOINING, "ended"): LearnerState.OVER,
-        (LearnerState.TRAINING, "ended"): LearnerState.OVER,
-        (LearnerState.FINISHING, "ended"): LearnerState.OVER,
+        (LearnerState.JOINING, LearnerCause.ADOPTED): LearnerState.TRAINING,
+        (LearnerState.TRAINING, LearnerCause.LAST_SLOT_CLOSED): LearnerState.FINISHING,
+        (LearnerState.FINISHING, LearnerCause.FINISHED): LearnerState.OVER,
+        (LearnerState.JOINING, LearnerCause.ENDED): LearnerState.OVER,
+        (LearnerState.TRAINING, LearnerCause.ENDED): LearnerState.OVER,
+        (LearnerState.FINISHING, LearnerCause.ENDED): LearnerState.OVER,
     },
 )
 
@@ -391,11 +402,11 @@ class LearnerMachine:
 
     def _on_refuse(self, message: Refuse) -> None:
         """End the session. The agent forwards only refusals that end it."""
-        if message.kind == "finished":
+        if message.kind == RefusalKind.FINISHED:
             self._end(EndKind.RUN_OVER, message.message)
-        elif message.kind == "data":
+        elif message.kind == RefusalKind.DATA:
             self._end(EndKind.REFUSED, message.message)
-        elif message.kind == "ticket":
+        elif message.kind == RefusalKind.TICKET:
             self._end(EndKind.LOCKED_OUT, message.message)
         else:
             self._end(EndKind.EVICTED, message.message)
@@ -541,7 +552,7 @@ class LearnerMachine:
     def _start_training_if_loaded(self) -> None:
         if any(fragment.anchor is None or fragment.is_copying for fragment in self.fragments):
             return
-        self.state = LEARNER.move(self.state, "adopted")
+        self.state = LEARNER.move(self.state, LearnerCause.ADOPTED)
         self._forecast.start_training()
         self._report()
         if self._may_finish():
@@ -562,7 +573,7 @@ class LearnerMachine:
         return all(map(self._outgoing.is_older_than_overlap, self._outgoing.unsettled))
 
     def _enter_finish(self) -> None:
-        self.state = LEARNER.move(self.state, "last slot closed")
+        self.state = LEARNER.move(self.state, LearnerCause.LAST_SLOT_CLOSED)
 
     def _advance_final_round(self) -> None:
         if self._offline.reason_to_give_up(self._now_ns) is not None:
@@ -631,7 +642,7 @@ class LearnerMachine:
         self._actions.append(SendMessage(leave))
 
     def _end(self, kind: EndKind, reason: str, *, is_at_end: bool = False) -> None:
-        cause = "finished" if kind is EndKind.FINISHED else "ended"
+        cause = LearnerCause.FINISHED if kind is EndKind.FINISHED else LearnerCause.ENDED
         self.state = LEARNER.move(self.state, cause)
         self.ended = End(kind not in FAILURES, reason, kind, is_at_end)
         self._actions.append(self.ended)

@@ -21,7 +21,7 @@ from atoll.learner.step_timers import Timers
 from atoll.protocol.agent_messages import MessageReceived, StreamLost
 from atoll.protocol.agent_pipe import Setup
 from atoll.protocol.config import RunConfig
-from atoll.protocol.messages import Refuse, Welcome
+from atoll.protocol.messages import RefusalKind, Refuse, Welcome
 from atoll.protocol.shared_memory import plan_of
 from atoll.tensors.layout import Layout, make_layout
 
@@ -94,16 +94,16 @@ def _wait_for_welcome(client: AgentClient, setup: Setup, deadline_s: float) -> l
 def _error_of(refusal: Refuse, address: str) -> AtollError:
     """Return the error for a refusal. Its type says whether another start could succeed."""
     match refusal.kind:
-        case "finished":
+        case RefusalKind.FINISHED:
             return run_over(address, refusal.message)
-        case "length":
+        case RefusalKind.LENGTH:
             return ConfigError(refusal.message)
-        case "start":
+        case RefusalKind.START:
             return CannotStartError(refusal.message)
-        case "ticket":
+        case RefusalKind.TICKET:
             return RefusedError(f"cannot join the run at {address}. {refusal.message}")
-        case "token":
+        case RefusalKind.TOKEN:
             return JoinError(f"cannot join the run at {address}. {refusal.message}")
-        case "layout" | "protocol":
+        case RefusalKind.LAYOUT | RefusalKind.PROTOCOL:
             return RefusedError(f"the syncer at {address} refused: {refusal.message}")
     return JoinError(f"the syncer at {address} refused: {refusal.message}")

@@ -13,10 +13,10 @@ from atoll.learner.machine.events import WaitCause
 from atoll.learner.machine.ledger import LearnerLedger
 from atoll.protocol.agent_messages import MessageReceived, StreamLost
 from atoll.protocol.agent_pipe import BulkTrouble
-from atoll.protocol.messages import Advice, AdviceKind, Outcome, SeedProgress, Welcome
+from atoll.protocol.messages import Advice, AdviceKind, Outcome, RefusalKind, SeedProgress, Welcome
 from atoll.protocol.notice_rules import LOST_SHARE_MIN, is_power_of_two
 from atoll.protocol.problems import Problem, Problems
-from atoll.protocol.reasons import Reason, ReasonCode
+from atoll.protocol.reasons import OutcomeKind, Reason, ReasonCode
 
 _log = logging.getLogger("atoll")
 
@@ -42,7 +42,7 @@ class ConnectionLog:
     @property
     def eviction(self) -> str | None:
         """Why the syncer has just ended this session, if it has."""
-        if self._outage is None or self._outage.refusal != "evicted":
+        if self._outage is None or self._outage.refusal != RefusalKind.EVICTED:
             return None
         return self._outage.reason
 
@@ -56,7 +56,7 @@ class ConnectionLog:
             self._on_welcome()
         elif isinstance(message, Advice):
             self._on_advice(message)
-        elif isinstance(message, Outcome) and message.outcome == "refused":
+        elif isinstance(message, Outcome) and message.outcome == OutcomeKind.REFUSED:
             self._on_refusal(message.reason)
 
     def _on_welcome(self) -> None:

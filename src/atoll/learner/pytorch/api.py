@@ -25,7 +25,7 @@ from atoll.learner.pytorch.optim.hyperparameters import Hyperparameters, is_scal
 from atoll.learner.pytorch.optim.optimizers import OptimizerState, OptimizerSteps
 from atoll.learner.pytorch.optim.schedules import Schedules
 from atoll.learner.pytorch.optim.undone_state import UndoneState
-from atoll.protocol.config import NO_LENGTH, Length, between
+from atoll.protocol.config import NO_LENGTH, Length, check_between
 from atoll.protocol.recipe import ACCUMULATION_MAX, SHORT_STEPS
 
 _log = logging.getLogger("atoll")
@@ -191,7 +191,7 @@ class Learner(BaseLearner):
         Raises:
             ConfigError: At the start of the run, another learner has different data.
         """
-        between("accumulation", accumulation, 1, ACCUMULATION_MAX)
+        check_between("accumulation", accumulation, 1, ACCUMULATION_MAX)
         if not self.running:
             yield from self._after_the_run(loader)
             return

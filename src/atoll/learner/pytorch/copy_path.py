@@ -19,7 +19,7 @@ from atoll.learner.pytorch.backend import TorchBackend
 from atoll.learner.pytorch.flat import PIECE_VALUES
 from atoll.learner.pytorch.gpu.fragment_copies import WORKSPACE_BYTES_PER_VALUE, WORKSPACE_SHARE, GpuCopies
 from atoll.learner.pytorch.gpu.streams import Accelerator, accelerator_of
-from atoll.protocol.config import choice
+from atoll.protocol.config import check_choice
 from atoll.protocol.shared_memory import SharedMemory
 from atoll.protocol.validation import one_line
 from atoll.tensors.codec import encode_fragment
@@ -38,7 +38,7 @@ SCARCE_BYTES = 2**12
 def copies_setting() -> str:
     """Return the value of ATOLL_COPIES: auto | plain. Raises ConfigError for any other."""
     setting = os.environ.get(COPIES) or "auto"
-    choice(COPIES, setting, ("auto", "plain"))
+    check_choice(COPIES, setting, ("auto", "plain"))
     return setting
 
 

@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from atoll.monitor.view.counters import LossCurve, LossPoint, mean_losses
 from atoll.monitor.view.states import ObservedState
-from atoll.protocol.reasons import Reason, ReasonCode
+from atoll.protocol.reasons import OutcomeKind, Reason, ReasonCode
 from atoll.storage.tape.records import ClosedLine, MemberLine, NoticeLine, OutcomeLine, QuorumLine, SlotLine
 
 NOTICES_MAX = 1000
@@ -31,7 +31,7 @@ class UnmergedKey(NamedTuple):
 
     name: str
     fragment: int
-    outcome: str
+    outcome: OutcomeKind
     reason: ReasonCode
 
 

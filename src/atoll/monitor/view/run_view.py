@@ -20,7 +20,7 @@ from atoll.monitor.view.lifecycle import LifecycleView, ProgressView
 from atoll.monitor.view.sessions import SessionOutcomes, SessionView
 from atoll.monitor.view.states import ObservedPhase, ObservedState
 from atoll.monitor.view.totals import MergeTotals, ParticipationTotals, WorkTotals
-from atoll.protocol.config import RunConfig, in_force
+from atoll.protocol.config import RunConfig, with_changes
 from atoll.protocol.messages import SessionId
 from atoll.storage.logs.evaluations import EvalLine
 from atoll.storage.tape.records import (
@@ -198,7 +198,7 @@ class RunView:
 
     def _on_settings(self, line: SettingsLine) -> None:
         if self.config is not None and not line.refused:
-            self.config = in_force(self.config, line.changes)
+            self.config = with_changes(self.config, line.changes)
         if line.progress is not None:
             self.progress.share = line.progress
 

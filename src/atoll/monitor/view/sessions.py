@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 from atoll.monitor.view.states import ObservedState
-from atoll.protocol.reasons import GOOD_ENDS, Reason, ReasonCode
+from atoll.protocol.reasons import GOOD_ENDS, OutcomeKind, Reason, ReasonCode
 from atoll.storage.tape.records import OutcomeLine, SessionEndLine
 
 NEWEST_REPORT_WEIGHT = 0.3
@@ -81,7 +81,7 @@ class SessionOutcomes:
 
     def add_unmerged(self, line: OutcomeLine) -> None:
         self.last_outcome = f"{line.outcome}: {line.reason}"
-        self.was_last_refused = line.outcome == "refused"
+        self.was_last_refused = line.outcome == OutcomeKind.REFUSED
         if self.was_last_refused:
             self.refused_count += 1
             self.refused_tokens += line.c_tokens

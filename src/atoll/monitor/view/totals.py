@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from atoll.monitor.view.counters import IntervalUnion, MergeTimes, RecentLoss, SlotMean
 from atoll.monitor.view.history import SlotRow
 from atoll.protocol.messages import Version
+from atoll.protocol.reasons import OutcomeKind
 from atoll.storage.tape.records import OutcomeLine, RecoveredLine, ReopenedLine, SlotLine
 
 
@@ -94,9 +95,9 @@ class MergeTotals:
             self.fragment_tokens += contribution.c_tokens
 
     def on_outcome(self, line: OutcomeLine) -> None:
-        if line.outcome == "missed":
+        if line.outcome == OutcomeKind.MISSED:
             self.missed_by_learner[line.id.session.name] += 1
-        elif line.outcome == "refused":
+        elif line.outcome == OutcomeKind.REFUSED:
             self.refused_by_learner[line.id.session.name] += 1
 
     def on_recovered(self, line: RecoveredLine) -> None:

@@ -11,7 +11,7 @@ from functools import partial
 
 from atoll.common.bucket import Location
 from atoll.errors import DamagedError, RunError
-from atoll.protocol.config import Length, RunConfig, in_force
+from atoll.protocol.config import Length, RunConfig, with_changes
 from atoll.protocol.reasons import ReasonCode
 from atoll.protocol.ticket import TICKET_FILE, is_over
 from atoll.storage.checkpoints.reader import CheckpointReader, copy_checkpoint
@@ -48,7 +48,7 @@ class IdleRun:
         self._last_term = newest_number(run_dir)
         self._config = config
         self._past = load_past(self._dir.tape, config.norm_steps_max)
-        self._length = in_force(config, self._past.snapshot.run_state().changes).length
+        self._length = with_changes(config, self._past.snapshot.run_state().changes).length
 
     def roll_back(self, target: Checkpoint, *, skip_data: bool = False, lr_scale: float | None = None) -> float:
         """Return the run to a checkpoint, keep its newest one for an undo, and write model/.

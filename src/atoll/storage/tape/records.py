@@ -20,9 +20,9 @@ from atoll.protocol.config import Length
 from atoll.protocol.file_messages import Piece
 from atoll.protocol.messages import ContributionId, RowRange, RowsRead, SessionId, Version
 from atoll.protocol.problems import Problem
-from atoll.protocol.reasons import Reason
+from atoll.protocol.reasons import OutcomeKind, Reason
 from atoll.storage.tape.data_state import NO_DATA, DataState, RowSource
-from atoll.storage.tape.states import Phase
+from atoll.storage.tape.states import DataKind, Phase
 from atoll.tensors.bits import PLAIN
 
 TAPE_SCHEMA = 14
@@ -188,7 +188,7 @@ class FleetLine:
     @property
     def private(self) -> bool:
         """Whether the learners have private data."""
-        return self.data in ("private", "weighted")
+        return self.data in (DataKind.PRIVATE, DataKind.WEIGHTED)
 
 
 NO_FLEET = FleetLine(0)
@@ -579,13 +579,13 @@ class SlotLine:
 
 @dataclass(frozen=True, slots=True)
 class OutcomeLine:
-    """A contribution was not merged. Its `outcome` is "missed" or "refused"."""
+    """A contribution was not merged."""
 
     now_ns: int
     slot: int
     id: ContributionId
     c_tokens: int
-    outcome: str
+    outcome: OutcomeKind
     reason: Reason
 
 

@@ -25,3 +25,11 @@ class Phase(StrEnum):
     FINAL = "final"
     FINISHED = "finished"
     OVER = "over"
+
+
+class DataKind(StrEnum):
+    """Whether the learners of a run share their data. WEIGHTED is private data with a weight for each learner."""
+
+    SHARED = "shared"
+    PRIVATE = "private"
+    WEIGHTED = "weighted"

@@ -16,7 +16,7 @@ from atoll.common.version import __version__
 from atoll.errors import AtollError, ConfigError, RunError
 from atoll.method.bands import matrices_of
 from atoll.protocol.config import STRETCH_MAX, Length, RunConfig, downloads_max_of
-from atoll.protocol.messages import Hello, Refuse
+from atoll.protocol.messages import Hello, RefusalKind, Refuse
 from atoll.protocol.recipe import adapt_to_recipe
 from atoll.protocol.wire_limits import check_layout_fits
 from atoll.storage.directory.filesystem_check import check_filesystem
@@ -33,6 +33,7 @@ from atoll.storage.directory.terms import Term, release
 from atoll.storage.models.initial_model import check_fits, check_model_file, unused_names, with_constants_of
 from atoll.storage.tape.files import Past, is_closed, load_past, outage_ns
 from atoll.storage.tape.records import RunLine
+from atoll.storage.tape.states import Phase
 from atoll.syncer.machine.intake.handshake import wrong_syncer
 from atoll.syncer.memory_budget import check_disk, check_memory, memory_for_contributions
 from atoll.syncer.options import SyncerOptions
@@ -121,7 +122,7 @@ class Bootstrap:
             raise RunError(f"{layout_file(path)} is lost, so the run's model cannot be read; restore it from a copy")
         run_state = self.past.snapshot.run_state()
         self.resumes_ns = self.past.last_ns + outage_ns(self.rundir.tape, run_state, paused=paused)
-        if run_state.phase == "over":
+        if run_state.phase == Phase.OVER:
             release(path, term)
             raise RunError(f"the run in {path} is over; its model is in {self.rundir.model}")
         return self.rundir, term
@@ -139,7 +140,7 @@ class Bootstrap:
             return refusal
         length = self._options.length if any(self._options.length) else hello.length
         if not any(length):
-            return Refuse("length", NO_LENGTH_GIVEN)
+            return Refuse(RefusalKind.LENGTH, NO_LENGTH_GIVEN)
         try:
             config, layout = self._plan_run(hello, length)
             self.rundir.write_settings(config.to_dict())
@@ -147,7 +148,7 @@ class Bootstrap:
         except BlockingIOError:
             raise
         except (AtollError, OSError) as error:
-            return Refuse("start", f"the run cannot start: {error}")
+            return Refuse(RefusalKind.START, f"the run cannot start: {error}")
         return Opened(config, layout, self._warnings(config, layout, length))
 
     def _plan_run(self, hello: Hello, length: Length) -> tuple[RunConfig, Layout]:

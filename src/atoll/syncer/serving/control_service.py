@@ -11,7 +11,7 @@ import grpc
 
 from atoll.protocol import codec
 from atoll.protocol.channel import CONTROL
-from atoll.protocol.messages import Announce, Hello, LearnerMessage, Refuse, protocol_fault
+from atoll.protocol.messages import Announce, Hello, LearnerMessage, RefusalKind, Refuse, protocol_fault
 from atoll.protocol.validation import WireError
 from atoll.syncer.serving.access import name_fault
 from atoll.syncer.serving.outbox import Outbox
@@ -100,7 +100,9 @@ class ControlService:
     async def session(self, _: Any, context: Any) -> None:
         """Serve one stream from its Hello to its end."""
         if self._open_calls >= self._streams_max:
-            await self._refuse(context, "settings", f"the syncer already has {self._open_calls} streams, its limit")
+            await self._refuse(
+                context, RefusalKind.SETTINGS, f"the syncer already has {self._open_calls} streams, its limit"
+            )
             return
         self._open_calls += 1
         try:
@@ -108,7 +110,7 @@ class ControlService:
         finally:
             self._open_calls -= 1
 
-    async def _refuse(self, context: Any, kind: str, message: str) -> None:
+    async def _refuse(self, context: Any, kind: RefusalKind, message: str) -> None:
         await context.write(codec.seal([Refuse(kind, message)]))
 
     async def _serve(self, context: Any) -> None:
@@ -119,13 +121,13 @@ class ControlService:
                 return
             hello = _read_hello(data)
         except TimeoutError:
-            await self._refuse(context, "protocol", f"no Hello arrived within {HELLO_WAIT_S:.0f} s")
+            await self._refuse(context, RefusalKind.PROTOCOL, f"no Hello arrived within {HELLO_WAIT_S:.0f} s")
             return
         except WireError as error:
-            await self._refuse(context, "protocol", str(error))
+            await self._refuse(context, RefusalKind.PROTOCOL, str(error))
             return
         if fault := name_fault(hello.name):
-            await self._refuse(context, "ticket", f"ticket: {fault}")
+            await self._refuse(context, RefusalKind.TICKET, f"ticket: {fault}")
             return
         await self._quota.wait()
         stream = ControlStream(self._next_number, hello, context.peer())

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from atoll.protocol.messages import Advice, Refuse, SessionId, ShardsAt, SyncerMessage, Welcome
+from atoll.protocol.messages import Advice, RefusalKind, Refuse, SessionId, ShardsAt, SyncerMessage, Welcome
 from atoll.protocol.validation import one_line
 from atoll.syncer.serving.control_service import ControlService, ControlStream
 from atoll.syncer.serving.remote_shards import RemoteShards
@@ -40,7 +40,7 @@ class LearnerStreams:
 
     def log_refusal(self, stream: ControlStream, refusal: Refuse) -> None:
         """Show a refusal on this machine too, once per learner and minute, because learners retry."""
-        if refusal.kind in ("evicted", "ticket"):  # The user has already been notified of these.
+        if refusal.kind in (RefusalKind.EVICTED, RefusalKind.TICKET):  # The user has already been notified of these.
             return
         name = stream.hello.name
         self._log.write(stream.peer, f"learner {name} was refused: {refusal.message}", name)

@@ -25,7 +25,7 @@ from atoll.syncer.shard.buffers import allocate
 from atoll.tensors import kernels
 from atoll.tensors.hashing import DIGEST_BYTES, digest, identity
 from atoll.tensors.ranges import Grid, Range
-from atoll.tensors.sketches import combined, range_signs
+from atoll.tensors.sketches import add_sketches, range_signs
 
 DAMAGED_MAX = 3
 """Number of damaged uploads of one contribution after which the sender is at fault, not the network."""
@@ -90,7 +90,7 @@ def sketch_of(inspected: Sequence[InspectedRange], shard: int = 0) -> bytes:
     """Return the sketch of a whole upload, by which the state machine compares its direction with others."""
     sketches = [result.sketch for result in inspected if result.sketch is not None]
     signed = (sketch * range_signs(shard, index) for index, sketch in enumerate(sketches))
-    return combined(signed).tobytes()
+    return add_sketches(signed).tobytes()
 
 
 def norm(sums: Iterable[float]) -> float:

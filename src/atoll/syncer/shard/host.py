@@ -110,8 +110,8 @@ class ShardHost:
             keep=keep,
             part=part,
         )
-        if kernels.missing():
-            self._notice(f"merges are many times slower than necessary: {kernels.missing()}")
+        if kernels.load_problem():
+            self._notice(f"merges are many times slower than necessary: {kernels.load_problem()}")
 
     def perform(self, action: ShardAction) -> None:
         """Carry out an action of the state machine on the bytes."""

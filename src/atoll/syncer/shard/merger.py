@@ -160,8 +160,8 @@ class Merger:
             here = slice(span.start, span.stop)
             if update is None:
                 dtype = np.dtype(np.uint16 if kind == "bf16" and span.trained else np.float32)
-                payload[byte_slice] = kernels_numpy.narrowed(values[here], dtype).view(np.uint8)
-            published = kernels_numpy.widened(values_of(payload, grid, index, kind))
+                payload[byte_slice] = kernels_numpy.to_payload(values[here], dtype).view(np.uint8)
+            published = kernels_numpy.to_fp32(values_of(payload, grid, index, kind))
             if theta is None:
                 values[here] = published
             if momentum is None:
@@ -322,7 +322,7 @@ class Merger:
         decays = {}
         for index, anchor_norm in anchor_norms.items():
             decays[index] = [
-                weight_decay.plausible(claim[index], contribution.norms[index], anchor_norm)
+                weight_decay.cap_decay(claim[index], contribution.norms[index], anchor_norm)
                 for claim, contribution in zip(claims, sent, strict=True)
             ]
         return decays

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from atoll.protocol.messages import Leave, Refuse, Replaced
+from atoll.protocol.messages import Leave, RefusalKind, Refuse, Replaced
 from atoll.protocol.reasons import Reason, ReasonCode
 from atoll.protocol.sites import site_of_name
 from atoll.storage.tape.states import MemberState, Phase
@@ -51,7 +51,7 @@ class Departures:
         """End the session of a peer that broke the protocol. It may ask for a new one."""
         self._ctx.notice(f"learner {member.session.name} was evicted: {reason}")
         self._fleet.distrust(member)
-        message = Refuse("evicted", f"the syncer evicted this learner: {reason}")
+        message = Refuse(RefusalKind.EVICTED, f"the syncer evicted this learner: {reason}")
         self.end_session(member, Reason(ReasonCode.EVICTED, reason), message)
 
     def lock_out(self, event: SiteLockedOut) -> None:
@@ -61,7 +61,7 @@ class Departures:
             if site_of_name(member.session.name) == event.site:
                 self._incoming.drop(member, reason)
                 if member.state is not MemberState.ENDED or member.uploading:
-                    self.end_session(member, reason, Refuse("ticket", f"ticket: {event.message}"))
+                    self.end_session(member, reason, Refuse(RefusalKind.TICKET, f"ticket: {event.message}"))
 
     def leave(self, member: Member, message: Leave) -> None:
         """End the session of a learner that leaves. Its agent may stay connected to upload the last work."""
@@ -70,7 +70,7 @@ class Departures:
         elif member.uploading or self._accepts_uploader(member.session.name):
             self._roster.end(member, message.reason, uploading=True)
         else:
-            self.end_session(member, message.reason, Refuse("finished", "no more work is accepted"))
+            self.end_session(member, message.reason, Refuse(RefusalKind.FINISHED, "no more work is accepted"))
 
     def _accepts_uploader(self, name: str) -> bool:
         """Return whether the agent of an exiting learner may stay connected to upload the learner's last work."""

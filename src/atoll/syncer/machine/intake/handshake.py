@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from atoll.protocol.config import RunConfig
-from atoll.protocol.messages import Hello, Refuse, SessionId, protocol_fault
+from atoll.protocol.messages import Hello, RefusalKind, Refuse, SessionId, protocol_fault
 from atoll.protocol.model_settings import conflict
 from atoll.storage.tape.states import MemberState
 from atoll.syncer.machine.learners.members import Member, Roster
@@ -17,9 +17,9 @@ OTHER_NAME = "choose another name, or after a crash wait for this one with JoinO
 def wrong_syncer(hello: Hello, run_id: str) -> Refuse | None:
     """Return a refusal if the learner speaks another protocol, or asks for another run."""
     if fault := protocol_fault(hello.protocol):
-        return Refuse("protocol", fault)
+        return Refuse(RefusalKind.PROTOCOL, fault)
     if hello.run_id and hello.run_id != run_id:
-        return Refuse("run", f"the learner asks for run {hello.run_id!r}, the syncer serves {run_id!r}")
+        return Refuse(RefusalKind.RUN, f"the learner asks for run {hello.run_id!r}, the syncer serves {run_id!r}")
     return None
 
 
@@ -57,24 +57,24 @@ class Handshake:
         if not difference:
             difference = conflict(self._layout.extra, hello.extra)
         if difference:
-            return Refuse("layout", f"{difference}; {OTHER_MODEL}")
+            return Refuse(RefusalKind.LAYOUT, f"{difference}; {OTHER_MODEL}")
         if hello.fingerprint != fingerprint(self._layout.tensors(), hello.extra):
-            return Refuse("layout", "the models' fingerprints differ; install the same version")
+            return Refuse(RefusalKind.LAYOUT, "the models' fingerprints differ; install the same version")
         return None
 
     def _refusal_of_new_session(self, hello: Hello) -> Refuse | None:
         """Return why a learner may not start a new session, or None if it may."""
         member = self._roster.by_name(hello.name)
         if hello.resume_only:
-            return Refuse("replaced", f"this session of learner {hello.name!r} has ended")
+            return Refuse(RefusalKind.REPLACED, f"this session of learner {hello.name!r} has ended")
         if self._roster.newest_generation(hello.name) > hello.generation > 0:
-            return Refuse("replaced", f"a newer session of learner {hello.name!r} replaced this one")
+            return Refuse(RefusalKind.REPLACED, f"a newer session of learner {hello.name!r} replaced this one")
         if not self._finish.joinable:
-            return Refuse("finished", "the run is over")
+            return Refuse(RefusalKind.FINISHED, "the run is over")
         if member is not None and member.present and member.stream is not None:
-            return Refuse("name", f"the name {hello.name!r} is in use by a live learner; {OTHER_NAME}")
+            return Refuse(RefusalKind.NAME, f"the name {hello.name!r} is in use by a live learner; {OTHER_NAME}")
         if member is None and len(self._roster.present()) >= self.learners_max:
-            return Refuse("settings", f"the syncer already has {self.learners_max} learners, its limit")
+            return Refuse(RefusalKind.SETTINGS, f"the syncer already has {self.learners_max} learners, its limit")
         return self._conflict_with_others(hello)
 
     def _conflict_with_others(self, hello: Hello) -> Refuse | None:
@@ -90,5 +90,7 @@ class Handshake:
                 continue
             difference = conflict(member.setup.model_settings, hello.extra)
             if difference:
-                return Refuse("layout", f"{difference}; correct this learner, or learner {member.session.name}")
+                return Refuse(
+                    RefusalKind.LAYOUT, f"{difference}; correct this learner, or learner {member.session.name}"
+                )
         return None

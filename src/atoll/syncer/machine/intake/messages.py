@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import assert_never
 
 from atoll.protocol.file_messages import FilesRequest
-from atoll.protocol.messages import Announce, Counters, Declare, Leave, Refuse, Report, RowsRequest
+from atoll.protocol.messages import Announce, Counters, Declare, Leave, RefusalKind, Refuse, Report, RowsRequest
 from atoll.protocol.reasons import Reason, ReasonCode
 from atoll.storage.tape.records import MetricsLine, ReportLine
 from atoll.syncer.machine.context import Context
@@ -152,5 +152,5 @@ class TrainingMessages:
         if refusal is None:
             return True
         self._ctx.notice(refusal)
-        self._departures.end_session(member, Reason(ReasonCode.OTHER_DATA), Refuse("data", refusal))
+        self._departures.end_session(member, Reason(ReasonCode.OTHER_DATA), Refuse(RefusalKind.DATA, refusal))
         return False

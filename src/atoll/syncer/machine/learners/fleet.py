@@ -13,6 +13,7 @@ from statistics import median_low
 from atoll.method.token_units import UNITS_FACTOR, units_problem
 from atoll.protocol.messages import Advice, Counters
 from atoll.storage.tape.records import FleetLine
+from atoll.storage.tape.states import DataKind
 from atoll.syncer.machine.context import Context
 from atoll.syncer.machine.learners.data import free_rows
 from atoll.syncer.machine.learners.files import free_files
@@ -21,18 +22,17 @@ from atoll.syncer.machine.learners.members import NAMES_MAX, Member, Roster
 STRONG_SHARE = 2 / 3
 """Share of the highest throughput that a learner needs to become the lead."""
 DECLARED_BY = {
-    "shared": "neither shared=False nor data_weight",
-    "private": "shared=False and no data_weight",
-    "weighted": "shared=False and a data_weight",
+    DataKind.SHARED: "neither shared=False nor data_weight",
+    DataKind.PRIVATE: "shared=False and no data_weight",
+    DataKind.WEIGHTED: "shared=False and a data_weight",
 }
 """Arguments that select each kind of data."""
 
 
-def _data_kind(counters: Counters) -> str:
-    """Return the key in DECLARED_BY, which is also the name of this kind of data on the tape."""
+def _data_kind(counters: Counters) -> DataKind:
     if counters.data_weight:
-        return "weighted"
-    return "private" if counters.private else "shared"
+        return DataKind.WEIGHTED
+    return DataKind.PRIVATE if counters.private else DataKind.SHARED
 
 
 def elect(candidates: Sequence[Member]) -> Member:
@@ -65,11 +65,12 @@ class Fleet:
         kind = _data_kind(counters)
         if not self._ctx.fleet.data:
             self._change(replace(self._ctx.fleet, data=kind))
-        if kind == self._ctx.fleet.data:
+        run_kind = DataKind(self._ctx.fleet.data)
+        if kind is run_kind:
             return None
         return (
             f"learner {name} passes {DECLARED_BY[kind]}, but this run began with "
-            f"{DECLARED_BY[self._ctx.fleet.data]}; correct this learner's script, or correct the others and start a "
+            f"{DECLARED_BY[run_kind]}; correct this learner's script, or correct the others and start a "
             "new run"
         )
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from atoll.protocol.messages import Advice, Announce, ContributionId, Outcome
 from atoll.protocol.notice_rules import is_power_of_two
-from atoll.protocol.reasons import Reason, ReasonCode
+from atoll.protocol.reasons import OutcomeKind, Reason, ReasonCode
 from atoll.storage.tape.records import OutcomeLine
 from atoll.storage.tape.states import MemberState
 from atoll.syncer.machine.context import Context
@@ -83,7 +83,7 @@ class Outcomes:
         fragments = self._ctx.config.fragments
         if self._roster.is_excluded(member):  # The exclusion has a notice of its own.
             return
-        if reason.outcome == "refused":
+        if reason.outcome == OutcomeKind.REFUSED:
             member.warnings.refusals += 1
             if is_power_of_two(member.warnings.refusals):
                 self._ctx.notice(

@@ -15,7 +15,7 @@ from atoll.common.state_machine import Table
 from atoll.errors import ConfigError
 from atoll.method.weighting import FRESH_ROUNDS
 from atoll.protocol.config import SECOND_NS
-from atoll.protocol.messages import FinalRound, Finished, Finishing, Refuse
+from atoll.protocol.messages import FinalRound, Finished, Finishing, RefusalKind, Refuse
 from atoll.protocol.reasons import Reason, ReasonCode
 from atoll.storage.tape.records import PhaseLine, RunState, SettingsLine, StartLine, StopLine
 from atoll.storage.tape.states import Phase
@@ -29,7 +29,7 @@ from atoll.syncer.machine.lifecycle.checkpoints import Checkpoints
 from atoll.syncer.machine.model.fragments import CommittedFragments
 from atoll.syncer.machine.slots.engine import SlotEngine
 from atoll.syncer.machine.slots.slot import SlotState
-from atoll.syncer.machine.slots.tuning import ENDED, ENDING, described, length_in
+from atoll.syncer.machine.slots.tuning import ENDED, ENDING, describe_changes, length_in
 
 LOADING_WAITS = 4
 """Factor on the wait at the start if all learners are connected but some are still downloading the model."""
@@ -167,7 +167,7 @@ class Finish:
             self._settle_after(0)
             self._dismiss_uploaders()
             for member in list(self._roster):
-                self._ctx.send(member.stream, Refuse("finished", "the run was stopped before its first slot"))
+                self._ctx.send(member.stream, Refuse(RefusalKind.FINISHED, "the run was stopped before its first slot"))
                 self._roster.end(member, Reason(ReasonCode.STOPPED))
             self._ctx.act(RunOver())
             return
@@ -182,7 +182,7 @@ class Finish:
         slot = self._slots.reached + 1
         refused = ""
         length = self._ctx.live_config.length
-        changes = described(event.changes)
+        changes = describe_changes(event.changes)
         try:
             if any(length_in(dict(event.changes))) and (self.stopping or self._slots.progress.done >= 1):
                 raise ConfigError(ENDING)
@@ -230,7 +230,7 @@ class Finish:
     def _dismiss_uploaders(self) -> None:
         """Stop waiting for the agents of ended sessions, because no slot is left for their work."""
         for member in self._roster.uploaders():
-            self._ctx.send(member.stream, Refuse("finished", "the run is over"))
+            self._ctx.send(member.stream, Refuse(RefusalKind.FINISHED, "the run is over"))
             self._roster.end(member, member.end.reason)
 
     def _phase_timeout_ns(self) -> int:

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 
 from atoll.protocol.messages import AnchorRequest, Anchors, ContributionId, SeedProgress, SessionId
 from atoll.protocol.problems import Problem
-from atoll.protocol.reasons import Reason, ReasonCode
+from atoll.protocol.reasons import OutcomeKind, Reason, ReasonCode
 from atoll.storage.tape.records import Checkpoint, FragmentVersion, OutcomeLine, RecoveredLine
 from atoll.syncer.machine.context import Context
 from atoll.syncer.machine.events import DropValues, ExpectValues, Loaded, RollBack, ValuesArrived
@@ -372,7 +372,7 @@ class Recovery:
                     slot=work.slot,
                     id=key,
                     c_tokens=work.tokens,
-                    outcome="missed",
+                    outcome=OutcomeKind.MISSED,
                     reason=Reason(ReasonCode.UNDONE),
                 )
 

@@ -15,7 +15,7 @@ from statistics import median
 from typing import NamedTuple
 
 from atoll.common.state_machine import YOUNG
-from atoll.method.bands import BAND_ROWS, FIRST_ROWS, rows_enough, work_of
+from atoll.method.bands import BAND_ROWS, FIRST_ROWS, estimate_band_cost, rows_enough
 from atoll.method.rules import MERGE_RULES
 from atoll.syncer.machine.context import Context
 from atoll.syncer.machine.slots.hysteresis import CALM_ROUNDS, SPARE, Hysteresis
@@ -47,7 +47,7 @@ class BandWidth:
         # Only wide models may go below the starting width. In a narrow model, that would hardly save any time.
         offered = (rows for rows in BAND_ROWS if rows >= FIRST_ROWS or enough_rows > FIRST_ROWS)
         widths = sorted({min(rows, config.band_rows) for rows in offered})
-        self._work = {rows: work_of(ctx.layout, rows) for rows in widths}
+        self._work = {rows: estimate_band_cost(ctx.layout, rows) for rows in widths}
         wider = [wide for narrow, wide in pairwise(widths) if self._work[wide] != self._work[narrow]]
         self._widths = [widths[0], *wider]
         """The widths to choose from, narrowest first. Each divides the model differently."""

@@ -16,11 +16,11 @@ from collections.abc import Iterable, Mapping
 
 from atoll.common.state_machine import YOUNG
 from atoll.method.outer_step import OuterRates
-from atoll.protocol.config import in_force
+from atoll.protocol.config import with_changes
 from atoll.protocol.messages import Finishing, Pace, Progress, SessionId
 from atoll.protocol.reasons import HANDOVERS, Reason, ReasonCode
 from atoll.storage.tape.records import QuorumLine, RunState
-from atoll.storage.tape.states import MemberState
+from atoll.storage.tape.states import MemberState, Phase
 from atoll.syncer.machine.context import Context
 from atoll.syncer.machine.learners.contributions import Contribution
 from atoll.syncer.machine.learners.members import Member, Roster
@@ -34,7 +34,7 @@ from atoll.syncer.machine.slots.progress import COSTLY_ROUNDS, RunProgress
 from atoll.syncer.machine.slots.slot import Slot, SlotCause, SlotState, SlotTimes, closed_line, slot_line
 from atoll.syncer.machine.slots.timing import SlotTiming
 from atoll.syncer.machine.slots.traffic import TrafficControl
-from atoll.syncer.machine.slots.tuning import tuned
+from atoll.syncer.machine.slots.tuning import apply_changes
 from atoll.syncer.machine.weights.screening import Screening
 
 MERGE_STATES = (SlotState.WAITING, SlotState.MERGING, SlotState.COMMITTING)
@@ -127,7 +127,7 @@ class SlotEngine:
 
         Slots that had begun were never committed, so they are recorded as empty. Their numbers are not reused.
         """
-        self._ctx.live_config = in_force(self._config, run_state.changes)
+        self._ctx.live_config = with_changes(self._config, run_state.changes)
         limit = self._config.slot_limit(run_state.reached, run_state.progress, self._ctx.live_config.length)
         self.last = limit if run_state.last < 0 else run_state.last
         self.reached = min(run_state.reached, self.last)
@@ -137,7 +137,7 @@ class SlotEngine:
         self._closed_progress = run_state.progress
         self.progress.steps = run_state.steps
         self.progress.epochs = run_state.epochs
-        if run_state.phase != "waiting":
+        if run_state.phase != Phase.WAITING:
             self.progress.begun = True
         self.merging.backlog.restore(self.reached, run_state.adoption)
         self._review_after = self.reached + YOUNG  # Reports that were queued distort the first step times.
@@ -150,7 +150,7 @@ class SlotEngine:
     def tune(self, changes: Mapping[str, int | float]) -> None:
         """Change the settings for slots that have no quorum yet. Raises ConfigError for invalid changes."""
         old = self._ctx.live_config.length
-        self._ctx.live_config = tuned(self._ctx.live_config, changes)
+        self._ctx.live_config = apply_changes(self._ctx.live_config, changes)
         self._without_quorum = None
         length = self._ctx.live_config.length
         if length != old:

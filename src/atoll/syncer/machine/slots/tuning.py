@@ -23,7 +23,7 @@ ENDING = "the run has reached its last slot; when it is over, continue it with `
 RESCALED = "progress is now {:.0%}, so learning rate schedules that follow the run move back to that point"
 
 
-def described(changes: Iterable[tuple[str, int | float]]) -> str:
+def describe_changes(changes: Iterable[tuple[str, int | float]]) -> str:
     """Return changes as NAME=VALUE."""
     parts = []
     for name, value in changes:
@@ -32,7 +32,7 @@ def described(changes: Iterable[tuple[str, int | float]]) -> str:
     return ", ".join(parts)
 
 
-def tuned(config: RunConfig, changes: Mapping[str, int | float]) -> RunConfig:
+def apply_changes(config: RunConfig, changes: Mapping[str, int | float]) -> RunConfig:
     """Return a copy of the settings with these changes. Raises ConfigError if a change is not allowed."""
     for name, value in changes.items():
         if name not in TUNABLE:
@@ -47,7 +47,7 @@ def tuned(config: RunConfig, changes: Mapping[str, int | float]) -> RunConfig:
     if changed == config:
         if not changes:
             raise ConfigError(f"no setting was given; choose from {', '.join(TUNABLE)}")
-        raise ConfigError(f"{described(changes.items())} is already in effect; give another value")
+        raise ConfigError(f"{describe_changes(changes.items())} is already in effect; give another value")
     return changed
 
 
