@@ -102,6 +102,7 @@ def read_tensors(
 def _read_if_intact(
     file: BinaryIO, expected_hash: str, values_max: int, allocate: Callable[[int], np.ndarray]
 ) -> Tensors | None:
+    """Return the file's tensors, or None if the file is malformed, truncated, or does not match its hash."""
     header = file.read(HEADER_BYTES)
     try:
         entries = msgspec.json.decode(header[LENGTH_BYTES:], type=dict[str, _HeaderEntry])
@@ -114,7 +115,7 @@ def _read_if_intact(
             continue
         start, stop = entries[name].data_offsets
         size_bytes = stop - start
-        if not 0 < size_bytes <= 4 * values_max:
+        if not 0 < size_bytes <= 4 * values_max:  # The widest dtype, fp32, has 4 bytes per value.
             return None
         buffer = allocate(size_bytes)
         read_bytes = file.readinto(buffer.data)  # type: ignore[attr-defined]
@@ -139,7 +140,7 @@ def remove_files(run: Location, name: str, shard: int) -> None:
 
 
 def prune(run: Location, shard: int, newest: str, kept: Container[str]) -> None:
-    """Remove one shard's files of all checkpoints up to the name `newest` that are not kept. Raises OSError."""
+    """Remove one shard's files of all checkpoints except those in `kept` or newer than `newest`. Raises OSError."""
     for folder in (run / CHECKPOINTS_FOLDER).iterdir():
         if NAME.fullmatch(folder.name) and folder.name <= newest and folder.name not in kept:
             remove_files(run, folder.name, shard)

@@ -1,6 +1,6 @@
 """Reads the merged model during a run.
 
-The model is that of the newest checkpoint. Reading takes no lock and writes nothing.
+The model comes from the newest checkpoint. Reading takes no lock and writes nothing.
 
 The values are those that learners receive: encoded as on the wire (often bf16), decoded, and converted to the model's
 dtype. A model read here and one downloaded from the syncer therefore have the same bits and the same hash.
@@ -90,9 +90,9 @@ class MergedReader:
     @property
     def has_ended(self) -> bool:
         """Whether the run has ended for good, rather than paused."""
-        return self.is_inactive and self._past().snapshot.run_state().phase == Phase.OVER
+        return self.is_inactive and self._load_past().snapshot.run_state().phase == Phase.OVER
 
-    def _past(self) -> Past:
+    def _load_past(self) -> Past:
         return load_past(self._path / TAPE_FOLDER, COUNT_MAX, until_damage=True)
 
     def checkpoints(self) -> list[Checkpoint]:
@@ -102,7 +102,7 @@ class MergedReader:
                 if entry.record is not None:
                     self._committed.feed(entry.record)
         except DamagedError as error:
-            self._committed = self._past().snapshot.committed
+            self._committed = self._load_past().snapshot.committed
             self._tape_damage = (f"{error.damage}; later lines are ignored",)
         ancestors = self._committed.ancestors()
         if not ancestors:
@@ -111,7 +111,7 @@ class MergedReader:
 
     def versions(self) -> tuple[Version, ...]:
         """Return the versions that `read` would return now, without reading any tensor."""
-        return tuple(row.version for row in self.checkpoints()[-1].fragments)
+        return tuple(fragment.version for fragment in self.checkpoints()[-1].fragments)
 
     def read(self, use: Callable[[MergedModel], T]) -> T:
         """Pass the model of the newest intact checkpoint to `use`, and return the result.
@@ -184,13 +184,14 @@ def unused_name(directory: Path, model: MergedModel) -> str:
 
 
 def _holds_another_model(path: Path, model: MergedModel) -> bool:
+    """Return whether `path` holds a different model, which `model` must not overwrite."""
     if not path.exists():
         return False
     try:
         with open_weights(path) as weights:
             metadata = weights.metadata
     except (OSError, SafetensorError):
-        # A folder that `--like` has written is worth keeping. Anything else is damaged or incomplete.
+        # Keep a folder from `atoll export --like`, which has a config.json. Anything else is damaged or incomplete.
         return (path / "config.json").exists()
     if "versions" not in metadata:
         return True

@@ -70,9 +70,10 @@ class CheckpointReader:
         return encode_fragment(values, self._layout.fragments[fragment], payload).data
 
     def for_training(self, checkpoint: Checkpoint) -> Checkpoint:
-        """Check all files, and return the checkpoint with the hashes that its updates have in the run's format.
+        """Check all files, and return a copy of the checkpoint from which training can continue.
 
-        The last updates of a run are in fp32, but training continues in the usual format.
+        A run's final updates are in fp32, but training uses the run's payload format, such as bf16. So the hash of each
+        update is computed again in that format.
         """
         versions = []
         for saved, fragment in zip(checkpoint.fragments, self._layout.fragments, strict=True):
@@ -87,14 +88,14 @@ class CheckpointReader:
         `fence` is called just before the old model is replaced, and prevents that by raising.
         """
 
-        def finals() -> Iterator[FinalFragment]:
+        def final_fragments() -> Iterator[FinalFragment]:
             for saved, fragment in zip(checkpoint.fragments, self._layout.fragments, strict=True):
                 theta = self.values(checkpoint, fragment.index, published=False)
                 cuts = Grid(fragment, "fp32").cuts
                 yield FinalFragment(saved.version, theta, payload_identity(theta.data.cast("B"), cuts))
             fence()
 
-        return export_model(self._run / "model", self._config.run_id, self._layout, finals())
+        return export_model(self._run / "model", self._config.run_id, self._layout, final_fragments())
 
 
 def copy_checkpoint(run: Location, checkpoint: Checkpoint, name: str) -> Checkpoint:

@@ -95,8 +95,8 @@ def _other_checkpoints(committed: Committed, target: Checkpoint, *, is_rollback:
 def _new_undo_name(ancestors: Sequence[Checkpoint], target: Checkpoint) -> str | None:
     """Return the name of the checkpoint that can undo this rollback, which is the newest one.
 
-    Returns None if the newest checkpoint is itself the target of a rollback. So after several rollbacks in a row, an
-    undo returns to the state before the first.
+    Returns None if the newest checkpoint is the target of this rollback or an earlier one. The existing undo checkpoint
+    then stays, so that after several rollbacks in a row, an undo returns to the state before the first rollback.
     """
     if not ancestors:
         return None

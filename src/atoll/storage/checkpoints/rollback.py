@@ -38,8 +38,8 @@ class IdleRun:
 
     Args:
         run_dir: Directory or bucket of the run.
-        config: The settings with which it began.
-        layout: Its layout.
+        config: The settings with which the run began.
+        layout: The model's layout.
     """
 
     def __init__(self, run_dir: Location, config: RunConfig, layout: Layout) -> None:
@@ -51,7 +51,7 @@ class IdleRun:
         self._length = with_changes(config, self._past.snapshot.run_state().changes).length
 
     def roll_back(self, target: Checkpoint, *, skip_data: bool = False, lr_scale: float | None = None) -> float:
-        """Return the run to a checkpoint, keep its newest one for an undo, and write model/.
+        """Return the run to a checkpoint, keep the newest checkpoint for an undo, and write model/.
 
         Args:
             target: The checkpoint.
@@ -64,13 +64,13 @@ class IdleRun:
         Raises:
             RunError: The checkpoint is damaged. Nothing has changed then.
         """
-        target = self._checked(target)
+        target = self._prepare_for_training(target)
         term = self._take_term()
         if target.kind == CheckpointKind.BEST:  # It is copied, because the evaluation may delete its files.
             target = copy_checkpoint(self._dir.path, target, checkpoint_name(term.number, 1))
         if skip_data:
             target = self._with_present_data(target)
-        *lines, reopened = self._reopening(target, term, ReasonCode.ROLLED_BACK)
+        *lines, reopened = self._reopening_lines(target, term, ReasonCode.ROLLED_BACK)
         assert isinstance(reopened, ReopenedLine)
         if lr_scale is not None:
             # The setting is written first, so that a crash cannot leave the rollback without it.
@@ -104,7 +104,7 @@ class IdleRun:
         final = self._final_checkpoint() if has_reached_end else None
         term = self._take_term()
         progress = self._length.rescaled(state.progress, length)
-        lines = [] if final is None else self._reopening(final, term, ReasonCode.RUN_OVER)
+        lines = [] if final is None else self._reopening_lines(final, term, ReasonCode.RUN_OVER)
         changes = tuple((unit, value) for unit, value in length._asdict().items() if value)
         lines.append(SettingsLine(self._past.last_ns, state.reached + 1, changes, request="", progress=progress))
         self._write(term, lines)
@@ -116,13 +116,13 @@ class IdleRun:
         ancestors = committed.ancestors()
         if ancestors and committed.merges_since(ancestors[-1]) == 0:
             progress = self._past.snapshot.run_state().progress
-            return replace(self._checked(ancestors[-1]), length=self._length, progress=progress)
+            return replace(self._prepare_for_training(ancestors[-1]), length=self._length, progress=progress)
         raise RunError(
             f"the run in {self._dir.path} was interrupted at its end; let it finish with its old length, and then "
             "extend it"
         )
 
-    def _checked(self, checkpoint: Checkpoint) -> Checkpoint:
+    def _prepare_for_training(self, checkpoint: Checkpoint) -> Checkpoint:
         try:
             return self._reader.for_training(checkpoint)
         except DamagedError as error:
@@ -135,10 +135,11 @@ class IdleRun:
         self._past = load_past(self._dir.tape, self._config.norm_steps_max)
         return term
 
-    def _reopening(self, target: Checkpoint, term: Term, code: ReasonCode) -> list[Record]:
+    def _reopening_lines(self, target: Checkpoint, term: Term, code: ReasonCode) -> list[Record]:
         return reopening_lines(self._past.snapshot, target, self._length, term.number, self._past.last_ns, code)
 
     def _write(self, term: Term, lines: list[Record]) -> None:
+        """Commit the lines in a new tape file. If the run had ended, remove its old credentials first."""
         run = self._dir.path
         if is_over(run):
             # The token was erased at the run's end. Without these files, the next syncer creates new credentials.

@@ -57,6 +57,7 @@ def _check_required(folder: Path, path: Path) -> None:
             f"the file system of {folder} cannot hold a run: creating or syncing a file failed "
             f"({error.strerror or error}); choose a directory on another file system"
         ) from error
+    # The file exists now, so a second exclusive creation must fail.
     try:
         os.close(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o644))
     except FileExistsError:

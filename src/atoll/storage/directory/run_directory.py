@@ -175,7 +175,7 @@ def _claim(path: Location, settings: Mapping[str, Value]) -> None:
 def remove_run(path: Location, *, keep: bool) -> None:
     """Remove the files of a run that failed to start. Only the process that created the run may call this.
 
-    run.toml is removed last, so that no other run can start here too early. Files of others stay.
+    run.toml is removed last, so that no other run can start here too early. Files that Atoll did not create stay.
 
     Args:
         path: The run's directory.
@@ -227,7 +227,7 @@ def check_version(path: Location) -> None:
 
 
 def _refuse_old_run(settings: Mapping[str, Value], path: Location) -> None:
-    """Raise RunError for a run from Atoll 0.7 or older, which has no `recipe_batch_tokens`."""
+    """Raise RunError for a run from Atoll 0.7 or older, which is recognized by its lack of `recipe_batch_tokens`."""
     # Every version writes `stale_max` when the first learner joins. Until then, the version cannot be told.
     is_complete = "stale_max" in settings
     if not is_complete or "recipe_batch_tokens" in settings:

@@ -108,6 +108,6 @@ def read_site_tickets(run_dir: Location, now_s: float, known: Mapping[str, SiteT
     sites = sorted(name.removesuffix(".json") for name in names if name.endswith(".json"))
     tickets = [read_site_ticket(run_dir, site, now_s, known.get(site)) for site in sites[:SITES_MAX]]
     if isinstance(run_dir, Path):
-        # This raises if the directory was moved meanwhile. Otherwise its tickets would seem to have been deleted.
+        # Raise OSError if the directory was moved during the read, so that its tickets are not reported as deleted.
         run_dir.stat()
     return tuple(ticket for ticket in tickets if ticket is not None)

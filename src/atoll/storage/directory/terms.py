@@ -28,7 +28,7 @@ TERM_NAME = re.compile(r"[0-9]{1,18}")
 FILE_BYTES_MAX = 4096
 STANDBY_FILE = "standby"
 STANDBY_BEAT_S = 10.0
-"""Time between two heartbeats of a standby. It counts as gone when it has missed three."""
+"""Time between two heartbeats of a standby. A standby counts as gone after three missed heartbeats."""
 
 
 class Term(msgspec.Struct, frozen=True):
@@ -110,13 +110,16 @@ def heartbeat(run: Location, term: Term) -> None:
 
 
 def release(run: Location, term: Term, *, offered: bool = False) -> None:
-    """Record that the run is paused or over, so that no standby takes it unless it is offered. Raises OSError."""
+    """Record that the run is paused or over. A standby then takes over only if `offered` is set. Raises OSError."""
     released_term = msgspec.structs.replace(term, released=True, offered=offered)
     write_atomic(_file(run, term.number), msgspec.json.encode(released_term))
 
 
 def announce_standby(run: Location, *, is_waiting: bool) -> None:
-    """Write the heartbeat that all standbys share, or remove it. Only the status reads it. Raises OSError."""
+    """Write or remove the heartbeat file that shows a waiting standby in the run's status. Raises OSError.
+
+    All standbys share one file.
+    """
     if is_waiting:
         write_atomic(run / TERMS_FOLDER / STANDBY_FILE, b"waiting\n")
     else:

@@ -114,6 +114,7 @@ class EvalLog:
 
 
 def _decode_line(data: bytes) -> object:
+    """Decode a line by trying each type, since lines carry no tag. Returns None for a damaged line."""
     for kind in (EvalLine, FaultLine, ResetLine):
         with contextlib.suppress(msgspec.DecodeError, UnicodeDecodeError):
             return msgspec.json.decode(data, type=kind)

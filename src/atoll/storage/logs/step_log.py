@@ -57,7 +57,7 @@ class StepLog:
         self._path = path
         self._waiting: deque[bytes] = deque()
         self._fd = -1
-        self._stop_bytes = 0
+        self._written_bytes = 0
         self._has_warned = False
         self.lost = 0
         """Number of rows that will never be written."""
@@ -107,9 +107,9 @@ class StepLog:
         try:
             self._fd = os.open(self._path, flags, 0o644)
         except FileExistsError:
-            kept = _rename_old_log(self._path)
+            new_path = _rename_old_log(self._path)
             self._fd = os.open(self._path, flags, 0o644)
-            _logger.warning("step log %s of another run exists; it was renamed to %s", self._path, kept.name)
+            _logger.warning("step log %s of another run exists; it was renamed to %s", self._path, new_path.name)
 
     def _write_waiting(self) -> bool:
         """Write waiting rows, each completely or not at all; return whether all are written."""
@@ -117,14 +117,14 @@ class StepLog:
             while self._waiting:
                 if self._fd < 0:
                     self._open()
-                os.lseek(self._fd, self._stop_bytes, os.SEEK_SET)
+                os.lseek(self._fd, self._written_bytes, os.SEEK_SET)
                 row = self._waiting[0]
                 write_all(self._fd, row)
                 self._waiting.popleft()
-                self._stop_bytes += len(row)
+                self._written_bytes += len(row)
         except OSError as error:
             with contextlib.suppress(OSError):
-                os.ftruncate(self._fd, self._stop_bytes)
+                os.ftruncate(self._fd, self._written_bytes)
             self._warn(error)
             return False
         return True
@@ -143,11 +143,11 @@ class StepLog:
 def _rename_old_log(path: Path) -> Path:
     """Rename the file to `<path>.1`, or to the first such name that is free, and return its new path."""
     for number in itertools.count(1):
-        kept = path.with_name(f"{path.name}.{number}")
-        if not kept.exists():
-            os.rename(path, kept)
+        new_path = path.with_name(f"{path.name}.{number}")
+        if not new_path.exists():
+            os.rename(path, new_path)
             break
-    return kept
+    return new_path
 
 
 def check_folder(folder: object) -> Path | None:

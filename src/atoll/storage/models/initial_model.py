@@ -23,7 +23,7 @@ REMEDY = (
 
 
 @contextmanager
-def _reading(path: Path) -> Iterator[WeightFiles]:
+def _open_init_model(path: Path) -> Iterator[WeightFiles]:
     """Open a safetensors file, or a folder with some; raise RunError if it cannot be read."""
     if path.is_dir() and not any(path.glob("*.safetensors")):
         remedy = "give a folder that save_pretrained wrote"
@@ -46,7 +46,7 @@ def _reading(path: Path) -> Iterator[WeightFiles]:
 
 def check_fits(path: Path, layout: Layout) -> None:
     """Raise RunError for the first tensor of the layout that is missing from the file or has another shape there."""
-    with _reading(path) as file:
+    with _open_init_model(path) as file:
         for fragment in layout.fragments:
             for spec in fragment.tensors:
                 _checked_name(file, spec.whole, path)
@@ -55,7 +55,7 @@ def check_fits(path: Path, layout: Layout) -> None:
 def load_fragment(path: Path, fragment: Fragment) -> np.ndarray:
     """Read one fragment of a model file as fp32, shape [fragment.size]. Raises RunError if it does not fit."""
     values = np.empty(fragment.size, dtype=np.float32)
-    with _reading(path) as file:
+    with _open_init_model(path) as file:
         for spec, start, stop in fragment.offsets():
             name = _checked_name(file, spec.whole, path)
             values[start:stop] = _read_values(file, name, spec).reshape(-1)
@@ -71,13 +71,13 @@ def _read_values(file: WeightFiles, name: str, spec: TensorSpec) -> np.ndarray:
 def unused_names(path: Path, layout: Layout) -> list[str]:
     """Return the sorted names of the file's tensors that the layout does not use."""
     used = {name for spec in layout.tensors() for name in (spec.name, *spec.aliases)}
-    with _reading(path) as file:
+    with _open_init_model(path) as file:
         return sorted(set(file.names()) - used)
 
 
 def with_constants_of(path: Path, layout: Layout) -> Layout:
     """Return the layout with the file's values for its constants, which are the model's integer tensors."""
-    with _reading(path) as file:
+    with _open_init_model(path) as file:
         constants = tuple(_with_stored_value(file, spec) for spec in layout.constants)
     return replace(layout, constants=constants)
 
@@ -95,7 +95,7 @@ def _with_stored_value(file: WeightFiles, spec: TensorSpec) -> TensorSpec:
 
 def check_model_file(path: Path) -> None:
     """Raise RunError if `path` is not a safetensors file, before any learner waits for it."""
-    with _reading(path):
+    with _open_init_model(path):
         pass
 
 

@@ -74,23 +74,23 @@ def writing_model(file: Location, layout: Layout, metadata: Mapping[str, str], *
     if not fp32:
         import ml_dtypes  # noqa: F401  (it adds bfloat16 to numpy, and is too slow to import in every process)
 
-    groups = _split([(spec.name, _entry(spec, fp32=fp32)) for spec in layout.tensors()])
+    groups = _split_into_files([(spec.name, _entry(spec, fp32=fp32)) for spec in layout.tensors()])
     is_split = len(groups) > 1
     if is_split:
-        numbered = [f"model-{i + 1:05d}-of-{len(groups):05d}.safetensors" for i in range(len(groups))]
-        entries_of = dict(zip(numbered, groups, strict=True))
+        numbered_names = [f"model-{i + 1:05d}-of-{len(groups):05d}.safetensors" for i in range(len(groups))]
+        entries_by_file = dict(zip(numbered_names, groups, strict=True))
     else:
-        numbered = []
-        entries_of = {file.name: groups[0]}
+        numbered_names = []
+        entries_by_file = {file.name: groups[0]}
     metadata = {"format": "pt", "fingerprint": layout.fingerprint, "settings": layout.extra, **metadata}
     metadata_bytes = len(msgspec.json.encode(metadata)) + HEADER_BYTES
-    with _replacing_model(file, numbered) as temporary_paths, ExitStack() as stack:
+    with _replacing_model(file, numbered_names) as temporary_paths, ExitStack() as stack:
         files = {
             name: stack.enter_context(TensorFile(temporary_paths[name], entries, metadata_bytes))
-            for name, entries in entries_of.items()
+            for name, entries in entries_by_file.items()
         }
         if is_split:
-            _write_index(temporary_paths[INDEX_FILE], entries_of)
+            _write_index(temporary_paths[INDEX_FILE], entries_by_file)
         writer = ModelWriter(_folder_of(file) if is_split else file, files, metadata)
         for spec in layout.constants:
             writer.write_constant(spec)
@@ -100,11 +100,11 @@ def writing_model(file: Location, layout: Layout, metadata: Mapping[str, str], *
 def copy_model(source: Path, file: Location) -> None:
     """Replace the model `file` with a file or folder that `writing_model` wrote, by hard links where possible."""
     is_split = source.is_dir()
-    numbered = [path.name for path in files_of(source)] if is_split else []
-    with _replacing_model(file, numbered) as temporary_paths:
+    numbered_names = [path.name for path in files_of(source)] if is_split else []
+    with _replacing_model(file, numbered_names) as temporary_paths:
         for name, temporary_path in temporary_paths.items():
             link_or_copy(source / name if is_split else source, temporary_path)
-    # The old model may have been a folder, because it can need several files in fp32 and only one in bf16.
+    # Remove the old model's folder, if any. The same model can need several files in fp32, but only one in bf16.
     if not is_split and file.name != MODEL_FILE:
         remove_tree(_folder_of(file))
 
@@ -136,7 +136,7 @@ def _entry(spec: TensorSpec, *, fp32: bool) -> TensorEntry:
     return TensorEntry(dtype, spec.shape, spec.size * VALUE_BYTES[dtype])
 
 
-def _split(entries: Sequence[tuple[str, TensorEntry]]) -> list[dict[str, TensorEntry]]:
+def _split_into_files(entries: Sequence[tuple[str, TensorEntry]]) -> list[dict[str, TensorEntry]]:
     """Split tensors into files. Within a file, wider dtypes come first, so that every tensor is aligned."""
     groups = [list[tuple[str, TensorEntry]]()]
     size_bytes = 0
@@ -162,26 +162,26 @@ def _write_index(path: Path, groups: Mapping[str, Mapping[str, TensorEntry]]) ->
 
 
 @contextmanager
-def _replacing_model(file: Location, numbered: Sequence[str]) -> Iterator[dict[str, Path]]:
-    """Yield a temporary path for each file name: the index and the `numbered` files, or else `file` itself.
+def _replacing_model(file: Location, numbered_names: Sequence[str]) -> Iterator[dict[str, Path]]:
+    """Yield a temporary path for each file name: the index and the `numbered_names` files, or else `file` itself.
 
     Several files cannot be replaced at once. So the old index is removed before the first file is replaced, and the
     new index arrives last: a crash in between leaves a folder that no reader accepts.
     """
     folder = _folder_of(file)
-    targets = [folder / name for name in (INDEX_FILE, *numbered)] if numbered else [file]
+    targets = [folder / name for name in (INDEX_FILE, *numbered_names)] if numbered_names else [file]
     # The stack replaces the targets in reverse order when it exits, so the index comes last.
     with ExitStack() as stack:
         temporary_paths = {}
         for target in targets:
             temporary_paths[target.name] = stack.enter_context(replacing(target, beside=file))
         yield temporary_paths
-        if numbered:
+        if numbered_names:
             folder.mkdir(parents=True, exist_ok=True)
             _remove_numbered(folder)
             file.unlink(missing_ok=True)
             sync_directory(file.parent)
-    if not numbered and (folder / INDEX_FILE).exists():  # Readers would prefer an old index to the new file.
+    if not numbered_names and (folder / INDEX_FILE).exists():  # Readers would prefer an old index to the new file.
         _remove_numbered(folder)
 
 

@@ -79,6 +79,7 @@ class WeightFiles:
         self._path = None
 
     def _file_of(self, name: str) -> Any:
+        """Return the open file that holds a tensor. After many values, reopen the file to release its mapped pages."""
         tensor = self._tensors[name]
         if tensor.path != self._path or self._mapped_values > MAPPED_VALUES_MAX:
             self._open(tensor.path)
@@ -86,6 +87,7 @@ class WeightFiles:
         return self._file
 
     def _open(self, path: Path) -> Any:
+        """Make `path` the open file. Raises OSError if it and earlier files hold different model versions."""
         file: Any = safe_open(os.fspath(path), framework=self._framework)
         metadata = dict(file.metadata() or {})
         # If Atoll wrote the model, all its files have equal metadata, which includes the model's hash.

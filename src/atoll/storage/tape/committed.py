@@ -64,6 +64,7 @@ class Committed:
                 self._reset(record.committed, record.checkpoints)
 
     def _on_merge(self, line: SlotLine) -> None:
+        """Add the fragment's new version, and record each participant's newest merged contribution."""
         previous = self.newest(line.fragment)
         merges = previous.merges + 1
         tokens = previous.tokens + sum(contribution.c_tokens for contribution in line.merged)
@@ -109,7 +110,7 @@ class Committed:
         return tuple(versions[-1] for versions in self._versions)
 
     def history(self, fragment: int) -> Sequence[FragmentVersion]:
-        """Return the newest version of a fragment and those that lead to it, oldest first."""
+        """Return the recent versions of a fragment, oldest first. Undone versions are left out."""
         return self._versions[fragment]
 
     def merged(self, fragment: int) -> Mapping[SessionId, MergedWork]:
@@ -117,13 +118,14 @@ class Committed:
         return self._merged[fragment]
 
     def ancestors(self) -> list[Checkpoint]:
-        """Return the checkpoints that lead to the newest versions, oldest first."""
+        """Return the checkpoints from which the present model descends, oldest first."""
         return [checkpoint for checkpoint in self.checkpoints if checkpoint.kind == CheckpointKind.TIMED]
 
     def restored(self) -> Checkpoint | None:
         """Return the checkpoint to which the run last went back, or None."""
         for checkpoint in reversed(self.ancestors()):
-            # A rollback keeps the checkpoint's slot, but gives its fragments the later slots of the discarded model.
+            # Slot numbers never go back. After a rollback from slot 90 to 50, the restored checkpoint still has
+            # slot 50, but its fragments have slots up to 90.
             if checkpoint.slot < max(fragment.slot for fragment in checkpoint.fragments):
                 return checkpoint
         return None

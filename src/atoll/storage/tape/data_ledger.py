@@ -22,15 +22,15 @@ class _SessionLeases:
     """Leases of one session."""
 
     number: int = 0
-    """Number of its newest request."""
+    """Number of the session's newest lease request."""
     granted: tuple[RowRange, ...] = ()
-    """Answer to that request."""
+    """The ranges that were granted for the newest request."""
     unread: list[LeasedRows] = field(default_factory=list)
     """Ranges in reading order."""
     seen: RowsRead = NO_ROWS
-    """The rows that it has read, according to the tape."""
+    """Counts of the rows that the session has read, according to the tape."""
     source: int = 0
-    """Number of the data set that it reads."""
+    """Number of the data set that the session reads."""
     loader: int = 0
     """Identifies its data loader. A new loader will not read the leases of the old one."""
 
@@ -69,13 +69,17 @@ def choose_rows(source: RowSource, wanted: int, least: int, ready: int, run_end:
 
 
 def _count_free_below(source: RowSource, end: int) -> int:
+    """Return the number of positions below `end` that can still be leased."""
     never_leased = max(0, end - source.next)
     returned = sum(min(stop, end) - start for start, stop in source.free if start < end)
     return never_leased + returned
 
 
-def _without(source: RowSource, leased: RowRange) -> RowSource:
-    """Return the source after a range from `choose_rows` was leased. Such a range begins where a free one does."""
+def _remove_from_free(source: RowSource, leased: RowRange) -> RowSource:
+    """Return a copy of the source in which the `leased` range is no longer free.
+
+    The range comes from `choose_rows`, so it starts at `source.next` or at the start of a free range.
+    """
     if leased.start >= source.next:
         return source._replace(next=leased.stop)
     free = []
@@ -169,6 +173,7 @@ class DataLedger:
                 self.held.pop(record.session, None)
 
     def _lease(self, line: DataLine) -> None:
+        """Move the granted rows to the session. If its data set or loader has changed, free its old rows first."""
         held = self.held.setdefault(line.session, _SessionLeases())
         if held.source != line.source or held.loader != line.loader:
             self._free_rows(line.session)
@@ -176,7 +181,7 @@ class DataLedger:
             held.loader = line.loader
             held.unread = []
         for rows in line.ranges:
-            self.sources[line.source] = _without(self.sources[line.source], rows)
+            self.sources[line.source] = _remove_from_free(self.sources[line.source], rows)
             held.unread.append(LeasedRows(rows.start, rows.stop))
         held.number = line.number
         held.granted = line.ranges
@@ -203,7 +208,7 @@ class DataLedger:
     def _free_rows(self, session: SessionId, before: int | None = None) -> None:
         """Free a session's unread rows, or only the ranges that start below `before`.
 
-        They stay in its list, marked as withdrawn, because an offline learner goes on reading them.
+        The ranges stay in the session's list, marked as withdrawn, because an offline learner goes on reading them.
         """
         held = self.held.get(session)
         if held is None or held.source not in self.sources:

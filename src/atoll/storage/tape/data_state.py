@@ -14,7 +14,7 @@ class LeasedRows(NamedTuple):
     start: int
     stop: int
     withdrawn: bool = False
-    """Whether they were freed for other learners. If this session still reads them, they count as repeated."""
+    """Whether the rows were freed for other learners. If this session still reads them, they count as repeated."""
 
 
 class HeldRows(NamedTuple):
@@ -22,12 +22,12 @@ class HeldRows(NamedTuple):
 
     session: SessionId
     number: int
-    """Number of its newest request."""
+    """Number of the session's newest lease request."""
     granted: tuple[RowRange, ...]
-    """The answer to that request."""
+    """The ranges that were granted for the newest request."""
     unread: tuple[LeasedRows, ...]
     seen: RowsRead
-    """The rows that it has reported as read."""
+    """Counts of the rows that the session has reported as read."""
     source: int
     loader: int
 
@@ -41,7 +41,7 @@ class RowSource(NamedTuple):
     next: int = 0
     """First position that was never leased."""
     free: tuple[RowRange, ...] = ()
-    """Earlier positions that were returned."""
+    """Positions below `next` that were returned unread, and can be leased again."""
     growth: tuple[Growth, ...] = ()
 
 
@@ -63,7 +63,7 @@ class FilePosition(NamedTuple):
     taken: bytes = b""
     """One bit for each of the source's files: whether any part of it was leased in this epoch."""
     free: tuple[Piece, ...] = ()
-    """Pieces of those files that are neither leased nor read."""
+    """Pieces of the `taken` files that are neither leased nor read."""
 
 
 class HeldFiles(NamedTuple):
@@ -90,10 +90,10 @@ class DataState(NamedTuple):
     read_once: int = 0
     """Number of rows that were read under a valid lease."""
     repeated: int = 0
-    """Number of rows that were read without one, and that another learner may read too."""
+    """Number of rows that were read without a valid lease. Another learner may read the same rows."""
     files: FileState = FileState()
     catalog: tuple[CatalogEntry, ...] = ()
-    """Empty in a checkpoint, because it can be large."""
+    """The files of each source. Checkpoints leave the catalog empty, because it can be large."""
 
 
 NO_DATA = DataState()

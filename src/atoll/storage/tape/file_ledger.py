@@ -17,6 +17,7 @@ from atoll.storage.tape.data_state import CatalogEntry, FilePosition, FileState,
 from atoll.storage.tape.records import FilesLine, FileSourceLine, FilesReadLine, Record, SessionEndLine
 
 PROBES_KEPT = 16
+"""Probes kept per source. A probe is the checksum of a file's first sample, and helps to recognize the source."""
 
 
 @dataclass(slots=True)
@@ -28,14 +29,18 @@ class Position:
     """A mask with one bit per file, which is set once any part of the file was leased in this epoch."""
     free: dict[PieceKey, Piece] = field(default_factory=dict)
 
-    def take(self, piece: Piece, bit: int) -> None:
-        """Cut a piece from the start of a free piece, or of an untaken file. `bit` is the index of its file."""
+    def take(self, piece: Piece, file_index: int) -> None:
+        """Mark a piece as leased.
+
+        The piece is the start of a free piece, or of a file that was not yet leased in this epoch. The remainder stays
+        free for other readers.
+        """
         if piece.epoch > self.epoch:
             self.begin_epoch(piece.epoch)
         available = self.free.pop(piece.key, None)
         if available is None:
             available = piece._replace(stop=PARTS)
-            self.taken |= 1 << bit
+            self.taken |= 1 << file_index
         if piece.stop < available.stop:
             self.add_free(available._replace(start=piece.stop))
 
@@ -45,7 +50,7 @@ class Position:
     def begin_epoch(self, epoch: int) -> None:
         self.epoch = epoch
         self.taken = 0
-        # A piece that nobody has taken for a whole epoch belongs to a file that was removed.
+        # Drop pieces that nobody has leased for a whole epoch, because their files must have been removed.
         self.free = {key: piece for key, piece in self.free.items() if piece.epoch >= epoch - 1}
 
     def stored(self, source: int) -> FilePosition:
@@ -58,9 +63,9 @@ class _SessionFiles:
     """The leases of one session. `HeldFiles` is their stored form."""
 
     number: int = 0
-    """Number of its newest request."""
+    """Number of the session's newest lease request."""
     granted: tuple[tuple[Piece, ...], ...] = ()
-    """The answer to that request."""
+    """The leases that were granted for the newest request."""
     pieces: dict[PieceKey, Piece] = field(default_factory=dict)
     """The pieces that it has not read to their end."""
 
@@ -96,10 +101,10 @@ class FileLedger:
         return self._positions.get(source, Position())
 
     def bits(self, source: int) -> dict[int, int]:
-        """Return the index of each file of a source, by the hash of its name."""
+        """Map the hash of each file's name to the file's index, which is also its bit in `Position.taken`."""
         if source not in self._bits:
             names = names_in(self.catalog[source].names)
-            self._bits[source] = {name: bit for bit, name in enumerate(names)}
+            self._bits[source] = {name: file_index for file_index, name in enumerate(names)}
         return self._bits[source]
 
     def pieces_of(self, session: SessionId) -> list[Piece]:
@@ -128,6 +133,7 @@ class FileLedger:
         return self.held[session].pieces if session in self.held else {}
 
     def _update_catalog(self, line: FileSourceLine) -> None:
+        """Add a source's new files and probes to the catalog, and drop the sources that the line lists as forgotten."""
         known = self.catalog.get(line.source, CatalogEntry(line.source, names=b"", probes=()))
         probes = dict(known.probes) | dict(line.probes)
         newest_probes = tuple(probes.items())[-PROBES_KEPT:]

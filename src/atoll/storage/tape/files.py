@@ -33,10 +33,10 @@ from atoll.storage.tape.states import MemberState
 
 LINE_BYTES_MAX = 64 * 1024 * 1024
 FILE_BYTES_MAX = 8 * 1024 * 1024
-"""Size after which a new file begins. A takeover reads the newest file several times."""
+"""Size after which a new file begins. Files stay small, because a takeover reads the newest file several times."""
 FILE_NAME = re.compile(r"\d{10}-\d{4}\.jsonl")
 STILL_GROWING = -1
-"""The size of the newest file in a list of tape files."""
+"""Placeholder for the size of the newest tape file, which is read to its end."""
 KINDS: dict[str, type] = {kind.__name__.lower(): kind for kind in get_args(Record)}
 
 _encoder = msgspec.json.Encoder()
@@ -137,8 +137,8 @@ def tape_files(folder: Location, lost: list[str] | None = None) -> list[TapeFile
 
 
 def _newest_head(folder: Location, lost: list[str] | None) -> tuple[str, HeadLine] | None:
-    """Return the name and the head of the newest file that has a complete one."""
-    for name in sorted(_names(folder), reverse=True):
+    """Return the name and head of the newest file whose head is complete. See `tape_files` for `lost`."""
+    for name in sorted(_list_file_names(folder), reverse=True):
         with (folder / name).open("rb") as file:
             line = file.readline(LINE_BYTES_MAX)
         if not line.endswith(b"\n"):
@@ -161,7 +161,7 @@ def _newest_head(folder: Location, lost: list[str] | None) -> tuple[str, HeadLin
     return None
 
 
-def _names(folder: Location) -> list[str]:
+def _list_file_names(folder: Location) -> list[str]:
     try:
         return [path.name for path in folder.iterdir() if FILE_NAME.fullmatch(path.name)]
     except FileNotFoundError:
@@ -190,12 +190,12 @@ class TapeReader:
 
     @property
     def is_at_newest(self) -> bool:
-        """Whether it is reading the newest file."""
+        """Whether the reader has reached the newest file."""
         return not self._files or self._name == self._files[-1].name
 
     @property
     def next_file_index(self) -> int:
-        """Index of the file after the one that it is reading."""
+        """Index of the file that follows the current file."""
         return len([file for file in self._files if file.name <= self._name])
 
     def entries(self, stop: int | None = None) -> Iterator[TapeEntry]:
@@ -210,7 +210,8 @@ class TapeReader:
             yield from self._read(file)
 
     def _refresh_files(self) -> None:
-        newest_name = max(_names(self._folder), default=None)
+        """Reload the list of files if a new file has appeared. Before the first line, also choose the starting file."""
+        newest_name = max(_list_file_names(self._folder), default=None)
         if self._files and self._files[-1].name == newest_name:
             return
         files = tape_files(self._folder)
@@ -242,7 +243,7 @@ def read_lines(path: Location, start_bytes: int = 0, size_bytes: int = STILL_GRO
     offset = start_bytes
     with path.open("rb") as file:
         file.seek(start_bytes)
-        while size_bytes < 0 or offset < size_bytes:
+        while size_bytes == STILL_GROWING or offset < size_bytes:
             line = file.readline(LINE_BYTES_MAX)
             if not line.endswith(b"\n"):
                 return
@@ -267,7 +268,9 @@ def read_tape_skipping_damage(
 ) -> Iterator[TapeEntry]:
     """Yield all complete lines of a run in progress, from the file at index `first` to below `stop`.
 
-    If an older file is damaged, its rest is skipped and `warn` is called: the newest file begins with the run's state.
+    If an older file is damaged, `warn` is called and the rest of that file is skipped. The run can still continue,
+    because the newest file's head repeats the run's state.
+
     Raises RunError if the newest file is damaged.
     """
     reader = TapeReader(folder, first=first)
@@ -282,7 +285,7 @@ def read_tape_skipping_damage(
 
 def newest_file(folder: Location) -> Location | None:
     """Return the file that is being written, or None without one."""
-    name = max(_names(folder), default=None)
+    name = max(_list_file_names(folder), default=None)
     return None if name is None else folder / name
 
 
@@ -296,7 +299,7 @@ def lock_of(folder: Location) -> Path | None:
 
 
 def _last_activity_s(folder: Location) -> float:
-    """Return the Unix time of the newest line or heartbeat, or else that of the run's creation."""
+    """Return the Unix time of the newest line or heartbeat. Without a tape, the run's creation counts as a line."""
     run = folder.parent
     last_written = newest_file(folder)
     term = newest_term(run)
@@ -314,7 +317,7 @@ def is_written(folder: Location) -> bool:
     lock = lock_of(folder)
     if lock is not None and is_locked(lock):
         return True
-    # On a network file system, the locks of other machines may be invisible, but their writes are not.
+    # Check for recent writes too, because a network file system may hide the locks of other machines.
     is_recent = time.time() - _last_activity_s(folder) < QUIET_S
     return is_recent and not is_closed(folder)
 
@@ -352,8 +355,8 @@ class Past(NamedTuple):
     lines: int = 0
     last_ns: int = 0
     """Time of the last line."""
-    damage: str = ""
-    """Reason why later lines cannot be read."""
+    damage: str | None = None
+    """Reason why later lines cannot be read; None if the tape is intact."""
 
 
 def load_past(folder: Location, steps_max: int, *, until_damage: bool = False) -> Past:
@@ -385,7 +388,7 @@ def load_past(folder: Location, steps_max: int, *, until_damage: bool = False) -
             raise
         lost.append(error.damage)
     valid_files = (*earlier, TapeFile(newest.name, valid_bytes))
-    return Past(snapshot, valid_files, lines, last_ns, damage="; ".join(lost))
+    return Past(snapshot, valid_files, lines, last_ns, damage="; ".join(lost) if lost else None)
 
 
 class Tape:
@@ -423,7 +426,7 @@ class Tape:
         self._file_bytes_max = file_bytes_max
         local_folder(folder).mkdir(exist_ok=True)
         sync_directory(folder.parent)
-        if _names(folder) and not past.files:
+        if _list_file_names(folder) and not past.files:
             raise RunError(f"{folder} holds the tape of a run that has begun; choose another directory")
         self._lock = threading.Lock()
         """Guards the current file and its lines. It is never held during a sync, so `append` does not wait for one."""
@@ -443,7 +446,7 @@ class Tape:
         self._snapshot = past.snapshot
         """State up to the last synced line."""
         self._unsynced: list[tuple[bytes, Record]] = []
-        """The lines after that one, each encoded and as a record."""
+        """Lines that are written but not yet synced, as (encoded line, record)."""
         self._begin_file()
 
     @property
@@ -506,7 +509,8 @@ class Tape:
 
     def _create_in_bucket(self, path: BucketPath, data: bytes) -> int:
         """Upload the start of a new file, replace the local buffer, and return the buffer's descriptor."""
-        # Even a failed upload may have created the new file. Readers would then ignore further lines in the old one.
+        # Stop using the old file now. Even a failed upload may create the new file, and readers would then ignore
+        # further lines in the old file.
         self._needs_new_file = True
         segments = Segments(path)
         segments.write(0, data)
@@ -531,7 +535,7 @@ class Tape:
                 write_all(self._fd, line)
             except OSError:
                 os.ftruncate(self._fd, self._written_bytes)
-                # Readers use the file's modification time as the age of its newest line.
+                # Restore the modification time, because readers take it for the time of the newest line.
                 os.utime(self._fd, ns=(before.st_atime_ns, before.st_mtime_ns))
                 raise
             self._next_i += 1

@@ -87,7 +87,7 @@ class CommittedFragment:
     """The commits of a fragment up to this line."""
 
     versions: tuple[FragmentVersion, ...]
-    """The newest version and those that lead to it, oldest first."""
+    """The recent versions, without undone ones, oldest first."""
     merged: tuple[MergedWork, ...] = ()
     """The newest merged contribution of each open session."""
 
@@ -145,7 +145,7 @@ class KnownSession:
     outcomes: tuple[OutcomeLine, ...]
     """Newest contribution that was not merged, for each fragment that has one."""
     passes: float = 0.0
-    """Its passes over the data, from the newest report."""
+    """The session's passes over the data, from the newest report."""
     clock: int = 0
     """The session's position on the run's clock, in steps."""
 
@@ -177,7 +177,7 @@ class FleetLine:
     lead: str = ""
     """The learner whose batch size defines the run's; empty at first."""
     batch_tokens: float = 0.0
-    """Mean tokens per step of the lead. The setting of this name overrides it."""
+    """Mean tokens per step of the `lead` learner. The setting `batch_tokens` overrides this value."""
     data: str = ""
     """The kind of data: shared, private, or weighted (private, with data weights); empty at first."""
     excluded: tuple[str, ...] = ()
@@ -205,13 +205,13 @@ class TrafficLine:
     stretch: int = 1
     """Multiplier for the interval."""
     bits_reason: str = ""
-    """The link that limits `bits`; empty while that has its initial value."""
+    """The link that limits `bits`; empty while `bits` has its initial value."""
     stretch_reason: str = ""
-    """The link that makes `stretch` necessary; empty while that has its initial value."""
+    """The link that makes `stretch` necessary; empty while `stretch` has its initial value."""
     lr_factor: float = 1.0
     """Factor on the learning rate of all learners."""
     full_fleet: tuple[int, float] = (0, 1.0)
-    """The largest number of learners that have shared the data at one time, and the newest `lr_factor` with them."""
+    """The peak number of learners that shared the data, and the newest `lr_factor` at that number of learners."""
     batch_ratio: float = 0.0
     """The batch ratio by which the recipe is translated; 0 until it is known, or without `recipe_batch_tokens`."""
     band_rows: int = FIRST_ROWS
@@ -237,7 +237,7 @@ class RunState:
     unsettled: tuple[int, ...] = ()
     """Slots that began and have no result yet."""
     settled: tuple[int, ...] = ()
-    """Newest settled slot of each fragment."""
+    """For each fragment, the newest slot that has its result (a SlotLine)."""
     sessions: tuple[KnownSession, ...] = ()
     seen: tuple[SeenNorms, ...] = ()
     """Norm history per fragment."""
@@ -374,7 +374,7 @@ class RecoveredLine:
     continues: FragmentVersion
     """The fragment's newest version from now on."""
     source: Version
-    """The version whose values it has."""
+    """The version whose values were restored."""
     learner: str = ""
     """The learner that uploaded the values; empty if they come from a checkpoint."""
     undone_merges: int = 0
@@ -402,7 +402,7 @@ class ReopenedLine:
     checkpoints: tuple[Checkpoint, ...]
     """All checkpoints, with their new kinds."""
 
-    # The remaining fields replace those of the same names in RunState.
+    # The remaining fields overwrite the RunState fields of the same names.
     progress: float
     epochs: float
     ended_tokens: float
@@ -527,9 +527,9 @@ class MergedContribution:
     data_weight: float = 0.0
     """Weight of the learner's private data; 0 if the data is shared."""
     upload_ns: int = 0
-    """Time from the request for its bytes to their arrival."""
+    """Time from the request for the contribution's bytes to their arrival."""
     wire_bytes: int = 0
-    """Its size as it was uploaded."""
+    """Size of the contribution as it was uploaded."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -554,7 +554,7 @@ class SlotLine:
     held_ns: int = 0
     """Time for which a contribution waited for free memory in the syncer."""
     exact: bool = False
-    """Whether the update is in fp32, as the last one is."""
+    """Whether the update is in fp32, as in the run's final round."""
     usual_norm: float = 0.0
     """Median of norm / sqrt(steps) over recent contributions; 0 until there are enough of them."""
     scale: float = 1.0
@@ -570,7 +570,7 @@ class SlotLine:
     wire_bytes: int = 0
     """Size of the update for a learner that holds the version before."""
     backlog_weight: float = 0.0
-    """With work from an outage, the sum of weights at which `scale` would be 1; otherwise 0."""
+    """The sum of weights at which `scale` would be 1. It is 0 unless the merge has work from an outage."""
     band_rows: int = 0
     """Largest width of the bands that were orthogonalized."""
     adopted: SessionId | None = None
@@ -591,14 +591,17 @@ class OutcomeLine:
 
 @dataclass(frozen=True, slots=True)
 class SimilarityLine:
-    """A learner's work of about one round was compared with that of the other sites."""
+    """A learner's work of about one round was compared with the other sites' work."""
 
     now_ns: int
     session: SessionId
     similarity: float
-    """Mean cosine between its deltas and those of the other sites."""
+    """Mean cosine between this learner's deltas and the other sites' deltas."""
     expected: float | None = None
-    """Mean cosine of the other sites with each other, reduced if its tokens differ; None without two of them."""
+    """Mean cosine of the other sites with each other; None with fewer than two other sites.
+
+    It is reduced if this learner's token count differs from theirs.
+    """
     length: float = 1.0
     """Norm of its deltas divided by the norm expected from the other sites."""
     fault: str = ""
@@ -760,7 +763,7 @@ class NoticeLine:
 
 @dataclass(frozen=True, slots=True)
 class ProblemsLine:
-    """The run's lasting problems have changed. This list holds until the next such line, or the next syncer."""
+    """The run's lasting problems have changed. The list is valid until the next ProblemsLine or syncer start."""
 
     now_ns: int
     problems: tuple[Problem, ...]

@@ -141,6 +141,7 @@ class _Sessions:
         session.computed = max(session.computed, Computed(line.steps, line.tokens, line.loss_sum))
 
     def _on_quorum(self, line: QuorumLine) -> None:
+        """Cap the clocks of ready sessions at the run's clock, and reset the clocks of all other sessions."""
         for session in self._sessions.values():
             if session.state == MemberState.READY:
                 session.clock = min(session.clock, line.steps)
@@ -159,6 +160,7 @@ class _Sessions:
             session.outcomes[line.id.fragment] = line
 
     def _on_recovery(self, line: RecoveredLine) -> None:
+        """Stop counting undone contributions as merged, if their learners still have the work."""
         for outcome in line.returned:
             session = self._get_or_add(outcome.id.session)
             session.merged[line.fragment] -= outcome.c_tokens
@@ -189,7 +191,7 @@ class _RecentNorms:
                 norms.append(step_norm(merged.norm, merged.c_steps, self._steps_max))
 
 
-class _Course:
+class _Timeline:
     """How far the run has come: its phase, its slots and its progress. `RunState` describes these attributes."""
 
     def __init__(self, stored: RunState) -> None:
@@ -267,7 +269,7 @@ class RunSnapshot:
         self._reset(INITIAL)
 
     def _reset(self, state: RunState) -> None:
-        self._course = _Course(state)
+        self._timeline = _Timeline(state)
         self._sessions = _Sessions(state.sessions)
         self._norms = _RecentNorms(state.seen, self._steps_max)
         self._data = DataLedger(state.data)
@@ -281,8 +283,8 @@ class RunSnapshot:
         """Process the next record of the tape."""
         self.committed.feed(record)
         self._data.feed(record)
-        self._sessions.feed(record, self._course.steps)
-        self._course.feed(record)
+        self._sessions.feed(record, self._timeline.steps)
+        self._timeline.feed(record)
         match record:
             case HeadLine():
                 self._reset(INITIAL if record.standing is None else record.standing)
@@ -305,23 +307,23 @@ class RunSnapshot:
     def run_state(self) -> RunState:
         """Return the whole state. Its tuples with one entry per fragment are empty before version 0."""
         fragments = range(len(self.committed.model()))
-        course = self._course
+        timeline = self._timeline
         return RunState(
-            phase=course.phase,
-            reached=course.reached,
-            last=course.last,
-            unsettled=tuple(sorted(course.unsettled)),
-            settled=tuple(course.settled.get(fragment, 0) for fragment in fragments),
+            phase=timeline.phase,
+            reached=timeline.reached,
+            last=timeline.last,
+            unsettled=tuple(sorted(timeline.unsettled)),
+            settled=tuple(timeline.settled.get(fragment, 0) for fragment in fragments),
             sessions=self._sessions.stored(fragments),
             seen=self._norms.stored(fragments),
             changes=tuple(sorted(self._changes.items())),
             data=self._data.state(),
             fleet=self._fleet,
-            progress=course.progress,
-            ended_tokens=course.ended_tokens,
+            progress=timeline.progress,
+            ended_tokens=timeline.ended_tokens,
             traffic=self._traffic,
-            epochs=course.epochs,
-            steps=course.steps,
+            epochs=timeline.epochs,
+            steps=timeline.steps,
             rollbacks=self._rollbacks,
             adoption=self._adoption,
         )

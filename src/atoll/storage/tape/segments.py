@@ -8,7 +8,7 @@ import threading
 from atoll.common.bucket import BucketPath
 
 JOINED = 128
-"""Number of segments that are replaced by one."""
+"""Number of small segments that are joined into one object."""
 
 
 class Segments:
@@ -19,13 +19,13 @@ class Segments:
         self._objects: list[BucketPath] = []
         """The segments that are not joined yet."""
         self._data = bytearray()
-        """The bytes of those segments."""
+        """The bytes of the segments in `_objects`."""
         self._start = 0
         """The offset of `_data` in the file."""
         self._joining: threading.Thread | None = None
 
     def write(self, start: int, data: bytes) -> None:
-        """Store the bytes that follow those of the last successful call. Raises OSError."""
+        """Append `data` at offset `start`, which must be where the last successful write ended. Raises OSError."""
         segment = self._path.write_segment(start, data)
         self._objects.append(segment)
         self._data += data
@@ -40,6 +40,7 @@ class Segments:
             self._joining.join()
 
     def _join_in_background(self) -> None:
+        """Start a thread that uploads the small segments as one object, and then deletes them."""
         start = self._start
         data = bytes(self._data)
         objects = self._objects

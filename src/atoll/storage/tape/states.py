@@ -9,10 +9,15 @@ class MemberState(StrEnum):
     """The states of a session, as the syncer sees it."""
 
     JOINING = "joining"
+    """The learner has not sent its first report yet."""
     READY = "ready"
+    """The learner is training, and counts toward the quorum."""
     IDLE = "idle"
+    """The learner is connected, but has not stepped recently."""
     EXCLUDED = "excluded"
+    """The learner is training, but its work is not merged."""
     AWAY = "away"
+    """The connection is closed or silent. The session may still return."""
     ENDED = "ended"
 
 
@@ -22,8 +27,11 @@ class Phase(StrEnum):
     WAITING = "waiting"
     RUNNING = "running"
     DRAINING = "draining"
+    """The last regular slot has closed, and the remaining merges are finishing."""
     FINAL = "final"
+    """The final round is being merged."""
     FINISHED = "finished"
+    """The model is final, and the syncer waits for the learners to leave."""
     OVER = "over"
 
 
