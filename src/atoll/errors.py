@@ -60,7 +60,7 @@ class RunOverError(JoinError, SystemExit):
 
 
 class SyncerLostError(AtollError):
-    """Raised by `step` after `offline_timeout_s` without a syncer, or when its own steps reach the end of the run.
+    """Raised by `step` after `offline_timeout_s` without a syncer, or if the learner finishes the run offline.
 
     The model, with this learner's unmerged work, was saved to the file that the message names.
     """
@@ -135,6 +135,7 @@ def literal(value: Any) -> str:
     if isinstance(value, bool):
         return "true" if value else "false"
     if isinstance(value, str):
+        # TOML strings are like JSON strings, except that the DEL character must be escaped too.
         return json.dumps(value, ensure_ascii=False).replace("\x7f", "\\u007f")
     return repr(value)
 
@@ -170,7 +171,8 @@ def check_assertions() -> None:
 def is_installed(package: str) -> bool:
     """Return whether an optional package is installed, without importing it."""
     spec = find_spec(package)
-    return spec is not None and spec.origin is not None  # a folder of that name is found too, but has no origin
+    # `find_spec` also finds a plain folder with the package's name, but a folder has no origin.
+    return spec is not None and spec.origin is not None
 
 
 def require(package: str, purpose: str) -> None:

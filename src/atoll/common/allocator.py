@@ -16,7 +16,9 @@ M_MMAP_THRESHOLD = -3
 M_ARENA_MAX = -8
 
 MESSAGE_BYTES_MAX = 4 * 2**20
+"""Allocations below this size come from the heap, instead of a new memory mapping."""
 KEPT_BYTES_MAX = 16 * 2**20
+"""Free memory that the heap keeps for reuse, instead of returning it to the kernel."""
 
 
 def tune_allocator() -> None:

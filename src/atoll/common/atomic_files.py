@@ -33,7 +33,7 @@ LARGE_BYTES = 16 * 1024 * 1024
 """`write_large` syncs after each chunk of this size."""
 TEMPORARY_NAME = re.compile(r"\..+\.[0-9a-f]{8}\.aside")
 TEMPORARY_AGE_S = 600.0
-"""Age at which a temporary file is assumed to have lost its writer."""
+"""Age at which a temporary file is assumed to be left over from a killed process."""
 UNSUPPORTED_ERRORS = frozenset(
     {errno.EINVAL, errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOSYS, errno.ENOLCK, errno.EBADF, errno.ENODEV, errno.ENOTTY}
 )
@@ -156,13 +156,13 @@ def create_exclusively(path: Location, data: Data) -> bool:
         return path.create(bytes(data))
     with _temporary_file(path, data, sync=True) as temporary_path:
         try:
-            os.link(temporary_path, path)
+            os.link(temporary_path, path)  # Unlike a rename, a link fails if `path` exists.
         except FileExistsError:
             return False
         except OSError as error:
             if error.errno not in NO_LINK_ERRORS:
                 raise
-            if not _write_new(path, data):
+            if not _create_without_link(path, data):
                 return False
     sync_directory(path.parent)
     return True
@@ -182,7 +182,8 @@ def write_large(path: Location, chunks: Iterable[Data]) -> None:
             if len(chunk) >= LARGE_BYTES:
                 os.fdatasync(file.fileno())
         os.fdatasync(file.fileno())
-        if hasattr(os, "posix_fadvise"):  # macOS lacks this call
+        # Drop the file from the page cache. macOS lacks this call.
+        if hasattr(os, "posix_fadvise"):
             os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
     sync_directory(path.parent)
 
@@ -217,7 +218,7 @@ def link_or_copy(source: Location, to: Location) -> None:
             os.fsync(file.fileno())
 
 
-def _write_new(path: Path, data: Data) -> bool:
+def _create_without_link(path: Path, data: Data) -> bool:
     """Create a file unless it exists, without using a hard link. Readers may see an incomplete file."""
     try:
         fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o644)

@@ -31,7 +31,7 @@ CREDENTIALS = {
     "gs": "GOOGLE_APPLICATION_CREDENTIALS",
     "az": "AZURE_STORAGE_ACCOUNT_NAME and AZURE_STORAGE_ACCOUNT_KEY",
 }
-"""The variables that each kind of bucket reads, unless the machine has a role of its own."""
+"""Environment variables with the credentials for each kind of bucket. A machine with a cloud role needs none."""
 ENDPOINT_VARIABLES = {
     "s3": ("AWS_ENDPOINT", "AWS_ENDPOINT_URL", "AWS_ENDPOINT_URL_S3"),
     "az": ("AZURE_STORAGE_ENDPOINT", "AZURITE_BLOB_STORAGE_URL"),
@@ -151,7 +151,11 @@ class BucketPath:
             raise OSError(errno.EAGAIN, _describe_failure(error), str(self)) from None
 
     def _query(self, read: Callable[[Any], Any], retries: int = REFUSED_RETRIES) -> Any:
-        """Return `read(store)`. Retries after a 403: obstore never does, and a single one must not end a standby."""
+        """Call `read` with the bucket's client, and return the result.
+
+        Retries if access is denied (HTTP 403). obstore never retries that error, and a single denied request must not
+        end a standby syncer.
+        """
         try:
             with self._client() as store:
                 return read(store)
@@ -248,7 +252,7 @@ class BucketPath:
             except FileNotFoundError:
                 if not isinstance(error, FileExistsError):
                     raise error from None
-            # S3 also answers 409 while another write of this object is in progress, which may yet fail.
+            # Retry: S3 also reports a conflict (409) during another write of this object, which may yet fail.
             if not attempts:
                 raise OSError(errno.EAGAIN, "the store returned a conflict", str(self)) from None
             return self.create(data, attempts - 1)
@@ -332,7 +336,8 @@ class _Reader(io.RawIOBase):
         first = self._pieces[0]
         is_small_object = first.key == self._path.key and 0 < first.stop < PIECE_BYTES
         if self._offset == 0 and is_small_object:
-            # The object may have been replaced since its size was read. A single request sees only one version.
+            # Read the whole object in one request, ignoring its known size. The object may have been replaced since
+            # that size was read, and several requests could mix two versions.
             data = self._path._read(_Span(first, 0, PIECE_BYTES))
             self._pieces = [first._replace(stop=len(data))]
             return data
@@ -359,7 +364,10 @@ class _Reader(io.RawIOBase):
         return spans
 
     def _recheck_gap(self) -> None:
-        """List the segments again, and raise OSError if the gap remains. A listing during a join can miss one."""
+        """List the segments again, and raise OSError if no segment covers the current offset.
+
+        A listing can miss a segment while the writer joins segments.
+        """
         self._pieces = self._path._pieces()
         if not any(piece.start <= self._offset < piece.stop for piece in self._pieces):
             raise OSError(errno.EIO, f"its bytes from {self._offset} on are missing", str(self._path))

@@ -35,7 +35,11 @@ class ByteIntervals:
             self._set(start, stop, is_present=False)
 
     def _set(self, start: int, stop: int, *, is_present: bool) -> None:
-        """Mark a range as present or absent. An end needs a border only if the byte outside has the other state."""
+        """Mark a range as present or absent.
+
+        All borders within the range are removed. `start` and `stop` become borders only where the range differs from
+        the neighboring byte. For example, adding 5 to 20 turns the borders [0, 10] into [0, 20].
+        """
         first = bisect_left(self._borders, start)
         last = bisect_right(self._borders, stop)
         is_present_before = first % 2 == 1

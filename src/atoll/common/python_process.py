@@ -55,7 +55,7 @@ def group_signals() -> set[int]:
 
 @contextlib.contextmanager
 def held_signals() -> Iterator[None]:
-    """Block the group's signals. A child that starts in this block inherits that, until it calls `ignore_signals`."""
+    """Block the `group_signals`. A child started meanwhile keeps them blocked until it calls `ignore_signals`."""
     before = signal.pthread_sigmask(signal.SIG_BLOCK, group_signals())
     try:
         yield
@@ -66,7 +66,7 @@ def held_signals() -> Iterator[None]:
 def ignore_signals() -> None:
     """Ignore group signals in a child process; its parent decides whether to stop."""
     for number in group_signals():
-        # The C library reserves some real-time signals.
+        # Skip the real-time signals that the C library reserves.
         with contextlib.suppress(OSError, ValueError):
             signal.signal(number, signal.SIG_IGN)
     signal.pthread_sigmask(signal.SIG_UNBLOCK, group_signals())
@@ -88,7 +88,10 @@ def cpu_ns() -> int:
 
 
 def mark_as_uploader() -> None:
-    """Let this agent outlive its learner to finish uploading. launcher/keeper.py spares processes with this name."""
+    """Let this agent outlive its learner, so that it can finish uploading.
+
+    Renames the process to atoll-upload, a name that launcher/keeper.py does not kill.
+    """
     with contextlib.suppress(OSError):
         Path("/proc/self/comm").write_text("atoll-upload")
-        os.setsid()  # torchrun kills a worker's whole process group
+        os.setsid()  # Leave the worker's process group, which torchrun kills as a whole.

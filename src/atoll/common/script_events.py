@@ -18,7 +18,7 @@ import msgspec
 EVENTS_FILE = "ATOLL_EVENTS_FILE"
 """Environment variable with the path of the file."""
 NOT_ON_THE_TAPE = {"is_local": True}
-"""Pass this as `extra` of a logged warning that the syncer cannot repeat, so that the launcher always shows it."""
+"""Log a warning with `extra=NOT_ON_THE_TAPE` if the syncer does not record it. The launcher then always shows it."""
 
 
 class Ending(Enum):
@@ -83,7 +83,7 @@ class TrainsAlone(ScriptEvent, frozen=True):
 
 
 class StageDone(ScriptEvent, frozen=True):
-    """The command has completed a training that comes before the one of `--stage`."""
+    """The script has completed a call of train() or fit() before the call that `--stage` selects to join the run."""
 
     stage: int
 
@@ -130,7 +130,7 @@ class StartRecord:
             case WorkMerged():
                 self.was_merged = True
             case Ended():
-                # The first rank's error is the cause of the later ones.
+                # Keep the first error, because it causes the other ranks' errors. Only a voluntary end is replaced.
                 if self.ending is None or self.ending.is_voluntary:
                     self.ended = event
             case TrainsAlone():
@@ -236,7 +236,10 @@ def report_line(text: str, *, is_local: bool = False) -> None:
 
 
 def report_warning(record: logging.LogRecord) -> bool:
-    """Pass a warning on to the launcher. As a log filter, this leaves the user's handlers alone."""
+    """Forward a logged warning to the launcher.
+
+    This is a log filter, so that the user's log handlers stay unchanged. It returns True to keep every record.
+    """
     if record.levelno >= logging.WARNING:
         report_line(record.getMessage(), is_local=getattr(record, "is_local", False))
     return True

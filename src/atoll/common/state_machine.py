@@ -38,7 +38,7 @@ class Table(Generic[StateT, CauseT]):
 
 
 YOUNG = 8
-"""Number of values below which an average is not trusted."""
+"""An average of fewer values than this is too young to be trusted."""
 STEADY_FACTOR = 4
 """`add_steady` caps a value at this multiple of the average."""
 

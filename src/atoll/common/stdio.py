@@ -93,9 +93,10 @@ def open_standard_descriptors() -> None:
 
 
 def make_streams_safe(*, is_long_running: bool) -> None:
-    """Make stdout and stderr safe. Call it once when a process starts.
+    """Keep stdout and stderr from failing on closed descriptors or unencodable text. Call it once at startup.
 
-    A long-running process continues even if its output fails. Any other process is ended by a closed pipe, as usual.
+    A long-running process also drops output that it cannot write. Any other process is ended by a closed pipe, as
+    usual.
     """
     open_standard_descriptors()
     sys.stdout = _safe_stream(sys.stdout, 1, is_long_running=is_long_running)
@@ -110,6 +111,7 @@ def silence(stream: TextIO) -> None:
 
 
 def _safe_stream(stream: TextIO | None, fd: int, *, is_long_running: bool) -> TextIO:
+    """Return a stream for `fd` that escapes unencodable text and, in a long-running process, drops failed writes."""
     encoding = getattr(stream, "encoding", None) or "utf-8"
     if is_long_running or stream is None:
         buffer = io.BufferedWriter(LossyOutput(fd))

@@ -77,6 +77,7 @@ def interval_s(name: str, text: str, *, least_s: float = 1.0) -> float:
 
 
 def _explain_wrong_unit(number: str, unit: str, kind: str) -> str:
+    """Return advice for a missing, ambiguous or misspelled unit."""
     if not unit:
         return f"a unit is missing; write it like {EXAMPLES[kind]!r}"
     prefix = unit.removesuffix(AMBIGUOUS)
@@ -111,6 +112,7 @@ def _number_and_prefix(value: float) -> tuple[str, str]:
 
 
 def _format_time(value_s: float) -> str:
+    """Format a time in the largest unit that fits. Units above seconds must fit twice: 90 s, but 2.5 min."""
     for unit, smallest_count in (("years", 2.0), ("days", 2.0), ("h", 2.0), ("min", 2.0), ("s", 1.0)):
         unit_s = UNITS["time"][unit]
         if value_s >= smallest_count * unit_s:

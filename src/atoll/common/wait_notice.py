@@ -13,7 +13,10 @@ class WaitNotice:
         self._cause: object = None
 
     def show(self, text: str, cause: object = None) -> None:
-        """Print the text if its cause is new. Give `cause` if the text varies; by default, the text is the cause."""
+        """Pass `text` to `warn`, unless the previous call had the same cause.
+
+        By default, the text itself identifies the cause. Pass `cause` if the text changes during one wait.
+        """
         cause = cause or text
         if cause != self._cause:
             self._cause = cause
