@@ -18,7 +18,7 @@ _, heldout = read_text(args.data)
 starts = torch.linspace(0, len(heldout) - LENGTH - 1, 512).long()  # every model gets the same windows
 losses = []
 with torch.no_grad():
-    for some in starts.split(32):
-        inputs, targets = windows(heldout, some, LENGTH)
+    for batch_starts in starts.split(32):
+        inputs, targets = windows(heldout, batch_starts, LENGTH)
         losses.append(F.cross_entropy(model(inputs).flatten(0, 1), targets.flatten()))
 print(f"{torch.stack(losses).mean():.4f}")

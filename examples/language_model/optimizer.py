@@ -27,7 +27,7 @@ class MuonAdamW(torch.optim.AdamW):
         for group in self.param_groups:
             if group["muon"]:
                 self._muon_step(group)
-        # AdamW steps all the groups that it sees, so it is shown only its own.
+        # AdamW updates every group in `param_groups`, so hide the Muon groups during its step.
         groups = self.param_groups
         self.param_groups = [group for group in groups if not group["muon"]]
         super().step()
@@ -52,7 +52,9 @@ def orthogonalize(matrix: Tensor) -> Tensor:
     x = x / (x.norm() + 1e-7)
     for _ in range(5):
         square = x @ x.T
-        x = torch.addmm(x, torch.addmm(square, square, square, beta=-4.7750, alpha=2.0315), x, beta=3.4445)
+        # x = a * x + (b * square + c * square @ square) @ x, with Muon's coefficients a, b and c.
+        polynomial = torch.addmm(square, square, square, beta=-4.7750, alpha=2.0315)
+        x = torch.addmm(x, polynomial, x, beta=3.4445)
     return (x.T if tall else x).to(matrix.dtype)
 
 

@@ -9,12 +9,12 @@ from types import SimpleNamespace
 from unittest.mock import MagicMock
 
 import torch
-import torch._inductor.compile_fx  # Once the stand-ins are installed, it would believe that Triton exists.
+import torch._inductor.compile_fx  # Import this before StandIns is installed, or it would detect the fake Triton.
 import torch.nn.attention.varlen
 import torch.utils.flop_counter
 from torch.distributed import fsdp, pipelining
 
-IS_PINNED = torch.__version__ < "2.16"
+IS_OLDER_TORCH = torch.__version__ < "2.16"
 
 
 class StandIns:
@@ -32,14 +32,14 @@ class StandIns:
         pass
 
 
-def without(function, *names):
-    """Return a function that drops arguments which only a newer PyTorch has."""
+def drop_arguments(function, *names):
+    """Wrap `function` so that it ignores these keyword arguments, which only a newer PyTorch accepts."""
 
     @functools.wraps(function, updated=())
-    def older(*args, **kwargs):
+    def wrapper(*args, **kwargs):
         return function(*args, **{name: value for name, value in kwargs.items() if name not in names})
 
-    return older
+    return wrapper
 
 
 def causal_attention(self, q, k, v, **_):
@@ -49,7 +49,7 @@ def causal_attention(self, q, k, v, **_):
 
 
 def all_to_all(outputs, inputs, group):
-    """Gloo exchanges parts of unequal sizes only as one tensor."""
+    """Emulate all_to_all with one concatenated tensor, because Gloo cannot exchange a list of unequal parts."""
     output_sizes = [len(part) for part in outputs]
     input_sizes = [len(part) for part in inputs]
     whole = torch.cat(outputs)
@@ -62,11 +62,12 @@ def data_axes(context):
 
 
 def patch():
+    """Replace the parts of PyTorch and torchtitan that need a GPU. A second call does nothing."""
     if any(type(finder).__name__ == "StandIns" for finder in sys.meta_path):  # a recipe may call this too
         return
     os.environ["TORCHDYNAMO_DISABLE"] = "1"
     sys.meta_path.append(StandIns())
-    if IS_PINNED:
+    if IS_OLDER_TORCH:
         pipelining.analyze_pipeline_activation_liveness = object
         pipelining.PipelineStageInfo = object
         torch.distributed.set_timeout = torch.distributed.distributed_c10d._set_pg_timeout
@@ -82,9 +83,10 @@ def patch():
     from torchtitan.models.common.attention import VarlenInnerAttention
 
     VarlenInnerAttention.forward = functools.wraps(VarlenInnerAttention.forward)(causal_attention)
-    fsdp.FSDPModule.set_gradient_divide_factor = lambda *_: None  # gloo lacks this sum, and Adam ignores the scale
-    if IS_PINNED:
-        sharding.MixedPrecisionPolicy = without(fsdp.MixedPrecisionPolicy, "param_dtype_override_fn")
+    # Skip the scaling of gradients: Gloo has no scaled sum, and Adam ignores the scale anyway.
+    fsdp.FSDPModule.set_gradient_divide_factor = lambda *_: None
+    if IS_OLDER_TORCH:
+        sharding.MixedPrecisionPolicy = drop_arguments(fsdp.MixedPrecisionPolicy, "param_dtype_override_fn")
         sharding.resolve_fsdp_mesh = lambda context, **_: (context.get_mesh(data_axes(context)), None)
 
 

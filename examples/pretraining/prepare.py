@@ -13,6 +13,7 @@ VOCABULARY = 2048
 
 
 def paragraphs(texts):
+    """Return the distinct paragraphs of medium length, shuffled in the same way on every machine."""
     candidates = {paragraph for text in texts for paragraph in text.split("\n\n")}
     found = sorted(paragraph for paragraph in candidates if 100 <= len(paragraph) <= 1000)
     random.Random(0).shuffle(found)
