@@ -44,10 +44,10 @@ class SimTapeStore:
         return self._held is not None
 
     def write(self, record: Record, *, sync: bool) -> None:
-        """Append a line. One with `sync` is stored at once if possible, and otherwise blocks later messages."""
+        """Append a line. With `sync`, the syncer's later messages wait until the line is stored."""
         self._disk.append("tape", record)
         if sync and (self._disk.full or self.is_blocked):
-            self.when_stored(lambda: None)
+            self.when_stored(lambda: None)  # Later messages queue up behind this empty callback.
         elif sync:
             self._disk.sync_now("tape")
 

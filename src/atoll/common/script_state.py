@@ -6,8 +6,8 @@ import os
 from pathlib import Path
 
 ATTACH = "ATOLL_ATTACH"
-"""Environment variable with `--stage`: which call of train() or fit() joins the run, counted from 1. If it is empty,
-Atoll does not attach to Trainers. `atoll.join` removes it."""
+"""Environment variable with the number of the train() or fit() call that joins the run; usually 1. If it is empty,
+Atoll does not attach to Trainers. `atoll.join` removes it, so that no other Trainer joins a second time."""
 
 # These environment variables carry --private-data, --data-weight and --gpu-buffer-limit.
 PRIVATE_DATA = "ATOLL_PRIVATE_DATA"

@@ -271,9 +271,10 @@ class AtollCallback(*_callback_classes()):  # type: ignore[misc]
 
     def on_train_batch_end(self, trainer: Any, module: Any, outputs: Any, batch: Any, index: int) -> None:
         """Report the batch. End the Trainer's epoch when the run's epoch ends, and stop when the run is over."""
-        is_epoch_after_run = self._early_stage is None and self._epochs_after_run > 0 and not self._is_running
-        if self._early_stage is not None or is_epoch_after_run:
+        if self._early_stage is not None:
             return
+        if self._epochs_after_run > 0 and not self._is_running:
+            return  # This is the extra epoch of stochastic weight averaging, which follows the run.
         loss = outputs.get("loss") if isinstance(outputs, Mapping) else outputs
         if loss is not None:
             loss = loss * trainer.accumulate_grad_batches  # Lightning has divided the loss by this.

@@ -345,11 +345,11 @@ def attach(trainer: Any) -> None:
     callback = AtollCallback()
     callback._is_attached = True
 
-    def parts() -> list[Any]:
+    def script_objects() -> list[Any]:
         return [trainer, *(other for other in trainer.callback_handler.callbacks if other is not callback)]
 
     def train(inner: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        if not should_attach(parts()):
+        if not should_attach(script_objects()):
             return inner(*args, **kwargs)
         stage = early_stage()
         if stage is not None:
@@ -359,7 +359,8 @@ def attach(trainer: Any) -> None:
         if callback._trainer is None:
             _check_version()
             trainer.add_callback(callback)
-            # It must come before the script's callbacks, which may copy the model when training begins.
+            # Move it right behind the Trainer's own flow callback, which is first. It must come before the script's
+            # callbacks, which may copy the model when training begins.
             callbacks = trainer.callback_handler.callbacks
             callbacks.insert(1, callbacks.pop())
             callback._take_over(trainer)
@@ -373,7 +374,7 @@ def attach(trainer: Any) -> None:
         record_training_done()
         return result
 
-    if is_wanted() and not any(map(calls_join, parts())):
+    if is_wanted() and not any(map(calls_join, script_objects())):
         # The folder changes now, because a subclass's constructor may write to it. An early stage keeps the script's
         # folder, where the next stage will look for its result.
         if trainer.train_dataset is not None and early_stage() is None:

@@ -45,7 +45,8 @@ from atoll.storage.tape.records import Checkpoint, CheckpointKind
 
 POLL_S = 1.0
 COPIED_BYTES_MAX = 10**9
-"""A checkpoint in a bucket is copied before its evaluation only up to this size. Larger ones are rarely replaced."""
+"""A checkpoint is copied before its evaluation, because the syncer may delete it meanwhile. In a bucket, that is done
+only up to this size. Larger checkpoints are saved rarely, so they usually last long enough."""
 
 
 def evaluate_run(run: StoredRun | RemoteRun, evaluator: Evaluator) -> None:
@@ -249,6 +250,7 @@ class RemoteEvaluation:
             self._evaluator.warn("to evaluate the final model, give `atoll eval` the run's directory or bucket")
 
     def next_request(self) -> ModelRequest:
+        """Send the results so far, and then ask for the next model that was not evaluated yet."""
         self._send_results()
         is_first = self._last_versions is None
         if not is_first:

@@ -16,7 +16,7 @@ class Orphans:
     def __init__(self, started_pids: Callable[[], set[int]]) -> None:
         self._started_pids = started_pids
         self._foreign_pids = frozenset(keeper.descendants(os.getpid()))
-        """Children from before. A shell that has started other jobs may have become this process by `exec`."""
+        """Processes that existed before the launcher, and must be spared. `job & exec atoll run` makes such a child."""
 
     def kill(self) -> None:
         """Kill the processes that a killed keeper has left behind, except for agents that still upload."""

@@ -24,7 +24,7 @@ FIRST_ROWS = 128
 BAND_VALUES_MAX = 2**24
 """Longer bands are cut, so that one embedding does not keep all other cores waiting."""
 SHARE_ENOUGH = 1 / 4
-"""The syncer warns if bands cover less than this share of the shorter side. That is 1,024 rows of 4,096."""
+"""The syncer warns if a band has less than this share of its matrix's rows, such as fewer than 1,024 of 4,096."""
 
 # Measured costs of orthogonalization. Only their ratios matter. A band [rows, length] takes
 #     rows * length * (PASS_NS + PRODUCT_NS * rows) + DECOMPOSITION_NS * rows^3
@@ -64,9 +64,9 @@ def matrices_of(tensor: TensorSpec) -> Matrices | None:
     """Return the matrices of a tensor or of a slice of it; None if it is not orthogonalized.
 
     A tensor with more than two axes may be a convolution, a set of attention heads, or a stack of layers or experts,
-    and its shape does not say which. So this function ignores the declared `stack_axes`, and reshapes the other axes to
-    the matrices with the longest shorter side. For example, a convolution [64, 32, 3, 3] is one matrix of 64 x 288, and
-    experts [8, 512, 2048] are eight matrices of 512 x 2048.
+    and its shape does not say which. The declared `stack_axes` always stack matrices. The other axes are grouped so
+    that the matrices have the highest possible rank. For example, a convolution [64, 32, 3, 3] is one matrix of
+    64 x 288, and experts [8, 512, 2048] are eight matrices of 512 x 2048.
     """
     whole = tensor.whole
     axes = _matrix_axes(whole)
@@ -76,8 +76,13 @@ def matrices_of(tensor: TensorSpec) -> Matrices | None:
     def split(shape: tuple[int, ...], row_axis: int, column_axis: int) -> Matrices:
         """Use one axis for the rows. The columns extend from `column_axis` to the next stack axis, or to the end."""
         columns_end = min((axis for axis in whole.stack_axes if axis > column_axis), default=len(shape))
-        borders = (0, row_axis, row_axis + 1, column_axis, columns_end, len(shape))
-        return Matrices(*(prod(shape[low:high]) for low, high in pairwise(borders)))
+        return Matrices(
+            outer=prod(shape[:row_axis]),
+            rows=shape[row_axis],
+            between=prod(shape[row_axis + 1 : column_axis]),
+            columns=prod(shape[column_axis:columns_end]),
+            inner=prod(shape[columns_end:]),
+        )
 
     # The whole tensor chooses the axes, so that all its slices agree.
     row_axis, column_axis = max(pairwise(axes), key=lambda pair: _short_side(split(whole.shape, *pair)))

@@ -64,9 +64,10 @@ class Weighted(NamedTuple):
 def weigh(present: Sequence[Work], absent: Sequence[Absent], batch_tokens: float) -> Weighted:
     """Return the default weights and scale. `batch_tokens` is the run's batch, or 0 while it is unknown.
 
-    Learners that take turns each bring the steps of several rounds, and their sum would overshoot. So the merged delta
-    is scaled by this merge's share of the fleet's *influence*. Weak and rarely merged learners have little influence,
-    so their absence does not shorten the step of the others.
+    Suppose that two equal learners are merged alternately. Each delta then holds two rounds of steps, so applying
+    both in full would move the model twice as far as averaging them. So each merge is scaled by the share of the fleet
+    that it includes, here one half. That share is measured in *influence*, of which weak and rarely merged learners
+    have little. Their absence therefore barely shortens the step of the others.
     """
     has_private_data = bool(present[0].data_weight)
     works = [*present, *(learner.last for learner in absent)]
@@ -86,7 +87,7 @@ def weigh(present: Sequence[Work], absent: Sequence[Absent], batch_tokens: float
 
 
 def freshness(rounds: float) -> float:
-    """Down-weight old work by (6 / rounds)^2. This factor falls faster than the length of a delta can grow."""
+    """Down-weight old work by (6 / rounds)^2. Its norm grows at most linearly, so its effect fades with its age."""
     ratio = min(1.0, FRESH_ROUNDS / rounds)
     return ratio * ratio
 

@@ -49,7 +49,7 @@ MEASURING_ROUND_TRIPS = 6
 CONNECTION_BYTES = 256 * KIB
 """Bytes per round trip that one connection sustains. A new connection carries far more, until it loses packets."""
 THIN_BYTES = 8 * KIB
-"""Bytes per round trip that even a lossy connection carries. Below this, more connections cannot help."""
+"""Bytes per round trip that even a lossy connection carries. If each carries less, the link itself is full."""
 FORGETTING = 0.98
 """Factor applied to the highest measured number of bytes per round trip after each measurement."""
 GROWTH = 4
@@ -123,7 +123,7 @@ class Window:
         if latency_ns <= target_ns:
             self.size_bytes += min(max(0, change_bytes), 2 * flight.size_bytes)
         elif may_shrink:
-            # Each piece contributes its share, so that the window closes half of the gap per round trip.
+            # Over the answers of one round trip, the window moves halfway to `ideal_bytes`.
             self.size_bytes += min(0, change_bytes) * flight.size_bytes / delivered_bytes / 2
         self.size_bytes = min(max(self.size_bytes, WINDOW_MIN_BYTES), WINDOW_MAX_BYTES)
 
@@ -275,6 +275,7 @@ class Flow:
         """Recent rate, or 0 while unknown.
 
         While cores are scarce, most transfers are delayed. The quickest one is then the best estimate of the link.
+        If even that may have been delayed, the rate does not fall below the last reliable measurement.
         """
         mean = self._recent_bytes / self._recent_ns * SECOND_NS if self._recent_bytes else 0.0
         if not self.is_starved:
@@ -303,8 +304,9 @@ class Flow:
         is_large = size_bytes >= TINY_BYTES
         if is_large:
             self._large_transfers += 1
-        is_comparable = is_large and self._large_transfers >= TRANSFERS_MIN
-        self._is_doubtful = now_ns - begun_ns < CORE_WAIT_NS and not is_comparable
+        # A short transfer may have measured only a wait for a core. But of several, one has probably not waited.
+        is_one_of_several = is_large and self._large_transfers >= TRANSFERS_MIN
+        self._is_doubtful = now_ns - begun_ns < CORE_WAIT_NS and not is_one_of_several
         if not self._is_doubtful:
             self._trusted_bytes_per_s = self.bytes_per_s
 

@@ -266,7 +266,7 @@ class RunConfig(Method):
     downloads_max: int = INBOXES
     """Updates that a learner may download or hold at once. The syncer allows more if fragments are small."""
     band_rows: int = BAND_ROWS[-1]
-    """Limit on the width of the bands that are orthogonalized. A slow syncer chooses narrower ones."""
+    """Most rows of a matrix that are orthogonalized together (method/bands.py). A slow syncer chooses fewer."""
     update_ratio_gate: int = 1
     """Switch (0 or 1) to orthogonalize a band less if it barely moves its weights. That suits fine-tuning."""
     spectral_power: float = 1.0
@@ -298,7 +298,8 @@ class RunConfig(Method):
     liveness_timeout_ns: int = 5 * SECOND_NS
     """Time without a message after which a learner counts as away."""
     start_wait_ns: int = 30 * SECOND_NS
-    """Longest wait for the other learners once the first is ready; four times as long if all are connected."""
+    """Longest wait for the other learners once the first is ready. If all have connected, and some are still loading the
+    model, the run waits four times as long."""
     hang_timeout_ns: int = 0
     """How long the start and the end of the run wait for a live process that shows no progress."""
 

@@ -61,6 +61,12 @@ def _load() -> ctypes.CDLL | str:
     return library
 
 
+def _compiled() -> ctypes.CDLL | None:
+    """Return the compiled kernels, or None if numpy has to stand in."""
+    found = _load()
+    return None if isinstance(found, str) else found
+
+
 def load_problem() -> str | None:
     """Return why the C extension failed to load, or None if it is loaded."""
     found = _load()
@@ -101,8 +107,8 @@ def _check_allocation(result: int) -> int:
 
 def squares(payload: Payload) -> np.ndarray:
     """Return the fp64 sum of squares of each block of 65,536 values. A NaN or infinity shows in its sum."""
-    library = _load()
-    if isinstance(library, str):
+    library = _compiled()
+    if library is None:
         return kernels_numpy.squares(payload)
     sums = np.empty(blocks(len(payload)), dtype=np.float64)
     _check_allocation(library.atoll_squares(address(payload), _is_fp32(payload), len(payload), address(sums)))
@@ -110,11 +116,11 @@ def squares(payload: Payload) -> np.ndarray:
 
 
 def directions(sent: Sequence[Payload], coefficients: Sequence[float]) -> np.ndarray:
-    """Return the fp64 sum of squares of each block of the weighted sum of contributions, sum_l c_l * -sent_l."""
+    """Return `squares` of the contributions' weighted sum, without storing that sum. The merge needs its norm."""
     if tuple(coefficients) == (1.0,):  # A single contribution needs no sum.
         return squares(sent[0])
-    library = _load()
-    if isinstance(library, str):
+    library = _compiled()
+    if library is None:
         return kernels_numpy.directions(sent, coefficients)
     size = len(sent[0])
     sums = np.empty(blocks(size), dtype=np.float64)
@@ -128,10 +134,10 @@ def directions(sent: Sequence[Payload], coefficients: Sequence[float]) -> np.nda
 
 def delta(sent: Sequence[Payload], coefficients: Sequence[float], scale: float, out: np.ndarray) -> None:
     """Write the merged delta, scale * sum_l c_l * -sent_l, to `out` in fp32. Without coefficients, it is zero."""
-    library = _load()
+    library = _compiled()
     if not coefficients:
         out[:] = 0.0
-    elif isinstance(library, str):
+    elif library is None:
         out[:] = kernels_numpy.delta(sent, coefficients, scale)
     else:
         factors = np.array(coefficients, dtype=np.float64)
@@ -142,8 +148,8 @@ def delta(sent: Sequence[Payload], coefficients: Sequence[float], scale: float, 
 
 def outer(merged: np.ndarray, state: kernels_numpy.OuterStepArrays) -> kernels_numpy.OuterStepResult:
     """Take the outer step with a merged delta (fp32), and write the results and the encoded update to `state`."""
-    library = _load()
-    if isinstance(library, str):
+    library = _compiled()
+    if library is None:
         return kernels_numpy.outer(merged, state)
     products = np.empty(4, dtype=np.float64)
     is_not_finite = library.atoll_outer(
@@ -163,9 +169,9 @@ def outer(merged: np.ndarray, state: kernels_numpy.OuterStepArrays) -> kernels_n
 
 
 def sketch(payload: Payload) -> np.ndarray:
-    """Return a random projection (sketches.py) of at most RANGE_VALUES values, as fp32 [SKETCH_VALUES]."""
-    library = _load()
-    if isinstance(library, str):
+    """Return a random projection (sketches.py) as fp32 [SKETCH_VALUES]. The payload may be one range at most."""
+    library = _compiled()
+    if library is None:
         return kernels_numpy.sketch(payload)
     sums = np.zeros(kernels_numpy.SKETCH_VALUES, dtype=np.float32)
     signs = kernels_numpy.SIGNS
@@ -176,8 +182,8 @@ def sketch(payload: Payload) -> np.ndarray:
 
 def capture(theta: np.ndarray, anchor: Payload, sent: Payload) -> None:
     """Write a contribution, the fp32 weights `theta` minus `anchor`, to `sent` in its payload format."""
-    library = _load()
-    if isinstance(library, str):
+    library = _compiled()
+    if library is None:
         sent[:] = kernels_numpy.to_payload(theta - kernels_numpy.to_fp32(anchor), sent.dtype)
     else:
         library.atoll_capture(address(theta), address(anchor), _is_fp32(sent), len(theta), address(sent))
@@ -191,8 +197,8 @@ def rebase(theta: np.ndarray, anchor: Payload, update: Payload, sent: Payload | 
 
     `sent` is the learner's contribution if the update contains it, and None otherwise.
     """
-    library = _load()
-    if isinstance(library, str):
+    library = _compiled()
+    if library is None:
         unmerged = theta - kernels_numpy.to_fp32(anchor)
         if sent is not None:
             unmerged = unmerged - kernels_numpy.to_fp32(sent)
@@ -210,8 +216,8 @@ def quantize(values: Payload, base: Payload | None, spacing: float) -> tuple[np.
 
     `spacing` is in units of the block's root mean square. A block with a value that is too large gets the scale NaN.
     """
-    library = _load()
-    if isinstance(library, str):
+    library = _compiled()
+    if library is None:
         return kernels_numpy.quantize(values, base, spacing)
     levels = np.zeros(len(values), dtype=np.int8)
     scales = np.empty(blocks(len(values)), dtype=np.float32)
@@ -225,8 +231,8 @@ def quantize(values: Payload, base: Payload | None, spacing: float) -> tuple[np.
 def dequantize(levels: np.ndarray, scales: np.ndarray, base: Payload | None, values: Payload) -> None:
     """Write base + levels * scales to `values` in bf16."""
     assert (len(levels), len(scales)) == (len(values), blocks(len(values)))
-    library = _load()
-    if isinstance(library, str):
+    library = _compiled()
+    if library is None:
         values[:] = kernels_numpy.dequantize(levels, scales, base)
     else:
         base_address = None if base is None else address(base)
@@ -239,9 +245,9 @@ def pack(levels: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
     Each level becomes a two-bit symbol: 0, -1, 1 or "other". For each "other", the overflow has a byte with its value.
     Packing helps the Huffman code that follows, which spends at least one bit on every byte.
     """
-    library = _load()
+    library = _compiled()
     levels = np.concatenate((levels, np.zeros(-len(levels) % 4, dtype=np.int8)))
-    if isinstance(library, str):
+    if library is None:
         return kernels_numpy.pack(levels)
     symbols = np.empty(len(levels) // 4, dtype=np.uint8)
     overflow = np.empty(len(levels), dtype=np.uint8)
@@ -251,8 +257,8 @@ def pack(levels: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
 
 def unpack(symbols: np.ndarray, overflow: np.ndarray, size: int) -> np.ndarray | None:
     """Invert `pack`, and return int8 [size]; None if the length of `overflow` does not match the symbols."""
-    library = _load()
-    if isinstance(library, str):
+    library = _compiled()
+    if library is None:
         return kernels_numpy.unpack(symbols, overflow, size)
     levels = np.empty(4 * len(symbols), dtype=np.int8)
     padded = np.zeros(4 * len(symbols), dtype=np.uint8)  # Damaged symbols may refer to more overflow than exists.

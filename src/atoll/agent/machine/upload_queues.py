@@ -313,6 +313,7 @@ class UploadQueues:
         was_reported = key in queue.unanswered  # by `on_sent`
         queue.on_ended(event, now_ns)
 
+        # Report to the learner, unless the attempt has failed without moving a byte.
         is_dropped = key in self._progress and self._progress[key].is_dropped
         has_news = event.moved_bytes or is_dropped or event.result in (UploadResult.OK, UploadResult.HELD)
         if has_news and not was_reported:
@@ -322,6 +323,7 @@ class UploadQueues:
         if event.result is UploadResult.OK and event.seq != WEIGHTS_SEQ:
             self._confirmed[event.fragment] = event.seq
         elif self._confirmed.get(event.fragment) == event.seq:
+            # An earlier attempt, or another shard, has confirmed this contribution. But this shard lacks its part.
             del self._confirmed[event.fragment]
 
     def _report_progress(self, event: UploadSent | UploadEnded, now_ns: int, *, is_part_done: bool) -> None:

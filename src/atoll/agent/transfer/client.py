@@ -1,4 +1,4 @@
-"""The agent's side: starts transfer processes, and calls their links."""
+"""Starts an agent's transfer processes, and sends them the uploads and downloads to carry out."""
 
 from __future__ import annotations
 

@@ -81,7 +81,7 @@ class TokenFiles(IndexedSource):
 def _load_sample(dataset: Any, index: int) -> Any:
     """Return one sample. Raises DataError if the data set is damaged.
 
-    Skipping the leased file would not help, because each such file has documents from all over the data set.
+    Skipping the leased stretch would not help. Megatron shuffles the documents, so the damage is spread over many.
     """
     try:
         return dataset[index]

@@ -140,8 +140,9 @@ class SharedRows:
         epoch, offset = divmod(last_position, self.dataset_rows)
         if self._unleased_offset is None:
             self._unleased_offset = (offset + self.dataset_rows // 2) % self.dataset_rows
-        # This count doubles with each call while a loader fills its queue.
-        count = max(self._pace.rows_per_step, self._stop - self.received)
+        # Append as many rows as the loader has prefetched, so that a long queue fills in a few calls.
+        prefetched_rows = self._stop - self.received
+        count = max(self._pace.rows_per_step, prefetched_rows)
         start = self._unleased_offset
         stop = min(start + count, self.dataset_rows)
         epoch_start = epoch * self.dataset_rows

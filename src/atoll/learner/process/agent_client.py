@@ -230,10 +230,10 @@ class AgentClient:
     # ------------------------------------------------------------ the end
 
     def wait_for_end(self, timeout_s: float) -> None:
-        """Wait until the agent has sent its last message, or goes on alone on a borrowed machine."""
+        """Wait until the agent has exited, or has sent its last message, which sets `self.cost`."""
         self._closing = True
         deadline = time.monotonic() + timeout_s
-        with contextlib.suppress(ValueError, OSError):
+        with contextlib.suppress(ValueError, OSError):  # The pipe may be closed already.
             while self.pipe is not None and self.cost is None and time.monotonic() < deadline:
                 self.wait(deadline - time.monotonic())
 

@@ -86,7 +86,10 @@ def _backlog_growth(view: RunView, session: SessionView, rows: list[SlotRow]) ->
     slots_before_first_merge = 1 + slots_per_step
 
     def backlog_at(slot: int) -> float:
-        """Return for how many slots each fragment has been waiting, summed over fragments."""
+        """Return for how many slots each fragment has been waiting, summed over fragments.
+
+        With three fragments and a first merge after one slot, this grows as 0, 3, 5, 6, and then stays at 6.
+        """
         slots_online = max(0, slot - session.ready_since_slot)
         slots_of_first_round = min(max(0.0, slots_online - slots_before_first_merge), view.fragments)
         computed = (min(slots_online, slots_before_first_merge) + slots_of_first_round) * view.fragments

@@ -54,7 +54,7 @@ class _Session:
 
     state: str = MemberState.JOINING
     reason: Reason = NO_REASON
-    adopted: bool = False
+    has_model: bool = False
     reported_steps: int = 0
     passes: float = 0.0
     computed: Computed = NOTHING
@@ -69,7 +69,7 @@ class _Session:
         return cls(
             state=stored.state,
             reason=stored.reason,
-            adopted=stored.adopted,
+            has_model=stored.adopted,
             reported_steps=stored.reported_steps,
             passes=stored.passes,
             computed=stored.computed,
@@ -83,7 +83,7 @@ class _Session:
             session=session,
             state=self.state,
             reason=self.reason,
-            adopted=self.adopted,
+            adopted=self.has_model,
             reported_steps=self.reported_steps,
             computed=self.computed,
             merged=tuple(self.merged.get(fragment, 0) for fragment in fragments),
@@ -130,12 +130,12 @@ class _Sessions:
         session.state = line.state
         session.reason = line.reason
         if line.state == MemberState.READY:
-            session.adopted = True
+            session.has_model = True
 
     def _on_report(self, line: ReportLine) -> None:
         session = self._get_or_add(line.session)
         session.reported_steps = line.steps
-        session.adopted = True
+        session.has_model = True
         session.clock = line.clock
         session.passes = line.passes
         session.computed = max(session.computed, Computed(line.steps, line.tokens, line.loss_sum))

@@ -273,7 +273,9 @@ class BulkService:
         self.learners_ns = now_ns
         if now_ns - self._progress_ns.get(session, 0) >= PROGRESS_NS:
             if session not in self._progress_ns and len(self._progress_ns) >= SESSIONS_MAX:
-                self._progress_ns.pop(next(iter(self._progress_ns)))  # Ended sessions can reappear here by downloading.
+                # Keep the table bounded. A session that downloads after its end would otherwise stay in it forever.
+                oldest = next(iter(self._progress_ns))
+                del self._progress_ns[oldest]
             self._progress_ns[session] = now_ns
             self._on_progress(session)
 

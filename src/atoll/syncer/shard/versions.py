@@ -35,7 +35,7 @@ class Update:
     """The differences that led to it, oldest first. They are not kept over a restart."""
 
     def tensors(self, *, full: bool = False) -> Tensors:
-        """Return what a checkpoint stores if it has nothing but the published values."""
+        """Return the tensors for a checkpoint. An update has no momentum, so `full` makes no difference."""
         return Tensors(update=np.frombuffer(self.data, dtype=np.uint8))
 
     def chain_with(self, code: memoryview) -> tuple[Difference, ...]:

@@ -30,16 +30,16 @@ def settings_of(model: nn.Module) -> dict[str, object]:
     return dict(setting for name, value in found.values() for setting in _flatten(name, value))
 
 
-def _flatten(path: str, value: Any, *, is_meaningful: bool = False) -> Iterator[tuple[str, object]]:
-    """Yield the meaningful settings in `value`. Everything below a meaningful name is meaningful too."""
+def _flatten(path: str, value: Any, *, must_agree: bool = False) -> Iterator[tuple[str, object]]:
+    """Yield the settings in `value` on which sites must agree. If a name matches, so does everything below it."""
     name = path.rpartition(".")[2]
     if hasattr(value, "to_dict"):
         value = value.to_dict()
-    is_meaningful = is_meaningful or MEANINGFUL.search(name) is not None
+    must_agree = must_agree or MEANINGFUL.search(name) is not None
     if name in ("id2label", "alpha_pattern") and isinstance(value, Mapping):  # Their keys matter too.
         yield path, sorted((str(key), entry) for key, entry in value.items())
-    elif isinstance(value, Mapping) and name != "quantization_config":
+    elif isinstance(value, Mapping) and name != "quantization_config":  # Sites may quantize differently.
         for key, entry in value.items():
-            yield from _flatten(f"{path}.{key}", entry, is_meaningful=is_meaningful)
-    elif is_meaningful and isinstance(value, str | float | int | list | tuple | None):
+            yield from _flatten(f"{path}.{key}", entry, must_agree=must_agree)
+    elif must_agree and isinstance(value, str | float | int | list | tuple | None):
         yield path, list(value) if isinstance(value, tuple) else value

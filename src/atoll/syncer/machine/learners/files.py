@@ -49,7 +49,7 @@ class FileLeases:
         self._ctx = ctx
         self._roster = roster
         self._reported: set[tuple[int, int]] = set()
-        """Lists of files that were seen before and need no notice, as (source number, sum of file names)."""
+        """Lists of files that were seen before and need no notice, as (source number, sum of the names' hashes)."""
         self._watch = FileWatch(ctx, roster)
 
     def handle_request(self, member: Member, message: FilesRequest) -> str | None:

@@ -397,7 +397,7 @@ class Finish:
             self._ctx.send(member.stream, Finished(self._fragments.versions()))
 
     def extend_for_transfer(self) -> None:
-        """Extend the finish to a liveness timeout from now, because bulk bytes moved.
+        """Postpone the deadline for the run's end while a transfer makes progress, to one liveness timeout from now.
 
         The average upload time alone is a poor limit if downloads or round trips dominate, or if no upload has
         completed yet.

@@ -222,8 +222,10 @@ class RunProgress:
         """Return the tokens that online learners have trained, and that have yet to be merged."""
         timed = [member for member in self._roster.ready() if member.tokens_per_ns]
         lags_ns = [member.unmerged_ns for member in timed]
+        # Work that has waited for many rounds may never be merged, so it must not use up the budget.
+        usual_max_ns = UNMERGED_ROUNDS * self._config.interval * step_ns
         # The smallest lag always counts in full. Otherwise a run whose uploads are all late would never end.
-        lag_max_ns = max(UNMERGED_ROUNDS * self._config.interval * step_ns, min(lags_ns, default=0.0))
+        lag_max_ns = max(usual_max_ns, min(lags_ns, default=0.0))
         speeds = map(self._roster.throughput, timed)
         return sum(speed * min(lag_ns, lag_max_ns) for speed, lag_ns in zip(speeds, lags_ns, strict=True))
 

@@ -117,7 +117,7 @@ class MergePlan:
     backlog_weight: float
     """Weight at which inputs from an outage would get a full outer step; 0 if the slot has no such inputs."""
     adopted: SessionId | None
-    """The learner whose model the run takes over after a long outage."""
+    """After a long outage, the run continues with this learner's model instead of an average."""
 
 
 @dataclass(slots=True)
