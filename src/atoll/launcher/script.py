@@ -183,7 +183,7 @@ class Script:
         return None
 
     def unjoined_warning(self) -> str | None:
-        """Return a warning if the script is overdue to join. Call this only for a running script that has not joined."""
+        """Return a warning if the script is overdue to join. Call it only for a running script that has not joined."""
         now_s = time.monotonic()
         if self.record.advice is not None:
             if self._advised_at_s is None:

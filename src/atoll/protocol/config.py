@@ -298,8 +298,8 @@ class RunConfig(Method):
     liveness_timeout_ns: int = 5 * SECOND_NS
     """Time without a message after which a learner counts as away."""
     start_wait_ns: int = 30 * SECOND_NS
-    """Longest wait for the other learners once the first is ready. If all have connected, and some are still loading the
-    model, the run waits four times as long."""
+    """Longest wait for the other learners once the first is ready. If all have connected, and some are still loading
+    the model, the run waits four times as long."""
     hang_timeout_ns: int = 0
     """How long the start and the end of the run wait for a live process that shows no progress."""
 
