@@ -19,6 +19,8 @@ from atoll.errors import ConfigError
         ("1.3B", "count", 1.3e9),
         (24, "count", 24),
         ("1_000k", "count", 1e6),
+        ("1,500.5 MB", "size", 1500.5e6),
+        ("4,194,304", "count", 4194304),
         ("1e9", "count", 1e9),
         ("80 GB", "size", 80e9),
         ("1 GiB", "size", 2**30),
@@ -47,6 +49,9 @@ def test_what_is_understood(written: object, kind: str, value: float) -> None:
         (True, "count", "must be text like"),
         ([1], "count", "must be text like"),
         ("1e400", "count", "is too large"),
+        ("1,5B", "count", "write a decimal fraction with a point"),
+        ("0,500 h", "time", "write a decimal fraction with a point"),
+        ("2,25 GB", "size", "write a decimal fraction with a point"),
         ("", "count", "must be a number"),
     ],
 )

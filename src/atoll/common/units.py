@@ -33,6 +33,7 @@ AMBIGUOUS = "Bps"
 """A unit that people use for both bits and bytes, and that is therefore refused."""
 NUMBER = re.compile(r"\s*([+-]?[0-9][0-9_,]*(?:\.[0-9]*)?(?:[eE][+-]?[0-9]+)?|[+-]?\.[0-9]+)\s*(.*?)\s*")
 """Splits a text such as "1,500.5 MB" into its number and its unit."""
+THOUSANDS = re.compile(r"[+-]?[1-9][0-9]{0,2}(,[0-9]{3})+(\.[0-9]*)?")
 
 
 def quantity(value: Any, kind: str, name: str, *, zero: bool = False) -> float:
@@ -54,6 +55,10 @@ def quantity(value: Any, kind: str, name: str, *, zero: bool = False) -> float:
     if match is None:
         raise ConfigError(f"{name}={shown(value)} must be a number with a unit, like {EXAMPLES[kind]!r}")
     digits, unit = match.groups()
+    if "," in digits and not THOUSANDS.fullmatch(digits):
+        raise ConfigError(
+            f"{name}={shown(value)} has a misplaced comma; write a decimal fraction with a point, as in 1.5"
+        )
     number = float(digits.replace("_", "").replace(",", ""))
     if unit in UNITS[kind]:
         result = number * UNITS[kind][unit]
