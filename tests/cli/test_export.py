@@ -221,3 +221,10 @@ def test_export__before_the_first_learner__does_not_flood_the_syncer(tmp_path: P
     monkeypatch.setattr(export, "open_feed", lambda source, scratch: feed)
     assert main(["export", "host:1", "--to", str(tmp_path / "to"), "--every", "1h"]) == 0
     assert sum(sleeps_s) == 2 * following.RETRY_S
+
+
+def test_export__every__waits_for_a_store_that_fails_just_as_the_run_ends(tmp_path: Path, monkeypatch) -> None:
+    answers = [BlockingIOError(errno.EAGAIN, "the store is down"), Reading(RunActivity.OVER, None)]
+    feed = Mock(activity=RunActivity.OVER, next_model=Mock(side_effect=answers))
+    monkeypatch.setattr(export, "open_feed", lambda source, scratch: feed)
+    assert main(["export", "run", "--to", str(tmp_path / "to"), "--every", "1h"]) == 0

@@ -221,6 +221,7 @@ class Exporter:
         """The run that the feed has served so far."""
         self._due_s = 0.0
         self._is_syncer_gone = False
+        self._is_last_model = False
 
     def next_request(self) -> ModelRequest:
         remove_temporary_files(self._folder.path)
@@ -230,6 +231,7 @@ class Exporter:
 
     def consume(self, reading: Reading) -> bool:
         self._on_answer()
+        self._is_last_model = reading.activity is not RunActivity.RUNNING
         newest_before = self._folder.newest
         if reading.read is not None:
             reading.read(self._folder.save)
@@ -299,7 +301,7 @@ class Exporter:
                 f"the model cannot be written to {self._folder.path}: {error.strerror or error}; free some disk space"
             )
             fatal_text = f"{warning}, or give another --to"
-        if self._every_s is None or self._feed.activity is not RunActivity.RUNNING:
+        if self._every_s is None or self._is_last_model:
             raise RunError(fatal_text) from error
         warn(f"{warning}; trying again in {self._every_s:g} s")
         self._wait_s = self._every_s
