@@ -1,9 +1,12 @@
 """Checks that updates of a scanned model need no second copy of it. A script, like jax_checks.py."""
 
+from unittest import mock
+
 import jax
 import numpy as np
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
+from atoll.learner.jax import api
 from atoll.learner.jax.backend import JaxBackend
 from atoll.tensors.layout import make_layout
 
@@ -37,8 +40,18 @@ def check_tied_leaves() -> None:
     assert all(np.array_equal(leaf, VALUES) for leaf in backend.release())
 
 
+def check_join() -> None:
+    """The argument of `join` reaches the backend."""
+    array = jax.numpy.ones(VALUES.shape) * 2
+    addresses = addresses_of(array)
+    with mock.patch.object(api, "_start", lambda backend, _: write_all(backend)), mock.patch.object(api, "Learner"):
+        _, [updated] = api.join([array], donate=True)
+    assert addresses_of(updated) == addresses
+
+
 if __name__ == "__main__":
     check_in_place(None)
     for axes in ((), ("x",), (None, "x")):
         check_in_place(NamedSharding(Mesh(jax.devices(), "x"), PartitionSpec(*axes)))
     check_tied_leaves()
+    check_join()

@@ -69,7 +69,9 @@ def test_trainer(start, tmp_path: Path, case: str) -> None:
     assert syncer.wait() == 0
 
 
-ON_GPU = "import torch._dynamo, transformers.trainer; from tests.support.devices import stand_in; stand_in.install('gpu')"
+ON_GPU = (
+    "import torch._dynamo, transformers.trainer; from tests.support.devices import stand_in; stand_in.install('gpu')"
+)
 NO_TRAINER = "import atoll.errors; atoll.errors.is_installed = lambda name: name == 'torch'"
 BROKEN = "from atoll.learner import model_fragments as m; m.kernels.capture = lambda theta, anchor, sent: sent.fill(0)"
 
