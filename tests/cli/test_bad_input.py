@@ -95,6 +95,7 @@ def test_syncer__a_port_in_use_is_named(here, capsys):
 
 def test_syncer__options_that_exclude_each_other(here, capsys):
     assert "--expected-learners=0" in refused(capsys, "syncer", "--run", "run", "--expected-learners", "0")
+    assert "--expected-learners=5000" in refused(capsys, "syncer", "--run", "run", "--expected-learners", "5k")
     assert "Missing option '--run'" in refused(capsys, "syncer")
     assert "--run s3://" in refused(capsys, "backup", "run")
 

@@ -17,7 +17,7 @@ from atoll.launcher.handles.stored_run import StoredRun
 class Pause:
     """Pause a run, like Ctrl-C in its terminal. Other sites keep training.
 
-    The syncer saves the model and exits. The command that started the run continues it.
+    The syncer saves the model and exits. To continue, add --run RUN to the command that started the run.
     """
 
     run: Location = argument("Directory or bucket of the run.")
@@ -28,8 +28,9 @@ def main(options: Pause) -> int:
     """Return 0 once the run is paused."""
     run = StoredRun(options.run)
     run.check_not_over()
+    how_to_continue = f"the command that started it continues it, with --run {options.run}"
     if not run.is_active():
-        raise RunError(f"the run in {options.run} is not running; the command that started it continues it")
+        raise RunError(f"the run in {options.run} is not running; {how_to_continue}")
     pause_run(run, warn)
-    print(f"the run in {options.run} is paused; the command that started it continues it, with --run {options.run}")
+    print(f"the run in {options.run} is paused; {how_to_continue}")
     return 0

@@ -34,6 +34,8 @@ class Setting:
     def parse(self, text: str) -> Value:
         """Convert the text behind the equals sign. Raises ConfigError."""
         spelling = spelling_of(self.name)
+        if "=" in text:
+            raise ConfigError(f"{spelling}={text!r:.60} looks like several settings; give each one separately")
         if self.choices:
             if text not in self.choices:
                 raise ConfigError(f"{spelling}={text!r:.60} is unknown; choose one of {', '.join(self.choices)}")

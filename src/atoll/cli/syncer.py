@@ -27,7 +27,7 @@ from atoll.launcher.preflight import check_port, check_run_dir, where_to_listen
 from atoll.launcher.process_registry import read_listening, register_syncer, report_listening, unregister_syncer
 from atoll.monitor.view.overview import keep_overview
 from atoll.protocol.channel import addresses_in, format_address, is_loopback, parse_address
-from atoll.protocol.config import Length, Method, settings_of
+from atoll.protocol.config import LEARNERS_MAX, Length, Method, check_between, settings_of
 from atoll.protocol.problems import Problem
 from atoll.protocol.ticket import OVER as TICKET_OVER
 from atoll.protocol.ticket import Ticket
@@ -69,8 +69,8 @@ class SyncerCommand(RunOptions, OutputOptions):
 @command(SyncerCommand, usual=HELP_DEFAULTS, renamed=RENAMED_OPTIONS)
 def main(options: SyncerCommand) -> int:
     """Return 0 when the run is over, and 128 plus the signal's number if one paused it."""
-    if options.expected_learners is not None and options.expected_learners < 1:
-        raise ConfigError(f"expected_learners={options.expected_learners} must be at least 1")
+    if options.expected_learners is not None:
+        check_between("expected_learners", options.expected_learners, 1, LEARNERS_MAX)
     run = options.run
     exists = owner_of(run) is not None
     if exists:
