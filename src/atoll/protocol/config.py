@@ -102,7 +102,7 @@ class Length(NamedTuple):
     @property
     def amount(self) -> float:
         """Value of the field that is set, or 0 if there is none."""
-        return sum(self)
+        return max(self)
 
     def in_steps(self, step_tokens: float, step_epochs: float) -> float:
         """Convert this length to steps, given the whole fleet's work in one step. Returns inf if that is 0."""
