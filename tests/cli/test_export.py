@@ -163,7 +163,9 @@ def test_export__every__follows_the_run_keeps_the_newest_and_ends_with_it(run, c
         "saved the model of slot 7 to to/model-00000007.safetensors",
         "the run is over",
     ]
-    assert warned == ["atoll: nothing is merged yet in run: it has no model; try again later; waiting"]
+    assert warned == [
+        "atoll: nothing is merged yet; waiting for the first model (`atoll status` shows what the run waits for)"
+    ]
     assert said.err == ""
 
 
