@@ -3,14 +3,19 @@
 from __future__ import annotations
 
 import struct
+import sys
 
+import numpy as np
 import pytest
 import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from atoll.errors import ConfigError
+from atoll.tensors.codec import decode_fragment, encode_fragment, refill
 from atoll.tensors.hashing import digest_text
+from atoll.tensors.layout import BUFFER, Fragment, TensorSpec
+from atoll.tensors.ranges import RANGE_VALUES
 from tests.support.reference.codec import PAYLOADS, decode, encode, payload_bytes
 
 floats = st.lists(st.floats(width=32, min_value=-(2.0**127), max_value=2.0**127), max_size=40)
@@ -101,3 +106,19 @@ def test_digest_text__depends_on_every_bit():
         seen.add(digest_text(memoryview(flipped)))
     assert len(seen) == 513
     assert all(len(digest) == 32 for digest in seen)
+
+
+@pytest.mark.parametrize("payload", ["bf16", "fp32"])
+def test_refill__subtracts_exactly__without_a_slow_import(payload: str, monkeypatch) -> None:
+    """An agent refills within the eight seconds after SIGTERM. On a busy machine, importing ml_dtypes took them all."""
+    specs = (TensorSpec("weight", (RANGE_VALUES + 3,), "float32"), TensorSpec("mean", (2,), "float32", kind=BUFFER))
+    fragment = Fragment(0, specs)
+    noise = np.random.default_rng(0).standard_normal((2, fragment.size), dtype=np.float32)
+    upload = encode_fragment(noise[0], fragment, payload)
+    spare = encode_fragment(noise[1], fragment, payload)
+    difference = decode_fragment(spare, fragment, payload)
+    difference[:-2] -= decode_fragment(upload, fragment, payload)[:-2]
+    expected = encode_fragment(difference, fragment, payload)
+    monkeypatch.setitem(sys.modules, "ml_dtypes", None)
+    refill(upload, spare, fragment, payload, subtract=True)
+    assert np.array_equal(upload, expected)

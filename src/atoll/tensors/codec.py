@@ -8,7 +8,10 @@ from __future__ import annotations
 
 import numpy as np
 
+from atoll.tensors import kernels
+from atoll.tensors.kernels_numpy import to_fp32
 from atoll.tensors.layout import Fragment
+from atoll.tensors.ranges import RANGE_VALUES
 
 
 def _dtype(payload: str) -> np.dtype:
@@ -54,8 +57,13 @@ def refill(upload: np.ndarray, spare: np.ndarray, fragment: Fragment, payload: s
     if not subtract:
         upload[:] = spare
         return
-    sent, sent_buffers = split_payload(upload, fragment, payload)
-    whole, buffers = split_payload(spare, fragment, payload)
-    with np.errstate(all="ignore"):
-        np.subtract(whole, sent, out=sent)
-    sent_buffers[:] = buffers
+    # This avoids `split_payload`, whose slow import could use up the few seconds that remain after SIGTERM.
+    cut = fragment.parameters.payload_bytes(payload)
+    dtype = np.uint16 if payload == "bf16" else np.float32
+    earlier = upload[:cut].view(dtype)
+    later = spare[:cut].view(dtype)
+    for start in range(0, len(earlier), RANGE_VALUES):
+        span = slice(start, start + RANGE_VALUES)
+        with np.errstate(all="ignore"):
+            kernels.capture(theta=to_fp32(later[span]), anchor=earlier[span].copy(), sent=earlier[span])
+    upload[cut:] = spare[cut:]
