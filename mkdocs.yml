@@ -46,6 +46,7 @@ nav:
       - summary.json: reference/summary-json.md
   - Contribute:
       - Change and test: CONTRIBUTING.md
+      - Find a test: tests/README.md
       - Simulation: internals/simulation.md
       - Report a vulnerability: SECURITY.md
       - Publish a version: internals/releasing.md
