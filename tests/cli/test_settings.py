@@ -87,7 +87,7 @@ def test_numbers__may_have_a_suffix(words: str, value: float) -> None:
         (f"{SYNCER} --set bits", "'bits' must be NAME=VALUE"),
         (f"{SYNCER} --set =2", "'=2' must be NAME=VALUE"),
         (f"{SYNCER} --set bits=", "bits='' must be a whole number"),
-        (f"{SYNCER} --set bits=2,quorum=1", "bits='2,quorum=1' must be a whole number"),
+        (f"{SYNCER} --set bits=2,quorum=1", "bits='2,quorum=1' looks like several settings"),
         (f"{SYNCER} --set interval=1.5", "interval='1.5' must be a whole number"),
         (f"{SYNCER} --set interval=1e999999999", "interval='1e999999999' must be a whole number"),
         (f"{SYNCER} --set interval=nan", "interval='nan' must be a whole number"),
