@@ -42,6 +42,7 @@ from atoll.protocol.messages import (
     UpdateReady,
     Welcome,
 )
+from atoll.protocol.recipe import Recipe
 from atoll.syncer.machine.events import BulkProgress
 from simulator.clock import Timer
 from simulator.environment import Environment
@@ -271,7 +272,16 @@ class SimAgent:
         layout = self._world.layout
         name = self.spec.name
         leaving = self.core.is_leaving
-        return Hello(PROTOCOL_VERSION, "", name, generation, layout.fingerprint, layout.tensors(), resume_only=leaving)
+        return Hello(
+            PROTOCOL_VERSION,
+            "",
+            name,
+            generation,
+            layout.fingerprint,
+            layout.tensors(),
+            resume_only=leaving,
+            recipe=Recipe(declared=self.spec.recipe),
+        )
 
     def receive(self, stream: int, message: SyncerMessage) -> None:
         """Receive a message from the syncer."""

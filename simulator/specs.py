@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from atoll.protocol.declared_recipe import DeclaredRecipe
+
 MS = 1_000_000
 
 S = 1_000 * MS
@@ -23,6 +25,8 @@ class LearnerSpec:
     """Share of steps that take TAIL_FACTOR times as long."""
     tokens: int = 1000
     """Tokens per step."""
+    recipe: DeclaredRecipe | None = None
+    """The recipe that its program declares."""
     uneven: bool = False
     """Whether its batches may not be a fair sample of the data, as with a stream or unshuffled rows."""
     private: bool = False

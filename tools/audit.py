@@ -270,8 +270,8 @@ class Run:
         self.run = self.lines[0]
         self.set = self.lines[0]["settings"]
         must(
-            self.run["kind"] == "runline" and self.heads[-1]["schema"] == 14,
-            "the tape does not begin a run, in schema 14",
+            self.run["kind"] == "runline" and self.heads[-1]["schema"] == 15,
+            "the tape does not begin a run, in schema 15",
         )
         self.P = self.set["fragments"]
         self.s = self.set["interval"] // self.set["fragments"]
@@ -725,7 +725,7 @@ def check_pace(run):
             clock = {k: (c if k in back else min(c, run_steps)) * (k in ready) for k, c in clock.items()}
             stored = {k: min(c, run_steps) * (k in ready) for k, c in stored.items()}
             must(
-                locked or votes >= needed or (conf["epochs"] and progress == 1),
+                locked or votes >= needed or (not conf["steps"] and progress == 1),
                 f"slot {x['slot']} had {votes} of {needed} clocks",
             )
             window = conf["overlap"] * x["step_ns"] - x["quorum_wait_ns"] - x["sync_ns"]

@@ -57,6 +57,11 @@ class Row(NamedTuple):
     translations: tuple[bool, ...] = (True, False)
 
 
+def _any_fleet(title: str, fleet: str, expected: int) -> Row:
+    """Return the row of a fleet that divides the batch among the expected learners, and trains the recipe's tokens."""
+    return Row(f"GPT, {title}", learners=expected, fleet=fleet, settings=f"learners={expected}", translations=(True,))
+
+
 FLEET_ROWS = {str(n): Row(f"GPT, {n} learners", learners=n) for n in (2, 8, 16, 32)}
 AVERAGING: dict[str, Any] = {"learners": 2, "settings": "merge=average", "translations": (False,)}
 OUTAGE: dict[str, Any] = {"recipe": "pretrain-long", "against": "", "translations": (True,)}
@@ -73,6 +78,15 @@ ROWS = FLEET_ROWS | {
         for n in (10, 50, 200)
     },
     "unequal": Row("GPT, 8 unequal learners", fleet="unequal", settings="quorum=1"),
+    "slow": _any_fleet("speeds 4:1:1:1", "slow", 4),
+    "slow-thin": _any_fleet("speeds 4:1:1:1, the slow sites on slow links", "slow-thin", 4),
+    "speeds": _any_fleet("speeds 54:7:3", "speeds", 3),
+    "one-large": _any_fleet("batches 4:1:1:1", "one-large", 4),
+    "sizes": _any_fleet("batches 54:7:3", "sizes", 3),
+    "sizes-late": _any_fleet("batches 54:7:3, the largest site joins at 10%", "sizes-late", 3),
+    "absent": _any_fleet("4 sites expected, 1 comes", "1", 4),
+    "by-day": _any_fleet("4 sites expected, 16 by day", "4-16", 4),
+    "down": _any_fleet("4 sites, no merges for a tenth of the run", "4", 4)._replace(outage_rounds=7),
     "links": Row("GPT, 8 learners on slow links", fleet="8-thin"),
     "bits": Row("GPT, 8 learners, 2 bits", settings="bits=2"),
     "paper": Row("GPT, 8 learners, the paper's rule", settings=PAPER, sweep=PAPER_OUTER, translations=(False,)),
@@ -155,7 +169,7 @@ def _cell(gaps: list[float]) -> str:
 
 def table(options: Options, results: Results) -> Iterator[str]:
     """Yield the lines of the results in Markdown. The baseline's loss is that of the first seed."""
-    yield "| Run | Gap | Without the option | Baseline's loss | Baseline recipes tried |\n" + "|---" * 5 + "|"
+    yield "| Run | Gap | Unchanged optimizer | Baseline's loss | Baseline recipes tried |\n" + "|---" * 5 + "|"
     for row in ROWS.values():
         gaps = {each: _cell(_gaps(row, options, results, translated=each)) for each in row.translations}
         tried = [results.stored[job].loss for job in _tried(row.recipe, results, row.batch) if job in results.stored]

@@ -38,6 +38,10 @@ JITTERY = Machine(jitter=0.1)
 LAGGING = Machine(jitter=0.1, speed=1 / 1.18)
 SITE_A = Machine(site=0)
 SITE_B = Machine(site=1)
+SIZES = tuple(Machine(batch=3 * rows / 64) for rows in (54, 7, 3))
+"""Three sites whose layouts force these rows of a batch of 64, relative to an equal share."""
+LARGEST_JOINS_AT = 300 + 983
+"""The two smaller sites wait for the largest one for 300 steps, and then train a tenth of 1,536 batches."""
 FLEETS: dict[str, tuple[str, tuple[Machine, ...]]] = {
     "1": ("1 machine", (ONE,)),
     "2": ("2 equal", (ONE,) * 2),
@@ -58,6 +62,10 @@ FLEETS: dict[str, tuple[str, tuple[Machine, ...]]] = {
     "strong-thin": ("1 on a slow link + 1 slow", (THIN, SLOW)),
     **{f"4-{n}": (f"4, and {n} by day", (ONE,) * 4 + (BORROWED,) * (n - 4)) for n in (8, 16)},
     "unequal": ("8 learners with 10% jitter, half of them 18% slower", (JITTERY,) * 4 + (LAGGING,) * 4),
+    "speeds": ("speeds 54:7:3", (ONE, Machine(speed=7 / 54), Machine(speed=3 / 54))),
+    "one-large": ("batches 4:1:1:1", (Machine(batch=36 / 16), *[Machine(batch=9 / 16)] * 3)),
+    "sizes": ("batches 54:7:3", SIZES),
+    "sizes-late": ("batches 54:7:3, the largest late", (replace(SIZES[0], joins_at=LARGEST_JOINS_AT), *SIZES[1:])),
     "private": ("2 sites with private data", (SITE_A, SITE_B)),
     "private-small": ("site B has a quarter of the batch", (SITE_A, replace(SITE_B, batch=0.25))),
     "private-slow": ("site B has a quarter of the speed", (SITE_A, replace(SITE_B, speed=0.25))),
@@ -184,6 +192,7 @@ def setting_of(word: str) -> tuple[str, Any]:
         name,
         (
             *(field.name for field in fields(Method)),
+            "learners",
             "grace_factor",
             "band_rows",
             "spectral_power",

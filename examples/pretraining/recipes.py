@@ -1,4 +1,4 @@
-"""Two recipes for torchtitan. They do not import Atoll; each has the batch of one of two sites."""
+"""Two data-parallel recipes for torchtitan. They do not import Atoll, and any number of sites runs them unchanged."""
 
 import torch
 
@@ -20,7 +20,7 @@ MIX = {"prose": 3, "code": 1}
 
 
 def small():
-    """A Llama with 2.8M parameters, for CPUs. Two sites together have 512 tokens per step."""
+    """A Llama with 2.8M parameters, for CPUs."""
     config = llama3_debugmodel(seq_len=128)
     config.model.layers = config.model.layers[:2]
     config.activation_remat = None
@@ -29,6 +29,7 @@ def small():
     config.training.steps = 240
     config.training.mixed_precision_param = "float32"
     config.training.num_tokens_per_microbatch_per_dp_rank = 256
+    config.training.num_tokens_per_train_step = 512
     config.optim.optimizer.optimizers[0].lr = 2e-3
     config.optim.lr_scheduler.warmup_steps = 20
     config.dataloader = mix_of("json", documents_max=256)
@@ -38,10 +39,10 @@ def small():
 
 
 def large():
-    """Llama 3 8B on 210B tokens, for two sites of 8 to 256 GPUs. Together they have 4,194,304 tokens per step."""
+    """Llama 3 8B on 210B tokens, for up to 512 GPUs in total."""
     config = llama3_8b(seq_len=8192)
     config.training.steps = 50_000
-    config.training.num_tokens_per_train_step = 2_097_152
+    config.training.num_tokens_per_train_step = 4_194_304
     config.optim.optimizer.optimizers[0].lr = 3e-4
     config.optim.lr_scheduler.warmup_steps = 2000
     config.optim.lr_scheduler.decay_ratio = 0.2

@@ -9,6 +9,8 @@ import torch
 from torch import nn
 
 import atoll
+from atoll.errors import RefusedError
+from atoll.protocol.declared_recipe import DeclaredRecipe
 from atoll.errors import ConfigError, RunError
 from atoll.learner.process.connection import Connection, connect
 from atoll.learner.step_timers import Timers
@@ -169,7 +171,7 @@ def test_join__of_a_run_that_translates__changes_adamw_once__and_refuses_sgd(sta
     address = f"127.0.0.1:{syncer.expect('listening')['port']}"
     (model, sgd) = small_model()
     states = []
-    with pytest.raises(ConfigError, match="--recipe-batch-tokens, but SGD"):
+    with pytest.raises(ConfigError, match="translates its recipe, but SGD"):
         atoll.join(model, sgd, address=address, name="sgd", timeout_s=30.0)
     for name in ("first", "resumed"):
         optimizer = torch.optim.AdamW(model.parameters(), 0.01, (0.9, 0.95), weight_decay=0.1)
@@ -186,3 +188,19 @@ def test_join__of_a_run_that_translates__changes_adamw_once__and_refuses_sgd(sta
             assert name == "first" or learner.steps == 1
         assert (used["lr"], used["weight_decay"], used["betas"]) == (0.005, 0.2, (0.9, 0.95**0.125))
         states.append(optimizer.state_dict())
+
+
+def test_join__with_a_declared_recipe__translates_from_the_first_step__and_refuses_another_recipe(start: Start) -> None:
+    syncer = start("syncer", settings=SETTINGS)
+    address = f"127.0.0.1:{syncer.expect('listening')['port']}"
+    model, _ = small_model()
+
+    def join(name: str, recipe: DeclaredRecipe) -> atoll.Learner:
+        optimizer = torch.optim.AdamW(model.parameters())
+        return atoll.join(model, optimizer, address, name=name, options=atoll.JoinOptions(recipe=recipe))
+
+    with join("first", DeclaredRecipe(80_000, 800, 100)) as learner:
+        assert learner.lr_factor == 0.5
+        assert learner.length.steps, "the length on the command line wins"
+    with pytest.raises(RefusedError, match="batch is 800 tokens in the run and 400 in the learner"):
+        join("other", DeclaredRecipe(80_000, 400, 100))

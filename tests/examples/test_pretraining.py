@@ -43,7 +43,7 @@ def test_small_recipe__trains__and_exports_the_same_function(tmp_path: Path) -> 
         shutil.rmtree(tmp_path / "data")
         shutil.copytree(EXAMPLE, tmp_path, dirs_exist_ok=True)
         lab.finish(lab.start(sys.executable, "prepare.py"))
-        options = "--run", "run", "--listen", "127.0.0.1:0", "--learners", "2", "--recipe-batch-tokens", "512"
+        options = "--run", "run", "--listen", "127.0.0.1:0", "--learners", "2"
         torchrun = (
             sys.executable,
             "-m",

@@ -1,4 +1,4 @@
-"""All learners translate their recipe with one k, which outlasts every change of the fleet (R46)."""
+"""Each learner translates the recipe to its own batch, whatever happens to the fleet (R46)."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import pytest
 
 from atoll.protocol.config import Length, RunConfig
 from atoll.protocol.recipe import Recipe, adapt_to_recipe
-from atoll.storage.tape.records import FleetLine, TrafficLine
+from atoll.storage.tape.records import FleetLine
 from atoll.syncer.machine.events import SettingsRequested
 from atoll.tensors.layout import TensorSpec
 from simulator.specs import MS, LearnerSpec, S
@@ -39,26 +39,31 @@ def test_learners_that_come_and_go_and_a_new_syncer__change_nothing() -> None:
     world = world_of(LearnerSpec(name="late", tokens=4000, joins_at_ns=3 * S), expected=1)
     world.at(6 * S, lambda: world.crash("a", back_after_ns=6 * S))
     world.at(9 * S, lambda: world.syncer.die(500 * MS))
-    assert ratios(world) == {8}
-    assert notices(world).count("the recipe's batch") == 1
+    world.run()
+    factors = {(learner.session.name, learner.machine.run_progress.batch_ratio) for learner in world.sessions}
+    assert factors == {("a", 8), ("late", 2)}
+    assert notices(world).count("a learner's 4,000") == 1
 
 
-@pytest.mark.parametrize(("tokens", "lines"), [(900, 1), (500, 2)])
-def test_a_first_batch_that_is_not_typical__is_corrected__unless_it_is_close(tokens: int, lines: int) -> None:
+@pytest.mark.parametrize(("tokens", "is_announced"), [(900, False), (500, True)])
+def test_a_first_batch_that_is_not_typical__is_corrected__in_silence_if_close(tokens: int, is_announced: bool) -> None:
     # The checkers assume a constant batch.
     world = UncheckedWorld(seed=1, learners=[LearnerSpec(name="a")], recipe_batch_tokens=8000)
     world.at(500 * MS, lambda: object.__setattr__(world.learners[0], "tokens", tokens))
-    assert (ratios(world) == {8}) == (lines == 1)
-    assert world.records(FleetLine)[-1].batch_tokens < 950
-    assert notices(world).count("the recipe's batch") == lines
+    assert ratios(world) == {round(8000 / tokens, 1)}
+    assert (notices(world).count("the recipe's batch") > 1) == is_announced
 
 
-def test_a_new_lead__changes_nothing() -> None:
-    world = world_of(LearnerSpec(name="late", tokens=4000, joins_at_ns=3 * S), expected=1)
-    world.at(8 * S, lambda: world.crash("a"))
-    world.at(9 * S, lambda: world.syncer.core._departures._fleet.distrust(world.syncer.core.roster.by_name("a")))
-    assert ratios(world) == {8}
-    assert world.records(FleetLine)[-1].batch_tokens == 4000
+def test_more_sites_than_expected__do_not_lengthen_the_run() -> None:
+    world = world_of(LearnerSpec(name="b"), expected=1)
+    world.run()
+    assert [learner.machine.ledger.steps for learner in world.sessions] == pytest.approx([240, 240], abs=4)
+
+
+def test_a_late_learner_that_miscounts__does_not_change_the_batch_of_the_run() -> None:
+    world = world_of(LearnerSpec(name="late", tokens=2_048_000, joins_at_ns=3 * S), expected=1)
+    world.run()
+    assert world.records(FleetLine)[-1].batch_tokens == 1000
 
 
 def test_the_first_step__expects_equal_parts__unless_the_batch_is_given() -> None:
@@ -81,7 +86,7 @@ def test_no_option_and_unlikely_batches(tokens: int, ratio: float, text: str) ->
     world = world_of(recipe_batch_tokens=tokens)
     assert ratios(world) == {ratio}
     assert text in notices(world)
-    assert bool(world.records(TrafficLine)) == bool(tokens)
+    assert ("the recipe's batch" in notices(world)) == bool(tokens)
 
 
 @pytest.mark.parametrize(("tokens", "expected"), [(0, (4, 2, 1)), (8000, (1, 1, 0))])

@@ -43,6 +43,8 @@ class Setup(NamedTuple):
     """Further arguments of a split site."""
     prepares: bool = False
     """Whether its script writes its own data files."""
+    declares_recipe: bool = False
+    """Whether Atoll reads the recipe from its config, and divides the batch."""
 
 
 def _newest(folder: Path, pattern: str) -> Path:
@@ -71,6 +73,7 @@ PROGRAMS = {
         _titan_saved,
         PREFIX / "titan",
         "torchrun",
+        declares_recipe=True,
     ),
     "megatron": Setup(
         (SCRIPTS / "megatron/pretrain_gpt.py",),
@@ -79,6 +82,7 @@ PROGRAMS = {
         launcher="torchrun",
         split=("--tensor-model-parallel-size", "2"),
         prepares=True,
+        declares_recipe=True,
     ),
     "maxtext": Setup(
         (PREFIX / "maxtext/bin/python", SCRIPTS / "maxtext/train.py"),
@@ -86,6 +90,7 @@ PROGRAMS = {
         needs=PREFIX / "maxtext",
         launcher="jax",
         prepares=True,
+        declares_recipe=True,
     ),
 }
 
@@ -99,7 +104,7 @@ def embedding_in(weights: dict[str, Any]) -> list[float]:
 class Lab(contextlib.ExitStack):
     """A folder with a program's data, and the processes that run there."""
 
-    def __init__(self, name: str, folder: Path, steps: int, *packages: Path) -> None:
+    def __init__(self, name: str, folder: Path, steps: int, *packages: Path, **environ: str) -> None:
         super().__init__()
         self.name = name
         self.program = PROGRAMS[name]
@@ -116,7 +121,7 @@ class Lab(contextlib.ExitStack):
         )
         path = os.pathsep.join(map(str, folders))
         self._environ = {key: value for key, value in os.environ.items() if not key.startswith("ATOLL_")}
-        self._environ |= {"PYTHONPATH": path, "STEPS": str(steps), "HF_HUB_OFFLINE": "1"}
+        self._environ |= {"PYTHONPATH": path, "STEPS": str(steps), "HF_HUB_OFFLINE": "1", **environ}
         self._logs: dict[int, Path] = {}
         self.set_pace(0)
         self._write_data()

@@ -14,6 +14,7 @@ from atoll.launcher.local_run import EXIT_FAILED
 from atoll.monitor.analysis.bottlenecks import bottlenecks
 from atoll.monitor.analysis.diagnostics import evaluation_rise
 from atoll.monitor.analysis.learner_problems import abridge, describe_other_data
+from atoll.monitor.analysis.recipe_comparison import RecipeComparison
 from atoll.monitor.analysis.summary import summarise
 from atoll.monitor.analysis.summary_file import write_summary
 from atoll.monitor.view.overview import load_overview
@@ -67,6 +68,7 @@ def closing_lines(run_dir: Location, summary: Mapping[str, Any], view: RunView) 
         f"run        {run_dir}: {_describe_state(view, summary['phase'])} after {summary['wall_s']:.0f} s",
         f"learners   {_describe_learners(summary['sessions'])}",
         f"tokens     {_describe_tokens(summary)}",
+        *_recipe_lines(summary),
         *(f"problem    {text}" for text in abridge(_problems(run_dir, view))),
         f"loss       {_describe_loss(summary['train_loss'], view)}",
     ]
@@ -128,6 +130,17 @@ def _describe_tokens(summary: Mapping[str, Any]) -> str:
     if refused:
         outcomes.append(f"{count(refused, 'contribution')} refused (`atoll dashboard` says why)")
     return f"{text}; {', '.join(outcomes)}" if outcomes else text
+
+
+def _recipe_lines(summary: Mapping[str, Any]) -> list[str]:
+    if summary["recipe"] is None:
+        return []
+    comparison = RecipeComparison(**summary["recipe"])
+    lines = [f"recipe     {comparison.describe_tokens()}"]
+    batch_advice = comparison.describe_batch()
+    if batch_advice is not None:
+        lines.append(f"batch      {batch_advice}")
+    return lines
 
 
 def _describe_loss(train_loss: float | None, view: RunView) -> str:

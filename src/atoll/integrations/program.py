@@ -4,6 +4,7 @@
     identity     A site is refused if it differs in its tokenizer, or in a setting that gives the weights a meaning.
     restarts     A killed site resumes its optimizer, also after a rollback, and one with an empty disk joins.
     the end      The program's last checkpoint and last validation use the merged model.
+    recipe       Factors do not depend on the order of arrival. A config with a recipe gets its share and its tokens.
     optimizer    Weight decay, the translated recipe and rollbacks work.
 
 tests/integrations/contract/test_contract.py checks these for each program.
@@ -24,6 +25,7 @@ from atoll.common.script_state import PRIVATE_DATA, own_folder
 from atoll.errors import ConfigError, JoinError
 from atoll.learner.notes import note
 from atoll.learner.options import DEFAULTS, JoinOptions
+from atoll.protocol.declared_recipe import DeclaredRecipe
 from atoll.protocol.messages import GREETING
 from atoll.protocol.model_settings import with_settings
 from atoll.protocol.ticket import access_to, source_of
@@ -38,6 +40,8 @@ class Program:
 
     length: Mapping[str, float]
     """Its `steps` or its `epochs`; empty if it has neither."""
+    recipe: DeclaredRecipe | None = None
+    """The recipe of its share (config_recipe.py). It replaces `length`, and steps must report tokens in its unit."""
     tokenizer: Any = None
     settings: Mapping[str, object] = field(default_factory=dict)
     """Settings that change what the weights mean, by name. `atoll.join` adds a Hugging Face model's settings itself."""
@@ -55,7 +59,7 @@ class Program:
         arguments = dict(given)
         arguments["options"] = self._complete_options(given.get("options", DEFAULTS))
         if not any(given.get(unit) for unit in ("epochs", "steps", "tokens")):
-            arguments.update(self.length)
+            arguments.update(self.length if self.recipe is None else {"tokens": self.recipe.tokens})
         joined = join(*model, **arguments)
         if self.announces:
             example = f", such as {self.folder}" if self.folder else ""
@@ -65,6 +69,8 @@ class Program:
     def _complete_options(self, options: JoinOptions) -> JoinOptions:
         """Add the program's options where the user has left the default, and everything that sites must agree on."""
         unset = {key: value for key, value in self.options.items() if getattr(options, key) == getattr(DEFAULTS, key)}
+        if self.recipe is not None:
+            unset["recipe"] = self.recipe
         settings: dict[str, object] = {}
         tokens = vocabulary_of(self.tokenizer)
         if tokens:

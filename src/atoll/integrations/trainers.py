@@ -24,7 +24,7 @@ from atoll.learner.initial_weights import declare_missing_weights
 from atoll.learner.process.default_name import NAME_LENGTH_MAX, process_name
 from atoll.learner.pytorch.checks.arguments import has_peft_adapter
 from atoll.learner.pytorch.parallel import zero
-from atoll.learner.pytorch.parallel.collectives import collective_device
+from atoll.learner.pytorch.parallel.collectives import collective_device, group_of
 
 _log = logging.getLogger("atoll")
 PROVEN_STEPS = 32
@@ -168,6 +168,12 @@ def resumable(checkpoint: Any) -> Any:
     reason = "an earlier start failed soon after resuming" if failed else "some ranks cannot see"
     _log.warning("%s %s, so this start uses a fresh optimizer", reason, checkpoint, extra=NOT_ON_THE_TAPE)
     return None
+
+
+def all_gather(data: bytes) -> list[bytes]:
+    """Return the data of every rank, in order. All must have the same length."""
+    group = group_of(None)
+    return [data] if group is None else group.all_gather(data)
 
 
 def highest(*numbers: int) -> list[int]:

@@ -18,8 +18,8 @@ HELP_DEFAULTS = {
 }
 """The defaults of `RunConfig` that `--help` shows. Those that are computed at run time are left out."""
 EXPECTED_LEARNERS_HELP = (
-    "Total number of learners expected across all machines. Atoll adapts short runs to this number. Training begins "
-    "when all are ready, or after 30 seconds if some have not connected."
+    "Total number of learners expected across all machines. Atoll divides a recipe's batch by this number, and adapts "
+    "short runs to it. Training begins when all are ready, or after 30 seconds if some have not connected."
 )
 RENAMED_OPTIONS = {"--min-ready": "--expected-learners"}
 
@@ -40,16 +40,16 @@ class RunOptions(Method):
         "Length of the run in tokens of all learners together, such as 2B. More learners finish sooner."
     )
     recipe_batch_tokens: str | None = option(
-        "For pretraining: the batch, in tokens per step, for which you tuned the recipe, such as 4M. Give each learner "
-        "a part of it, and Atoll adapts the learning rate, the weight decay and Adam's beta2 to that part."
+        "For pretraining: the global batch, in tokens per step, for which you tuned the recipe, such as 4M. Atoll "
+        "adapts the optimizer to each learner's part of it. Default: the batch in a config of torchtitan or Megatron."
     )
     expected_learners: int | None = option(f"{EXPECTED_LEARNERS_HELP} Default: --learners.")
     init: Path | None = option(
         "Safetensors file to start from, such as another run's final model. Default: the first learner's weights."
     )
     keep_recipe: bool = advanced(
-        "Keep the script's gradient accumulation and learning rate, and the usual interval. By default, Atoll adapts "
-        "them so that learners that divide the epochs reach the result of one machine.",
+        "Keep the script's batch, optimizer and number of steps, and the usual interval. By default, Atoll adapts "
+        "them so that the learners together reach the result of the recipe.",
         False,
     )
     keep_contributions: bool = advanced("Keep every merged contribution, for `make audit`.", False)

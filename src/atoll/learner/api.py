@@ -125,7 +125,7 @@ class BaseLearner:
     def translation(self) -> Translation:
         """Changes to the recipe for the next step: `lr_factor`, `decay_factor`, `beta2()` and `muon_momentum()`.
 
-        They follow from `--recipe-batch-tokens` and the setting `lr-scale`, and can change during a run. Atoll applies
+        They follow from the recipe's batch and the setting `lr-scale`, and can change during a run. Atoll applies
         them to PyTorch's optimizers. A JAX script must apply them itself.
         """
         return self._policy.adjustment().translation

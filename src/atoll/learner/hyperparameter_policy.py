@@ -40,7 +40,7 @@ class HyperparameterPolicy:
     @property
     def follows_run(self) -> bool:
         """Whether the syncer may change the factors at any step, even if the operator does nothing."""
-        return self._raises_lr or self._settings.recipe_batch_tokens > 0
+        return self._raises_lr or self._settings.tuned_batch_tokens > 0
 
     @property
     def _raises_lr(self) -> bool:

@@ -166,8 +166,14 @@ def prepare_join(
     step_log_folder = check_folder(options.step_log_dir or os.environ.get("ATOLL_STEP_LOGS"))
     name_wait_s = _name_wait_s(options)
     extra = with_settings(options.compatibility_tag, arguments.settings)
-    recipe = Recipe(options.accumulation, scales_lr and not options.keep_lr, options.tiny_steps)
-    recipe = recipe._replace(steps_per_epoch=arguments.steps_per_epoch or 0, private=not data_choice.shared)
+    recipe = Recipe(
+        accumulation=options.accumulation,
+        scales_lr=scales_lr and not options.keep_lr,
+        tiny_steps=options.tiny_steps,
+        steps_per_epoch=arguments.steps_per_epoch or 0,
+        private=not data_choice.shared,
+        declared=options.recipe,
+    )
     setup = Setup(
         address=access.address,
         run_id=options.run_id or access.run_id,

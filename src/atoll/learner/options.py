@@ -12,6 +12,7 @@ from atoll.common.script_state import GPU_BUFFER_LIMIT
 from atoll.common.units import quantity
 from atoll.errors import ConfigError
 from atoll.protocol.config import SYNCER_WAIT_NS, check_choice
+from atoll.protocol.declared_recipe import DeclaredRecipe
 from atoll.protocol.recipe import ACCUMULATION_MAX
 from atoll.tensors.layout import EXTRA_LENGTH_MAX
 
@@ -58,6 +59,8 @@ class JoinOptions:
     """Never raise the learning rate. Set this for reinforcement learning."""
     tiny_steps: bool = False
     """Let a new run exchange fp32, unless its `bits` are set. For learning rates near 1e-6, except in bf16."""
+    recipe: DeclaredRecipe | None = None
+    """The recipe of a program whose batch Atoll has divided. Integrations set this."""
     one_learner_per_rank: bool = False
     """Make each rank of `torch.distributed` a learner by itself."""
 

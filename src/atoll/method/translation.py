@@ -25,7 +25,7 @@ class Translation(NamedTuple):
     """How a learner's hyperparameters differ from the recipe's. By default, they are equal."""
 
     batch_ratio: float = 1.0
-    """k: the recipe's batch, divided by the run's `batch_tokens`."""
+    """k: the recipe's batch, divided by the learner's."""
     lr_scale: float = 1.0
     """An operator's factor on the learning rate, from `atoll set` or `atoll rollback`."""
 
@@ -50,15 +50,13 @@ class Translation(NamedTuple):
     def describe(self) -> str:
         """Return the changes as a clause for the console."""
         if self.batch_ratio == 1:
-            return "Atoll leaves the optimizer unchanged; with N learners, give each script 1/N of the recipe's batch"
+            return "Atoll leaves the optimizer unchanged"
         text = (
             f"Atoll multiplies the learning rate by {self.lr_factor:.2g} and the weight decay by "
             f"{self.decay_factor:.2g}, and raises Adam's beta2 to the power of 1/{self.batch_ratio:g}"
         )
         if self.batch_ratio >= SIMILAR_FACTOR:
             text += f" (Muon's momentum: at most {MUON_MOMENTUM_MAX:g})"
-        if self.batch_ratio == BATCH_RATIO_MAX:
-            text += "; check that all scripts pass tokens to step(), not rows"
         return text
 
 

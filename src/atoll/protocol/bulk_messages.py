@@ -15,6 +15,7 @@ from atoll.common.limits import FragmentIndex, Hash, Name, PerFragment, Word
 from atoll.protocol.channel import CHUNK_BYTES_MAX
 from atoll.protocol.codec import Shape
 from atoll.protocol.config import NO_LENGTH, Length
+from atoll.protocol.declared_recipe import KEEP_BATCH, RecipeOptions
 from atoll.protocol.eval_faults import EvalFault
 from atoll.protocol.messages import SETTINGS_MAX, Addresses, Merged, SessionId, Setting, Version
 from atoll.tensors.layout import EXTRA_LENGTH_MAX, TENSORS_MAX, TensorSpec
@@ -223,6 +224,7 @@ class Watched:
     """Answer of Watch. The syncer sends it immediately, then every 30 s, and once more when it exits."""
 
     over: bool
+    recipe_options: RecipeOptions = KEEP_BATCH
 
 
 @dataclass(frozen=True, slots=True)

@@ -157,8 +157,8 @@ class Method:
         "K: number of learners that a merge needs. Default: half of those that keep up with the fastest."
     )
     batch_tokens: int | None = setting(
-        "Tokens in one step of the run. Smaller batches count as part of a step. Default: the batch of the strongest "
-        "learner at the start."
+        "Tokens in one step of the run. Smaller batches count as part of a step. Default: an equal share of the "
+        "recipe's batch or, without a recipe, the batch of the strongest learner at the start."
     )
     fragments: int | None = setting(
         "P: parts of the model, merged in turn. Default: 1 for diloco, otherwise a number that splits the model evenly."
@@ -278,7 +278,11 @@ class RunConfig(Method):
     keep_recipe: int = 0
     """Switch (0 or 1) to keep the script's batch and learning rate, and the default interval even in short runs."""
     recipe_batch_tokens: int = 0
-    """The batch for which the script's hyperparameters were tuned, or 0 to leave them unchanged."""
+    """The value of `--recipe-batch-tokens`, or 0. Decisions use `tuned_batch_tokens`."""
+    declared_batch_tokens: int = 0
+    """The batch of the recipe that the learners' program declares, or 0 (protocol/declared_recipe.py)."""
+    declared_tokens: int = 0
+    """The length of that recipe, or 0. The run has another length if the user gives one."""
     steps_per_epoch: int = 0
     """Optimizer steps in one pass over the first learner's loader; 0 if its script did not declare them."""
     batch_divisor: int = 1
@@ -334,6 +338,8 @@ class RunConfig(Method):
             check_between("steps", self.steps, 1, STEPS_MAX)  # This reports the missing length.
         check_between("batch_tokens", self.batch_tokens, 0, COUNT_MAX)
         check_between("recipe_batch_tokens", self.recipe_batch_tokens, 0, COUNT_MAX)
+        check_between("declared_batch_tokens", self.declared_batch_tokens, 0, COUNT_MAX)
+        check_between("declared_tokens", self.declared_tokens, 0, COUNT_MAX)
         check_between("seed", self.seed, -SEED_MAX, SEED_MAX)
         check_between("fragments", self.fragments, 1, FRAGMENTS_MAX)
         if self.interval < 1 or self.interval % self.fragments:
@@ -400,6 +406,16 @@ class RunConfig(Method):
     def with_length(self, length: Length) -> RunConfig:
         """Return these settings with another length, rounded up to whole slots."""
         return replace(self, **length._asdict())
+
+    @property
+    def tuned_batch_tokens(self) -> int:
+        """The batch for which the recipe was tuned, or 0 if hyperparameters are not translated."""
+        return self.recipe_batch_tokens if self.recipe_batch_tokens else self.declared_batch_tokens
+
+    @property
+    def share_tokens(self) -> float:
+        """An equal share of the recipe's batch for each expected learner."""
+        return self.tuned_batch_tokens / self.learners
 
     @property
     def locked(self) -> bool:

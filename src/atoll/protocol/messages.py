@@ -39,7 +39,7 @@ from atoll.protocol.recipe import FIXED_RECIPE, Recipe
 from atoll.tensors.bits import PLAIN
 from atoll.tensors.layout import CONSTANTS_BYTES_MAX, EXTRA_LENGTH_MAX, TENSORS_MAX, TensorName, TensorSpec
 
-PROTOCOL_VERSION = 19
+PROTOCOL_VERSION = 20
 ADDRESS_LENGTH_MAX = 300
 FINGERPRINT_ROWS = 32
 FIELDS_MAX = 16
@@ -162,7 +162,7 @@ class Progress(NamedTuple):
     begun: bool = True
     """Whether learners may make steps."""
     batch_ratio: Annotated[float, Meta(ge=1, le=BATCH_RATIO_MAX)] = 1.0
-    """The recipe's batch divided by the run's. Learners adjust their hyperparameters to it (method/translation.py)."""
+    """The recipe's batch divided by the receiver's, which adjusts its optimizer to it (method/translation.py)."""
     lr_scale: Annotated[float, Meta(ge=LR_SCALE_MIN, le=1)] = 1.0
     """An operator's factor on the learning rate."""
     rollbacks: Count = 0
@@ -420,6 +420,7 @@ class RefusalKind(StrEnum):
     - `run`: The syncer serves another run.
     - `protocol`: The learner has another version of Atoll, or has sent an invalid message.
     - `layout`: The learner's model differs from the run's.
+    - `recipe`: The learner's recipe has another batch or length than the run's.
     - `name`: A live learner has this name.
     - `token`: The token or the certificate is wrong.
     - `settings`: The syncer has reached its limit of learners or connections.
@@ -437,6 +438,7 @@ class RefusalKind(StrEnum):
     RUN = "run"
     PROTOCOL = "protocol"
     LAYOUT = "layout"
+    RECIPE = "recipe"
     NAME = "name"
     TOKEN = "token"
     SETTINGS = "settings"

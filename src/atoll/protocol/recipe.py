@@ -7,7 +7,7 @@ missing, Atoll raises the learning rate (method/inner_lr.py) and merges more oft
     divisor  = the largest divisor of the accumulation, up to the declared N, that leaves at most 1,536 steps
     interval = steps per learner / 64                6, 12 or 24; chosen once, like the divisor
 
-With `--recipe-batch-tokens`, the user has divided the batch already, so only the interval can change.
+If the recipe's batch is known (declared_recipe.py), it is divided already, so only the interval can change.
 docs/reference/quality.md has the trials.
 """
 
@@ -20,6 +20,7 @@ from typing import Annotated, NamedTuple
 from msgspec import Meta
 
 from atoll.protocol.config import INTERVAL, LR_FACTOR_MAX, NO_LENGTH, STEPS_MAX, Length, RunConfig
+from atoll.protocol.declared_recipe import DeclaredRecipe
 from atoll.tensors.layout import TensorSpec
 
 ACCUMULATION_MAX = 2**20
@@ -35,7 +36,7 @@ TINY_LR = 2e-6
 
 
 class Recipe(NamedTuple):
-    """[accumulation, scales_lr, tiny_steps, steps_per_epoch, private]: the facts about a script that shape a run."""
+    """[accumulation, scales_lr, tiny_steps, steps_per_epoch, private, declared]: what shapes a run."""
 
     accumulation: Annotated[int, Meta(ge=1, le=ACCUMULATION_MAX)] = 1
     """Batches per optimizer step, if they may be reduced."""
@@ -47,17 +48,30 @@ class Recipe(NamedTuple):
     """Optimizer steps in one pass over the script's loader. If it is 0 (unknown), a run by epochs counts as long."""
     private: bool = False
     """Whether each learner reads all of its own data in every epoch."""
+    declared: DeclaredRecipe | None = None
+    """The recipe in the program's config, if this learner trains a share of its batch."""
 
 
 FIXED_RECIPE = Recipe()
 
 
 def adapt_to_recipe(
-    config: RunConfig, length: Length, recipe: Recipe, tensors: Sequence[TensorSpec], *, keeps_interval: bool
+    config: RunConfig,
+    length: Length,
+    recipe: Recipe,
+    tensors: Sequence[TensorSpec],
+    *,
+    keeps_interval: bool,
+    is_from_scratch: bool = False,
 ) -> RunConfig:
     """Return the settings of a new run, given the script of its first learner. Fragments are chosen afterward."""
     config = replace(config, steps_per_epoch=recipe.steps_per_epoch)
-    if config.recipe_batch_tokens:
+    declared = recipe.declared
+    if declared is not None:
+        config = replace(config, declared_batch_tokens=declared.batch_tokens, declared_tokens=declared.tokens)
+    # The gate protects fine-tunings, and a program that starts from a checkpoint may be one.
+    is_pretraining = config.recipe_batch_tokens or (declared is not None and is_from_scratch)
+    if is_pretraining:
         config = replace(config, update_ratio_gate=0)
     if recipe.tiny_steps and not config.bits:
         config = replace(config, payload="fp32")
@@ -80,7 +94,7 @@ def _steps_per_learner(config: RunConfig, length: Length, recipe: Recipe) -> flo
     """Return the steps that each learner makes with the script's own batch, or inf if that is unknown."""
     learners_per_dataset = 1 if recipe.private else config.learners
     step_epochs = learners_per_dataset / recipe.steps_per_epoch if recipe.steps_per_epoch else 0.0
-    step_tokens = config.learners * config.batch_tokens
+    step_tokens = config.learners * config.batch_tokens if config.batch_tokens else config.tuned_batch_tokens
     return round(length.in_steps(step_tokens, step_epochs), 0)  # with a number of digits, round() accepts inf
 
 
@@ -107,9 +121,10 @@ def unmet_requests(config: RunConfig, length: Length, asked: Length, recipe: Rec
         asked: The length that the script asks for.
         recipe: The script's recipe.
     """
-    has_token_budget = length.tokens and not asked.tokens  # The operator has overridden the script on purpose.
+    # In these two cases, only an operator can have set another length, and has done so on purpose.
+    is_overridden = (length.tokens and not asked.tokens) or recipe.declared is not None
     is_other_length = asked != NO_LENGTH and config.with_length(asked).length != length
-    if is_other_length and not has_token_budget:
+    if is_other_length and not is_overridden:
         asks_for_more = asked.unit == length.unit and asked.amount > length.amount
         if asks_for_more:
             remedy = f"to extend it, use `atoll set RUN {asked.unit}={asked.amount:.16g}` in another terminal"

@@ -28,6 +28,7 @@ from atoll.network.endpoint import close_port, open_port
 from atoll.protocol import channel as wire_channel
 from atoll.protocol.bulk_messages import RestoredModel
 from atoll.protocol.config import NO_LENGTH, with_changes
+from atoll.protocol.declared_recipe import recipe_options_of
 from atoll.protocol.messages import Advice, AdviceKind, Refuse
 from atoll.protocol.reasons import ReasonCode
 from atoll.storage.checkpoints.reopening import reopening_lines
@@ -148,6 +149,7 @@ class SyncerServer:
         )
         runner = self._runner
         observers.slot_interval_ns = lambda: runner.machine.slots.interval_ns if runner.machine else 0
+        observers.recipe_options = lambda: recipe_options_of(self._bootstrap.config)
         observers.progress = lambda: runner.machine.slots.progress.done if runner.machine else 0.0
         observers.length = lambda: runner.machine.slots.progress.length if runner.machine else NO_LENGTH
         observers.restored = self._restored_model

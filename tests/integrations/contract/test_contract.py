@@ -1,6 +1,6 @@
 """What every integration owes its user (src/atoll/integrations/program.py). Each program goes through one run:
 
-1. Site a has one process. Site b is split differently, and has twice the batch.
+1. Site a has one process. Site b is split differently, and has twice the batch unless Atoll divides a recipe.
 2. A site with another tokenizer and one with another RoPE try to join, while b is killed and returns.
 3. The run is rolled back, with half the learning rate. a returns with its disk, and c joins without one.
 4. a saves a checkpoint, is killed, and returns.
@@ -8,6 +8,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import signal
 from collections.abc import Iterator
@@ -18,8 +19,10 @@ import pytest
 import torch
 
 from atoll.cli.rollback import checkpoints_of
+from atoll.storage.directory.run_directory import read_settings
 from tests.scripts.contract import witness
 from tests.support.programs import PROGRAMS, Lab
+from tests.support.tapes import tape_lines
 
 pytestmark = [pytest.mark.alone, pytest.mark.timeout(1200)]
 CASES = [name if name == "accelerate" else pytest.param(name, marks=pytest.mark.slow) for name in PROGRAMS]
@@ -27,10 +30,10 @@ STEPS = 400
 WAITING_PACE_S = 1.5
 PACE_S = 0.02
 SYNCER = "--set interval=8 --set fragments=2 --set quorum=1 --expected-learners 2"
-SYNCER += " --set batch-tokens=64 --recipe-batch-tokens 512"
-LR_FACTOR = 0.5
-DECAY_FACTOR = 2
-"""The translation for an eighth of the batch."""
+DIVIDED_BATCH_TOKENS = 128
+"""The batch in the configs that Atoll divides. Half of their tokens are masked."""
+STATED_BATCH_TOKENS = 512
+"""The value of --recipe-batch-tokens for the other programs."""
 
 
 class Story(NamedTuple):
@@ -43,13 +46,36 @@ class Story(NamedTuple):
         events = self.lab.events(kind, f"{site}.0")
         return [[each for each in events if each["pid"] == pid] for pid in dict.fromkeys(e["pid"] for e in events)]
 
+    def batch_tokens(self, site: str) -> int:
+        """Return the tokens that the loaders of all ranks have yielded for a site's first step."""
+        tokens = 0
+        for file in self.lab.folder.glob(f"{site}.*.events"):
+            batches = self.lab.events("batch", file.stem)
+            tokens += sum(
+                batch["tokens"] for batch in batches if (batch["pid"], batch["step"]) == (batches[0]["pid"], 0)
+            )
+        return tokens
+
+    def batch_ratio(self, site: str) -> float:
+        """Return k, which depends only on the site's own batch."""
+        recipe_tokens = DIVIDED_BATCH_TOKENS if self.lab.program.declares_recipe else STATED_BATCH_TOKENS
+        return round(recipe_tokens / self.batch_tokens(site), 1)
+
+
+def _syncer_options(name: str) -> list[str]:
+    if name in ("torchtitan", "megatron"):
+        return SYNCER.split()
+    tokens = DIVIDED_BATCH_TOKENS if PROGRAMS[name].declares_recipe else STATED_BATCH_TOKENS
+    return [*SYNCER.split(), "--recipe-batch-tokens", str(tokens)]
+
 
 @pytest.fixture(scope="module", params=CASES)
 def story(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Story]:
-    with Lab(request.param, tmp_path_factory.mktemp(request.param), STEPS) as lab:
+    folder = tmp_path_factory.mktemp(request.param)
+    with Lab(request.param, folder, STEPS, RECIPE_BATCH_TOKENS=str(DIVIDED_BATCH_TOKENS)) as lab:
         story = Story(lab, {}, [])
         lab.set_pace(WAITING_PACE_S)
-        syncer = lab.syncer(*SYNCER.split())
+        syncer = lab.syncer(*_syncer_options(lab.name))
         sites = [*lab.site("a"), *lab.site("b", *lab.program.split, ranks=2, SPLIT="1")]
         _train(story, {"a": (0, 45), "b": (0, 45)}, syncer, *sites)
         story.rows_before_the_kill.extend(tuple(row) for batch in lab.events("batch") for row in batch["rows"])
@@ -62,7 +88,7 @@ def story(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFacto
             each.wait(200)
         slot = checkpoints_of(lab.folder / "run")[1].slot
         lab.finish(lab.atoll("rollback", "run", "--to", str(slot), "--lr-scale", "0.5"))
-        syncer = lab.syncer(*SYNCER.split())
+        syncer = lab.syncer(*_syncer_options(lab.name))
         sites = [*lab.site("a"), *lab.site("c")]
         _train(story, {"a": (1, 2 * witness.SAVE_EVERY + 5), "c": (0, 1)}, syncer, *sites)
         os.kill(lab.events("adam", "a.0")[-1]["pid"], signal.SIGKILL)
@@ -92,7 +118,8 @@ def _try_wrong_sites(story: Story) -> None:
 
 
 def test_sites__read_different_data(story: Story) -> None:
-    assert len(set(rows := story.rows_before_the_kill)) == len(rows) >= 45 * 12
+    rows_per_step = 8 if story.lab.program.declares_recipe else 12
+    assert len(set(rows := story.rows_before_the_kill)) == len(rows) >= 45 * rows_per_step
 
 
 def test_sites__report_true_tokens_and_loss(story: Story) -> None:
@@ -108,15 +135,34 @@ def test_sites__report_true_tokens_and_loss(story: Story) -> None:
         )
 
 
-def test_sites__follow_the_schedule_of_the_run__with_the_translated_recipe(story: Story) -> None:
+def test_sites__follow_the_schedule_of_the_run__translated_to_their_own_batch__whenever_they_join(story: Story) -> None:
     for site, start, lr_scale in (("a", 0, 1), ("b", 0, 1), ("b", 1, 1), ("a", 1, 0.5), ("c", 0, 0.5)):
         steps = list(zip(story.starts("adam", site)[start], story.starts("report", site)[start], strict=False))
+        k = story.batch_ratio(site)
         for adam, report in steps[12:]:
-            share = adam["lr"] / (witness.LR * LR_FACTOR * lr_scale)
+            share = adam["lr"] / (witness.LR * k ** (-1 / 3) * lr_scale)
             assert share == pytest.approx(1 - report["progress"], abs=0.02), (site, start, adam)
-            assert adam["weight_decay"] == pytest.approx(witness.WEIGHT_DECAY * DECAY_FACTOR)
-            assert adam["beta2"] == pytest.approx(witness.BETA2 ** (1 / 8))
+            assert adam["weight_decay"] == pytest.approx(witness.WEIGHT_DECAY * k ** (1 / 3))
+            assert adam["beta2"] == pytest.approx(witness.BETA2 ** (1 / k))
     assert 0.95 < story.starts("report", "c")[0][-1]["progress"] <= 1
+
+
+def test_the_recipe_in_a_config__is_divided__and_lasts_for_its_tokens(story: Story) -> None:
+    lab = story.lab
+    settings = read_settings(lab.folder / "run")
+    if not lab.program.declares_recipe:
+        assert (settings["steps"], story.batch_tokens("b") > story.batch_tokens("a")) == (STEPS, True)
+        return
+    assert [story.batch_tokens(site) for site in "abc"] == [DIVIDED_BATCH_TOKENS // 2] * 3
+    [rollback] = tape_lines(lab.folder / "run", "reopenedline")
+    later_starts = story.starts("batch", "a")[1:] + story.starts("batch", "c")
+    loaded = sum(batch["tokens"] for start in later_starts for batch in start)
+    ends = tape_lines(lab.folder / "run", "sessionendline")
+    lost = sum(fmean(end["lost"]) for end in ends if end["now_ns"] > rollback["now_ns"])
+    trained = rollback["ended_tokens"] + loaded - lost
+    assert trained == pytest.approx(STEPS * DIVIDED_BATCH_TOKENS, rel=0.02)
+    summary = json.loads((lab.folder / "run/summary.json").read_text())
+    assert summary["recipe"]["trained_tokens"] == pytest.approx(trained, rel=0.01)
 
 
 def test_weight_decay__is_reported_for_every_matrix(story: Story) -> None:
@@ -142,7 +188,7 @@ def test_a_killed_site__resumes_its_optimizer(story: Story) -> None:
 def test_after_a_rollback__an_old_optimizer_begins_again_like_that_of_an_empty_disk(story: Story) -> None:
     for site, start in (("a", 1), ("c", 0)):
         adam, report = (story.starts(kind, site)[start][2] for kind in ("adam", "report"))
-        usual_lr = witness.LR * LR_FACTOR / 2 * (1 - report["progress"])
+        usual_lr = witness.LR * story.batch_ratio(site) ** (-1 / 3) / 2 * (1 - report["progress"])
         assert (adam["count"], adam["lr"]) == (2, pytest.approx(0.3 * usual_lr, rel=0.1))
 
 

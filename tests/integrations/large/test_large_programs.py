@@ -40,7 +40,7 @@ def train_through_a_kill(lab: Lab, both: str, split: str, **environ: str) -> Non
         return len({each["pid"] for each in lab.events("adam", "b.1")})
 
     lab.set_pace(1.0)
-    syncer = lab.syncer(*SYNCER)
+    syncer = lab.syncer(*SYNCER, "--recipe-batch-tokens", "128")
     sites = [*lab.site("a", *both.split()), *lab.site("b", *both.split(), *split.split(), ranks=2, **environ)]
     lab.wait_for(starts, "the start", *sites)
     lab.set_pace(0.25)

@@ -78,7 +78,7 @@ def output_of(process) -> str:
 @pytest.mark.slow
 @pytest.mark.alone
 def test_two_learners_with_two_ranks__train_one_model_through_a_kill(titan, tmp_path: Path) -> None:
-    process = titan("indexed", "--learners", "2", ranks=2, steps=240)
+    process = titan("indexed", "--learners", "2", "--recipe-batch-tokens", "128", ranks=2, steps=240)
     wait_for(lambda: len(steps_of(tmp_path, "l2.0")) > 50, "a checkpoint", of=process, deadline_s=400)
     survivor, killed = (steps_of(tmp_path, rank)[0]["pid"] for rank in ("l1.0", "l2.0"))
     os.kill(killed, signal.SIGKILL)
@@ -109,7 +109,9 @@ def test_hsdp_on_two_nodes__trains_beside_another_site__through_the_replacement_
     run = tmp_path / "run"
     port = free_port()
     steps = 100_000
-    other = titan("indexed", "--expected-learners", "2", "--set", "quorum=1", steps=steps)
+    other = titan(
+        "indexed", "--expected-learners", "2", "--recipe-batch-tokens", "128", "--set", "quorum=1", steps=steps
+    )
     wait_for((run / "listening.json").exists, "the syncer listens", of=other)
 
     def start(node: int):
@@ -166,7 +168,7 @@ def test_a_translated_recipe__logs_the_real_learning_rate__on_all_ranks(titan, t
 @pytest.mark.slow
 @pytest.mark.parametrize(("recipe", "share"), [("mixed", 0.75), ("unknown", 0.5)])
 def test_other_data__is_divided__and_keeps_its_weights(titan, tmp_path: Path, recipe: str, share: float) -> None:
-    output_of(titan(recipe, "--learners", "2"))
+    output_of(titan(recipe, "--learners", "2", "--recipe-batch-tokens", "128"))
     assert min(len(steps_of(tmp_path, rank)) for rank in ("l1.0", "l2.0")) > 20
     assert len(set(rows := rows_of(tmp_path))) > 0.98 * len(rows)
     assert sum(file < 10 for file, _ in rows) / len(rows) == pytest.approx(share, abs=0.08)
@@ -183,7 +185,7 @@ def test_a_damaged_file__is_named_and_skipped(titan, tmp_path: Path) -> None:
 @pytest.mark.slow
 @pytest.mark.alone
 def test_two_sites__roll_back__skip_data__lower_the_rate__and_anneal(titan, start_atoll, tmp_path: Path) -> None:
-    process = titan("mixed", "--learners", "2", steps=160)
+    process = titan("mixed", "--learners", "2", "--keep-recipe", steps=160)
     wait_for(lambda: min(len(steps_of(tmp_path, f"l{n}.0")) for n in "12") > 60, "steps", of=process, deadline_s=400)
     assert start_atoll("pause", "run").wait(200) == 0
     process.communicate(timeout=200)

@@ -25,6 +25,8 @@ IS_SPLIT = os.environ.get("SPLIT") == "1"
 BATCH_ROWS = 8 if IS_SPLIT else 4
 SEQUENCE_TOKENS = ROW_TOKENS * (1 + IS_SPLIT)
 """For the programs that pack rows."""
+RECIPE_BATCH_TOKENS = int(os.environ.get("RECIPE_BATCH_TOKENS", 0))
+"""If set, this is the config's global batch, and every second token is masked out of the loss."""
 TOKENIZER = os.environ.get("TOKENIZER", "tokenizer")
 THETA = int(os.environ.get("THETA", 10_000))
 steps = 0

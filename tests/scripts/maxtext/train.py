@@ -74,6 +74,9 @@ def train(step, state, batch):
     adam, *_, control = (each for _, each in sorted(state["optimizer"]["opt_state"].items()))
     if len(ids := own_rows(batch["inputs"])):
         tokens = int(np.count_nonzero(own_rows(batch["targets_segmentation"])))
+        if witness.RECIPE_BATCH_TOKENS:
+            assert 2 * tokens <= ids.size, "half of the tokens are masked"
+            tokens = ids.size
         witness.trained_on(ids, metrics["scalar"]["learning/lm_loss"], tokens)
     values = {name: float(control[name].get_value()) for name in ("lr", "beta2", "weight_decay") if name in control}
     witness.stepped(count=int(adam["count"].get_value()) - 1, **values)
@@ -106,10 +109,13 @@ def watch():
     checkpointing.reached_preemption = lambda *_: witness.is_due("preempt")
     form_array = multihost_dataloading._form_global_array
 
-    def form_array_or_fail(*args, **kwargs):
+    def form_array_or_fail(path, array, *args, **kwargs):
         if witness.is_due("fail-loader"):
             raise witness.FaultError("no data")
-        return form_array(*args, **kwargs)
+        if witness.RECIPE_BATCH_TOKENS and path[0].key == "targets_segmentation":
+            array = array.copy()
+            array[:, ::2] = 0
+        return form_array(path, array, *args, **kwargs)
 
     multihost_dataloading._form_global_array = form_array_or_fail
 

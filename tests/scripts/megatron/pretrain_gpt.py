@@ -26,11 +26,13 @@ from tokenizers import Tokenizer
 
 from atoll.integrations.megatron import load
 
+GLOBAL_ROWS = witness.RECIPE_BATCH_TOKENS // witness.SEQUENCE_TOKENS or 4
+LENGTH = f"--train-samples {os.environ['SAMPLES']}" if "SAMPLES" in os.environ else f"--train-iters {witness.STEPS}"
 RECIPE = f"""
     --num-layers 2 --hidden-size 32 --num-attention-heads 4 --swiglu --disable-bias-linear --normalization RMSNorm
     --position-embedding-type rope --rotary-base {witness.THETA} --max-position-embeddings 64
     --attention-dropout 0 --hidden-dropout 0 --bf16 --use-distributed-optimizer
-    --seq-length {witness.SEQUENCE_TOKENS} --micro-batch-size 2 --global-batch-size 4 --train-iters {witness.STEPS}
+    --seq-length {witness.SEQUENCE_TOKENS} --micro-batch-size 2 --global-batch-size {GLOBAL_ROWS} {LENGTH}
     --lr {witness.LR} --lr-decay-style linear --adam-beta2 {witness.BETA2} --weight-decay {witness.WEIGHT_DECAY}
     --tokenizer-type HuggingFaceTokenizer --tokenizer-model {witness.TOKENIZER}
     --data-path 3 data/first 1 data/second --split 99,1,0 --num-workers 0 --eval-iters 1 --eval-interval 77
@@ -103,11 +105,13 @@ def forward_step(iterator, model):
     if not model.training:  # all sites validate on the same noise, whose loss depends on every weight
         batch["tokens"] = NOISE[:, :-1]
         batch["labels"] = NOISE[:, 1:]
+    if witness.RECIPE_BATCH_TOKENS and inner.post_process:
+        batch["loss_mask"][:, ::2] = 0
     output = model(batch["tokens"], batch["position_ids"], None, labels=batch["labels"])
     if is_first and model.training and inner.pre_process:
         witness.write("input", ids=batch["tokens"].tolist())
     if is_first and model.training and inner.post_process:
-        witness.trained_on(batch["tokens"], output.detach().float().mean())
+        witness.trained_on(batch["tokens"], output.detach().float()[batch["loss_mask"] > 0].mean())
     if is_first and not model.training:
         note_model("validation", model)
     if is_first and not model.training and inner.post_process:

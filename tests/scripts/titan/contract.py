@@ -8,6 +8,7 @@ import witness
 from torchtitan.components.checkpointer import CheckpointManager
 from torchtitan.components.data.loader import DataloaderExhaustedError
 from torchtitan.components.data.sources import IndexedJsonlSource
+from torchtitan.components.loss import IGNORE_INDEX
 from torchtitan.components.validator import Validator
 from torchtitan.training_engine import TrainingEngine
 from torchtitan_recipes.tests.models.llama3 import llama3_debugmodel
@@ -23,6 +24,7 @@ def recipe():
     config.training.steps = witness.STEPS
     config.training.mixed_precision_param = "float32"
     config.training.num_tokens_per_microbatch_per_dp_rank = 4 * witness.ROW_TOKENS
+    config.training.num_tokens_per_train_step = witness.RECIPE_BATCH_TOKENS or -1
     config.checkpointer = CheckpointManager.Config(interval=witness.SAVE_EVERY, keep_latest_k=2)
     packed = config.dataloader.dataset
     source = IndexedJsonlSource.Config(patterns=("data/*.jsonl",))
@@ -56,8 +58,12 @@ def split():
 def train(engine, compute=TrainingEngine.forward_backward, **step):
     if witness.is_due("fail-loader"):
         raise DataloaderExhaustedError
-    result = compute(engine, **step)
     [[batch]] = step["microbatch_groups"]
+    if witness.RECIPE_BATCH_TOKENS:
+        batch.labels[::2] = IGNORE_INDEX
+        batch.loss_token_counts.floor_divide_(2)
+        step["global_loss_token_counts"].floor_divide_(2)
+    result = compute(engine, **step)
     witness.trained_on(batch.input[~batch.padding_mask], result.loss.item() * engine.parallelism_context.world_size)
     return result
 

@@ -34,6 +34,8 @@ class Budget:
         self._merged: Counter[SessionId] = Counter()
         """Tokens of each open session, summed over the fragments."""
         self._ended = 0.0
+        self._operator_batches: set[float] = {world.config.batch_tokens}
+        self._guessed_batches = {world.config.tuned_batch_tokens / world.config.learners}
         self._first_slot_ns = 0
         self._floors = [0.0]
         """Merged share of the budget at each quorum."""
@@ -44,10 +46,13 @@ class Budget:
         return self._data in ("private", "weighted")
 
     def read(self, record: Record) -> None:
+        if isinstance(record, SettingsLine):
+            self._operator_batches.add(dict(record.changes).get("batch_tokens", 0))
         match record:
             case FleetLine():
                 assert self._data in ("", record.data), f"the run's data was {self._data}, and is {record.data}"
                 self._data = record.data
+                self._guessed_batches.add(record.batch_tokens)
                 self._floors = [0.0] * len(self._floors)  # another batch may change the worth of merged tokens
             case SlotLine():
                 for merged in record.merged:
@@ -78,6 +83,12 @@ class Budget:
                         "passes count twice (R37)"
                     )
                 self._progress = record.progress
+
+    def may_be_complete(self) -> bool:
+        """Return whether the learners have really computed the run's epochs or tokens."""
+        config = self._world.config
+        tokens = sum(learner.machine.ledger.tokens for learner in self._world.sessions)
+        return 0 < config.epochs <= self.passes() + 1e-6 or 0 < config.tokens <= tokens
 
     def passes(self) -> float:
         """Return how often all learners together have really read their loaders."""
@@ -111,7 +122,18 @@ class Budget:
 
     def passed(self, learner: SimLearner) -> None:
         """Check a learner's progress after a step."""
+        self._check_translation(learner)
         key = learner.session, learner.machine.length
         before = self._seen.get(key, 0.0)
         self._seen[key] = learner.machine.progress
         assert before <= learner.machine.progress <= 1, f"{learner.session}: progress fell from {before}"
+
+    def _check_translation(self, learner: SimLearner) -> None:
+        """A learner's k follows from its own batch, or the operator's. Only an undeclared batch may be guessed."""
+        config = self._world.config
+        ratio = learner.machine.run_progress.batch_ratio
+        batches = {learner.agent.spec.tokens, *self._operator_batches}
+        if learner.agent.spec.recipe is None:
+            batches |= self._guessed_batches
+        allowed = [min(128, max(1, config.tuned_batch_tokens / batch)) for batch in batches if batch]
+        assert any(isclose(ratio, k, rel_tol=0.05) for k in allowed), f"{learner.session} has k={ratio} (R46)"

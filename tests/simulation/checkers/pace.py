@@ -134,8 +134,8 @@ class Pace:
         leaving = not record.needed and self._may_skip_quorum
         assert leaving or record.needed == shadow.needed(), f"K_eff {record.needed}, by R3 {shadow.needed()}"
         votes = self._votes(number)
-        last_epoch = self._config.epochs and record.progress == 1
-        assert last_epoch or votes >= record.needed, f"slot {number}: {votes} of {record.needed} clocks"
+        is_complete = not self._config.steps and record.progress == 1
+        assert is_complete or votes >= record.needed, f"slot {number}: {votes} of {record.needed} clocks"
         first_ns = shadow.first_ns if shadow.first_ns is not None else record.now_ns
         assert record.first_ns == first_ns, f"slot {number}: the first clock came at {first_ns}"
         self._quorum_wait.add(record.now_ns - first_ns, self._step_ns())
@@ -161,8 +161,9 @@ class Pace:
         """Eq. 3, strictly below one step."""
         config = self._config
         step_ns = self._shadow.kth_step_ns()
-        if config.mode != "decoupled" or step_ns is None:
-            assert record.grace_ns == 0, "grace without a known step"
+        is_budget_spent = config.tokens and record.progress == 1
+        if config.mode != "decoupled" or step_ns is None or is_budget_spent:
+            assert record.grace_ns == 0, "grace without a known step, or beyond the budget"
             return
         assert record.step_ns == int(step_ns), f"K-th fastest step {record.step_ns}, by R5 {int(step_ns)}"
         factor = self._world.checkers.settings.at(record.slot)["grace_factor"]
@@ -212,7 +213,7 @@ class Pace:
         if reason == ReasonCode.ALL_ANNOUNCED:
             assert self._all_ready_announced(slot.number), f"slot {slot.number}: not all ready learners announced"
         elif reason == ReasonCode.NEXT_QUORUM:
-            early = self._may_skip_quorum or 0 < self._config.epochs <= self._world.checkers.budget.passes() + 1e-6
+            early = self._may_skip_quorum or self._world.checkers.budget.may_be_complete()
             assert early or self._votes(slot.number + 1) >= self._shadow.needed()
         elif reason == ReasonCode.PAUSING:
             assert self._may_skip_quorum, f"slot {slot.number} closed without a quorum"

@@ -21,7 +21,6 @@ class Traffic:
         self._covered = self._stretch_slot = self._bits_slot = 0
         self._over = False
         self._band_rows = {world.config.first_band_rows}
-        self._batch_ratio = 0.0
         self.of_slot: dict[int, tuple[int, int]] = {}
         """Stretch and bits of each regular slot."""
 
@@ -53,10 +52,6 @@ class Traffic:
         assert 1 <= line.lr_factor <= config.lr_factor_max
         assert line.band_rows == config.band_rows if config.locked else line.band_rows <= config.band_rows
         self._band_rows.add(line.band_rows)
-        if line.batch_ratio != self._batch_ratio:
-            assert config.recipe_batch_tokens
-            assert not self._batch_ratio or line.slot <= 2 * config.fragments or config.batch_tokens, "k changes (R46)"
-            self._batch_ratio = line.batch_ratio
         assert 1 <= line.stretch <= config.stretch_max, "an explicit interval wins"
         if line.stretch != self.stretch:
             rounds = 1 if line.stretch > self.stretch else 2

@@ -12,10 +12,12 @@ from typing import Any, get_args
 from atoll.protocol import bulk_messages, codec
 from atoll.protocol import messages as core
 from atoll.protocol.config import Length
+from atoll.protocol.declared_recipe import DeclaredRecipe, RecipeOptions
 from atoll.protocol.eval_faults import EvalFault, FaultKind
 from atoll.protocol.file_messages import FilesGranted, FilesRequest, LeaseRequest, Piece, Source, UnreadableFile
 from atoll.protocol.problems import Problem, Problems
 from atoll.protocol.reasons import Reason, ReasonCode
+from atoll.protocol.recipe import Recipe
 from atoll.tensors.layout import TensorSpec
 
 FOLDER = Path(__file__).parent / "samples"
@@ -42,11 +44,12 @@ TENSORS = (
     TensorSpec("embed.weight", (16, 4), "float32", True, ("head.weight",)),
     TensorSpec("steps", (), "int64", False, (), "constant", bytes(8)),
 )
+RECIPE = Recipe(declared=DeclaredRecipe(307_200, 512, 256))
 PIECE = Piece(1, 0, 2**47, 0, 2**19, 4000)
 CHUNK = bulk_messages.Chunk(memoryview(b"\x00\x01\x02\xff"))
 
 EXAMPLES: tuple[Any, ...] = (
-    core.Hello(10, "run-1", "berlin-1", 0, HASH, TENSORS, "relu", "berlin", 1e6, Length(600)),
+    core.Hello(10, "run-1", "berlin-1", 0, HASH, TENSORS, "relu", "berlin", 1e6, Length(600), recipe=RECIPE),
     core.Report(COUNTERS, TIMINGS, 123_456_789, (0.5, -1.25), (("train/grad_norm", 1.5),)),
     core.Heartbeat(41, True, 10**9),
     core.Announce(7, 1, 12, V1, 40, 4, 8192, COUNTERS, 128, True, 4, bytes(4)),
@@ -101,7 +104,7 @@ EXAMPLES: tuple[Any, ...] = (
     bulk_messages.EvaluationFailed("run-1", EvalFault(12, FaultKind.FAILED, 1, 300)),
     bulk_messages.WatchQuery(10, "run-1"),
     bulk_messages.ConfirmStop(SESSION),
-    bulk_messages.Watched(over=True),
+    bulk_messages.Watched(over=True, recipe_options=RecipeOptions(True, 2, 512)),
     bulk_messages.FetchQuery("run-1", (HASH, ""), 10**9),
     bulk_messages.FetchPart(
         bulk_messages.FetchHeader((bulk_messages.PublishedFragment(V2, 12, 128, HASH),) * 2, True), CHUNK

@@ -23,7 +23,9 @@ from maxtext.utils import exceptions, train_utils
 import atoll.jax
 from atoll.common.script_state import own_folder
 from atoll.errors import ConfigError, DataError
+from atoll.integrations.config_recipe import Share
 from atoll.integrations.maxtext import REQUIREMENT
+from atoll.integrations.maxtext.batch import divide_batch
 from atoll.integrations.maxtext.data import SharedBatches
 from atoll.integrations.maxtext.optimizer import Control, controlled_adamw
 from atoll.integrations.program import (
@@ -89,13 +91,14 @@ def _untested_modes(config: Any) -> dict[str, object]:
 
 def _set_up(set_up: Callable[..., Any], config: Any, *args: Any, **kwargs: Any) -> Any:
     refuse("MaxText", _untested_modes(config))
+    share = divide_batch(config)
     _declare_weights(config)
     _separate_outputs(config, os.environ["ATOLL_NAME"])
     if shares_data():
         input_pipeline_interface.make_grain_train_iterator = SharedBatches
     train_utils.validate_completed_steps = lambda *_: None  # The run decides when training is complete.
     wrap(train_utils, "create_training_optimizer", partial(_create_optimizer, config))
-    wrap(train_utils, "prepare_before_run_start", _join)
+    wrap(train_utils, "prepare_before_run_start", partial(_join, share))
     data_loader.loader_exception_guard = _raise_data_errors
     return set_up(config, *args, **kwargs)
 
@@ -143,14 +146,16 @@ def _raise_data_errors(config: Any) -> Iterator[None]:
         raise DataError("MaxText ran out of data before the end of the run; raise num_epoch") from None
 
 
-def _join(prepare: Callable[..., None], config: Any, state: Any, schedule: Any, *args: Any, **kwargs: Any) -> None:
+def _join(
+    share: Share | None, prepare: Callable[..., None], config: Any, state: Any, schedule: Any, *args: Any, **kwargs: Any
+) -> None:
     """Join right before the first step. That step is compiled by now, so the run does not wait for the compiler."""
     prepare(config, state, schedule, *args, **kwargs)
     loops = (caller.frame.f_locals for caller in inspect.stack(0) if caller.function == "train_loop")
     loop = next(loops, {})
     if not set(LOOP) <= loop.keys():
         raise ConfigError(f"Atoll cannot attach to this training loop of MaxText; pip install {REQUIREMENT}")
-    MaxTextLoop(config, schedule, *map(loop.get, LOOP))
+    MaxTextLoop(config, share, schedule, *map(loop.get, LOOP))
 
 
 class MaxTextLoop:
@@ -159,8 +164,13 @@ class MaxTextLoop:
     `device`, `counters` and `limits` are the dictionaries that `LOOP` names. It steers the loop by changing them.
     """
 
-    def __init__(self, config: Any, schedule: Any, device: Any, counters: Any, limits: Any) -> None:
+    def __init__(
+        self, config: Any, share: Share | None, schedule: Any, device: Any, counters: Any, limits: Any
+    ) -> None:
         self._config = config
+        self._share = share
+        self._recipe_lr = 0.0
+        """The newest learning rate before translation, which the syncer compares between sites."""
         self._counters = counters
         self._limits = limits
         self._state = device["state"]
@@ -168,7 +178,7 @@ class MaxTextLoop:
         # The schedule is tabulated, because calling it in each step would wait for the device.
         self._rates = np.asarray(jax.vmap(schedule)(np.arange(config.steps)))
 
-        self._learner, params = _describe(config).join(atoll.jax.join, _params_of(self._state), donate=True)
+        self._learner, params = _describe(config, share).join(atoll.jax.join, _params_of(self._state), donate=True)
         _assign(_params_of(self._state), params)
         if counters["step"]:  # MaxText has resumed a checkpoint.
             self._learner._policy.skip_warmup()
@@ -176,7 +186,7 @@ class MaxTextLoop:
         rollbacks = int(_control_of(self._state)["rollbacks"].get_value())
         self._control = Control(lr=0.0, beta2=0.0, weight_decay=0.0, rollbacks=rollbacks)
 
-        self._learner._rank.report_hooks.append(lambda report: replace(report, lr=self._control.lr))
+        self._learner._rank.report_hooks.append(lambda report: replace(report, lr=self._recipe_lr))
         counters["metric_logger_instance"].learning_rate_schedule = lambda _: self._control.lr
         device["p_train_step"] = partial(self._step, device["p_train_step"])
         self._allow_iterations(1)
@@ -217,10 +227,12 @@ class MaxTextLoop:
 
     def _exchange(self, state: Any) -> None:
         scalars = self._metrics["scalar"]
+        # A recipe also counts padding and masked tokens.
+        tokens = scalars["learning/total_weights"] if self._share is None else self._share.batch.tokens
         step_decay = self._control.lr * self._control.weight_decay
         params = self._learner.step(
             _params_of(state),
-            tokens=scalars["learning/total_weights"],
+            tokens=tokens,
             loss=scalars["learning/lm_loss"],
             decay=jax.tree.map(lambda decays: decays * step_decay, self._decays),
         )
@@ -237,20 +249,21 @@ class MaxTextLoop:
     def _set_hyperparameters(self, state: Any) -> None:
         config = self._config
         schedule_step = min(round(self._learner.progress * config.steps), config.steps - 1)
-        recipe_lr = float(self._rates[schedule_step])
-        adamw = self._learner.adamw_hyperparams(recipe_lr, config.adam_b2, config.adam_weight_decay)
+        self._recipe_lr = float(self._rates[schedule_step])
+        adamw = self._learner.adamw_hyperparams(self._recipe_lr, config.adam_b2, config.adam_weight_decay)
         self._control = Control(adamw["learning_rate"], adamw["b2"], adamw["weight_decay"], self._learner.rollbacks)
         for name, value in self._control._asdict().items():
             variable = _control_of(state)[name]
             variable.set_value(_replicated(np.float32(value), variable.get_value().sharding))
 
 
-def _describe(config: Any) -> Program:
+def _describe(config: Any, share: Share | None) -> Program:
     tokenizer = None
     if config.tokenize_train_data and config.dataset_type != "synthetic":
         tokenizer, _ = data_processing_utils.get_tokenizer_and_pad_id(config)
     return Program(
         length={"steps": config.steps},
+        recipe=None if share is None else share.recipe,
         tokenizer=tokenizer,
         settings=settings_named(config, SETTINGS) | {HINT: "MaxText"},
         title="MaxText",

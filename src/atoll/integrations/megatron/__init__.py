@@ -15,6 +15,7 @@ INTERFACE = {
     "megatron.training.checkpointing:checkpoint_exists": "checkpoints_path",
     "megatron.training.callbacks:Callback.on_data_init_start": "context",
     "megatron.training.callbacks:normalize_callbacks": "callbacks",
+    "megatron.core.num_microbatches_calculator:reconfigure_num_microbatches_calculator": "rank",
     "megatron.core.optimizer:MegatronOptimizer.quantize_and_sync_model_params_from_main_params": "",
     "megatron.core.optimizer:DistributedOptimizer._get_model_param_range_map": "param",
     "megatron.core.datasets.gpt_dataset:GPTDataset._get_num_tokens_per_epoch": "",

@@ -22,6 +22,7 @@ from megatron.training.checkpointing import checkpoint_exists
 import atoll
 from atoll.common.script_state import own_folder
 from atoll.integrations.attach import record_training_done, should_attach
+from atoll.integrations.megatron.batch import MegatronBatch
 from atoll.integrations.megatron.data import endless_loader, shared_loader
 from atoll.integrations.megatron.shards import declare_shards
 from atoll.integrations.megatron.stages import share_batches
@@ -154,6 +155,7 @@ class MegatronCallback(Callback):  # type: ignore[misc]
     def __init__(self, config: Any, arguments: dict[str, Any]) -> None:
         refuse("Megatron", _untested_modes(config, arguments))
         self._config = config
+        self._batch = MegatronBatch(config)
         self.cleanup = contextlib.ExitStack()
         self._learner: Any = None
         self._dataset: Any = None
@@ -189,6 +191,14 @@ class MegatronCallback(Callback):  # type: ignore[misc]
             checkpointing.save = checkpoint_folder(checkpointing.save, name)
 
     def on_setup_start(self, context: Any) -> None:
+        """Record the length of Megatron's schedule, divide the batch, and choose the checkpoint to resume."""
+        train = self._config.train
+        self._steps = train.train_iters
+        self._samples = train.train_samples or train.train_iters * train.global_batch_size
+        self._share = self._batch.divide()
+        self._resume()
+
+    def _resume(self) -> None:
         """Resume the learner's newest checkpoint, unless an earlier start has failed with it."""
         checkpointing = self._config.checkpoint
         resumed = resumable(_newest_checkpoint(checkpointing.save))
@@ -200,12 +210,11 @@ class MegatronCallback(Callback):  # type: ignore[misc]
         self.cleanup.enter_context(mark_checkpoint_on_failure(resumed, lambda: self._learner))
 
     def on_data_init_start(self, context: Any) -> None:
-        """Record the recipe's length."""
+        """Allow at least one more iteration.
+
+        A resumed learner may have reached `train_iters` already, and Megatron would then neither train nor save.
+        """
         train = self._config.train
-        self._steps = train.train_iters
-        self._samples = train.train_samples or train.train_iters * train.global_batch_size
-        # Allow at least one more iteration. A resumed learner may have reached `train_iters` already, and Megatron
-        # would then neither train nor save.
         train.train_iters = max(train.train_iters, context.train_state.iteration + 1)
 
     def _build_datasets(self, provider: Callable[..., Any], sizes: Any, **stage: Any) -> tuple[Any, Any, Any]:
@@ -240,6 +249,7 @@ class MegatronCallback(Callback):  # type: ignore[misc]
         settings = settings_named(model, MODEL_SETTINGS) | settings_named(model.transformer, LAYER_SETTINGS)
         return Program(
             length={"steps": self._steps},
+            recipe=None if self._share is None else self._share.recipe,
             tokenizer=get_tokenizer(),
             settings=settings | {HINT: "Megatron"},
             options={"loss_scaling": model.transformer.fp16},

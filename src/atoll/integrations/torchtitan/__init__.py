@@ -8,6 +8,7 @@ from atoll.integrations.program import check_release
 
 INTERFACE = {
     "trainer:Trainer.__init__": "config",
+    "trainer:Trainer.engine_cls": "config",
     "trainer:Trainer.train": "",
     "trainer:Trainer.train_step": "data_iterator",
     "trainer:Trainer.microbatch_generator": "data_iterable",

@@ -18,7 +18,9 @@ import atoll
 from atoll.common.script_state import own_folder
 from atoll.errors import ConfigError, DataError
 from atoll.integrations.attach import record_training_done, should_attach
+from atoll.integrations.config_recipe import Share
 from atoll.integrations.program import Program, expected_run, name_tracker_runs, shares_data, wrap
+from atoll.integrations.torchtitan.batch import data_ranks, divide_batch
 from atoll.integrations.torchtitan.data import shared_loader
 from atoll.integrations.torchtitan.settings import settings_of
 from atoll.integrations.trainers import highest, learner_name, mark_checkpoint_on_failure, resumable
@@ -42,11 +44,27 @@ def patch_trainer() -> None:
         if config.checkpointer is not None:
             plain_folder = os.path.join(config.dump_folder, config.checkpointer.folder)
         _separate_outputs(config, learner_name(None))
-        create(trainer, config)
+        share = _create_with_share(create, trainer, config)
         _declare_weights(trainer, plain_folder)
-        TitanLoop(trainer)
+        TitanLoop(trainer, share)
 
     Trainer.__init__ = create_learner
+
+
+def _create_with_share(create: Callable[[Any, Any], None], trainer: Any, config: Any) -> Share | None:
+    """Run the Trainer's constructor, and divide its batch once the engine has connected the ranks."""
+    engine_class = trainer.engine_cls
+    share = None
+
+    def create_engine(*args: Any, **kwargs: Any) -> Any:
+        nonlocal share
+        engine = engine_class(*args, **kwargs)
+        share = divide_batch(config, engine.parallelism_context)
+        return engine
+
+    with patch.object(trainer, "engine_cls", create_engine):
+        create(trainer, config)
+    return share
 
 
 def _separate_outputs(config: Any, name: str) -> None:
@@ -100,7 +118,8 @@ def _recipe_name() -> str:
 class TitanLoop:
     """A Trainer as a learner. torchtitan's step counter keeps counting this learner's own steps."""
 
-    def __init__(self, trainer: Any) -> None:
+    def __init__(self, trainer: Any, share: Share | None) -> None:
+        self._share = share
         self._trainer = trainer
         engine = trainer.engine
         self._engine = engine
@@ -142,6 +161,7 @@ class TitanLoop:
         model = engine.model_parts if layout.pp_enabled else engine.model_parts[0]
         program = Program(
             length={"steps": steps},
+            recipe=None if self._share is None else self._share.recipe,
             tokenizer=self._trainer.tokenizer,
             settings={HINT: _recipe_name()} | settings_of(config.model),
             title="torchtitan",
@@ -189,12 +209,18 @@ class TitanLoop:
         """Run the forward and backward passes, and record this rank's tokens and its mean loss per token."""
         result = compute(**step)
         engine = self._engine
-        batches = (batch for group in step["microbatch_groups"] for batch in group)
-        self._tokens = sum(int(batch.loss_token_counts.flatten()[0]) for batch in batches)
+        layout = engine.parallelism_context
+        if self._share is None:
+            batches = (batch for group in step["microbatch_groups"] for batch in group)
+            self._tokens = sum(int(batch.loss_token_counts.flatten()[0]) for batch in batches)
+            site_tokens = step["global_loss_token_counts"].flatten()[0]
+        else:  # A recipe also counts padding and masked tokens.
+            site_tokens = self._share.batch.tokens
+            self._tokens = site_tokens // data_ranks(layout)
         # torchtitan divides this rank's summed loss by the tokens of all ranks, so rescale it to this rank's tokens.
         # With context parallelism, each of `cp` ranks has only a part of the sum. Atoll averages over these ranks, so
         # the loss is also multiplied by `cp`.
-        scale = step["global_loss_token_counts"].flatten()[0] * engine.parallelism_context.cp / max(1, self._tokens)
+        scale = site_tokens * layout.cp / max(1, self._tokens)
         self._loss = result.loss * scale if engine.pp_has_last_stage else None
         return result
 

@@ -71,7 +71,7 @@ class Learner(BaseLearner):
     def translation(self) -> Translation:
         """Changes to the recipe for the next step: `lr_factor`, `decay_factor`, `beta2()` and `muon_momentum()`.
 
-        They follow from `--recipe-batch-tokens` and the setting `lr-scale`, and can change during a run. Apply them in
+        They follow from the recipe's batch and the setting `lr-scale`, and can change during a run. Apply them in
         every step, yourself or with `adamw_hyperparams`.
         """
         self._read_translation = super().translation

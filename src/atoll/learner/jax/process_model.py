@@ -66,7 +66,7 @@ def join_together(backend: JaxBackend, arguments: JoinArguments) -> Rank:
     """Join as one learner. Call it in all processes."""
     prepare_process()
     rank = jax.process_index()
-    connections = Connections(rank, _all_gather)
+    connections = Connections(rank, all_gather)
     if rank == 0 and len(set(connections.machines)) > 1 and find_jax_hosts(os.environ) is None:
         note(
             "Atoll cannot restart this site's hosts together; unless your scheduler does, set JAX_COORDINATOR_IP, "
@@ -76,7 +76,8 @@ def join_together(backend: JaxBackend, arguments: JoinArguments) -> Rank:
     return rank_class(lambda: ProcessModel(backend), arguments, connections)
 
 
-def _all_gather(data: bytes) -> list[bytes]:
+def all_gather(data: bytes) -> list[bytes]:
+    """Return the data of every process, in order. All must have the same length."""
     with jax.set_mesh(None):
         rows = multihost_utils.process_allgather(np.frombuffer(data, dtype=np.uint8))
         return [row.tobytes() for row in rows]

@@ -104,6 +104,6 @@ def _error_of(refusal: Refuse, address: str) -> AtollError:
             return RefusedError(f"cannot join the run at {address}. {refusal.message}")
         case RefusalKind.TOKEN:
             return JoinError(f"cannot join the run at {address}. {refusal.message}")
-        case RefusalKind.LAYOUT | RefusalKind.PROTOCOL:
+        case RefusalKind.LAYOUT | RefusalKind.RECIPE | RefusalKind.PROTOCOL:
             return RefusedError(f"the syncer at {address} refused: {refusal.message}")
     return JoinError(f"the syncer at {address} refused: {refusal.message}")

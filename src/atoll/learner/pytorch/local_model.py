@@ -99,7 +99,8 @@ class LocalModel:
             leads: Whether this is the learner's first rank.
             alone: Whether it is the learner's only process.
         """
-        if settings.recipe_batch_tokens:
+        is_batch_divided = settings.declared_batch_tokens and settings.learners > 1
+        if settings.recipe_batch_tokens or is_batch_divided:
             check_translatable(self.optimizers)
         backend = self.backend
         payload = settings.payload

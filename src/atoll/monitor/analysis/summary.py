@@ -10,6 +10,7 @@ from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
+from atoll.monitor.analysis.recipe_comparison import compare_with_recipe
 from atoll.monitor.view.run_view import RunView
 from atoll.monitor.view.sessions import SessionView
 from atoll.protocol.messages import Version
@@ -40,6 +41,7 @@ def summarise(view: RunView, *, extra: Mapping[str, Any] | None = None) -> dict[
     ends = _session_ends(view)
     blocked_s = _blocked_s_by_cause(ends)
     session_counts = _session_counts(view)
+    recipe = compare_with_recipe(view)
     summary: dict[str, Any] = {
         "schema": SUMMARY_SCHEMA,
         "run_id": config.run_id if config else None,
@@ -54,6 +56,7 @@ def summarise(view: RunView, *, extra: Mapping[str, Any] | None = None) -> dict[
         "tokens": weighted_tokens(view, ledgers),
         "token_fragments": {outcome: sum(ledger) for outcome, ledger in ledgers.items()},
         "tokens_per_s": ratio(sum(ledgers["computed"]) / max(1, view.fragments), report_span_s(view)),
+        "recipe": None if recipe is None else recipe._asdict(),
         "work_ratio": None,
         "yield": ratio(sum(ledgers["merged"]), sum(ledgers["computed"])),
         "participation": participation(view),

@@ -14,6 +14,7 @@ from atoll.network.route import Hop, HopError
 from atoll.protocol import channel as wire_channel
 from atoll.protocol.bulk_messages import WATCHED, WatchQuery
 from atoll.protocol.codec import encode
+from atoll.protocol.declared_recipe import RecipeOptions
 from atoll.protocol.messages import PROTOCOL_VERSION
 from atoll.protocol.ticket import OVER, access_to, is_over, is_path
 
@@ -34,13 +35,17 @@ class RunWatch:
     Args:
         source: A ticket, the syncer's address, or the run's directory.
         will_train: Whether this machine is going to join, which a read-only ticket does not allow.
+        retry_max_s: Longest pause between two attempts.
     """
 
-    def __init__(self, source: str, *, will_train: bool = True) -> None:
+    def __init__(self, source: str, *, will_train: bool = True, retry_max_s: float = RETRY_MAX_S) -> None:
+        self._retry_max_s = retry_max_s
         self._source = source
         self._method = "Watch" if will_train else "Follow"
         self.is_online = False
         self.is_over = False
+        self.recipe_options: RecipeOptions | None = None
+        """None until the syncer has answered."""
         self._outage: SyncerOutage | None = None
         self._refusal: AtollError | None = None
         threading.Thread(target=self._watch_until_over, name="atoll-watch", daemon=True).start()
@@ -58,7 +63,7 @@ class RunWatch:
             if self.is_over:
                 return
             has_just_gone = self.is_online and cause is not None
-            delay_s = RETRY_FIRST_S if has_just_gone else min(2 * delay_s, RETRY_MAX_S)
+            delay_s = RETRY_FIRST_S if has_just_gone else min(2 * delay_s, self._retry_max_s)
             if cause is None:
                 self._mark_online()
             else:
@@ -102,7 +107,9 @@ class RunWatch:
             with syncer.blocking_channel(wire_channel.CONTROL_OPTIONS) as channel:
                 call = channel.unary_stream(f"/{wire_channel.CONTROL}/{self._method}")
                 for data in call(encode(WatchQuery(PROTOCOL_VERSION, run_id)), metadata=syncer.metadata):
-                    self.is_over = WATCHED.read(data).over
+                    watched = WATCHED.read(data)
+                    self.is_over = watched.over
+                    self.recipe_options = watched.recipe_options
                     self._mark_online()
         except grpc.RpcError as error:
             if error.code() is grpc.StatusCode.RESOURCE_EXHAUSTED:

@@ -67,6 +67,8 @@ class MergeTotals:
     count_by_fragment: Counter[int] = field(default_factory=Counter)
     fragment_tokens: int = 0
     """Merged tokens, summed over fragments."""
+    rolled_back_fragment_tokens: int = 0
+    """The part of `fragment_tokens` that returns to a checkpoint have discarded."""
     received_bytes: int = 0
     sent_bytes: int = 0
     weight_by_learner: defaultdict[str, float] = field(default_factory=lambda: defaultdict(float))
@@ -108,6 +110,8 @@ class MergeTotals:
 
     def on_reopened(self, line: ReopenedLine) -> None:
         self.versions |= {index: fragment.version for index, fragment in enumerate(line.fragments)}
+        kept_fragment_tokens = round(line.ended_tokens * len(line.fragments))
+        self.rolled_back_fragment_tokens = max(0, self.fragment_tokens - kept_fragment_tokens)
 
 
 @dataclass(slots=True)

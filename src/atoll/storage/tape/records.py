@@ -25,7 +25,7 @@ from atoll.storage.tape.data_state import NO_DATA, DataState, RowSource
 from atoll.storage.tape.states import DataKind, Phase
 from atoll.tensors.bits import PLAIN
 
-TAPE_SCHEMA = 14
+TAPE_SCHEMA = 15
 VERSION_HISTORY = 64
 """Number of recent versions per fragment whose hashes are kept, so that a recovery can verify a learner's copy."""
 NORM_HISTORY = 64
@@ -175,9 +175,9 @@ class FleetLine:
 
     now_ns: int
     lead: str = ""
-    """The learner whose batch size defines the run's; empty at first."""
+    """The learner whose batch size defines the run's; empty at first, and in a run with a recipe."""
     batch_tokens: float = 0.0
-    """Mean tokens per step of the `lead` learner. The setting `batch_tokens` overrides this value."""
+    """Tokens in one step of the run. The setting `batch_tokens` overrides this value."""
     data: str = ""
     """The kind of data: shared, private, or weighted (private, with data weights); empty at first."""
     excluded: tuple[str, ...] = ()
@@ -212,8 +212,6 @@ class TrafficLine:
     """Factor on the learning rate of all learners."""
     full_fleet: tuple[int, float] = (0, 1.0)
     """The peak number of learners that shared the data, and the newest `lr_factor` at that number of learners."""
-    batch_ratio: float = 0.0
-    """The batch ratio by which the recipe is translated; 0 until it is known, or without `recipe_batch_tokens`."""
     band_rows: int = FIRST_ROWS
     """Largest width of the bands that are orthogonalized."""
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 from itertools import count
 
 from atoll.common.state_machine import SetTimer
-from atoll.method.translation import batch_ratio_of
 from atoll.protocol.config import RunConfig
 from atoll.protocol.messages import RowsRead, SessionId, SyncerMessage
 from atoll.protocol.problems import Problem
@@ -46,26 +45,10 @@ class Context:
 
     @property
     def batch_tokens(self) -> float:
-        """Tokens in one step of the run: the user's setting, or else the lead learner's batch; 0 while unknown."""
+        """Tokens in one step of the run: the user's setting, or else the one that `Fleet` chose; 0 while unknown."""
         if self.live_config.batch_tokens:
             return self.live_config.batch_tokens
         return self.fleet.batch_tokens
-
-    @property
-    def batch_ratio(self) -> float:
-        """The recipe's batch divided by one learner's batch. Learners adapt their hyperparameters to this ratio.
-
-        Until a learner's batch is known, the expected learners are assumed to split the recipe's batch evenly.
-        """
-        config = self.live_config
-        if not config.recipe_batch_tokens:
-            return 1.0
-        if self.traffic.batch_ratio:
-            return self.traffic.batch_ratio
-        expected_tokens: float = config.batch_tokens
-        if not expected_tokens:
-            expected_tokens = config.recipe_batch_tokens / config.learners
-        return batch_ratio_of(config.recipe_batch_tokens, expected_tokens)
 
     def begin(self, now_ns: int) -> None:
         assert now_ns >= self.now_ns, "the driver's clock is monotonic"

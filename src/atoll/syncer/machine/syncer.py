@@ -75,6 +75,7 @@ from atoll.syncer.machine.learners.members import Member, Roster
 from atoll.syncer.machine.learners.outcomes import Outcomes, outcome_of
 from atoll.syncer.machine.learners.problems import ProblemPublisher
 from atoll.syncer.machine.learners.rank_waits import RankWaits
+from atoll.syncer.machine.learners.translations import batch_ratio_for
 from atoll.syncer.machine.lifecycle.checkpoints import Checkpoints
 from atoll.syncer.machine.lifecycle.early_end import EarlyEnd
 from atoll.syncer.machine.lifecycle.finish import Finish
@@ -124,7 +125,7 @@ class Syncer:
         self._checkpoints = Checkpoints(ctx, roster, self.slots, self.shards)
         self.finish = Finish(ctx, roster, self.fragments, self._outcomes, self.slots, self._checkpoints)
         self._early_end = EarlyEnd(ctx, roster, self.slots, self.finish, self.fragments, self._checkpoints)
-        self._handshake = Handshake(config, layout, roster, self.finish, learners_max)
+        self._handshake = Handshake(self._ctx, roster, self.finish, learners_max)
         self._incoming = IncomingContributions(
             ctx, roster, self.fragments, self._admission, self._outcomes, self.shards, self.slots, self.finish
         )
@@ -379,6 +380,9 @@ class Syncer:
         """Send a learner that has connected the run's settings, and all state that it may have missed."""
         member.setup.weights = hello.weights
         member.setup.model_settings = hello.extra
+        member.setup.recipe = hello.recipe.declared
+        if member.pace.reported_steps:  # A restarted syncer must not repeat the announcement.
+            member.warnings.announced_ratio = batch_ratio_for(self._ctx, member)
         self._seeding.check_for_unused_checkpoint(member)
         constants = () if resumed else tuple((tensor.name, tensor.value) for tensor in self._ctx.layout.constants)
         self._ctx.send(

@@ -16,6 +16,8 @@ from atoll.common.version import __version__
 from atoll.errors import AtollError, ConfigError, RunError
 from atoll.method.bands import matrices_of
 from atoll.protocol.config import STRETCH_MAX, Length, RunConfig, downloads_max_of
+from atoll.protocol.declared_recipe import DeclaredRecipe, recipe_options_of
+from atoll.protocol.initial_weights import WeightsOrigin
 from atoll.protocol.messages import Hello, RefusalKind, Refuse
 from atoll.protocol.recipe import adapt_to_recipe
 from atoll.protocol.wire_limits import check_layout_fits
@@ -98,9 +100,14 @@ class Bootstrap:
             memory_for_contributions(options.memory_bytes, self.resumed.config, self.resumed.layout)
 
     @property
+    def config(self) -> RunConfig:
+        """The settings of the run to resume, or those on the command line of a new run."""
+        return self._options.config if self.resumed is None else self.resumed.config
+
+    @property
     def shards(self) -> int:
         """Number of shards of the run."""
-        return (self._options.config if self.resumed is None else self.resumed.config).shards
+        return self.config.shards
 
     def open_directory(self) -> tuple[RunDir, Term]:
         """Open the run's store, and claim a term in it. Raises RunError, and FencedError if another was faster."""
@@ -114,8 +121,7 @@ class Bootstrap:
         term = self.rundir.take_term(self._options.after_term)
         with beating(path, term):
             self.resumed = resumed_run(path) if self._options.resume else None
-            config = self._options.config if self.resumed is None else self.resumed.config
-            self.past = load_past(self.rundir.tape, config.norm_steps_max)
+            self.past = load_past(self.rundir.tape, self.config.norm_steps_max)
         if not self.past.lines and self.resumed is not None:
             self._begin_again(path)
         if self.resumed is None and self.past.snapshot.committed.model():
@@ -141,6 +147,8 @@ class Bootstrap:
         length = self._options.length if any(self._options.length) else hello.length
         if not any(length):
             return Refuse(RefusalKind.LENGTH, NO_LENGTH_GIVEN)
+        if self._has_outdated_share(hello.recipe.declared):
+            return Refuse(RefusalKind.SETTINGS, "its options have changed since this site started; restart the site")
         try:
             config, layout = self._plan_run(hello, length)
             self.rundir.write_settings(config.to_dict())
@@ -151,12 +159,27 @@ class Bootstrap:
             return Refuse(RefusalKind.START, f"the run cannot start: {error}")
         return Opened(config, layout, self._warnings(config, layout, length))
 
+    def _has_outdated_share(self, recipe: DeclaredRecipe | None) -> bool:
+        """Return whether a site has divided its batch by the options of an earlier start of this syncer."""
+        if recipe is None:
+            return False
+        options = recipe_options_of(self.config)
+        return not options.divides or options.batch_tokens not in (0, recipe.batch_tokens)
+
     def _plan_run(self, hello: Hello, length: Length) -> tuple[RunConfig, Layout]:
         """Choose the settings that depend on the model. Raises AtollError if this machine cannot serve that run."""
         options = self._options
         check_tensors(hello.tensors)
         keeps_interval = options.config.stretch_max != STRETCH_MAX or "fragments" in options.settings
-        config = adapt_to_recipe(options.config, length, hello.recipe, hello.tensors, keeps_interval=keeps_interval)
+        is_from_scratch = hello.weights.origin is WeightsOrigin.RANDOM and options.init is None
+        config = adapt_to_recipe(
+            options.config,
+            length,
+            hello.recipe,
+            hello.tensors,
+            keeps_interval=keeps_interval,
+            is_from_scratch=is_from_scratch,
+        )
         if "fragments" not in options.settings:
             config = replace(config, fragments=fragments_of(hello.tensors, config.interval, config.shards))
         config = config.with_length(length)

@@ -35,6 +35,7 @@ from atoll.protocol.bulk_messages import (
 from atoll.protocol.channel import BULK, CONTROL, MIB
 from atoll.protocol.codec import encode
 from atoll.protocol.config import Length
+from atoll.protocol.declared_recipe import KEEP_BATCH, RecipeOptions
 from atoll.protocol.messages import protocol_fault
 from atoll.syncer.persistence.bootstrap import Opened
 from atoll.syncer.serving.access import CallLimit, caller_site, reporting_faults
@@ -99,6 +100,7 @@ class Observers:
         """Returns the time between two slots; 0 while unknown."""
         self.progress: Callable[[], float] = lambda: 0.0
         self.length: Callable[[], Length] = Length
+        self.recipe_options: Callable[[], RecipeOptions] = lambda: KEEP_BATCH
         self.restored: Callable[[], RestoredModel | None] = lambda: None
         self._checkpoint: asyncio.Future[Mapping[int, Published] | None] | None = None
         """Receives the model of the next checkpoint, or None at the end."""
@@ -216,7 +218,7 @@ class Observers:
         )
 
     async def watch(self, data: bytes, context: Any) -> None:
-        """Send whether the run is over, until this syncer exits."""
+        """Send whether the run is over and how sites divide the batch, until this syncer exits."""
         async with reporting_faults(context):
             query = WATCH_QUERY.read(data)
         if fault := protocol_fault(query.protocol):
@@ -225,10 +227,10 @@ class Observers:
             await context.abort(grpc.StatusCode.FAILED_PRECONDITION, "it serves another run; ask for that run's ticket")
         async with self._watchers.admitted(context):
             while not self._ended.is_set():
-                await context.write(encode(Watched(over=False)))
+                await context.write(encode(Watched(False, self.recipe_options())))
                 with suppress(TimeoutError):
                     await asyncio.wait_for(self._ended.wait(), WATCH_EVERY_S)
-            await context.write(encode(Watched(self._over)))
+            await context.write(encode(Watched(self._over, self.recipe_options())))
 
     async def fetch(self, data: bytes, context: Any) -> None:
         """Wait as long as the observer requests, then send the fragments that it lacks, all from one instant."""

@@ -110,5 +110,5 @@ class AdamWithoutHooks(torch.optim.Optimizer):
     ],
 )
 def test_an_optimizer_that_cannot_follow__is_refused(kind: type, settings: dict[str, Any], problem: str) -> None:
-    with pytest.raises(ConfigError, match=f"--recipe-batch-tokens.*{problem}"):
+    with pytest.raises(ConfigError, match=f"translates its recipe.*{problem}.*--keep-recipe"):
         check_translatable([torch.optim.AdamW([weight()]), kind([weight()], **settings)])

@@ -50,8 +50,8 @@ def check_translatable(optimizers: Sequence[Any]) -> None:
         problem = _translation_problem(optimizer)
         if problem is not None:
             raise ConfigError(
-                f"this run has --recipe-batch-tokens, but {type(optimizer).__name__} {problem}, or start a new run "
-                "without the option"
+                f"this run translates its recipe, but {type(optimizer).__name__} {problem}, or start a new run with "
+                "--keep-recipe and without --recipe-batch-tokens"
             )
 
 

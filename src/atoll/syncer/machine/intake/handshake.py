@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from atoll.protocol.config import RunConfig
+from atoll.protocol.declared_recipe import recipe_conflict
 from atoll.protocol.messages import Hello, RefusalKind, Refuse, SessionId, protocol_fault
 from atoll.protocol.model_settings import conflict
 from atoll.storage.tape.states import MemberState
+from atoll.syncer.machine.context import Context
 from atoll.syncer.machine.learners.members import Member, Roster
 from atoll.syncer.machine.lifecycle.finish import Finish
-from atoll.tensors.layout import Layout, fingerprint, first_difference
+from atoll.tensors.layout import fingerprint, first_difference
 
 OTHER_MODEL = "join with the model of the run, or start a new run if its first learner was wrong"
 OTHER_NAME = "choose another name, or after a crash wait for this one with JoinOptions(name_wait_s=60)"
@@ -26,9 +27,9 @@ def wrong_syncer(hello: Hello, run_id: str) -> Refuse | None:
 class Handshake:
     """Checks the Hello of a learner."""
 
-    def __init__(self, config: RunConfig, layout: Layout, roster: Roster, finish: Finish, learners_max: int) -> None:
-        self._config = config
-        self._layout = layout
+    def __init__(self, ctx: Context, roster: Roster, finish: Finish, learners_max: int) -> None:
+        self._ctx = ctx
+        self._layout = ctx.layout
         self._roster = roster
         self._finish = finish
         self.learners_max = learners_max
@@ -42,7 +43,7 @@ class Handshake:
 
     def refusal(self, hello: Hello) -> Refuse | None:
         """Return why this Hello is refused, or None if it is answered with Welcome."""
-        refusal = wrong_syncer(hello, self._config.run_id)
+        refusal = wrong_syncer(hello, self._ctx.config.run_id)
         if refusal is None:
             refusal = self._wrong_model(hello)
         if refusal is None and self.resumed(hello) is None:
@@ -75,6 +76,10 @@ class Handshake:
             return Refuse(RefusalKind.NAME, f"the name {hello.name!r} is in use by a live learner; {OTHER_NAME}")
         if member is None and len(self._roster.present()) >= self.learners_max:
             return Refuse(RefusalKind.SETTINGS, f"the syncer already has {self.learners_max} learners, its limit")
+        if hello.recipe.declared is not None:
+            difference = recipe_conflict(self._ctx.live_config, hello.recipe.declared)
+            if difference is not None:
+                return Refuse(RefusalKind.RECIPE, difference)
         return self._conflict_with_others(hello)
 
     def _conflict_with_others(self, hello: Hello) -> Refuse | None:

@@ -17,6 +17,7 @@ from atoll.syncer.machine.learners.files import FileLeases
 from atoll.syncer.machine.learners.fleet import Fleet
 from atoll.syncer.machine.learners.members import Member, Roster
 from atoll.syncer.machine.learners.notices import LearnerNotices
+from atoll.syncer.machine.learners.translations import TranslationNotices
 from atoll.syncer.machine.model.fragments import CommittedFragments
 from atoll.syncer.machine.slots.engine import SlotEngine
 
@@ -53,6 +54,7 @@ class TrainingMessages:
         self._files = FileLeases(ctx, roster)
         self._notices = LearnerNotices(ctx, roster)
         self._differences = Differences(ctx, roster)
+        self._translations = TranslationNotices(ctx)
 
     def handle(self, member: Member, message: TrainingMessage) -> None:
         """Process one message."""
@@ -87,6 +89,7 @@ class TrainingMessages:
             self._count_steps(member, report)
             self._write_report(member, report)
             self._compare_setup(member, report)
+            self._translations.announce(member)
         return None
 
     def _count_steps(self, member: Member, report: Report) -> None:

@@ -1,7 +1,11 @@
 """Makes unequal learners comparable by choosing one reference batch and one kind of data for the run (R32).
 
-The run's batch is that of one learner, the *lead*, which is elected among the learners that start the run. Learners
-that join later are measured against it, so they cannot change the meaning of `--steps` or `--tokens`.
+With a recipe, the run's batch is an equal share of the recipe's, or the largest batch so far if that is smaller. This
+does not depend on the order in which learners arrive.
+
+Without a recipe, nothing shows which batch was intended. The run then uses the batch of one learner, the *lead*, which
+is elected among the learners that start the run. Learners that join later are measured against it, so they cannot
+change the meaning of `--steps` or `--tokens`.
 """
 
 from __future__ import annotations
@@ -80,10 +84,13 @@ class Fleet:
             return
         lead = self._ctx.fleet.lead
         earlier_steps = member.pace.reported_steps - new_steps
-        # Each initial learner is compared at its first report, and again after an interval, when it has warmed up.
+        # A learner is compared at its first report, and again after an interval, when it has warmed up.
         ends_first_interval = earlier_steps < self._ctx.config.interval <= member.pace.reported_steps
         is_due = earlier_steps == 0 or ends_first_interval
-        if not lead or (member.is_founder and is_due):
+        if self._ctx.config.tuned_batch_tokens:
+            if is_due or not self._ctx.fleet.batch_tokens:
+                self._raise_batch(member.batch_tokens)
+        elif not lead or (member.is_founder and is_due):
             timed = [member for member in self._roster if member.tokens_per_ns and not self._roster.is_excluded(member)]
             candidates = [member for member in timed if member.is_founder] if lead else timed
             self._elect(candidates)
@@ -104,6 +111,18 @@ class Fleet:
             if self._roster.is_excluded(member):
                 free_rows(self._ctx, member)
                 free_files(self._ctx, member)
+
+    def _raise_batch(self, own_tokens: float) -> None:
+        """Raise the run's batch to a learner's, up to an equal share of the recipe's.
+
+        The share alone would be too large if scripts have divided their batch among more sites than the run expects.
+        """
+        fleet = self._ctx.fleet
+        share_tokens = self._ctx.config.share_tokens
+        seems_miscounted = own_tokens > UNITS_FACTOR * share_tokens
+        if seems_miscounted and fleet.batch_tokens:
+            return
+        self._change(replace(fleet, batch_tokens=max(fleet.batch_tokens, min(own_tokens, share_tokens))))
 
     def _elect(self, candidates: Sequence[Member]) -> None:
         """Elect the lead among these candidates, and make its batch the run's batch.

@@ -11,6 +11,7 @@ from typing import NamedTuple
 from atoll.common.state_machine import Average
 from atoll.method.weighting import Work
 from atoll.protocol.config import RunConfig
+from atoll.protocol.declared_recipe import DeclaredRecipe
 from atoll.protocol.initial_weights import UNKNOWN_WEIGHTS, InitialWeights
 from atoll.protocol.messages import Outcome, Report, RowsRequest
 from atoll.protocol.reasons import NO_REASON, Reason
@@ -171,6 +172,8 @@ class ModelSetup:
     """Origin of the weights with which it joined."""
     model_settings: str | None = None
     """Model settings from its Hello; None until it has connected to this syncer."""
+    recipe: DeclaredRecipe | None = None
+    """The recipe from its Hello, if its program declares one."""
     frozen: tuple[float, ...] = ()
     """Checksums of its frozen parameters."""
     lr: float = 0.0
@@ -223,6 +226,8 @@ class WarningCounts:
     """Whether it was warned that its frozen parameters differ from another learner's."""
     batches_compared: bool = False
     units_warned: bool = False
+    announced_ratio: float | None = None
+    """The batch ratio of the translation that was last announced to it."""
     notes: int = 0
     """Number of its notes that were handled."""
     refusals: int = 0

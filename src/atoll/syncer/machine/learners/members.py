@@ -335,6 +335,10 @@ class Roster:
         settled = sum(member.account.merged) + member.account.counted_overwritten
         return self.token_worth(member) * settled / self._config.fragments
 
+    def settled_tokens(self) -> float:
+        """Return the `budget_tokens` of all sessions so far."""
+        return self.ended_tokens + sum(map(self.budget_tokens, self.with_settling()))
+
     # ------------------------------------------------------------ session cycle
 
     def grant(self, name: str, stream: int, slot: int, clock: int) -> Member:

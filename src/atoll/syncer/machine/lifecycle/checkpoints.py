@@ -194,7 +194,7 @@ class Checkpoints:
             length=ctx.live_config.length,
             progress=progress.done,
             epochs=progress.epochs,
-            tokens=max(self._roster.ended_tokens, progress.done * ctx.live_config.length.tokens),
+            tokens=self._roster.settled_tokens(),
             data=DataLedger(ctx.data.state()).release(),
         )
         ctx.act(Save(self._saving.name, full, ctx.config.fragment_of(slot + 1)))

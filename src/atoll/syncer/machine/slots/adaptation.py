@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from math import ceil, hypot, isclose
+from math import ceil, hypot
 
 from atoll.method.inner_lr import length_factor, lr_factor
-from atoll.method.translation import Translation, batch_ratio_of
 from atoll.protocol.messages import Advice
 from atoll.storage.tape.records import TrafficLine
 from atoll.syncer.machine.context import Context
@@ -14,18 +13,10 @@ from atoll.syncer.machine.learners.members import Roster
 
 LONGER_MIN = 1.3
 """A notice recommends a longer run if it would need at least this many times its length to match one machine."""
-ELECTION_ROUNDS = 2
-"""Rounds in which a change of the run's batch still changes the hyperparameters. The lead is elected in that time."""
-RATIO_TOLERANCE = 0.15
-"""Smaller relative changes of the batch ratio are ignored as padding. They would move the learning rate by 5%."""
 
 
 class Adaptation:
-    """Adapts the learning rate to the fleet.
-
-    If the user has stated the recipe's batch, the recipe is translated to the learners' batch. Otherwise the rate
-    changes only if several learners divide a fixed number of epochs, because each then takes fewer steps.
-    """
+    """Raises the learning rate if several learners divide a fixed number of epochs, and so take fewer steps."""
 
     def __init__(self, ctx: Context, roster: Roster) -> None:
         self._ctx = ctx
@@ -67,25 +58,6 @@ class Adaptation:
         if len(speeds) < full_size:
             return replace(line, lr_factor=min(factor, limit))
         return replace(line, lr_factor=factor, full_fleet=(len(speeds), factor))
-
-    def with_batch_ratio(self, line: TrafficLine, slot: int) -> TrafficLine:
-        """Return the line with the ratio of the recipe's batch to a learner's, and announce a new ratio (R46).
-
-        After the first rounds, only the operator can change the ratio. The election of a new lead does not.
-        """
-        config = self._ctx.live_config
-        batch_tokens = self._ctx.batch_tokens
-        is_election_over = slot > ELECTION_ROUNDS * config.fragments
-        is_fixed = line.batch_ratio and is_election_over and not config.batch_tokens
-        if is_fixed or not config.recipe_batch_tokens or not batch_tokens:
-            return line
-        ratio = batch_ratio_of(config.recipe_batch_tokens, batch_tokens)
-        tolerance = 0 if config.batch_tokens else RATIO_TOLERANCE  # The operator's own value applies exactly.
-        if isclose(ratio, line.batch_ratio, rel_tol=tolerance):
-            return line
-        batches = f"the recipe's batch is {config.recipe_batch_tokens:,} tokens and a learner's {batch_tokens:,.0f}"
-        self._announce(f"{batches}, so {Translation(ratio).describe()}")
-        return replace(line, batch_ratio=ratio)
 
     def explain(self, run_steps: float) -> None:
         """Log the recipe's changes when the fleet reaches a new peak size. Warn once if the run is too short."""

@@ -212,8 +212,7 @@ class SlotEngine:
         if self._is_backed_up(self._config.fragment_of(number)) or self._roster.expects_returns():
             return False
         needed = self._timing.quorum_size()
-        has_no_data_left = not self._config.locked and self.progress.all_epochs_read
-        if self._count_votes(number) < needed and not has_no_data_left:
+        if self._count_votes(number) < needed and not self.progress.is_complete(self._timing.step_ns):
             self._without_quorum = None if self._config.locked else ready
             return False
         self._open_grace(number, needed)
@@ -316,6 +315,8 @@ class SlotEngine:
             self.progress.report_outage(unmerged_steps, self._closed_progress)
         if self.progress.done >= 1:
             self.last = slot.number
+            if self._config.tokens:  # Learners would train beyond the budget, and the final round merges all anyway.
+                slot.times.grace_ns = 0
         elif not needed:  # This slot contains no steps, so the run needs one more.
             self.last = max(self.last, self._config.slot_limit(slot.number, self.progress.done, self.progress.length))
 

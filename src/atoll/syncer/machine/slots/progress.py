@@ -10,13 +10,14 @@ Learners and monitors receive progress as a number from 0 to 1, and never derive
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 
 from atoll.method.token_units import stride_of
 from atoll.protocol.config import EPOCH_DECIMALS, EPOCHS_MAX, Length, RunConfig
 from atoll.protocol.messages import Progress
 from atoll.syncer.machine.context import Context
 from atoll.syncer.machine.learners.members import Member, Roster
+from atoll.syncer.machine.learners.translations import batch_ratio_for
 from atoll.syncer.machine.slots import rules
 
 UNELECTED_PER_STEP = 1 / 300
@@ -45,6 +46,8 @@ class RunProgress:
         """Passes of the whole fleet over the data. Counted in every run, because scripts may loop over epochs."""
         self._last_steps = 0
         """Steps that learners made between their last slot and their exit, and that the clock does not include yet."""
+        self._slot_progress = 0.0
+        """The share of a token budget that the newest slot has added."""
         self._first_slot_ns = 0
         self._electing = False
         """Whether some initial learners have yet to report, so that the run's batch may still change."""
@@ -89,6 +92,16 @@ class RunProgress:
     def all_epochs_read(self) -> bool:
         """Whether the run's length is in epochs, and the learners have read that many."""
         return 0 < self._config.epochs <= round(self.epochs, EPOCH_DECIMALS)
+
+    def is_complete(self, step_ns: Callable[[], int]) -> bool:
+        """Return whether the run's epochs or tokens are trained, so that its last slot need not wait for more steps."""
+        if self._config.locked:
+            return False
+        # Counting the tokens of a large fleet after every report is slow, so that begins two slots before the end.
+        is_near_budget = self._config.tokens and self.done + 2 * self._slot_progress >= 1
+        if not is_near_budget or self._electing:
+            return self.all_epochs_read
+        return self._spent_share(step_ns()) >= 1
 
     def count_steps(self, member: Member, new_steps: int) -> None:
         """Advance a learner's clock by the `new_steps` of its report.
@@ -211,12 +224,16 @@ class RunProgress:
         if not self._first_slot_ns:
             self._first_slot_ns = self._ctx.now_ns
         has_silent_founder = any(member.is_founder and not member.pace.reported_steps for member in roster.present())
-        self._electing = has_silent_founder and self._ctx.now_ns < self._first_slot_ns + config.start_wait_ns
-        settled_tokens = roster.ended_tokens + sum(map(roster.budget_tokens, roster.with_settling()))
-        trained = settled_tokens + self._unmerged_tokens(step_ns)
+        is_early = self._ctx.now_ns < self._first_slot_ns + config.start_wait_ns
+        self._electing = has_silent_founder and is_early and not config.tuned_batch_tokens
         limit = min(UNELECTED_MAX, self.steps * UNELECTED_PER_STEP) if self._electing else 1.0
-        spent = round(trained / config.tokens, 12)  # Unrounded, a spent budget may fall just short of 1.
-        self.done = max(self.done, min(spent, limit))
+        done = max(self.done, min(self._spent_share(step_ns), limit))
+        self._slot_progress = done - self.done
+        self.done = done
+
+    def _spent_share(self, step_ns: int) -> float:
+        trained = self._roster.settled_tokens() + self._unmerged_tokens(step_ns)
+        return round(trained / self._config.tokens, 12)  # Unrounded, a spent budget may fall just short of 1.
 
     def _unmerged_tokens(self, step_ns: int) -> float:
         """Return the tokens that online learners have trained, and that have yet to be merged."""
@@ -245,7 +262,7 @@ class RunProgress:
             is_slowest,
             self._ctx.traffic.lr_factor,
             self.begun,
-            batch_ratio=self._ctx.batch_ratio,
+            batch_ratio=batch_ratio_for(self._ctx, member),
             lr_scale=self._ctx.live_config.lr_scale,
             rollbacks=self._ctx.rollbacks,
         )

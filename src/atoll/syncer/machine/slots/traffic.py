@@ -54,7 +54,6 @@ class TrafficControl:
         bits, bits_cause = self._next_bits(ready, stretch * round_ns)
         line = replace(before, bits=bits, stretch=stretch, band_rows=self.bands.next_rows(slot, stretch * round_ns))
         line = self._adaptation.with_lr_factor(line, run_steps)
-        line = self._adaptation.with_batch_ratio(line, slot)
         if line != before:
             line = replace(line, now_ns=self._ctx.now_ns, slot=slot, stretch_reason=stretch_cause)
             self._ctx.traffic = replace(line, bits_reason=bits_cause if bits < self._config.update_bits[0] else "")

@@ -1,0 +1,46 @@
+"""Gives a MaxText site its share of the recipe's batch."""
+
+from __future__ import annotations
+
+import math
+from typing import Any
+
+import jax
+from maxtext.common.common_types import FP8_QUANTIZATIONS_WITHOUT_GRADIENT_ACCUMULATION
+
+from atoll.integrations.config_recipe import ConfigRecipe, Share, find_share
+from atoll.learner.jax.process_model import all_gather
+from atoll.method.batch_share import SiteBatch
+from atoll.protocol.config import Length
+
+
+def divide_batch(config: Any) -> Share | None:
+    """Write this site's share to the config, with the sizes that MaxText has derived from it, and return the share."""
+    configured = _site_batch(config)
+    recipe = ConfigRecipe(site_batch=configured, batch_tokens=None, length=Length(steps=config.steps))
+    share = find_share(recipe, jax.process_index(), all_gather)
+    if share is None:
+        return None
+    batch = share.batch
+    values = config.get_keys()
+    values["per_device_batch_size"] = config.per_device_batch_size * batch.micro_rows / configured.micro_rows
+    values["gradient_accumulation_steps"] = batch.accumulation
+    values["micro_batch_size_to_train_on"] = batch.micro_rows * batch.replicas
+    values["global_batch_size_to_train_on"] = batch.rows
+    values["global_batch_size_to_load"] = config.global_batch_size_to_load * batch.rows // configured.rows
+    return share
+
+
+def _site_batch(config: Any) -> SiteBatch:
+    # If devices share sequences, as with per_device_batch_size=0.5, the micro-batch cannot shrink.
+    has_whole_rows = float(config.per_device_batch_size).is_integer()
+    micro_rows = int(config.per_device_batch_size) if has_whole_rows else 1
+    tiles = config.num_vocab_tiling  # Their number must divide the tokens on each device.
+    return SiteBatch(
+        row_tokens=config.max_target_length,
+        replicas=config.micro_batch_size_to_train_on // micro_rows,
+        micro_rows=micro_rows,
+        accumulation=config.gradient_accumulation_steps,
+        micro_rows_multiple=tiles // math.gcd(tiles, config.max_target_length),
+        can_accumulate=config.quantization not in FP8_QUANTIZATIONS_WITHOUT_GRADIENT_ACCUMULATION,
+    )

@@ -1,0 +1,81 @@
+"""Gives a Megatron site its share of the recipe's batch."""
+
+from __future__ import annotations
+
+import math
+from typing import Any
+
+import torch
+from megatron.core.num_microbatches_calculator import reconfigure_num_microbatches_calculator
+from megatron.training import get_args
+
+from atoll.errors import ConfigError
+from atoll.integrations.config_recipe import ConfigRecipe, Share, find_share
+from atoll.integrations.trainers import all_gather
+from atoll.method.batch_share import SiteBatch
+from atoll.protocol.config import Length
+
+
+class MegatronBatch:
+    """The batch of one call of `pretrain`. Create it before Megatron finalizes the config."""
+
+    def __init__(self, config: Any) -> None:
+        self._config = config
+        train = config.train
+        # Megatron's parser fills in a missing global batch. A script that builds its own config leaves it None.
+        is_stated = getattr(get_args(), "_is_global_batch_size_explicitly_specified", True)
+        self._recipe_rows: int | None = train.global_batch_size if is_stated else None
+        if self._recipe_rows is not None and not train.decrease_batch_size_if_needed:
+            # The recipe's batch need not fit this site's ranks, but Megatron checks that before `divide` can run.
+            pass_rows = train.micro_batch_size * config.get_batch_parallel_size()
+            train.global_batch_size = pass_rows * math.ceil(self._recipe_rows / pass_rows)
+
+    def divide(self) -> Share | None:
+        """Configure this site's share, and return it. Call this once the ranks are connected."""
+        train = self._config.train
+        rank = torch.distributed.get_rank()
+        share = find_share(self._read_recipe(), rank, all_gather)
+        if share is None:
+            self._check_unchanged()
+            return None
+        for settings in (train, get_args()):  # Training scripts still read the arguments.
+            settings.micro_batch_size = share.batch.micro_rows
+            settings.global_batch_size = share.batch.rows
+        reconfigure_num_microbatches_calculator(
+            rank=rank,
+            global_batch_size=share.batch.rows,
+            micro_batch_size=share.batch.micro_rows,
+            data_parallel_size=share.batch.replicas,
+        )
+        return share
+
+    def _check_unchanged(self) -> None:
+        fitting_rows = self._config.train.global_batch_size
+        if self._recipe_rows not in (None, fitting_rows):
+            raise ConfigError(
+                f"--global-batch-size {self._recipe_rows} is no multiple of the micro-batch times this site's "
+                f"data-parallel ranks; try {fitting_rows}"
+            )
+
+    def _read_recipe(self) -> ConfigRecipe:
+        train = self._config.train
+        batch = _site_batch(self._config)
+        length = Length(steps=train.train_iters)
+        if train.train_samples:
+            length = Length(tokens=train.train_samples * batch.row_tokens)
+        batch_tokens = None if self._recipe_rows is None else self._recipe_rows * batch.row_tokens
+        return ConfigRecipe(site_batch=batch, batch_tokens=batch_tokens, length=length)
+
+
+def _site_batch(config: Any) -> SiteBatch:
+    layers = config.model.transformer
+    micro_rows = config.train.micro_batch_size
+    is_interleaved = layers.virtual_pipeline_model_parallel_size is not None
+    return SiteBatch(
+        row_tokens=layers.max_seq_length_per_sample,
+        replicas=config.get_batch_parallel_size(),
+        micro_rows=micro_rows,
+        # The buffers for overlapped communication exist already, and fit only this micro-batch.
+        micro_rows_multiple=micro_rows if layers.tp_comm_overlap else 1,
+        accumulation_multiple=layers.microbatch_group_size_per_vp_stage if is_interleaved else 1,
+    )

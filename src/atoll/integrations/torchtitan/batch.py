@@ -1,0 +1,47 @@
+"""Gives a torchtitan site its share of the recipe's batch."""
+
+from __future__ import annotations
+
+import math
+from typing import Any
+
+import torch
+
+from atoll.integrations.config_recipe import ConfigRecipe, Share, find_share
+from atoll.integrations.trainers import all_gather
+from atoll.method.batch_share import SiteBatch
+from atoll.protocol.config import Length
+
+
+def divide_batch(config: Any, layout: Any) -> Share | None:
+    """Write this site's share to the config, and return it. `layout` is the engine's `parallelism_context`."""
+    training = config.training
+    states_global_batch = training.num_tokens_per_train_step > 0
+    recipe = ConfigRecipe(
+        site_batch=_site_batch(config, layout),
+        batch_tokens=training.num_tokens_per_train_step if states_global_batch else None,
+        length=Length(steps=training.steps),
+    )
+    share = find_share(recipe, torch.distributed.get_rank(), all_gather)
+    if share is not None:
+        training.num_tokens_per_microbatch_per_dp_rank = share.batch.micro_rows * share.batch.row_tokens
+        training.num_tokens_per_train_step = share.batch.tokens
+    return share
+
+
+def data_ranks(layout: Any) -> int:
+    """Return the number of ranks that read different batches."""
+    return int(layout.get_mesh("dp").size()) if layout.dp_enabled else 1
+
+
+def _site_batch(config: Any, layout: Any) -> SiteBatch:
+    # torchtitan's micro-batch is one flat run of tokens. It may shrink only by whole contexts, so that documents keep
+    # their length, and must stay divisible among the ranks of tensor and context parallelism.
+    micro_tokens = config.training.num_tokens_per_microbatch_per_dp_rank
+    row_tokens = math.lcm(config.training.max_context_length, layout.tp * layout.cp)
+    if micro_tokens % row_tokens:
+        row_tokens = micro_tokens
+    pipeline_batches = config.parallelism.num_pp_microbatches if layout.pp_enabled else 1
+    return SiteBatch(
+        row_tokens=row_tokens, replicas=data_ranks(layout) * pipeline_batches, micro_rows=micro_tokens // row_tokens
+    )

@@ -1,0 +1,80 @@
+"""Decides how each learner translates the recipe, and announces it (R46).
+
+A learner's factors depend only on its own batch, so they are the same in any fleet and any order of arrival.
+"""
+
+from __future__ import annotations
+
+from math import isclose
+
+from atoll.method.translation import BATCH_RATIO_MAX, Translation, batch_ratio_of
+from atoll.protocol.config import RunConfig
+from atoll.protocol.declared_recipe import describe_recipe
+from atoll.protocol.messages import Advice
+from atoll.syncer.machine.context import Context
+from atoll.syncer.machine.learners.members import Member
+
+RATIO_TOLERANCE = 0.15
+"""Smaller relative changes of k are not announced, because padding causes them. They move the learning rate by 5%."""
+
+
+def batch_ratio_for(ctx: Context, member: Member) -> float:
+    """Return k, the recipe's batch divided by this learner's."""
+    config = ctx.live_config
+    if not config.tuned_batch_tokens:
+        return 1.0
+    own_tokens = _own_batch_tokens(config, member)
+    if own_tokens is None:  # Until the learner's first report, the run's batch is the best guess.
+        own_tokens = ctx.batch_tokens if ctx.batch_tokens else config.share_tokens
+    return batch_ratio_of(config.tuned_batch_tokens, own_tokens)
+
+
+def _own_batch_tokens(config: RunConfig, member: Member) -> float | None:
+    """Return the operator's batch for all learners, or else the batch that this one has declared or reported."""
+    if config.batch_tokens:
+        return config.batch_tokens
+    if member.setup.recipe is not None:
+        return member.setup.recipe.own_batch_tokens
+    return member.batch_tokens if member.account.received.steps else None
+
+
+class TranslationNotices:
+    """Sends each learner one line with the recipe, its batch and its factors. The console shows each k once."""
+
+    def __init__(self, ctx: Context) -> None:
+        self._ctx = ctx
+        self._shown_ratios: list[float] = []
+
+    def announce(self, member: Member) -> None:
+        """Announce a learner's translation if it is new, or has changed."""
+        config = self._ctx.live_config
+        own_tokens = _own_batch_tokens(config, member)
+        if not config.tuned_batch_tokens or own_tokens is None:
+            return
+        ratio = batch_ratio_for(self._ctx, member)
+        if member.warnings.announced_ratio is not None and _is_similar(ratio, member.warnings.announced_ratio):
+            return
+        member.warnings.announced_ratio = ratio
+        text = _describe(config, own_tokens, ratio)
+        self._ctx.send(member.stream, Advice(text))
+        if not any(_is_similar(ratio, shown) for shown in self._shown_ratios):
+            self._shown_ratios.append(ratio)
+            self._ctx.notice(text)
+
+
+def _is_similar(ratio: float, other: float) -> bool:
+    return isclose(ratio, other, rel_tol=RATIO_TOLERANCE)
+
+
+def _describe(config: RunConfig, own_tokens: float, ratio: float) -> str:
+    translation = Translation(ratio)
+    if config.declared_tokens:
+        recipe = describe_recipe(config.declared_tokens, config.tuned_batch_tokens)
+        return f"the recipe has {recipe}; for a site with {own_tokens:,.0f} tokens per step, {translation.describe()}"
+    batches = f"the recipe's batch is {config.tuned_batch_tokens:,} tokens and a learner's {own_tokens:,.0f}"
+    text = f"{batches}, so {translation.describe()}"
+    if ratio == 1:
+        text += "; with N learners, give each script 1/N of the recipe's batch"
+    if ratio == BATCH_RATIO_MAX:
+        text += "; check that all scripts pass tokens to step(), not rows"
+    return text
