@@ -213,6 +213,13 @@ def orthogonalized(band, weights, before, power, gate=True):
     return mixed * (s.norm() / mixed.norm())
 
 
+def clipped(band, before):
+    """Shorten each vector along the shorter side to the longest one of `before`."""
+    short_side = int(band.shape[0] > band.shape[1])
+    longest = before.double().norm(dim=short_side).max()
+    return band * (longest / band.norm(dim=short_side, keepdim=True)).clamp(max=1)
+
+
 def check_orthogonalized(run, line, plain, theta, momentum):
     """Return the kept delta of a merge, if it is `plain` with every band orthogonalized."""
     p = line["fragment"]
@@ -225,7 +232,7 @@ def check_orthogonalized(run, line, plain, theta, momentum):
             continue
         run.bands += 1
         exact = orthogonalized(ours, *before, run.set["spectral_power"], run.set["update_ratio_gate"])
-        error = (exact - theirs).norm() / max(float(ours.double().norm()), TINY)
+        error = (clipped(exact, ours) - theirs).norm() / max(float(ours.double().norm()), TINY)
         if error <= TOLERANCE:
             plain[at] = theirs
         else:  # the syncer leaves a band as it is if its decomposition fails

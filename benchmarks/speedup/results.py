@@ -23,7 +23,7 @@ from atoll.protocol.config import Method, check_choice
 from benchmarks.common import OUT, ROOT, circumstances
 from benchmarks.recipe.data import load_corpus
 from benchmarks.speedup.faults import FAULTS
-from benchmarks.speedup.pretraining_task import Llama, Pretraining
+from benchmarks.speedup.pretraining_task import Llama, Pretraining, TiedGpt
 from benchmarks.speedup.tasks import Example, GpuText, Images, Intents, Languages, PretrainedText, Task, Text
 from benchmarks.speedup.toy_tasks import Gan, SmallData
 from benchmarks.speedup.trial import Machine, Outcome, Trial, data_parallel, decoupled
@@ -118,6 +118,7 @@ RECIPES = {
     "pretrain-words": Recipe(
         "Pretraining, 8,192 words", functools.partial(Pretraining, rows=16, vocabulary=8192), 768, 4e-3
     ),
+    "pretrain-tied": Recipe("Pretraining, tied", functools.partial(Pretraining, rows=16, model=TiedGpt), 768, 4e-3),
     "llama": Recipe("Llama", functools.partial(Pretraining, model=Llama), 1536, 16e-3),
     "llama-muon": Recipe("Llama, Muon", functools.partial(Pretraining, model=Llama, inner="muon"), 1536, 8e-3),
     "llama-muon-short": Recipe(

@@ -19,7 +19,7 @@ from torch import nn
 
 from atoll.learner.pytorch.names import parameters_by_name, specs_of
 from atoll.learner.pytorch.optim.decay import DecayReader
-from atoll.learner.pytorch.optim.hyperparameters import Hyperparameters, is_scalable
+from atoll.learner.pytorch.optim.hyperparameters import Hyperparameters, has_muon, is_scalable
 from atoll.method.inner_lr import warmup_factor
 from atoll.method.translation import Translation
 from atoll.method.weight_decay import StepDecay
@@ -261,10 +261,25 @@ def _settings(trial: Trial, task: Task, tensors: tuple[TensorSpec, ...]) -> dict
     settings = {"interval": INTERVAL, "stretch_max": 1 if is_given else STRETCH_MAX, **trial.settings}
     learners = sum(not (each.borrowed or each.joins_at) for each in trial.machines)
     config = RunConfig(run_id="trial", **length._asdict(), **{"learners": learners, "fragments": 1} | settings)
-    recipe = Recipe(trial.accumulation, is_scalable([Trainee(trial, task).optimizer]), trial.lr <= TINY_LR)
-    recipe = recipe._replace(steps_per_epoch=trial.steps, private=trial.machines[0].site is not None)
+    optimizers = [Trainee(trial, task).optimizer]
+    recipe = Recipe(
+        accumulation=trial.accumulation,
+        scales_lr=is_scalable(optimizers),
+        tiny_steps=trial.lr <= TINY_LR,
+        steps_per_epoch=trial.steps,
+        private=trial.machines[0].site is not None,
+        has_muon=has_muon(optimizers),
+    )
     config = adapt_to_recipe(config, length, recipe, tensors, keeps_interval=is_given or "fragments" in settings)
-    names = "interval", "stretch_max", "batch_divisor", "lr_factor_max", "payload", "update_ratio_gate"
+    names = (
+        "interval",
+        "stretch_max",
+        "batch_divisor",
+        "lr_factor_max",
+        "payload",
+        "update_ratio_gate",
+        "spectral_power",
+    )
     chosen = {name: getattr(config, name) for name in names}
     return {
         "fragments": fragments_of(tensors, config.interval),

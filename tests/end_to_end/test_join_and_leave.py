@@ -9,12 +9,11 @@ import torch
 from torch import nn
 
 import atoll
-from atoll.errors import RefusedError
-from atoll.protocol.declared_recipe import DeclaredRecipe
-from atoll.errors import ConfigError, RunError
+from atoll.errors import ConfigError, RefusedError, RunError
 from atoll.learner.process.connection import Connection, connect
 from atoll.learner.step_timers import Timers
 from atoll.protocol.agent_pipe import Setup
+from atoll.protocol.declared_recipe import DeclaredRecipe
 from tests.support.joining import SETTINGS, serving, small_model
 from tests.support.processes.child import Start
 from tests.support.relay import Relay

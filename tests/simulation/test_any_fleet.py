@@ -11,7 +11,6 @@ from typing import Any
 
 import pytest
 
-from tests.support.world_tapes import tape_of
 from atoll.monitor.analysis.recipe_comparison import compare_with_recipe
 from atoll.monitor.analysis.summary import fold
 from atoll.protocol.config import STRETCH_MAX
@@ -22,6 +21,7 @@ from simulator.specs import MS, LearnerSpec, S
 from simulator.world import World as UncheckedWorld
 from tests.simulation.helpers import notices
 from tests.simulation.world import World
+from tests.support.world_tapes import tape_of
 
 BATCH_TOKENS = 6400
 RECIPE_TOKENS = 240 * BATCH_TOKENS

@@ -141,7 +141,12 @@ def prepare_process() -> None:
 
 
 def prepare_join(
-    tensors: tuple[TensorSpec, ...], arguments: JoinArguments, *, leads: bool = True, scales_lr: bool = False
+    tensors: tuple[TensorSpec, ...],
+    arguments: JoinArguments,
+    *,
+    leads: bool = True,
+    scales_lr: bool = False,
+    has_muon: bool = False,
 ) -> PreparedJoin:
     """Check the arguments and the environment, and return everything that is needed to connect.
 
@@ -150,6 +155,7 @@ def prepare_join(
         arguments: The script's arguments.
         leads: Whether this is the learner's first rank.
         scales_lr: Whether Atoll can change the optimizer's learning rate.
+        has_muon: Whether Muon trains some of the parameters.
     """
     options = arguments.options
     source = source_of(arguments.address)
@@ -173,6 +179,7 @@ def prepare_join(
         steps_per_epoch=arguments.steps_per_epoch or 0,
         private=not data_choice.shared,
         declared=options.recipe,
+        has_muon=has_muon,
     )
     setup = Setup(
         address=access.address,

@@ -57,6 +57,27 @@ def orthogonalize(band: np.ndarray, momentum: np.ndarray, power: float) -> None:
             band *= np.float32(sqrt(np.trace(gram) / squares))
 
 
+def longest_column(band: np.ndarray) -> float:
+    """Return the largest norm of a column. In an embedding or an output layer, each column belongs to one token."""
+    return float(_column_norms(band).max())
+
+
+def clip_columns(band: np.ndarray, norm_max: float) -> None:
+    """Shorten the columns of an orthogonalized band that exceed `norm_max`, its `longest_column` from before.
+
+    Adam moves all unused tokens of an output layer in one direction, at full speed. Orthogonalization shrinks that
+    direction, and gives its norm to the few tokens that are used. Without this limit, their step causes a loss spike.
+    """
+    norms = _column_norms(band)
+    too_long = np.flatnonzero(norms > norm_max)
+    band[:, too_long] *= np.float32(norm_max) / norms[too_long]
+
+
+def _column_norms(band: np.ndarray) -> np.ndarray:
+    with np.errstate(all="ignore"):
+        return np.asarray(np.sqrt(np.einsum("ij,ij->j", band, band)))
+
+
 def _blocks(band: np.ndarray) -> list[np.ndarray]:
     """Cut a band along its length, so that a thread needs little memory and its work stays in the cache."""
     length = max(BLOCK_LENGTH_MIN, BLOCK_VALUES // len(band))

@@ -36,7 +36,7 @@ TINY_LR = 2e-6
 
 
 class Recipe(NamedTuple):
-    """[accumulation, scales_lr, tiny_steps, steps_per_epoch, private, declared]: what shapes a run."""
+    """[accumulation, scales_lr, tiny_steps, steps_per_epoch, private, declared, has_muon]: what shapes a run."""
 
     accumulation: Annotated[int, Meta(ge=1, le=ACCUMULATION_MAX)] = 1
     """Batches per optimizer step, if they may be reduced."""
@@ -50,6 +50,8 @@ class Recipe(NamedTuple):
     """Whether each learner reads all of its own data in every epoch."""
     declared: DeclaredRecipe | None = None
     """The recipe in the program's config, if this learner trains a share of its batch."""
+    has_muon: bool = False
+    """Whether Muon trains some of the parameters."""
 
 
 FIXED_RECIPE = Recipe()
@@ -73,6 +75,9 @@ def adapt_to_recipe(
     is_pretraining = config.recipe_batch_tokens or (declared is not None and is_from_scratch)
     if is_pretraining:
         config = replace(config, update_ratio_gate=0)
+    if recipe.has_muon and config.tuned_batch_tokens:
+        # Muon orthogonalizes every step already, and doing so again raises the loss (benchmarks/trials.md).
+        config = replace(config, spectral_power=0.0)
     if recipe.tiny_steps and not config.bits:
         config = replace(config, payload="fp32")
     if config.keep_recipe or config.locked:

@@ -34,6 +34,7 @@ class ProcessModel:
 
     share: Share
     scales_lr = False
+    has_muon = False
 
     def __init__(self, backend: JaxBackend) -> None:
         self.backend = backend

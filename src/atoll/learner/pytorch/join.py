@@ -158,7 +158,7 @@ def _start_rank(
         with _without_garbage_collection():
             # A single process is a learner with one rank. Its role lists all tensors and blocks of the model.
             [role] = assign_roles([local.holding])
-            prepared = prepare_join(role.tensors, arguments, scales_lr=local.scales_lr)
+            prepared = prepare_join(role.tensors, arguments, scales_lr=local.scales_lr, has_muon=local.has_muon)
         driver = start_driver(local.backend, prepared, partial(_attach, local, role))
         return local, driver
     connections = Connections(group.rank, group.all_gather)

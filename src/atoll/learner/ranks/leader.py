@@ -228,7 +228,9 @@ class LeaderRank:
         """Combine what all ranks hold into one model, and send each its role and its route."""
         introductions = self._group.answers()
         self._roles = assign_roles([self.local.holding, *(other.holding for other in introductions)])
-        prepared = prepare_join(self._roles[0].tensors, arguments, scales_lr=self.local.scales_lr)
+        prepared = prepare_join(
+            self._roles[0].tensors, arguments, scales_lr=self.local.scales_lr, has_muon=self.local.has_muon
+        )
         check_agreement([common_options(prepared, arguments), *(other.options for other in introductions)])
         routes = routes_of([role.blocks for role in self._roles], self._connections.machines)
         self._group.scatter(list(zip(self._roles[1:], routes[1:], strict=True)))

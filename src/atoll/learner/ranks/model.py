@@ -33,6 +33,7 @@ class RankModel(Protocol):
     """The blocks that this rank holds."""
     share: Share
     """The share that was passed to `attach`."""
+    has_muon: bool
     scales_lr: bool
     """Whether the optimizers can follow a factor on the learning rate."""
 

@@ -34,6 +34,13 @@ def is_scalable(optimizers: Sequence[Any]) -> bool:
     )
 
 
+def has_muon(optimizers: Sequence[Any]) -> bool:
+    """Return whether Muon trains any parameter group."""
+    return any(
+        _is_muon(optimizer, group) for optimizer in all_innermost(optimizers) for group in optimizer.param_groups
+    )
+
+
 def warn_of_lr_in_tensor(optimizers: Sequence[Any]) -> None:
     """Warn if a learning rate is a tensor, and so cannot be warmed up."""
     groups = [group for optimizer in with_hooks(optimizers) for group in optimizer.param_groups]
