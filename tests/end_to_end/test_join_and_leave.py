@@ -203,3 +203,12 @@ def test_join__with_a_declared_recipe__translates_from_the_first_step__and_refus
         assert learner.length.steps, "the length on the command line wins"
     with pytest.raises(RefusedError, match="batch is 800 tokens in the run and 400 in the learner"):
         join("other", DeclaredRecipe(80_000, 400, 100))
+
+
+@pytest.mark.skipif(not hasattr(torch.optim, "Muon"), reason="this PyTorch has no Muon")
+def test_join__with_muon__turns_orthogonalization_off(start: Start) -> None:
+    syncer = start("syncer", settings=SETTINGS | {"recipe_batch_tokens": 800})
+    address = f"127.0.0.1:{syncer.expect('listening')['port']}"
+    model = nn.Sequential(*(nn.Linear(8, 8, bias=False) for _ in range(4)))
+    with atoll.join(model, torch.optim.Muon(model.parameters()), address, name="muon") as learner:
+        assert learner.settings.spectral_power == 0

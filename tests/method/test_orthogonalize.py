@@ -8,7 +8,7 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from atoll.method.orthogonalize import orthogonalize, strength
+from atoll.method.orthogonalize import clip_columns, longest_column, orthogonalize, strength
 from atoll.tensors.kernels_numpy import to_fp32, to_payload
 from tests.support.audit_tool import AUDIT
 
@@ -144,3 +144,20 @@ def test_zeros_from_quantization__are_not_mistaken_for_pruned_weights() -> None:
     assert (values == 0).mean() > 0.4
     orthogonalize(values, matrix(128, 512, np.ones(128), seed=1), POWER)
     assert np.linalg.norm(values, 2) ** 2 / (values**2).sum() == pytest.approx(1 / 128, rel=0.05)
+
+
+@given(st.integers(2, 30), st.integers(1, 60), st.floats(0, 0.9))
+def test_no_token__moves_further_than_the_fastest_one_did__and_pruned_weights_stay(
+    width: int, used: int, pruned_share: float
+) -> None:
+    draw = np.random.default_rng(0)
+    values = np.ones((width, 500), np.float32)
+    values[:, :used] = draw.uniform(-1, 1, (width, used))
+    values[draw.random(values.shape) < pruned_share] = 0
+    unclipped = orthogonalized(values)
+    found = unclipped.copy()
+    clip_columns(found, longest_column(values))
+    expected_norms = np.minimum(np.linalg.norm(unclipped, axis=0), np.linalg.norm(values, axis=0).max())
+    assert np.linalg.norm(found, axis=0) == pytest.approx(expected_norms, rel=1e-4)
+    assert not found[values == 0].any()
+    assert np.allclose(found, AUDIT["clipped"](torch.tensor(unclipped), torch.tensor(values)).numpy(), atol=1e-4)

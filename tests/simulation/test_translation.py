@@ -96,3 +96,10 @@ def test_the_option__replaces_the_raise_and_the_gate_of_short_runs(tokens: int, 
     tensors = [TensorSpec("w", (10,), "float32")]
     config = adapt_to_recipe(config, Length(epochs=1), recipe, tensors, keeps_interval=False)
     assert (config.batch_divisor, config.lr_factor_max, config.update_ratio_gate) == expected
+
+
+@pytest.mark.parametrize(("tokens", "has_muon", "power"), [(8000, True, 0), (8000, False, 1), (0, True, 1)])
+def test_a_translated_recipe_with_muon__is_not_orthogonalized_again(tokens: int, has_muon: bool, power: int) -> None:
+    config = RunConfig(run_id="r", steps=1, fragments=1, interval=24, recipe_batch_tokens=tokens)
+    config = adapt_to_recipe(config, Length(steps=9), Recipe(has_muon=has_muon), [], keeps_interval=True)
+    assert config.spectral_power == power

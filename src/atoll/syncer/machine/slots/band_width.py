@@ -100,7 +100,7 @@ class BandWidth:
     def next_rows(self, slot: int, round_ns: float) -> int:
         """Return the width from `slot` on. The synchronous modes keep theirs, so that timing changes no result."""
         rows = self._ctx.traffic.band_rows
-        has_bands = MERGE_RULES[self._config.merge].orthogonalizes
+        has_bands = MERGE_RULES[self._config.merge].orthogonalizes and self._config.spectral_power > 0
         if self._config.locked or not has_bands or len(self._widths) == 1 or not self._timings:
             return rows
         needed = self._widest_fitting(round_ns)
