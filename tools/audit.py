@@ -196,6 +196,11 @@ def bands(layout, matrices, most):
         start += size
 
 
+def share_of(settings):
+    """The run's batch until a learner has set it."""
+    return (settings["recipe_batch_tokens"] or settings["declared_batch_tokens"]) / settings["learners"]
+
+
 def even(size, most):
     count = math.ceil(size / most)
     return [slice(size * i // count, size * (i + 1) // count) for i in range(count)]
@@ -348,7 +353,7 @@ def redo_weights(run):
     last = {}
     reached = 0
     undone = set()
-    batches = {0.0} | {x["batch_tokens"] for x in run.kind("fleetline")} | {run.set["batch_tokens"]}
+    batches = {share_of(run.set)} | {x["batch_tokens"] for x in run.kind("fleetline")} | {run.set["batch_tokens"]}
     batches |= {dict(x["changes"]).get("batch_tokens") for x in run.tuned}
     for x in run.lines:
         if x["kind"] == "memberline":
@@ -702,7 +707,7 @@ def check_pace(run):
             covered = round(done / run.s)
         elif x["kind"] == "reportline":
             own = x["steps"] and x["tokens"] / x["steps"]
-            batch = tuned["batch_tokens"] or lead_batch
+            batch = tuned["batch_tokens"] or lead_batch or share_of(run.set)
             stride = min(1000, math.ceil(batch / own)) if own and batch >= 1.5 * own and not tuned["quorum"] else 1
             new = x["steps"] // stride - steps[session] // stride
             steps[session] = x["steps"]

@@ -196,7 +196,9 @@ def test_join__with_a_declared_recipe__translates_from_the_first_step__and_refus
 
     def join(name: str, recipe: DeclaredRecipe) -> atoll.Learner:
         optimizer = torch.optim.AdamW(model.parameters())
-        return atoll.join(model, optimizer, address, name=name, options=atoll.JoinOptions(recipe=recipe))
+        return atoll.join(
+            model, optimizer, address, name=name, tokens=recipe.tokens, options=atoll.JoinOptions(recipe=recipe)
+        )
 
     with join("first", DeclaredRecipe(80_000, 800, 100)) as learner:
         assert learner.lr_factor == 0.5

@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from atoll.common.script_state import PRIVATE_DATA
 from atoll.errors import ConfigError, RefusedError, SyncerGoneError
 from atoll.integrations import config_recipe
-from atoll.integrations.config_recipe import ConfigRecipe, find_share, share_of
+from atoll.integrations.config_recipe import ConfigRecipe, compute_share, fetch_share
 from atoll.method.batch_share import SiteBatch, nearest_batch
 from atoll.protocol.config import Length, RunConfig
 from atoll.protocol.declared_recipe import DeclaredRecipe, RecipeOptions, recipe_conflict, recipe_options_of
@@ -35,7 +35,7 @@ def config_of(**settings: Any) -> RunConfig:
     ("learners", "accumulation", "micro_rows"), [(1, 8, 4), (2, 4, 4), (8, 1, 4), (16, 1, 2), (64, 1, 1), (5, 2, 3)]
 )
 def test_the_accumulation__falls_before_the_micro_batch(learners: int, accumulation: int, micro_rows: int) -> None:
-    batch, recipe = share_of(RECIPE, RecipeOptions(True, learners))
+    batch, recipe = compute_share(RECIPE, RecipeOptions(True, learners))
     assert (batch.accumulation, batch.micro_rows) == (accumulation, micro_rows)
     assert recipe == DECLARED._replace(own_batch_tokens=accumulation * micro_rows * 32)
 
@@ -51,7 +51,7 @@ def test_a_share__is_possible__and_about_the_nearest(
     least_error = min(abs(16 * replicas * rows * accumulation - share_tokens) for rows, accumulation in possible)
     batch = nearest_batch(site, share_tokens)
     assert (batch.micro_rows, batch.accumulation) in possible
-    assert abs(batch.tokens - share_tokens) <= least_error + 0.0501 * share_tokens
+    assert abs(batch.tokens - share_tokens) <= least_error + 0.1001 * share_tokens
 
 
 def test_a_site_that_cannot_accumulate__keeps_its_batch() -> None:
@@ -60,25 +60,29 @@ def test_a_site_that_cannot_accumulate__keeps_its_batch() -> None:
 
 @pytest.mark.parametrize("stated_tokens", [512, 1024, None])
 def test_the_option__overrides_the_config__so_that_nothing_is_divided_twice(stated_tokens: int | None) -> None:
-    assert share_of(replace(RECIPE, batch_tokens=stated_tokens), RecipeOptions(True, 2, 1024)).recipe == DECLARED
+    assert compute_share(replace(RECIPE, batch_tokens=stated_tokens), RecipeOptions(True, 2, 1024)).recipe == DECLARED
 
 
 def test_a_length_in_samples__does_not_grow_with_the_option() -> None:
-    assert share_of(replace(RECIPE, length=Length(tokens=15_360)), RecipeOptions(True, 2, 2048)).recipe.tokens == 15_360
+    assert (
+        compute_share(replace(RECIPE, length=Length(tokens=15_360)), RecipeOptions(True, 2, 2048)).recipe.tokens
+        == 15_360
+    )
 
 
 def test_a_batch_per_device__is_the_recipe_only_for_one_learner() -> None:
     per_device = replace(RECIPE, batch_tokens=None)
-    assert share_of(per_device, RecipeOptions(True, 1)) == (SITE, (240 * 128, 128, 128))
+    assert compute_share(per_device, RecipeOptions(True, 1)) == (SITE, (240 * 128, 128, 128))
     with pytest.raises(ConfigError, match="among 2 learners; start the run with --recipe-batch-tokens"):
-        share_of(per_device, RecipeOptions(True, 2))
+        compute_share(per_device, RecipeOptions(True, 2))
 
 
 @pytest.mark.parametrize("tokens", [4, 4 * 10**9])
-def test_an_option_in_the_wrong_unit__is_refused(tokens: int) -> None:
-    large = replace(RECIPE, site_batch=replace(SITE, row_tokens=8192), batch_tokens=2**22)
+@pytest.mark.parametrize("stated_tokens", [2**22, None])
+def test_an_option_in_the_wrong_unit__is_refused(tokens: int, stated_tokens: int | None) -> None:
+    large = replace(RECIPE, site_batch=replace(SITE, row_tokens=8192), batch_tokens=stated_tokens)
     with pytest.raises(ConfigError, match="--recipe-batch-tokens"):
-        share_of(large, RecipeOptions(True, 2, tokens))
+        compute_share(large, RecipeOptions(True, 2, tokens))
 
 
 @pytest.mark.parametrize(
@@ -97,6 +101,7 @@ def test_keep_recipe_and_epochs__keep_the_batch(settings: dict[str, int], divide
         ({"tokens": 240 * 1024}, {"tokens": 100 * 1024}, "100 steps of 1,024 tokens in the learner"),
         ({"tokens": 240 * 1024}, {"tokens": 500 * 1024}, "atoll set RUN tokens=512000"),
         ({"tokens": 500 * 1024}, {"tokens": 500 * 1024}, None),
+        ({"tokens": 520_000}, {"tokens": 500 * 1024}, None),
         ({"steps": 500}, {"tokens": 500 * 1024}, None),
     ],
 )
@@ -104,6 +109,10 @@ def test_recipes__must_agree__unless_the_run_was_extended(length: dict, changes:
     config = config_of(**length, declared_tokens=DECLARED.tokens, declared_batch_tokens=1024)
     text = recipe_conflict(config, DECLARED._replace(**changes))
     assert text is None if conflict is None else conflict in text
+
+
+def test_a_divided_batch__cannot_join_a_run_that_would_not_translate_it() -> None:
+    assert "the run began without a recipe" in recipe_conflict(config_of(steps=240), DECLARED)
 
 
 @pytest.mark.parametrize("is_from_scratch", [True, False])
@@ -130,18 +139,18 @@ def test_all_ranks__get_the_answer_of_a_real_syncer(start_atoll, tmp_path: Path,
     syncer = start_atoll("syncer", "--run", "run", "--listen", "127.0.0.1:0", "--expected-learners", "2")
     wait_for((tmp_path / "run/ticket").exists, "the ticket", of=syncer)
     monkeypatch.setenv("ATOLL_JOIN", (tmp_path / "run/ticket").read_text())
-    assert find_share(RECIPE, 0, all_gather).recipe == DECLARED
+    assert fetch_share(RECIPE, 0, all_gather).recipe == DECLARED
     syncer.kill()
     syncer.wait()
-    assert find_share(RECIPE, 1, all_gather).recipe == DECLARED
+    assert fetch_share(RECIPE, 1, all_gather).recipe == DECLARED
 
     sent.clear()
     monkeypatch.setattr(config_recipe, "QUERY_TIMEOUT_S", 0.2)
     for rank in (0, 1):
         with pytest.raises(SyncerGoneError):
-            find_share(RECIPE, rank, all_gather)
+            fetch_share(RECIPE, rank, all_gather)
     monkeypatch.setenv("ATOLL_JOIN", "atoll1:damaged")
     with pytest.raises(RefusedError, match="ticket"):
-        find_share(RECIPE, 0, lambda data: [data])
+        fetch_share(RECIPE, 0, lambda data: [data])
     monkeypatch.setenv(PRIVATE_DATA, "1")
-    assert find_share(RECIPE, 0, all_gather) is None
+    assert fetch_share(RECIPE, 0, all_gather) is None

@@ -8,7 +8,7 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from atoll.method.orthogonalize import clip_columns, longest_column, orthogonalize, strength
+from atoll.method.orthogonalize import clip_columns, max_column_norm, orthogonalize, strength
 from atoll.tensors.kernels_numpy import to_fp32, to_payload
 from tests.support.audit_tool import AUDIT
 
@@ -156,7 +156,7 @@ def test_no_token__moves_further_than_the_fastest_one_did__and_pruned_weights_st
     values[draw.random(values.shape) < pruned_share] = 0
     unclipped = orthogonalized(values)
     found = unclipped.copy()
-    clip_columns(found, longest_column(values))
+    clip_columns(found, max_column_norm(values))
     expected_norms = np.minimum(np.linalg.norm(unclipped, axis=0), np.linalg.norm(values, axis=0).max())
     assert np.linalg.norm(found, axis=0) == pytest.approx(expected_norms, rel=1e-4)
     assert not found[values == 0].any()

@@ -121,6 +121,16 @@ def test_the_summary__says_if_the_batch_of_the_fleet_is_far_from_the_recipe(site
     assert text is None if advice is None else advice in text
     line = "the recipe has 240 steps of 6,400 tokens; for a site with 3,200 tokens per step, Atoll multiplies the"
     assert notices(world).count(f"{line} learning rate by 0.79 and the weight decay by 1.3") == 1
+    assert ("4 learners have joined instead of 2" in notices(world)) == (sites == 4)
+
+
+def test_the_schedule__keeps_its_speed_while_the_syncer_is_down() -> None:
+    world = recipe_world([LearnerSpec(name=name, tokens=1600) for name in "abcd"])
+    world.at(18 * S, lambda: world.syncer.die(5 * S))
+    world.run_until(lambda: world.clock.now_ns > 22.5 * S, limit_s=30)
+    for learner in world.sessions:
+        assert learner.machine.progress == pytest.approx(learner.machine.ledger.steps / 240, abs=0.02)
+    world.run()
 
 
 @pytest.mark.parametrize("joins_at_ns", [0, 2 * S])

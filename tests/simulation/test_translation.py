@@ -60,8 +60,11 @@ def test_more_sites_than_expected__do_not_lengthen_the_run() -> None:
     assert [learner.machine.ledger.steps for learner in world.sessions] == pytest.approx([240, 240], abs=4)
 
 
-def test_a_late_learner_that_miscounts__does_not_change_the_batch_of_the_run() -> None:
-    world = world_of(LearnerSpec(name="late", tokens=2_048_000, joins_at_ns=3 * S), expected=1)
+@pytest.mark.parametrize("joins_at_ns", [0, 3 * S])
+def test_a_learner_that_miscounts__does_not_set_the_batch_of_the_run(joins_at_ns: int) -> None:
+    wrong = LearnerSpec(name="wrong", tokens=2_048_000, joins_at_ns=joins_at_ns)
+    right = LearnerSpec(name="right", tokens=1000, joins_at_ns=3 * S - joins_at_ns)
+    world = World(seed=1, learners=[wrong, right], expected=1, recipe_batch_tokens=8000)
     world.run()
     assert world.records(FleetLine)[-1].batch_tokens == 1000
 

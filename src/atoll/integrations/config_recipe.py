@@ -30,14 +30,14 @@ class ConfigRecipe:
     """The batch and the length in a program's config."""
 
     site_batch: SiteBatch
-    """The batch that this site would compute without Atoll."""
+    """This site's parallelism and micro-batch. Its accumulation matters only if `batch_tokens` is None."""
     batch_tokens: int | None
     """The global batch; None if the config states only a batch per device."""
     length: Length
     """The length in steps or tokens."""
 
 
-class Share(NamedTuple):
+class BatchShare(NamedTuple):
     """The batch that a site must configure, and the recipe that it declares when it joins."""
 
     batch: SiteBatch
@@ -45,7 +45,7 @@ class Share(NamedTuple):
 
 
 @report_failed_join()
-def find_share(recipe: ConfigRecipe, rank: int, all_gather: AllGather) -> Share | None:
+def fetch_share(recipe: ConfigRecipe, rank: int, all_gather: AllGather) -> BatchShare | None:
     """Return this site's share of a recipe, or None if its config must stay as it is. Call this on all ranks.
 
     Raises:
@@ -55,10 +55,10 @@ def find_share(recipe: ConfigRecipe, rank: int, all_gather: AllGather) -> Share 
     if not shares_data():
         return None
     options = _fetch_options(rank, all_gather)
-    return share_of(recipe, options) if options.divides else None
+    return compute_share(recipe, options) if options.divides else None
 
 
-def share_of(recipe: ConfigRecipe, options: RecipeOptions) -> Share:
+def compute_share(recipe: ConfigRecipe, options: RecipeOptions) -> BatchShare:
     """Return one site's share of a recipe. Raises ConfigError."""
     batch_tokens = _global_batch_tokens(recipe, options)
     share_tokens = batch_tokens / options.learners
@@ -70,7 +70,7 @@ def share_of(recipe: ConfigRecipe, options: RecipeOptions) -> Share:
         )
     tokens = recipe.length.steps * batch_tokens if recipe.length.steps else recipe.length.tokens
     check_between("the recipe's tokens", tokens, 1, COUNT_MAX)
-    return Share(batch, DeclaredRecipe(tokens, batch_tokens, batch.tokens))
+    return BatchShare(batch, DeclaredRecipe(tokens, batch_tokens, batch.tokens))
 
 
 def _global_batch_tokens(recipe: ConfigRecipe, options: RecipeOptions) -> int:
@@ -90,21 +90,17 @@ def _global_batch_tokens(recipe: ConfigRecipe, options: RecipeOptions) -> int:
 
 def _check_override(recipe: ConfigRecipe, options: RecipeOptions) -> None:
     """Raise ConfigError for a slip such as 4B instead of 4M, which would also multiply the run's length."""
-    if recipe.batch_tokens is None:
-        return
-    if options.batch_tokens > UNITS_FACTOR * options.learners * recipe.batch_tokens:
+    config_tokens = recipe.site_batch.tokens if recipe.batch_tokens is None else recipe.batch_tokens
+    if options.batch_tokens > UNITS_FACTOR * options.learners * config_tokens:
         raise ConfigError(
             f"--recipe-batch-tokens is {options.batch_tokens:,}, but the config's batch is only "
-            f"{recipe.batch_tokens:,} tokens; correct the option, or omit it"
+            f"{config_tokens:,} tokens; correct the option, or raise the config's accumulation"
         )
 
 
 def _fetch_options(rank: int, all_gather: AllGather) -> RecipeOptions:
     """Fetch the run's options on the first rank, because the other nodes may have no route to the syncer."""
-    own_json = b""
-    if rank == 0:
-        command = python_command("atoll.monitor.remote.options_query", str(QUERY_TIMEOUT_S))
-        own_json = subprocess.check_output(command, stdin=subprocess.DEVNULL).splitlines()[-1]
+    own_json = _query_syncer() if rank == 0 else b""
     first_json, *_ = all_gather(own_json.ljust(ANSWER_BYTES))
     answer = msgspec.json.decode(first_json, type=OptionsAnswer)
     if answer.refusal is not None:
@@ -112,3 +108,12 @@ def _fetch_options(rank: int, all_gather: AllGather) -> RecipeOptions:
     if answer.outage is not None:
         raise SyncerGoneError(answer.outage)
     return KEEP_BATCH if answer.options is None else answer.options  # `join` reports that the run is over.
+
+
+def _query_syncer() -> bytes:
+    """Return an `OptionsAnswer` as JSON. This never raises, because the other ranks wait for the result."""
+    command = python_command("atoll.monitor.remote.options_query", str(QUERY_TIMEOUT_S))
+    try:
+        return subprocess.check_output(command, stdin=subprocess.DEVNULL).splitlines()[-1]
+    except (OSError, subprocess.CalledProcessError):
+        return msgspec.json.encode(OptionsAnswer(outage="the query for the run's options has crashed; see the log"))

@@ -4,7 +4,7 @@
     identity     A site is refused if it differs in its tokenizer, or in a setting that gives the weights a meaning.
     restarts     A killed site resumes its optimizer, also after a rollback, and one with an empty disk joins.
     the end      The program's last checkpoint and last validation use the merged model.
-    recipe       Factors do not depend on the order of arrival. A config with a recipe gets its share and its tokens.
+    recipe       Factors do not depend on the order of arrival. A config's batch is divided, and sets a budget.
     optimizer    Weight decay, the translated recipe and rollbacks work.
 
 tests/integrations/contract/test_contract.py checks these for each program.
@@ -41,7 +41,7 @@ class Program:
     length: Mapping[str, float]
     """Its `steps` or its `epochs`; empty if it has neither."""
     recipe: DeclaredRecipe | None = None
-    """The recipe of its share (config_recipe.py). It replaces `length`, and steps must report tokens in its unit."""
+    """The recipe that this site declares. It replaces `length`, and steps must then also count masked tokens."""
     tokenizer: Any = None
     settings: Mapping[str, object] = field(default_factory=dict)
     """Settings that change what the weights mean, by name. `atoll.join` adds a Hugging Face model's settings itself."""

@@ -40,8 +40,8 @@ class RunOptions(Method):
         "Length of the run in tokens of all learners together, such as 2B. More learners finish sooner."
     )
     recipe_batch_tokens: str | None = option(
-        "For pretraining: the global batch, in tokens per step, for which you tuned the recipe, such as 4M. Atoll "
-        "adapts the optimizer to each learner's part of it. Default: the batch in a config of torchtitan or Megatron."
+        "For pretraining: the global batch, in tokens per step, for which you tuned the recipe, such as 4194304. "
+        "Atoll adapts the optimizer to each learner's part of it. Default: that of torchtitan's or Megatron's config."
     )
     expected_learners: int | None = option(f"{EXPECTED_LEARNERS_HELP} Default: --learners.")
     init: Path | None = option(

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 
-TOLERANCE = 0.05
+SHRINK_GAIN_MIN = 0.1
 """Smaller micro-batches make devices slower. So they must fit better by at least this fraction of the share."""
 
 
@@ -53,7 +53,7 @@ def nearest_batch(configured: SiteBatch, share_tokens: float) -> SiteBatch:
 
     largest_first = range(configured.micro_rows, 0, -configured.micro_rows_multiple)
     candidates = [_accumulate_to(share_tokens, replace(configured, micro_rows=rows)) for rows in largest_first]
-    error_max = min(map(error, candidates)) + TOLERANCE
+    error_max = min(map(error, candidates)) + SHRINK_GAIN_MIN
     return next(batch for batch in candidates if error(batch) <= error_max)
 
 

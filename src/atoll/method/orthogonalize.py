@@ -57,13 +57,13 @@ def orthogonalize(band: np.ndarray, momentum: np.ndarray, power: float) -> None:
             band *= np.float32(sqrt(np.trace(gram) / squares))
 
 
-def longest_column(band: np.ndarray) -> float:
+def max_column_norm(band: np.ndarray) -> float:
     """Return the largest norm of a column. In an embedding or an output layer, each column belongs to one token."""
     return float(_column_norms(band).max())
 
 
 def clip_columns(band: np.ndarray, norm_max: float) -> None:
-    """Shorten the columns of an orthogonalized band that exceed `norm_max`, its `longest_column` from before.
+    """Shorten the columns of an orthogonalized band that exceed `norm_max`, its `max_column_norm` from before.
 
     Adam moves all unused tokens of an output layer in one direction, at full speed. Orthogonalization shrinks that
     direction, and gives its norm to the few tokens that are used. Without this limit, their step causes a loss spike.

@@ -17,6 +17,8 @@ from atoll.method.token_units import SIMILAR_FACTOR
 
 LR_EXPONENT = 1 / 3
 MUON_MOMENTUM_MAX = 0.8
+FAR_FACTOR = 1.75
+"""A fleet's total batch is far from the recipe's beyond this factor, as with twice or half the expected sites."""
 BATCH_RATIO_MAX = 128.0
 """Limit on k. Above it, the learners more likely count rows than tokens."""
 

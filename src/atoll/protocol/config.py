@@ -157,8 +157,8 @@ class Method:
         "K: number of learners that a merge needs. Default: half of those that keep up with the fastest."
     )
     batch_tokens: int | None = setting(
-        "Tokens in one step of the run. Smaller batches count as part of a step. Default: an equal share of the "
-        "recipe's batch or, without a recipe, the batch of the strongest learner at the start."
+        "Tokens in one step of the run. Smaller batches count as part of a step. Default: up to an equal share "
+        "of the recipe's batch or, without a recipe, the batch of the strongest learner at the start."
     )
     fragments: int | None = setting(
         "P: parts of the model, merged in turn. Default: 1 for diloco, otherwise a number that splits the model evenly."
@@ -276,9 +276,9 @@ class RunConfig(Method):
     stretch_max: int = 1
     """Largest factor by which the syncer may lengthen the interval for slow links."""
     keep_recipe: int = 0
-    """Switch (0 or 1) to keep the script's batch and learning rate, and the default interval even in short runs."""
+    """Switch (0 or 1) to keep the script's batch, optimizer and steps, and the default interval even in short runs."""
     recipe_batch_tokens: int = 0
-    """The value of `--recipe-batch-tokens`, or 0. Decisions use `tuned_batch_tokens`."""
+    """The value of `--recipe-batch-tokens`, or 0. See also `tuned_batch_tokens`."""
     declared_batch_tokens: int = 0
     """The batch of the recipe that the learners' program declares, or 0 (protocol/declared_recipe.py)."""
     declared_tokens: int = 0

@@ -72,14 +72,14 @@ def recipe_conflict(config: RunConfig, recipe: DeclaredRecipe) -> str | None:
     if recipe.batch_tokens != config.tuned_batch_tokens:
         return (
             f"the recipe's batch is {config.tuned_batch_tokens:,} tokens in the run and {recipe.batch_tokens:,} in the "
-            "learner; give all sites the same global batch, or start a new run with --recipe-batch-tokens"
+            "learner; give all sites the same total batch, or start a new run with --recipe-batch-tokens"
         )
     if config.declared_tokens in (0, recipe.tokens):
         return None
     asked = Length(tokens=recipe.tokens) if config.tokens else Length(steps=recipe.tokens // recipe.batch_tokens)
-    if asked.amount <= config.length.amount < asked.amount + config.slot_steps:
-        return None  # The run was extended to this recipe. Steps are rounded up to whole slots.
-    remedy = "give all sites the same length"
+    if config.declared_tokens < recipe.tokens and asked.amount <= config.length.amount:
+        return None  # The run was extended to this recipe, or beyond.
+    remedy = "give this site the run's length"
     if asked.amount > config.length.amount:
         remedy += f", or first extend the run with `atoll set RUN {asked.unit}={asked.amount}`"
     return (

@@ -141,7 +141,8 @@ NO_ROWS = RowsRead()
 
 
 class Progress(NamedTuple):
-    """[done, per_step, length, epochs, passes, slowest, lr_factor, begun, batch_ratio, lr_scale, rollbacks]
+    """[done, per_step, length, epochs, passes, slowest, lr_factor, begun, batch_ratio, lr_scale, rollbacks,
+    fleet_per_step]
 
     The run's progress and learning-rate factors, as one learner receives them.
     """
@@ -167,6 +168,8 @@ class Progress(NamedTuple):
     """An operator's factor on the learning rate."""
     rollbacks: Count = 0
     """Number of times that an operator has rolled the run back."""
+    fleet_per_step: float = 0.0
+    """Progress that the whole fleet makes during one step of the receiver; 0 unless a recipe has a token budget."""
 
 
 NO_PROGRESS = Progress()

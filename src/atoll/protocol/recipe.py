@@ -7,8 +7,8 @@ missing, Atoll raises the learning rate (method/inner_lr.py) and merges more oft
     divisor  = the largest divisor of the accumulation, up to the declared N, that leaves at most 1,536 steps
     interval = steps per learner / 64                6, 12 or 24; chosen once, like the divisor
 
-If the recipe's batch is known (declared_recipe.py), it is divided already, so only the interval can change.
-docs/reference/quality.md has the trials.
+With a pretraining recipe (declared_recipe.py), sites divide the batch before they join, so only the interval can
+change. docs/reference/quality.md has the trials.
 """
 
 from __future__ import annotations
@@ -75,7 +75,7 @@ def adapt_to_recipe(
     is_pretraining = config.recipe_batch_tokens or (declared is not None and is_from_scratch)
     if is_pretraining:
         config = replace(config, update_ratio_gate=0)
-    if recipe.has_muon and config.tuned_batch_tokens:
+    if is_pretraining and recipe.has_muon:
         # Muon orthogonalizes every step already, and doing so again raises the loss (benchmarks/trials.md).
         config = replace(config, spectral_power=0.0)
     if recipe.tiny_steps and not config.bits:
@@ -126,8 +126,8 @@ def unmet_requests(config: RunConfig, length: Length, asked: Length, recipe: Rec
         asked: The length that the script asks for.
         recipe: The script's recipe.
     """
-    # In these two cases, only an operator can have set another length, and has done so on purpose.
-    is_overridden = (length.tokens and not asked.tokens) or recipe.declared is not None
+    is_script_budget = asked.tokens and recipe.declared is None
+    is_overridden = length.tokens and not is_script_budget  # The operator has set this budget on purpose.
     is_other_length = asked != NO_LENGTH and config.with_length(asked).length != length
     if is_other_length and not is_overridden:
         asks_for_more = asked.unit == length.unit and asked.amount > length.amount

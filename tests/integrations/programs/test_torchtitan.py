@@ -157,7 +157,8 @@ def test_tokens_and_loss__are_those_of_all_ranks(titan, tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_a_translated_recipe__logs_the_real_learning_rate__on_all_ranks(titan, tmp_path: Path) -> None:
-    output = output_of(titan("indexed", "--recipe-batch-tokens", "512", "--set", "batch-tokens=64", ranks=2, steps=24))
+    options = "--recipe-batch-tokens", "512", "--expected-learners", "8", "--steps", "24"
+    output = output_of(titan("indexed", *options, ranks=2, steps=24))
     assert output.count("multiplies the learning rate by 0.5 ") == 1
     for rank in ("l1.0", "l1.1"):
         last = steps_of(tmp_path, rank)[-1]

@@ -186,7 +186,7 @@ class Shadow:
     @property
     def batch_tokens(self) -> float:
         """The run's batch (R32)."""
-        return self._world.checkers.settings.now("batch_tokens") or self._lead_batch
+        return self._world.checkers.settings.now("batch_tokens") or self._lead_batch or self._world.config.share_tokens
 
     def needed(self, *, uploads: bool = False) -> int:
         """K_eff (R3). uploads: for collecting, where slow learners count too (R5)."""

@@ -8,27 +8,40 @@ from typing import Any
 import jax
 from maxtext.common.common_types import FP8_QUANTIZATIONS_WITHOUT_GRADIENT_ACCUMULATION
 
-from atoll.integrations.config_recipe import ConfigRecipe, Share, find_share
+from atoll.errors import ConfigError
+from atoll.integrations.config_recipe import BatchShare, ConfigRecipe, fetch_share
 from atoll.learner.jax.process_model import all_gather
 from atoll.method.batch_share import SiteBatch
 from atoll.protocol.config import Length
 
 
-def divide_batch(config: Any) -> Share | None:
+def divide_batch(config: Any) -> BatchShare | None:
     """Write this site's share to the config, with the sizes that MaxText has derived from it, and return the share."""
     configured = _site_batch(config)
     recipe = ConfigRecipe(site_batch=configured, batch_tokens=None, length=Length(steps=config.steps))
-    share = find_share(recipe, jax.process_index(), all_gather)
+    share = fetch_share(recipe, jax.process_index(), all_gather)
     if share is None:
         return None
     batch = share.batch
     values = config.get_keys()
+    if (batch.accumulation > 1) != (configured.accumulation > 1):
+        _refuse_fixed_gradient_scales(values, batch)
     values["per_device_batch_size"] = config.per_device_batch_size * batch.micro_rows / configured.micro_rows
     values["gradient_accumulation_steps"] = batch.accumulation
     values["micro_batch_size_to_train_on"] = batch.micro_rows * batch.replicas
     values["global_batch_size_to_train_on"] = batch.rows
     values["global_batch_size_to_load"] = config.global_batch_size_to_load * batch.rows // configured.rows
     return share
+
+
+def _refuse_fixed_gradient_scales(values: dict[str, Any], batch: SiteBatch) -> None:
+    """Raise ConfigError if gradients are quantized with a fixed scale. MaxText scales them up when it accumulates."""
+    for name, value in values.items():
+        if "bwd" in name and isinstance(value, str) and "fixed" in value:
+            raise ConfigError(
+                f"this site's share needs gradient_accumulation_steps={batch.accumulation}, for which {name}={value} "
+                "has the wrong scale; set both yourself, or use a scale that is not fixed"
+            )
 
 
 def _site_batch(config: Any) -> SiteBatch:

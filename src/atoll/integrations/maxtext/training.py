@@ -23,7 +23,7 @@ from maxtext.utils import exceptions, train_utils
 import atoll.jax
 from atoll.common.script_state import own_folder
 from atoll.errors import ConfigError, DataError
-from atoll.integrations.config_recipe import Share
+from atoll.integrations.config_recipe import BatchShare
 from atoll.integrations.maxtext import REQUIREMENT
 from atoll.integrations.maxtext.batch import divide_batch
 from atoll.integrations.maxtext.data import SharedBatches
@@ -58,6 +58,7 @@ UNTESTED = """
     parameter_memory_host_offload optimizer_memory_host_offload enable_emergency_checkpoint enable_rampup_batch_size
     enable_multi_tier_checkpointing skip_step_on_spikes trainable_parameters_mask compiled_trainstep_file use_sft
     use_dpo use_multimodal load_full_state_path grain_use_elastic_iterator retry_dropless_first_steps
+    use_tunix_gradient_accumulation
 """
 """Modes that Atoll refuses, because they are not tested with it."""
 LOOP = ("jax_device_state", "python_vars", "immutable_data")
@@ -147,7 +148,13 @@ def _raise_data_errors(config: Any) -> Iterator[None]:
 
 
 def _join(
-    share: Share | None, prepare: Callable[..., None], config: Any, state: Any, schedule: Any, *args: Any, **kwargs: Any
+    share: BatchShare | None,
+    prepare: Callable[..., None],
+    config: Any,
+    state: Any,
+    schedule: Any,
+    *args: Any,
+    **kwargs: Any,
 ) -> None:
     """Join right before the first step. That step is compiled by now, so the run does not wait for the compiler."""
     prepare(config, state, schedule, *args, **kwargs)
@@ -165,7 +172,7 @@ class MaxTextLoop:
     """
 
     def __init__(
-        self, config: Any, share: Share | None, schedule: Any, device: Any, counters: Any, limits: Any
+        self, config: Any, share: BatchShare | None, schedule: Any, device: Any, counters: Any, limits: Any
     ) -> None:
         self._config = config
         self._share = share
@@ -257,7 +264,7 @@ class MaxTextLoop:
             variable.set_value(_replicated(np.float32(value), variable.get_value().sharding))
 
 
-def _describe(config: Any, share: Share | None) -> Program:
+def _describe(config: Any, share: BatchShare | None) -> Program:
     tokenizer = None
     if config.tokenize_train_data and config.dataset_type != "synthetic":
         tokenizer, _ = data_processing_utils.get_tokenizer_and_pad_id(config)

@@ -10,14 +10,14 @@ from megatron.core.num_microbatches_calculator import reconfigure_num_microbatch
 from megatron.training import get_args
 
 from atoll.errors import ConfigError
-from atoll.integrations.config_recipe import ConfigRecipe, Share, find_share
+from atoll.integrations.config_recipe import BatchShare, ConfigRecipe, fetch_share
 from atoll.integrations.trainers import all_gather
 from atoll.method.batch_share import SiteBatch
 from atoll.protocol.config import Length
 
 
 class MegatronBatch:
-    """The batch of one call of `pretrain`. Create it before Megatron finalizes the config."""
+    """The batch of one call of `pretrain`. It changes the config, so create it before Megatron finalizes that."""
 
     def __init__(self, config: Any) -> None:
         self._config = config
@@ -30,13 +30,13 @@ class MegatronBatch:
             pass_rows = train.micro_batch_size * config.get_batch_parallel_size()
             train.global_batch_size = pass_rows * math.ceil(self._recipe_rows / pass_rows)
 
-    def divide(self) -> Share | None:
+    def divide(self) -> BatchShare | None:
         """Configure this site's share, and return it. Call this once the ranks are connected."""
         train = self._config.train
         rank = torch.distributed.get_rank()
-        share = find_share(self._read_recipe(), rank, all_gather)
+        share = fetch_share(self._read_recipe(), rank, all_gather)
         if share is None:
-            self._check_unchanged()
+            self._check_batch_fits_ranks()
             return None
         for settings in (train, get_args()):  # Training scripts still read the arguments.
             settings.micro_batch_size = share.batch.micro_rows
@@ -49,11 +49,11 @@ class MegatronBatch:
         )
         return share
 
-    def _check_unchanged(self) -> None:
+    def _check_batch_fits_ranks(self) -> None:
         fitting_rows = self._config.train.global_batch_size
         if self._recipe_rows not in (None, fitting_rows):
             raise ConfigError(
-                f"--global-batch-size {self._recipe_rows} is no multiple of the micro-batch times this site's "
+                f"--global-batch-size {self._recipe_rows} is not a multiple of the micro-batch times this site's "
                 f"data-parallel ranks; try {fitting_rows}"
             )
 

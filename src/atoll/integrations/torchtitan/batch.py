@@ -7,13 +7,13 @@ from typing import Any
 
 import torch
 
-from atoll.integrations.config_recipe import ConfigRecipe, Share, find_share
+from atoll.integrations.config_recipe import BatchShare, ConfigRecipe, fetch_share
 from atoll.integrations.trainers import all_gather
 from atoll.method.batch_share import SiteBatch
 from atoll.protocol.config import Length
 
 
-def divide_batch(config: Any, layout: Any) -> Share | None:
+def divide_batch(config: Any, layout: Any) -> BatchShare | None:
     """Write this site's share to the config, and return it. `layout` is the engine's `parallelism_context`."""
     training = config.training
     states_global_batch = training.num_tokens_per_train_step > 0
@@ -22,7 +22,7 @@ def divide_batch(config: Any, layout: Any) -> Share | None:
         batch_tokens=training.num_tokens_per_train_step if states_global_batch else None,
         length=Length(steps=training.steps),
     )
-    share = find_share(recipe, torch.distributed.get_rank(), all_gather)
+    share = fetch_share(recipe, torch.distributed.get_rank(), all_gather)
     if share is not None:
         training.num_tokens_per_microbatch_per_dp_rank = share.batch.micro_rows * share.batch.row_tokens
         training.num_tokens_per_train_step = share.batch.tokens

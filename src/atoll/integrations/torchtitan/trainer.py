@@ -18,7 +18,7 @@ import atoll
 from atoll.common.script_state import own_folder
 from atoll.errors import ConfigError, DataError
 from atoll.integrations.attach import record_training_done, should_attach
-from atoll.integrations.config_recipe import Share
+from atoll.integrations.config_recipe import BatchShare
 from atoll.integrations.program import Program, expected_run, name_tracker_runs, shares_data, wrap
 from atoll.integrations.torchtitan.batch import data_ranks, divide_batch
 from atoll.integrations.torchtitan.data import shared_loader
@@ -51,7 +51,7 @@ def patch_trainer() -> None:
     Trainer.__init__ = create_learner
 
 
-def _create_with_share(create: Callable[[Any, Any], None], trainer: Any, config: Any) -> Share | None:
+def _create_with_share(create: Callable[[Any, Any], None], trainer: Any, config: Any) -> BatchShare | None:
     """Run the Trainer's constructor, and divide its batch once the engine has connected the ranks."""
     engine_class = trainer.engine_cls
     share = None
@@ -118,7 +118,7 @@ def _recipe_name() -> str:
 class TitanLoop:
     """A Trainer as a learner. torchtitan's step counter keeps counting this learner's own steps."""
 
-    def __init__(self, trainer: Any, share: Share | None) -> None:
+    def __init__(self, trainer: Any, share: BatchShare | None) -> None:
         self._share = share
         self._trainer = trainer
         engine = trainer.engine

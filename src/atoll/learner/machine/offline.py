@@ -90,11 +90,20 @@ class OfflineProgress:
             epochs = min(epochs, nextafter(total_epochs, 0))
         else:
             new_steps = steps - self._received_at_step
-            done = self._received.done + new_steps * self._received.per_step
+            done = self._received.done + new_steps * self._progress_per_step()
         self.epochs = max(self.epochs, epochs)
         self.progress = min(1.0, max(self.progress, round(done, DECIMALS)))
         if self.progress == 1 and not self.connected and self._at_end_since_ns is None:
             self._at_end_since_ns = now_ns
+
+    def _progress_per_step(self) -> float:
+        """Return the progress of one step. While offline, assume that the other learners keep training too.
+
+        Their tokens count when the syncer returns, so the schedule would otherwise skip a part of its decay.
+        """
+        if self.connected:
+            return self._received.per_step
+        return max(self._received.per_step, self._received.fleet_per_step)
 
     def _estimate_epochs(self) -> float:
         """Return the syncer's epoch count, plus this learner's passes that the syncer has yet to add."""

@@ -59,7 +59,7 @@ def describe_other_units(view: RunView) -> Iterator[str]:
 def describe_wrong_pace(view: RunView) -> Iterator[str]:
     """Report if the learner with the highest throughput will train far more or far fewer steps than `--steps`.
 
-    One step of the run is a fixed number of tokens: the batch of one of its first learners (method/token_units.py). A
+    One step of the run is a fixed number of tokens, the run's batch (method/token_units.py). A
     learner with half of that batch makes two steps for each step of the run.
     """
     config = view.config

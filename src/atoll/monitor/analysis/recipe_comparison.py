@@ -4,10 +4,8 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+from atoll.method.translation import FAR_FACTOR
 from atoll.monitor.view.run_view import RunView
-
-FAR_FACTOR = 1.75
-"""A fleet's batch is far from the recipe's beyond this factor, as with twice or half the expected sites."""
 
 
 class RecipeComparison(NamedTuple):
@@ -35,7 +33,7 @@ class RecipeComparison(NamedTuple):
         if ratio > FAR_FACTOR:
             return f"{text}, which usually raises the loss; next time, count all sites in --expected-learners"
         if ratio < 1 / FAR_FACTOR:
-            return f"{text}, as with slow or absent sites; that costs only time if the run's length is in tokens"
+            return f"{text}, as with slow or absent sites; with a length in tokens, this mainly costs time"
         return None
 
 

@@ -68,7 +68,7 @@ class MergeTotals:
     fragment_tokens: int = 0
     """Merged tokens, summed over fragments."""
     rolled_back_fragment_tokens: int = 0
-    """The part of `fragment_tokens` that returns to a checkpoint have discarded."""
+    """The part of `fragment_tokens` that rollbacks have discarded."""
     received_bytes: int = 0
     sent_bytes: int = 0
     weight_by_learner: defaultdict[str, float] = field(default_factory=lambda: defaultdict(float))

@@ -148,7 +148,7 @@ class Bootstrap:
         if not any(length):
             return Refuse(RefusalKind.LENGTH, NO_LENGTH_GIVEN)
         if self._has_outdated_share(hello.recipe.declared):
-            return Refuse(RefusalKind.SETTINGS, "its options have changed since this site started; restart the site")
+            return Refuse(RefusalKind.RECIPE, "its options have changed since this site started; restart the site")
         try:
             config, layout = self._plan_run(hello, length)
             self.rundir.write_settings(config.to_dict())

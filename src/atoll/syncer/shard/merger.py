@@ -26,7 +26,7 @@ import numpy as np
 from atoll.common.thread_pool import ThreadPool
 from atoll.method import weight_decay
 from atoll.method.bands import FIRST_ROWS, Band, bands_of
-from atoll.method.orthogonalize import clip_columns, longest_column, orthogonalize, strength
+from atoll.method.orthogonalize import clip_columns, max_column_norm, orthogonalize, strength
 from atoll.method.rules import MERGE_RULES, MergeRule
 from atoll.method.weighting import normalized
 from atoll.protocol.config import RunConfig
@@ -404,7 +404,7 @@ class Merger:
                 theta = band.of(job.base.theta) if config.update_ratio_gate else None
                 share = strength(values, momentum, theta)
                 if share:
-                    column_max = longest_column(values)
+                    column_max = max_column_norm(values)
                     orthogonalize(values, momentum, share * config.spectral_power)
                     clip_columns(values, column_max)
                     view[:] = values  # numpy skips this if they are the same.

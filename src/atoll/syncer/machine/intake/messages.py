@@ -54,7 +54,7 @@ class TrainingMessages:
         self._files = FileLeases(ctx, roster)
         self._notices = LearnerNotices(ctx, roster)
         self._differences = Differences(ctx, roster)
-        self._translations = TranslationNotices(ctx)
+        self._translations = TranslationNotices(ctx, roster)
 
     def handle(self, member: Member, message: TrainingMessage) -> None:
         """Process one message."""

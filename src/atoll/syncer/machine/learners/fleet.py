@@ -120,7 +120,7 @@ class Fleet:
         fleet = self._ctx.fleet
         share_tokens = self._ctx.config.share_tokens
         seems_miscounted = own_tokens > UNITS_FACTOR * share_tokens
-        if seems_miscounted and fleet.batch_tokens:
+        if seems_miscounted:
             return
         self._change(replace(fleet, batch_tokens=max(fleet.batch_tokens, min(own_tokens, share_tokens))))
 

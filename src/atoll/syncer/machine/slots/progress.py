@@ -48,6 +48,8 @@ class RunProgress:
         """Steps that learners made between their last slot and their exit, and that the clock does not include yet."""
         self._slot_progress = 0.0
         """The share of a token budget that the newest slot has added."""
+        self._recipe_progress_per_ns = 0.0
+        """The speed at which the fleet spends the token budget of a recipe; 0 in other runs."""
         self._first_slot_ns = 0
         self._electing = False
         """Whether some initial learners have yet to report, so that the run's batch may still change."""
@@ -97,11 +99,11 @@ class RunProgress:
         """Return whether the run's epochs or tokens are trained, so that its last slot need not wait for more steps."""
         if self._config.locked:
             return False
-        # Counting the tokens of a large fleet after every report is slow, so that begins two slots before the end.
-        is_near_budget = self._config.tokens and self.done + 2 * self._slot_progress >= 1
-        if not is_near_budget or self._electing:
+        if not self._config.tokens:
             return self.all_epochs_read
-        return self._spent_share(step_ns()) >= 1
+        # Counting the tokens of a large fleet after every report is slow, so that begins two slots before the end.
+        is_near_end = self.done + 2 * self._slot_progress >= 1
+        return is_near_end and not self._electing and self._spent_share(step_ns()) >= 1
 
     def count_steps(self, member: Member, new_steps: int) -> None:
         """Advance a learner's clock by the `new_steps` of its report.
@@ -230,6 +232,8 @@ class RunProgress:
         done = max(self.done, min(self._spent_share(step_ns), limit))
         self._slot_progress = done - self.done
         self.done = done
+        if config.tuned_batch_tokens:
+            self._recipe_progress_per_ns = sum(map(roster.throughput, roster.ready())) / config.tokens
 
     def _spent_share(self, step_ns: int) -> float:
         trained = self._roster.settled_tokens() + self._unmerged_tokens(step_ns)
@@ -249,7 +253,7 @@ class RunProgress:
     def message(self, member: Member, done: float) -> Progress:
         """Return the message that gives a learner the run's progress, and how much each of its steps adds to it.
 
-        Between two messages, a learner counts only its own tokens, because it cannot see whether the others train.
+        Between two messages, an online learner counts only its own tokens, as the others may have failed.
         """
         position = member.position
         is_slowest = position.passes > 0 and position.epochs <= self.epochs
@@ -265,6 +269,7 @@ class RunProgress:
             batch_ratio=batch_ratio_for(self._ctx, member),
             lr_scale=self._ctx.live_config.lr_scale,
             rollbacks=self._ctx.rollbacks,
+            fleet_per_step=self._recipe_progress_per_ns * member.pace.recent_step_ns,
         )
 
     def _per_step(self, member: Member) -> float:
