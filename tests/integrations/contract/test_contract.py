@@ -20,9 +20,10 @@ import torch
 
 from atoll.cli.rollback import checkpoints_of
 from atoll.storage.directory.run_directory import read_settings
+from atoll.storage.tape.files import read_tape
+from atoll.storage.tape.records import ReopenedLine, SessionEndLine, SlotLine
 from tests.scripts.contract import witness
 from tests.support.programs import PROGRAMS, Lab
-from tests.support.tapes import tape_lines
 
 pytestmark = [pytest.mark.alone, pytest.mark.timeout(1200)]
 CASES = [name if name == "accelerate" else pytest.param(name, marks=pytest.mark.slow) for name in PROGRAMS]
@@ -154,12 +155,14 @@ def test_the_recipe_in_a_config__is_divided__and_lasts_for_its_tokens(story: Sto
         assert (settings["steps"], story.batch_tokens("b") > story.batch_tokens("a")) == (STEPS, True)
         return
     assert [story.batch_tokens(site) for site in "abc"] == [DIVIDED_BATCH_TOKENS // 2] * 3
-    [rollback] = tape_lines(lab.folder / "run", "reopenedline")
+    tape = [entry.record for entry in read_tape(lab.folder / "run/tape")]
+    [rollback] = (line for line in tape if isinstance(line, ReopenedLine))
     later_starts = story.starts("batch", "a")[1:] + story.starts("batch", "c")
     loaded = sum(batch["tokens"] for start in later_starts for batch in start)
-    ends = tape_lines(lab.folder / "run", "sessionendline")
-    lost = sum(fmean(end["lost"]) for end in ends if end["now_ns"] > rollback["now_ns"])
-    trained = rollback["ended_tokens"] + loaded - lost
+    lost = sum(fmean(line.lost) for line in tape[tape.index(rollback) :] if isinstance(line, SessionEndLine))
+    kept_merges = (line for line in tape if isinstance(line, SlotLine) and line.slot <= rollback.checkpoint)
+    kept = sum(work.c_tokens for line in kept_merges for work in line.merged) / settings["fragments"]
+    trained = kept + loaded - lost
     assert trained == pytest.approx(STEPS * DIVIDED_BATCH_TOKENS, rel=0.02)
     summary = json.loads((lab.folder / "run/summary.json").read_text())
     assert summary["recipe"]["trained_tokens"] == pytest.approx(trained, rel=0.01)
