@@ -2,7 +2,7 @@
 
     batch = accumulation * micro_rows * replicas * row_tokens
 
-Shares do not depend on speed. A fast site just makes more steps, and that trains as well (benchmarks/trials.md).
+Shares do not depend on speed. A fast site just makes more steps, at no cost in loss (docs/reference/quality.md).
 """
 
 from __future__ import annotations
