@@ -138,6 +138,7 @@ def test_a_framework_stays_in_its_folder(package: str, folder: str) -> None:
     gates |= {f"integrations/{name}.py" for name in ("torchtitan/export", "maxtext/training", "maxtext/data")}
     gates |= {f"integrations/{name}.py" for name in ("maxtext/optimizer", "megatron/training", "megatron/data")}
     gates |= {"integrations/megatron/shards.py"}
+    gates |= {f"integrations/{program}/batch.py" for program in ("torchtitan", "megatron", "maxtext")}
     for path in modules():
         file = path.relative_to(SOURCE).as_posix()
         uses = [name for name in imports(path) if package in name.split(".") or f"learner.{folder}" in name]

@@ -24,7 +24,7 @@ def arrays_in(hint: Any) -> set[type]:
     "array", sorted(set().union(*(arrays_in(type(each)) for each in EXAMPLES)), key=str), ids=lambda kind: kind.__name__
 )
 def test_every_array__names_its_fields_in_order(array: Any) -> None:
-    assert array.__doc__.startswith(f"[{', '.join(array._fields)}]")
+    assert " ".join(array.__doc__.split()).startswith(f"[{', '.join(array._fields)}]")
 
 
 def test_page__is_of_this_protocol() -> None:

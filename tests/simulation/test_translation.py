@@ -106,3 +106,10 @@ def test_a_translated_recipe_with_muon__is_not_orthogonalized_again(tokens: int,
     config = RunConfig(run_id="r", steps=1, fragments=1, interval=24, recipe_batch_tokens=tokens)
     config = adapt_to_recipe(config, Length(steps=9), Recipe(has_muon=has_muon), [], keeps_interval=True)
     assert config.spectral_power == power
+
+
+def test_a_late_learner__gets_its_own_factors_after_its_first_report__not_at_the_next_slot() -> None:
+    late = LearnerSpec(name="late", tokens=100, step_ns=10 * MS, joins_at_ns=7 * S)
+    world = World(seed=1, learners=[LearnerSpec(name="a", step_ns=S), late], expected=1, recipe_batch_tokens=8000)
+    world.run_until(lambda: len(world.sessions) == 2 and world.sessions[1].machine.ledger.steps > 5, limit_s=9)
+    assert world.sessions[1].machine.run_progress.batch_ratio == 80

@@ -19,6 +19,7 @@ from atoll.method.token_units import UNITS_FACTOR
 from atoll.protocol.config import Length, check_between
 from atoll.protocol.declared_recipe import KEEP_BATCH, DeclaredRecipe, OptionsAnswer, RecipeOptions
 
+QUERY_MODULE = "atoll.monitor.remote.options_query"
 QUERY_TIMEOUT_S = 60.0
 ANSWER_BYTES = 8192
 AllGather: TypeAlias = Callable[[bytes], list[bytes]]
@@ -112,7 +113,7 @@ def _fetch_options(rank: int, all_gather: AllGather) -> RecipeOptions:
 
 def _query_syncer() -> bytes:
     """Return an `OptionsAnswer` as JSON. This never raises, because the other ranks wait for the result."""
-    command = python_command("atoll.monitor.remote.options_query", str(QUERY_TIMEOUT_S))
+    command = python_command(QUERY_MODULE, str(QUERY_TIMEOUT_S))
     try:
         return subprocess.check_output(command, stdin=subprocess.DEVNULL).splitlines()[-1]
     except (OSError, subprocess.CalledProcessError):

@@ -191,7 +191,8 @@ def test_a_killed_site__resumes_its_optimizer(story: Story) -> None:
 def test_after_a_rollback__an_old_optimizer_begins_again_like_that_of_an_empty_disk(story: Story) -> None:
     for site, start in (("a", 1), ("c", 0)):
         adam, report = (story.starts(kind, site)[start][2] for kind in ("adam", "report"))
-        usual_lr = witness.LR * story.batch_ratio(site) ** (-1 / 3) / 2 * (1 - report["progress"])
+        # Until its first report, a site that declares no recipe is assumed to have the run's batch, which is b's.
+        usual_lr = witness.LR * story.batch_ratio("b") ** (-1 / 3) / 2 * (1 - report["progress"])
         assert (adam["count"], adam["lr"]) == (2, pytest.approx(0.3 * usual_lr, rel=0.1))
 
 

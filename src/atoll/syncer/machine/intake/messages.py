@@ -89,7 +89,7 @@ class TrainingMessages:
             self._count_steps(member, report)
             self._write_report(member, report)
             self._compare_setup(member, report)
-            self._translations.announce(member)
+            self._update_translation(member)
         return None
 
     def _count_steps(self, member: Member, report: Report) -> None:
@@ -103,6 +103,12 @@ class TrainingMessages:
         self._fleet.record_report(member, new_steps)
         self._slots.progress.count_passes(member, report.passes)
         self._slots.count_steps(member, new_steps)
+
+    def _update_translation(self, member: Member) -> None:
+        """Send a learner its new factors at once. With a small batch, the next slot may be many of its steps away."""
+        has_changed = self._translations.announce(member)
+        if has_changed and member.pace.reported_steps:
+            self._slots.send_pace(member)
 
     def _write_report(self, member: Member, report: Report) -> None:
         received = member.account.received

@@ -47,15 +47,15 @@ class TranslationNotices:
         self._ctx = ctx
         self._shown_ratios: list[float] = []
 
-    def announce(self, member: Member) -> None:
-        """Announce a learner's translation if it is new, or has changed."""
+    def announce(self, member: Member) -> bool:
+        """Announce a learner's translation if it is new or has changed, and return whether it was."""
         config = self._ctx.live_config
         own_tokens = _own_batch_tokens(config, member)
         if not config.tuned_batch_tokens or own_tokens is None:
-            return
+            return False
         ratio = batch_ratio_for(self._ctx, member)
         if member.warnings.announced_ratio is not None and _is_similar(ratio, member.warnings.announced_ratio):
-            return
+            return False
         member.warnings.announced_ratio = ratio
         text = _describe(config, own_tokens, ratio)
         self._ctx.send(member.stream, Advice(text))
@@ -63,6 +63,7 @@ class TranslationNotices:
             self._shown_ratios.append(ratio)
             self._ctx.notice(text)
         self._warn_of_large_fleet(member)
+        return True
 
     def _warn_of_large_fleet(self, newcomer: Member) -> None:
         """Warn once if unexpected learners have made the fleet's batch far larger than the recipe's."""
