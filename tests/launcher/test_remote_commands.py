@@ -90,7 +90,8 @@ def test_a_site__evaluates_checkpoints__and_sees_the_status(start_atoll, tmp_pat
         pulled(reader)
     assert 0 < reader.at_download.progress <= min(progress_at_start)
 
-    following = start_atoll("status", "--follow", ATOLL_JOIN=guest)
+    following = start_atoll("status", "--follow", ATOLL_JOIN=guest, FORCE_COLOR="1", TERM="xterm")
+    assert following.stdout.readline(), "it has connected before the run ends"
     wait_for(lambda: len(read_evals(run)) > before + 4, "further results", of=following)
     output(start_atoll("stop", "run"))
     output(learner)
