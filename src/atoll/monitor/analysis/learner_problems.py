@@ -59,8 +59,8 @@ def describe_other_units(view: RunView) -> Iterator[str]:
 def describe_wrong_pace(view: RunView) -> Iterator[str]:
     """Report if the learner with the highest throughput will train far more or far fewer steps than `--steps`.
 
-    One step of the run is a fixed number of tokens, the run's batch (method/token_units.py). A
-    learner with half of that batch makes two steps for each step of the run.
+    One step of the run is a fixed number of tokens, the run's batch (method/token_units.py). A learner with half
+    of that batch makes two steps for each step of the run.
     """
     config = view.config
     if config is None or not config.steps or config.quorum or config.locked:
