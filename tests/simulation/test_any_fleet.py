@@ -144,3 +144,9 @@ def test_a_loop_that_miscounts_its_tokens__cannot_use_up_the_budget(joins_at_ns:
     world.run()
     assert sum(learner.machine.ledger.steps for learner in world.sessions) == pytest.approx(480, rel=0.02)
     assert "learner wrong reports 6,553,600 tokens per step" in notices(world)
+
+
+def test_the_status__has_the_batch_of_the_syncer__even_if_every_learner_miscounts() -> None:
+    world = World(seed=1, learners=[LearnerSpec(name="wrong", tokens=10**7)], steps=24, recipe_batch_tokens=6400)
+    world.run()
+    assert fold(tape_of(world)).batch_tokens == world.records(SlotLine)[0].batch_tokens == 6400

@@ -417,6 +417,12 @@ class RunConfig(Method):
         """An equal share of the recipe's batch for each expected learner."""
         return self.tuned_batch_tokens / self.learners
 
+    def run_batch_tokens(self, fleet_batch_tokens: float) -> float:
+        """Return the tokens in one step of the run: the user's setting, the fleet's batch, a recipe's share, or 0."""
+        if self.batch_tokens:
+            return self.batch_tokens
+        return fleet_batch_tokens if fleet_batch_tokens else self.share_tokens
+
     @property
     def locked(self) -> bool:
         """Whether the mode waits for all learners."""

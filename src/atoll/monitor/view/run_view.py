@@ -123,9 +123,9 @@ class RunView:
     @property
     def batch_tokens(self) -> float:
         """Tokens in one step of the run; 0 while unknown."""
-        if self.config is not None and self.config.batch_tokens:
-            return self.config.batch_tokens
-        return self.fleet.batch_tokens
+        if self.config is None:
+            return 0.0
+        return self.config.run_batch_tokens(self.fleet.batch_tokens)
 
     @property
     def evaluated(self) -> EvalLine | None:

@@ -45,10 +45,8 @@ class Context:
 
     @property
     def batch_tokens(self) -> float:
-        """Tokens in one step of the run: the user's setting, the choice of `Fleet`, a recipe's share, or else 0."""
-        if self.live_config.batch_tokens:
-            return self.live_config.batch_tokens
-        return self.fleet.batch_tokens if self.fleet.batch_tokens else self.config.share_tokens
+        """Tokens in one step of the run; 0 while unknown."""
+        return self.live_config.run_batch_tokens(self.fleet.batch_tokens)
 
     def begin(self, now_ns: int) -> None:
         assert now_ns >= self.now_ns, "the driver's clock is monotonic"
