@@ -101,6 +101,15 @@ def test_any_fleet__trains_the_tokens_of_the_recipe(seed: int) -> None:
     assert compare_with_recipe(fold(tape_of(world))).trained_tokens == pytest.approx(merged_tokens(world), abs=1)
 
 
+@pytest.mark.parametrize("step_ms", [300, 900])
+def test_a_slow_site_that_copies_in_the_background__is_merged_throughout_the_run(step_ms: int) -> None:
+    slow = LearnerSpec(name="slow", tokens=3200, step_ns=step_ms * MS, copy_ns=step_ms * MS // 2)
+    world = recipe_world([LearnerSpec(name="fast", tokens=3200), slow], expected=2, interval=6, fragments=6)
+    world.run()
+    assert max(work.c_steps for line in world.records(SlotLine) for work in line.merged) <= 16
+    assert merged_tokens(world) == pytest.approx(RECIPE_TOKENS, rel=0.02)
+
+
 def test_tokens_that_a_rollback_discards__are_trained_again() -> None:
     world = recipe_world([LearnerSpec(name=name, tokens=3200, step_ns=S) for name in "ab"], kind=UncheckedWorld)
     world.run_until(lambda: world.syncer.core.slots.progress.done > 0.8, limit_s=300)

@@ -168,11 +168,11 @@ class CapturePlanner:
         return waited_rounds - _last_reservation_round(waited_rounds) < RESERVATION_ROUNDS
 
     def _next_slots_of(self, fragment: int, uplink: _Uplink) -> list[int]:
-        """Return the fragment's next slots, and later ones for an upload that takes more than a round."""
+        """Return the fragment's next slots, and later ones if its copy and upload take more than a round."""
         horizon = self._horizon
         slots_per_round = self._config.fragments
         round_ns = slots_per_round * horizon.slot_interval_ns
-        upload_ns = uplink.transfer_ns(self._fragments[fragment].size_bytes)
+        upload_ns = horizon.copy_ns + uplink.transfer_ns(self._fragments[fragment].size_bytes)
         upload_rounds = int(upload_ns / round_ns) if round_ns else 0
         rounds = ROUNDS_AHEAD + min(upload_rounds, self._config.stale_max)
         first = self._config.next_slot_of(fragment, horizon.closed)

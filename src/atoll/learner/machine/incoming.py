@@ -61,6 +61,16 @@ class IncomingUpdates:
         """
         self._outcomes.append(outcome)
 
+    @property
+    def would_block_capture(self) -> bool:
+        """Whether `apply` would begin a background copy of a fragment that is free to be captured now.
+
+        The capture then goes first. A slow learner finds a new update at every boundary, and would never contribute.
+        """
+        if not self._async_copies or self._config.locked:
+            return False
+        return any(fragment.arrived is not None and fragment.is_settled for fragment in self._fragments)
+
     def apply(self, now_ns: int, urgent: Container[int], *, is_joining: bool) -> None:
         """Apply everything that may be applied at this boundary.
 

@@ -421,14 +421,16 @@ class LearnerMachine:
         assert self.state is LearnerState.TRAINING, "step() comes after the first parameters and before the end"
         self._count_step(event)
         self._link.choose_bits(self._forecast.round_ns)
+        if self._incoming.would_block_capture and not self._may_finish():
+            self._capture_planned()
         self._apply_arrived()
         if self._may_finish():
             self._enter_finish()
             return
         if self._config.locked:
             self._outgoing.capture_in_turn(self._forecast.closed_slot, self._last_regular_slot, self._now_ns)
-        elif self._offline.connected:
-            self._outgoing.capture_planned(self._planner(), self._now_ns)
+        else:
+            self._capture_planned()
         self._report_if_due(is_surplus=event.surplus)
         self._give_up_if_overdue()
 
@@ -443,6 +445,10 @@ class LearnerMachine:
     def _count_decay(self, decay: StepDecay) -> None:
         for fragment in self.fragments:
             fragment.count_decay(decay)
+
+    def _capture_planned(self) -> None:
+        if self._offline.connected:
+            self._outgoing.capture_planned(self._planner(), self._now_ns)
 
     def _planner(self) -> CapturePlanner:
         has_been_idle = not self._outgoing.unsettled and self._forecast.is_round_since_outcome

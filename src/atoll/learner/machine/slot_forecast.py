@@ -57,6 +57,8 @@ class Horizon:
     """Highest slot that a contribution may target."""
     joined_slot: int
     """Newest closed slot when this session began to train. Slots up to this number do not count as missed."""
+    copy_ns: float = 0.0
+    """Time from a capture to its announcement. Both margins include it."""
     announce_margin_ns: float = 0.0
     """Safety margin for announcements."""
     bytes_margin_ns: float = 0.0
@@ -157,7 +159,7 @@ class Forecast:
             self._margins_ns[reason] *= MARGIN_DECAY[reason]
 
     def horizon(self, *, now_ns: int, last_slot: int, copy_ns: float, may_probe: bool) -> Horizon:
-        """Return the horizon at `now_ns`. Both margins include `copy_ns`, the time that a capture takes."""
+        """Return the horizon at `now_ns`. `copy_ns` is the time that a capture takes."""
         return Horizon(
             now_ns=now_ns,
             step_ns=int(self._step_ns.get()),
@@ -170,6 +172,7 @@ class Forecast:
             own_steps=self.steps_since_closing // self._stretch,
             last_slot=last_slot,
             joined_slot=self.joined_slot,
+            copy_ns=copy_ns,
             announce_margin_ns=self._margins_ns[ReasonCode.SLOT_CLOSED] + copy_ns,
             bytes_margin_ns=self._margins_ns[ReasonCode.BYTES_LATE] + copy_ns,
             probe=may_probe,
