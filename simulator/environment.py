@@ -105,6 +105,10 @@ class Environment:
         """Whether a merge of finite inputs is finite."""
         return True
 
+    def transfer_load(self) -> float:
+        """Return the share of the time in which a shard's transfer thread is busy."""
+        return 0.0
+
     def bands_ns(self, band_rows: int) -> int:
         """Time that orthogonalization adds to a merge."""
         return 0

@@ -326,7 +326,7 @@ class SimShard:
             1.0,
             coded_bytes=self.part_bytes(coded_bytes),
             bands_ns=world.bands_ns(action.band_rows),
-            threads=world.cores,
+            transfer_load=world.transfer_load(),
         )
         self._later(self._merge_times.enqueue(done.bands_ns), lambda: self._answer(done))
 

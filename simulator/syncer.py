@@ -114,6 +114,7 @@ class SimSyncer:
             self._world.config,
             self._world.layout,
             memory_bytes=self.memory_bytes,
+            cores=self._world.cores,
             shards=shards,
             join=lambda fragment, hashes: hashes[0],
             **self._limits,

@@ -191,7 +191,9 @@ def bands(layout, matrices, most):
     for (_, size, _), shape in zip(layout, matrices):
         for x in torch.arange(start, start + size).view(shape).permute(0, 2, 4, 1, 3).flatten(0, 2) if shape else ():
             short, long = (x := x if len(x) <= len(x.T) else x.T).shape
-            for rows, columns in product(even(short, most), even(long, 2**24 // min(short, most))):
+            for rows, columns in product(
+                even(short, most), even(long, max(2**24 // min(short, most), 16 * min(short, most)))
+            ):
                 yield x[rows, columns]
         start += size
 

@@ -88,6 +88,7 @@ ROWS = FLEET_ROWS | {
     "by-day": _any_fleet("4 sites expected, 16 by day", "4-16", 4),
     "down": _any_fleet("4 sites, no merges for a tenth of the run", "4", 4)._replace(outage_rounds=7),
     "links": Row("GPT, 8 learners on slow links", fleet="8-thin"),
+    "4-bits": Row("GPT, 8 learners, 4 bits", settings="bits=4", translations=(True,)),
     "bits": Row("GPT, 8 learners, 2 bits", settings="bits=2"),
     "paper": Row("GPT, 8 learners, the paper's rule", settings=PAPER, sweep=PAPER_OUTER, translations=(False,)),
     "muon": Row("GPT with Muon, 8 learners", "pretrain-muon"),

@@ -98,7 +98,7 @@ def test_it_passes_on_the_run_itself(run: Path) -> None:
 @pytest.mark.slow
 def test_it_passes_on_a_quantized_run_with_shards(tmp_path: Path) -> None:
     directory = tmp_path / "run"
-    more = ("--set", "bits=1", "--shards", "2")
+    more = ("--set", "bits=1", "--set", "shards=2")
     command = [sys.executable, "-m", "atoll", "run", "--learners", "3", "--steps", "48", "--run", str(directory)]
     subprocess.run([*command, "--keep-contributions", "--quiet", *more, str(SCRIPT)], check=True, timeout=240)
     assert audit(directory) is None

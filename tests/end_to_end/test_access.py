@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from concurrent.futures import ThreadPoolExecutor
+
 import grpc
 import pytest
 
@@ -46,11 +48,11 @@ def test_join__with_a_wrong_token_or_at_the_wrong_port__says_so(
     text = join_error(f"127.0.0.1:{where['port']}", 60.0)
     assert "ticket: the token is missing or wrong; join with the ticket" in text
     monkeypatch.setenv("ATOLL_CREDENTIALS", str(TLS_FOLDER / "right"))
-    other = start("syncer", settings=SETTINGS | {"shards": 2}, run_dir=str(tmp_path / "other")).expect("listening")
-    shard = start("shard", syncer=f"127.0.0.1:{other['port']}", run_dir=str(tmp_path / "other")).expect("listening")[
-        "at"
-    ]
-    assert "is not a syncer; is it a shard" in join_error(shard, 10.0)
+    other = grpc.server(ThreadPoolExecutor(1))
+    port = other.add_insecure_port("127.0.0.1:0")
+    other.start()
+    assert "is not a syncer; is it another service?" in join_error(f"127.0.0.1:{port}", 10.0)
+    other.stop(None)
 
 
 @pytest.mark.slow

@@ -60,8 +60,6 @@ def train(address: str, name: str, model: nn.Module, whole: nn.Module, found: di
 def run_two(start: Start, tmp_path: Path, shards: int) -> tuple[Path, dict[str, nn.Module]]:
     served: Process = start("syncer", settings={**SETTINGS, "shards": shards})
     address = f"127.0.0.1:{served.expect('listening')['port']}"
-    for _ in range(shards if shards > 1 else 0):
-        start("shard", syncer=address, run_dir=str(tmp_path / "run"))
     found: dict[str, nn.Module] = {}
     plain = net()
     inner = net()

@@ -103,18 +103,14 @@ def test_syncer__its_files_lost__goes_on_with_the_values_that_a_learner_holds(st
     settings = {**FAST, "steps": 500, "learners": 2, "fragments": 4, "shards": shards}
     port = free_port()
     address = f"127.0.0.1:{port}"
-    numbers = range(shards if shards > 1 else 0)
     syncer = start("syncer", settings=settings, port=port)
-    others = [start("shard", syncer=address, run_dir=str(run), number=number) for number in numbers]
     learners = [start("learner", address=address, name=name, step_s=0.03) for name in "ab"]
     wait_for(lambda: (run / "tape").exists() and len(merged_slots(run)) >= 20, "20 slots", of=syncer.popen)
-    for each in (syncer, *others):
-        each.kill()
+    syncer.kill()
     shutil.rmtree(run / "checkpoints")
     syncer = start("syncer", settings=settings, port=port, resume=True)
-    others = [start("shard", syncer=address, run_dir=str(run), number=number) for number in numbers]
     done = [learner.expect("done") for learner in learners]
-    assert [each.wait() for each in (*learners, syncer, *others)] == [0] * (3 + len(others))
+    assert [each.wait() for each in (*learners, syncer)] == [0] * 3
     assert done[0]["hash"] == done[1]["hash"]
     assert [line.learner in ("a", "b") for line in lines_of(run, records.RecoveredLine)] == [True] * 4
     nothing_counts_twice(run)

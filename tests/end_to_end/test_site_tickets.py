@@ -55,11 +55,9 @@ def test_sites__during_a_run(start, start_atoll, ticket, tmp_path: Path, shards:
     run = tmp_path / "run"
     port = free_port()
     address = f"http://127.0.0.1:{port + 1}/x" if shards == 1 else "127.0.0.1"
-    options = ("--listen", f"127.0.0.1:{port}", "--address", address, "--shards", str(shards), "--quiet")
+    options = ("--listen", f"127.0.0.1:{port}", "--address", address, "--set", f"shards={shards}", "--quiet")
     syncer = start_atoll("syncer", "--run", "run", "--steps", "1000000", *FAST, *options)
     wait_for((run / "listening.json").exists, "the syncer", of=syncer)
-    for _ in range(shards if shards > 1 else 0):
-        start_atoll("shard", "--run", "run")
     good = ticket("add", "good")
     evil = ticket("add", "evil")
     guest = ticket("add", "guest", "--read-only")

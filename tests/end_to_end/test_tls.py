@@ -5,13 +5,14 @@ from __future__ import annotations
 import re
 
 import grpc
+import psutil
 import pytest
 
 from atoll.errors import JoinError
 from atoll.monitor.remote.remote_model import NetworkReader
 from atoll.protocol.tls import CREDENTIALS
 from atoll.storage.directory.operator_requests import ask_to_stop
-from tests.support.launched_runs import pulled
+from tests.support.launched_runs import pulled, workers_of
 from tests.support.real_runs import FAST, counts_add_up, join_error
 from tests.support.tls import credentials
 
@@ -41,19 +42,20 @@ def test_run__with_tls__is_encrypted_everywhere(start, tmp_path, monkeypatch, sh
     syncer = start("syncer", environ, settings={**SETTINGS, "shards": shards, "steps": 10**6})
     where = syncer.expect("listening")
     address = f"127.0.0.1:{where['port']}"
-    far = [start("shard", environ, syncer=address, run_dir=str(run)) for _ in range(shards if shards > 1 else 0)]
-    ports = [where["port"]]
-    ports += [int(shard.expect("listening")["at"].rpartition(":")[2]) for shard in far]
-    assert not any(answers_in_the_clear(port) for port in ports)
     a = start("learner", environ, address=address, name="a")
     b = start("learner", environ, address=address, name="b")
     monkeypatch.setenv(CREDENTIALS, environ[CREDENTIALS])
     a.expect("step", lambda line: line["n"] > 8)
     b.expect("step", lambda line: line["n"] > 8)
+    processes = [psutil.Process(syncer.popen.pid), *workers_of(syncer.popen.pid)]
+    sockets = [sock for process in processes for sock in process.net_connections()]
+    ports = {sock.laddr.port for sock in sockets if sock.status == psutil.CONN_LISTEN}
+    assert len(ports) == (1 if shards == 1 else 2 + shards)
+    assert not any(map(answers_in_the_clear, ports))
     assert pulled(NetworkReader(address))[0].versions
     ask_to_stop(run)  # a run of a fixed length could end during the read
     assert a.expect("done")["hash"] == b.expect("done")["hash"]
-    assert [each.wait() for each in (a, b, syncer, *far)] == [0] * (3 + len(far))
+    assert [each.wait() for each in (a, b, syncer)] == [0] * 3
     counts_add_up(run)
 
 

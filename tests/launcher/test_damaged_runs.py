@@ -13,7 +13,7 @@ import pytest
 
 from atoll.cli.rollback import checkpoints_of
 from atoll.storage.checkpoints.files import file_of
-from tests.support.launched_runs import FAST, SCRIPT, merges, pid_of
+from tests.support.launched_runs import FAST, SCRIPT, merges, pid_of, workers_of
 from tests.support.ports import free_port
 from tests.support.real_runs import nothing_counts_twice
 from tests.support.tapes import audit
@@ -42,13 +42,14 @@ def test_all_lost__the_run_returns_to_the_newest_intact_checkpoint(start_atoll, 
 @pytest.mark.slow
 def test_shards__killed_with_their_launcher__continue(start_atoll, tmp_path: Path) -> None:
     run = tmp_path / "run"
-    words = ("run", "--run", "run", "--listen", f"127.0.0.1:{free_port()}", "--shards", "2")
+    words = ("run", "--run", "run", "--listen", f"127.0.0.1:{free_port()}", "--set", "shards=2")
     words = (*words, "--steps", "240", "--keep-contributions", *FAST, str(SCRIPT))
     first = start_atoll(*words, "--step-s", "0.2")  # steps count during the outages too
-    for name in ("shard0", "shard1", "syncer"):
+    for name in ("worker", "worker", "syncer"):
         before = len(merges(run))
         wait_for(lambda before=before: len(merges(run)) > before + 2, "merges", of=first)
-        os.kill(pid_of(run, name), signal.SIGKILL)
+        syncer = pid_of(run, "syncer")
+        os.kill(syncer if name == "syncer" else workers_of(syncer)[0].pid, signal.SIGKILL)
     before = len(merges(run))
     wait_for(lambda: len(merges(run)) > before + 2, "merges after all of them died", of=first)
     first.kill()

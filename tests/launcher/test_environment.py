@@ -6,7 +6,6 @@ import pytest
 
 from atoll.launcher.child import Backoff, Child
 from atoll.launcher.environment import gpus_of, learner_environment, share_of, sharing_notice, spare_gpus
-from atoll.launcher.preflight import shard_ports
 from atoll.launcher.processes import Processes
 
 
@@ -75,8 +74,3 @@ def test_eight_gpus__share_the_cores_and_ports__and_the_evaluation_gets_the_spar
     assert "leave 2 of 8 GPUs unused" in sharing_notice(environ, 3)
     scripts = Processes(run_dir=tmp_path, environ=environ).scripts(["true"], "ab", 1)
     assert all(int(each.child.environ["PET_MASTER_PORT"]) for each in scripts)
-
-
-def test_shards__follow_the_port_of_the_syncer(monkeypatch) -> None:
-    monkeypatch.setattr("atoll.launcher.preflight._is_free", lambda host, port: port != 7704)
-    assert [shard_ports("0.0.0.0", 7700, shards) for shards in (1, 2, 3)] == [[], [7702, 7703], [0, 0, 0]]

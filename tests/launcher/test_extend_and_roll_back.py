@@ -108,12 +108,10 @@ def test_spike__is_reported__and_the_run_continues_from_the_best_model(start_ato
 @pytest.mark.slow
 def test_rollback__of_shards__while_a_learner_trains__and_after_the_end(start_atoll, atoll, tmp_path: Path) -> None:
     run = tmp_path / "run"
-    words = ("syncer", *RUN, "--shards", "2", "--set", "bits=4", "--steps", "600")
+    words = ("syncer", *RUN, "--set", "shards=2", "--set", "bits=4", "--steps", "600")
     address = f"127.0.0.1:{free_port()}"
     syncer = start_atoll(*words, "--listen", address)
     wait_for((run / "ticket").exists, "the syncer listens", of=syncer)
-    for _ in range(2):
-        start_atoll("shard", "--run", "run", "--address", address, *LISTEN)
     learner = start_atoll("run", str(SCRIPT), "--step-s", "0.03", ATOLL_JOIN=str(run))
     wait_for(lambda: len(checkpoints_of(run)) >= 3, "three checkpoints", of=syncer)
     syncer.kill()

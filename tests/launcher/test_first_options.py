@@ -21,7 +21,7 @@ RUN = ("--run", "run", "--listen", "127.0.0.1:0")
 def test_a_restart_with_only_the_directory__begins_the_same_run(start_atoll, start_python, tmp_path, command) -> None:
     run = tmp_path / "run"
     first = start_atoll(
-        "syncer", *RUN, "--shards=2", "--expected-learners=3", "--tokens=200e9", "--recipe-batch-tokens=4M"
+        "syncer", *RUN, "--set=shards=2", "--expected-learners=3", "--tokens=200e9", "--recipe-batch-tokens=4M"
     )
     wait_for((run / "ticket").exists, "the ticket", of=first)
     first.terminate()

@@ -42,11 +42,9 @@ def output(process, code: int = 0) -> str:
 def test_a_site__evaluates_checkpoints__and_sees_the_status(start_atoll, tmp_path: Path, shards: int) -> None:
     run = tmp_path / "run"
     listen = f"127.0.0.1:{free_port()}"
-    words = "syncer", "--run", "run", "--steps", "100000", *FAST, "--listen", listen, "--shards", str(shards)
+    words = "syncer", "--run", "run", "--steps", "100000", *FAST, "--listen", listen, "--set", f"shards={shards}"
     syncer = start_atoll(*words)
     wait_for((run / "listening.json").exists, "the syncer", of=syncer)
-    for _ in range(shards if shards > 1 else 0):
-        start_atoll("shard", "--run", "run")
     site, guest = (
         output(start_atoll("ticket", "add", "run", *more)).split()[-1] for more in (["lab"], ["guest", "--read-only"])
     )

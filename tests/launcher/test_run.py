@@ -253,8 +253,10 @@ def test_too_little_memory__ends_the_run_with_the_remedy(start_atoll, tmp_path: 
     (tmp_path / "site").mkdir()
     (tmp_path / "site/sitecustomize.py").write_text("import atoll.syncer.memory_budget as m; m.SYNCER_BYTES = 2**40")
     path = os.pathsep.join([str(tmp_path / "site"), *filter(None, sys.path)])
-    process = start_atoll("run", "--learners=1", "--steps=100", "--shards", shards, *FAST, str(SCRIPT), PYTHONPATH=path)
+    process = start_atoll(
+        "run", "--learners=1", "--steps=100", "--set", f"shards={shards}", *FAST, str(SCRIPT), PYTHONPATH=path
+    )
     out = process.communicate()[0]
     assert process.returncode == 2, out
-    assert re.match(r"atoll: the run cannot start: .* needs .* of memory.* --shards", out.splitlines()[-1]), out
+    assert re.match(r"atoll: the run cannot start: .* needs .* of memory.*--syncer-machines", out.splitlines()[-1]), out
     assert "restarting" not in out

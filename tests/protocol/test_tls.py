@@ -85,7 +85,6 @@ def test_own_certificate_without_a_token__is_refused_on_loopback_too(tmp_path, m
 
 
 def test_shard_without_credentials__opens_no_port(tmp_path, monkeypatch, capsys) -> None:
-    monkeypatch.setattr("atoll.cli.shard.tune_allocator", lambda: None)
-    monkeypatch.setattr("atoll.syncer.shard.process.serve_shard", lambda options: 0)
+    monkeypatch.setattr("atoll.syncer.workers.extra_machine.serve_machine", lambda options: 0)
     assert main(["shard", "--run", str(tmp_path), "--address", "127.0.0.1:1"]) == 2
     assert "has no credentials; start its syncer first" in capsys.readouterr().err

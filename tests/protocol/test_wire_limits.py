@@ -36,7 +36,7 @@ def test_ranges__are_refused_exactly_where_their_digests_cannot_be_sent() -> Non
     with pytest.raises(WireError):
         send(most + 1)
     with pytest.raises(
-        LayoutError, match=r"8,193 ranges.*the setting `fragments` or --shards by a factor of at least 2"
+        LayoutError, match=r"8,193 ranges.*the setting `fragments` or `shards` by a factor of at least 2"
     ):
         wire_limits.check_layout_fits(make_layout(model_of(most + 1), 1), 1)
     wire_limits.check_layout_fits(make_layout(model_of(most + 1), 1), 2)

@@ -106,7 +106,8 @@ def test_a_slow_site_that_copies_in_the_background__is_merged_throughout_the_run
     slow = LearnerSpec(name="slow", tokens=3200, step_ns=step_ms * MS, copy_ns=step_ms * MS // 2)
     world = recipe_world([LearnerSpec(name="fast", tokens=3200), slow], expected=2, interval=6, fragments=6)
     world.run()
-    assert max(work.c_steps for line in world.records(SlotLine) for work in line.merged) <= 16
+    *regular, _ = (line for line in world.records(SlotLine) if line.fragment == 0)
+    assert sum(len(line.merged) == 2 for line in regular) >= 5
     assert merged_tokens(world) == pytest.approx(RECIPE_TOKENS, rel=0.02)
 
 

@@ -9,22 +9,28 @@ from typing import Any
 import pytest
 
 from atoll.method.bands import estimate_band_cost
+from atoll.monitor.analysis.status import status
+from atoll.monitor.analysis.summary import fold
 from atoll.storage.tape.records import SlotLine, TrafficLine
 from atoll.tensors.layout import TensorSpec, make_layout
 from simulator.specs import MS, LearnerSpec, S
 from tests.simulation.helpers import notices
 from tests.simulation.world import World
+from tests.support.world_tapes import tape_of
 
 
 class Merging(World):
     """A round takes 2.4 s. The widest bands of a round take `widest_s` on one core."""
 
-    def __init__(self, widest_s: float, width: int = 4096, cores: int = 1, **settings: Any) -> None:
+    def __init__(
+        self, widest_s: float, width: int = 4096, cores: int = 1, step_s: float = 0.1, **settings: Any
+    ) -> None:
         self.widest_s = widest_s
         self.cores = cores
         layout = make_layout([TensorSpec(f"w{index}", (width, 4 * width), "float32") for index in range(8)], 8)
         settings = {"steps": 480, "stretch_max": 16} | settings
-        super().__init__(seed=1, learners=[LearnerSpec(name=name) for name in "ab"], layout=layout, **settings)
+        learners = [LearnerSpec(name=name, step_ns=int(step_s * S)) for name in "ab"]
+        super().__init__(seed=1, learners=learners, layout=layout, **settings)
 
     def bands_ns(self, band_rows: int) -> int:
         share = (
@@ -67,6 +73,37 @@ def test_only_when_the_narrowest_bands_are_too_slow__the_interval_grows() -> Non
     world = Merging(25)
     assert max(world.widths()) == 128
     assert world.is_stretched()
+
+
+def test_a_syncer_that_lengthens_the_interval__says_so_in_the_headline__until_it_recovers() -> None:
+    world = Merging(25, steps=2400)
+    world.run_until(lambda: world.clock.now_ns > 30 * S, limit_s=60)
+    problem = r"Problem: the syncer is so slow that it merges every 48 steps instead of 24; it needs about \d+ cores"
+    assert re.search(problem, status(fold(tape_of(world))).headline)
+    world.widest_s = 0.5
+    world.run_until(lambda: world.clock.now_ns > 70 * S, limit_s=100)
+    assert "Problem" not in status(fold(tape_of(world))).headline
+
+
+@pytest.mark.parametrize(
+    ("load", "cores", "remedy"), [(0.1, 1, None), (0.7, 1, "cores instead of 1"), (0.7, 8, "--set shards=")]
+)
+def test_slow_transfers__are_blamed_on_the_syncer__only_if_it_is_busy(
+    load: float, cores: int, remedy: str | None
+) -> None:
+    kind = type("Loaded", (World,), {"cores": cores, "transfer_load": lambda self: load})
+    world = kind(seed=1, learners=[LearnerSpec(name="a", up_bytes_per_s=200_000)], steps=480, stretch_max=16, bits=16)
+    world.run()
+    assert world.records(TrafficLine)[-1].stretch > 1
+    assert "the syncer is so slow" not in notices(world) if remedy is None else remedy in notices(world)
+
+
+@pytest.mark.parametrize(("step_s", "memory", "rows"), [(0.1, 0, 1024), (2, 0, 2048), (12, 0, 4096), (12, 8, 2048)])
+def test_whole_matrices__need_time_and_memory__even_if_narrow_bands_take_none(
+    step_s: float, memory: int, rows: int
+) -> None:
+    rare_heartbeats = {"heartbeat_interval_ns": 20 * S, "liveness_timeout_ns": 60 * S}
+    assert Merging(0, cores=2, step_s=step_s, memory=memory, steps=96, **rare_heartbeats).widths() == [128, rows]
 
 
 def test_a_new_syncer__continues_with_the_stored_width() -> None:

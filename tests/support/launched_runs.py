@@ -8,11 +8,14 @@ import os
 from pathlib import Path
 from typing import Any
 
+import psutil
+
 from atoll.common.bucket import Location
 from atoll.errors import OvertakenError
 from atoll.monitor.remote.remote_model import NetworkReader
 from atoll.storage.tape.files import read_tape
 from atoll.storage.tape.records import GrantLine, SlotLine
+from atoll.syncer.workers import supervisor
 from tests.support.paths import SCRIPTS
 from tests.support.waiting import wait_for
 
@@ -36,6 +39,11 @@ def sessions(run: Path, name: str) -> int:
 def pid_of(run: Path, name: str) -> int:
     wait_for(lambda: name in json.loads((run / "processes.json").read_text()), f"{name} is in processes.json")
     return int(json.loads((run / "processes.json").read_text())[name]["pid"])
+
+
+def workers_of(pid: int) -> list[psutil.Process]:
+    """Return the worker processes of a syncer, or of `atoll shard`."""
+    return [child for child in psutil.Process(pid).children() if supervisor.MAIN in child.cmdline()]
 
 
 def pulled(reader: NetworkReader, wait_s: float = 0.0) -> tuple[Any, bool]:

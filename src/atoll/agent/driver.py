@@ -223,7 +223,10 @@ class AgentDriver:
         match message:
             case ShardsAt():
                 syncer = self._control.syncer
-                self._connect_shards([syncer.shard_at(address) if address else None for address in message.addresses])
+                shards = enumerate(message.addresses)
+                self._connect_shards(
+                    [syncer.shard_at(shard, address) if address else None for shard, address in shards]
+                )
             case Welcome():
                 self._on_welcome(message)
             case _:

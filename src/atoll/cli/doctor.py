@@ -207,11 +207,9 @@ def run_checks(source: str | None) -> Iterator[Check]:
 
 def _link_checks(reader: NetworkReader, observed: Observed) -> Iterator[Check]:
     shards = reader.shards_of(observed)
-    for endpoint in dict.fromkeys([reader.syncer, *shards]):
+    machines = {endpoint.route().address: endpoint for endpoint in (*shards, reader.syncer)}
+    for endpoint in machines.values():
         yield Check("route", f"{endpoint.address} is reachable {endpoint.route()}")
-    if observed.shards and not observed.tensors:
-        yield Check("link", "it can be measured once the first learner has joined")
-        return
     up = asyncio.run(measure_speed(shards[0], up=True))
     down = asyncio.run(measure_speed(shards[0], up=False))
     text = (

@@ -35,7 +35,7 @@ OTHER_COMMANDS = {
     "rollback": "List the checkpoints of a run, or return to one.",
     "track": "Log the metrics of a run to Weights & Biases or TensorBoard.",
     "chaos": "Inject faults into your own run, and show what they cost.",
-    "shard": "Store and merge a part of a large model for a syncer.",
+    "shard": "Add a machine to the syncer of a very large model.",
 }
 COMMANDS = EVERYDAY_COMMANDS | OTHER_COMMANDS
 """Summary of each command. The command NAME is `main` in cli/NAME.py."""

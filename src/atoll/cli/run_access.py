@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shlex
 import sys
+from pathlib import Path
 
 from atoll.cli.console import warn
 from atoll.common.bucket import Location, local_folder
@@ -12,9 +13,9 @@ from atoll.launcher.options import RunOptions
 from atoll.launcher.preflight import check_port
 from atoll.launcher.process_registry import read_listening
 from atoll.protocol.channel import addresses_in, format_address, is_loopback, is_url, websocket_port
+from atoll.protocol.config import SHARDS_MAX, check_between
 from atoll.protocol.ticket import JOIN, TICKET_FILE, Ticket
 from atoll.protocol.tls import CREDENTIALS
-from atoll.storage.directory.run_directory import owner_of, read_settings
 from atoll.syncer.serving.credentials import (
     Credentials,
     credentials_of,
@@ -45,8 +46,6 @@ def access_of(options: RunOptions, run: Location, host: str, port: int) -> tuple
     if urls_in(address):
         if not credentials.tls:
             raise ConfigError(f"the server at {address} could read the token; {ADD_CERTIFICATE}")
-        if shard_count(options, run) != 1:
-            raise ConfigError(f"address={address} cannot lead to several shards, which each need a port; use HOST:PORT")
         check_port("WebSocket port", host, websocket_port(port))
     is_exposed = given is not None or not is_loopback(host)
     if is_exposed and not credentials.tls:
@@ -63,12 +62,22 @@ def _warn_if_tickets_lead_elsewhere(run: Location, address: str | None) -> None:
         warn(f"existing tickets still lead to {previous.address}; if that no longer works, send every site a new one")
 
 
-def shard_count(options: RunOptions, run: Location) -> int:
-    """Return `--shards`, or else the number of shards with which the run began."""
-    if options.shards:
-        return options.shards
-    stored = None if owner_of(run) is None else read_settings(run).get("shards")
-    return stored if isinstance(stored, int) else 1
+def machines_of(options: RunOptions, run: Location) -> int:
+    """Return `--syncer-machines`, or else its value at the run's last start. Raises ConfigError."""
+    if options.syncer_machines is not None:
+        check_between("syncer_machines", options.syncer_machines, 1, SHARDS_MAX)
+        return options.syncer_machines
+    last = read_listening(run)
+    return 1 if last is None else last.machines
+
+
+def how_to_add_machines(options: RunOptions, run: Location) -> list[str]:
+    """Return a line with the command for each of the syncer's other machines."""
+    location = shlex.quote(str(run.absolute() if isinstance(run, Path) else run))
+    return [
+        f"on another machine, run:  atoll shard --run {location} --number {number}"
+        for number in range(1, machines_of(options, run))
+    ]
 
 
 def is_local(ticket: Ticket, host: str) -> bool:

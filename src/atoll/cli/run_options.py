@@ -102,7 +102,7 @@ class Run(RunOptions, IdleOptions, OutputOptions):
         check_between("learners", self.learner_count(), 1, LEARNERS_MAX)
         if self.expected_learners is not None:
             check_between("expected_learners", self.expected_learners, 1, LEARNERS_MAX)
-        if self.shards:
+        if self.shards is not None:
             check_between("shards", self.shards, 1, SHARDS_MAX)
         self.length()
         self.script_variables()

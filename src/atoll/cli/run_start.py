@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 
 from atoll.cli.console import Console, console_for, replay_tape, warn
 from atoll.cli.continuation import extend_run, greater_length, report_over
-from atoll.cli.run_access import access_of, how_to_join, is_local, shard_count, urls_in
+from atoll.cli.run_access import access_of, how_to_add_machines, how_to_join, is_local, urls_in
 from atoll.cli.run_end import close_run, closing_lines, report_failures
 from atoll.cli.run_options import Run, runnable
 from atoll.common.bucket import BucketPath, Location, local_folder, poll_s
@@ -20,7 +20,7 @@ from atoll.integrations.trackers import check_tracker
 from atoll.launcher.first_options import store_options, with_stored_options
 from atoll.launcher.handles.stored_run import StoredRun
 from atoll.launcher.local_run import EXIT_OVER, LocalRun
-from atoll.launcher.preflight import check_run_dir, claim_run, shard_ports, where_to_listen
+from atoll.launcher.preflight import check_run_dir, claim_run, where_to_listen
 from atoll.launcher.processes import Processes
 from atoll.launcher.tape_poller import TapePoller
 from atoll.monitor.analysis.diagnostics import evaluation_rise
@@ -202,6 +202,8 @@ def _announce(prepared: PreparedRun, console: Console) -> None:
     command = _joining_command(options, is_on_this_machine=is_local(ticket, prepared.host))
     for line in how_to_join(prepared.run_dir, ticket, command, prepared.host, prepared.port):
         console.announce(line)
+    for line in how_to_add_machines(options, prepared.run_dir):
+        console.announce(line)
     console.show(f"output of the learners: {local_folder(prepared.run_dir) / 'logs'}")
     if not prepared.replayed_lines:
         console.show(describe_capacity(prepared.run_dir))
@@ -237,13 +239,8 @@ def _create_processes(prepared: PreparedRun, command: Sequence[str], console: Co
     processes = Processes(run_dir=run_dir, environ=os.environ)
     local_ticket = _local_ticket(prepared)
 
-    ports = shard_ports(prepared.host, prepared.port, shard_count(options, run_dir))
-    if any(ports):
-        console.show(f"other machines must also reach the shards, at ports {ports[0]} to {ports[-1]}")
-    helpers = processes.shards(local_ticket.address, prepared.host, ports)
     evaluation = _evaluation_command(options)
-    if evaluation is not None:
-        helpers.append(processes.evaluation(evaluation, learners))
+    helpers = [] if evaluation is None else [processes.evaluation(evaluation, learners)]
 
     names = [f"l{number}" for number in range(1, learners + 1)]
     variables = {JOIN: str(local_ticket), "ATOLL_STEP_LOGS": os.path.abspath(local_folder(run_dir) / "steps")}

@@ -11,7 +11,7 @@ from atoll.common.options import argument
 from atoll.errors import RunError
 from atoll.launcher.handles.control import finish_paused_run, request_stop
 from atoll.launcher.handles.stored_run import StoredRun
-from atoll.storage.directory.run_directory import read_settings
+from atoll.launcher.process_registry import read_listening
 from atoll.storage.models.final_model import final_model_of
 
 EXIT_FAILED = 1
@@ -34,9 +34,9 @@ def main(options: Stop) -> int:
     run = StoredRun(options.run)
     run.check_not_over()
     is_active = run.is_active()
-    has_shards = read_settings(options.run).get("shards", 1) != 1
-    if has_shards and not is_active:
-        raise RunError(f"the run in {options.run} is paused and has shards; continue it with its command, then stop it")
+    listening = read_listening(options.run)
+    if listening is not None and listening.machines > 1 and not is_active:
+        raise RunError(f"the run in {options.run} is paused and needs several machines; continue it, then stop it")
     request_stop(run, warn)
     if is_active:
         print(f"stopping the run in {options.run}; learners upload their remaining work", flush=True)

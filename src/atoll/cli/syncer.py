@@ -11,10 +11,12 @@ from typing import Any
 from atoll.cli.arguments import command
 from atoll.cli.console import Console, OutputOptions, console_for, replay_tape, warn
 from atoll.cli.continuation import extend_run, greater_length, over_text, report_over
-from atoll.cli.run_access import access_of, given_address, how_to_join, urls_in
+from atoll.cli.run_access import access_of, given_address, how_to_add_machines, how_to_join, machines_of, urls_in
 from atoll.cli.run_end import close_run, closing_lines
 from atoll.common.allocator import tune_allocator
 from atoll.common.bucket import Location, is_unreachable
+from atoll.common.cores import usable_cores
+from atoll.common.limits import CORES_MAX
 from atoll.common.options import advanced, option, required
 from atoll.common.priority import yield_to_training
 from atoll.common.script_events import has_launcher
@@ -44,6 +46,7 @@ from atoll.syncer.serving.credentials import (
     store_ticket,
     write_ticket,
 )
+from atoll.syncer.workers.placement import Placement
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -60,9 +63,7 @@ class SyncerCommand(RunOptions, OutputOptions):
     standby: bool = option(
         "Wait, and take the run over if its syncer fails. This machine must be in the run's --address.", False
     )
-    rate_limit: str | None = advanced(
-        'Bandwidth limit of uploads and downloads together, such as "1 Gbit/s". With --shards, each shard has its own.'
-    )
+    rate_limit: str | None = advanced('Bandwidth limit of uploads and downloads together, such as "1 Gbit/s".')
     expected_learners: int | None = option(f"{EXPECTED_LEARNERS_HELP} Default: 1.")
 
 
@@ -71,6 +72,7 @@ def main(options: SyncerCommand) -> int:
     """Return 0 when the run is over, and 128 plus the signal's number if one paused it."""
     if options.expected_learners is not None:
         check_between("expected_learners", options.expected_learners, 1, LEARNERS_MAX)
+    check_between("syncer_cores", _cores_of(options), 1, CORES_MAX)
     run = options.run
     exists = owner_of(run) is not None
     if exists:
@@ -98,7 +100,7 @@ def check_settings(options: SyncerCommand) -> None:
     stored = read_settings(options.run)
     converted = options.recipe_settings()
     setting_of_option = {field.name: field.name for field in fields(Method)}
-    setting_of_option |= {"shards": "shards", "expected_learners": "learners"}
+    setting_of_option |= {"expected_learners": "learners"}
     setting_of_option |= {name: name for name in converted}
     for option_name, setting_name in setting_of_option.items():
         value = getattr(options, option_name)
@@ -114,7 +116,7 @@ def serve_as_standby(options: SyncerCommand, extended_length: Length | None) -> 
     run = options.run
     is_over = StoredRun(run).is_over
     console = console_for(options)
-    _check_standby(run, extended_length)
+    _check_standby(options, extended_length)
     set_ready = serve_metrics(options, console)
     watch = TermWatch(run)
     while (previous_term := stand_by(run, is_over, console.announce, watch)) is not None:
@@ -133,8 +135,9 @@ def serve_as_standby(options: SyncerCommand, extended_length: Length | None) -> 
     return 0
 
 
-def _check_standby(run: Location, extended_length: Length | None) -> None:
+def _check_standby(options: SyncerCommand, extended_length: Length | None) -> None:
     """Report now what would keep a standby from working. At a takeover, it is too late to find another machine."""
+    run = options.run
     if extended_length is not None:
         raise ConfigError(
             f"a standby cannot extend the run to {extended_length}; omit the length, and use `atoll set {run}`"
@@ -144,7 +147,12 @@ def _check_standby(run: Location, extended_length: Length | None) -> None:
         warn("learners that join with a ticket cannot find a standby; restart the run with --address SYNCER,STANDBY")
     opened = None if owner_of(run) is None else resumed_run(run)
     if opened is not None:
-        check_memory(opened.config, opened.layout)
+        placement = Placement(opened.config.shards, _cores_of(options), machines_of(options, run))
+        check_memory(opened.config, opened.layout, placement)
+
+
+def _cores_of(options: SyncerCommand) -> int:
+    return usable_cores() if options.syncer_cores is None else options.syncer_cores
 
 
 def serve_term(
@@ -200,9 +208,8 @@ def syncer_options_of(
         )
         for line in how_to_join(options.run, ticket, "atoll run -- YOUR_TRAINING_COMMAND", host, port):
             console.announce(line)
-        if options.shards not in (None, 1):
-            shard_command = f"atoll shard --address {address} --run {options.run}"
-            console.announce(f"waiting for {options.shards} shards; start each in another terminal:  {shard_command}")
+        for line in how_to_add_machines(options, options.run):
+            console.announce(line)
 
     return SyncerOptions(
         run_dir=options.run,
@@ -217,7 +224,8 @@ def syncer_options_of(
         init=options.init,
         keep_contributions=options.keep_contributions or keeps_contributions(options.run),
         memory_bytes=None if options.memory is None else int(quantity(options.memory, "size", "memory")),
-        shard_threads=options.shard_threads,
+        cores=_cores_of(options),
+        machines=machines_of(options, options.run),
         bytes_s=None if options.rate_limit is None else quantity(options.rate_limit, "rate", "rate_limit"),
         on_listening=on_listening,
         on_record=reporter.on_record,
@@ -234,7 +242,6 @@ def _run_settings(options: SyncerCommand) -> dict[str, Any]:
     settings |= options.length()._asdict()
     settings["hang_timeout_ns"] = int(1e9 * options.hang_timeout_s)
     settings |= options.recipe_settings()
-    settings["shards"] = 1 if options.shards is None else options.shards
     run_id = owner_of(options.run)
     if run_id is not None:
         settings["run_id"] = run_id

@@ -377,8 +377,8 @@ Location = Path | BucketPath
 """A file or folder in a run's store."""
 
 
-def location_of(text: str, name: str = "run") -> Location:
-    """Return the directory or bucket that a user has named. Raises ConfigError, or RunError if it cannot be read."""
+def parse_location(text: str, name: str = "run") -> Location:
+    """Return the directory or bucket with this name, without accessing it. Raises ConfigError or RunError."""
     url_start = SCHEME.match(text)
     if url_start is None:
         return Path(text)
@@ -392,12 +392,19 @@ def location_of(text: str, name: str = "run") -> Location:
         raise RunError(f"{name}={text} needs obstore: pip install obstore")
     scheme, bucket, key = url.groups()
     _check_variables(scheme)
-    path = BucketPath(scheme, bucket, key.lstrip("/"))
+    return BucketPath(scheme, bucket, key.lstrip("/"))
+
+
+def location_of(text: str, name: str = "run") -> Location:
+    """Return the directory or bucket that a user has named. Raises ConfigError, or RunError if it cannot be read."""
+    path = parse_location(text, name)
+    if isinstance(path, Path):
+        return path
     try:
         path.is_dir()
     except OSError as error:
         remedy = "renew them, and set" if "Expired" in str(error.strerror) else "check its name, and"
-        raise RunError(f"{path} cannot be read: {error.strerror}; {remedy} {CREDENTIALS[scheme]}") from None
+        raise RunError(f"{path} cannot be read: {error.strerror}; {remedy} {CREDENTIALS[path.scheme]}") from None
     return path
 
 

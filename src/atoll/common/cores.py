@@ -54,6 +54,23 @@ class Starvation:
         return now_ns < self._starved_until_ns
 
 
+class ThreadLoad:
+    """Measures the share of the time in which one thread runs or waits for a core. Use it only in that thread."""
+
+    def __init__(self) -> None:
+        self._sampled_ns = time.monotonic_ns()
+        self._busy_ns = time.thread_time_ns() + _total_wait_ns()
+
+    def sample(self) -> float:
+        """Return the load since the previous call, from 0 to 1."""
+        now_ns = time.monotonic_ns()
+        busy_ns = time.thread_time_ns() + _total_wait_ns()
+        load = (busy_ns - self._busy_ns) / max(1, now_ns - self._sampled_ns)
+        self._sampled_ns = now_ns
+        self._busy_ns = busy_ns
+        return min(max(0.0, load), 1.0)
+
+
 def _total_wait_ns() -> int:
     """Return the time that the calling thread has spent in the kernel's run queue."""
     return sum(int(line.split()[1]) for line in lines_of(PROC / "thread-self/schedstat"))

@@ -17,6 +17,7 @@ SITE_PATTERN = r"[a-z0-9][a-z0-9._-]{0,31}"
 SITE_RULE = "1 to 32 lowercase letters, digits, '.', '_' or '-' (first a letter or digit)"
 METRIC_PATTERN = r"[A-Za-z0-9._/-]{1,64}"
 METRIC_RULE = "1 to 64 letters, digits, '.', '_', '/' or '-'"
+CORES_MAX = 4096
 COUNT_MAX = 2**53
 """Largest number of tokens or steps. Floats cannot represent every integer above it."""
 FRAGMENTS_MAX = 100_000

@@ -8,16 +8,9 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import FIRST_COMPLETED, Future, ThreadPoolExecutor, wait
 from typing import TypeVar
 
-from atoll.common.cores import usable_cores
-
 Item = TypeVar("Item")
 Result = TypeVar("Result")
 THREADS_MAX = 64
-
-
-def default_threads() -> int:
-    """Return one thread per core that this process may use."""
-    return min(usable_cores(), THREADS_MAX)
 
 
 def in_background(work: Callable[[], Result]) -> Future[Result]:

@@ -23,7 +23,7 @@ from atoll.storage.directory.run_directory import OPTIONS_FILE, TAPE_FOLDER, lay
 from atoll.storage.tape.files import load_past
 
 Options = TypeVar("Options", bound=RunOptions)
-MACHINE_OPTIONS = ("memory", "shard_threads", "listen", "address", "metrics")
+MACHINE_OPTIONS = ("memory", "syncer_cores", "syncer_machines", "listen", "address", "metrics")
 """Options that are not kept here, because a run may continue on another machine."""
 DEFAULTS = {field.name: field.default for field in fields(RunOptions) if field.name not in MACHINE_OPTIONS}
 NOT_IN_RUN_TOML = ("init", "keep_contributions")

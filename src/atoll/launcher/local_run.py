@@ -64,7 +64,7 @@ class LocalRun:
     syncer: Child | None = None
     """None if the learners join a run elsewhere."""
     helpers: list[Child] = field(default_factory=list)
-    """The shards and `atoll eval`."""
+    """Commands that run beside the syncer, such as `atoll eval`."""
     tracker: Child | None = None
     """`atoll track`, which starts once the syncer listens."""
     tape: TapePoller = field(default_factory=TapePoller)
@@ -161,7 +161,6 @@ class LocalRun:
             if exit_status is not None:
                 return exit_status
         for helper in self.helpers:
-            self._end_if_run_cannot_start(helper)
             self._keep_running(helper)
         if self.tracker is not None and not self._keep_running(self.tracker):
             self.tracker = None

@@ -21,7 +21,11 @@ EXPECTED_LEARNERS_HELP = (
     "Total number of learners expected across all machines. Atoll divides a recipe's batch by this number, and adapts "
     "short runs to it. Training begins when all are ready, or after 30 seconds if some have not connected."
 )
-RENAMED_OPTIONS = {"--min-ready": "--expected-learners"}
+RENAMED_OPTIONS = {
+    "--min-ready": "--expected-learners",
+    "--shards": "--syncer-machines",
+    "--shard-threads": "--syncer-cores",
+}
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -57,11 +61,11 @@ class RunOptions(Method):
         "Memory limit for contributions in the syncer, such as 8GiB. Uploads beyond it wait, except those for the "
         "next merge. Default: a quarter of the free memory."
     )
-    shards: int | None = advanced(
-        "Number of processes that store and merge the model. Use several if one machine or link is too slow. `atoll "
-        "run` starts them itself; otherwise start each with `atoll shard`."
+    syncer_machines: int | None = advanced(
+        "Number of machines that store and merge the model, if one is too small. Run `atoll shard` on each of the "
+        "others. Default: as at the run's last start, or 1."
     )
-    shard_threads: int | None = advanced("Threads in the syncer for checking and merging. Default: one per core.")
+    syncer_cores: int | None = advanced("Number of cores that the syncer uses on this machine. Default: all.")
     listen: str | None = option(
         "HOST:PORT at which the syncer listens. Default: port 7700 on all interfaces, or any free port if that is in "
         "use. Connections are encrypted and need the join ticket."

@@ -92,19 +92,6 @@ def _default_address(run: Location, on_new_port: Callable[[str], None] | None) -
     return host, previous.port
 
 
-def shard_ports(host: str, port: int, shards: int) -> list[int]:
-    """Return the shards' ports.
-
-    The syncer uses `port`, and the next one for WebSocket. The shards take the following ports if these are free, so
-    that the user can open or forward a single range.
-    """
-    if shards <= 1:
-        return []  # The syncer runs a single shard itself.
-    ports = list(range(port + 2, port + 2 + shards))
-    are_all_free = host != "127.0.0.1" and all(number < 65_536 and _is_free(host, number) for number in ports)
-    return ports if are_all_free else [ANY_PORT] * shards
-
-
 def _reserve(host: str, port: int) -> bool:
     """Return whether this run may use the port: it is free, and no other run is about to open it."""
     path = Path(tempfile.gettempdir()) / f"atoll-port-{port}"

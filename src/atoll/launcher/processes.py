@@ -1,4 +1,4 @@
-"""The commands of a run on this machine: syncer, shards, learners and evaluation."""
+"""The commands of a run on this machine: syncer, learners and evaluation."""
 
 from __future__ import annotations
 
@@ -17,7 +17,6 @@ from atoll.launcher.options import RunOptions
 from atoll.launcher.preflight import free_port
 from atoll.launcher.process_registry import SYNCER, TRACKER
 from atoll.launcher.script import Script
-from atoll.protocol.channel import format_address
 
 SYNCER_GRACE_S = 10.0
 TRACKER_STEADY_S = 600.0
@@ -43,14 +42,6 @@ class Processes:
         """Return the syncer, which continues an existing run."""
         words = ("--run", str(self.run_dir), "--quiet", *syncer_arguments(options))
         return self._child(SYNCER, atoll_command("syncer", *words), first_delay_s=0.05)
-
-    def shards(self, syncer_address: str, host: str, ports: Sequence[int]) -> list[Child]:
-        """Return one shard for each port of `host`. The syncer need not have started yet."""
-        shard = atoll_command("shard", "--run", str(self.run_dir), "--address", syncer_address)
-        return [
-            self._child(f"shard{number}", [*shard, "--listen", format_address(host, port), "--number", str(number)])
-            for number, port in enumerate(ports)
-        ]
 
     def evaluation(self, command: Sequence[str], learners: int) -> Child:
         """Return the process that runs the user's evaluation, away from the GPUs of this many learners."""

@@ -438,8 +438,7 @@ class Driver:
         trouble = self.client.bulk_trouble
         if trouble is not None and timed_out:
             raise SyncerGoneError(
-                f"the syncer at {self._address} answers, but its shard at {trouble.target} does not; every shard "
-                f"needs an open port of its own. {trouble.reason}"
+                f"the syncer at {self._address} answers, but its shard at {trouble.target} does not. {trouble.reason}"
             )
         if timed_out:
             raise JoinError(

@@ -17,12 +17,16 @@ import numpy as np
 
 from atoll.tensors.layout import PARAMETER, PYTORCH, Fragment, Layout, TensorSpec
 
-BAND_ROWS = (64, 128, 256, 512, 1024)
+BAND_ROWS = (64, 128, 256, 512, 1024, 2048, 4096, 8192)
 """The widths from which a syncer chooses."""
 FIRST_ROWS = 128
 """Band width at the start of a run. At this width, orthogonalization takes about half of a merge's time."""
+AMPLE_ROWS = 1024
+"""Wider bands are a bonus for a syncer with time and memory to spare. The synchronous modes stop at this width."""
 BAND_VALUES_MAX = 2**24
 """Longer bands are cut, so that one embedding does not keep all other cores waiting."""
+UNCUT_ASPECT = 16
+"""A band may always be this many times as long as it is wide, because each cut costs another decomposition."""
 SHARE_ENOUGH = 1 / 4
 """The syncer warns if a band has less than this share of its matrix's rows, such as fewer than 1,024 of 4,096."""
 
@@ -31,6 +35,8 @@ SHARE_ENOUGH = 1 / 4
 PASS_NS = 6.0
 PRODUCT_NS = 0.07
 DECOMPOSITION_NS = 0.5
+DECOMPOSITION_BYTES = 48
+"""Peak memory of a decomposition, per element of its [rows, rows] matrix."""
 
 
 class Matrices(NamedTuple):
@@ -115,7 +121,8 @@ def _long_side(matrices: Matrices) -> int:
 def _band_counts(matrices: Matrices, band_rows: int) -> tuple[int, int]:
     """Return the number of bands along the shorter side, and along the longer one."""
     short = _short_side(matrices)
-    length_max = BAND_VALUES_MAX // min(short, band_rows)
+    rows = min(short, band_rows)
+    length_max = max(BAND_VALUES_MAX // rows, UNCUT_ASPECT * rows)
     return ceil(short / band_rows), ceil(_long_side(matrices) / length_max)
 
 
@@ -174,7 +181,21 @@ def estimate_band_cost(layout: Layout, band_rows: int) -> BandCost:
     return BandCost(total / len(layout.fragments), longest)
 
 
+def estimate_band_memory_bytes(layout: Layout, band_rows: int, threads: int) -> float:
+    """Estimate the working memory of a merge in which this many threads decompose bands at the same time."""
+    total_bytes = 0.0
+    largest_bytes = 0.0
+    for matrices in _all_matrices(layout):
+        short_count, long_count = _band_counts(matrices, band_rows)
+        band_bytes = DECOMPOSITION_BYTES * (_short_side(matrices) / short_count) ** 2
+        stacked = matrices.outer * matrices.between * matrices.inner
+        total_bytes += stacked * short_count * long_count * band_bytes
+        largest_bytes = max(largest_bytes, band_bytes)
+    per_merge_bytes = max(total_bytes / len(layout.fragments), largest_bytes)
+    return min(per_merge_bytes, threads * largest_bytes)
+
+
 def rows_enough(layout: Layout) -> float:
     """Return the width below which this model's bands count as too narrow."""
     widest = max((_short_side(matrices) for matrices in _all_matrices(layout)), default=0)
-    return SHARE_ENOUGH * widest
+    return min(SHARE_ENOUGH * widest, AMPLE_ROWS)

@@ -12,7 +12,7 @@ import grpc
 
 from atoll.network.route import Hop, HopError, Route, find_route
 from atoll.network.tunnel import in_background
-from atoll.protocol.channel import Options, addresses_in, credentials_of, format_address, on_host_of
+from atoll.protocol.channel import SYNCER_ADDRESS, Options, addresses_in, credentials_of, format_address, shard_target
 from atoll.protocol.ticket import Access
 from atoll.protocol.tls import NAME, Tls
 from atoll.protocol.validation import one_line
@@ -38,10 +38,11 @@ class Endpoint:
         self.metadata = credentials_of(access.token)
         self._search: Future[tuple[Route, str]] | None = None
 
-    def shard_at(self, address: str) -> Endpoint:
-        """Return the endpoint of one of this syncer's shards. An address without a host means the syncer's host."""
-        shard_address = on_host_of(self._reached_address, address)
-        return Endpoint(self.access._replace(address=shard_address))
+    def shard_at(self, shard: int, address: str) -> Endpoint:
+        """Return the endpoint of one of this syncer's shards, given its address from `ShardsAt`."""
+        if address == SYNCER_ADDRESS:
+            address = self._reached_address
+        return Endpoint(self.access._replace(address=address, shard=shard))
 
     @property
     def _reached_address(self) -> str:
@@ -61,13 +62,13 @@ class Endpoint:
         """Open a channel for asyncio, with a TCP connection of its own. Raises HopError."""
         search = asyncio.wrap_future(self._start_search())
         search.add_done_callback(lambda done: done.exception())  # asyncio must not warn if every caller has given up
-        _, target = await asyncio.shield(search)
-        return self._open(grpc.aio, target, options)
+        route, target = await asyncio.shield(search)
+        return self._open(grpc.aio, route, target, options)
 
     def blocking_channel(self, options: Options) -> grpc.Channel:
         """Open a channel for blocking calls. Raises HopError."""
-        _, target = self._start_search().result()
-        return self._open(grpc, target, options)
+        route, target = self._start_search().result()
+        return self._open(grpc, route, target, options)
 
     def failure(self, code: grpc.StatusCode, details: str | None) -> HopError:
         """Explain how a call ended, without gRPC's own text. After a network error, the route is searched again."""
@@ -76,7 +77,7 @@ class Endpoint:
         if code is grpc.StatusCode.PERMISSION_DENIED:
             return HopError(Hop.TICKET, one_line(details or ""), final=True)
         if code is grpc.StatusCode.UNIMPLEMENTED:
-            return HopError(Hop.SYNCER, "the server there is not a syncer; is it a shard, or another service?")
+            return HopError(Hop.SYNCER, "the server there is not a syncer; is it another service?")
         if code is grpc.StatusCode.OK:
             return HopError(
                 Hop.SYNCER, "it closed the connection: it is exiting, or a newer connection replaced this one"
@@ -89,27 +90,33 @@ class Endpoint:
     def _start_search(self) -> Future[tuple[Route, str]]:
         """Return the running or successful search for a route, or else start a new one."""
         if self._search is None or (self._search.done() and self._search.exception() is not None):
-            self._search = in_background(_find_any(addresses_in(self.address), self.access.tls))
+            self._search = in_background(_find_any(self.access))
         return self._search
 
-    def _open(self, api: Any, target: str, options: Options) -> Any:
+    def _open(self, api: Any, route: Route, target: str, options: Options) -> Any:
+        if route.shard is not None and route.is_direct:
+            # gRPC treats the router as an HTTP proxy. So it sends the CONNECT request itself, and needs no relay here.
+            proxy: dict[str, int | str] = {"grpc.enable_http_proxy": 1, "grpc.http_proxy": f"http://{target}"}
+            options = tuple((dict(options) | proxy).items())
+            target = shard_target(route.shard)
         if not self.access.tls:
             return api.insecure_channel(target, options=options)
         trusted = grpc.ssl_channel_credentials(self.access.tls.certificate)
         return api.secure_channel(target, trusted, options=options + NAME_OVERRIDE)
 
 
-async def _find_any(addresses: list[str], tls: Tls) -> tuple[Route, str]:
+async def _find_any(access: Access) -> tuple[Route, str]:
     """Return the route to the first address that answers. A standby does not listen until it has taken over.
 
     The addresses are tried in random order. A replaced syncer may still answer, and would otherwise keep all learners.
     """
+    addresses = addresses_in(access.address)
     if len(addresses) == 1:
-        return await find_route(addresses[0], tls)
+        return await find_route(addresses[0], access.tls, shard=access.shard)
 
     async def attempt(delay_s: float, address: str) -> tuple[Route, str]:
         await asyncio.sleep(delay_s)
-        return await find_route(address, tls)
+        return await find_route(address, access.tls, shard=access.shard)
 
     attempts = {address: asyncio.create_task(attempt(random.uniform(0, STAGGER_S), address)) for address in addresses}
     try:

@@ -22,8 +22,8 @@ from enum import StrEnum
 from urllib.parse import SplitResult, unquote_to_bytes, urlsplit
 
 from atoll.errors import SyncerGoneError
-from atoll.network.tunnel import WEBSOCKET_OPTIONS, Stream, TcpStream, WebStream, forward
-from atoll.protocol.channel import format_address, is_loopback, is_url, parse_target
+from atoll.network.tunnel import WEBSOCKET_OPTIONS, Stream, TcpStream, WebStream, forward, subprotocols_for
+from atoll.protocol.channel import SHARD_CONNECTED, format_address, is_loopback, is_url, parse_target, shard_target
 from atoll.protocol.tls import CREDENTIALS, NAME, Tls
 
 HOP_S = 8.0
@@ -76,6 +76,13 @@ class Route:
     address: str
     proxy: str | None = field(default=None, repr=False)
     """Value of https_proxy, which may contain a password. None for a direct route."""
+    shard: int | None = None
+    """The shard behind the address, or None for the syncer itself."""
+
+    @property
+    def is_direct(self) -> bool:
+        """Whether gRPC connects by itself, instead of through a loopback port of this process."""
+        return not self.proxy and not is_url(self.address)
 
     def __str__(self) -> str:
         way = f"through the proxy at {_proxy_address(_parse_proxy(self.proxy))}" if self.proxy else "without a proxy"
@@ -88,10 +95,16 @@ class Route:
             stream = await _open_through_proxy(self.proxy, host, port)
         else:
             stream = await open_tcp(host, port)
-        return await _upgrade_to_websocket(stream, self.address) if is_url(self.address) else stream
+        if is_url(self.address):
+            return await _upgrade_to_websocket(stream, self.address, self.shard)
+        if self.shard is not None:
+            await _request_shard(stream, self.address, self.shard)
+        return stream
 
 
-async def find_route(address: str, tls: Tls, environ: Mapping[str, str] = os.environ) -> tuple[Route, str]:
+async def find_route(
+    address: str, tls: Tls, environ: Mapping[str, str] = os.environ, shard: int | None = None
+) -> tuple[Route, str]:
     """Return a route that works, and the HOST:PORT at which gRPC can use it. Raises HopError.
 
     With a proxy, both routes are tried: the direct one first for a private address, otherwise the proxy first.
@@ -99,8 +112,8 @@ async def find_route(address: str, tls: Tls, environ: Mapping[str, str] = os.env
     host, port = parse_target(address)
     proxy = proxy_for(host, port, environ)
     if not proxy:
-        return await _probe(Route(address), tls)
-    routes = [Route(address, proxy), Route(address)]
+        return await _probe(Route(address, shard=shard), tls)
+    routes = [Route(address, proxy, shard), Route(address, shard=shard)]
     probes: dict[Route, asyncio.Task[tuple[Route, str]]] = {}
     try:
         preferred_first = routes[::-1] if await _is_private(host) else routes
@@ -150,7 +163,8 @@ async def _probe(route: Route, tls: Tls) -> tuple[Route, str]:
     direct_target = None
     try:
         async with _hop(Hop.TLS if tls else Hop.TCP, f"{route.address} is open, but no syncer answers", IS_IT_RUNNING):
-            if isinstance(stream, TcpStream) and not route.proxy:
+            if route.is_direct:
+                assert isinstance(stream, TcpStream)
                 host, port, *_ = stream.sock.getpeername()
                 direct_target = format_address(host, port)
             if tls:
@@ -255,8 +269,15 @@ async def _request_tunnel(stream: TcpStream, proxy: SplitResult, target: str) ->
         login = base64.b64encode(unquote_to_bytes(f"{proxy.username}:{proxy.password or ''}"))
         lines.append(f"Proxy-Authorization: Basic {login.decode()}")
     await stream.write("\r\n".join([*lines, "", ""]).encode())
+    reply = await _read_reply(stream)
+    if status := re.match(rb"HTTP/1\.[01] (\d{3})", reply):
+        return int(status[1])
+    raise HopError(Hop.PROXY, f"{_proxy_address(proxy)} is not an HTTP proxy; check https_proxy")
+
+
+async def _read_reply(stream: TcpStream) -> bytes:
+    """Read the reply to CONNECT byte by byte, because whatever follows it belongs to the tunnel. Raises OSError."""
     reply = b""
-    # The reply is read byte by byte, because whatever follows it belongs to the tunnel.
     while not reply.endswith(b"\r\n\r\n") and len(reply) < PROXY_REPLY_BYTES_MAX:
         byte = await stream.read(1)
         if not byte:
@@ -264,12 +285,21 @@ async def _request_tunnel(stream: TcpStream, proxy: SplitResult, target: str) ->
         reply += byte
     if not reply:
         raise ConnectionResetError
-    if status := re.match(rb"HTTP/1\.[01] (\d{3})", reply):
-        return int(status[1])
-    raise HopError(Hop.PROXY, f"{_proxy_address(proxy)} is not an HTTP proxy; check https_proxy")
+    return reply
 
 
-async def _upgrade_to_websocket(stream: TcpStream, url: str) -> WebStream:
+async def _request_shard(stream: TcpStream, address: str, shard: int) -> None:
+    """Ask the router at `address` to pass this stream on to a shard. Closes it and raises HopError on failure."""
+    with contextlib.ExitStack() as on_failure:
+        on_failure.enter_context(stream.sock)
+        async with _hop(Hop.TCP, f"{address} is open, but does not lead to shard {shard}", IS_IT_RUNNING):
+            await stream.write(f"CONNECT {shard_target(shard)} HTTP/1.1\r\n\r\n".encode())
+            if await _read_reply(stream) != SHARD_CONNECTED:
+                raise ConnectionResetError
+        on_failure.pop_all()
+
+
+async def _upgrade_to_websocket(stream: TcpStream, url: str, shard: int | None) -> WebStream:
     from websockets.asyncio.client import connect
     from websockets.exceptions import InvalidStatus, WebSocketException
 
@@ -279,8 +309,9 @@ async def _upgrade_to_websocket(stream: TcpStream, url: str) -> WebStream:
     async with _hop(Hop.WEBSOCKET, f"{url} did not open a connection", remedy):
         try:
             websocket_url = "ws" + url.removeprefix("http")
-            websocket = await connect(websocket_url, sock=stream.sock, ssl=trust, **WEBSOCKET_OPTIONS)
-            return WebStream(websocket)
+            websocket = await connect(
+                websocket_url, sock=stream.sock, ssl=trust, subprotocols=subprotocols_for(shard), **WEBSOCKET_OPTIONS
+            )
         except ssl.SSLCertVerificationError as error:
             problem = f"the web server's certificate at {url} is not trusted ({error.verify_message})"
             absent = f" ({cert_file} does not exist)" if cert_file and not os.path.exists(cert_file) else ""
@@ -294,6 +325,11 @@ async def _upgrade_to_websocket(stream: TcpStream, url: str) -> WebStream:
             raise HopError(Hop.WEBSOCKET, f"{url} answers with HTTP {error.response.status_code}; {remedy}") from None
         except (WebSocketException, ValueError):
             raise HopError(Hop.WEBSOCKET, f"{url} redirects or does not speak WebSocket; {remedy}") from None
+    if shard is not None and websocket.subprotocol is None:
+        websocket.transport.abort()
+        remedy = "the web server must forward the header Sec-WebSocket-Protocol"
+        raise HopError(Hop.WEBSOCKET, f"{url} does not lead to shard {shard}; {remedy}")
+    return WebStream(websocket)
 
 
 @functools.cache

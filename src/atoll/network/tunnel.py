@@ -18,7 +18,7 @@ from concurrent.futures import Future
 from typing import Any, Protocol, TypeVar
 
 from atoll.errors import AtollError
-from atoll.protocol.channel import KIB
+from atoll.protocol.channel import KIB, shard_name
 
 T = TypeVar("T")
 FRAME_BYTES = 128 * KIB
@@ -32,6 +32,11 @@ WEBSOCKET_OPTIONS: dict[str, Any] = {
     "close_timeout": 1,
     "logger": QUIET,
 }
+
+
+def subprotocols_for(shard: int | None) -> Any:
+    """Return the WebSocket subprotocols with which a client asks for a shard, and with which that shard answers."""
+    return None if shard is None else [shard_name(shard)]
 
 
 class Stream(Protocol):
@@ -123,6 +128,12 @@ async def _copy(source: Stream, target: Stream) -> None:
 def forward(connect: Callable[[], Awaitable[Stream]]) -> int:
     """Listen on a new loopback port, and return it. Each connection to it is forwarded to a stream from `connect`."""
     listener = socket.create_server(("127.0.0.1", 0))
+    relay_connections(listener, connect)
+    return int(listener.getsockname()[1])
+
+
+def relay_connections(listener: socket.socket, connect: Callable[[], Awaitable[Stream]]) -> None:
+    """From now on, accept the listener's connections in this event loop, and splice each to a stream from `connect`."""
     loop = asyncio.get_running_loop()
     listener.setblocking(False)
     running: set[asyncio.Task[None]] = set()
@@ -135,7 +146,6 @@ def forward(connect: Callable[[], Awaitable[Stream]]) -> int:
             task.add_done_callback(running.discard)
 
     loop.add_reader(listener, accept)
-    return int(listener.getsockname()[1])
 
 
 def in_background(work: Coroutine[Any, Any, T]) -> Future[T]:

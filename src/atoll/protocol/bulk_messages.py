@@ -180,6 +180,8 @@ class Observed:
     length: Length = NO_LENGTH
     """The present length of the run, to which the progress refers."""
     restored: RestoredModel | None = None
+    machines: Annotated[int, Meta(ge=1)] = 1
+    """Number of machines that host the shards."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -31,7 +31,15 @@ CONTROL = "atoll.Control"
 BULK = "atoll.Bulk"
 """The two services. They share a port, but never a connection."""
 
-Options = tuple[tuple[str, int], ...]
+LOOPBACK = "127.0.0.1"
+SHARD_PREFIX = "atoll-shard-"
+"""A connection names its shard with this prefix and a number, in a CONNECT request or as a WebSocket subprotocol."""
+SHARD_CONNECTED = b"HTTP/1.1 200 OK\r\n\r\n"
+"""The answer to such a CONNECT request."""
+SYNCER_ADDRESS = "syncer"
+"""Stands for the address at which a client has reached the syncer, which differs between clients."""
+
+Options = tuple[tuple[str, int | str], ...]
 
 
 def _options(message_bytes_max: int, ping_interval_ms: int = 10_000) -> Options:
@@ -134,10 +142,14 @@ def format_address(host: str, port: int) -> str:
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
-def on_host_of(syncer: str, address: str) -> str:
-    """Return `address`, with the syncer's host filled in if it has only a port."""
-    host, _ = parse_target(syncer)
-    return format_address(host, int(address[1:])) if address.startswith(":") else address
+def shard_name(shard: int) -> str:
+    """Return the name with which a connection asks for a shard."""
+    return f"{SHARD_PREFIX}{shard}"
+
+
+def shard_target(shard: int) -> str:
+    """Return the target of a CONNECT request for a shard. The syntax requires a port, which has no meaning."""
+    return format_address(shard_name(shard), 1)
 
 
 def is_loopback(host: str) -> bool:

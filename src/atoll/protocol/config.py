@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 from atoll.common.limits import COUNT_MAX, FRAGMENTS_MAX, NAME_PATTERN, NAME_RULE
 from atoll.common.options import setting
 from atoll.errors import ConfigError
-from atoll.method.bands import BAND_ROWS, FIRST_ROWS
+from atoll.method.bands import AMPLE_ROWS, BAND_ROWS, FIRST_ROWS
 from atoll.method.outer_step import AUTO_RATE
 from atoll.method.rules import MERGE_RULES
 from atoll.tensors.bits import BITS, PLAIN, UPDATE_BITS_MIN
@@ -194,6 +194,10 @@ class Method:
         "Momentum of the outer Nesterov step. Default: 0 at first, then 0.55 to 0.8 by fleet size (rda: 0.5, "
         "average: 0)."
     )
+    shards: int | None = setting(
+        "Parts of every fragment that are moved and merged in parallel. Default: 1 below 0.8B parameters, and 8 to 128 "
+        "above."
+    )
 
 
 def check_given_rates(given: Mapping[str, Any]) -> None:
@@ -258,9 +262,8 @@ class RunConfig(Method):
     bits: int = 0
     outer_lr: float = AUTO_RATE
     outer_momentum: float = AUTO_RATE
-    # The remaining settings are not part of Method.
     shards: int = 1
-    """Number of processes that each store and merge a part of every fragment. With 1, the syncer does it itself."""
+    # The remaining settings are not part of Method.
     payload: str = "bf16"
     """Format of contributions and updates on the wire."""
     downloads_max: int = INBOXES
@@ -450,7 +453,7 @@ class RunConfig(Method):
     @property
     def first_band_rows(self) -> int:
         """Width of the bands until merges have been timed. The synchronous modes never change it."""
-        return self.band_rows if self.locked else min(self.band_rows, FIRST_ROWS)
+        return min(self.band_rows, AMPLE_ROWS if self.locked else FIRST_ROWS)
 
     @property
     def inboxes(self) -> int:

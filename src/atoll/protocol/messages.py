@@ -39,7 +39,7 @@ from atoll.protocol.recipe import FIXED_RECIPE, Recipe
 from atoll.tensors.bits import PLAIN
 from atoll.tensors.layout import CONSTANTS_BYTES_MAX, EXTRA_LENGTH_MAX, TENSORS_MAX, TensorName, TensorSpec
 
-PROTOCOL_VERSION = 20
+PROTOCOL_VERSION = 21
 ADDRESS_LENGTH_MAX = 300
 FINGERPRINT_ROWS = 32
 FIELDS_MAX = 16
@@ -410,8 +410,8 @@ class Welcome:
 class ShardsAt:
     """Addresses of the Bulk service of each shard, if a run has several. Sent again when one changes.
 
-    An address is HOST:PORT, or :PORT for a shard on the syncer's host, or empty for a shard that is offline. Only the
-    agent's driver reads this message.
+    An address is HOST:PORT or a URL, `syncer` for a shard on the syncer's machine, or empty for a shard that is
+    offline. Only the agent's driver reads this message.
     """
 
     addresses: Addresses

@@ -53,6 +53,8 @@ class Access(NamedTuple):
     tls: Tls = Tls()
     run_id: str = ""
     """The run to join, or empty to accept any run."""
+    shard: int | None = None
+    """The shard to reach at this address, or None for the syncer itself."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -46,6 +46,6 @@ def check_layout_fits(layout: Layout, shards: int) -> None:
     if ranges > PART_RANGES_MAX:
         raise LayoutError(
             f"with fragments={fragments} and shards={shards}, one transfer has {largest.size:,} values in {ranges:,} "
-            f"ranges, and at most {PART_RANGES_MAX:,} ranges can be sent; raise the setting `fragments` or --shards by "
+            f"ranges, and at most {PART_RANGES_MAX:,} ranges can be sent; raise the setting `fragments` or `shards` by "
             f"a factor of at least {ceil(ranges / PART_RANGES_MAX)}"
         )

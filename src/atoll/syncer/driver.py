@@ -1,7 +1,7 @@
 """Feeds events to the state machine and carries out its actions, on asyncio and gRPC.
 
 Messages that arrive at the control service (serving/control_service.py) become events. The machine's actions become
-messages, tape lines and work for the shards, either the one in this process (shard/host.py) or several in other
+messages, tape lines and work for the shards, either the one in this process (shard/host.py) or several in worker
 processes (serving/remote_shards.py). The machine starts when the first learner has sent the layout of its model;
 persistence/bootstrap.py handles the time before that.
 """
@@ -24,13 +24,13 @@ from atoll.common.script_events import report_line
 from atoll.common.state_machine import SetTimer
 from atoll.common.stdio import SafeCallbacks
 from atoll.errors import RunError
-from atoll.network.endpoint import close_port, open_port
 from atoll.protocol import channel as wire_channel
 from atoll.protocol.bulk_messages import RestoredModel
-from atoll.protocol.config import NO_LENGTH, with_changes
+from atoll.protocol.config import NO_LENGTH, RunConfig, with_changes
 from atoll.protocol.declared_recipe import recipe_options_of
 from atoll.protocol.messages import Advice, AdviceKind, Refuse
 from atoll.protocol.reasons import ReasonCode
+from atoll.protocol.ticket import Access
 from atoll.storage.checkpoints.reopening import reopening_lines
 from atoll.storage.directory import terms
 from atoll.storage.directory.run_directory import gone_text
@@ -73,9 +73,9 @@ from atoll.syncer.persistence.tape_writer import TapeWriter
 from atoll.syncer.serving.access import AccessControl
 from atoll.syncer.serving.control_service import ControlService, ControlStream
 from atoll.syncer.serving.credentials import environment_credentials
-from atoll.syncer.serving.gateway import Gateway
 from atoll.syncer.serving.learner_streams import LearnerStreams
 from atoll.syncer.serving.observer_service import Observers
+from atoll.syncer.serving.ports import DirectPorts, RoutedPorts
 from atoll.syncer.serving.remote_shards import RemoteShards, joined_by
 from atoll.syncer.serving.report_service import Reports
 from atoll.syncer.serving.stop_service import stop_handlers
@@ -85,6 +85,9 @@ from atoll.syncer.serving.ticket_watch import TicketWatch
 from atoll.syncer.shard.bulk_service import CONNECTIONS_TOTAL
 from atoll.syncer.shard.host import ShardHost
 from atoll.syncer.shard.worker_thread import WorkerThread
+from atoll.syncer.workers.placement import Placement
+from atoll.syncer.workers.setup import MachineSetup
+from atoll.syncer.workers.supervisor import LocalWorkers, Supervisor
 
 POLL_S = 1.0
 RESTART = -1
@@ -108,7 +111,7 @@ def serve(options: SyncerOptions) -> int:
         status = asyncio.run(server.run())
         if status != RESTART:
             return status
-        options = replace(options, resume=True, after_term=server.held.term.number, port=server.port)
+        options = replace(options, resume=True, after_term=server.held.term.number, port=server.ports.port)
 
 
 class SyncerServer:
@@ -116,13 +119,14 @@ class SyncerServer:
 
     held: HeldTerm
     """The syncer's term and its tape. `run` sets this attribute and the three below."""
-    port: int
+    ports: DirectPorts | RoutedPorts
     _shards: ShardHost | RemoteShards
     _streams: LearnerStreams
 
     def __init__(self, options: SyncerOptions) -> None:
         self._options = options
-        token, self._tls = options.credentials or environment_credentials()
+        self._credentials = options.credentials or environment_credentials()
+        token = self._credentials.token
         wire_channel.check_listening(options.host, token)
         self._bootstrap = Bootstrap(options)
         self._opened: Opened | None = None
@@ -139,6 +143,8 @@ class SyncerServer:
         self._tickets = TicketWatch(options.run_dir, self._set_tickets, self._lock_out)
         self._access_control = AccessControl(token, self._throttled_log.write, self._tickets.look_up)
         self._observers = self._make_observers()
+        self._control = self._make_control_service()
+        self._workers: LocalWorkers | None = None
 
     def _make_observers(self) -> Observers:
         observers = Observers(
@@ -153,6 +159,7 @@ class SyncerServer:
         observers.progress = lambda: runner.machine.slots.progress.done if runner.machine else 0.0
         observers.length = lambda: runner.machine.slots.progress.length if runner.machine else NO_LENGTH
         observers.restored = self._restored_model
+        observers.machines = self._options.machines
         return observers
 
     @property
@@ -168,38 +175,39 @@ class SyncerServer:
         if self._options.handle_signals:
             self._pauses.handle_signals()
         # The ports open first: a port in use must not leave a directory behind that looks like a run.
-        server, self.port = self._open_port()
-        gateway = Gateway(self._options.host, self.port) if self._options.websocket else None
+        self._open_ports(self._options.port, self._bootstrap.resumed)
         try:
             make_thread = partial(WorkerThread, self._reserve, self.lifetime.fail)
             self.held = HeldTerm(self._bootstrap, make_thread, self._warn_of_store)
         except BaseException:
-            await server.start()  # Only a started server releases its port, which a standby needs again.
-            await self._close(server, gateway)
+            await self._close()
             raise
         try:
-            await self._start(server)
+            await self._start()
             return await self.lifetime.wait()
         finally:
             try:
-                await self._close(server, gateway)
+                await self._close()
             finally:
                 self._end_term()
 
-    async def _start(self, server: grpc.aio.Server) -> None:
+    async def _start(self) -> None:
         """Start the background tasks, resume the run if it has begun before, and accept calls."""
         self.lifetime.spawn(self._tape_writer.follow())
         self.lifetime.spawn(self.held.send_heartbeats(self._on_cut_off))
         self.lifetime.spawn(self._poll())
         if self._bootstrap.resumed is not None:
+            await self._fit_ports_to(self._bootstrap.resumed)
             self._resume(self._bootstrap.resumed)
         self._tickets.load()
-        await server.start()
+        await self.ports.start()
         report = partial(self._log_once.report, "the sites' tickets cannot be read")
         self.lifetime.spawn(self._tickets.follow(self._reserve, report))
         self._runner.watch_for_suspension()
         if self._options.on_listening is not None:  # It needs a thread, because it writes the ticket to the store.
-            where = Listening(self._bootstrap.run_id, self._options.host, self.port)
+            where = Listening(
+                self._bootstrap.run_id, self._options.host, self.ports.port, machines=self._options.machines
+            )
             await asyncio.to_thread(self._options.on_listening, where)
 
     def _end_term(self) -> None:
@@ -215,7 +223,7 @@ class SyncerServer:
         finally:
             self._tape_writer.close()
 
-    async def _close(self, server: grpc.aio.Server, gateway: Gateway | None) -> None:
+    async def _close(self) -> None:
         """Stop the background tasks, end all streams, and close the ports and the shards."""
         # The thread that opens the run cannot be canceled, and must not write after the term has ended.
         async with self._opening:
@@ -224,35 +232,47 @@ class SyncerServer:
         self._observers.end(over=False)
         await self._observers.last_fetches(self._show)
         self._shards.leave()
-        await close_port(server, GOODBYE_S)
-        if gateway is not None:
-            gateway.close()
+        if self._workers is not None:
+            await self._workers.end(self._show, is_run_over=self.lifetime.exit_status == 0)
+        await self.ports.close(GOODBYE_S)
         self._shards.close()
         self._reserve.close()
 
-    def _open_port(self) -> tuple[grpc.aio.Server, int]:
+    def _open_ports(self, port: int, opened: Opened | None) -> None:
+        """Create the gRPC server and its ports. While the model is unknown, they are those for a single shard."""
         options = self._options
         server = grpc.aio.server(
             interceptors=(self._access_control,),
             options=wire_channel.CONTROL_OPTIONS + wire_channel.SERVER_OPTIONS,
             maximum_concurrent_rpcs=4 * options.streams_max + 2 * CONNECTIONS_TOTAL,
         )
-        shard_handlers = self._open_shards()
-        self._streams = LearnerStreams(self._make_control_service(), self._shards, self._throttled_log)
+        shard_handlers = self._open_shards(opened)
+        self._streams = LearnerStreams(self._control, self._shards, self._throttled_log)
         reports = Reports(options.run_dir, self._bootstrap.run_id, options.status, self._newest_slot)
         server.add_generic_rpc_handlers(
             (
-                self._streams.control.handlers(),
+                self._control.handlers(),
                 self._observers.control_handlers(),
                 reports.handlers(),
                 stop_handlers(self._runner.dispatch),
                 *shard_handlers,
             )
         )
-        port = open_port(server, options.host, options.port, self._tls)
-        if not port:
-            raise RunError(f"port={options.port} of {options.host} cannot be opened; is it in use? choose another")
-        return server, port
+        kind = RoutedPorts if isinstance(self._shards, RemoteShards) else DirectPorts
+        self.ports = kind(server, self._credentials.tls, options.host, port, websocket=options.websocket)
+
+    async def _fit_ports_to(self, opened: Opened) -> None:
+        """If the model turns out to need workers, replace the ports with routed ones, which are not started yet.
+
+        Learners that have connected are disconnected, and try again. In return, a small model needs no relay.
+        """
+        if opened.config.shards == 1 or isinstance(self.ports, RoutedPorts):
+            return
+        self._streams.close_all()
+        await self.ports.close(grace_s=0)
+        self._shards.close()
+        self._open_ports(self.ports.port, opened)
+        self._set_tickets(tuple(self._access_control.tickets.values()))
 
     def _make_control_service(self) -> ControlService:
         return ControlService(
@@ -265,12 +285,12 @@ class SyncerServer:
             on_fault=self._notice,
         )
 
-    def _open_shards(self) -> tuple[grpc.GenericRpcHandler, ...]:
+    def _open_shards(self, opened: Opened | None) -> tuple[grpc.GenericRpcHandler, ...]:
         """Return the handlers of the shards' streams, or of the bulk calls if the only shard is in this process."""
-        if self._bootstrap.shards > 1:
+        if opened is not None and opened.config.shards > 1:
             remote = RemoteShards(
                 self._bootstrap.run_id,
-                self._bootstrap.shards,
+                self._options.placement_for(opened.config),
                 dispatch=self._runner.dispatch,
                 notice=self._notice,
                 moved=lambda: self._streams.announce_shards(),
@@ -280,7 +300,7 @@ class SyncerServer:
             return (remote.handlers(),)
         self._shards = ShardHost(
             self._bootstrap.run_id,
-            self._options.shard_threads,
+            Placement(run_shards=1, cores=self._options.cores),
             self._reserve,
             dispatch=self._runner.dispatch,
             fail=self.lifetime.fail,
@@ -432,10 +452,12 @@ class SyncerServer:
             stream.close()
             self._streams.log_refusal(stream, result)
             return
+        await self._fit_ports_to(result)
         self._write(self._bootstrap.first_line(result, self._runner.now_ns()), sync=True)
         self._begin(result)
         has_init = self._options.init is not None
         self._runner.dispatch(Started(self.held.term.number, has_init, missing_shards=self._shards.missing))
+        await self.ports.start()
 
     def _resume(self, opened: Opened) -> None:
         """Resume a run whose syncer has ended, starting from the state on its tape."""
@@ -463,20 +485,34 @@ class SyncerServer:
         self._export = ModelExport(self._options.run_dir, opened, self.held, self._show)
         config = opened.config
         layout = opened.layout
-        memory_bytes = memory_for_contributions(self._options.memory_bytes, config, layout)
+        memory_bytes = memory_for_contributions(self._options.memory_bytes, config, layout, self._options.machines)
         machine = Syncer(
-            config, layout, memory_bytes=memory_bytes, shards=config.shards, join=joined_by(layout, config.shards)
+            config,
+            layout,
+            memory_bytes=memory_bytes,
+            cores=self._options.cores * self._options.machines,
+            shards=config.shards,
+            join=joined_by(layout, config.shards),
         )
         self._runner.start(machine, config.clock_jump_min_ns)
         for warning in (*self._bootstrap.limits, *opened.warnings):
             self._notice(warning)
-        self._shards.begin(
-            opened,
-            self.held.term.number,
-            self._bootstrap.rundir,
-            init=self._options.init,
-            keep=self._options.keep_contributions,
+        rundir = self._bootstrap.rundir
+        self._shards.begin(opened, rundir, init=self._options.init, keep=self._options.keep_contributions)
+        if isinstance(self.ports, RoutedPorts):
+            self._start_workers(config, self.ports)
+
+    def _start_workers(self, config: RunConfig, ports: RoutedPorts) -> None:
+        address = wire_channel.format_address(wire_channel.LOOPBACK, ports.loopback_port)
+        setup = MachineSetup(
+            syncer=Access(address, self._credentials.token, self._credentials.tls, config.run_id),
+            run_dir=str(self._options.run_dir),
+            address=wire_channel.SYNCER_ADDRESS,
+            placement=self._options.placement_for(config),
+            bytes_s=self._options.bytes_s,
         )
+        self._notice(setup.placement.describe())
+        self._workers = LocalWorkers(Supervisor(setup, ports.router, self._notice), self.lifetime.fail)
 
     # ------------------------------------------------------------ pause and end
 
@@ -486,6 +522,8 @@ class SyncerServer:
         if self.lifetime.has_ended:
             # The syncer is already exiting, and only waits for downloads of the final model.
             self._observers.give_up()
+            if self._workers is not None:
+                self._workers.kill()
         elif self._runner.machine is None:
             # No learner has joined yet, so there is nothing to save.
             self.lifetime.finish(self._pauses.exit_status)

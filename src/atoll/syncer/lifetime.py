@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Coroutine
+from contextvars import Context
 from functools import cached_property
 from typing import Any
 
@@ -43,7 +44,8 @@ class Lifetime:
 
     def spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         """Run a coroutine in the background. If it raises, the syncer fails."""
-        task = asyncio.create_task(work)
+        # In a fresh context, the task does not act as the site whose call has spawned it (serving/access.py).
+        task = asyncio.create_task(work, context=Context())
         self._tasks.add(task)
         task.add_done_callback(self._on_task_done)
         return task

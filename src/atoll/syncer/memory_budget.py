@@ -14,11 +14,13 @@ from atoll.errors import ConfigError, RunError
 from atoll.protocol.config import SHARDS_MAX, RunConfig
 from atoll.syncer.machine.learners.admission import memory_bytes_min
 from atoll.syncer.shard.buffers import drop_spares
+from atoll.syncer.workers.placement import Placement
 from atoll.tensors.layout import Layout
-from atoll.tensors.shard_parts import layout_of, parts_of
 
 SYNCER_BYTES = 13
 """Memory of a syncer per value: parameters and momentum in fp32, the update in bf16, and working space."""
+WORKER_BYTES = 150_000_000
+"""Memory of a worker process besides its values: Python, gRPC and their buffers."""
 CHECKPOINTS_BYTES = 20
 """Disk bytes per value for two checkpoints. Any older ones are removed when the disk is full."""
 MODEL_BYTES = 4
@@ -27,8 +29,8 @@ FREE_MEMORY_DIVISOR = 4
 """By default, contributions may use the free memory divided by this number."""
 
 
-def memory_for_contributions(memory_bytes: int | None, config: RunConfig, layout: Layout) -> int:
-    """Return the memory in bytes that contributions may use.
+def memory_for_contributions(memory_bytes: int | None, config: RunConfig, layout: Layout, machines: int = 1) -> int:
+    """Return the memory in bytes that contributions may use on all machines together.
 
     `memory_bytes` is the user's setting. Without one, it is a quarter of the free memory, or the required minimum.
     Raises ConfigError if the setting is below that minimum.
@@ -37,7 +39,7 @@ def memory_for_contributions(memory_bytes: int | None, config: RunConfig, layout
     least_bytes = memory_bytes_min(config.learners, sizes)
     if memory_bytes is None:
         memory = free_memory()
-        return max(least_bytes, 0 if memory is None else memory.free_bytes // FREE_MEMORY_DIVISOR)
+        return max(least_bytes, 0 if memory is None else machines * memory.free_bytes // FREE_MEMORY_DIVISOR)
     if memory_bytes < least_bytes:
         raise ConfigError(
             f"memory={gib(memory_bytes)} is too little: {config.learners} learners that send {gib(max(sizes))} each "
@@ -46,28 +48,29 @@ def memory_for_contributions(memory_bytes: int | None, config: RunConfig, layout
     return memory_bytes
 
 
-def check_memory(config: RunConfig, layout: Layout, *, shard: int | None = None) -> None:
-    """Raise RunError if this process cannot hold its values and the contributions to one slot.
+def needed_memory_bytes(config: RunConfig, layout: Layout, placement: Placement) -> int:
+    """Return the memory that a machine needs for its workers, its values, and the contributions to one slot."""
+    model_bytes = SYNCER_BYTES * sum(fragment.size for fragment in layout.fragments)
+    contribution_bytes = memory_bytes_min(config.learners, layout.payload_sizes(config.payload))
+    share = len(placement.shards) / placement.run_shards
+    return int(share * (model_bytes + contribution_bytes)) + WORKER_BYTES * len(placement.workers)
 
-    `shard` is this shard's index, or None for the syncer. A syncer with several shards holds no parameters itself.
-    """
+
+def check_memory(config: RunConfig, layout: Layout, placement: Placement) -> None:
+    """Raise RunError if this machine has too little memory for its share of the run."""
     # Unmap the buffers that wait for reuse. They would count twice below, as free and as resident memory.
     drop_spares()
     memory = free_memory()
-    if memory is None or (shard is None and config.shards > 1):
+    if memory is None:
         return
-    own = layout if shard is None else layout_of(layout, parts_of(layout, config.shards)[shard])
-    values = sum(fragment.size for fragment in own.fragments)
-    needed_bytes = SYNCER_BYTES * values + memory_bytes_min(config.learners, own.payload_sizes(config.payload))
-    # A standby or a shard that has served the run before may not have released the old values yet.
+    needed_bytes = needed_memory_bytes(config, layout, placement)
+    # A standby that has served the run before may not have released the old values yet.
     available_bytes = memory.free_bytes + psutil.Process().memory_info().rss
     if available_bytes < needed_bytes:
-        shards = min(SHARDS_MAX, ceil(config.shards * needed_bytes / available_bytes))
-        process = "the syncer" if shard is None else f"shard {shard}"
+        machines = min(SHARDS_MAX, ceil(placement.machines * needed_bytes / available_bytes))
         raise RunError(
-            f"{process} needs {gib(needed_bytes)} of memory, but "
-            f"{memory.where} leaves only {gib(available_bytes)}; give it more, or start a new run with `atoll syncer "
-            f"--shards {shards}` and run `atoll shard` on {shards} machines like this one"
+            f"the syncer needs {gib(needed_bytes)} of memory on this machine, but {memory.where} leaves only "
+            f"{gib(available_bytes)}; give it more, or use more such machines with `--syncer-machines {machines}`"
         )
 
 

@@ -8,11 +8,12 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from atoll.common.bucket import Location
-from atoll.common.thread_pool import THREADS_MAX
-from atoll.protocol.config import LEARNERS_MAX, Length, RunConfig, check_between
+from atoll.common.cores import usable_cores
+from atoll.protocol.config import LEARNERS_MAX, Length, RunConfig
 from atoll.protocol.problems import Problem
 from atoll.storage.tape.records import Record
 from atoll.syncer.serving.credentials import Credentials
+from atoll.syncer.workers.placement import Placement
 
 DEFAULT_PORT = 7700
 
@@ -31,6 +32,8 @@ class Listening:
     port: int
     address: str | None = None
     """Value of `--address`, if one was given."""
+    machines: int = 1
+    """Value of `--syncer-machines`."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -50,7 +53,7 @@ class SyncerOptions:
     settings: Mapping[str, str | int | float]
     """Fields of RunConfig.
 
-    Without `run_id` it is random; without `fragments` it depends on the first learner's model.
+    Without `run_id` it is random; without `fragments` and `shards`, these depend on the first learner's model.
     """
     config: RunConfig = field(init=False)
     """The validated `settings`. If the first learner decides the fragments or the length, 1 is their placeholder."""
@@ -73,10 +76,12 @@ class SyncerOptions:
     """Safetensors file with version 0. Without it, the first learner uploads version 0."""
     memory_bytes: int | None = None
     """Memory for contributions in bytes; None for a quarter of the free memory."""
-    shard_threads: int | None = None
-    """Threads for checking and merging; by default, one per core. Results do not depend on it."""
+    cores: int = field(default_factory=usable_cores)
+    """Cores that the syncer and its workers use."""
+    machines: int = 1
+    """Machines that host the shards, including this one."""
     bytes_s: float | None = None
-    """Bandwidth limit of the shard in this process, in bytes per second for both directions together."""
+    """Bandwidth limit of this machine, in bytes per second for both directions together."""
     keep_contributions: bool = True
     """Write every merged contribution to the run directory, so that merges can be audited."""
     streams_max: int = 2 * LEARNERS_MAX
@@ -106,5 +111,7 @@ class SyncerOptions:
         length = self.length if any(self.length) else Length(steps=1)
         settings |= length._asdict()
         object.__setattr__(self, "config", RunConfig.from_dict(settings))
-        if self.shard_threads is not None:
-            check_between("shard_threads", self.shard_threads, 1, THREADS_MAX)
+
+    def placement_for(self, config: RunConfig) -> Placement:
+        """Return this machine's share of a run."""
+        return Placement(config.shards, self.cores, self.machines)

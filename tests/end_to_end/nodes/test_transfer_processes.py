@@ -50,8 +50,6 @@ def test_transfer_processes__share_the_bytes__and_their_death_loses_nothing(
     monkeypatch.setitem(KEPT_SHARE, ApplyMode.DAMPED, 1.0)  # Otherwise a late update would halve the work.
     settings = {"steps": 10**6, "fragments": FRAGMENTS, "interval": 8, "shards": 2, "merge": "average", "bits": bits}
     address = address_of(start("syncer", settings=settings))
-    for _ in range(2):
-        start("shard", syncer=address, run_dir=str(tmp_path / "run"))
     model = torch.nn.ParameterList(torch.zeros(WIDTH, WIDTH) for _ in range(MATRICES))
     change = torch.rand(WIDTH, WIDTH) + 1
     with atoll.join(model, torch.optim.SGD(model.parameters()), address=address) as learner:

@@ -43,7 +43,7 @@ def test_same_command__continues_on_an_empty_machine__and_any_machine_steers(s3,
     run = location_of(URL)
     evaluate = f"{sys.executable} -c print(1.5)"
     words = ("run", "--run", URL, "--listen", f"0.0.0.0:{free_port()}", "--steps", "100000", "--keep-contributions")
-    words = (*words, "--eval", evaluate, "--shards", "2", *FAST, *TRAIN)
+    words = (*words, "--eval", evaluate, "--set", "shards=2", *FAST, *TRAIN)
     first = start_atoll(*words, XDG_STATE_HOME=str(tmp_path / "first"))
     merges_go_on(run, 1, of=first)
     ticket = atoll("ticket", "add", URL, "lab").splitlines()[-1]

@@ -84,6 +84,7 @@ def syncer(
     ill: list[Any] | None = None,
     init: str | None = None,
     stalls: str | None = None,
+    machines: int = 1,
 ) -> int:
     from atoll.syncer.driver import serve
     from atoll.syncer.options import SyncerOptions
@@ -99,6 +100,7 @@ def syncer(
         settings=settings,
         port=port,
         resume=resume,
+        machines=machines,
         init=Path(init) if init else None,
         on_listening=lambda where: say("listening", port=where.port),
         on_notice=lambda text: say("notice", text=text),
@@ -106,29 +108,25 @@ def syncer(
     return serve(options)
 
 
-def shard(
-    syncer: str,
-    run_dir: str,
-    number: int | None = None,
-    port: int = 0,
-    dies: list[Any] | None = None,
-    syncer_wait_s: float = 3600.0,
-) -> int:
-    from atoll.syncer.shard.process import ShardOptions, serve_shard
+def shard(syncer: str, run_dir: str, advertise: str | None = None, syncer_wait_s: float = 3600.0) -> int:
+    """Be the syncer's second machine."""
+    from atoll.protocol.ticket import Access
+    from atoll.syncer.workers import supervisor
+    from atoll.syncer.workers.extra_machine import MachineOptions, serve_machine
 
-    if dies is not None:
-        die_at(*dies)
-    return serve_shard(
-        ShardOptions(
-            syncer=syncer,
-            run_dir=Path(run_dir),
-            number=number,
-            port=port,
-            syncer_wait_s=syncer_wait_s,
-            on_listening=lambda where: say("listening", at=where),
-            on_notice=lambda text: say("notice", text=text),
-        )
+    if "FAIL_POINTS" in os.environ:
+        supervisor.MAIN = "tests.support.processes.dying_worker"
+        supervisor.DELAY_MAX_S = 0.1
+    options = MachineOptions(
+        syncer=Access(syncer),
+        run_dir=Path(run_dir),
+        number=1,
+        cores=1,
+        advertise=advertise,
+        syncer_wait_s=syncer_wait_s,
+        show=lambda text: say("notice", text=text),
     )
+    return serve_machine(options)
 
 
 def hold_the_interpreter(seconds: float) -> None:

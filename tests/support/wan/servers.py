@@ -19,13 +19,19 @@ def wait_for_port(machine: Machine, port: int) -> None:
     wait_for(lambda: machine.run(f"ss -Hltn sport = {port}"), f"a server at port {port}", deadline_s=30)
 
 
+def documented_location() -> str:
+    """Return nginx's `location` block from the docs."""
+    [location] = re.findall(r"```nginx\n(.*?)```", PAGE.read_text(), re.DOTALL)
+    return location
+
+
 def nginx(machine: Machine, folder: Path) -> dict[str, str]:
     """Serve https://ADDRESS/atoll with the configuration in the docs. Returns the environment that trusts it."""
     machine.run(
         f"cd {folder}; openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=web "
         f"-addext subjectAltName=IP:{machine.address} -keyout web.key -out web.crt 2> /dev/null"
     )
-    [location] = re.findall(r"```nginx\n(.*?)```", PAGE.read_text(), re.DOTALL)
+    location = documented_location()
     (folder / "nginx.conf").write_text(
         "daemon off; master_process off; pid nginx.pid; error_log nginx.log; events {} http { access_log off; "
         f"server {{ listen 443 ssl; ssl_certificate web.crt; ssl_certificate_key web.key; {location} }} }}"

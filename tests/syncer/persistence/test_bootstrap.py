@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 import weakref
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -64,21 +63,21 @@ def test_a_run_without_its_layout__is_not_begun_again(tmp_path: Path) -> None:
 EIGHT_BILLION = tuple(TensorSpec(f"t{i}", (50_000, 4000), "float32") for i in range(40))
 
 
-def first_join(run: Path, monkeypatch: pytest.MonkeyPatch, free_gib: int, **settings: int) -> Opened | Refuse:
+def first_join(run: Path, monkeypatch: pytest.MonkeyPatch, free_gib: int, machines: int = 1) -> Opened | Refuse:
     monkeypatch.setattr(memory_budget, "free_memory", lambda: FreeSpace(free_gib * GIB, "the test"))
     monkeypatch.setattr("atoll.syncer.persistence.bootstrap.check_disk", lambda *_: None)
-    bootstrap = Bootstrap(SyncerOptions(run_dir=run, settings={"steps": 240, "interval": 24, **settings}))
+    bootstrap = Bootstrap(
+        SyncerOptions(run_dir=run, settings={"steps": 240, "interval": 24}, cores=4, machines=machines)
+    )
     bootstrap.open_directory()
     return bootstrap.open_run(Hello(PROTOCOL_VERSION, "", "a", 0, fingerprint(EIGHT_BILLION), EIGHT_BILLION))
 
 
-def test_too_little_memory__is_refused__and_the_advised_shards_fit(tmp_path: Path, monkeypatch) -> None:
-    assert re.search(r"the syncer needs 98\.\d+ GiB .* --shards 3`", str(first_join(tmp_path / "a", monkeypatch, 36)))
-    opened = first_join(tmp_path / "b", monkeypatch, 36, shards=3)
-    for shard in range(3):
-        memory_budget.check_memory(opened.config, opened.layout, shard=shard)
-    with pytest.raises(RunError, match=r"shard 1 needs 4\d\.\d+ GiB .* --shards 3`"):
-        memory_budget.check_memory(replace(opened.config, shards=2), opened.layout, shard=1)
+def test_too_little_memory__is_refused__and_the_advised_machines_fit(tmp_path: Path, monkeypatch) -> None:
+    for machines in (1, 2):
+        refusal = first_join(tmp_path / str(machines), monkeypatch, 36, machines)
+        assert re.search(r"the syncer needs .* GiB .* `--syncer-machines 3`", str(refusal))
+    assert first_join(tmp_path / "3", monkeypatch, 36, machines=3).config.shards == 33
 
 
 def test_spare_pages__are_unmapped_by_the_memory_check(tmp_path: Path, monkeypatch) -> None:
@@ -97,5 +96,5 @@ def test_too_little_memory__to_continue_a_run__takes_no_term(
     monkeypatch.setattr(memory_budget, "free_memory", lambda: FreeSpace(36 * GIB, "the test"))
     monkeypatch.setattr("atoll.cli.syncer.wait_for_last_syncer", lambda *_: 1)
     assert main(["syncer", "--run", str(run), "--listen", "127.0.0.1:0", *["--standby"] * standby]) == 2
-    assert "the syncer needs 98." in capsys.readouterr().err
+    assert "the syncer needs 10" in capsys.readouterr().err
     assert newest_number(run) == 1

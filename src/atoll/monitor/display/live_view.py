@@ -63,13 +63,15 @@ def _detail_lines(now: RunStatus) -> list[str]:
     if now.standby is not None:
         lines.append(f"standby: {'waiting' if now.standby else 'none'}")
     if now.shards:
-        lines.append(f"shards: {', '.join(map(_describe_shard, now.shards))}")
+        lines.append(f"shards: {_describe_shards(now.shards)}")
     return lines
 
 
-def _describe_shard(shard: ShardStatus) -> str:
-    offline = "" if shard.away_s is None else f", offline for {duration(shard.away_s)}"
-    return f"{shard.shard} ({_format_share(shard.share)} of the bytes{offline})"
+def _describe_shards(shards: list[ShardStatus]) -> str:
+    offline_s = [shard.away_s for shard in shards if shard.away_s is not None]
+    if not offline_s:
+        return f"{len(shards)}, all online"
+    return f"{len(shards)}, of which {len(offline_s)} offline for {duration(max(offline_s))}"
 
 
 def _header(now: RunStatus) -> Text:

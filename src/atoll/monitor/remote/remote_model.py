@@ -175,7 +175,7 @@ class NetworkReader:
             return JoinError(f"the syncer at {self._address} refused: {error.text}; use the run's directory")
         if error.final:
             return JoinError(f"cannot read the run at {self._address}. {error}")
-        self._layout = None  # restarted shards may use other ports
+        self._layout = None  # After a restart, shards may be on other machines.
         return SyncerGoneError(f"no syncer answers at {self._address}. {error}")
 
     def _call_syncer(self, method: str, request: Any) -> bytes:
@@ -201,7 +201,7 @@ class NetworkReader:
         is_same_split = [(shard.parts, shard.payload) for shard in self._shards] == [
             (shard_parts, self._payload) for shard_parts in parts
         ]
-        if is_same_split:  # After a restart, earlier downloads are still valid, but the ports may differ.
+        if is_same_split:  # After a restart, earlier downloads are still valid, but the addresses may differ.
             for shard, endpoint in zip(self._shards, endpoints, strict=True):
                 shard.endpoint = endpoint
         else:
@@ -219,7 +219,7 @@ class NetworkReader:
             )
         if not observed.shards:
             return [self.syncer]
-        return [self.syncer.shard_at(address) for address in observed.shards]
+        return [self.syncer.shard_at(shard, address) for shard, address in enumerate(observed.shards)]
 
     def _fetch(
         self, wait_s: float, is_current: Callable[[str, list[Version]], bool] | None, *, at_checkpoint: bool

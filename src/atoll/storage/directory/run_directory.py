@@ -53,11 +53,10 @@ CONTRIBUTIONS_FOLDER = "contributions"
 EVALUATED_FOLDER = "evaluated"
 """A copy of the model while `--eval` runs."""
 CHECKPOINTS_FOLDER = "checkpoints"
-SHARDS_FOLDER = "shards"
 MODEL_FOLDER = "model"
 RUN_FILES = (
     "layout.json", TAPE_FOLDER, "listening.json", "processes.json", TICKET_FILE, KEY_FILE,
-    "request.json", "evals.jsonl", SHARDS_FOLDER, CONTRIBUTIONS_FOLDER, TERMS_FOLDER, "steps", "logs",
+    "request.json", "evals.jsonl", CONTRIBUTIONS_FOLDER, TERMS_FOLDER, "steps", "logs",
     MODEL_FOLDER, SUMMARY_FILE, EVALUATED_FOLDER, SITES_FOLDER, CHECKPOINTS_FOLDER, OPTIONS_FILE, SETTINGS_FILE,
 )  # fmt: skip
 """Everything that a run creates in its directory, in the order in which `remove_run` removes it."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
@@ -52,14 +52,18 @@ def check_fits(path: Path, layout: Layout) -> None:
                 _checked_name(file, spec.whole, path)
 
 
-def load_fragment(path: Path, fragment: Fragment) -> np.ndarray:
-    """Read one fragment of a model file as fp32, shape [fragment.size]. Raises RunError if it does not fit."""
-    values = np.empty(fragment.size, dtype=np.float32)
+def load_fragment(path: Path, fragment: Fragment, spans: Sequence[tuple[int, int]] = ()) -> np.ndarray:
+    """Read one fragment of a model file as flat fp32. Raises RunError if it does not fit.
+
+    With `spans`, only these (start, stop) intervals are read and concatenated, so a shard needs no memory for the rest.
+    """
+    values = np.empty(fragment.size, dtype=np.float32)  # Pages that are never written take no memory.
     with _open_init_model(path) as file:
         for spec, start, stop in fragment.offsets():
-            name = _checked_name(file, spec.whole, path)
-            values[start:stop] = _read_values(file, name, spec).reshape(-1)
-    return values
+            if not spans or any(first < stop and start < end for first, end in spans):
+                name = _checked_name(file, spec.whole, path)
+                values[start:stop] = _read_values(file, name, spec).reshape(-1)
+    return np.concatenate([values[start:stop] for start, stop in spans]) if spans else values
 
 
 def _read_values(file: WeightFiles, name: str, spec: TensorSpec) -> np.ndarray:

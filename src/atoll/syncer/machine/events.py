@@ -122,8 +122,8 @@ class MergeDone:
     """Size of the quantized difference, or 0 if the update is not quantized."""
     bands_ns: Count = field(default=0, compare=False)
     """Wall time of the orthogonalization."""
-    threads: Count = field(default=1, compare=False)
-    """Number of threads that shared the merge."""
+    transfer_load: float = field(default=0.0, compare=False)
+    """Share of the time since the previous merge in which the shard's transfer thread was busy."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -96,6 +96,7 @@ class Syncer:
         layout: The model's fragments.
         learners_max: The number of learners that may be online at once.
         memory_bytes: The memory for contributions; None means unlimited.
+        cores: The cores of all machines that host shards.
         shards: The number of shards that store the run's bytes.
         join: Combines the hashes of a fragment's parts into one.
     """
@@ -107,11 +108,12 @@ class Syncer:
         *,
         learners_max: int = LEARNERS_MAX,
         memory_bytes: int | None = None,
+        cores: int = 1,
         shards: int = 1,
         join: JoinHashes = only_hash,
     ) -> None:
         assert len(layout.fragments) == config.fragments
-        ctx = Context(config, layout)
+        ctx = Context(config, layout, cores, memory_bytes)
         roster = Roster(ctx)
         fleet = Fleet(ctx, roster)
         self._ctx = ctx
@@ -216,6 +218,7 @@ class Syncer:
             self._checkpoints.advance()
         if not self.ended:
             self._rank_waits.advance()
+            self.shards.report_offline()
             self._problems.publish_changes()
         self._set_timer()
 
@@ -266,8 +269,7 @@ class Syncer:
         self._ctx.committed = Committed(event.committed, event.checkpoints)
         if event.run_state is not None:
             self._resume_run(event.run_state)
-        for shard in event.missing_shards:
-            self.shards.mark_offline(shard)
+        self.shards.await_start(event.missing_shards)
 
     def _resume_run(self, run_state: RunState) -> None:
         """Continue the run after a restart of the syncer. Averages of waits and steps start again."""

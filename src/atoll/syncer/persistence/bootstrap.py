@@ -40,6 +40,7 @@ from atoll.syncer.machine.intake.handshake import wrong_syncer
 from atoll.syncer.memory_budget import check_disk, check_memory, memory_for_contributions
 from atoll.syncer.options import SyncerOptions
 from atoll.syncer.persistence.takeover import beating
+from atoll.syncer.workers.placement import shard_count
 from atoll.tensors.layout import Layout, balance_warning, check_tensors, fragments_of, make_layout
 from atoll.tensors.shard_parts import parts_of, shares_of
 
@@ -94,20 +95,17 @@ class Bootstrap:
         self.run_id = str(read_settings(options.run_dir)["run_id"]) if options.resume else options.config.run_id
         if options.init is not None:
             check_model_file(options.init)
+        if self.resumed is not None or "shards" in options.settings:
+            options.placement_for(self.config)  # This raises ConfigError for too many machines.
         # Check before the term is taken, so that a syncer that cannot serve the run does not fence off one that can.
         if self.resumed is not None:
-            check_memory(self.resumed.config, self.resumed.layout)
+            check_memory(self.resumed.config, self.resumed.layout, options.placement_for(self.resumed.config))
             memory_for_contributions(options.memory_bytes, self.resumed.config, self.resumed.layout)
 
     @property
     def config(self) -> RunConfig:
         """The settings of the run to resume, or those on the command line of a new run."""
         return self._options.config if self.resumed is None else self.resumed.config
-
-    @property
-    def shards(self) -> int:
-        """Number of shards of the run."""
-        return self.config.shards
 
     def open_directory(self) -> tuple[RunDir, Term]:
         """Open the run's store, and claim a term in it. Raises RunError, and FencedError if another was faster."""
@@ -180,11 +178,14 @@ class Bootstrap:
             keeps_interval=keeps_interval,
             is_from_scratch=is_from_scratch,
         )
+        if "shards" not in options.settings:
+            values = sum(tensor.size for tensor in hello.tensors)
+            config = replace(config, shards=shard_count(values, options.machines))
         if "fragments" not in options.settings:
             config = replace(config, fragments=fragments_of(hello.tensors, config.interval, config.shards))
         config = config.with_length(length)
         layout = make_layout(hello.tensors, config.fragments, hello.extra)
-        check_memory(config, layout)
+        check_memory(config, layout, options.placement_for(config))
         check_disk(options.run_dir, layout)
         check_layout_fits(layout, config.shards)  # This comes last, because it takes minutes for an absurd model.
         if "downloads_max" not in options.settings:
@@ -207,6 +208,7 @@ class Bootstrap:
 
     def first_line(self, opened: Opened, now_ns: int) -> RunLine:
         """Return the first tape line of the run."""
+        shards = opened.config.shards
         return RunLine(
             now_ns=now_ns,
             wall_time=datetime.now(UTC).isoformat(timespec="seconds"),
@@ -219,7 +221,7 @@ class Bootstrap:
                 for fragment in opened.layout.fragments
             ),
             buffer_sizes=opened.layout.buffer_sizes,
-            shard_shares=shares_of(parts_of(opened.layout, self.shards)) if self.shards > 1 else (),
+            shard_shares=shares_of(parts_of(opened.layout, shards)) if shards > 1 else (),
             matrices=tuple(
                 tuple(tuple(matrices_of(tensor) or ()) for tensor in fragment.tensors)
                 for fragment in opened.layout.fragments

@@ -37,7 +37,9 @@ class ModelExport:
         try:
             path = await write_at_last("the model", self._export, run, self._show)
         except DamagedError as error:
-            gather = f"copy the checkpoints/ of all shards to {run}, and " if self._opened.config.shards > 1 else ""
+            gather = (
+                f"copy the checkpoints/ of any other machines to {run}, and " if self._opened.config.shards > 1 else ""
+            )
             self._show(f"the model cannot be written: {error.damage}; {gather}use `atoll export {run} --to DIR`")
             return
         if path is not None:

@@ -6,6 +6,7 @@ It authenticates nobody, because TLS and the ticket are checked inside the strea
 from __future__ import annotations
 
 import asyncio
+import socket
 from http import HTTPStatus
 from typing import Any
 
@@ -14,7 +15,7 @@ from websockets.http11 import Request, Response
 
 from atoll.errors import RunError
 from atoll.network.route import open_tcp
-from atoll.network.tunnel import WEBSOCKET_OPTIONS, WebStream, in_background, splice
+from atoll.network.tunnel import WEBSOCKET_OPTIONS, WebStream, in_background, splice, subprotocols_for
 from atoll.protocol.channel import KIB, websocket_port
 from atoll.syncer.serving.credentials import local_host
 
@@ -30,16 +31,23 @@ GREETING = "This is the WebSocket port of an Atoll syncer. Join with its ticket.
 
 
 class Gateway:
-    """Serves WebSocket, in the network thread, for the syncer at `host` and `port`. Raises RunError if it cannot."""
+    """Serves WebSocket in the network thread. Raises RunError if its port cannot be opened.
 
-    def __init__(self, host: str, port: int) -> None:
+    Args:
+        host: The host of the gRPC server.
+        port: The port of the gRPC server.
+        listener: The source of the connections. By default, the gateway opens the WebSocket port itself.
+        shard: The shard that the server belongs to, or None for the syncer.
+    """
+
+    def __init__(self, host: str, port: int, listener: socket.socket | None = None, shard: int | None = None) -> None:
         self._host = host
         self._port = port
         self.strangers: dict[_LimitedConnection, None] = {}
         """Connections that the syncer has not answered yet, in the order of their arrival."""
         self.answered: set[_LimitedConnection] = set()
         try:
-            self._server = in_background(self._listen()).result()
+            self._server = in_background(self._listen(listener, shard)).result()
         except (OSError, OverflowError):
             raise RunError(
                 f"WebSocket port {websocket_port(port)} of {host} cannot be opened; choose a --listen port whose "
@@ -48,18 +56,26 @@ class Gateway:
 
     def close(self) -> None:
         """Release the port."""
-        self._server.get_loop().call_soon_threadsafe(self._server.close)
+        in_background(self._close()).result()
 
-    async def _listen(self) -> Server:
+    async def _close(self) -> None:
+        self._server.server.close()  # The library's own `close` releases the port only later.
+        self._server.close()
+
+    async def _listen(self, listener: socket.socket | None, shard: int | None) -> Server:
+        source: dict[str, Any] = {"sock": listener}
+        if listener is None:
+            host = None if self._host == "::" else self._host  # gRPC accepts IPv4 there too
+            source = {"host": host, "port": websocket_port(self._port)}
         connection: Any = lambda *args, **options: _LimitedConnection(self, *args, **options)  # noqa: E731
         return await serve(
             lambda websocket: splice(WebStream(websocket), lambda: open_tcp(local_host(self._host), self._port)),
-            None if self._host == "::" else self._host,  # gRPC accepts IPv4 there too
-            websocket_port(self._port),
+            subprotocols=subprotocols_for(shard),
             create_connection=connection,
             process_request=self._check,
             server_header=None,
             backlog=STRANGERS_MAX // 2,
+            **source,
             **WEBSOCKET_OPTIONS,
         )
 

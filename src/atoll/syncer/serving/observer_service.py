@@ -106,6 +106,7 @@ class Observers:
         """Receives the model of the next checkpoint, or None at the end."""
         self.shards: Callable[[], tuple[str, ...]] = tuple
         """Returns the addresses of several shards (protocol.messages.ShardsAt), which then serve Fetch themselves."""
+        self.machines = 1
 
     def control_handlers(self) -> grpc.GenericRpcHandler:
         """Return the handlers of Observe and Watch. Follow is Watch for callers that will not join."""
@@ -197,7 +198,7 @@ class Observers:
     def _observed(self) -> Observed:
         opened = self._opened()
         if opened is None:
-            return Observed(self._run_id)
+            return Observed(self._run_id, machines=self.machines)
         layout = opened.layout
         payload = opened.config.payload
         fragments = len(layout.fragments)
@@ -215,6 +216,7 @@ class Observers:
             progress=self.progress(),
             length=self.length(),
             restored=self.restored(),
+            machines=self.machines,
         )
 
     async def watch(self, data: bytes, context: Any) -> None:

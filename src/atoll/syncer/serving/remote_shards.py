@@ -11,7 +11,6 @@ import asyncio
 import os
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -40,11 +39,13 @@ from atoll.syncer.shard.stream_messages import (
     SiteTickets,
 )
 from atoll.syncer.shard.versions import Published
+from atoll.syncer.workers.placement import Placement
 from atoll.tensors.hashing import DIGEST_BYTES, identity
 from atoll.tensors.layout import Layout
 from atoll.tensors.shard_parts import parts_of
 
 HELLO_WAIT_S = 20.0
+TOPICS_MAX = 256
 
 
 class _ShardStream(Outbox):
@@ -53,21 +54,6 @@ class _ShardStream(Outbox):
     def __init__(self, address: str) -> None:
         super().__init__()
         self.address = address
-        self.begun = False
-        """Whether ShardWelcome has been sent."""
-
-
-def _address_for_learners(peer: str, address: str) -> str:
-    """Return the address of a shard for learners.
-
-    A shard that names no host is reached at the host that it connected from. If that is this machine, the address stays
-    without a host.
-    """
-    if not address.startswith(":"):
-        return address
-    _, _, where = peer.partition(":")
-    host, _ = wire_channel.parse_address(where.replace("%5B", "[").replace("%5D", "]"), "peer")
-    return address if wire_channel.is_loopback(host) else wire_channel.format_address(host, int(address[1:]))
 
 
 def joined_by(layout: Layout, shards: int) -> JoinHashes:
@@ -92,31 +78,34 @@ class RemoteShards:
 
     Args:
         run_id: The run that they must belong to.
-        count: The number of shards.
+        placement: The shards of the syncer's own machine.
         dispatch: Receives the events for the state machine.
         notice: Logs a message for the user.
         moved: Called when `addresses` has changed.
     """
 
+    _welcome: ShardWelcome
+
     def __init__(
         self,
         run_id: str,
-        count: int,
+        placement: Placement,
         *,
         dispatch: Callable[[SyncerEvent], None],
         notice: Callable[[str], None],
         moved: Callable[[], None],
     ) -> None:
         self._run_id = run_id
-        self._count = count
+        self._count = placement.run_shards
+        self._machines = placement.machines
         self._dispatch = dispatch
         self._notice = notice
         self._moved = moved
         self._shard_streams: dict[int, _ShardStream] = {}
         self._sessions: dict[SessionId, SessionOpened] = {}
         self._session_streams: Counter[SessionId] = Counter()
-        self._welcome: ShardWelcome | None = None
-        """Set once the run has a model."""
+        self._reporters: dict[str, int] = {}
+        """The shard whose notices are shown, for each topic."""
         self._tickets = SiteTickets(())
         self.published: Mapping[int, Published] = {}
         """Always empty, because observers download from the shards."""
@@ -139,24 +128,15 @@ class RemoteShards:
         """The shards that are offline."""
         return tuple(shard for shard in range(self._count) if shard not in self._shard_streams)
 
-    def begin(self, opened: Opened, term: int, rundir: RunDir, *, init: Path | None, keep: bool) -> None:
-        """Start the run on all connected shards once it has a model."""
-        config = opened.config
-        layout = opened.layout
-        settings = tuple(config.to_dict().items())
-        file = "" if init is None else os.fspath(init.absolute())
+    def begin(self, opened: Opened, rundir: RunDir, *, init: Path | None, keep: bool) -> None:
+        """Describe the run for the shards. Call this before the first of them can connect."""
         self._welcome = ShardWelcome(
-            run_id=self._run_id,
-            term=term,
-            shard=0,
-            settings=settings,
-            tensors=layout.tensors(),
-            extra=layout.extra,
-            init=file,
+            settings=tuple(opened.config.to_dict().items()),
+            tensors=opened.layout.tensors(),
+            extra=opened.layout.extra,
+            init="" if init is None else os.fspath(init.absolute()),
             keep_contributions=keep,
         )
-        for shard, stream in self._shard_streams.items():
-            self._send_welcome(shard, stream, self._welcome)
 
     def perform(self, action: ShardAction) -> None:
         """Send an action of the state machine to all shards."""
@@ -200,16 +180,14 @@ class RemoteShards:
 
     def _send(self, message: Any) -> None:
         for stream in self._shard_streams.values():
-            if stream.begun:
-                stream.send(message)
+            stream.send(message)
 
     # ------------------------------------------------------------ streams
 
-    def _send_welcome(self, shard: int, stream: _ShardStream, welcome: ShardWelcome) -> None:
+    def _send_welcome(self, stream: _ShardStream) -> None:
         """Send a shard the tickets, the run's description and all open sessions."""
-        stream.begun = True
         stream.send(self._tickets)
-        stream.send(replace(welcome, shard=shard))
+        stream.send(self._welcome)
         for session, stream_count in self._session_streams.items():
             # The shard counts each session's streams, so it needs one message per stream.
             for _ in range(stream_count):
@@ -225,7 +203,6 @@ class RemoteShards:
             hello = FROM_SHARD.read(kind, body)
             if not isinstance(hello, ShardHello):
                 raise WireError(f"the first message is {kind}, not ShardHello")
-            address = _address_for_learners(context.peer(), hello.address)
         except (TimeoutError, WireError) as error:
             await context.write(codec.seal([ShardRefused(f"no valid ShardHello arrived: {error}")]))
             return
@@ -233,30 +210,29 @@ class RemoteShards:
         if refusal is not None:
             await context.write(codec.seal([refusal]))
             return
-        shard = self.missing[0] if hello.shard is None else hello.shard
-        await self._serve(shard, _ShardStream(address), context)
+        await self._serve(hello.shard, _ShardStream(hello.address), context)
 
     def _refusal(self, hello: ShardHello) -> ShardRefused | None:
         if hello.version != __version__:
             return ShardRefused(
                 f"it has Atoll {hello.version}, the syncer {__version__}; install the same version on both"
             )
-        if hello.run_id not in ("", self._run_id):
+        if hello.run_id != self._run_id:
             return ShardRefused(f"its files belong to run {hello.run_id!r}, the syncer serves {self._run_id!r}")
-        if hello.shard is not None and hello.shard >= self._count:
+        if hello.shard >= self._count:
             return ShardRefused(f"shard {hello.shard} does not exist; the run has {self._count}, counted from 0")
-        if not self.missing or hello.shard in self._shard_streams:
-            which = "all shards are" if hello.shard is None else f"shard {hello.shard} is"
-            return ShardRefused(f"{which} already connected", for_now=True)
+        if hello.machines != self._machines:
+            return ShardRefused("the number of machines has changed", for_now=True)
+        if hello.shard in self._shard_streams:
+            return ShardRefused(f"shard {hello.shard} is already connected", for_now=True)
         return None
 
     async def _serve(self, shard: int, stream: _ShardStream, context: Any) -> None:
         self._shard_streams[shard] = stream
         reader = asyncio.ensure_future(self._read(shard, stream, context))
         try:
-            if self._welcome is not None:
-                self._send_welcome(shard, stream, self._welcome)
-                self._dispatch(ShardBack(shard))
+            self._send_welcome(stream)
+            self._dispatch(ShardBack(shard))
             self._moved()
             await stream.deliver(context)
         finally:
@@ -281,8 +257,16 @@ class RemoteShards:
 
     def _receive(self, shard: int, message: Any) -> None:
         if isinstance(message, ShardNotice):
-            self._notice(f"shard {shard}: {message.text}")
+            self._show_notice(shard, message.text)
         elif isinstance(message, BulkProgress):
             self._dispatch(message)
         elif not isinstance(message, ShardHello):
             self._dispatch(FromShard(shard, message))
+
+    def _show_notice(self, shard: int, text: str) -> None:
+        """Show the notices on each topic from one shard only, because a full disk, for example, affects them all."""
+        topic, _, _ = text.partition(":")
+        if len(self._reporters) >= TOPICS_MAX:
+            self._reporters.clear()
+        if self._reporters.setdefault(topic, shard) == shard:
+            self._notice(f"shard {shard}: {text}")

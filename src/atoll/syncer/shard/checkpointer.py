@@ -51,7 +51,11 @@ class _Saving:
 
 
 class Checkpointer:
-    """Saves and loads the checkpoint files of one shard. `answer` receives the result of each Save."""
+    """Saves and loads the checkpoint files of one shard.
+
+    `answer` receives the result of each Save. `local_shards` is the number of shards that share this machine's memory
+    and disk. They are about equally large, and all save at the same time.
+    """
 
     def __init__(
         self,
@@ -61,7 +65,9 @@ class Checkpointer:
         thread: WorkerThread,
         answer: Callable[[Saved | SaveFailed], None],
         notice: Callable[[str], None],
+        local_shards: int = 1,
     ) -> None:
+        self._local_shards = local_shards
         self._notice = notice
         self._has_warned = False
         self._run = run
@@ -78,7 +84,9 @@ class Checkpointer:
         saving = _Saving(action, dict(ordered), [""] * count)
         self._saving = saving
         size_bytes = sum(_size_bytes(state.tensors(full=action.full)) for state in states.values())
-        self._thread.try_run(partial(self._check_space, size_bytes), partial(self._write_next, saving))
+        self._thread.try_run(
+            partial(self._check_space, self._local_shards * size_bytes), partial(self._write_next, saving)
+        )
 
     def limit_memory(self, fragment: int) -> None:
         """Limit the memory that a slow checkpoint holds, when a merge replaces a fragment that is not written yet.
@@ -94,15 +102,16 @@ class Checkpointer:
         if not isinstance(old, FragmentValues):
             return
         size_bytes = old.theta.nbytes + old.momentum.nbytes
-        held_bytes = sum(saving.held_bytes.values())
+        held_bytes = self._local_shards * sum(saving.held_bytes.values())
         memory = free_memory()
         spare_bytes = 0 if memory is None else memory.free_bytes + held_bytes
-        if held_bytes + size_bytes <= max(HELD_BYTES_MIN, HELD_SHARE * spare_bytes):
+        if held_bytes + self._local_shards * size_bytes <= max(HELD_BYTES_MIN, HELD_SHARE * spare_bytes):
             saving.held_bytes[fragment] = size_bytes
             return
         if saving.action.full and not self._has_warned:
             self._has_warned = True
-            whole_bytes = sum(grid.ranges[-1].stop for grid in self._merger.grids if grid.ranges) * STATE_BYTES
+            own_values = sum(grid.ranges[-1].stop for grid in self._merger.grids if grid.ranges)
+            whole_bytes = self._local_shards * own_values * STATE_BYTES
             self._notice(
                 "checkpoints lack some of the outer momentum, so a rollback resets it: the store is slower than the "
                 f"merges, and only {gib(spare_bytes)} of memory is free; use a faster store, or give the syncer more "

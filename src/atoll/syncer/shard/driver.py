@@ -8,11 +8,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
 from functools import partial
 from typing import assert_never
 
 import numpy as np
 
+from atoll.common.cores import ThreadLoad
 from atoll.common.thread_pool import ThreadPool
 from atoll.method.rules import MERGE_RULES
 from atoll.protocol.config import RunConfig
@@ -73,6 +75,7 @@ class ShardDriver:
         keep: Whether to keep contributions for an audit.
         part: The shard's number if the run has several. Such a shard reports the digests of its ranges instead of a
             single hash.
+        local_shards: The number of shards that share this machine's memory.
     """
 
     def __init__(
@@ -90,6 +93,7 @@ class ShardDriver:
         notice: Callable[[str], None],
         keep: bool,
         part: int | None = None,
+        local_shards: int = 1,
     ) -> None:
         self._config = config
         self._layout = layout
@@ -100,12 +104,13 @@ class ShardDriver:
         self._keeps_contributions = keep
         self._part = part
         self._log_once = LogOnce(notice)
+        self._transfer_load = ThreadLoad()
         self._merger = Merger(config, layout, pool, digest_text if part is None else bytes.hex)
         self._merge_thread = WorkerThread(reserve, fail)
         self._audit_thread = WorkerThread(reserve, fail)
         self._checkpoint_thread = WorkerThread(reserve, fail)
         self._checkpointer = Checkpointer(
-            rundir.path, part or 0, self._merger, self._checkpoint_thread, dispatch, notice
+            rundir.path, part or 0, self._merger, self._checkpoint_thread, dispatch, notice, local_shards
         )
         self._committed: dict[int, FragmentValues] = {}
         """The committed versions."""
@@ -291,6 +296,7 @@ class ShardDriver:
                 return
             assert not isinstance(result, OSError)
             done, new_values = result
+            done = replace(done, transfer_load=self._transfer_load.sample())
             if new_values is not None:
                 self._uncommitted[action.fragment] = new_values
             # The answer waits for the audit files, so that no committed merge lacks them after a crash.

@@ -1,6 +1,6 @@
 """Runs one shard: its threads and its bulk service.
 
-The syncer runs a shard in its own process, unless the run has several; then each has a process of its own.
+The syncer runs a shard in its own process, unless the run has several; then workers host them (syncer/workers/).
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ import grpc
 import numpy as np
 from threadpoolctl import threadpool_limits
 
-from atoll.common.thread_pool import ThreadPool, default_threads
+from atoll.common.thread_pool import ThreadPool
 from atoll.protocol.messages import SessionId
 from atoll.storage.directory.run_directory import RunDir
 from atoll.storage.models.initial_model import load_fragment
@@ -24,28 +24,29 @@ from atoll.syncer.shard.bulk_service import BulkService
 from atoll.syncer.shard.driver import ShardDriver
 from atoll.syncer.shard.rate_limits import RateLimit
 from atoll.syncer.shard.versions import Published
+from atoll.syncer.workers.placement import Placement
 from atoll.tensors import kernels
 from atoll.tensors.ranges import values_of
 from atoll.tensors.shard_parts import layout_of, parts_of
 
 
 class ShardHost:
-    """Owns the threads, the bulk service and the `ShardDriver` of one process.
+    """Owns the threads, the bulk service and the `ShardDriver` of one shard.
 
     Args:
         run_id: The run that it serves.
-        threads: The threads for checking and merging; by default, one per core.
+        placement: The shards of this machine, which share its cores, memory and link.
         reserve: Spare file descriptors.
         dispatch: Receives the events for the state machine.
         fail: Receives exceptions that only a bug can cause.
         notice: Logs a message for the user.
-        bytes_s: The bandwidth limit for both directions together.
+        bytes_s: The machine's bandwidth limit for both directions together.
     """
 
     def __init__(
         self,
         run_id: str,
-        threads: int | None,
+        placement: Placement,
         reserve: DescriptorReserve,
         *,
         dispatch: Callable[[SyncerEvent], None],
@@ -53,16 +54,17 @@ class ShardHost:
         notice: Callable[[str], None],
         bytes_s: float | None = None,
     ) -> None:
+        self._local_shards = len(placement.shards)
         self._reserve = reserve
         self._dispatch = dispatch
         self._fail = fail
         self._notice = notice
         threadpool_limits(1, "blas")  # The pool uses all cores, and threads of BLAS would change its rounding.
-        self._pool = ThreadPool(threads or default_threads())
+        self._pool = ThreadPool(placement.threads_per_shard)
         # Merges have their own pool. One job can take a second, and uploads queued behind it would look slow.
         self._merge_pool = ThreadPool(self._pool.threads)
         self._bulk = BulkService(run_id, self._pool, self._uploaded, lambda session: dispatch(BulkProgress(session)))
-        self._bulk.caps.whole = None if bytes_s is None else RateLimit(bytes_s)
+        self._bulk.caps.whole = None if bytes_s is None else RateLimit(bytes_s / self._local_shards)
         self._shard: ShardDriver | None = None
 
     def handlers(self) -> grpc.GenericRpcHandler:
@@ -82,9 +84,7 @@ class ShardHost:
     missing = ()
     """Shards that are offline: none, because this one is in the same process."""
 
-    def begin(
-        self, opened: Opened, term: int, rundir: RunDir, *, init: Path | None, keep: bool, part: int | None = None
-    ) -> None:
+    def begin(self, opened: Opened, rundir: RunDir, *, init: Path | None, keep: bool, part: int | None = None) -> None:
         """Start the shard once the run has a model. `ShardDriver` describes the keyword arguments."""
         config = opened.config
         whole = opened.layout
@@ -92,9 +92,7 @@ class ShardHost:
 
         def read(fragment: int) -> np.ndarray:
             assert init is not None
-            values = load_fragment(init, whole.fragments[fragment])
-            own_ranges = values_of(layout.fragments[fragment])
-            return np.concatenate([values[start:stop] for start, stop in own_ranges]) if own_ranges else values
+            return load_fragment(init, whole.fragments[fragment], values_of(layout.fragments[fragment]))
 
         self._shard = ShardDriver(
             config,
@@ -109,6 +107,7 @@ class ShardHost:
             notice=self._notice,
             keep=keep,
             part=part,
+            local_shards=self._local_shards,
         )
         if kernels.load_problem():
             self._notice(f"merges are many times slower than necessary: {kernels.load_problem()}")

@@ -200,7 +200,6 @@ class Merger:
             update_bytes=len(job.payload),
             delta_norm=0.0,
             bands_ns=bands_ns,
-            threads=self._pool.threads,
         )
         if not done.finite:
             return done, None

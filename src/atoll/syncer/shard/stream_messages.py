@@ -28,22 +28,18 @@ class ShardHello:
 
     version: Word
     """Version of Atoll."""
-    run_id: Annotated[str, Meta(max_length=64)]
-    """ID of the run whose files it stores; empty if it has none."""
-    shard: Annotated[int, Meta(le=SHARDS_MAX)] | None
-    """Number of the shard; None for any missing one."""
+    run_id: Name
+    shard: Annotated[int, Meta(le=SHARDS_MAX)]
+    machines: int
+    """The number of machines that its placement assumes."""
     address: Address
-    """Address for learners. Without a host, it is the host at which they reach the syncer."""
+    """Address for learners, as in `ShardsAt`."""
 
 
 @dataclass(frozen=True, slots=True)
 class ShardWelcome:
     """Accepts a shard and describes the run, which has a model."""
 
-    run_id: Name
-    term: int
-    """Term of the syncer, so that the shard can refuse one that has been replaced."""
-    shard: Annotated[int, Meta(le=SHARDS_MAX)]
     settings: Annotated[tuple[Setting, ...], Meta(max_length=256)]
     tensors: Annotated[tuple[TensorSpec, ...], Meta(max_length=TENSORS_MAX)]
     extra: Annotated[str, Meta(max_length=EXTRA_LENGTH_MAX)]

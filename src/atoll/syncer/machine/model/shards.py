@@ -10,11 +10,19 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from math import hypot
 
+from atoll.protocol.config import SECOND_NS
 from atoll.protocol.problems import Problem
 from atoll.storage.tape.records import ShardLine
 from atoll.syncer.machine.context import Context
 from atoll.syncer.machine.events import MergeDone
 from atoll.syncer.machine.learners.contributions import Contribution, ContributionCause
+
+START_NS = 30 * SECOND_NS
+"""Time that workers have to start, before their absence counts as a problem."""
+REMEDY = (
+    "merging pauses while learners keep training; Atoll restarts its workers, but on another machine, repeat "
+    "`atoll shard`"
+)
 
 JoinHashes = Callable[[int, Sequence[str]], str]
 """Function (fragment, hashes of its parts by shard) -> hash of the whole."""
@@ -35,6 +43,7 @@ class Shards:
         self.join = join
         self.away: set[int] = set()
         self._since_ns = 0
+        self._report_from_ns = 0
 
     def whole_hash(self, fragment: int, hashes: Mapping[int, str]) -> str | None:
         """Combine the shards' hashes of their parts into the fragment's hash. Return None while a part is missing."""
@@ -42,22 +51,36 @@ class Shards:
             return None
         return self.join(fragment, [hashes[shard] for shard in sorted(hashes)])
 
+    def await_start(self, shards: Sequence[int]) -> None:
+        """Record the shards that are still starting, together with the syncer."""
+        for shard in shards:
+            self.mark_offline(shard)
+        self._report_from_ns = self._ctx.now_ns + START_NS
+
     def mark_offline(self, shard: int) -> None:
         """Record that a shard went offline."""
         if not self.away:
             self._since_ns = self._ctx.now_ns
+        self._report_from_ns = self._ctx.now_ns
         self.away.add(shard)
         self._ctx.write(ShardLine(self._ctx.now_ns, shard, False))
-        remedy = "merging pauses until it is back, learners keep training; restart it with `atoll shard`"
-        self._ctx.set_problem(f"shard {shard}", Problem(f"shard {shard} is offline", remedy, is_blocking=True))
 
     def mark_online(self, shard: int) -> None:
         """Record that a shard is online."""
         self.away.discard(shard)
-        self._ctx.set_problem(f"shard {shard}", None)
         self._ctx.write(ShardLine(self._ctx.now_ns, shard, True))
-        gap_ns = self._ctx.now_ns - self._since_ns
-        self._ctx.notice(f"shard {shard} is back after {gap_ns / 1e9:.1f} s")
+        if not self.away and "shards" in self._ctx.problems:
+            self._ctx.set_problem("shards", None)
+            self._ctx.notice(f"all shards are back after {(self._ctx.now_ns - self._since_ns) / 1e9:.1f} s")
+
+    def report_offline(self) -> None:
+        """Report all offline shards as one problem."""
+        if not self.away or self._ctx.now_ns < self._report_from_ns:
+            return
+        cause = f"shard {min(self.away)} is offline"
+        if len(self.away) > 1:
+            cause = f"shard {min(self.away)} and {len(self.away) - 1} more are offline"
+        self._ctx.set_problem("shards", Problem(cause, REMEDY, is_blocking=True))
 
 
 def complete_contribution(contribution: Contribution, join: JoinHashes) -> None:
@@ -90,5 +113,5 @@ def combine_merges(fragment: int, answers: Mapping[int, MergeDone], join: JoinHa
         momentum_norm=momentum_norm,
         coded_bytes=sum(part.coded_bytes for part in parts),
         bands_ns=max(part.bands_ns for part in parts),
-        threads=sum(part.threads for part in parts),
+        transfer_load=max(part.transfer_load for part in parts),
     )

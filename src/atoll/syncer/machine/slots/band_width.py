@@ -14,8 +14,16 @@ from itertools import pairwise
 from statistics import median
 from typing import NamedTuple
 
+from atoll.common.limits import CORES_MAX
 from atoll.common.state_machine import YOUNG
-from atoll.method.bands import BAND_ROWS, FIRST_ROWS, estimate_band_cost, rows_enough
+from atoll.method.bands import (
+    AMPLE_ROWS,
+    BAND_ROWS,
+    FIRST_ROWS,
+    estimate_band_cost,
+    estimate_band_memory_bytes,
+    rows_enough,
+)
 from atoll.method.rules import MERGE_RULES
 from atoll.syncer.machine.context import Context
 from atoll.syncer.machine.slots.hysteresis import CALM_ROUNDS, SPARE, Hysteresis
@@ -23,7 +31,11 @@ from atoll.syncer.machine.slots.slot import Slot
 
 MERGE_SPARE = 1.5
 """Factor by which a round must outlast its merges, so that they do not queue up."""
-CORES_MAX = 4096
+WORK_NS_MIN = 0.25
+"""Least time per unit of estimated work that is assumed for very wide bands. A merge may skip most of its bands, as in
+a fine-tuning. Its time would then suggest widths that take minutes once the bands are no longer skipped."""
+BAND_MEMORY_SHARE = 0.5
+"""Working memory that very wide bands may use, relative to the memory for contributions."""
 
 
 class _Timing(NamedTuple):
@@ -46,17 +58,24 @@ class BandWidth:
         enough_rows = rows_enough(ctx.layout)
         # Only wide models may go below the starting width. In a narrow model, that would hardly save any time.
         offered = (rows for rows in BAND_ROWS if rows >= FIRST_ROWS or enough_rows > FIRST_ROWS)
-        widths = sorted({min(rows, config.band_rows) for rows in offered})
+        widths = sorted({min(rows, config.band_rows) for rows in offered if self._has_memory_for(rows)})
         self._work = {rows: estimate_band_cost(ctx.layout, rows) for rows in widths}
         wider = [wide for narrow, wide in pairwise(widths) if self._work[wide] != self._work[narrow]]
         self._widths = [widths[0], *wider]
         """The widths to choose from, narrowest first. Each divides the model differently."""
-        self._enough_rows = min(enough_rows, self._widths[-1])
+        self.enough_rows = min((rows for rows in self._widths if rows >= enough_rows), default=self._widths[-1])
+        """The narrowest width that does not count as too narrow."""
+        self.is_settled = False
+        """Whether the current width is the result of measurements, and is not about to change."""
         self._narrower = Hysteresis(config.fragments)
         self._timings: deque[_Timing] = deque(maxlen=max(YOUNG, config.fragments))
         self._merged_ns = 0
-        self._threads = 1
-        self._reported_rows = self._enough_rows
+
+    def _has_memory_for(self, band_rows: int) -> bool:
+        ctx = self._ctx
+        if band_rows <= AMPLE_ROWS or ctx.memory_bytes is None:
+            return True
+        return estimate_band_memory_bytes(ctx.layout, band_rows, ctx.cores) <= BAND_MEMORY_SHARE * ctx.memory_bytes
 
     def record_commit(self, slot: Slot) -> None:
         """Record the times of a merge whose line is stored now. Merges run one at a time."""
@@ -65,26 +84,28 @@ class BandWidth:
         merged_ns = slot.times.merge_started_ns + slot.times.merge_ns
         merge_ns = max(0, merged_ns - max(slot.times.merge_started_ns, self._merged_ns))
         self._merged_ns = max(merged_ns, self._merged_ns)
-        self._threads = max(self._threads, slot.merge.threads)
         bands_ns = min(slot.merge.bands_ns, merge_ns)
-        span = self._work[slot.plan.band_rows].span(self._threads)
+        span = self._work[slot.plan.band_rows].span(self._ctx.cores)
         bands_ns_per_work = bands_ns / span if span else 0
         self._timings.append(_Timing(bands_ns_per_work, merge_ns - bands_ns, self._ctx.now_ns - merged_ns))
 
-    def shortest_round_ns(self, band_rows: int | None = None, threads: int | None = None) -> float:
+    def shortest_round_ns(self, band_rows: int | None = None, cores: int | None = None) -> float:
         """Return the shortest round that the syncer can keep up with.
 
         Args:
             band_rows: The width of the bands. By default, the narrowest.
-            threads: The number of threads. By default, as many as the syncer has.
+            cores: The number of cores. By default, as many as the syncer has.
         """
         if band_rows is None:
             band_rows = self._widths[0]
-        if threads is None:
-            threads = self._threads
+        if cores is None:
+            cores = self._ctx.cores
         usual = self._median_timing()
-        bands_ns = usual.bands_ns_per_work * self._work[band_rows].span(threads)
-        merge_ns = bands_ns + usual.rest_ns * self._threads / threads
+        ns_per_work = usual.bands_ns_per_work
+        if band_rows > AMPLE_ROWS:
+            ns_per_work = max(ns_per_work, WORK_NS_MIN)
+        bands_ns = ns_per_work * self._work[band_rows].span(cores)
+        merge_ns = bands_ns + usual.rest_ns * self._ctx.cores / cores
         return MERGE_SPARE * (self._config.fragments * merge_ns + usual.commit_ns)
 
     def _median_timing(self) -> _Timing:
@@ -106,29 +127,19 @@ class BandWidth:
         needed = self._widest_fitting(round_ns)
         ample = self._widest_fitting(round_ns / SPARE)
         rows = -self._narrower.next(-rows, -needed, -ample)  # Hysteresis expects higher values to mean less load.
-        is_settled = ample <= rows <= needed and slot > CALM_ROUNDS * self._config.fragments
-        if is_settled and rows < self._reported_rows:
-            self._warn_of_narrow_bands(rows, round_ns)
+        self.is_settled = ample <= rows <= needed and slot > CALM_ROUNDS * self._config.fragments
         return rows
 
     def _widest_fitting(self, round_ns: float) -> int:
         """Return the largest width whose merges fit into a round of this duration, or else the narrowest width."""
         return max((rows for rows in self._widths if self.shortest_round_ns(rows) <= round_ns), default=self._widths[0])
 
-    def _warn_of_narrow_bands(self, rows: int, round_ns: float) -> None:
-        """Warn that the bands are narrower than the model needs, and estimate how many cores would fix that."""
-        self._reported_rows = rows
-        wanted = next(width for width in self._widths if width >= self._enough_rows)
-        core_counts = range(self._threads + 1, CORES_MAX)
+    def cores_needed(self, round_ns: float, band_rows: int | None = None) -> int | None:
+        """Estimate the cores with which this width (by default the narrowest) fits into a round. None if none do."""
 
         def is_enough(cores: int) -> bool:
-            return self.shortest_round_ns(wanted, cores) <= round_ns / SPARE
+            return self.shortest_round_ns(band_rows, cores) <= round_ns / SPARE
 
-        cores = core_counts.start + bisect_left(core_counts, True, key=is_enough)
-        remedy = f"it would need about {cores:,} cores instead of {self._threads}"
-        if cores >= CORES_MAX:
-            remedy = "more cores would not be enough, but faster ones, a faster store or longer steps would help"
-        self._ctx.notice(
-            f"the syncer is too slow to orthogonalize bands of {wanted:,} rows, so it uses {rows}, which may raise the "
-            f"loss; {remedy}"
-        )
+        counts = range(self._ctx.cores + 1, CORES_MAX)
+        index = bisect_left(counts, True, key=is_enough)
+        return counts[index] if index < len(counts) else None

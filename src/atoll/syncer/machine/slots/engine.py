@@ -418,7 +418,7 @@ class SlotEngine:
     def commit_done(self, number: int) -> None:
         """Apply the commit of a slot, and record how long its merge and commit took."""
         slot = self.merging.commit_done(number)
-        self._traffic.bands.record_commit(slot)
+        self._traffic.record_commit(slot)
         self._timing.record_commit(slot)
 
     def send_pace(self, member: Member) -> None:

@@ -17,8 +17,10 @@ from atoll.syncer.machine.context import Context
 from atoll.syncer.machine.learners.members import Member, Roster
 from atoll.syncer.machine.slots.adaptation import Adaptation
 from atoll.syncer.machine.slots.band_width import MERGE_SPARE, BandWidth
+from atoll.syncer.machine.slots.capacity import Capacity
 from atoll.syncer.machine.slots.hysteresis import SPARE, Hysteresis
 from atoll.syncer.machine.slots.progress import RunProgress
+from atoll.syncer.machine.slots.slot import Slot
 from atoll.tensors.bits import PLAIN, UPDATE_BITS_HARMLESS
 
 PLAIN_SPARE = 3.0
@@ -43,6 +45,13 @@ class TrafficControl:
         self._stretch = Hysteresis(config.fragments)
         self._fewer_bits = Hysteresis(config.fragments)
         self.bands = BandWidth(ctx)
+        self._capacity = Capacity(ctx, self.bands)
+
+    def record_commit(self, slot: Slot) -> None:
+        """Record the measurements of a merge whose line is stored now."""
+        assert slot.merge is not None
+        self.bands.record_commit(slot)
+        self._capacity.record_transfer_load(slot.merge.transfer_load)
 
     def review(self, slot: int, step_ns: float) -> None:
         """Decide the stretch, bits and bands from `slot` on, given the duration of one step of the run."""
@@ -60,6 +69,7 @@ class TrafficControl:
             self._ctx.write(self._ctx.traffic)
         if slot > self._config.fragments:  # The interval needs a round to settle.
             self._adaptation.explain(run_steps)
+            self._capacity.review(round_ns)
 
     def _next_stretch(self, slot: int, ready: list[Member], round_ns: float, run_steps: float) -> tuple[int, str]:
         """Return the factor by which to lengthen the interval, and the reason for it as a text for the tape."""

@@ -1,0 +1,84 @@
+"""Reports a syncer that limits its run, and what it would need.
+
+A slow syncer first narrows its bands, and then lengthens the interval. Both raise the loss.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from math import ceil
+from statistics import median
+
+from atoll.common.state_machine import YOUNG
+from atoll.protocol.config import SECOND_NS
+from atoll.protocol.problems import Problem
+from atoll.syncer.machine.context import Context
+from atoll.syncer.machine.slots.band_width import BandWidth
+
+BUSY_LOAD = 0.4
+"""Load of a shard's transfer thread from which it limits the transfers. To learners, that looks like a slow link."""
+CORES_PER_SHARD = 4
+"""Cores beyond this number do not speed up a shard's transfers."""
+ROUND_MIN_NS = 2 * SECOND_NS
+"""Shorter rounds occur only with toy models, for which a larger machine would not help."""
+NO_CORES_REMEDY = "more cores would not be enough, but faster ones, a faster store or longer steps would help"
+
+
+class Capacity:
+    """Keeps one problem up to date."""
+
+    def __init__(self, ctx: Context, bands: BandWidth) -> None:
+        self._ctx = ctx
+        self._bands = bands
+        self._transfer_loads: deque[float] = deque(maxlen=max(YOUNG, ctx.config.fragments))
+        self._reported: tuple[int, int] | None = None
+        """The stretch and the band width that the current problem describes."""
+
+    def record_transfer_load(self, load: float) -> None:
+        self._transfer_loads.append(load)
+
+    def review(self, round_ns: float) -> None:
+        """Report or withdraw the problem, given the duration of a round without any stretch."""
+        traffic = self._ctx.traffic
+        settings = traffic.stretch, traffic.band_rows
+        if settings == self._reported:  # Estimates vary from slot to slot, and each new text costs a tape line.
+            return
+        problem = self._long_interval(round_ns)
+        if problem is None:
+            problem = self._narrow_bands(traffic.stretch * round_ns)
+        self._reported = None if problem is None else settings
+        self._ctx.set_problem("capacity", problem)
+
+    def _long_interval(self, round_ns: float) -> Problem | None:
+        config = self._ctx.config
+        stretch = self._ctx.traffic.stretch
+        usual_round_ns = config.usual_stretch * round_ns
+        if stretch <= config.usual_stretch or usual_round_ns < ROUND_MIN_NS:
+            return None
+        if self._transfer_loads and median(self._transfer_loads) >= BUSY_LOAD:
+            remedy = self._transfer_remedy(ceil(stretch / config.usual_stretch))
+        elif self._bands.shortest_round_ns() > (stretch - 1) * round_ns:
+            remedy = self._cores_remedy(self._bands.cores_needed(usual_round_ns))
+        else:
+            return None  # A learner's link is the cause.
+        intervals = f"{stretch * config.interval} steps instead of {config.usual_stretch * config.interval}"
+        return Problem(f"the syncer is so slow that it merges every {intervals}", remedy)
+
+    def _transfer_remedy(self, speedup: int) -> str:
+        shards = self._ctx.config.shards
+        cores = self._ctx.cores
+        if cores < CORES_PER_SHARD * shards:
+            return self._cores_remedy(speedup * cores)
+        return f"it needs faster cores, or a new run with `--set shards={2 * speedup * shards}`"
+
+    def _narrow_bands(self, round_ns: float) -> Problem | None:
+        rows = self._ctx.traffic.band_rows
+        wanted = self._bands.enough_rows
+        if rows >= wanted or not self._bands.is_settled:
+            return None
+        cause = f"the syncer is too slow to orthogonalize bands of {wanted:,} rows, so it uses {rows}"
+        remedy = self._cores_remedy(self._bands.cores_needed(round_ns, wanted))
+        return Problem(f"{cause}, which may raise the loss", remedy)
+
+    def _cores_remedy(self, cores: int | None) -> str:
+        return NO_CORES_REMEDY if cores is None else f"it needs about {cores:,} cores instead of {self._ctx.cores}"

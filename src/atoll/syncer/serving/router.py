@@ -1,0 +1,169 @@
+"""The public ports of a machine with several processes.
+
+The router reads only the beginning of a connection, and then hands its socket to the right process (entrance.py). So no
+byte of the model passes through here. It authenticates nobody, because TLS and the ticket are checked further on.
+
+    CONNECT atoll-shard-3:1 HTTP/1.1                    goes to shard 3
+    GET ... Sec-WebSocket-Protocol: atoll-shard-3       goes to shard 3, on the WebSocket port
+    anything else                                       goes to the syncer itself
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import re
+import socket
+from collections.abc import Iterable
+
+from atoll.errors import RunError
+from atoll.network.tunnel import in_background
+from atoll.protocol.channel import SHARD_CONNECTED, SHARD_PREFIX, websocket_port
+from atoll.protocol.site_link.sockets import BACKLOG, listen_everywhere
+from atoll.syncer.serving.credentials import ANYWHERE
+from atoll.syncer.serving.entrance import Framing, Handover
+from atoll.syncer.serving.gateway import STRANGER_BYTES_MAX, STRANGERS_MAX
+
+HEAD_TIMEOUT_S = 10.0
+RETRY_S = 0.1
+END_OF_HEAD = b"\r\n\r\n"
+SHARD_NUMBER = SHARD_PREFIX.encode() + rb"(\d{1,4})\b"
+CONNECT_REQUEST = re.compile(rb"CONNECT " + SHARD_NUMBER)
+SUBPROTOCOL_HEADER = re.compile(rb"\r\nSec-WebSocket-Protocol: *" + SHARD_NUMBER, re.IGNORECASE)
+NOT_FOUND = b"HTTP/1.1 404 Not Found\r\nContent-Length: 0\r\nConnection: close\r\n\r\n"
+
+
+class Router:
+    """Listens in this process's network thread.
+
+    Args:
+        host: The address to listen on.
+        port: The port, or 0 for any free one.
+        websocket: Whether to also listen on the WebSocket port.
+
+    Raises:
+        RunError: A port cannot be opened.
+    """
+
+    def __init__(self, host: str, port: int, *, websocket: bool) -> None:
+        with contextlib.ExitStack() as on_failure:
+            self._listeners = {Framing.PLAIN: on_failure.enter_context(_listen(host, port))}
+            self.port: int = self._listeners[Framing.PLAIN].getsockname()[1]
+            if websocket:
+                self._listeners[Framing.WEBSOCKET] = _listen(host, websocket_port(self.port))
+            on_failure.pop_all()
+        self._handovers: dict[int | None, Handover] = {}
+        self._accepting: list[asyncio.Task[None]] = []
+        self._strangers: dict[asyncio.Task[None], None] = {}
+        """One task for each connection that has not named its destination yet, oldest first."""
+
+    def handover_to(self, shard: int | None) -> Handover:
+        """Return the handover for a shard's connections, or with None for the syncer's own."""
+        if shard not in self._handovers:
+            self._handovers[shard] = Handover()
+        return self._handovers[shard]
+
+    def start(self) -> None:
+        """Begin to accept connections."""
+        in_background(self._start()).result()
+
+    def close(self) -> None:
+        """Release the ports. Connections that were handed over stay open."""
+        in_background(self._close()).result()
+
+    async def _start(self) -> None:
+        self._accepting = [asyncio.create_task(self._accept(framing)) for framing in self._listeners]
+
+    async def _close(self) -> None:
+        await _cancel([*self._accepting, *self._strangers])
+        for listener in self._listeners.values():
+            listener.close()
+        for handover in self._handovers.values():
+            handover.close()
+
+    async def _accept(self, framing: Framing) -> None:
+        while True:
+            try:
+                connection, _ = await asyncio.get_running_loop().sock_accept(self._listeners[framing])
+            except OSError:  # This process has no free descriptor.
+                await asyncio.sleep(RETRY_S)
+                continue
+            task = asyncio.create_task(self._route(connection, framing))
+            self._strangers[task] = None
+            task.add_done_callback(self._strangers.pop)
+            await asyncio.sleep(0)  # Accepting never blocks during a flood, and would starve the other tasks.
+            if len(self._strangers) > STRANGERS_MAX:  # Silent connections must not lock learners out.
+                oldest = next(iter(self._strangers))
+                await _cancel([oldest])
+
+    async def _route(self, connection: socket.socket, framing: Framing) -> None:
+        with connection, contextlib.suppress(OSError):
+            async with asyncio.timeout(HEAD_TIMEOUT_S):
+                shard = await _read_destination(connection, framing)
+            if shard not in self._handovers:
+                connection.send(NOT_FOUND)
+                return
+            if shard is not None and framing is Framing.PLAIN:
+                connection.send(SHARD_CONNECTED)
+            self._handovers[shard].send(connection, framing)
+
+
+def _listen(host: str, port: int) -> socket.socket:
+    try:
+        if host in ANYWHERE:
+            listener = listen_everywhere(port)
+        else:
+            family = socket.AF_INET6 if ":" in host else socket.AF_INET
+            listener = socket.create_server((host, port), family=family, backlog=BACKLOG)
+    except (OSError, OverflowError):
+        raise RunError(f"port={port} of {host} cannot be opened; is it in use? choose another") from None
+    listener.setblocking(False)
+    return listener
+
+
+async def _cancel(tasks: Iterable[asyncio.Task[None]]) -> None:
+    running = [task for task in tasks if task.cancel()]
+    if running:
+        await asyncio.wait(running)
+
+
+async def _read_destination(connection: socket.socket, framing: Framing) -> int | None:
+    """Return the shard that a connection names, or None. Only a CONNECT request is removed from the stream."""
+    if framing is Framing.WEBSOCKET:
+        match = SUBPROTOCOL_HEADER.search(await _peek_head(connection))
+        return None if match is None else int(match[1])
+    first_bytes = await _peek(connection)
+    if not first_bytes.startswith(b"C"):  # Neither TLS nor HTTP/2 begins like CONNECT.
+        return None
+    head = await _peek_head(connection)
+    match = CONNECT_REQUEST.match(head)
+    if match is None:
+        return None
+    connection.recv(len(head))
+    return int(match[1])
+
+
+async def _peek_head(connection: socket.socket) -> bytes:
+    """Wait for the head of an HTTP request, and return it without consuming it. Raises OSError if it is too long."""
+    while True:
+        head, end, _ = (await _peek(connection)).partition(END_OF_HEAD)
+        if end:
+            return head + end
+        if len(head) == STRANGER_BYTES_MAX:
+            raise ConnectionAbortedError
+        await asyncio.sleep(RETRY_S)  # Unconsumed bytes keep the socket readable, so waiting for it would spin.
+
+
+async def _peek(connection: socket.socket) -> bytes:
+    """Wait for a connection's first bytes, and return them without consuming them. Raises OSError if it ends."""
+    loop = asyncio.get_running_loop()
+    is_readable = asyncio.Event()
+    loop.add_reader(connection, is_readable.set)
+    try:
+        await is_readable.wait()
+    finally:
+        loop.remove_reader(connection)
+    data = connection.recv(STRANGER_BYTES_MAX, socket.MSG_PEEK)
+    if not data:
+        raise ConnectionResetError
+    return data

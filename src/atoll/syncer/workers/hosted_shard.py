@@ -1,0 +1,178 @@
+"""A shard in a worker process. It opens a stream to the syncer, and carries out the actions that arrive on it."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import grpc
+
+from atoll.common.bucket import parse_location
+from atoll.common.version import __version__
+from atoll.errors import RunError, SyncerGoneError
+from atoll.network.endpoint import Endpoint, close_port, open_port
+from atoll.protocol import channel as wire_channel
+from atoll.protocol import codec
+from atoll.protocol.config import RunConfig
+from atoll.storage.directory.run_directory import RunDir
+from atoll.syncer.machine.events import RunOver, Save, ShardAction
+from atoll.syncer.open_files import DescriptorReserve
+from atoll.syncer.persistence.bootstrap import Opened
+from atoll.syncer.serving.access import AccessControl
+from atoll.syncer.serving.entrance import Entrance, EntranceFds
+from atoll.syncer.serving.observer_service import Observers
+from atoll.syncer.serving.outbox import Outbox
+from atoll.syncer.shard.host import ShardHost
+from atoll.syncer.shard.stream_messages import (
+    TO_SHARD,
+    SessionClosed,
+    SessionOpened,
+    SessionOver,
+    ShardHello,
+    ShardNotice,
+    ShardRefused,
+    ShardWelcome,
+    SiteTickets,
+)
+from atoll.syncer.workers.setup import MachineSetup
+from atoll.tensors.layout import make_layout
+
+SHARD_CALL = f"/{wire_channel.CONTROL}/Shard"
+CALLS_MAX = 8192
+GOODBYE_S = 1.0
+
+
+class HostedShard:
+    """Serves one shard for as long as its stream to the syncer lasts.
+
+    Args:
+        setup: The setup of this machine's workers.
+        number: The shard's number.
+        fds: The descriptors on which the connections of learners and observers arrive.
+        reserve: Spare file descriptors.
+        fail: Receives exceptions that only a bug can cause.
+    """
+
+    def __init__(
+        self,
+        setup: MachineSetup,
+        number: int,
+        fds: EntranceFds,
+        reserve: DescriptorReserve,
+        fail: Callable[[BaseException], None],
+    ) -> None:
+        run_id = setup.syncer.run_id
+        self._setup = setup
+        self._number = number
+        self._fds = fds
+        self._outbox = Outbox()
+        self._is_run_over = False
+        self._host = ShardHost(
+            run_id,
+            setup.placement,
+            reserve,
+            dispatch=self._outbox.send,
+            fail=fail,
+            notice=self._notice,
+            bytes_s=setup.bytes_s,
+        )
+        self._observers = Observers(
+            run_id,
+            opened=lambda: None,
+            published=lambda: self._host.published,
+            learners_ns=lambda: self._host.learners_ns,
+        )
+        # Every client calls the syncer first, which logs the refusals.
+        self._access_control = AccessControl(setup.syncer.token, on_stranger=lambda peer, text: None)
+        self._server = grpc.aio.server(
+            handlers=(self._host.handlers(), self._observers.bulk_handlers()),
+            interceptors=(self._access_control,),
+            options=wire_channel.BULK_OPTIONS + wire_channel.SERVER_OPTIONS,
+            maximum_concurrent_rpcs=CALLS_MAX,
+        )
+
+    async def serve(self) -> None:
+        """Serve until the run is over, and observers have downloaded its final model.
+
+        Raises:
+            SyncerGoneError: The stream has ended earlier, or the syncer does not accept this shard now.
+            RunError: The syncer will never accept this shard.
+        """
+        await self._follow_syncer()
+        await self._observers.last_fetches(lambda text: None)
+        self._host.leave()
+        await close_port(self._server, GOODBYE_S)
+        await asyncio.to_thread(self._host.close)  # It may still be removing an old checkpoint.
+
+    async def _follow_syncer(self) -> None:
+        setup = self._setup
+        syncer = Endpoint(setup.syncer)
+        hello = ShardHello(__version__, setup.syncer.run_id, self._number, setup.placement.machines, setup.address)
+        self._outbox.send(hello)
+        async with await syncer.channel(wire_channel.CONTROL_OPTIONS) as channel:
+            call = channel.stream_stream(SHARD_CALL)(metadata=syncer.metadata)
+            writer = asyncio.create_task(self._write(call))
+            with contextlib.suppress(grpc.aio.AioRpcError, asyncio.InvalidStateError):
+                await self._read(call)
+            writer.cancel()
+            if not self._is_run_over:
+                raise syncer.failure(await call.code(), await call.details())
+
+    async def _write(self, call: Any) -> None:
+        with contextlib.suppress(grpc.aio.AioRpcError, asyncio.InvalidStateError):  # The reader reports the failure.
+            await self._outbox.deliver(call)
+
+    async def _read(self, call: Any) -> None:
+        while (data := await call.read()) is not grpc.aio.EOF:
+            for kind, body in codec.unseal(data):
+                await self._receive(TO_SHARD.read(kind, body))
+
+    async def _receive(self, message: Any) -> None:
+        match message:
+            case ShardRefused(for_now=True):
+                raise SyncerGoneError(message.reason)
+            case ShardRefused():
+                raise RunError(f"the syncer at {self._setup.syncer.address} refuses this machine: {message.reason}")
+            case ShardWelcome():
+                await self._begin(message)
+            case SiteTickets():
+                self._access_control.update(message.tickets)
+            case RunOver():
+                self._is_run_over = True
+                self._observers.end(over=True)
+            case _:
+                self._perform(message)
+
+    def _perform(self, message: SessionOpened | SessionClosed | SessionOver | ShardAction) -> None:
+        match message:
+            case SessionOpened():
+                self._host.session_opened(message.session, message.site, message.bytes_s)
+            case SessionClosed():
+                self._host.session_closed(message.session)
+            case SessionOver():
+                self._host.session_over(message.session)
+            case _:
+                self._host.perform(message)
+        if isinstance(message, Save):
+            self._observers.checkpoint_begins()
+
+    async def _begin(self, welcome: ShardWelcome) -> None:
+        """Start serving learners. Connections that have arrived earlier are waiting in the handover."""
+        config = RunConfig.from_dict(dict(welcome.settings))
+        layout = make_layout(welcome.tensors, config.fragments, welcome.extra)
+        self._host.begin(
+            Opened(config, layout, ()),
+            RunDir(parse_location(self._setup.run_dir), config.run_id),
+            init=Path(welcome.init) if welcome.init else None,
+            keep=welcome.keep_contributions,
+            part=self._number,
+        )
+        port = open_port(self._server, wire_channel.LOOPBACK, 0, self._setup.syncer.tls)
+        await self._server.start()
+        self._entrance = Entrance(self._fds, port, self._number)
+
+    def _notice(self, text: str) -> None:
+        self._outbox.send(ShardNotice(text))

@@ -1,0 +1,142 @@
+"""Starts a machine's worker processes, and restarts those that die or hang."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import time
+from collections.abc import Callable
+from itertools import chain
+from subprocess import PIPE
+
+import msgspec
+
+from atoll.common.python_process import python_command
+from atoll.errors import RunError, SyncerGoneError
+from atoll.syncer.serving.observer_service import LAST_FETCH_S
+from atoll.syncer.serving.router import Router
+from atoll.syncer.workers.setup import MachineSetup, WorkerExit, WorkerSetup
+
+MAIN = "atoll.syncer.workers.main"
+HANG_TIMEOUT_S = 60.0
+USUAL_EXIT_S = 5.0
+FIRST_DELAY_S = 0.1
+DELAY_MAX_S = 10.0
+STEADY_S = 60.0
+"""The delay before a restart doubles while a worker keeps dying within this time."""
+
+
+class Supervisor:
+    """The workers of one machine.
+
+    Args:
+        setup: What all workers need, including which shards this machine hosts.
+        router: The machine's router, from which the workers get their connections.
+        notice: Logs a message for the user.
+    """
+
+    def __init__(self, setup: MachineSetup, router: Router, notice: Callable[[str], None]) -> None:
+        self._setup = setup
+        self._router = router
+        self._notice = notice
+        self.restarts = True
+        """Whether to restart a worker that ends. A syncer turns this off before it exits."""
+
+    async def run(self) -> None:
+        """Keep the workers running until the run is over. No worker outlives this call, even if it is canceled.
+
+        Raises:
+            SyncerGoneError: The syncer is on another machine, and a worker has lost it.
+            RunError: The syncer has refused a worker for good.
+        """
+        try:
+            async with asyncio.TaskGroup() as group:
+                for shards in self._setup.placement.workers:
+                    group.create_task(self._keep_running(shards))
+        except ExceptionGroup as errors:
+            raise errors.exceptions[0] from None
+
+    async def _keep_running(self, shards: range) -> None:
+        setup = WorkerSetup(self._setup, {shard: self._router.handover_to(shard).fds for shard in shards})
+        has_remote_syncer = self._setup.placement.machine != 0
+        delay_s = FIRST_DELAY_S
+        while self.restarts:
+            started_s = time.monotonic()
+            status, reason = await _run_worker(setup)
+            if status == WorkerExit.RUN_OVER or not self.restarts:
+                return
+            if status == WorkerExit.REFUSED:
+                raise RunError(reason)
+            if status == WorkerExit.DISCONNECTED and has_remote_syncer:
+                raise SyncerGoneError(reason)
+            was_steady = time.monotonic() - started_s > STEADY_S
+            delay_s = FIRST_DELAY_S if was_steady else min(2 * delay_s, DELAY_MAX_S)
+            self._notice(f"the worker process of shard {shards[0]} has ended ({reason}); restarting it")
+            await asyncio.sleep(delay_s)
+
+
+class LocalWorkers:
+    """Runs a supervisor in the background of the syncer. `fail` receives its errors."""
+
+    def __init__(self, supervisor: Supervisor, fail: Callable[[BaseException], None]) -> None:
+        self._supervisor = supervisor
+        self._task = asyncio.create_task(self._run(fail))
+
+    async def _run(self, fail: Callable[[BaseException], None]) -> None:
+        try:
+            await self._supervisor.run()
+        except Exception as error:
+            fail(error)
+
+    def kill(self) -> None:
+        self._task.cancel()
+
+    async def end(self, show: Callable[[str], None], *, is_run_over: bool) -> None:
+        """End the workers. If the run is over, they first serve the downloads of its final model."""
+        self._supervisor.restarts = False
+        if is_run_over:
+            await asyncio.wait([self._task], timeout=USUAL_EXIT_S)
+        if is_run_over and not self._task.done():
+            show(f"waiting up to {LAST_FETCH_S:.0f} s for downloads of the last model; Ctrl-C ends that")
+            await asyncio.wait([self._task], timeout=LAST_FETCH_S)
+        self.kill()
+        await asyncio.wait([self._task])
+
+
+async def _run_worker(setup: WorkerSetup) -> tuple[int | None, str]:
+    """Run one worker process to its end. Return its exit status, if it has exited by itself, and the reason."""
+    command = python_command(MAIN, str(os.getpid()))
+    fds = list(chain.from_iterable(setup.entrances.values()))
+    try:
+        # In a process group of its own, a worker does not get the terminal's Ctrl-C, even while Python is starting.
+        process = await asyncio.create_subprocess_exec(*command, stdin=PIPE, stdout=PIPE, pass_fds=fds, process_group=0)
+    except OSError as error:
+        return None, f"it cannot start: {error.strerror}"
+    assert process.stdin is not None
+    assert process.stdout is not None
+    try:
+        process.stdin.write(msgspec.msgpack.encode(setup))
+        process.stdin.close()
+        reason = await _read_last_line(process.stdout)
+        status = await process.wait()
+    except TimeoutError:
+        return None, f"it did not respond for {HANG_TIMEOUT_S:.0f} s"
+    finally:
+        with contextlib.suppress(ProcessLookupError):
+            process.kill()
+        await process.wait()
+    if status < 0:
+        return status, f"killed by signal {-status}"
+    return status, reason if reason else f"exit status {status}"
+
+
+async def _read_last_line(output: asyncio.StreamReader) -> str:
+    """Read a worker's output to its end. Raises TimeoutError if its pulses stop."""
+    last_line = await output.readline()  # The first pulse has no time limit, because imports can be very slow.
+    while True:
+        async with asyncio.timeout(HANG_TIMEOUT_S):
+            line = await output.readline()
+        if not line:
+            return last_line.decode(errors="replace").strip()
+        last_line = line
