@@ -43,6 +43,8 @@ def measure(layout: Any, slots: int, folder: Path, options: list[str]) -> dict[s
         f"interval={FRAGMENTS}",
         "--set",
         "bits=16",
+        "--set",
+        "shards=1",  # The players speak to a single process.
         "--memory",
         "2G",
         *options,

@@ -117,7 +117,8 @@ def main() -> None:
         "check": measure(partial(bench.check, payloads)),
     }
     sent = bench.check(payloads)
-    for rows in BAND_ROWS if MERGE_RULES[args.merge].orthogonalizes else BAND_ROWS[:1]:
+    widths = [rows for rows in BAND_ROWS if rows <= max(args.width, BAND_ROWS[0])]
+    for rows in widths if MERGE_RULES[args.merge].orthogonalizes else widths[:1]:
         merge = measure(partial(bench.merge, sent, rows))
         results[f"merge, {rows} rows"] = merge | {"latency_s": round(merge["wall_ns"] * bench.values / 1e9, 2)}
     write("merge", {**circumstances(), **vars(args), "values": bench.values, **results})

@@ -1,6 +1,7 @@
 """Do real processes need what the rehearsal predicts? Two torchtitan sites train 308M parameters at width 2,048.
 
     python -m benchmarks.speed.real_width
+    python -m benchmarks.speed.real_width --shards 2
 
 One site is killed after two of five rounds, and replaced by one with an empty disk. This takes about 15 minutes and
 22 GB of memory, and needs the torchtitan that `make slow` installs.
@@ -15,24 +16,27 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Iterator
 from pathlib import Path
 
 import psutil
 
-from atoll.method.bands import estimate_band_cost
+from atoll.common.cores import usable_cores
+from atoll.method.bands import FIRST_ROWS, estimate_band_cost
 from atoll.monitor.view.reader import fold_run
 from atoll.protocol.config import RunConfig
 from atoll.protocol.shared_memory import plan_of
 from atoll.storage.directory.run_directory import read_layout, read_settings
 from atoll.storage.tape.files import read_tape
-from atoll.storage.tape.records import SlotLine
-from atoll.syncer.machine.learners.admission import memory_bytes_min
-from atoll.syncer.memory_budget import SYNCER_BYTES
+from atoll.storage.tape.records import CheckpointLine, GrantLine, Record, SeedLine, SlotLine, TrafficLine
+from atoll.syncer.memory_budget import MODEL_BYTES
+from atoll.syncer.workers.placement import Placement
+from atoll.tensors.bits import PLAIN
 from benchmarks.common import ROOT, circumstances, write
-from benchmarks.speed.rehearsal.__main__ import measure_costs, printed
-from benchmarks.speed.rehearsal.fleet import Costs
+from benchmarks.speed.rehearsal.__main__ import printed
+from benchmarks.speed.rehearsal.costs import Costs, frozen_costs
+from benchmarks.speed.rehearsal.load import model_bytes, peak_memory_bytes
 
 EXAMPLE = ROOT / "examples/pretraining"
 INTERVAL = 12
@@ -40,6 +44,8 @@ ROUNDS = 5
 KILL_AFTER_ROUNDS = 2
 SITES = 2
 STEP_S = 10
+TRAINING_BYTES = 16
+"""Bytes per parameter of the weights, their gradients and Adam's state."""
 RECIPE = f"""
 import time
 import recipes
@@ -52,6 +58,7 @@ def wide():
     model.layers, model.vocab_size = model.layers[:5], 2048
     model.tok_embeddings.num_embeddings = model.lm_head.out_features = 2048
     config.training.max_context_length = config.training.num_tokens_per_microbatch_per_dp_rank = 32
+    config.training.num_tokens_per_train_step = {32 * SITES}
     config.training.steps, config.checkpointer = {INTERVAL * ROUNDS}, None
     config.optim.optimizer.optimizers[0].lr, config.optim.lr_scheduler.warmup_steps = 1e-4, 2
     return config
@@ -67,26 +74,33 @@ Trainer.train_step = paced
 
 
 class Usage:
-    """The peak memory and the CPU time of each process, by site and role."""
+    """The peak memory and the CPU time of the processes, summed by site and role."""
 
     def __init__(self) -> None:
-        self.memory_bytes = defaultdict[str, int](int)
-        self.cpu_s: dict[str, float] = {}
+        self.memory_bytes = Counter[str]()
+        self._cpu_s_by_pid: dict[str, dict[int, float]] = defaultdict(dict)
 
     def sample(self, name: str, root: psutil.Process) -> None:
         """Add the processes below `root`. Shared memory counts once, in equal parts for the processes that map it."""
+        memory_bytes = Counter[str]()
         for process in [root, *root.children(recursive=True)]:
             with contextlib.suppress(psutil.Error):
                 role = _role(" ".join(process.cmdline()))
-                if role and process.cpu_times().user >= self.cpu_s.get(key := f"{name} {role}".strip(), 0) / 10:
-                    self.memory_bytes[key] = max(self.memory_bytes[key], process.memory_full_info().pss)
-                    self.cpu_s[key] = sum(process.cpu_times()[:2])
+                if role:
+                    key = f"{name} {role}".strip()
+                    memory_bytes[key] += process.memory_full_info().pss
+                    self._cpu_s_by_pid[key][process.pid] = sum(process.cpu_times()[:2])
+        self.memory_bytes |= memory_bytes
+
+    def cpu_s(self, key: str) -> float:
+        return sum(self._cpu_s_by_pid[key].values())
 
 
 def _role(command: str) -> str:
     roles = {
         "atoll.agent": "agent",
         "atoll syncer": "syncer",
+        "atoll.syncer": "syncer",
         "atoll run": "launcher",
         "keeper": "",
         "distributed.run": "",
@@ -94,7 +108,7 @@ def _role(command: str) -> str:
     return next((role for part, role in roles.items() if part in command), "torchtitan" * ("on_cpu" in command))
 
 
-def train(folder: Path) -> Usage:
+def train(folder: Path, shards: int) -> Usage:
     """Make the run in `folder`."""
     environ = os.environ | {"PYTHONPATH": os.pathsep.join([*sys.path, str(EXAMPLE), f"{sys.prefix}/titan", "."])}
     (folder / "wide.py").write_text(RECIPE)
@@ -118,6 +132,8 @@ def train(folder: Path) -> Usage:
         f"interval={INTERVAL}",
         "--set",
         f"fragments={INTERVAL}",
+        "--set",
+        f"shards={shards}",
         "--recipe-batch-tokens",
         32 * SITES,
     )
@@ -151,36 +167,81 @@ def _merges(run: Path) -> list[SlotLine]:
     return [each for each in records if isinstance(each, SlotLine) and each.merged]
 
 
-def rows(run: Path, usage: Usage, costs: Costs) -> Iterator[dict[str, object]]:
-    """Yield each process beside the rehearsal's formulas, for the merges that this run has made."""
-    layout = read_layout(run)
-    config = RunConfig.from_dict(read_settings(run))
-    merges = _merges(run)
-    assert layout is not None
-    sizes = layout.fragment_sizes
-    payloads = layout.payload_sizes(config.payload)
-    moved = defaultdict[str, float](float)
-    for line in merges:
-        for each in line.merged:
-            moved[each.id.session.name] += sizes[line.fragment]
-    bands_ns = sum(costs.work_ns * estimate_band_cost(layout, line.band_rows).per_merge for line in merges)
-    syncer_ns = (
-        costs.shard_ns * sum(moved.values()) + costs.merge_ns * sum(sizes[line.fragment] for line in merges) + bands_ns
-    )
-    predicted: dict[str, tuple[float, float]] = {
-        "syncer": (SYNCER_BYTES * sum(sizes) + memory_bytes_min(SITES, tuple(payloads)), syncer_ns)
-    }
-    for name, values in moved.items():
-        shared_bytes = plan_of(layout, config).total_bytes / 2
-        predicted[f"{name} agent"] = shared_bytes, costs.agent_ns * values
-        predicted[f"{name} torchtitan"] = 16 * sum(sizes) + sum(payloads) + shared_bytes, 0
+class Prediction:
+    """The rehearsal's formulas, applied to the merges, joins and checkpoints on a run's tape."""
+
+    def __init__(self, run: Path, costs: Costs) -> None:
+        layout = read_layout(run)
+        assert layout is not None
+        self._layout = layout
+        self._costs = costs
+        self._config = RunConfig.from_dict(read_settings(run))
+        self.cpu_ns: dict[str, float] = defaultdict(float)
+        self._online: set[str] = set()
+        self._bits = PLAIN
+        self._fewest_bits = PLAIN
+        self._widest_rows = FIRST_ROWS
+        for entry in read_tape(run / "tape"):
+            self._add(entry.record)
+        for name in self._online:  # The last updates are in fp32, and so twice as large.
+            self._add_transfer(name, layout.size, PLAIN)
+        self.cpu_ns["syncer"] += costs.file_ns * MODEL_BYTES * layout.size
+
+    def _add(self, line: Record | None) -> None:
+        match line:
+            case GrantLine():  # A learner uploads or downloads the whole model when it joins.
+                self._online.add(line.session.name)
+                self._add_transfer(line.session.name, self._layout.size, PLAIN)
+            case TrafficLine():
+                self._bits = line.bits
+                self._fewest_bits = min(self._fewest_bits, line.bits)
+            case SeedLine() | CheckpointLine() if line.checkpoint is not None:
+                self.cpu_ns["syncer"] += self._costs.file_ns * line.checkpoint.size_bytes
+            case SlotLine() if line.merged:
+                self._add_merge(line)
+
+    def _add_merge(self, line: SlotLine) -> None:
+        costs = self._costs
+        values = self._layout.fragment_sizes[line.fragment]
+        self._online = {work.id.session.name for work in line.merged}
+        for work in line.merged:
+            self._add_transfer(work.id.session.name, values, PLAIN if work.wire_bytes >= 2 * values else 4)
+            self._add_transfer(work.id.session.name, values, self._bits)
+        self.cpu_ns["syncer"] += values * (costs.merge_ns + len(line.merged) * costs.contribution_ns)
+        self.cpu_ns["syncer"] += costs.work_ns * estimate_band_cost(self._layout, line.band_rows).per_merge
+        self._widest_rows = max(self._widest_rows, line.band_rows)
+
+    def _add_transfer(self, name: str, values: int, bits: int) -> None:
+        """Add a transfer in one direction."""
+        transfer = self._costs.transfer(bits)
+        self.cpu_ns[f"{name} agent"] += values * transfer.agent_ns / 2
+        self.cpu_ns["syncer"] += values * transfer.shard_ns / 2
+        if self._config.shards > 1:
+            self.cpu_ns["syncer"] += values * bits / 8 * self._costs.relay_ns
+
+    def memory_bytes(self, process: str) -> float:
+        """Return the peak memory of a process, or 0 if the rehearsal does not predict it."""
+        layout = self._layout
+        if process == "syncer":
+            placement = Placement(self._config.shards, usable_cores())
+            return peak_memory_bytes(self._config, layout, placement, self._fewest_bits, self._widest_rows)
+        # An agent and its learner each keep a copy of the model in bf16, and count half of their shared memory.
+        atoll_bytes = model_bytes(layout, PLAIN) + plan_of(layout, self._config).total_bytes / 2
+        if process.endswith("agent"):
+            return atoll_bytes
+        return TRAINING_BYTES * layout.size + atoll_bytes if process.endswith("torchtitan") else 0
+
+
+def rows(usage: Usage, prediction: Prediction) -> Iterator[dict[str, object]]:
+    """Yield each process beside its prediction."""
     for name, size_bytes in sorted(usage.memory_bytes.items()):
-        expected_bytes, expected_ns = predicted.get(name, (0, 0))
+        expected_bytes = prediction.memory_bytes(name)
+        expected_ns = prediction.cpu_ns[name]
         yield {
             "Process": name,
             "Peak memory, GB": f"{size_bytes / 1e9:.2f}",
             "Predicted GB": f"{expected_bytes / 1e9:.2f}" if expected_bytes else "",
-            "CPU seconds": f"{usage.cpu_s[name]:.0f}",
+            "CPU seconds": f"{usage.cpu_s(name):.0f}",
             "Predicted seconds": f"{expected_ns / 1e9:.0f}" if expected_ns else "",
         }
 
@@ -188,15 +249,17 @@ def rows(run: Path, usage: Usage, costs: Costs) -> Iterator[dict[str, object]]:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--folder", type=Path, help="Keep the run in this new folder.")
+    parser.add_argument("--shards", type=int, default=1, help="With several, the syncer and agents use more processes.")
+    args = parser.parse_args()
     with tempfile.TemporaryDirectory() as scratch:
-        (folder := (parser.parse_args().folder or Path(scratch)).absolute()).mkdir(exist_ok=True)
-        usage = train(folder)
+        folder = Path(scratch if args.folder is None else args.folder).absolute()
+        folder.mkdir(exist_ok=True)
+        usage = train(folder, args.shards)
         view = fold_run(folder / "run")
         if view.phase != "over":
             sys.exit(f"the run is {view.phase}; see its output above")
-        costs = measure_costs()
-        table = printed(rows(folder / "run", usage, costs))
-    write("real_width", circumstances() | {"costs": costs._asdict(), "processes": table}, quiet=True)
+        table = printed(rows(usage, Prediction(folder / "run", frozen_costs())))
+    write("real_width", circumstances() | {"shards": args.shards, "processes": table}, quiet=True)
 
 
 if __name__ == "__main__":

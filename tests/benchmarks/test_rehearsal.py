@@ -2,19 +2,21 @@
 
 from __future__ import annotations
 
+import re
 from dataclasses import replace
 
 import pytest
 
 from atoll.protocol.link_fit import LinkFit
 from atoll.protocol.messages import LinkSpeed
+from atoll.storage.tape.records import ProblemsLine
 from atoll.tensors.layout import fragments_of, make_layout
 from atoll.tensors.shard_parts import parts_of, shares_of
-from benchmarks.speed.rehearsal.fleet import Costs, Fleet
+from benchmarks.speed.rehearsal.costs import frozen_costs
+from benchmarks.speed.rehearsal.fleet import Fleet
 from benchmarks.speed.rehearsal.jobs import MODELS, holdings_of, tensors_of
+from benchmarks.speed.rehearsal.load import Job
 from benchmarks.speed.rehearsal.site import CONFIG, Site
-
-COSTS = Costs(agent_ns=5.7, shard_ns=6.4, merge_ns=25, work_ns=1.3)
 
 
 def site_of(split: str, ranks: int) -> Site:
@@ -24,7 +26,7 @@ def site_of(split: str, ranks: int) -> Site:
 
 def test_models__have_their_real_sizes() -> None:
     sizes = {name: round(sum(spec.size for spec in tensors_of(model)) / 1e9, 1) for name, model in MODELS.items()}
-    assert sizes == {"8B": 8.0, "30B": 30.5, "70B": 70.6}
+    assert sizes == {"1B": 1.1, "8B": 8.0, "30B": 30.5, "70B": 70.6}
 
 
 @pytest.mark.parametrize("ranks", [64, 512])
@@ -63,8 +65,24 @@ def test_8b__is_quantized_if_coding_is_faster_than_its_link(shards: int, gbit_pe
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("shards", [16, 8])
-def test_8b_with_steps_of_2_s__keeps_its_interval_with_enough_shards(shards: int) -> None:
-    tensors = tensors_of(MODELS["8B"])
-    found = Fleet(make_layout(tensors, fragments_of(tensors, CONFIG.interval, shards)), COSTS, 2, shards).rehearse()
-    assert (found.interval == 24, found.transfer_processes) == (shards == 16, shards)
+@pytest.mark.parametrize("job", [Job("8B", 2, 8, 1, 128, 256), Job("70B", 10, 8, 8, 128, 256)], ids=str)
+def test_eight_sites__keep_their_interval__on_the_documented_machines(job: Job) -> None:
+    fleet = Fleet(job, frozen_costs())
+    fleet.settle()
+    assert fleet.traffic.stretch == 1
+    assert fleet.traffic.band_rows >= 512
+    assert fleet.participation() > 0.95
+    assert fleet.memory_bytes() < job.memory_gb * 1e9
+
+
+@pytest.mark.slow
+def test_a_small_machine__lengthens_the_interval__and_asks_for_enough_cores() -> None:
+    job = Job("1B", 1, sites=8, machines=1, cores=4, memory_gb=64)
+    small = Fleet(job, frozen_costs())
+    small.settle()
+    assert small.traffic.stretch > 1
+    [problem] = small.records(ProblemsLine)[-1].problems
+    [cores] = re.findall(r"about (\d+) cores instead of 4", problem.remedy)
+    advised = Fleet(job._replace(cores=int(cores)), frozen_costs())
+    advised.settle()
+    assert advised.traffic.stretch == 1

@@ -1,96 +1,71 @@
-"""What would eight large sites do? Real shapes go through the real layout, shares, routes and state machines.
+"""Which syncer does a large job need? Real shapes go through the real layout, placement, routes and state machines.
 
     python -m benchmarks.speed.rehearsal
+    python -m benchmarks.speed.rehearsal --job 8B 2 8 1 128 256
 
-It first measures the CPU costs of real agents and merges on this machine. Everything about a fleet follows from these
-in virtual time, so it is a prediction: no cluster has run it. It assumes that the costs stay the same on many cores.
+Everything follows in virtual time from the CPU costs in costs.json, so it is a prediction: no cluster has run it. It
+assumes that those costs stay the same on many cores.
 """
 
 from __future__ import annotations
 
 import argparse
-import time
 from collections.abc import Iterator
 from dataclasses import replace
-from functools import cache
 from itertools import product
 
-import torch
-from threadpoolctl import threadpool_limits
-
-from atoll.common.allocator import tune_allocator
-from atoll.method.bands import BAND_ROWS, estimate_band_cost
-from atoll.protocol.config import RunConfig
-from atoll.protocol.shared_memory import TRANSFER_PROCESSES_MAX
-from atoll.tensors.layout import fragments_of, make_layout
+from atoll.tensors.bits import PLAIN
 from benchmarks.common import circumstances, write
-from benchmarks.speed import agent, merge
-from benchmarks.speed.rehearsal.fleet import SITES, Costs, Fleet
-from benchmarks.speed.rehearsal.jobs import MODELS, SPLITS, holdings_of, tensors_of
+from benchmarks.speed.rehearsal.costs import frozen_costs
+from benchmarks.speed.rehearsal.fleet import Fleet
+from benchmarks.speed.rehearsal.jobs import MODELS, SPLITS, holdings_of
+from benchmarks.speed.rehearsal.load import Job, default_layout
 from benchmarks.speed.rehearsal.site import CONFIG, Site
 
-FLEETS = (("8B", 2, 32), ("30B", 2, 64), ("70B", 10, 64), ("70B", 2, 96))
-"""Model, seconds per step, and shards."""
-RANKS = (64, 512)
+JOBS = (
+    Job("1B", 2, sites=2, machines=1, cores=16, memory_gb=32),
+    Job("1B", 2, sites=8, machines=1, cores=16, memory_gb=32),
+    Job("8B", 2, sites=2, machines=1, cores=64, memory_gb=256),
+    Job("8B", 2, sites=8, machines=1, cores=128, memory_gb=256),
+    Job("70B", 10, sites=2, machines=4, cores=64, memory_gb=384),
+    Job("70B", 10, sites=8, machines=8, cores=128, memory_gb=256),
+)
+SITE_MODELS = ("8B", "30B", "70B")
+RANKS = 512
+DAY_S = 86_400
 
 
-def measure_costs() -> Costs:
-    """Time a real agent with a real syncer, and real merges of a layer of width 2,048."""
-    moved = agent.measure(16, 200_000_000, 12.0)
-    tune_allocator()  # these two as in the syncer
-    threadpool_limits(1, "blas")
-    specs = merge.layer(2048)
-    times_ns = {}
-    for rule in ("rda", "orthogonalize"):
-        bench = merge.Bench(specs, 1, rule)
-        payloads = [bench.payload(0)] * SITES
-        began_ns = time.process_time_ns()
-        bench.merge(bench.check(payloads), BAND_ROWS[-1])
-        times_ns[rule] = time.process_time_ns() - began_ns
-    return Costs(
-        agent_ns=1e3 / moved["serial_million_per_s"],
-        shard_ns=1e3 / moved["syncer"]["million_per_cpu_s"]["event_loop"],
-        merge_ns=times_ns["rda"] / bench.values,
-        work_ns=(times_ns["orthogonalize"] - times_ns["rda"])
-        / estimate_band_cost(make_layout(specs, 1), BAND_ROWS[-1]).per_merge,
-    )
-
-
-@cache
-def config_of(name: str) -> RunConfig:
-    """Return the settings with the fragments of this model's first fleet."""
-    shards = next(shards for model, _, shards in FLEETS if model == name)
-    return replace(CONFIG, fragments=fragments_of(tensors_of(MODELS[name]), CONFIG.interval, shards))
-
-
-def fleet_rows(costs: Costs) -> Iterator[dict[str, object]]:
-    """Yield what each fleet does."""
-    for name, step_s, shards in FLEETS:
-        tensors = tensors_of(MODELS[name])
-        layout = make_layout(tensors, fragments_of(tensors, CONFIG.interval, shards))
-        found = Fleet(layout, costs, step_s, shards).rehearse()
-        fast = Fleet(layout, Costs(costs.agent_ns, 0, 0, 0), step_s, TRANSFER_PROCESSES_MAX).settle()
-        yield {
-            "Model, step, shards": f"{name}, {step_s} s, {shards}",
-            "Fragments": len(layout.fragments),
-            "Interval": found.interval,
-            "Interval with an infinitely fast syncer": fast.stretch * CONFIG.interval,
-            "Rows per band": found.band_rows,
-            "A site joins in": f"{found.join_s:.0f} s",
-            "Pause after a lost shard": f"{found.pause_s:.0f} s",
-            "Gbit/s each way (site, shard)": f"{found.site_bits_per_s / 1e9:.1f}, {found.shard_bits_per_s / 1e9:.1f}",
-            "Load of the busiest thread (site, shard)": f"{found.agent_load:.0%}, {found.shard_load:.0%}",
-            "Memory of a shard": f"{found.shard_bytes / 1e9:.0f} GB",
-        }
+def job_row(job: Job) -> dict[str, object]:
+    """Let a job's run settle, replace a site, and kill a worker."""
+    fleet = Fleet(job, frozen_costs())
+    fleet.settle()
+    traffic = fleet.traffic
+    site_bytes_per_s = fleet.load.wire_bytes / fleet.round_ns * 1e9
+    return {
+        "Model, step, sites": f"{job.model}, {job.step_s:g} s, {job.sites}",
+        "Machines, cores": f"{job.machines}, {job.cores}",
+        "Bits": job.bits,
+        "Interval": traffic.stretch * CONFIG.interval,
+        "Sites per merge": f"{fleet.participation():.0%}",
+        "Rows per band": traffic.band_rows,
+        "Busy cores per machine": f"{fleet.load.busy_cores(traffic.band_rows, fleet.round_ns):.0f}",
+        "Load of the busiest worker": f"{fleet.transfer_load():.0%}",
+        "GB per machine": f"{fleet.memory_bytes() / 1e9:.0f}",
+        "Gbit/s per site, each way": f"{8 * site_bytes_per_s / 1e9:.2g}",
+        "TB per day": f"{2 * job.sites * site_bytes_per_s * DAY_S / 1e12:.0f}",
+        "A site joins in": f"{fleet.replace_site():.0f} s",
+        "Pause after a lost worker": f"{fleet.kill_worker():.0f} s",
+    }
 
 
 def site_rows() -> Iterator[dict[str, object]]:
     """Yield what each job costs within its site."""
-    for name, split, ranks in product(MODELS, SPLITS, RANKS):
-        site = Site(holdings_of(MODELS[name], split, ranks), config_of(name))
+    for name, split in product(SITE_MODELS, SPLITS):
+        layout, _ = default_layout(name)
+        site = Site(holdings_of(MODELS[name], split, RANKS), replace(CONFIG, fragments=len(layout.fragments)))
         first, *others = site.copies_sent()
         yield {
-            "Job": f"{name}, {split}, {ranks} ranks",
+            "Job": f"{name}, {split}, {RANKS} ranks",
             "Copies sent by the first node": f"{first:.2f}",
             "By any other": f"{max(others):.2f}",
             "Sockets of rank 0": site.sockets()[0],
@@ -109,12 +84,29 @@ def printed(rows: Iterator[dict[str, object]]) -> list[dict[str, object]]:
     return found
 
 
+def _parse_job(words: list[str]) -> Job:
+    model, step_s, *counts = words
+    sites, machines, cores, memory_gb = map(int, counts)
+    if model not in MODELS or min(float(step_s), sites, machines, cores, memory_gb) <= 0:
+        raise ValueError(f"the model must be one of {', '.join(MODELS)}, and all numbers above 0")
+    return Job(model, float(step_s), sites, machines, cores, memory_gb)
+
+
 def main() -> None:
-    argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter).parse_args()
-    torch.set_num_threads(1)
-    costs = measure_costs()
-    tables = {"fleets": printed(fleet_rows(costs)), "sites": printed(site_rows())}
-    write("rehearsal", circumstances() | {"costs": costs._asdict()} | tables, quiet=True)
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    fields = "MODEL", "STEP_S", "SITES", "MACHINES", "CORES", "GB"
+    parser.add_argument("--job", nargs=len(fields), metavar=fields, help="Rehearse only this job.")
+    parser.add_argument("--bits", type=int, nargs="+", choices=(PLAIN, 4), default=(PLAIN, 4))
+    parser.add_argument("--websocket", action="store_true", help="Sites connect through a web server.")
+    parser.add_argument("--sites", action="store_true", help="Print the costs within a site instead.")
+    args = parser.parse_args()
+    try:
+        jobs = JOBS if args.job is None else [_parse_job(args.job)]
+    except ValueError as error:
+        parser.error(f"--job: {error}")
+    variants = (job._replace(bits=bits, websocket=args.websocket) for job, bits in product(jobs, args.bits))
+    rows = printed(site_rows() if args.sites else map(job_row, variants))
+    write("rehearsal", circumstances() | {"rows": rows}, quiet=True)
 
 
 if __name__ == "__main__":

@@ -42,11 +42,12 @@ class Model(NamedTuple):
 
 
 MODELS = {
+    "1B": Model(16, 2048, 8192, 2048, 512, 32_000, 8),
     "8B": Model(32, 4096, 14336, 4096, 1024, 128_256, 8),
     "30B": Model(48, 2048, 768, 4096, 512, 151_936, 16, experts=128),
     "70B": Model(80, 8192, 28672, 8192, 1024, 128_256, 32),
 }
-"""Llama 3, and the mixture of experts Qwen3-30B-A3B."""
+"""Llama 3 (the smallest with a smaller vocabulary), and the mixture of experts Qwen3-30B-A3B."""
 
 
 def tensors_of(model: Model, layers: Sequence[int] | None = None) -> tuple[TensorSpec, ...]:

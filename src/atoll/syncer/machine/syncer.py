@@ -34,6 +34,7 @@ from atoll.storage.tape.records import (
     RunState,
     SeedLine,
     SlotLine,
+    TrafficLine,
 )
 from atoll.storage.tape.states import MemberState, Phase
 from atoll.syncer.machine.context import Context
@@ -144,6 +145,11 @@ class Syncer:
     def data(self) -> SharedData:
         """The leases of shared rows."""
         return self._messages.rows
+
+    @property
+    def traffic(self) -> TrafficLine:
+        """The current interval, bits and bands."""
+        return self._ctx.traffic
 
     @property
     def ended(self) -> bool:

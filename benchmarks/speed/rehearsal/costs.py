@@ -1,0 +1,196 @@
+"""Measures the CPU costs from which the rehearsal predicts, and stores them in costs.json.
+
+    python -m benchmarks.speed.rehearsal.costs
+
+The stored costs stay frozen, so that a real run can test the predictions (`benchmarks.speed.real_width`).
+"""
+
+from __future__ import annotations
+
+import argparse
+import socket
+import tempfile
+import time
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from statistics import median
+
+import msgspec
+import torch
+from threadpoolctl import threadpool_limits
+from websockets.sync.client import connect
+
+from atoll.common.allocator import tune_allocator
+from atoll.method.bands import AMPLE_ROWS, estimate_band_cost
+from atoll.network.tunnel import FRAME_BYTES, in_background
+from atoll.protocol.channel import LOOPBACK, MIB, websocket_port
+from atoll.storage.checkpoints.files import Tensors, write_tensors
+from atoll.syncer.serving.entrance import Entrance, Framing
+from atoll.syncer.serving.router import Router
+from atoll.tensors.bits import PLAIN
+from atoll.tensors.layout import make_layout
+from benchmarks.common import circumstances
+from benchmarks.speed import agent, merge
+from tests.support.ports import free_port
+
+FILE = Path(__file__).with_name("costs.json")
+REPEATS = 3
+RELAYED_FRAMES = 2048
+FRAMES_IN_FLIGHT = 8
+"""So few fit into the sockets' buffers, and sending never blocks."""
+
+
+@dataclass(frozen=True)
+class TransferCosts:
+    """CPU time for uploading one parameter and downloading it again, in nanoseconds."""
+
+    agent_ns: float
+    """All threads of the agent."""
+    agent_serial_ns: float
+    """The agent's busiest thread."""
+    shard_ns: float
+    """All threads of the shard, including the checks, but without the merge."""
+    shard_serial_ns: float
+    """The shard's event loop."""
+
+
+@dataclass(frozen=True)
+class Costs:
+    """CPU times in nanoseconds."""
+
+    plain: TransferCosts
+    quantized: TransferCosts
+    """The costs at four bits."""
+    relay_ns: float
+    """Per byte that a worker relays between the public port and its gRPC server."""
+    websocket_ns: float
+    """Per such byte, if it travels inside WebSocket."""
+    merge_ns: float
+    """Per parameter of a merge, without its contributions and its orthogonalization."""
+    contribution_ns: float
+    """Per parameter of each contribution to a merge."""
+    work_ns: float
+    """Per unit of `estimate_band_cost`."""
+    file_ns: float
+    """Per byte that is hashed and written to a checkpoint."""
+    measured_on: str
+
+    def transfer(self, bits: int) -> TransferCosts:
+        return self.plain if bits == PLAIN else self.quantized
+
+
+def frozen_costs() -> Costs:
+    return msgspec.json.decode(FILE.read_bytes(), type=Costs)
+
+
+def _cpu_ns(work: Callable[[], object]) -> float:
+    return merge.timed(work, values=1, repeat=REPEATS)["cpu_ns"]
+
+
+def _merge_ns(rule: str, contributions: int) -> float:
+    """Return the CPU time per parameter of merging a layer of width 2,048."""
+    bench = merge.Bench(merge.layer(2048), 1, rule)
+    sent = bench.check([bench.payload(seed) for seed in range(contributions)])
+    return _cpu_ns(partial(bench.merge, sent, AMPLE_ROWS)) / bench.values
+
+
+def _transfer_costs(bits: int, averaging_ns: float) -> TransferCosts:
+    """Time a real agent with a real syncer, whose merges take `averaging_ns` per parameter."""
+    measured = agent.measure(bits, values=200_000_000, duration_s=20.0)
+    shard = measured["syncer"]["million_per_cpu_s"]
+    return TransferCosts(
+        agent_ns=round(1e3 / measured["agent"]["million_per_cpu_s"]["all"], 1),
+        agent_serial_ns=round(1e3 / measured["serial_million_per_s"], 1),
+        shard_ns=round(1e3 / shard["all"] - averaging_ns, 1),
+        shard_serial_ns=round(1e3 / shard["event_loop"], 1),
+    )
+
+
+def _file_ns() -> float:
+    values = torch.randn(50_000_000).numpy()
+    with tempfile.TemporaryDirectory() as folder:
+        paths = (Path(folder, str(number)) for number in range(REPEATS))
+        return _cpu_ns(lambda: write_tensors(next(paths), Tensors(values))) / int(values.nbytes)
+
+
+async def _thread_time_ns() -> int:
+    return time.thread_time_ns()
+
+
+def _echo(listener: socket.socket) -> None:
+    connection, _ = listener.accept()
+    with connection:
+        while data := connection.recv(MIB):
+            connection.sendall(data)
+
+
+def _exchange(send: Callable[[bytes], object], receive: Callable[[], bytes | str]) -> None:
+    """Send RELAYED_FRAMES to an echo server, and receive them again."""
+    send(b".")  # The gateway accepts little from a connection that has had no answer.
+    receive()
+    frame = bytes(FRAME_BYTES)
+    for _ in range(RELAYED_FRAMES // FRAMES_IN_FLIGHT):
+        for _ in range(FRAMES_IN_FLIGHT):
+            send(frame)
+        missing_bytes = FRAMES_IN_FLIGHT * FRAME_BYTES
+        while missing_bytes:
+            missing_bytes -= len(receive())
+
+
+def _relay_ns(framing: Framing) -> float:
+    """Return the CPU time of a real router and entrance per byte, averaged over both directions."""
+    with (
+        socket.create_server((LOOPBACK, 0)) as listener,
+        closing(Router(LOOPBACK, free_port(), websocket=True)) as router,
+        closing(Entrance(router.handover_to(None).fds, listener.getsockname()[1])),
+        ThreadPoolExecutor(1) as server,
+    ):
+        router.start()
+        server.submit(_echo, listener)
+        began_ns = in_background(_thread_time_ns()).result()
+        if framing is Framing.PLAIN:
+            with socket.create_connection((LOOPBACK, router.port)) as client:
+                _exchange(client.sendall, partial(client.recv, MIB))
+        else:
+            with connect(f"ws://{LOOPBACK}:{websocket_port(router.port)}", proxy=None) as websocket:
+                _exchange(websocket.send, websocket.recv)
+        spent_ns = in_background(_thread_time_ns()).result() - began_ns
+    return spent_ns / (2 * RELAYED_FRAMES * FRAME_BYTES)
+
+
+def measure_costs() -> Costs:
+    """Time real transfers, relays, merges and files on this machine."""
+    tune_allocator()  # These two settings are those of the syncer.
+    threadpool_limits(1, "blas")
+    averaging_ns = _merge_ns("average", 1)
+    one_ns = _merge_ns("rda", 1)
+    contribution_ns = (_merge_ns("rda", 8) - one_ns) / 7
+    layer = make_layout(merge.layer(2048), 1)
+    bands_ns = (_merge_ns("orthogonalize", 1) - one_ns) * layer.size
+    return Costs(
+        plain=_transfer_costs(PLAIN, averaging_ns),
+        quantized=_transfer_costs(4, averaging_ns),
+        relay_ns=round(median(_relay_ns(Framing.PLAIN) for _ in range(REPEATS)), 2),
+        websocket_ns=round(median(_relay_ns(Framing.WEBSOCKET) for _ in range(REPEATS)), 2),
+        merge_ns=round(one_ns - contribution_ns, 1),
+        contribution_ns=round(contribution_ns, 2),
+        work_ns=round(bands_ns / estimate_band_cost(layer, AMPLE_ROWS).per_merge, 2),
+        file_ns=round(_file_ns(), 2),
+        measured_on="commit {commit}, {cores} cores of {processor}".format_map(circumstances()),
+    )
+
+
+def main() -> None:
+    argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter).parse_args()
+    torch.set_num_threads(1)
+    text = msgspec.json.format(msgspec.json.encode(measure_costs())).decode()
+    FILE.write_text(f"{text}\n")
+    print(text)
+
+
+if __name__ == "__main__":
+    main()
