@@ -1,6 +1,8 @@
 """Learners on a Ray cluster: each is one Ray Train job, which Ray restarts as often as it fails.
 
-python ray_learners.py --run /shared/runs/first --steps 20000 --learners 4 --ranks 8 --gpu
+python ray_learners.py --run /shared/runs/first --learners 4 --ranks 8 --gpu
+
+Any other option, such as --tokens 2B, goes to `atoll syncer`.
 """
 
 import argparse
@@ -26,7 +28,7 @@ def train(config):
     model = prepare_model(torch.nn.Sequential(torch.nn.Linear(2, 64), torch.nn.ReLU(), torch.nn.Linear(64, 2)))
     optimizer = torch.optim.AdamW(model.parameters(), lr=1e-2)
     try:
-        learner = atoll.join(model, optimizer, config["run"])
+        learner = atoll.join(model, optimizer, config["run"], steps=2000)  # unless the syncer has a length
     except RunOverError:
         return  # Ray would take the error for a failure
     running = True
@@ -41,9 +43,9 @@ def train(config):
 
 
 @ray.remote(num_cpus=1, max_retries=-1)
-def serve(run, steps):
+def serve(run, options):
     """Run the syncer. If Ray restarts it on another node, it resumes from the run's directory on the shared disk."""
-    subprocess.run([sys.executable, "-m", "atoll", "syncer", "--run", run, "--steps", str(steps)], check=True)
+    subprocess.run([sys.executable, "-m", "atoll", "syncer", "--run", run, *options], check=True)
 
 
 @ray.remote(num_cpus=0, max_retries=-1)
@@ -60,12 +62,11 @@ def learn(run, number, ranks, gpu):
 if __name__ == "__main__":
     parser = argparse.ArgumentParser()
     parser.add_argument("--run", required=True, help="the run's directory, on a disk that all nodes share")
-    parser.add_argument("--steps", type=int, default=2000)
     parser.add_argument("--learners", type=int, default=2)
     parser.add_argument("--ranks", type=int, default=1, help="processes of each learner")
     parser.add_argument("--gpu", action="store_true", help="one GPU for each rank")
-    args = parser.parse_args()
+    args, syncer_options = parser.parse_known_args()
     ray.init()
-    syncer = serve.remote(args.run, args.steps)
+    syncer = serve.remote(args.run, ["--expected-learners", str(args.learners), *syncer_options])
     learners = [learn.remote(args.run, number, args.ranks, args.gpu) for number in range(args.learners)]
     ray.get([syncer, *learners])

@@ -1,20 +1,32 @@
-# An image with Atoll, PyTorch and your script: see the Dockerfile beside this file.
+# An image with Atoll and PyTorch, and your script in its WORKDIR: see the Dockerfile beside this file.
 image: registry.example.org/train:latest
 
-steps: 100000                # length of the run
-syncerOptions: []            # more options of `atoll syncer`, such as [--set, merge=average]
+# Set one of these two.
+expectedLearners: 0          # starts a run for this many learners at all sites together; it cannot change later
+ticketSecret: ""             # joins a run elsewhere, without a syncer here: a Secret with the key `ticket`
+
+learners: 4                  # change it with `helm upgrade --reuse-values` at any time
+nodesPerLearner: 1           # one pod each; torchrun gets its options for several nodes from the environment
+command: [torchrun, --nproc-per-node=8, train.py]
+learnerOptions: []           # options of `atoll run`, such as [--private-data]
+learnerEnv: []               # such as [{name: NCCL_SOCKET_IFNAME, value: net1}]
+learnerResources:            # of each pod
+  limits: {nvidia.com/gpu: 8}
+learnerPod: {}               # more fields of the pod's spec, such as nodeSelector, tolerations or imagePullSecrets
+dataClaim: ""                # a PersistentVolumeClaim that all learners read as ./data
+checkpointClaim: ""          # one that they write as ./outputs (ReadWriteMany); without it, a new pod starts empty
+shutdownSeconds: 120         # time for a learner's last upload
+lowPriority: false           # true: learners use only spare capacity, and give way to any other pod
+
+syncerOptions: []            # options of `atoll syncer`, such as [--tokens=200B, --set, bits=4]
 syncerResources:
   requests: {cpu: "4", memory: 16Gi}
-disk: 100Gi                  # for the run's directory: about fifteen times the model in fp32
+syncerPod: {}                # like learnerPod
+disk: 100Gi                  # for the run's directory: 70 bytes per parameter. Later, resize the claim instead
 bucket:                      # with a URL, the run lives there instead, and the syncer can come back on any node
   url: ""                    # such as s3://BUCKET/first
   secret: ""                 # a Secret with variables such as AWS_ACCESS_KEY_ID; empty for the node's own role
-
-learners: 4                  # change it with `helm upgrade` at any time
-command: [torchrun, --nproc-per-node=8, train.py]
-learnerResources:
-  limits: {nvidia.com/gpu: 8}
-lowPriority: false           # true: learners use only spare capacity, and give way to any other pod
+standby: false               # true: a second syncer waits on another node; needs a bucket
 
 ingress:                     # with a host, learners outside the cluster can join at https://HOST/RELEASE
   host: ""

@@ -1,5 +1,5 @@
 # The syncer of a run that lives in a bucket. The same command continues the run on a new machine.
-#   sky launch -c syncer syncer.yaml --env RUN=s3://BUCKET/first --env ADDRESS=train.example.org
+#   sky launch -c syncer syncer.yaml --env RUN=s3://BUCKET/first --env ADDRESS=train.example.org --env LEARNERS=4
 # ADDRESS is a name that you point at the machine (`sky status --ip syncer`), so that tickets outlive it.
 resources:
   cpus: 4+
@@ -11,8 +11,11 @@ workdir: .           # your clone of Atoll
 envs:
   RUN: null
   ADDRESS: null
-  STEPS: 100000
+  LEARNERS: null     # expected at all sites together
+  OPTIONS: ""        # more options of `atoll syncer`, such as --tokens 2B
 
 setup: uv venv --python 3.12 ~/atoll && uv pip install --python ~/atoll ".[bucket]"
 
-run: ~/atoll/bin/atoll syncer --run "$RUN" --steps "$STEPS" --listen 0.0.0.0:7700 --address "$ADDRESS"
+run: |
+  ~/atoll/bin/atoll syncer --run "$RUN" --expected-learners "$LEARNERS" \
+    --listen 0.0.0.0:7700 --address "$ADDRESS" $OPTIONS

@@ -1,15 +1,26 @@
 #!/bin/bash
-# The syncer of a run: merges the work of all learners. It needs no GPU.
-#   export RUN=$HOME/runs/first STEPS=100000       a directory that all nodes share, and the length of the run
-#   sbatch syncer.sbatch && sbatch --array=0-7 learners.sbatch train.py
+# The syncer of a run: merges the work of all learners. All arguments go to `atoll syncer`:
+#   sbatch syncer.sbatch --run ~/runs/first --expected-learners 8
+# It needs no GPU, and takes a whole node. For a small model, replace --exclusive and --mem=0 with what it needs.
 #SBATCH --job-name=syncer
-#SBATCH --cpus-per-task=4
+#SBATCH --nodes=1
+#SBATCH --exclusive
+#SBATCH --mem=0
 #SBATCH --requeue
 #SBATCH --open-mode=append
 #SBATCH --output=%x.log
-#SBATCH --signal=B:USR1@120
+#SBATCH --signal=B:USR1@600
 
 # After a lost node or at its time limit the job starts again, maybe on another node, and continues the run.
-trap 'scontrol requeue "$SLURM_JOB_ID"' USR1
-atoll syncer --run "${RUN:?}" --steps "${STEPS:?}" &
-wait $! || wait $!   # the signal ends the first one
+# Save first, because Slurm usually kills a requeued job after 30 seconds.
+save_and_requeue() {
+  kill "$syncer"
+  timeout 540 tail --pid="$syncer" -f /dev/null
+  scontrol requeue "$SLURM_JOB_ID"
+}
+trap save_and_requeue USR1
+trap : TERM   # Slurm signals the syncer too. If this shell exited at once, it would be killed before it has saved
+
+atoll syncer "$@" &
+syncer=$!
+wait $syncer || wait $syncer   # a signal ends the first wait

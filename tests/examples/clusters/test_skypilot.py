@@ -29,7 +29,7 @@ def test_tasks__train_a_run_in_a_bucket(s3, start_python, start_atoll, nodes: in
         line = line.replace("~/atoll", sys.prefix).replace(":7700", f":{port}")
         return start_python("-c", f"import os; os.execvp('bash', ['bash', '-c', {line!r}])", **environ)
 
-    syncer = start("syncer", RUN=URL, ADDRESS="127.0.0.1", STEPS="48")
+    syncer = start("syncer", RUN=URL, ADDRESS="127.0.0.1", LEARNERS="1", OPTIONS="--steps 48")
     wait_for((run / "listening.json").exists, "the syncer listens", of=syncer)
     ticket = start_atoll("ticket", "add", URL, "spot").communicate()[0].splitlines()[-1]
     site = {"ATOLL_JOIN": ticket, "SCRIPT": str(SCRIPT if nodes == 1 else NODE_SCRIPT), "MASTER_PORT": str(free_port())}

@@ -1,4 +1,4 @@
-"""examples/clusters/slurm on a real Slurm: two virtual nodes on this machine.
+"""examples/clusters/slurm on a real Slurm: three virtual nodes on this machine.
 
 Needs Debian's package slurm-wlm and root.
 """
@@ -11,12 +11,13 @@ import socket
 import subprocess
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 import psutil
 import pytest
 
+from atoll.storage.directory.run_directory import read_settings
 from tests.support.launched_runs import SCRIPT, merges, sessions
 from tests.support.paths import ROOT, SCRIPTS
 from tests.support.ports import free_port
@@ -24,12 +25,13 @@ from tests.support.tapes import tape_lines
 from tests.support.waiting import wait_for
 
 NODE_SCRIPT = SCRIPTS / "two_nodes.py"
+TRAIN = ("--", "torchrun", str(SCRIPT), "--step-s", "0.05")
 HERE = Path(__file__).parent
 JOBS = ROOT / "examples" / "clusters" / "slurm"
 
 
 class Slurm:
-    """A cluster of two nodes, n0 and n1."""
+    """A cluster of three nodes: n0, n1 and n2."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -38,6 +40,7 @@ class Slurm:
             "CONTROL_PORT": free_port(),
             "PORT_0": free_port(),
             "PORT_1": free_port(),
+            "PORT_2": free_port(),
         }
         text = (HERE / "slurm.conf").read_text()
         for word, value in {**values, "FOLDER": folder}.items():
@@ -51,9 +54,9 @@ class Slurm:
 
     def start(self) -> None:
         self.daemons["control"] = self._daemon("slurmctld", "-D", "-c")
-        for node in ("n0", "n1"):
+        for node in ("n0", "n1", "n2"):
             self.start_node(node)
-        wait_for(lambda: self.call("sinfo", "-h", "-o", "%D %t") == "2 idle", "both nodes are ready")
+        wait_for(lambda: self.call("sinfo", "-h", "-o", "%D %t") == "3 idle", "all nodes are ready")
 
     def _daemon(self, *words: str) -> subprocess.Popen[bytes]:
         with (self.folder / "daemons.log").open("ab") as log:
@@ -69,6 +72,16 @@ class Slurm:
         )
         assert done.returncode == 0, done.stderr
         return done.stdout.strip()
+
+    def submit_syncer(self, *arguments: str, options: Sequence[str] = ()) -> str:
+        """Submit syncer.sbatch with `options` for sbatch, and return the job's ID."""
+        listen = f"--listen=127.0.0.1:{free_port()}"
+        return self.call("sbatch", "--parsable", *options, str(JOBS / "syncer.sbatch"), listen, *arguments)
+
+    def submit_learners(self, join: Path, *arguments: str, options: Sequence[str]) -> str:
+        """Submit learners.sbatch with `options` for sbatch, and return the array's ID."""
+        words = ("--parsable", "--gpus-per-node=1", *options, str(JOBS / "learners.sbatch"), *arguments)
+        return self.call("sbatch", *words, ATOLL_JOIN=str(join), MASTER_ADDR="127.0.0.1")  # nodes have no DNS names
 
     def node_of(self, job: str) -> str:
         """The node on which a job runs, or nothing."""
@@ -119,13 +132,11 @@ def slurm(tmp_path: Path) -> Iterator[Slurm]:
 
 
 @pytest.mark.slow
-@pytest.mark.alone  # the example's syncer takes the default port
+@pytest.mark.alone  # torchrun's port follows from the job's ID
 def test_lost_nodes_and_requeued_jobs__do_not_stop_the_run(slurm: Slurm) -> None:
     run = slurm.folder / "run"
-    given = {"RUN": str(run), "STEPS": "4000"}
-    syncer = slurm.call("sbatch", "--parsable", str(JOBS / "syncer.sbatch"), **given)
-    options = ("--parsable", "--array=0-1", "--gpus-per-node=1", str(JOBS / "learners.sbatch"))
-    learners = slurm.call("sbatch", *options, str(SCRIPT), "--step-s", "0.05", **given)
+    syncer = slurm.submit_syncer(f"--run={run}", "--steps=1M", "--expected-learners=2")
+    learners = slurm.submit_learners(run, *TRAIN, options=["--array=0-1"])
 
     def merged_again(name: str) -> None:
         before = len(merges(run))
@@ -134,36 +145,35 @@ def test_lost_nodes_and_requeued_jobs__do_not_stop_the_run(slurm: Slurm) -> None
             f"{name} takes part",
         )
 
-    for name in ("l0", "l1"):
+    for name in ("test-0", "test-1"):
         merged_again(name)
 
     began_s = time.monotonic()
     lost = slurm.node_of(f"{learners}_1")
     slurm.unplug(lost)
     slurm.start_node(lost)
-    merged_again("l1")
-    assert sessions(run, "l1") >= 2
+    merged_again("test-1")
+    assert sessions(run, "test-1") >= 2
     print(f"{time.monotonic() - began_s:.1f} s from the loss of a node to the next merge of its learner")
 
-    before = sessions(run, "l0")
+    before = sessions(run, "test-0")
     slurm.call("scancel", "--batch", "--signal=USR1", f"{learners}_0")  # Slurm sends this signal at a job's time limit
-    wait_for(lambda: sessions(run, "l0") > before, "the learner's job has started again")
-    merged_again("l0")
+    wait_for(lambda: sessions(run, "test-0") > before, "the learner's job has started again")
+    merged_again("test-0")
 
     before = slurm.node_of(syncer)
+    slurm.call("scancel", f"{learners}_1")  # The syncer needs a whole node.
     slurm.unplug(before)
-    wait_for(lambda: slurm.node_of(syncer) not in ("", before), "the syncer is on the other node")
-    merged_again("l0")
+    wait_for(lambda: slurm.node_of(syncer) not in ("", before), "the syncer is on another node")
+    merged_again("test-0")
 
 
 @pytest.mark.slow
-@pytest.mark.alone  # the example's syncer takes the default port
+@pytest.mark.alone  # torchrun's port follows from the job's ID
 def test_job_with_priority__takes_the_node__and_the_learner_comes_back(slurm: Slurm) -> None:
     run = slurm.folder / "run"
-    given = {"RUN": str(run), "STEPS": "1000000"}
-    slurm.call("sbatch", "--nodelist=n0", str(JOBS / "syncer.sbatch"), **given)
-    options = ("--partition=idle", "--nodelist=n1", "--array=0", "--gpus-per-node=1", str(JOBS / "learners.sbatch"))
-    slurm.call("sbatch", *options, str(SCRIPT), "--step-s", "0.05", **given)
+    slurm.submit_syncer(f"--run={run}", "--steps=1M", options=["--nodelist=n0"])
+    slurm.submit_learners(run, *TRAIN, options=["--partition=idle", "--nodelist=n1", "--array=0"])
     wait_for(lambda: len(merges(run)) > 8, "the learner takes part")
 
     wait = "until [ -e done ]; do sleep 0.1; done"
@@ -179,13 +189,11 @@ def test_job_with_priority__takes_the_node__and_the_learner_comes_back(slurm: Sl
 
 
 @pytest.mark.slow
-@pytest.mark.alone  # the example's syncer takes the default port
+@pytest.mark.alone  # torchrun's port follows from the job's ID
 def test_learner_on_two_nodes__survives_a_rank_a_node_and_its_time_limit(slurm: Slurm) -> None:
     run = slurm.folder / "run"
-    given = {"RUN": str(run), "STEPS": "1000000", "MASTER_ADDR": "127.0.0.1"}  # virtual nodes have no DNS names
-    slurm.call("sbatch", "--nodelist=n0", str(JOBS / "syncer.sbatch"), **given)
-    options = ("--parsable", "--array=0", "--nodes=2", "--gpus-per-node=1", str(JOBS / "learners.sbatch"))
-    job = slurm.call("sbatch", *options, str(NODE_SCRIPT), **given)
+    slurm.submit_syncer(f"--run={run}", "--steps=1M", options=["--nodelist=n0"])
+    job = slurm.submit_learners(run, "--", "torchrun", str(NODE_SCRIPT), options=["--array=0", "--nodes=2"])
 
     def merges_in_session(number: int) -> None:
         wait_for(
@@ -201,4 +209,34 @@ def test_learner_on_two_nodes__survives_a_rank_a_node_and_its_time_limit(slurm: 
     merges_in_session(3)
     slurm.call("scancel", "--batch", "--signal=USR1", f"{job}_0")
     merges_in_session(4)
-    assert {line["session"][0] for line in tape_lines(run, "grantline")} == {"l0"}
+    assert {line["session"][0] for line in tape_lines(run, "grantline")} == {"test-0"}
+
+
+@pytest.mark.slow
+@pytest.mark.alone  # torchrun's port follows from the job's ID
+def test_learner_with_only_a_ticket__trains_through_both_time_limits(slurm: Slurm) -> None:
+    run = slurm.folder / "run"
+    syncer = slurm.submit_syncer(f"--run={run}", "--tokens=2B")
+    wait_for((run / "ticket").exists, "the syncer listens")
+    assert slurm.call("squeue", "-h", "-j", syncer, "-o", "%C %m") == "128 0", "all cores and all memory"
+    ticket = slurm.call("atoll", "ticket", "add", str(run), "berlin")
+    ticket_file = slurm.folder / "berlin.ticket"
+    ticket_file.write_text(ticket)
+    job = slurm.submit_learners(ticket_file, "--run=own logs", *TRAIN, options=["--array=0"])
+    wait_for(lambda: merges(run), "a merge")
+    assert read_settings(run)["tokens"] == 2e9
+    assert (slurm.folder / "own logs/logs/test-0.log").exists()
+    for process in psutil.process_iter(["cmdline"]):
+        assert ticket not in str(process.info["cmdline"])
+
+    slurm.call("scancel", "--batch", "--signal=USR1", f"{job}_0")
+    wait_for(lambda: sessions(run, "test-0@berlin") == 2, "the learner's job has started again")
+    wait_for(lambda: tape_lines(run, "sessionendline"), "its earlier work is merged")
+    [end] = tape_lines(run, "sessionendline")
+    assert (end["reason"][0], sum(end["lost"])) == ("interrupted", 0)
+
+    slurm.call("scancel", "--batch", "--signal=USR1", syncer)
+    wait_for(lambda: merges(run)[-1].version.term == 2, "a merge of the syncer's next job")
+    assert (run / "model/model.safetensors").exists(), "the first job has saved the model"
+    for log in slurm.folder.rglob("*.log"):
+        assert ticket not in log.read_text()

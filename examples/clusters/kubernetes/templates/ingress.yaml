@@ -22,4 +22,10 @@ spec:
             pathType: Prefix
             backend:
               service: {name: {{ .Release.Name }}-syncer, port: {name: websocket}}
+          {{- if .Values.standby }}
+          - path: /{{ .Release.Name }}-standby
+            pathType: Prefix
+            backend:
+              service: {name: {{ .Release.Name }}-standby, port: {name: websocket}}
+          {{- end }}
 {{- end }}
