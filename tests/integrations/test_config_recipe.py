@@ -126,6 +126,7 @@ def test_a_short_recipe__merges_more_often__and_a_checkpoint_keeps_the_gate(is_f
         is_from_scratch=is_from_scratch,
     )
     assert (config.interval, config.tuned_batch_tokens, config.update_ratio_gate) == (6, 1024, not is_from_scratch)
+    assert config.saves_traffic == is_from_scratch
 
 
 def test_all_ranks__get_the_answer_of_a_real_syncer(start_atoll, tmp_path: Path, monkeypatch) -> None:

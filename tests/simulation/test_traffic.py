@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from atoll.protocol.messages import LinkSpeed
 from atoll.learner.machine.events import ApplyMode, ShutdownRequested
 from atoll.learner.machine.link import LinkEstimate
 from atoll.monitor.analysis.status import status
@@ -65,6 +66,26 @@ def test_each_learner__uploads_the_bits_that_its_link_carries() -> None:
     assert [upload_bits(world, name) for name in ("fast", "a", "b", "c")] == [{16}, {4}, {2}, {1}]
     assert min(share(world, name) for name in "abc") > 0.95
     assert not changes(world)
+
+
+@pytest.mark.parametrize(
+    ("settings", "far_bits"),
+    [({"saves_traffic": 1}, 4), ({}, 16), ({"saves_traffic": 1, "bits": 16}, 16)],
+    ids=["pretraining", "fine-tuning", "explicit bits"],
+)
+def test_remote_sites__pretrain_with_4_bits__even_on_fast_links(settings: dict[str, int], far_bits: int) -> None:
+    world = ran(line("near"), line("far", 900, 900, latency_ns=10 * MS), steps=192, **settings)
+    assert [upload_bits(world, name) for name in ("near", "far")] == [{16}, {far_bits}]
+    reasons = [(each.bits, each.bits_reason) for each in world.records(TrafficLine)]
+    assert reasons == ([(4, "to save traffic to far")] if far_bits == 4 else [])
+
+
+def test_saving_traffic__lets_slow_links_go_lower__and_yields_to_short_rounds() -> None:
+    world = world_of(line("a"), saves_traffic=1, fragment_values=10**7)
+    fit = LinkFit.of(world.config, world.layout)
+    assert fit.upload_bits(LinkSpeed(10**7, round_trip_ns=20 * MS), round_ns=4 * S) == 2
+    fast = LinkSpeed(10**10, round_trip_ns=20 * MS)
+    assert [fit.upload_bits(fast, round_ns) for round_ns in (4 * S, S)] == [4, 16]
 
 
 @pytest.mark.parametrize(("down", "last"), [(8, (4, 24)), (3.5, (2, 24)), (1.8, (2, 48))])

@@ -41,6 +41,7 @@ def job_row(job: Job) -> dict[str, object]:
     fleet.settle()
     traffic = fleet.traffic
     site_bytes_per_s = fleet.load.wire_bytes / fleet.round_ns * 1e9
+    is_plain = job.bits == PLAIN  # Whole models are never quantized, so the rates for fewer bits do not fit them.
     return {
         "Model, step, sites": f"{job.model}, {job.step_s:g} s, {job.sites}",
         "Machines, cores": f"{job.machines}, {job.cores}",
@@ -53,8 +54,8 @@ def job_row(job: Job) -> dict[str, object]:
         "GB per machine": f"{fleet.memory_bytes() / 1e9:.0f}",
         "Gbit/s per site, each way": f"{8 * site_bytes_per_s / 1e9:.2g}",
         "TB per day": f"{2 * job.sites * site_bytes_per_s * DAY_S / 1e12:.0f}",
-        "A site joins in": f"{fleet.replace_site():.0f} s",
-        "Pause after a lost worker": f"{fleet.kill_worker():.0f} s",
+        "A site joins in": f"{fleet.replace_site():.0f} s" if is_plain else "",
+        "Pause after a lost worker": f"{fleet.kill_worker():.0f} s" if is_plain else "",
     }
 
 

@@ -18,7 +18,7 @@ checkpointClaim: ""          # one that they write as ./outputs (ReadWriteMany);
 shutdownSeconds: 120         # time for a learner's last upload
 lowPriority: false           # true: learners use only spare capacity, and give way to any other pod
 
-syncerOptions: []            # options of `atoll syncer`, such as [--tokens=200B, --set, bits=4]
+syncerOptions: []            # options of `atoll syncer`, such as [--tokens=200B, --set, bits=2]
 syncerResources:
   requests: {cpu: "4", memory: 16Gi}
 syncerPod: {}                # like learnerPod

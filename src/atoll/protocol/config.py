@@ -184,8 +184,8 @@ class Method:
         choices=APPLY_MODES,
     )
     bits: int | None = setting(
-        "Bits per parameter on the wire: 16, 4, 3, 2 or 1. Use 2 where traffic costs money. Default: as many as the "
-        "links can carry."
+        "Bits per parameter on the wire: 16, 4, 3, 2 or 1. Default: as many as the links can carry, but at most 4 "
+        "when remote sites pretrain."
     )
     outer_lr: float | None = setting(
         "Learning rate of the outer Nesterov step. Default: 1.1 at first, then 0.6 (rda: 0.7, average: 1)."
@@ -266,6 +266,8 @@ class RunConfig(Method):
     # The remaining settings are not part of Method.
     payload: str = "bf16"
     """Format of contributions and updates on the wire."""
+    saves_traffic: int = 0
+    """Switch (0 or 1) to exchange at most 4 bits per parameter with remote sites, however fast their links are."""
     downloads_max: int = INBOXES
     """Updates that a learner may download or hold at once. The syncer allows more if fragments are small."""
     band_rows: int = BAND_ROWS[-1]
@@ -362,6 +364,7 @@ class RunConfig(Method):
         check_between("batch_divisor", self.batch_divisor, 1, LEARNERS_MAX)
         check_between("band_rows", self.band_rows, 2, BAND_ROWS[-1])
         check_between("update_ratio_gate", self.update_ratio_gate, 0, 1)
+        check_between("saves_traffic", self.saves_traffic, 0, 1)
         check_between("keep_recipe", self.keep_recipe, 0, 1)
         check_between("exclusion", self.exclusion, 0, 1)
         check_between("stale_max", self.stale_max, 0, STEPS_MAX)

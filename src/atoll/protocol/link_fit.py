@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from atoll.protocol.config import RunConfig
 from atoll.protocol.messages import MILLION, LinkSpeed
-from atoll.tensors.bits import PLAIN, wire_bytes
+from atoll.tensors.bits import PLAIN, UPDATE_BITS_HARMLESS, wire_bytes
 from atoll.tensors.layout import Layout
 
 LOAD = 0.7
@@ -24,6 +24,8 @@ BRIEF_NS = 10_000_000
 """A shorter transfer consists mostly of overhead, which fewer bits would not reduce."""
 CODER_BYTES_PER_S = 300e6
 """Speed at which one thread quantizes. On a faster link, quantizing would cost more time than it saves."""
+REMOTE_NS = 5_000_000
+"""A site with a round trip this long is in another region or at another provider, so its traffic is probably billed."""
 MAJORITY = 0.4
 """The run adapts to the best-connected learners that together have this share of the fleet's throughput. It is below
 one half, so that the better link of two equal machines always decides."""
@@ -46,7 +48,9 @@ class LinkFit(NamedTuple):
     update_bytes: dict[int, int]
     """Size of a round's downloads for each number of bits, finest first."""
     coders_bytes_per_s: float
-    """Link speed above which transfers are not quantized."""
+    """Link speed above which quantizing saves no time."""
+    saves_traffic: bool = False
+    """Whether remote sites are quantized even if their links do not need it."""
 
     @classmethod
     def of(cls, config: RunConfig, layout: Layout) -> LinkFit:
@@ -57,7 +61,16 @@ class LinkFit(NamedTuple):
         update_bytes = {bits: model_bytes(bits) for bits in config.update_bits}
         # One thread quantizes each shard's part of a fragment. Parts hold whole tensors, which limits the speedup.
         parallel_coders = max(1.0, min(config.shards, layout.size / layout.serial_size))
-        return cls(config.fragments, upload_bytes, update_bytes, parallel_coders * CODER_BYTES_PER_S)
+        saves_traffic = bool(config.saves_traffic) and len(config.upload_bits) > 1
+        return cls(config.fragments, upload_bytes, update_bytes, parallel_coders * CODER_BYTES_PER_S, saves_traffic)
+
+    def bits_max(self, link: LinkSpeed, round_ns: float) -> int:
+        """Return the most bits that are worth their traffic on this link, in either direction."""
+        if not self.saves_traffic or link.round_trip_ns < REMOTE_NS:
+            return PLAIN
+        coding_ns = self.upload_bytes[PLAIN] / self.coders_bytes_per_s * 1e9
+        is_coding_quick = coding_ns <= PLAIN_LOAD * round_ns  # Otherwise it would lengthen the interval.
+        return UPDATE_BITS_HARMLESS if is_coding_quick else PLAIN
 
     def down_to(self, bits: int) -> LinkFit:
         """Return a copy without the precisions below `bits`. A direction that has no others keeps them all."""
@@ -73,12 +86,12 @@ class LinkFit(NamedTuple):
     def upload_bits(self, link: LinkSpeed, round_ns: float) -> int:
         """Return the most bits with which the link can upload every fragment in a round, or else the fewest."""
         bits, _ = self._choose_bits(self.upload_bytes, link.up_bytes_per_s, link.up_ppm, round_ns)
-        return bits
+        return min(bits, self.bits_max(link, round_ns))
 
     def update_bits(self, link: LinkSpeed, round_ns: float) -> int:
         """Return the most bits with which the link can download every fragment in a round, or else the fewest."""
         bits, _ = self._choose_bits(self.update_bytes, link.down_bytes_per_s, link.down_ppm, round_ns)
-        return bits
+        return min(bits, self.bits_max(link, round_ns))
 
     def _choose_bits(
         self, sizes_bytes: dict[int, int], bytes_per_s: int, ppm: int, round_ns: float

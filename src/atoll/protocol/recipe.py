@@ -74,7 +74,7 @@ def adapt_to_recipe(
     # The gate protects fine-tunings, and a program that starts from a checkpoint may be one.
     is_pretraining = config.recipe_batch_tokens or (declared is not None and is_from_scratch)
     if is_pretraining:
-        config = replace(config, update_ratio_gate=0)
+        config = replace(config, update_ratio_gate=0, saves_traffic=1)
     if is_pretraining and recipe.has_muon:
         # Muon orthogonalizes every step already, and doing so again raises the loss (benchmarks/trials.md).
         config = replace(config, spectral_power=0.0)

@@ -50,7 +50,7 @@ class Traffic:
         config = self._config
         assert bool(line.stretch_reason) == (line.stretch > 1)
         assert 1 <= line.lr_factor <= config.lr_factor_max
-        assert line.band_rows == config.band_rows if config.locked else line.band_rows <= config.band_rows
+        assert line.band_rows == config.first_band_rows if config.locked else line.band_rows <= config.band_rows
         self._band_rows.add(line.band_rows)
         assert 1 <= line.stretch <= config.stretch_max, "an explicit interval wins"
         if line.stretch != self.stretch:

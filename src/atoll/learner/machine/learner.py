@@ -420,7 +420,7 @@ class LearnerMachine:
             return
         assert self.state is LearnerState.TRAINING, "step() comes after the first parameters and before the end"
         self._count_step(event)
-        self._link.choose_bits(self._forecast.round_ns)
+        self._link.choose_bits(self._forecast.round_ns, self._forecast.round_trip_ns)
         if self._incoming.would_block_capture and not self._may_finish():
             self._capture_planned()
         self._apply_arrived()

@@ -55,13 +55,14 @@ class LinkEstimate:
         self.bits = max(fit.upload_bytes)
         """Bits per parameter of the next contribution."""
 
-    def choose_bits(self, round_ns: float) -> None:
+    def choose_bits(self, round_ns: float, round_trip_ns: int = 0) -> None:
         """Set `bits` so that the uplink can carry all fragments within a round."""
         bytes_per_s = self.up.bytes_per_s or self.down.bytes_per_s // ASYMMETRY
         if not bytes_per_s and UNMEASURED_BITS in self._fit.upload_bytes:
             self.bits = UNMEASURED_BITS
         else:
-            self.bits = self._fit.upload_bits(LinkSpeed(bytes_per_s, up_ppm=self.up.ppm), round_ns)
+            link = LinkSpeed(bytes_per_s, round_trip_ns=round_trip_ns, up_ppm=self.up.ppm)
+            self.bits = self._fit.upload_bits(link, round_ns)
 
     def speed(self, round_trip_ns: int) -> LinkSpeed:
         """Return the estimate for a report."""

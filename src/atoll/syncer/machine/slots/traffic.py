@@ -111,15 +111,17 @@ class TrafficControl:
     def _next_bits(self, ready: list[Member], round_ns: float) -> tuple[int, str]:
         """Return the bits per parameter of updates, and a description of the link that limits them.
 
-        Any slow link can lower the bits to UPDATE_BITS_HARMLESS, which does not hurt the loss. Only the link that
-        `_decisive` chooses can lower them further.
+        Any slow or remote link can lower the bits to UPDATE_BITS_HARMLESS, which does not hurt the loss. Only the
+        link that `_decisive` chooses can lower them further.
         """
         deciding = self._decisive(ready, _download_s)
         weakest = max(ready, key=lambda member: _download_s(member.link))
+        farthest = max(ready, key=lambda member: member.link.round_trip_ns)
+        bits_max = self._fit.bits_max(farthest.link, round_ns)
 
         def bits_for(round_ns: float) -> int:
             for_weakest = max(self._fit.update_bits(weakest.link, round_ns), UPDATE_BITS_HARMLESS)
-            return min(self._fit.update_bits(deciding.link, round_ns), for_weakest)
+            return min(self._fit.update_bits(deciding.link, round_ns), for_weakest, bits_max)
 
         ample_unless_plain = max(bits_for(round_ns / PLAIN_SPARE), UPDATE_BITS_HARMLESS)
         ample = min(bits_for(round_ns / SPARE), ample_unless_plain)
@@ -129,6 +131,8 @@ class TrafficControl:
             needed = max(needed, UPDATE_BITS_HARMLESS)
         # The bits are negated, because fewer of them mean less traffic.
         bits = -self._fewer_bits.next(-current, -needed, -ample, at_once=current == PLAIN)
+        if bits == bits_max:
+            return bits, f"to save traffic to {farthest.session.name}"
         return bits, _cause(deciding if bits < UPDATE_BITS_HARMLESS else weakest, "downlink")
 
     def _decisive(self, ready: list[Member], need: Callable[[LinkSpeed], float]) -> Member:
