@@ -22,6 +22,7 @@ from pathlib import Path
 
 import psutil
 
+from atoll.agent.transfer.client import shards_by_process
 from atoll.common.cores import usable_cores
 from atoll.method.bands import FIRST_ROWS, estimate_band_cost
 from atoll.monitor.view.reader import fold_run
@@ -177,6 +178,8 @@ class Prediction:
         self._costs = costs
         self._config = RunConfig.from_dict(read_settings(run))
         self.cpu_ns: dict[str, float] = defaultdict(float)
+        self._placement = Placement(self._config.shards, usable_cores())
+        self.cpu_ns["syncer"] = costs.start_ns * (1 + len(self._placement.workers))
         self._online: set[str] = set()
         self._bits = PLAIN
         self._fewest_bits = PLAIN
@@ -191,6 +194,8 @@ class Prediction:
         match line:
             case GrantLine():  # A learner uploads or downloads the whole model when it joins.
                 self._online.add(line.session.name)
+                processes = 1 + len(shards_by_process(self._layout.size, self._config.shards, usable_cores()))
+                self.cpu_ns[f"{line.session.name} agent"] += processes * self._costs.start_ns
                 self._add_transfer(line.session.name, self._layout.size, PLAIN)
             case TrafficLine():
                 self._bits = line.bits
@@ -223,8 +228,7 @@ class Prediction:
         """Return the peak memory of a process, or 0 if the rehearsal does not predict it."""
         layout = self._layout
         if process == "syncer":
-            placement = Placement(self._config.shards, usable_cores())
-            return peak_memory_bytes(self._config, layout, placement, self._fewest_bits, self._widest_rows)
+            return peak_memory_bytes(self._config, layout, self._placement, self._fewest_bits, self._widest_rows)
         # An agent and its learner each keep a copy of the model in bf16, and count half of their shared memory.
         atoll_bytes = model_bytes(layout, PLAIN) + plan_of(layout, self._config).total_bytes / 2
         if process.endswith("agent"):

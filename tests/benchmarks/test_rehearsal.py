@@ -65,7 +65,7 @@ def test_8b__is_quantized_if_coding_is_faster_than_its_link(shards: int, gbit_pe
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("job", [Job("8B", 2, 8, 1, 128, 256), Job("70B", 10, 8, 8, 128, 256)], ids=str)
+@pytest.mark.parametrize("job", [Job("8B", 2, 8, 1, 128, 256), Job("70B", 10, 8, 4, 128, 512)], ids=str)
 def test_eight_sites__keep_their_interval__on_the_documented_machines(job: Job) -> None:
     fleet = Fleet(job, frozen_costs())
     fleet.settle()

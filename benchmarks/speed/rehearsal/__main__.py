@@ -16,7 +16,7 @@ from itertools import product
 
 from atoll.tensors.bits import PLAIN
 from benchmarks.common import circumstances, write
-from benchmarks.speed.rehearsal.costs import frozen_costs
+from benchmarks.speed.rehearsal.costs import Costs, frozen_costs
 from benchmarks.speed.rehearsal.fleet import Fleet
 from benchmarks.speed.rehearsal.jobs import MODELS, SPLITS, holdings_of
 from benchmarks.speed.rehearsal.load import Job, default_layout
@@ -24,20 +24,20 @@ from benchmarks.speed.rehearsal.site import CONFIG, Site
 
 JOBS = (
     Job("1B", 2, sites=2, machines=1, cores=16, memory_gb=32),
-    Job("1B", 2, sites=8, machines=1, cores=16, memory_gb=32),
+    Job("1B", 2, sites=8, machines=1, cores=32, memory_gb=64),
     Job("8B", 2, sites=2, machines=1, cores=64, memory_gb=256),
     Job("8B", 2, sites=8, machines=1, cores=128, memory_gb=256),
-    Job("70B", 10, sites=2, machines=4, cores=64, memory_gb=384),
-    Job("70B", 10, sites=8, machines=8, cores=128, memory_gb=256),
+    Job("70B", 10, sites=2, machines=4, cores=64, memory_gb=512),
+    Job("70B", 10, sites=8, machines=4, cores=128, memory_gb=512),
 )
 SITE_MODELS = ("8B", "30B", "70B")
 RANKS = 512
 DAY_S = 86_400
 
 
-def job_row(job: Job) -> dict[str, object]:
+def job_row(job: Job, costs: Costs) -> dict[str, object]:
     """Let a job's run settle, replace a site, and kill a worker."""
-    fleet = Fleet(job, frozen_costs())
+    fleet = Fleet(job, costs)
     fleet.settle()
     traffic = fleet.traffic
     site_bytes_per_s = fleet.load.wire_bytes / fleet.round_ns * 1e9
@@ -99,6 +99,7 @@ def main() -> None:
     parser.add_argument("--job", nargs=len(fields), metavar=fields, help="Rehearse only this job.")
     parser.add_argument("--bits", type=int, nargs="+", choices=(PLAIN, 4), default=(PLAIN, 4))
     parser.add_argument("--websocket", action="store_true", help="Sites connect through a web server.")
+    parser.add_argument("--slowdown", type=float, default=1.0, help="Factor on all CPU costs.")
     parser.add_argument("--sites", action="store_true", help="Print the costs within a site instead.")
     args = parser.parse_args()
     try:
@@ -106,7 +107,8 @@ def main() -> None:
     except ValueError as error:
         parser.error(f"--job: {error}")
     variants = (job._replace(bits=bits, websocket=args.websocket) for job, bits in product(jobs, args.bits))
-    rows = printed(site_rows() if args.sites else map(job_row, variants))
+    costs = frozen_costs().scaled(args.slowdown)
+    rows = printed(site_rows() if args.sites else (job_row(job, costs) for job in variants))
     write("rehearsal", circumstances() | {"rows": rows}, quiet=True)
 
 

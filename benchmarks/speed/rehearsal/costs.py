@@ -9,21 +9,26 @@ from __future__ import annotations
 
 import argparse
 import socket
+import subprocess
+import sys
 import tempfile
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from typing import Any, cast
 from functools import partial
 from pathlib import Path
 from statistics import median
 
 import msgspec
+import psutil
 import torch
 from threadpoolctl import threadpool_limits
 from websockets.sync.client import connect
 
+from atoll.syncer.workers import supervisor
 from atoll.common.allocator import tune_allocator
 from atoll.method.bands import AMPLE_ROWS, estimate_band_cost
 from atoll.network.tunnel import FRAME_BYTES, in_background
@@ -77,10 +82,21 @@ class Costs:
     """Per unit of `estimate_band_cost`."""
     file_ns: float
     """Per byte that is hashed and written to a checkpoint."""
+    start_ns: float
+    """Per process, for Python and its imports."""
     measured_on: str
 
     def transfer(self, bits: int) -> TransferCosts:
         return self.plain if bits == PLAIN else self.quantized
+
+    def scaled(self, factor: float) -> Costs:
+        """Return the costs on cores that are slower by this factor."""
+
+        def scale(costs: Any) -> Any:
+            times = {name: factor * value for name, value in vars(costs).items() if name.endswith("_ns")}
+            return replace(costs, **times)
+
+        return replace(cast(Costs, scale(self)), plain=scale(self.plain), quantized=scale(self.quantized))
 
 
 def frozen_costs() -> Costs:
@@ -115,6 +131,15 @@ def _file_ns() -> float:
     with tempfile.TemporaryDirectory() as folder:
         paths = (Path(folder, str(number)) for number in range(REPEATS))
         return _cpu_ns(lambda: write_tensors(next(paths), Tensors(values))) / int(values.nbytes)
+
+
+def _start_ns() -> float:
+    before = psutil.Process().cpu_times()
+    for _ in range(REPEATS):
+        subprocess.run([sys.executable, "-c", f"import {supervisor.MAIN}"], check=True)
+    after = psutil.Process().cpu_times()
+    spent_s = after.children_user + after.children_system - before.children_user - before.children_system
+    return float(1e9 * spent_s / REPEATS)
 
 
 async def _thread_time_ns() -> int:
@@ -180,6 +205,7 @@ def measure_costs() -> Costs:
         contribution_ns=round(contribution_ns, 2),
         work_ns=round(bands_ns / estimate_band_cost(layer, AMPLE_ROWS).per_merge, 2),
         file_ns=round(_file_ns(), 2),
+        start_ns=round(_start_ns(), -7),
         measured_on="commit {commit}, {cores} cores of {processor}".format_map(circumstances()),
     )
 

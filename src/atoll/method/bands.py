@@ -35,7 +35,7 @@ SHARE_ENOUGH = 1 / 4
 PASS_NS = 6.0
 PRODUCT_NS = 0.07
 DECOMPOSITION_NS = 0.5
-DECOMPOSITION_BYTES = 48
+DECOMPOSITION_BYTES = 50
 """Peak memory of a decomposition, per element of its [rows, rows] matrix."""
 
 
