@@ -18,7 +18,7 @@ from safetensors.torch import load_file
 from atoll.cli import export
 from atoll.cli.main import main
 from atoll.common.units import interval_s
-from atoll.errors import ConfigError, NothingMergedError
+from atoll.errors import ConfigError, NothingMergedError, SyncerGoneError
 from atoll.launcher.handles import following
 from atoll.launcher.handles.following import Reading, RunActivity
 from atoll.protocol.reasons import NO_REASON
@@ -204,14 +204,16 @@ def test_export__every__of_a_run_that_ended_without_a_model_ends_too(run, capsys
     assert "ended before anything was merged" in refused(capsys, "run", "--to", "to", "--every", "1s")
 
 
-@pytest.mark.slow
-def test_export__every__of_a_run_whose_syncer_was_killed_takes_what_there_is_and_ends(run, capsys) -> None:
-    run.begin(5)
-    run.tape.close()
-    os.utime(tape_path(run.path), (1, 1))
-    told = refused(capsys, "run", "--to", "to", "--every", "1s")
-    assert told == "atoll: the run was paused or its syncer stopped; to has its newest model"
-    assert names(Path("to")) == ["model-00000005.safetensors"]
+@pytest.mark.parametrize("pause", [Reading(RunActivity.SUSPENDED, None), SyncerGoneError("no syncer")], ids=["store", "ticket"])
+def test_export__every__waits_through_a_pause(tmp_path: Path, monkeypatch, capsys, pause: object) -> None:
+    sleeps_s = []
+    monkeypatch.setattr(following, "time", Mock(monotonic=float, sleep=sleeps_s.append))
+    answers = [Reading(RunActivity.RUNNING, None), *[pause] * 100, Reading(RunActivity.OVER, None)]
+    feed = Mock(activity=RunActivity.SUSPENDED, next_model=Mock(side_effect=answers))
+    monkeypatch.setattr(export, "open_feed", lambda source, scratch: feed)
+    assert main(["export", "run", "--to", str(tmp_path / "to"), "--every", "1h"]) == 0
+    assert capsys.readouterr().err.lower().count("waiting until") == 1
+    assert sum(sleeps_s) >= 100 * following.RETRY_S
 
 
 def test_export__before_the_first_learner__does_not_flood_the_syncer(tmp_path: Path, monkeypatch) -> None:

@@ -319,8 +319,7 @@ def test_fetch__that_nobody_takes__is_ended(monkeypatch) -> None:
 
 
 @pytest.mark.slow
-def test_export__of_a_syncer_that_is_lost__says_so_after_a_while(start, tmp_path, capsys, monkeypatch) -> None:
-    monkeypatch.setattr(export, "GONE_S", 1.0)
+def test_export__of_a_syncer_that_is_lost__waits_for_the_next(start, tmp_path, capsys) -> None:
     syncer = start("syncer", settings={**FAST, "steps": 100_000, "learners": 1})
     address = address_of(syncer)
     to = tmp_path / "to"
@@ -332,14 +331,14 @@ def test_export__of_a_syncer_that_is_lost__says_so_after_a_while(start, tmp_path
     )
     follower.start()
     wait_for(lambda: list(to.glob("model-*")), "a model")
-    syncer.popen.kill()
+    syncer.kill()
+    wait_for(lambda: "Waiting until it is back" in capsys.readouterr().err, "the warning")
+    before = set(to.glob("model-*"))
+    start("syncer", settings=FAST, port=int(address.rpartition(":")[2]), resume=True)
+    wait_for(lambda: set(to.glob("model-*")) - before, "a model from the next syncer")
+    assert main(["stop", str(tmp_path / "run")]) == 0
     follower.join(LIMIT_S)
-    assert codes == [2]
-    told = capsys.readouterr().err.splitlines()
-    assert len(told) == 2
-    assert all(f"no syncer answers at {address}" in line for line in told)
-    assert "Retrying for 1 s" in told[0]
-    assert "It was reachable before: if the run is over, its model is in model/ of its directory" in told[1]
+    assert codes == [0]
     assert newest_written(to) is not None
     learner.popen.kill()
 

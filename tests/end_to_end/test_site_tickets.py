@@ -10,6 +10,8 @@ from pathlib import Path
 import grpc
 import pytest
 
+from atoll.syncer.serving.credentials import store_ticket
+from atoll.protocol.ticket import OVER
 from atoll.cli.main import main
 from atoll.errors import JoinError
 from atoll.monitor.remote.remote_model import NetworkReader
@@ -150,6 +152,9 @@ def test_command__lists_sites__and_refuses_bad_input(ticket, tmp_path: Path) -> 
     ticket("revoke", "lab")
     assert ticket("list").splitlines()[-1].split() == ["lab", "read", "revoked", "never"]
     assert ticket("add", "lab") != first
+    assert ticket("list").count("valid") == 2
+    store_ticket(run, OVER)
+    assert ticket("list").count("run over") == 2
 
 
 def test_new_key__replaces_the_certificate__and_revokes_all_sites(ticket, tmp_path: Path, monkeypatch) -> None:

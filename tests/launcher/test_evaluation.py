@@ -11,6 +11,7 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
+from atoll.storage.checkpoints.merged_model import write_merged
 from atoll.cli.main import main
 from atoll.cli.rollback import checkpoints_of, choose
 from atoll.errors import ConfigError
@@ -86,6 +87,22 @@ def test_fault__is_in_the_headline__until_the_next_result(store: Path, script: s
     with pytest.raises(ConfigError, match=words):
         evaluate(store, evaluator, script, final=True)
     assert [line.loss for line in read_evals(store)] == [1]
+
+
+@pytest.mark.parametrize("script", ['rm -r "$0"', 'find "$0" -type f -exec truncate -s 0 {} +'])
+def test_a_command_that_destroys_its_input__harms_neither_the_final_model_nor_the_best(store: Path, script: str) -> None:
+    reader = MergedReader(store)
+    final = store / "model/model.safetensors"
+    final.parent.mkdir(exist_ok=True)
+    write_merged(final.parent, reader.model_at(reader.checkpoints()[-1])).path.rename(final)
+    content = final.read_bytes()
+    evaluate(store, Evaluator([]), f"{script}; echo 1", final=True)
+    assert final.read_bytes() == (store / "model/best.safetensors").read_bytes() == content
+
+
+def test_a_command_that_deletes_its_input__still_leaves_the_best_model(store: Path) -> None:
+    evaluate(store, Evaluator([]), 'rm "$0"; echo 1')
+    assert (store / "model/best.safetensors").exists()
 
 
 def test_hung_command__is_reported__and_then_ended(store: Path, monkeypatch) -> None:

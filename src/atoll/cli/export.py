@@ -40,9 +40,8 @@ from atoll.storage.checkpoints.merged_model import MergedModel, MergedReader, ne
 from atoll.storage.directory.run_directory import TAPE_FOLDER
 from atoll.storage.models.final_model import final_model_of, saved_versions
 
-GONE_S = 30.0
-"""Time for which a syncer that has become unreachable is retried."""
 NO_MODEL_RETRY_S = 5.0
+SUSPENDED_POLL_S = 2.0
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -64,7 +63,7 @@ class Export:
         "",
     )
     to: Path = required("Output directory; created if missing. With --like, it must be new.")
-    every: str | None = option("Export at this interval, such as 30s, 10m or 2h, until the run is over.")
+    every: str | None = option("Export at this interval, such as 30s, 10m or 2h, until the run is over. Waits through pauses.")
     keep: int | None = option("With --every: keep only this many of the models that this command saves.")
     like: str | None = option(
         "Write a folder for from_pretrained, with the configuration, tokenizer and frozen weights of this model: a "
@@ -77,7 +76,7 @@ class Export:
 @command(Export)
 @interrupted_by_signals()
 def main(options: Export) -> int:
-    """Return 0 for a model, or at the end of the run. With --every, raises RunError if the run is interrupted."""
+    """Return 0 for a model, or at the end of the run."""
     every_s = None if options.every is None else interval_s("every", options.every)
     if options.keep is not None and (options.keep < 1 or every_s is None):
         raise ConfigError(f"keep={options.keep} must be at least 1, and needs --every")
@@ -219,19 +218,18 @@ class Exporter:
         self._wait_s = 0.0
         self._run_id: str | None = None
         """The run that the feed has served so far."""
-        self._due_s = 0.0
-        self._is_syncer_gone = False
+        self._sleep_s = 0.0
         self._is_last_model = False
 
     def next_request(self) -> ModelRequest:
         remove_temporary_files(self._folder.path)
-        if not self._is_syncer_gone:
-            self._due_s = time.monotonic() + self._wait_s
-        return ModelRequest(wait_s=self._wait_s, is_current=self._folder.has_model)
+        return ModelRequest(sleep_s=self._sleep_s, wait_s=self._wait_s, is_current=self._folder.has_model)
 
     def consume(self, reading: Reading) -> bool:
         self._on_answer()
-        self._is_last_model = reading.activity is not RunActivity.RUNNING
+        self._is_last_model = reading.activity is RunActivity.OVER
+        # The feed of a suspended run answers at once, whatever the wait.
+        self._sleep_s = SUSPENDED_POLL_S if reading.activity is RunActivity.SUSPENDED else 0.0
         newest_before = self._folder.newest
         if reading.read is not None:
             reading.read(self._folder.save)
@@ -241,8 +239,6 @@ class Exporter:
             print("the run is over", flush=True)
         if self._every_s is None:
             return False
-        if reading.activity is RunActivity.SUSPENDED:
-            raise RunError(f"the run was paused or its syncer stopped; {self._folder.path} has its newest model")
         self._wait_s = self._every_s
         return True
 
@@ -256,12 +252,11 @@ class Exporter:
         return True
 
     def explain_wait(self, error: ReadError) -> str | None:
-        """Explain the wait for a model. The other errors are printed with their own time limits."""
-        return explain_read_error(error) if isinstance(error, NothingMergedError | OvertakenError) else None
+        """Explain the wait for a model or a syncer. Storage errors are printed with the time of their retry."""
+        return None if isinstance(error, OSError) else explain_read_error(error)
 
     def _on_answer(self) -> None:
         """Record that the feed has answered. Raises RunError if its address now serves another run."""
-        self._is_syncer_gone = False
         if self._run_id is not None and self._feed.run_id != self._run_id:
             raise RunError(
                 f"{self._feed.name} now serves run {self._feed.run_id!r} instead of {self._run_id!r}; if that is over, "
@@ -271,7 +266,7 @@ class Exporter:
 
     def _recover_without_model(self, error: NothingMergedError | OvertakenError) -> None:
         self._on_answer()
-        if isinstance(error, NothingMergedError) and self._feed.activity is not RunActivity.RUNNING:
+        if isinstance(error, NothingMergedError) and self._feed.activity is RunActivity.OVER:
             raise RunError(
                 f"the run in {self._feed.name} ended before anything was merged; there is no model"
             ) from None
@@ -282,13 +277,8 @@ class Exporter:
     def _recover_from_lost_syncer(self, error: SyncerGoneError) -> None:
         if self._run_id is None:  # It has never answered, so the address is probably wrong.
             raise error
-        if not self._is_syncer_gone:
-            warn(f"{error}. Retrying for {GONE_S:g} s")
-        self._is_syncer_gone = True
-        if time.monotonic() > self._due_s + GONE_S:
-            raise SyncerGoneError(
-                f"{error}. It was reachable before: if the run is over, its model is in model/ of its directory"
-            ) from error
+        if self._feed.activity is RunActivity.OVER:
+            raise RunError("the run ended before its final model was downloaded; export it from its directory or bucket")
         self._wait_s = 0.0
 
     def _recover_from_storage_error(self, error: OSError) -> None:

@@ -16,7 +16,7 @@ from atoll.common.options import argument, option
 from atoll.common.units import interval_s
 from atoll.errors import ConfigError, RunError
 from atoll.protocol.sites import OWNER, site_token
-from atoll.protocol.ticket import JOIN, TICKET_FILE, ticket_in
+from atoll.protocol.ticket import JOIN, TICKET_FILE, is_over, ticket_in
 from atoll.storage.directory.run_directory import TAPE_FOLDER, owner_of
 from atoll.storage.directory.site_tickets import (
     SITES_MAX,
@@ -98,14 +98,23 @@ def add(options: Add) -> int:
 @command(List)
 def show(options: List) -> int:
     """Print one line per site."""
-    rows = [("site", "access", "state", "expires"), (OWNER, "full", TicketState.VALID, "never")]
-    for ticket in tickets_of(options.run).values():
+    owner = SiteTicket(OWNER, digest="", read_only=False, expires_s=0.0, state=TicketState.VALID)
+    has_ended = is_over(options.run)
+    rows = [("site", "access", "state", "expires")]
+    for ticket in (owner, *tickets_of(options.run).values()):
+        state = "run over" if has_ended and ticket.state == TicketState.VALID else ticket.state
         expires = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(ticket.expires_s)) if ticket.expires_s else "never"
-        rows.append((ticket.site, "read" if ticket.read_only else "train", ticket.state, expires))
+        rows.append((ticket.site, _access_of(ticket), state, expires))
     width = max(len(row[0]) for row in rows)
     for site, access, state, expires in rows:
-        print(f"{site:<{width}}  {access:<6}  {state:<7}  {expires}")
+        print(f"{site:<{width}}  {access:<6}  {state:<8}  {expires}")
     return 0
+
+
+def _access_of(ticket: SiteTicket) -> str:
+    if ticket.site == OWNER:
+        return "full"
+    return "read" if ticket.read_only else "train"
 
 
 @command(Revoke)

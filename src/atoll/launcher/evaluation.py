@@ -40,7 +40,7 @@ from atoll.storage.directory.run_directory import EVALUATED_FOLDER
 from atoll.storage.logs.evaluations import EvalLine, ResetLine, append_eval, read_evals
 from atoll.storage.models.final_model import final_model_of
 from atoll.storage.models.model_writer import copy_model, remove_model
-from atoll.storage.models.weight_files import BEST_FILE
+from atoll.storage.models.weight_files import BEST_FILE, INDEX_FILE, files_of
 from atoll.storage.tape.records import Checkpoint, CheckpointKind
 
 POLL_S = 1.0
@@ -179,7 +179,7 @@ def evaluate_checkpoint(
         with candidate_for_best(run, checkpoint) if should_copy else contextlib.nullcontext(checkpoint) as saved:
             model = reader.model_at(saved)
             if isinstance(final_model, Path):
-                path = final_model
+                path = _copy_for_command(final_model, folder)
                 model_hash = hash_of(model)
             else:
                 path, model_hash = write_merged(folder, model)
@@ -187,6 +187,10 @@ def evaluate_checkpoint(
             if score is not None:
                 line = _print_result(score, model.slot, model_hash, saved)
                 with contextlib.suppress(FileNotFoundError):  # the syncer has removed the checkpoint meanwhile
+                    if isinstance(final_model, Path):
+                        path = final_model
+                    elif not path.exists():  # The command has deleted or moved its input.
+                        path = write_merged(folder, model).path
                     _keep_if_best(run, replace(saved, loss=line.loss), path)
                 append_eval(run, line)
     except DamagedError as error:
@@ -194,6 +198,17 @@ def evaluate_checkpoint(
         _skip_unreadable(run, reader, checkpoint, evaluator)
     finally:
         shutil.rmtree(folder, ignore_errors=True)
+
+
+def _copy_for_command(model: Path, folder: Path) -> Path:
+    """Copy the final model's file or folder, because the user's command may delete or overwrite what it is given."""
+    copy = folder / model.name
+    if not model.is_dir():
+        return shutil.copyfile(model, copy)
+    copy.mkdir()
+    for file in (*files_of(model), model / INDEX_FILE):
+        shutil.copyfile(file, copy / file.name)
+    return copy
 
 
 def _keep_if_best(run: Location, saved: Checkpoint, model: Path) -> None:
@@ -230,11 +245,8 @@ class RemoteEvaluation:
     """Evaluates models from a syncer. It downloads them at checkpoints, so that a rollback can return to them."""
 
     def __init__(self, run: RemoteRun, evaluator: Evaluator) -> None:
-        from atoll.monitor.remote.run_watch import RunWatch
-
         self._evaluator = evaluator
         self._feed = run.models(scratch=Path.cwd())
-        self._watch = RunWatch(run.source, will_train=False)
         self._unsent: list[EvalLine | EvalFault] = []
         self._last_versions: list[Version] | None = None
         self._last_slot = 0
@@ -269,7 +281,7 @@ class RemoteEvaluation:
             raise error
         if self._feed.run_id is None:
             raise error
-        return not self._watch.is_over
+        return not self._feed.is_over
 
     def explain_wait(self, error: ReadError) -> str:
         return explain_read_error(error)

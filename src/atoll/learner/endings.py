@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import re
 import sys
 from collections.abc import Iterator
 
@@ -39,6 +40,8 @@ SESSION_ERRORS = {
     EndKind.SYNCER_LOST: errors.SyncerLostError,
 }
 """The error that `step` raises for each way in which a session fails."""
+LOST_PEER = re.compile(r"gloo.*Connection (closed|reset) by peer|ncclRemoteError")
+"""Matches the error of a collective whose peer has died. It has no type of its own."""
 
 
 def ending_of_error(error: BaseException) -> Ending:
@@ -71,7 +74,15 @@ def reason_of_error(error: BaseException) -> Reason:
         return Reason(ReasonCode.FAILED, one_line(str(error)))
     if isinstance(error, errors.DivergedError):
         return Reason(ReasonCode.DIVERGED, one_line(str(error)))
+    if _has_lost_rank(error):
+        return Reason(ReasonCode.RANK_LOST)
     return Reason(ReasonCode.FAILED, type(error).__name__)
+
+
+def _has_lost_rank(error: BaseException) -> bool:
+    if isinstance(error, errors.RankError):
+        return True
+    return isinstance(error, RuntimeError) and LOST_PEER.search(str(error)) is not None
 
 
 def reason_of_stop(*, is_certain: bool) -> Reason:

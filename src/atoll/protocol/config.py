@@ -288,6 +288,8 @@ class RunConfig(Method):
     """The batch of the recipe that the learners' program declares, or 0 (protocol/declared_recipe.py)."""
     declared_tokens: int = 0
     """The length of that recipe, or 0. The run has another length if the user gives one."""
+    has_muon: int = 0
+    """Whether (0 or 1) Muon trains some of the first learner's parameters."""
     steps_per_epoch: int = 0
     """Optimizer steps in one pass over the first learner's loader; 0 if its script did not declare them."""
     batch_divisor: int = 1

@@ -98,6 +98,7 @@ class ReasonCode(StrEnum):
     INTERRUPTED = "interrupted", "interrupted"
     YIELDED = "yielded", "its owner has the machine"
     FAILED = "failed", "its script failed"
+    RANK_LOST = "rank_lost", "it lost one of its ranks or nodes"
     DIVERGED = "diverged", "diverged", "look at its data, lower its learning rate, clip gradients"
     REPLACED = "replaced", "it was started again"
     ROLLED_BACK = "rolled_back", "the run was rolled back"

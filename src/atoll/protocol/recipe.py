@@ -67,7 +67,7 @@ def adapt_to_recipe(
     is_from_scratch: bool = False,
 ) -> RunConfig:
     """Return the settings of a new run, given the script of its first learner. Fragments are chosen afterward."""
-    config = replace(config, steps_per_epoch=recipe.steps_per_epoch)
+    config = replace(config, steps_per_epoch=recipe.steps_per_epoch, has_muon=int(recipe.has_muon))
     declared = recipe.declared
     if declared is not None:
         config = replace(config, declared_batch_tokens=declared.batch_tokens, declared_tokens=declared.tokens)

@@ -82,6 +82,7 @@ def test_one_rank_dies__the_other_ends_with_its_name__and_both_come_back(start, 
     assert served.wait() == 0
     sessions = [end["session"] for end in tape_lines(tmp_path / "run", "sessionendline")]
     assert [name for name, _ in sessions] == ["ddp", "ddp"]
+    assert "rank_lost" in tape_lines(tmp_path / "run", "sessionendline")[0]["reason"]
 
 
 @pytest.mark.slow

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from pathlib import Path
 
+from atoll.errors import SyncerGoneError
 from atoll.launcher.handles.following import ModelRequest, Reading, RunActivity
 from atoll.monitor.analysis.status import RunStatus
 
@@ -37,16 +38,27 @@ class RemoteModels:
 
     def __init__(self, source: str, scratch: Path) -> None:
         from atoll.monitor.remote.remote_model import NetworkReader
+        from atoll.monitor.remote.run_watch import RunWatch
 
         self.reader = NetworkReader(source, scratch)
         self.name = self.reader.syncer.address
         self.activity = RunActivity.RUNNING
+        self._watch = RunWatch(source, will_train=False)
+        """Notices the end of the run even while the consumer is busy with a model."""
 
     @property
     def run_id(self) -> str | None:
         return self.reader.run_id
 
+    @property
+    def is_over(self) -> bool:
+        return self._watch.is_over
+
     def next_model(self, request: ModelRequest) -> Reading:
-        model, is_over = self.reader.read(request.wait_s, request.is_current, at_checkpoint=request.at_checkpoint)
+        try:
+            model, is_over = self.reader.read(request.wait_s, request.is_current, at_checkpoint=request.at_checkpoint)
+        except SyncerGoneError:
+            self.activity = RunActivity.OVER if self.is_over else RunActivity.SUSPENDED
+            raise
         self.activity = RunActivity.OVER if is_over else RunActivity.RUNNING
         return Reading(self.activity, None) if model is None else Reading.of(model, self.activity)

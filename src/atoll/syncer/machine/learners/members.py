@@ -633,8 +633,12 @@ def warn_of_unmerged_work(ctx: Context, member: Member) -> None:
     sizes = ctx.layout.fragment_sizes
     lost = sum(size * missing for size, missing in zip(sizes, member.account.lost_at_end(), strict=True))
     whole = received.tokens * sum(sizes)
-    if lost > LOST_SHARE_MIN * whole:
-        ctx.notice(
-            f"learner {member.session.name} ended ({member.end.reason}) with {100 * lost / whole:.1f}% of its work not "
-            f"merged: {lost / sum(sizes):,.0f} of {received.tokens:,} tokens are lost{_cause_of_loss(member)}"
-        )
+    if lost <= LOST_SHARE_MIN * whole:
+        return
+    ending = f"learner {member.session.name} ended ({member.end.reason})"
+    if member.end.reason.code is ReasonCode.REPLACED:  # This comes long after the crash, and must not look like another.
+        ending = f"learner {member.session.name} is restarting; it had stopped"
+    ctx.notice(
+        f"{ending} with {100 * lost / whole:.1f}% of its work not merged: {lost / sum(sizes):,.0f} of "
+        f"{received.tokens:,} tokens are lost{_cause_of_loss(member)}"
+    )

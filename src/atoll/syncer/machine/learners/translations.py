@@ -88,12 +88,12 @@ def _is_similar(ratio: float, other: float) -> bool:
 
 
 def _describe(config: RunConfig, own_tokens: float, ratio: float) -> str:
-    translation = Translation(ratio)
+    changes = Translation(ratio).describe(has_muon=bool(config.has_muon))
     if config.declared_tokens:
         recipe = describe_recipe(config.declared_tokens, config.tuned_batch_tokens)
-        return f"the recipe has {recipe}; for a site with {own_tokens:,.0f} tokens per step, {translation.describe()}"
+        return f"the recipe has {recipe}; for a site with {own_tokens:,.0f} tokens per step, {changes}"
     batches = f"the recipe's batch is {config.tuned_batch_tokens:,} tokens and a learner's {own_tokens:,.0f}"
-    text = f"{batches}, so {translation.describe()}"
+    text = f"{batches}, so {changes}"
     if ratio == 1:
         text += "; with N learners, give each script 1/N of the recipe's batch"
     if ratio == BATCH_RATIO_MAX:
