@@ -204,7 +204,9 @@ def test_export__every__of_a_run_that_ended_without_a_model_ends_too(run, capsys
     assert "ended before anything was merged" in refused(capsys, "run", "--to", "to", "--every", "1s")
 
 
-@pytest.mark.parametrize("pause", [Reading(RunActivity.SUSPENDED, None), SyncerGoneError("no syncer")], ids=["store", "ticket"])
+@pytest.mark.parametrize(
+    "pause", [Reading(RunActivity.SUSPENDED, None), SyncerGoneError("no syncer")], ids=["store", "ticket"]
+)
 def test_export__every__waits_through_a_pause(tmp_path: Path, monkeypatch, capsys, pause: object) -> None:
     sleeps_s = []
     monkeypatch.setattr(following, "time", Mock(monotonic=float, sleep=sleeps_s.append))

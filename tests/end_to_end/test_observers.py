@@ -15,7 +15,6 @@ import torch
 from safetensors import safe_open
 from safetensors.torch import load_file
 
-from atoll.cli import export
 from atoll.cli.main import main
 from atoll.monitor.remote.remote_model import check_sizes, layout_of
 from atoll.protocol.bulk_messages import (

@@ -10,8 +10,6 @@ from pathlib import Path
 import grpc
 import pytest
 
-from atoll.syncer.serving.credentials import store_ticket
-from atoll.protocol.ticket import OVER
 from atoll.cli.main import main
 from atoll.errors import JoinError
 from atoll.monitor.remote.remote_model import NetworkReader
@@ -20,10 +18,10 @@ from atoll.protocol import codec
 from atoll.protocol.bulk_messages import OpenTransfer
 from atoll.protocol.channel import BULK_OPTIONS
 from atoll.protocol.messages import PROTOCOL_VERSION, Hello, SessionId
-from atoll.protocol.ticket import access_to
+from atoll.protocol.ticket import OVER, access_to
 from atoll.storage.directory.run_directory import open_rundir
 from atoll.storage.tape.files import is_written
-from atoll.syncer.serving.credentials import Credentials, credentials_of, write_ticket
+from atoll.syncer.serving.credentials import Credentials, credentials_of, store_ticket, write_ticket
 from tests.support.launched_runs import FAST, SCRIPT, merges, pulled, sessions
 from tests.support.ports import free_port
 from tests.support.real_runs import first_answer

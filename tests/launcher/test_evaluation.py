@@ -11,7 +11,6 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from atoll.storage.checkpoints.merged_model import write_merged
 from atoll.cli.main import main
 from atoll.cli.rollback import checkpoints_of, choose
 from atoll.errors import ConfigError
@@ -90,7 +89,9 @@ def test_fault__is_in_the_headline__until_the_next_result(store: Path, script: s
 
 
 @pytest.mark.parametrize("script", ['rm -r "$0"', 'find "$0" -type f -exec truncate -s 0 {} +'])
-def test_a_command_that_destroys_its_input__harms_neither_the_final_model_nor_the_best(store: Path, script: str) -> None:
+def test_a_command_that_destroys_its_input__harms_neither_the_final_model_nor_the_best(
+    store: Path, script: str
+) -> None:
     reader = MergedReader(store)
     final = store / "model/model.safetensors"
     final.parent.mkdir(exist_ok=True)

@@ -7,12 +7,12 @@ from typing import Any
 
 import pytest
 
-from atoll.protocol.messages import LinkSpeed
 from atoll.learner.machine.events import ApplyMode, ShutdownRequested
 from atoll.learner.machine.link import LinkEstimate
 from atoll.monitor.analysis.status import status
 from atoll.monitor.display.console_lines import ConsoleLines
 from atoll.protocol.link_fit import LinkFit
+from atoll.protocol.messages import LinkSpeed
 from atoll.storage.tape.records import PhaseLine, QuorumLine, RunLine, SlotLine, TrafficLine
 from atoll.storage.tape.run_snapshot import RunSnapshot
 from atoll.syncer.machine.events import PauseRequested

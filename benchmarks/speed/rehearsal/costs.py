@@ -17,10 +17,10 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from dataclasses import dataclass, replace
-from typing import Any, cast
 from functools import partial
 from pathlib import Path
 from statistics import median
+from typing import Any, cast
 
 import msgspec
 import psutil
@@ -28,7 +28,6 @@ import torch
 from threadpoolctl import threadpool_limits
 from websockets.sync.client import connect
 
-from atoll.syncer.workers import supervisor
 from atoll.common.allocator import tune_allocator
 from atoll.method.bands import AMPLE_ROWS, estimate_band_cost
 from atoll.network.tunnel import FRAME_BYTES, in_background
@@ -36,6 +35,7 @@ from atoll.protocol.channel import LOOPBACK, MIB, websocket_port
 from atoll.storage.checkpoints.files import Tensors, write_tensors
 from atoll.syncer.serving.entrance import Entrance, Framing
 from atoll.syncer.serving.router import Router
+from atoll.syncer.workers import supervisor
 from atoll.tensors.bits import PLAIN
 from atoll.tensors.layout import make_layout
 from benchmarks.common import circumstances

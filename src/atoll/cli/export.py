@@ -11,7 +11,6 @@ import contextlib
 import json
 import os
 import shutil
-import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -63,7 +62,9 @@ class Export:
         "",
     )
     to: Path = required("Output directory; created if missing. With --like, it must be new.")
-    every: str | None = option("Export at this interval, such as 30s, 10m or 2h, until the run is over. Waits through pauses.")
+    every: str | None = option(
+        "Export at this interval, such as 30s, 10m or 2h, until the run is over. Waits through pauses."
+    )
     keep: int | None = option("With --every: keep only this many of the models that this command saves.")
     like: str | None = option(
         "Write a folder for from_pretrained, with the configuration, tokenizer and frozen weights of this model: a "
@@ -278,7 +279,9 @@ class Exporter:
         if self._run_id is None:  # It has never answered, so the address is probably wrong.
             raise error
         if self._feed.activity is RunActivity.OVER:
-            raise RunError("the run ended before its final model was downloaded; export it from its directory or bucket")
+            raise RunError(
+                "the run ended before its final model was downloaded; export it from its directory or bucket"
+            )
         self._wait_s = 0.0
 
     def _recover_from_storage_error(self, error: OSError) -> None:
