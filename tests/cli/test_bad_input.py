@@ -43,7 +43,7 @@ SYNCER = [
     (["--set", "mode=sync"], "mode='sync' is unknown; choose one of decoupled, streaming, diloco"),
     (["--syncer-cores", "0"], "syncer_cores=0 must be between 1 and"),
     (["--syncer-machines", "0"], "syncer_machines=0 must be between 1 and"),
-    (["--shards", "2"], "--syncer-machines"),
+    (["--shards", "2"], "--set shards"),
     (["--set", "shards=0"], "shards=0 must be between 1 and"),
     (["--set"], "'--set' requires an argument"),
     (["--set", "overlap=-1"], "overlap=-1 must be between 0 and"),

@@ -112,6 +112,14 @@ def test_a_new_syncer__continues_with_the_stored_width() -> None:
     assert len(world.widths()) == 2
 
 
+def test_a_new_syncer_with_less_memory__never_uses_the_widest_bands_of_the_last() -> None:
+    world = Merging(0, cores=2, step_s=12, steps=168, heartbeat_interval_ns=20 * S, liveness_timeout_ns=60 * S)
+    world.run_until(lambda: world.clock.now_ns > 900 * S, limit_s=1000)
+    world.syncer.memory_bytes = 2**30
+    world.syncer.die(S)
+    assert world.widths() == [128, 4096, 1024, 2048]
+
+
 def test_a_syncer_that_slows_down__narrows_the_bands__until_it_recovers() -> None:
     world = Merging(1, steps=720)
     world.at(15 * S, lambda: setattr(world, "widest_s", 2))

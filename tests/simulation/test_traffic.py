@@ -203,7 +203,7 @@ def test_sparse_changes__are_not_mistaken_for_a_slow_link() -> None:
         for fragment in 2 * [*range(8)]:
             link.up.add_size_ratio(fragment, 1.0 if fragment < dense else 0.004)
             link.up.add_rate(fragment, 1e6 if fragment < dense else 2e4)
-        link.choose_bits(S)
+        link.choose_bits(S, round_trip_ns=0)
         assert (link.bits, link.up.bytes_per_s) == (4, 1e6 if dense else 2e4)
         assert fit.shortest_round(link.speed(0))[0] < S
 

@@ -23,7 +23,6 @@ EXPECTED_LEARNERS_HELP = (
 )
 RENAMED_OPTIONS = {
     "--min-ready": "--expected-learners",
-    "--shards": "--syncer-machines",
     "--shard-threads": "--syncer-cores",
 }
 

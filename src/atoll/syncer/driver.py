@@ -262,11 +262,12 @@ class SyncerServer:
         self.ports = kind(server, self._credentials.tls, options.host, port, websocket=options.websocket)
 
     async def _fit_ports_to(self, opened: Opened) -> None:
-        """If the model turns out to need workers, replace the ports with routed ones, which are not started yet.
+        """Replace the ports if they were opened for another number of shards. New ones are not started yet.
 
         Learners that have connected are disconnected, and try again. In return, a small model needs no relay.
         """
-        if opened.config.shards == 1 or isinstance(self.ports, RoutedPorts):
+        port_shards = len(self._shards.addresses) if isinstance(self._shards, RemoteShards) else 1
+        if opened.config.shards == port_shards:
             return
         self._streams.close_all()
         await self.ports.close(grace_s=0)
@@ -298,6 +299,7 @@ class SyncerServer:
             self._shards = remote
             self._observers.shards = lambda: remote.addresses
             return (remote.handlers(),)
+        self._observers.shards = tuple
         self._shards = ShardHost(
             self._bootstrap.run_id,
             Placement(run_shards=1, cores=self._options.cores),

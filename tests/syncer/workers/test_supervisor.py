@@ -53,3 +53,8 @@ def test_a_worker_that_loses_its_remote_syncer__ends_the_others(monkeypatch, sta
     with pytest.raises(error, match="why"):
         supervise(monkeypatch, [HANG, f"echo why; exit {status}"], Placement(4, cores=2, machines=2, machine=1))
     assert set(psutil.Process().children()) <= set(before)
+
+
+def test_a_worker_that_keeps_failing__makes_its_machine_give_up(monkeypatch) -> None:
+    with pytest.raises(RunError, match=r"10 times in a row \(killed by signal 9\)"):
+        supervise(monkeypatch, ["kill -9 $$"] * 20, Placement(2, cores=1))

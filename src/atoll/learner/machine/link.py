@@ -55,7 +55,7 @@ class LinkEstimate:
         self.bits = max(fit.upload_bytes)
         """Bits per parameter of the next contribution."""
 
-    def choose_bits(self, round_ns: float, round_trip_ns: int = 0) -> None:
+    def choose_bits(self, round_ns: float, round_trip_ns: int) -> None:
         """Set `bits` so that the uplink can carry all fragments within a round."""
         bytes_per_s = self.up.bytes_per_s or self.down.bytes_per_s // ASYMMETRY
         if not bytes_per_s and UNMEASURED_BITS in self._fit.upload_bytes:

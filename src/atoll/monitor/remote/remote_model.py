@@ -21,6 +21,7 @@ import grpc
 import msgspec
 import numpy as np
 
+from atoll.common.open_files_limit import raise_limit
 from atoll.errors import AtollError, JoinError, NothingMergedError, OvertakenError, SyncerGoneError
 from atoll.network.endpoint import Endpoint
 from atoll.network.route import Hop, HopError
@@ -197,6 +198,8 @@ class NetworkReader:
         self._layout = layout_of(observed)
         self._payload = observed.payload
         endpoints = self.shards_of(observed)
+        if len(endpoints) > 1:
+            raise_limit()  # Each shard takes up to five descriptors.
         parts = parts_of(self._layout, len(endpoints))
         is_same_split = [(shard.parts, shard.payload) for shard in self._shards] == [
             (shard_parts, self._payload) for shard_parts in parts

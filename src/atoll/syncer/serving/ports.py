@@ -50,11 +50,14 @@ class RoutedPorts:
         """The port of the gRPC server, which the router's connections and this machine's workers use."""
         entrance = Entrance(self.router.handover_to(None).fds, self.loopback_port)
         self._opened.callback(entrance.close)
+        self._is_started = False
 
     async def start(self) -> None:
-        """Begin to accept calls."""
-        await self._server.start()
-        self.router.start()
+        """Begin to accept calls, unless that has been done."""
+        if not self._is_started:
+            self._is_started = True
+            await self._server.start()
+            self.router.start()
 
     async def close(self, grace_s: float) -> None:
         """Release the ports, after up to `grace_s` for the open calls."""

@@ -27,6 +27,7 @@ from atoll.syncer.machine.events import BulkProgress, FromShard, RunOver, ShardA
 from atoll.syncer.machine.model.shards import JoinHashes, only_hash
 from atoll.syncer.persistence.bootstrap import Opened
 from atoll.syncer.serving.outbox import Outbox
+from atoll.syncer.serving.throttled_log import INTERVAL_S
 from atoll.syncer.shard.stream_messages import (
     FROM_SHARD,
     SessionClosed,
@@ -45,7 +46,6 @@ from atoll.tensors.layout import Layout
 from atoll.tensors.shard_parts import parts_of
 
 HELLO_WAIT_S = 20.0
-TOPICS_MAX = 256
 
 
 class _ShardStream(Outbox):
@@ -104,8 +104,7 @@ class RemoteShards:
         self._shard_streams: dict[int, _ShardStream] = {}
         self._sessions: dict[SessionId, SessionOpened] = {}
         self._session_streams: Counter[SessionId] = Counter()
-        self._reporters: dict[str, int] = {}
-        """The shard whose notices are shown, for each topic."""
+        self._shown_topics: set[str] = set()
         self._tickets = SiteTickets(())
         self.published: Mapping[int, Published] = {}
         """Always empty, because observers download from the shards."""
@@ -264,9 +263,9 @@ class RemoteShards:
             self._dispatch(FromShard(shard, message))
 
     def _show_notice(self, shard: int, text: str) -> None:
-        """Show the notices on each topic from one shard only, because a full disk, for example, affects them all."""
+        """Show one notice per topic and minute, because a full disk, for example, affects them all."""
         topic, _, _ = text.partition(":")
-        if len(self._reporters) >= TOPICS_MAX:
-            self._reporters.clear()
-        if self._reporters.setdefault(topic, shard) == shard:
+        if topic not in self._shown_topics:
+            self._shown_topics.add(topic)
+            asyncio.get_running_loop().call_later(INTERVAL_S, self._shown_topics.discard, topic)
             self._notice(f"shard {shard}: {text}")

@@ -46,8 +46,9 @@ class Router:
     """
 
     def __init__(self, host: str, port: int, *, websocket: bool) -> None:
+        plain_host = "::" if host in ANYWHERE else host  # Like gRPC, it then accepts both IPv4 and IPv6.
         with contextlib.ExitStack() as on_failure:
-            self._listeners = {Framing.PLAIN: on_failure.enter_context(_listen(host, port))}
+            self._listeners = {Framing.PLAIN: on_failure.enter_context(_listen(plain_host, port))}
             self.port: int = self._listeners[Framing.PLAIN].getsockname()[1]
             if websocket:
                 self._listeners[Framing.WEBSOCKET] = _listen(host, websocket_port(self.port))
@@ -110,7 +111,7 @@ class Router:
 
 def _listen(host: str, port: int) -> socket.socket:
     try:
-        if host in ANYWHERE:
+        if host == "::":
             listener = listen_everywhere(port)
         else:
             family = socket.AF_INET6 if ":" in host else socket.AF_INET

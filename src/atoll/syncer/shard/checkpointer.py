@@ -7,6 +7,7 @@ import shutil
 import time
 from collections.abc import Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
@@ -16,6 +17,7 @@ from atoll.common.memory_limits import free_memory, gib
 from atoll.errors import DamagedError
 from atoll.protocol.validation import one_line
 from atoll.storage.checkpoints.files import Tensors, file_of, prune, read_tensors, remove_files, write_tensors
+from atoll.storage.directory.run_directory import CHECKPOINTS_FOLDER
 from atoll.syncer.machine.events import CheckpointFiles, Load, Loaded, Prune, Save, Saved, SaveFailed
 from atoll.syncer.open_files import reason_of
 from atoll.syncer.shard.buffers import allocate
@@ -85,7 +87,7 @@ class Checkpointer:
         self._saving = saving
         size_bytes = sum(_size_bytes(state.tensors(full=action.full)) for state in states.values())
         self._thread.try_run(
-            partial(self._check_space, self._local_shards * size_bytes), partial(self._write_next, saving)
+            partial(self._check_space, action.name, self._local_shards * size_bytes), partial(self._write_next, saving)
         )
 
     def limit_memory(self, fragment: int) -> None:
@@ -119,8 +121,14 @@ class Checkpointer:
             )
         saving.unwritten[fragment] = old.update
 
-    def _check_space(self, size_bytes: int) -> None:
-        if isinstance(self._run, Path) and shutil.disk_usage(self._run).free < size_bytes + SPARE_BYTES:
+    def _check_space(self, name: str, size_bytes: int) -> None:
+        if not isinstance(self._run, Path):
+            return
+        available_bytes = shutil.disk_usage(self._run).free
+        for file in (self._run / CHECKPOINTS_FOLDER / name).glob("*"):  # Other shards may have begun to write.
+            with suppress(FileNotFoundError):
+                available_bytes += file.stat().st_size
+        if available_bytes < size_bytes + SPARE_BYTES:
             raise OSError(errno.ENOSPC, f"the disk has less than {size_bytes + SPARE_BYTES:,} bytes free")
 
     def _write_next(self, saving: _Saving, error: OSError | None) -> None:

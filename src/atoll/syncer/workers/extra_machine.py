@@ -26,7 +26,7 @@ from atoll.protocol.bulk_messages import OBSERVED, Observed, ObserveQuery
 from atoll.protocol.codec import encode
 from atoll.protocol.config import SYNCER_WAIT_NS, RunConfig
 from atoll.protocol.messages import PROTOCOL_VERSION
-from atoll.protocol.ticket import Access
+from atoll.protocol.ticket import Access, is_over
 from atoll.storage.directory.run_directory import open_rundir
 from atoll.syncer.memory_budget import check_memory
 from atoll.syncer.serving.credentials import reachable_address
@@ -109,6 +109,8 @@ class _ExtraMachine:
                 await self._run_workers(await self._observe())
                 return 0
             except SyncerGoneError as error:
+                if await asyncio.to_thread(is_over, self._options.run_dir):
+                    return 0
                 self._check_may_wait(error)
                 if str(error) != shown_reason:
                     shown_reason = str(error)

@@ -25,6 +25,7 @@ from atoll.syncer.serving.access import AccessControl
 from atoll.syncer.serving.entrance import Entrance, EntranceFds
 from atoll.syncer.serving.observer_service import Observers
 from atoll.syncer.serving.outbox import Outbox
+from atoll.syncer.serving.throttled_log import ThrottledLog
 from atoll.syncer.shard.host import ShardHost
 from atoll.syncer.shard.stream_messages import (
     TO_SHARD,
@@ -85,8 +86,7 @@ class HostedShard:
             published=lambda: self._host.published,
             learners_ns=lambda: self._host.learners_ns,
         )
-        # Every client calls the syncer first, which logs the refusals.
-        self._access_control = AccessControl(setup.syncer.token, on_stranger=lambda peer, text: None)
+        self._access_control = AccessControl(setup.syncer.token, ThrottledLog(self._notice).write)
         self._server = grpc.aio.server(
             handlers=(self._host.handlers(), self._observers.bulk_handlers()),
             interceptors=(self._access_control,),

@@ -19,12 +19,16 @@ from atoll.syncer.serving.router import Router
 from atoll.syncer.workers.setup import MachineSetup, WorkerExit, WorkerSetup
 
 MAIN = "atoll.syncer.workers.main"
+START_TIMEOUT_S = 600.0
+"""Time until the first pulse. Imports can be very slow on a network file system."""
 HANG_TIMEOUT_S = 60.0
 USUAL_EXIT_S = 5.0
 FIRST_DELAY_S = 0.1
 DELAY_MAX_S = 10.0
-STEADY_S = 60.0
-"""The delay before a restart doubles while a worker keeps dying within this time."""
+FAILURES_MAX = 10
+"""After this many failures in a row, the machine gives up, so that a standby can take over."""
+STEADY_S = 600.0
+"""A worker that has run for this long ends a row of failures."""
 
 
 class Supervisor:
@@ -48,7 +52,7 @@ class Supervisor:
 
         Raises:
             SyncerGoneError: The syncer is on another machine, and a worker has lost it.
-            RunError: The syncer has refused a worker for good.
+            RunError: The syncer has refused a worker for good, or one keeps failing.
         """
         try:
             async with asyncio.TaskGroup() as group:
@@ -60,7 +64,7 @@ class Supervisor:
     async def _keep_running(self, shards: range) -> None:
         setup = WorkerSetup(self._setup, {shard: self._router.handover_to(shard).fds for shard in shards})
         has_remote_syncer = self._setup.placement.machine != 0
-        delay_s = FIRST_DELAY_S
+        failures = 0
         while self.restarts:
             started_s = time.monotonic()
             status, reason = await _run_worker(setup)
@@ -71,9 +75,12 @@ class Supervisor:
             if status == WorkerExit.DISCONNECTED and has_remote_syncer:
                 raise SyncerGoneError(reason)
             was_steady = time.monotonic() - started_s > STEADY_S
-            delay_s = FIRST_DELAY_S if was_steady else min(2 * delay_s, DELAY_MAX_S)
-            self._notice(f"the worker process of shard {shards[0]} has ended ({reason}); restarting it")
-            await asyncio.sleep(delay_s)
+            failures = 1 if was_steady else failures + 1
+            worker = f"the worker process of shard {shards[0]}"
+            if failures == FAILURES_MAX:
+                raise RunError(f"{worker} has ended {failures} times in a row ({reason}); check this machine's memory")
+            self._notice(f"{worker} has ended ({reason}); restarting it")
+            await asyncio.sleep(min(FIRST_DELAY_S * 2**failures, DELAY_MAX_S))
 
 
 class LocalWorkers:
@@ -121,7 +128,7 @@ async def _run_worker(setup: WorkerSetup) -> tuple[int | None, str]:
         reason = await _read_last_line(process.stdout)
         status = await process.wait()
     except TimeoutError:
-        return None, f"it did not respond for {HANG_TIMEOUT_S:.0f} s"
+        return None, "it did not respond"
     finally:
         with contextlib.suppress(ProcessLookupError):
             process.kill()
@@ -133,7 +140,7 @@ async def _run_worker(setup: WorkerSetup) -> tuple[int | None, str]:
 
 async def _read_last_line(output: asyncio.StreamReader) -> str:
     """Read a worker's output to its end. Raises TimeoutError if its pulses stop."""
-    last_line = await output.readline()  # The first pulse has no time limit, because imports can be very slow.
+    last_line = await asyncio.wait_for(output.readline(), START_TIMEOUT_S)
     while True:
         async with asyncio.timeout(HANG_TIMEOUT_S):
             line = await output.readline()

@@ -636,9 +636,8 @@ def warn_of_unmerged_work(ctx: Context, member: Member) -> None:
     if lost <= LOST_SHARE_MIN * whole:
         return
     ending = f"learner {member.session.name} ended ({member.end.reason})"
-    if (
-        member.end.reason.code is ReasonCode.REPLACED
-    ):  # This comes long after the crash, and must not look like another.
+    # A restart comes long after its crash, and must not look like a second one.
+    if member.end.reason.code is ReasonCode.REPLACED:
         ending = f"learner {member.session.name} is restarting; it had stopped"
     ctx.notice(
         f"{ending} with {100 * lost / whole:.1f}% of its work not merged: {lost / sum(sizes):,.0f} of "

@@ -10,7 +10,7 @@ from math import ceil
 from statistics import median
 
 from atoll.common.state_machine import YOUNG
-from atoll.protocol.config import SECOND_NS
+from atoll.protocol.config import SECOND_NS, SHARDS_MAX
 from atoll.protocol.problems import Problem
 from atoll.syncer.machine.context import Context
 from atoll.syncer.machine.slots.band_width import BandWidth
@@ -67,9 +67,12 @@ class Capacity:
     def _transfer_remedy(self, speedup: int) -> str:
         shards = self._ctx.config.shards
         cores = self._ctx.cores
-        if cores < CORES_PER_SHARD * shards:
-            return self._cores_remedy(speedup * cores)
-        return f"it needs faster cores, or a new run with `--set shards={2 * speedup * shards}`"
+        useful_cores = CORES_PER_SHARD * shards
+        if 2 * cores <= useful_cores:
+            return self._cores_remedy(min(speedup * cores, useful_cores))
+        more_shards = min(speedup * shards, SHARDS_MAX)
+        more_cores = max(cores, CORES_PER_SHARD * more_shards)
+        return f"it needs faster cores, or a new run with `--set shards={more_shards}` on {more_cores:,} cores"
 
     def _narrow_bands(self, round_ns: float) -> Problem | None:
         rows = self._ctx.traffic.band_rows
