@@ -20,6 +20,7 @@ from atoll.syncer.machine.events import (
     Started,
     ValuesArrived,
 )
+from atoll.syncer.machine.model.shards import REMEDY
 from atoll.syncer.machine.syncer import Syncer
 from tests.support.syncer_bench import MS, Bench, S
 
@@ -145,8 +146,8 @@ def test_shard_away__no_slot_begins_and_what_is_announced_waits() -> None:
     bench.feed(ShardBack(0))
     assert bench.core.slots.reached == 1
     assert [line.text for line in bench.written(NoticeLine)] == [
-        "shard 0 is offline; merging pauses until it is back, learners keep training; restart it with `atoll shard`",
-        "shard 0 is back after 3.0 s",
+        f"shard 0 is offline; {REMEDY}",
+        "all shards are back after 3.0 s",
         "the model is back from the checkpoint of slot 0",
     ]
 
