@@ -16,8 +16,16 @@ from atoll.protocol.messages import Heartbeat, Leave, Timings
 from atoll.protocol.problems import Problem, Problems
 from atoll.protocol.reasons import Reason, ReasonCode
 from atoll.storage.directory.operator_requests import ask_to_note, pending_request
-from atoll.storage.tape.records import Record, RunLine
-from atoll.syncer.machine.events import Saved, SaveFailed, ShardBack, ShardLost, StopRequested, StreamClosed
+from atoll.storage.tape.records import NoticeLine, Record, RunLine
+from atoll.syncer.machine.events import (
+    PauseRequested,
+    Saved,
+    SaveFailed,
+    ShardBack,
+    ShardLost,
+    StopRequested,
+    StreamClosed,
+)
 from atoll.syncer.machine.lifecycle.checkpoints import RETRY_NS
 from tests.support.syncer_bench import Bench, S
 
@@ -53,6 +61,13 @@ def test_an_offline_shard__is_shown_to_a_late_site_too() -> None:
     assert "`atoll shard`" in problem_at(bench, "a")
     bench.feed(ShardBack(1))
     assert "shard" not in headline_of(bench)
+
+
+def test_a_pause_while_a_shard_is_offline__says_what_is_not_saved() -> None:
+    bench = after_one_merge(shards=2)
+    bench.feed(ShardLost(1))
+    bench.feed(PauseRequested())
+    assert "only the checkpoint of slot 0 is saved" in bench.written(NoticeLine)[-1].text
 
 
 def test_a_model_that_nobody_holds() -> None:

@@ -195,8 +195,8 @@ class Method:
         "average: 0)."
     )
     shards: int | None = setting(
-        "Parts of every fragment that are moved and merged in parallel. Default: 1 below 0.8B parameters, and 8 to 128 "
-        "above."
+        "Parts of every fragment that are moved and merged in parallel. From 0.8B parameters on, Atoll chooses 8 to "
+        "128."
     )
 
 

@@ -72,7 +72,7 @@ def test_ranks__are_one_learner__that_ends_with_equal_bits_on_all(
 @pytest.mark.slow
 @pytest.mark.parametrize("options", [{}, FAR], ids=["one machine", "two"])
 def test_one_rank_dies__the_other_ends_with_its_name__and_both_come_back(start, served, tmp_path, options) -> None:
-    first, second = ranks(start, served, tmp_path / "meet", "ddp", 2, step_s=0.05, **options)
+    first, second = ranks(start, served, tmp_path / "meet", "ddp", 2, step_s=0.05, reports_errors=True, **options)
     second.expect("step", lambda line: line["n"] >= 8)
     second.kill()
     assert first.wait() != 0

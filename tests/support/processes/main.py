@@ -15,6 +15,7 @@ import signal
 import stat
 import sys
 import time
+from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
 
@@ -225,6 +226,7 @@ def rank(
     late: bool = False,
     width: int = 10,
     dies: list[Any] | None = None,
+    reports_errors: bool = False,
 ) -> int:
     """One rank of a learner of `count`. how: plain (nobody averages gradients) | ddp | fsdp | hsdp | tp.
 
@@ -273,17 +275,18 @@ def rank(
         )
         say("joined", generation=learner.generation, pid=os.getpid())
         go = True
-        while go:
-            x = torch.randn(4, 16)
-            loss = ((model(x) - 1.0) ** 2).mean()
-            optimizer.zero_grad()
-            loss.backward()
-            optimizer.step()
-            with torch.no_grad():
-                model(evaluated)
-            time.sleep(step_s)
-            go = learner.step(4, loss * (float("nan") if learner.steps + 1 == nan_at else 1.0))
-            say("step", n=learner.steps, progress=learner.progress)
+        with learner if reports_errors else nullcontext():
+            while go:
+                x = torch.randn(4, 16)
+                loss = ((model(x) - 1.0) ** 2).mean()
+                optimizer.zero_grad()
+                loss.backward()
+                optimizer.step()
+                with torch.no_grad():
+                    model(evaluated)
+                time.sleep(step_s)
+                go = learner.step(4, loss * (float("nan") if learner.steps + 1 == nan_at else 1.0))
+                say("step", n=learner.steps, progress=learner.progress)
     except AtollError as error:
         say("failed", error=type(error).__name__, text=str(error))
         if isinstance(error, SyncerLostError):

@@ -70,7 +70,7 @@ def _detail_lines(now: RunStatus) -> list[str]:
 def _describe_shards(shards: list[ShardStatus]) -> str:
     offline_s = [shard.away_s for shard in shards if shard.away_s is not None]
     if not offline_s:
-        return f"{len(shards)}, all online"
+        return str(len(shards))
     return f"{len(shards)}, of which {len(offline_s)} offline for {duration(max(offline_s))}"
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
+import signal
 import time
 from collections.abc import Callable
 from itertools import chain
@@ -76,7 +77,7 @@ class Supervisor:
                 raise SyncerGoneError(reason)
             was_steady = time.monotonic() - started_s > STEADY_S
             failures = 1 if was_steady else failures + 1
-            worker = f"the worker process of shard {shards[0]}"
+            worker = f"worker process {shards[0]}"
             if failures == FAILURES_MAX:
                 raise RunError(f"{worker} has ended {failures} times in a row ({reason}); check this machine's memory")
             self._notice(f"{worker} has ended ({reason}); restarting it")
@@ -130,8 +131,10 @@ async def _run_worker(setup: WorkerSetup) -> tuple[int | None, str]:
     except TimeoutError:
         return None, "it did not respond"
     finally:
-        with contextlib.suppress(ProcessLookupError):
-            process.kill()
+        if process.returncode is None:
+            # `process.kill` would reap a worker that has just exited, and asyncio would then print a warning.
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(process.pid, signal.SIGKILL)
         await process.wait()
     if status < 0:
         return status, f"killed by signal {-status}"

@@ -57,6 +57,7 @@ class EarlyEnd:
         if self._slots.settled or (is_overdue and not merging.busy):
             merging.frozen = True
         if merging.frozen and not merging.busy and self._ensure_saved():
+            self._warn_of_unsaved_merges()
             self.paused = True
             self._ctx.act(Paused())
         return False
@@ -67,6 +68,15 @@ class EarlyEnd:
         if not is_in_memory:
             return True
         return self._checkpoints.demand(hurry=True)
+
+    def _warn_of_unsaved_merges(self) -> None:
+        """Warn if the pause has interrupted a recovery, which may take too long to wait for."""
+        usable = self._checkpoints.usable()
+        if self._fragments.lost and usable and self._ctx.committed.merges_since(usable[-1]):
+            self._ctx.notice(
+                f"the model was still being restored, so only the checkpoint of slot {usable[-1].slot} is saved; to "
+                "keep the later merges, leave a learner running until you continue the run"
+            )
 
     def _end_without_learners(self) -> bool:
         """Stop the run JOIN_WAIT_NS after all scripts have stopped on purpose. Return whether it was stopped now."""

@@ -19,6 +19,8 @@ from atoll.syncer.machine.learners.contributions import Contribution, Contributi
 
 START_NS = 30 * SECOND_NS
 """Time that workers have to start, before their absence counts as a problem."""
+UPDATE_NS = 30 * SECOND_NS
+"""Least time between two texts of the problem. Every site prints each text, and shards often fail together."""
 REMEDY = (
     "merging pauses while learners keep training; Atoll restarts its workers, but on another machine, repeat "
     "`atoll shard`"
@@ -61,7 +63,7 @@ class Shards:
         """Record that a shard went offline."""
         if not self.away:
             self._since_ns = self._ctx.now_ns
-        self._report_from_ns = self._ctx.now_ns
+            self._report_from_ns = self._ctx.now_ns
         self.away.add(shard)
         self._ctx.write(ShardLine(self._ctx.now_ns, shard, False))
 
@@ -77,6 +79,7 @@ class Shards:
         """Report all offline shards as one problem."""
         if not self.away or self._ctx.now_ns < self._report_from_ns:
             return
+        self._report_from_ns = self._ctx.now_ns + UPDATE_NS
         cause = f"shard {min(self.away)} is offline"
         if len(self.away) > 1:
             cause = f"shard {min(self.away)} and {len(self.away) - 1} more are offline"
