@@ -69,9 +69,7 @@ def test_loopback__with_or_without_a_tunnel__needs_ticket_and_tls(tmp_path, addr
     assert all(credentials)
 
 
-def test_url__with_a_readable_token_or_several_shards__is_refused(tmp_path, monkeypatch) -> None:
-    with pytest.raises(ConfigError, match="cannot lead to several shards"):
-        access_of(RunOptions(address="https://a.org", shards=2), tmp_path, "127.0.0.1", 7700)
+def test_url__with_a_readable_token__is_refused(tmp_path, monkeypatch) -> None:
     monkeypatch.setenv(CREDENTIALS, str(TLS_FOLDER / "right"))
     with pytest.raises(ConfigError, match="could read the token"):
         access_of(RunOptions(address="https://a.org"), tmp_path, "127.0.0.1", 7700)

@@ -53,7 +53,7 @@ def test_syncer__refuses_the_first_learner(tmp_path: Path, monkeypatch: pytest.M
     for check in ("check_memory", "check_disk"):
         monkeypatch.setattr(f"atoll.syncer.persistence.bootstrap.{check}", lambda *_: None)
     bootstrap = Bootstrap(
-        SyncerOptions(run_dir=tmp_path / "run", settings={"run_id": "r", "fragments": 1, "interval": 4})
+        SyncerOptions(run_dir=tmp_path / "run", settings={"run_id": "r", "fragments": 1, "interval": 4, "shards": 1})
     )
     refusal = bootstrap.open_run(Hello(PROTOCOL_VERSION, "", "a", 0, "", model_of(9000), length=Length(steps=100)))
     assert isinstance(refusal, Refuse)

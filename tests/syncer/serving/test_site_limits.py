@@ -121,7 +121,7 @@ class Served:
                 self._run, SiteTicket(site, digest_of(site_token(site, "x")), False, 0.0, TicketState.VALID)
             )
         try:
-            async with grpc.aio.insecure_channel(f"127.0.0.1:{self._server.port}") as self._channel:
+            async with grpc.aio.insecure_channel(f"127.0.0.1:{self._server.ports.port}") as self._channel:
                 yield
         finally:
             self._server.lifetime.finish(0)
