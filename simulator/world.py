@@ -84,6 +84,7 @@ class World(Environment):
             steps=steps,
             fragments=fragments,
             interval=interval,
+            shards=shards,
             learners=len(learners) if expected is None else expected,
             **settings,
         )

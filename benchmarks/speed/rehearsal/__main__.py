@@ -50,7 +50,7 @@ def job_row(job: Job, costs: Costs) -> dict[str, object]:
         "Sites per merge": f"{fleet.participation():.0%}",
         "Rows per band": traffic.band_rows,
         "Busy cores per machine": f"{fleet.load.busy_cores(traffic.band_rows, fleet.round_ns):.0f}",
-        "Load of the busiest worker": f"{fleet.transfer_load():.0%}",
+        "Load of the busiest worker": f"{fleet.load.worker_ns / fleet.round_ns:.0%}",
         "GB per machine": f"{fleet.memory_bytes() / 1e9:.0f}",
         "Gbit/s per site, each way": f"{8 * site_bytes_per_s / 1e9:.2g}",
         "TB per day": f"{2 * job.sites * site_bytes_per_s * DAY_S / 1e12:.0f}",

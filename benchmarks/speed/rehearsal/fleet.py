@@ -65,7 +65,8 @@ class Fleet(World):
         return int(self.load.bands_ns(band_rows, self.round_ns))
 
     def transfer_load(self) -> float:
-        return self.load.worker_ns / self.round_ns
+        # A real thread's load includes its wait for a core.
+        return max(self.load.worker_ns, self.load.cores_ns) / self.round_ns
 
     def settle(self) -> None:
         """Run until the syncer has chosen its interval and its bands."""

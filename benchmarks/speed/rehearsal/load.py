@@ -102,6 +102,11 @@ class Load:
         per_value_ns = self._costs.transfer(self._job.bits).shard_ns + self._relay_ns
         return self._job.sites * per_value_ns * _limiting_values(self._by_machine)
 
+    @property
+    def cores_ns(self) -> float:
+        """Time per round in which transfers fill their share of a machine's cores."""
+        return self._transfer_cpu_ns / (TRANSFER_SHARE_MAX * self._job.cores)
+
     def transfer_ns(self) -> float:
         """Return the time in which all sites can exchange the whole model."""
         job = self._job
@@ -114,7 +119,7 @@ class Load:
             agent_ns * _limiting_values(by_process),
             self.worker_ns,
             job.sites * pool_ns * _limiting_values(self._sizes),
-            self._transfer_cpu_ns / (TRANSFER_SHARE_MAX * job.cores),
+            self.cores_ns,
             max(machine_bytes, self.wire_bytes) / LINK_BYTES_PER_S * SECOND_NS,
         )
 
