@@ -75,16 +75,28 @@ def test_eight_sites__keep_their_interval__on_the_documented_machines(job: Job) 
     assert fleet.memory_bytes() < job.memory_gb * 1e9
 
 
-@pytest.mark.slow
-def test_a_small_machine__lengthens_the_interval__and_asks_for_enough_cores() -> None:
+@pytest.fixture(scope="module")
+def small_and_advised() -> tuple[Fleet, Fleet]:
+    """Rehearse a job on too few cores, and then on as many as its syncer asks for."""
     job = Job("1B", 1, sites=8, machines=1, cores=4, memory_gb=64)
     small = Fleet(job, frozen_costs())
     small.settle()
-    assert small.traffic.stretch > 1
     [problem] = small.records(ProblemsLine)[-1].problems
     [cores] = re.findall(r"about (\d+) cores instead of 4", problem.remedy)
     advised = Fleet(job._replace(cores=int(cores)), frozen_costs())
     advised.settle()
+    return small, advised
+
+
+@pytest.mark.slow
+def test_a_small_machine__lengthens_the_interval__and_asks_for_cores_that_help(small_and_advised) -> None:
+    small, advised = small_and_advised
+    assert small.traffic.stretch > 1
     assert advised.traffic.stretch < small.traffic.stretch
-    if advised.traffic.stretch > 1:
-        pytest.xfail("the advice has no margin, so the interval falls only to 48")
+
+
+@pytest.mark.slow
+@pytest.mark.xfail(strict=True, reason="with steps of 1 s, this job stays at an interval of 48 even on 128 cores")
+def test_the_advised_cores__restore_the_interval(small_and_advised) -> None:
+    _, advised = small_and_advised
+    assert advised.traffic.stretch == 1

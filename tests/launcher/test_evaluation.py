@@ -101,9 +101,10 @@ def test_a_command_that_destroys_its_input__harms_neither_the_final_model_nor_th
     assert final.read_bytes() == (store / "model/best.safetensors").read_bytes() == content
 
 
-def test_a_command_that_deletes_its_input__still_leaves_the_best_model(store: Path) -> None:
-    evaluate(store, Evaluator([]), 'rm "$0"; echo 1')
-    assert (store / "model/best.safetensors").exists()
+@pytest.mark.parametrize("script", ['rm "$0"', 'mv "$0" "$0.old"', ': > "$0"', 'printf spoiled 1<> "$0"'])
+def test_a_command_that_changes_its_input__still_leaves_the_best_model(store: Path, script: str) -> None:
+    evaluate(store, Evaluator([]), f'cp "$0" "{store}/given"; {script}; echo 1')
+    assert (store / "model/best.safetensors").read_bytes() == (store / "given").read_bytes()
 
 
 def test_hung_command__is_reported__and_then_ended(store: Path, monkeypatch) -> None:

@@ -75,6 +75,13 @@ def test_url__with_a_readable_token__is_refused(tmp_path, monkeypatch) -> None:
         access_of(RunOptions(address="https://a.org"), tmp_path, "127.0.0.1", 7700)
 
 
+def test_url_of_a_further_machine__with_a_readable_token__is_refused(tmp_path, monkeypatch, capsys) -> None:
+    monkeypatch.setattr("atoll.syncer.workers.extra_machine.serve_machine", lambda options: 0)
+    monkeypatch.setenv(CREDENTIALS, str(TLS_FOLDER / "right"))
+    assert main(["shard", "--run", str(tmp_path), "--address", "127.0.0.1:1", "--advertise", "https://a.org"]) == 2
+    assert "could read the token" in capsys.readouterr().err
+
+
 def test_own_certificate_without_a_token__is_refused_on_loopback_too(tmp_path, monkeypatch) -> None:
     folder_with(tmp_path, {"certificate": "run/certificate", "key": "run/key"})
     monkeypatch.setenv(CREDENTIALS, str(tmp_path))

@@ -28,6 +28,7 @@ from atoll.launcher.environment import NO_PREALLOCATION, THREADS, gpus_of
 from atoll.monitor.remote.remote_model import NetworkReader, layout_of
 from atoll.network.speed_test import measure_speed
 from atoll.protocol.bulk_messages import Observed
+from atoll.protocol.channel import SYNCER_ADDRESS
 from atoll.protocol.config import RunConfig
 from atoll.protocol.link_fit import LinkFit
 from atoll.protocol.messages import LinkSpeed
@@ -207,8 +208,8 @@ def run_checks(source: str | None) -> Iterator[Check]:
 
 def _link_checks(reader: NetworkReader, observed: Observed) -> Iterator[Check]:
     shards = reader.shards_of(observed)
-    machines = {endpoint.route().address: endpoint for endpoint in (*shards, reader.syncer)}
-    for endpoint in machines.values():
+    by_address = dict(zip(observed.shards, shards, strict=False))  # A single shard has no address of its own.
+    for endpoint in (by_address | {SYNCER_ADDRESS: reader.syncer}).values():
         yield Check("route", f"{endpoint.address} is reachable {endpoint.route()}")
     up = asyncio.run(measure_speed(shards[0], up=True))
     down = asyncio.run(measure_speed(shards[0], up=False))

@@ -43,14 +43,19 @@ def access_of(options: RunOptions, run: Location, host: str, port: int) -> tuple
     address = reachable_address(host, port, given)
     credentials = credentials_of(run)
     _warn_if_tickets_lead_elsewhere(run, given)
+    check_token_is_hidden(address, credentials)
     if urls_in(address):
-        if not credentials.tls:
-            raise ConfigError(f"the server at {address} could read the token; {ADD_CERTIFICATE}")
         check_port("WebSocket port", host, websocket_port(port))
     is_exposed = given is not None or not is_loopback(host)
     if is_exposed and not credentials.tls:
         warn(f"neither traffic nor the token is encrypted; {ADD_CERTIFICATE}")
     return credentials, address
+
+
+def check_token_is_hidden(address: str, credentials: Credentials) -> None:
+    """Raise ConfigError if `address` leads through a web server without end-to-end TLS."""
+    if urls_in(address) and not credentials.tls:
+        raise ConfigError(f"the server at {address} could read the token; {ADD_CERTIFICATE}")
 
 
 def _warn_if_tickets_lead_elsewhere(run: Location, address: str | None) -> None:

@@ -6,6 +6,7 @@ from dataclasses import dataclass
 
 from atoll.cli.arguments import command
 from atoll.cli.console import warn
+from atoll.cli.run_access import check_token_is_hidden
 from atoll.common.bucket import Location
 from atoll.common.cores import usable_cores
 from atoll.common.limits import CORES_MAX
@@ -53,6 +54,8 @@ def main(options: ShardCommand) -> int:
     host, port = parse_address(options.listen, "listen")
     address = _syncer_address(options)
     credentials = credentials_of(options.run, create=False)
+    if options.advertise is not None:
+        check_token_is_hidden(options.advertise, credentials)
     machine = MachineOptions(
         syncer=Access(address, credentials.token, credentials.tls),
         run_dir=options.run,

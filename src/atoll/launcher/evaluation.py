@@ -184,14 +184,14 @@ def evaluate_checkpoint(
             else:
                 path, model_hash = write_merged(folder, model)
             score = evaluator.evaluate(model.slot, path, partial(append_eval, run), is_final=is_final)
+            shutil.rmtree(folder, ignore_errors=True)  # The command may have changed its input, so that is not kept.
             if score is not None:
                 line = _print_result(score, model.slot, model_hash, saved)
-                with contextlib.suppress(FileNotFoundError):  # the syncer has removed the checkpoint meanwhile
-                    if isinstance(final_model, Path):
-                        path = final_model
-                    elif not path.exists():  # The command has deleted or moved its input.
-                        path = write_merged(folder, model).path
-                    _keep_if_best(run, replace(saved, loss=line.loss), path)
+                with contextlib.suppress(FileNotFoundError, DamagedError):  # The syncer has removed the checkpoint.
+                    if _is_best(run, line.loss):
+                        folder.mkdir(exist_ok=True)
+                        intact = final_model if isinstance(final_model, Path) else write_merged(folder, model).path
+                        _keep_as_best(run, replace(saved, loss=line.loss), intact)
                 append_eval(run, line)
     except DamagedError as error:
         evaluator.warn(f"the checkpoint of slot {checkpoint.slot} is skipped: {error.damage}")
@@ -211,11 +211,13 @@ def _copy_for_command(model: Path, folder: Path) -> Path:
     return copy
 
 
-def _keep_if_best(run: Location, saved: Checkpoint, model: Path) -> None:
-    """Keep a model and its checkpoint unless an earlier one has a lower loss."""
+def _is_best(run: Location, loss: float | None) -> bool:
+    """Return False if an earlier model has a lower loss."""
     best = read_best(run)
-    if best is not None and best.loss is not None and saved.loss is not None and saved.loss > best.loss:
-        return
+    return best is None or best.loss is None or loss is None or loss <= best.loss
+
+
+def _keep_as_best(run: Location, saved: Checkpoint, model: Path) -> None:
     is_copied_already = saved.kind == CheckpointKind.BEST
     copy = contextlib.nullcontext(saved) if is_copied_already else candidate_for_best(run, saved)
     with copy as kept:

@@ -26,7 +26,7 @@ from atoll.common.stdio import SafeCallbacks
 from atoll.errors import RunError
 from atoll.protocol import channel as wire_channel
 from atoll.protocol.bulk_messages import RestoredModel
-from atoll.protocol.config import NO_LENGTH, RunConfig, with_changes
+from atoll.protocol.config import RunConfig, with_changes
 from atoll.protocol.declared_recipe import recipe_options_of
 from atoll.protocol.messages import Advice, AdviceKind, Refuse
 from atoll.protocol.reasons import ReasonCode
@@ -74,7 +74,7 @@ from atoll.syncer.serving.access import AccessControl
 from atoll.syncer.serving.control_service import ControlService, ControlStream
 from atoll.syncer.serving.credentials import environment_credentials
 from atoll.syncer.serving.learner_streams import LearnerStreams
-from atoll.syncer.serving.observer_service import Observers
+from atoll.syncer.serving.observer_service import Observers, RunPosition
 from atoll.syncer.serving.ports import DirectPorts, RoutedPorts
 from atoll.syncer.serving.remote_shards import RemoteShards, joined_by
 from atoll.syncer.serving.report_service import Reports
@@ -153,14 +153,17 @@ class SyncerServer:
             published=lambda: self._shards.published,
             learners_ns=lambda: self._shards.learners_ns,
         )
-        runner = self._runner
-        observers.slot_interval_ns = lambda: runner.machine.slots.interval_ns if runner.machine else 0
+        observers.position = self._position
         observers.recipe_options = lambda: recipe_options_of(self._bootstrap.config)
-        observers.progress = lambda: runner.machine.slots.progress.done if runner.machine else 0.0
-        observers.length = lambda: runner.machine.slots.progress.length if runner.machine else NO_LENGTH
         observers.restored = self._restored_model
         observers.machines = self._options.machines
         return observers
+
+    def _position(self) -> RunPosition:
+        if self._runner.machine is None:
+            return RunPosition()
+        slots = self._runner.machine.slots
+        return RunPosition(slots.progress.done, slots.progress.length, slots.interval_ns)
 
     @property
     def _tape_writer(self) -> TapeWriter:

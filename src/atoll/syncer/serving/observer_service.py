@@ -16,7 +16,7 @@ import time
 from collections import defaultdict
 from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import asynccontextmanager, suppress
-from typing import Any
+from typing import Any, NamedTuple
 
 import grpc
 
@@ -34,7 +34,7 @@ from atoll.protocol.bulk_messages import (
 )
 from atoll.protocol.channel import BULK, CONTROL, MIB
 from atoll.protocol.codec import encode
-from atoll.protocol.config import Length
+from atoll.protocol.config import NO_LENGTH, Length
 from atoll.protocol.declared_recipe import KEEP_BATCH, RecipeOptions
 from atoll.protocol.messages import protocol_fault
 from atoll.syncer.persistence.bootstrap import Opened
@@ -64,6 +64,14 @@ FREE_NS = 5_000_000
 """A write that is faster than this did not have to wait for the link."""
 YIELD_TIMES = 9
 """Pause after a chunk, as a multiple of the time to send it, while learners need the link."""
+
+
+class RunPosition(NamedTuple):
+    """How far a run has come, and how fast it moves. The defaults describe one that has not begun."""
+
+    progress: float = 0.0
+    length: Length = NO_LENGTH
+    slot_interval_ns: int = 0
 
 
 class Observers:
@@ -96,10 +104,7 @@ class Observers:
         self._sending_fetches = 0
         self._ended = asyncio.Event()
         self._over = False
-        self.slot_interval_ns: Callable[[], int] = lambda: 0
-        """Returns the time between two slots; 0 while unknown."""
-        self.progress: Callable[[], float] = lambda: 0.0
-        self.length: Callable[[], Length] = Length
+        self.position: Callable[[], RunPosition] = RunPosition
         self.recipe_options: Callable[[], RecipeOptions] = lambda: KEEP_BATCH
         self.restored: Callable[[], RestoredModel | None] = lambda: None
         self._checkpoint: asyncio.Future[Mapping[int, Published] | None] | None = None
@@ -203,6 +208,7 @@ class Observers:
         payload = opened.config.payload
         fragments = len(layout.fragments)
         tensors = layout.tensors()
+        position = self.position()
         return Observed(
             run_id=self._run_id,
             payload=payload,
@@ -212,9 +218,9 @@ class Observers:
             extra=layout.extra,
             shards=self.shards(),
             settings=tuple(opened.config.to_dict().items()),
-            slot_interval_ns=self.slot_interval_ns(),
-            progress=self.progress(),
-            length=self.length(),
+            slot_interval_ns=position.slot_interval_ns,
+            progress=position.progress,
+            length=position.length,
             restored=self.restored(),
             machines=self.machines,
         )

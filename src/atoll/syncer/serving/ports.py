@@ -61,6 +61,9 @@ class RoutedPorts:
 
     async def close(self, grace_s: float) -> None:
         """Release the ports, after up to `grace_s` for the open calls."""
+        if not self._is_started:
+            self._is_started = True
+            await self._server.start()  # Only a started server releases its port.
         await close_port(self._server, grace_s)
         self._opened.close()
 

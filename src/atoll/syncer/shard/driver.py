@@ -97,11 +97,10 @@ class ShardDriver:
     ) -> None:
         self._config = config
         self._layout = layout
-        self._rundir = rundir
         self._service = service
         self._init = init
         self._dispatch = dispatch
-        self._keeps_contributions = keep
+        self._audit_folder = rundir.contributions if keep else None
         self._part = part
         self._log_once = LogOnce(notice)
         self._transfer_load = ThreadLoad()
@@ -288,7 +287,7 @@ class ShardDriver:
             assert arrival.announce is not None
             sent.append(Sent(arrival.payload, arrival.norms, weighted.weight, weighted.clip, arrival.announce.decay))
         # An audit cannot repeat the orthogonalization bit for bit on other hardware, so its result is kept too.
-        keeps_delta = self._keeps_contributions and MERGE_RULES[self._config.merge].orthogonalizes
+        keeps_delta = self._audit_folder is not None and MERGE_RULES[self._config.merge].orthogonalizes
         delta = np.empty(self._layout.fragments[action.fragment].parameters.size, np.float32) if keeps_delta else None
 
         def on_merged(result: tuple[MergeDone, FragmentValues | None] | OSError) -> None:
@@ -300,7 +299,7 @@ class ShardDriver:
             if new_values is not None:
                 self._uncommitted[action.fragment] = new_values
             # The answer waits for the audit files, so that no committed merge lacks them after a crash.
-            if self._keeps_contributions:
+            if self._audit_folder is not None:
                 self._write_audit_files_then_answer(
                     partial(self._write_audit_files, action, state, arrivals, delta), done
                 )
@@ -313,7 +312,8 @@ class ShardDriver:
         self, action: Merge, base: FragmentValues, arrivals: Sequence[Arrival], delta: np.ndarray | None
     ) -> None:
         """Keep the inputs of a merge for an audit."""
-        folder = self._rundir.contributions
+        folder = self._audit_folder
+        assert folder is not None
         fragment = self._layout.fragments[action.fragment]
         kept_part = None if self._part is None else KeptPart(self._part, values_of(fragment))
         if not base.merged:

@@ -68,7 +68,8 @@ class Capacity:
         shards = self._ctx.config.shards
         cores = self._ctx.cores
         useful_cores = CORES_PER_SHARD * shards
-        if 2 * cores <= useful_cores:
+        can_use_twice_the_cores = 2 * cores <= useful_cores
+        if can_use_twice_the_cores:
             return self._cores_remedy(min(speedup * cores, useful_cores))
         more_shards = min(speedup * shards, SHARDS_MAX)
         more_cores = max(cores, CORES_PER_SHARD * more_shards)
