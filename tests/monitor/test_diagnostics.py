@@ -135,7 +135,7 @@ def test_left__by_a_learner_that_is_back_is_of_an_earlier_session_and_needs_no_s
     made.at(6 * S, lambda: made.crash("l1", back_after_ns=3 * S))
     made.run()
     kinds = {found.kind: found.text for found in advice(fold(tape_of(made)))}
-    assert set(kinds) == {"left", "good"}
+    assert set(kinds) == {"left"}, "lost work is not followed by the verdict that all is well"
     assert kinds["left"].startswith("an earlier session of l1 ended early (it was started again) with ")
 
 

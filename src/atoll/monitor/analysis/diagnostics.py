@@ -92,7 +92,7 @@ def advice(view: RunView) -> list[Finding]:
         if not found:
             text = f"only {settled_slots} slots are settled; diagnostics need {SETTLED_SLOTS_MIN}"
             found.append(Finding(FindingKind.TOO_EARLY, text))
-    elif all(finding.kind is FindingKind.LOST_WORK for finding in found):  # Lost work needs no new setting.
+    elif not found:
         found.append(Finding(FindingKind.ALL_GOOD, "no problem found with learners, links or the syncer"))
     return found
 

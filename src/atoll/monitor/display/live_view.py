@@ -40,7 +40,8 @@ def draw(now: RunStatus, width: int) -> RenderableType:
     """Render the status for a terminal of `width` columns."""
     details = [Text(line, style="dim") for line in _detail_lines(now)]
     warnings = [Text(f"! {warning}", style="yellow") for warning in now.warnings]
-    return Group(_header(now), _progress_bar(now, width), _learner_table(now.learners, width), *details, *warnings)
+    table = _learner_table(now.learners, width)
+    return Group(_header(now), _figures(now, width), _progress_bar(now, width), table, *details, *warnings)
 
 
 def _format_share(value: float | None) -> str:
@@ -80,12 +81,18 @@ def _header(now: RunStatus) -> Text:
     text.append(f"{now.run_id or 'run'}  {now.mode}  {now.phase}")
     if now.data:
         text.append(f"  {now.data} data")
-    text.append(f"\n{now.tokens:,} tokens at {_format_number(now.tokens_per_s, ',.0f')}/s")
-    text.append(f"  loss {_format_number(now.loss, '.3f')}")
-    if now.evaluated is not None:
-        text.append(f" (held-out {now.evaluated:.3f} at {_format_share(now.evaluated_at)})")
-    text.append(f"  work merged {_format_share(now.kept)}  participation {_format_share(now.participation)}")
     return text
+
+
+def _figures(now: RunStatus, width: int) -> Text:
+    """Return the run's main figures in one line, or else in two, so that no line ends within a phrase."""
+    training = f"{now.tokens:,} tokens at {_format_number(now.tokens_per_s, ',.0f')}/s"
+    training += f"  loss {_format_number(now.loss, '.3f')}"
+    if now.evaluated is not None:
+        training += f" (held-out {now.evaluated:.3f} at {_format_share(now.evaluated_at)})"
+    merging = f"work merged {_format_share(now.kept)}  participation {_format_share(now.participation)}"
+    line = f"{training}  {merging}"
+    return Text(line if len(line) <= width else f"{training}\n{merging}")
 
 
 def _progress_bar(now: RunStatus, width: int) -> RenderableType:

@@ -64,7 +64,8 @@ function drawLoss(runs) {
     }
     series.push([{ label: many ? run.name + ", training" : "training, all learners", stroke: line }]);
     tables.push([run.curve[over], run.curve.loss]);
-    series.push([{ label: many ? run.name + ", held-out" : "held-out", stroke: line, dash: [6, 4], points: { show: true, size: 6 } }]);
+    const heldOut = many ? line : colour("ink");  // With several runs, a colour stands for its run.
+    series.push([{ label: many ? run.name + ", held-out" : "held-out", stroke: heldOut, dash: [6, 4], points: { show: true, size: 10, fill: heldOut } }]);
     tables.push([run.evals[over], run.evals.loss]);
   });
   chart("loss", series, tables, over);
