@@ -29,7 +29,7 @@ loss_sum = 0.0
 tokens = 0
 texts = (json.loads(line)["text"] for line in Path("data/held_out.jsonl").read_bytes().splitlines())
 for text in filter(None, texts):  # an empty text has no loss
-    ids = [tokenizer.bos_token_id, *tokenizer.encode(text, add_special_tokens=False)]
+    ids = tokenizer.encode(text)
     row = torch.tensor([ids[: model.config.max_position_embeddings]], device=device)
     with torch.no_grad():
         loss_sum += model(row, labels=row).loss.item() * (row.shape[1] - 1)

@@ -5,7 +5,7 @@ import random
 from pathlib import Path
 from pydoc_data.topics import topics
 
-from tokenizers import ByteLevelBPETokenizer
+from tokenizers import ByteLevelBPETokenizer, processors
 
 FILES = 20
 HELD_OUT = 50
@@ -36,6 +36,8 @@ tokenizer = ByteLevelBPETokenizer()
 special = {"bos_token": "<s>", "eos_token": "</s>"}
 training = (text for texts in sources.values() for text in texts[HELD_OUT:])
 tokenizer.train_from_iterator(training, VOCABULARY, show_progress=False, special_tokens=list(special.values()))
+start_token = ("<s>", tokenizer.token_to_id("<s>"))  # torchtitan trains with it, so the exported tokenizer must add it.
+tokenizer.post_processor = processors.TemplateProcessing(single="<s> $A", special_tokens=[start_token])
 Path("tokenizer").mkdir(exist_ok=True)
 tokenizer.save("tokenizer/tokenizer.json")
 Path("tokenizer/tokenizer_config.json").write_text(json.dumps(special | {"tokenizer_class": "PreTrainedTokenizerFast"}))
