@@ -54,6 +54,8 @@ $(VENV)/.slow: $(VENV)/.dev $(wildcard tests/scripts/*/requirements.txt)
 	$(BIN)/pip install --quiet --disable-pip-version-check $(PIP_ARGS) --upgrade --no-deps --target $(VENV)/megatron \
 		--ignore-requires-python --python-version 3.12 --only-binary :all: -r tests/scripts/megatron/requirements.txt
 	PYTHONPATH=$(VENV)/megatron $(BIN)/python tests/scripts/megatron/build_helpers.py
+	$(BIN)/pip install --quiet --disable-pip-version-check $(PIP_ARGS) --upgrade --no-deps --target $(VENV)/olmo \
+		-r tests/scripts/olmo/requirements.txt
 	if $(PYTHON312) -m venv $(VENV)/maxtext; then \
 		$(VENV)/maxtext/bin/pip install --quiet --disable-pip-version-check $(PIP_ARGS) -e . \
 			-r tests/scripts/maxtext/requirements.txt; fi

@@ -8,12 +8,14 @@ nav:
       - Pretrain across sites: guide/pretraining.md
       - The pretraining example: examples/pretraining/README.md
       - Megatron, MaxText and other programs: guide/programs.md
+      - Add your training program: guide/integrations.md
       - Your training loop: guide/training-loop.md
       - TRL, Trainer, Lightning, Accelerate: guide/hugging-face.md
       - Several GPUs per learner: guide/multi-gpu.md
       - GPUs, TPUs and other devices: guide/devices.md
       - JAX: guide/jax.md
       - API: reference/api.md
+      - API for integrations: reference/plugin.md
   - Run:
       - One machine or many: guide/clusters.md
       - Lend an idle machine: guide/idle-machines.md

@@ -4,11 +4,15 @@ from __future__ import annotations
 
 import ast
 import graphlib
+import re
+import subprocess
+import sys
 from functools import cache
 from pathlib import Path
 
 import pytest
 
+import atoll.plugin
 from atoll.cli.main import COMMANDS
 from tests.support.paths import ROOT
 
@@ -30,6 +34,7 @@ ALLOWED = {
     "launcher": {"syncer", "monitor", "storage", *BASE},
     "integrations": {"learner", "protocol", "method", "common"},
     "cli": {"integrations", "launcher", "learner", "syncer", "monitor", "network", "storage", *BASE},
+    "testing": {"cli", "learner", "storage", "protocol"},
 }
 """Besides, every folder may import `atoll.errors`."""
 LAYERS = {
@@ -81,7 +86,7 @@ def test_imports_follow_the_table() -> None:
         allowed = (
             {f"atoll.{each}" for each in ALLOWED.get(folder, ALLOWED) | {folder, "errors"}} if inside else {"atoll"}
         )
-        allowed |= {"atoll.jax"} if folder == "integrations" else set()  # they use the public API
+        allowed |= {"atoll.jax", "atoll.plugin"} if folder == "integrations" else set()  # they use the public API
         for name in imports(path):
             assert name.split(".")[0] not in ("tests", "benchmarks", "simulator"), f"{path} imports {name}"
             ours = name.startswith("atoll.") and file_of(name) is not None
@@ -130,19 +135,38 @@ def test_nothing_is_unpickled() -> None:
 
 @pytest.mark.parametrize(("package", "folder"), [("torch", "pytorch"), ("jax", "jax")])
 def test_a_framework_stays_in_its_folder(package: str, folder: str) -> None:
-    gates = {"__init__.py", "jax.py", "cli/pretrained.py"}  # these check that it is installed
-    gates |= {f"integrations/{name}.py" for name in ("transformers", "lightning", "trainers", "reference_model")}
-    gates |= {
-        f"integrations/{name}.py" for name in ("trial_script", "accelerate", "torchtitan/trainer", "torchtitan/data")
-    }
-    gates |= {f"integrations/{name}.py" for name in ("torchtitan/export", "maxtext/training", "maxtext/data")}
-    gates |= {f"integrations/{name}.py" for name in ("maxtext/optimizer", "megatron/training", "megatron/data")}
-    gates |= {"integrations/megatron/shards.py"}
-    gates |= {f"integrations/{program}/batch.py" for program in ("torchtitan", "megatron", "maxtext")}
+    gates = {"__init__.py", "jax.py", "plugin.py", "cli/pretrained.py"}  # these import it only on demand
+    adapters = (f"learner/{folder}/", "integrations/", "testing/")
     for path in modules():
         file = path.relative_to(SOURCE).as_posix()
         uses = [name for name in imports(path) if package in name.split(".") or f"learner.{folder}" in name]
-        assert not uses or file.startswith(f"learner/{folder}/") or file in gates, f"{file} imports {uses}"
+        assert not uses or file.startswith(adapters) or file in gates, f"{file} imports {uses}"
+
+
+def test_the_public_interface__imports_no_framework() -> None:
+    code = "import sys, atoll.plugin, atoll.testing.witness; print({'torch', 'jax', 'pytest'} & set(sys.modules))"
+    assert subprocess.check_output([sys.executable, "-c", code], text=True) == "set()\n"
+
+
+@pytest.mark.parametrize("program", ["torchtitan", "megatron", "maxtext"])
+def test_no_other_module__imports_or_lists_a_program(program: str) -> None:
+    """Comments and docstrings may name it as an example."""
+    allowed = {"learner/pytorch/checks/arguments.py"}  # It refuses a Megatron model that comes without its integration.
+    for path in modules():
+        file = path.relative_to(SOURCE).as_posix()
+        if file.startswith(f"integrations/{program}/") or file in allowed:
+            continue
+        nodes = list(ast.walk(ast.parse(path.read_text())))
+        docstrings = {node.value for node in nodes if isinstance(node, ast.Expr)}
+        constants = [str(node.value) for node in nodes if isinstance(node, ast.Constant) and node not in docstrings]
+        assert not [text for text in (*constants, *imports(path)) if program in text.lower()], file
+
+
+def test_the_example_of_an_integration__imports_only_public_names() -> None:
+    public = {"atoll.plugin", *(f"atoll.plugin.{name}" for name in atoll.plugin.__all__)}
+    names = set().union(*map(imports, (ROOT / "examples/olmo_core/atoll_olmo_core").glob("*.py")))
+    assert "atoll.plugin.TorchJob" in names
+    assert {name for name in names if name.partition(".")[0] == "atoll"} <= public
 
 
 def test_no_import_cycles__not_even_for_annotations() -> None:
@@ -163,8 +187,9 @@ def test_shared_test_code__is_in_the_support_package(folder: str) -> None:
 
 def test_no_orphan_modules() -> None:
     """Every module is imported by another, is a package, or is started by name."""
-    known = {"atoll.learner.jax.doctor", "atoll.learner.pytorch.doctor", "atoll.integrations.entry_point"}
+    known = {"atoll.learner.jax.doctor", "atoll.learner.pytorch.doctor"}
     known |= {"atoll.__main__", "atoll.cli.main", *(f"atoll.cli.{name}" for name in COMMANDS)}
+    known |= set(re.findall(r'"(atoll\.[\w.]+):', (ROOT / "pyproject.toml").read_text()))  # entry points
     for path in (path for folder in ("src", "tests", "benchmarks") for path in (ROOT / folder).rglob("*.py")):
         known |= imports(path)
         known |= {word.strip("\"'(),:") for word in path.read_text().split() if "atoll." in word}

@@ -24,12 +24,12 @@ from atoll.monitor.analysis.summary import participation
 from atoll.monitor.view.run_view import RunView
 from atoll.storage.checkpoints.merged_model import MergedReader
 from atoll.syncer.machine.weights.backlog import APART_STEPS
+from atoll.testing.waiting import wait_for
 from tests.simulation.random_plans import draw
 from tests.simulation.search import watched
 from tests.support.launched_runs import SCRIPT
 from tests.support.paths import ROOT
 from tests.support.tapes import merged_slots, pids_of, tape_path
-from tests.support.waiting import wait_for
 from tests.support.world_tapes import tape_of, write_tape
 
 

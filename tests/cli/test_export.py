@@ -26,9 +26,9 @@ from atoll.storage.checkpoints.merged_model import MergedReader
 from atoll.storage.directory.run_directory import read_layout
 from atoll.storage.models.final_model import FinalFragment, export_model
 from atoll.storage.tape.records import PhaseLine
+from atoll.testing.waiting import DEADLINE_S, wait_for
 from tests.support.fake_run import FakeRun
 from tests.support.tapes import tape_path
-from tests.support.waiting import DEADLINE_S, wait_for
 
 
 @pytest.fixture

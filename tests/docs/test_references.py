@@ -12,6 +12,7 @@ from pathlib import Path
 import click
 import pytest
 
+import atoll.plugin
 from atoll.cli.main import COMMANDS, main
 from tests.support.paths import ROOT
 
@@ -88,7 +89,9 @@ def test_architecture__names_only_files_that_exist() -> None:
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
 def test_page__names_only_folders_and_files_that_exist(page: Path) -> None:
-    paths = set(re.findall(r"\b(?:src|simulator|tests|benchmarks|tools)/[\w/]*(?:\w\.\w+|/)", page.read_text()))
+    paths = set(
+        re.findall(r"\b(?:src|simulator|tests|benchmarks|tools|examples)/[\w/]*(?:\w\.\w+|/)", page.read_text())
+    )
     assert {path for path in paths if not (ROOT / path).exists() and "/out/" not in path} == set()
 
 
@@ -125,6 +128,21 @@ def test_commands_that_a_page_shows__have_these_options(page: str, line: str, mo
     monkeypatch.setattr(click.Command, "invoke", lambda command, ctx: 0)  # parses, but starts nothing
     monkeypatch.setattr("atoll.cli.values.location_of", Path)  # it would contact the bucket
     assert main(shlex.split(line)[1:]) == 0
+
+
+def test_the_guide_to_integrations__shows_the_examples_code() -> None:
+    page = (ROOT / "docs/guide/integrations.md").read_text()
+    files = [path for suffix in ("py", "toml") for path in (ROOT / "examples/olmo_core").rglob(f"*.{suffix}")]
+    blocks = re.findall(r"^```(?:python|toml)\n(.*?)^```", page, re.DOTALL | re.MULTILINE)
+    assert len(blocks) == 3
+    assert [block for block in blocks if not any(block in path.read_text() for path in files)] == []
+
+
+def test_every_public_name_for_integrations__exists_and_is_documented() -> None:
+    page = (ROOT / "docs/reference/plugin.md").read_text()
+    for name in atoll.plugin.__all__:
+        assert getattr(atoll.plugin, name).__name__ == name
+        assert re.search(rf"[.`]{name}\b", page), name
 
 
 def test_reference__lists_every_command() -> None:

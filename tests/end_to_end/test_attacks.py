@@ -13,11 +13,11 @@ import pytest
 
 from atoll.storage.directory.operator_requests import ask_to_stop
 from atoll.storage.tape.files import newest_file
-from tests.support.ports import free_port
+from atoll.testing.ports import free_port
+from atoll.testing.waiting import wait_for
 from tests.support.processes.child import Process, Start
 from tests.support.real_runs import FAST, counts_add_up, merged_slots, nothing_counts_twice
 from tests.support.tapes import audit
-from tests.support.waiting import wait_for
 
 pytestmark = pytest.mark.slow
 SETTINGS = {**FAST, "learners": 2, "fragments": 4, "steps": 1_000_000}

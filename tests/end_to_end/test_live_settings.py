@@ -7,9 +7,9 @@ import pytest
 from atoll.cli.main import main
 from atoll.storage.directory.operator_requests import REQUEST_FILE, pending_request
 from atoll.storage.tape import records
+from atoll.testing.waiting import wait_for
 from tests.support.real_runs import FAST, lines_of, merged_slots
 from tests.support.tapes import audit
-from tests.support.waiting import wait_for
 
 
 @pytest.mark.slow

@@ -43,9 +43,9 @@ from atoll.syncer.serving import observer_service
 from atoll.syncer.serving.observer_service import OBSERVERS_MAX
 from atoll.syncer.shard.versions import Published
 from atoll.tensors.layout import TensorSpec, make_layout
+from atoll.testing.waiting import wait_for
 from tests.support.real_runs import FAST, address_of
 from tests.support.tls import TLS_FOLDER, credentials
-from tests.support.waiting import wait_for
 
 LIMIT_S = 60.0
 

@@ -9,9 +9,9 @@ import pytest
 
 from atoll.cli.main import main
 from atoll.storage.checkpoints.merged_model import MergedReader
+from atoll.testing.waiting import wait_for
 from tests.support.processes.child import Start
 from tests.support.tapes import merged_slots, tape_lines
-from tests.support.waiting import wait_for
 
 SETTINGS = {"steps": 100_000, "interval": 4, "fragments": 2, "heartbeat_interval_ns": 100_000_000}
 

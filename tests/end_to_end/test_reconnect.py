@@ -19,9 +19,9 @@ from atoll.protocol.agent_messages import AgentHistory, StreamLost
 from atoll.protocol.agent_pipe import Setup
 from atoll.storage.directory.operator_requests import ask_to_stop
 from atoll.storage.tape import records
+from atoll.testing.waiting import wait_for
 from tests.support.processes.child import Process
 from tests.support.real_runs import FAST, counts_add_up, lines_of
-from tests.support.waiting import wait_for
 
 ENDLESS = 100_000
 

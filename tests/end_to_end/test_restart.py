@@ -12,10 +12,10 @@ from atoll.storage.directory.run_directory import RunDir
 from atoll.storage.tape import records
 from atoll.storage.tape.files import read_tape
 from atoll.storage.tape.run_snapshot import RunSnapshot
-from tests.support.ports import free_port
+from atoll.testing.ports import free_port
+from atoll.testing.waiting import wait_for
 from tests.support.real_runs import FAST, counts_add_up, lines_of, merged_slots, nothing_counts_twice
 from tests.support.tapes import audit
-from tests.support.waiting import wait_for
 
 
 def test_syncer__killed_and_resumed__with_a_learner_that_joins_late(start, tmp_path) -> None:

@@ -13,13 +13,13 @@ from safetensors.numpy import load_file
 from atoll.monitor.remote.remote_model import NetworkReader
 from atoll.protocol.config import SECOND_NS
 from atoll.storage.checkpoints.merged_model import MergedReader
+from atoll.testing.ports import free_port
+from atoll.testing.waiting import wait_for
 from tests.support.fake_run import exported
 from tests.support.launched_runs import pulled
-from tests.support.ports import free_port
 from tests.support.real_runs import FAST, address_of, counts_add_up, join_error, merged_slots, nothing_counts_twice
 from tests.support.relay import Relay
 from tests.support.tapes import audit
-from tests.support.waiting import wait_for
 
 WIDE = 1200
 """A matrix of it has two ranges, which stay together; so two of them can lie on two shards."""

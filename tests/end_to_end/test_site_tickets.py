@@ -22,10 +22,10 @@ from atoll.protocol.ticket import OVER, access_to
 from atoll.storage.directory.run_directory import open_rundir
 from atoll.storage.tape.files import is_written
 from atoll.syncer.serving.credentials import Credentials, credentials_of, store_ticket, write_ticket
+from atoll.testing.ports import free_port
+from atoll.testing.waiting import wait_for
 from tests.support.launched_runs import FAST, SCRIPT, merges, pulled, sessions
-from tests.support.ports import free_port
 from tests.support.real_runs import first_answer
-from tests.support.waiting import wait_for
 
 DENIED = grpc.StatusCode.PERMISSION_DENIED
 

@@ -8,9 +8,9 @@ import pytest
 from safetensors import safe_open
 
 from atoll.syncer.shard.checkpointer import HELD_BYTES_MIN, STATE_BYTES
+from atoll.testing.waiting import wait_for
 from tests.support.real_runs import FAST, counts_add_up, merged_slots, nothing_counts_twice
 from tests.support.tapes import tape_lines
-from tests.support.waiting import wait_for
 
 
 @pytest.mark.slow

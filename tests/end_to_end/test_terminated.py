@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
+from atoll.testing.waiting import wait_for
 from tests.support.processes.child import Start
 from tests.support.tapes import tape_lines
-from tests.support.waiting import wait_for
 
 EXIT_TERMINATED = 143
 SETTINGS = {"steps": 100_000, "learners": 2, "interval": 24, "fragments": 4, "heartbeat_interval_ns": 100_000_000}

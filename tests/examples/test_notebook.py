@@ -10,9 +10,9 @@ import nbformat
 import pytest
 from nbclient import NotebookClient
 
+from atoll.testing.waiting import wait_for
 from tests.support.launched_runs import FAST, SCRIPT, merges
 from tests.support.paths import ROOT
-from tests.support.waiting import wait_for
 
 NOTEBOOK = ROOT / "examples" / "cloud_gpu.ipynb"
 

@@ -13,11 +13,15 @@ import pytest
 
 from atoll.cli.main import main
 from atoll.storage.logs.evaluations import read_evals
-from tests.support.programs import EXAMPLE, Lab
+from tests.support.programs import EXAMPLE, lab_of
 
 COMPARE = """
 import sys, recipes, torch, atoll
-from transformers import AutoModelForCausalLM
+from torchtitan.components.tokenizer import HuggingFaceTokenizer
+from transformers import AutoModelForCausalLM, AutoTokenizer
+exported = AutoTokenizer.from_pretrained("my-model")
+trained = HuggingFaceTokenizer(tokenizer_path="tokenizer").encode("a lagoon", add_bos=True, add_eos=False)
+assert exported.encode("a lagoon") == trained and trained.count(exported.bos_token_id) == 1
 recipes.large()
 with torch.device("meta"):
     ours = recipes.small().model.build()
@@ -39,7 +43,7 @@ def recipe():
 @pytest.mark.slow
 @pytest.mark.alone
 def test_small_recipe__trains__and_exports_the_same_function(tmp_path: Path) -> None:
-    with Lab("torchtitan", tmp_path, steps=0) as lab:
+    with lab_of("torchtitan", tmp_path, steps=0) as lab:
         shutil.rmtree(tmp_path / "data")
         shutil.copytree(EXAMPLE, tmp_path, dirs_exist_ok=True)
         lab.finish(lab.start(sys.executable, "prepare.py"))

@@ -20,7 +20,7 @@ from atoll.protocol.config import Length, RunConfig
 from atoll.protocol.declared_recipe import DeclaredRecipe, RecipeOptions, recipe_conflict, recipe_options_of
 from atoll.protocol.recipe import Recipe, adapt_to_recipe
 from atoll.tensors.layout import TensorSpec
-from tests.support.waiting import wait_for
+from atoll.testing.waiting import wait_for
 
 SITE = SiteBatch(row_tokens=16, replicas=2, micro_rows=4)
 RECIPE = ConfigRecipe(site_batch=SITE, batch_tokens=1024, length=Length(steps=240))

@@ -22,6 +22,7 @@ from atoll.launcher.handles.following import Reading, RunActivity
 from atoll.learner.pytorch.flat import gather
 from atoll.learner.pytorch.names import ModelTensors, specs_of
 from atoll.protocol.messages import Version
+from atoll.protocol.model_settings import HINT, with_settings
 from atoll.storage.checkpoints.merged_model import MergedModel
 from atoll.storage.models.final_model import FinalFragment, export_model
 from atoll.storage.models.initial_model import check_fits
@@ -87,6 +88,44 @@ def test_frozen_weights_come_from_an_old_folder(tmp_path: Path, capsys) -> None:
     assert_exported(model, tmp_path)
     assert "the run did not train 1 tensor such as 'transformer.wpe.weight'" in capsys.readouterr().err
     assert not (tmp_path / "out" / "checkpoint-5").exists()
+
+
+@pytest.mark.parametrize(
+    ("made_by", "remedy"),
+    [("recipes:small", "give its recipe: --like recipes:small"), ("OLMo", "no converter for OLMo")],,
+)
+def test_the_model_of_a_pretraining_program__gets_its_remedy(made_by, remedy, tmp_path: Path, capsys) -> None:
+    tiny_gpt2().save_pretrained(tmp_path / "like")
+    file = tmp_path / "run.safetensors"
+    save_file({"other": torch.zeros(1)}, file, {"settings": with_settings("", {HINT: made_by})})
+    assert main(["export", str(file), "--like", str(tmp_path / "like"), "--to", str(tmp_path / "out")]) == 2
+    assert remedy in capsys.readouterr().err
+
+
+CONVERTER = """
+from atoll.errors import ConfigError
+class Converter:
+    def __init__(self, like):
+        if like != "lab:recipe":
+            raise ConfigError("it is not the lab's")
+    def save(self, file, folder, file_bytes_max):
+        folder.mkdir()
+        (folder / "converted").touch()
+"""
+
+
+def test_a_packages_converter__is_found_beside_a_broken_one(tmp_path: Path, monkeypatch, capsys) -> None:
+    (metadata := tmp_path / "lab-1.0.dist-info").mkdir()
+    (metadata / "entry_points.txt").write_text("[atoll.converters]\nbad = absent:Converter\nlab = lab_export:Converter")
+    (tmp_path / "lab_export.py").write_text(CONVERTER)
+    monkeypatch.syspath_prepend(tmp_path)
+    save_file({"weight": torch.zeros(1)}, file := tmp_path / "run.safetensors")
+    assert main(["export", str(file), "--like", "lab:recipe", "--to", str(tmp_path / "out")]) == 0
+    assert (tmp_path / "out/converted").exists()
+    assert main(["export", str(file), "--like", "lab:typo", "--to", str(tmp_path / "typo")]) == 2
+    [line] = capsys.readouterr().err.splitlines()
+    assert "absent:Converter is broken" in line
+    assert "it is not the lab's" in line
 
 
 def test_a_model_inside_a_wrapper(tmp_path: Path, capsys) -> None:

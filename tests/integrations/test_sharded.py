@@ -78,6 +78,6 @@ def test_hook__gives_accelerate_a_port__and_refuses_the_trainers_fsdp1(start_pyt
         "transformers.TrainingArguments(fsdp=True, fsdp_config={'version': 1})"
     )
     environ = {"PYTHONPATH": HOOK, "ATOLL_OWN_GPUS": "CUDA_VISIBLE_DEVICES=0", "PET_MASTER_PORT": "31415"}
-    out = start_python("-uc", code, **environ).communicate(timeout=200)[0]
+    out = start_python("-uc", code, ATOLL_ATTACH="1", **environ).communicate(timeout=200)[0]
     assert "main_process_port=31415" in out
     assert out.endswith("set `version: 2` in the Trainer's fsdp_config\n")

@@ -6,6 +6,8 @@ import os
 import re
 import subprocess
 import sys
+from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -32,7 +34,7 @@ while True:
 
 def python(code: str, folder: Path, *, hooked: bool = True, **environ: str) -> subprocess.CompletedProcess[str]:
     environ |= {"PYTHONPATH": hooked_path(environ) if hooked else environ.get("PYTHONPATH", "")}
-    environ |= {"ATOLL_ATTACH": "1", "ATOLL_EVENTS_FILE": str(folder / "l1.events")}
+    environ = {"ATOLL_ATTACH": "1", "ATOLL_EVENTS_FILE": str(folder / "l1.events")} | environ
     return subprocess.run([sys.executable, "-c", code], env=environ, cwd=folder, capture_output=True, text=True)
 
 
@@ -66,12 +68,86 @@ def test_a_library_is_patched_when_it_is_imported__and_keeps_its_loader(tmp_path
     assert script_events.EventReader(tmp_path / "l1.events").read().advice.startswith("Keras is not supported")
 
 
-def test_a_trainer_in_an_environment_without_atoll__says_so(tmp_path: Path) -> None:
+def test_an_environment_without_atoll__may_import_a_program__but_not_train(tmp_path: Path) -> None:
     (tmp_path / "transformers").mkdir()
     (tmp_path / "transformers/__init__.py").touch()
-    (tmp_path / "transformers/trainer.py").write_text("class Trainer:\n    def __init__(self): pass")
-    code = "import sys; sys.modules['atoll'] = None; import transformers.trainer as t; t.Trainer()"
-    assert python(code, tmp_path).stderr.startswith(f"atoll: Atoll is not installed for {sys.executable}")
+    (tmp_path / "transformers/trainer.py").touch()
+    (tmp_path / "optax.py").write_text("def apply_updates(): pass")
+    code = "import sys; sys.modules['atoll'] = None; import transformers.trainer, optax; print('imported')"
+    done = python(f"{code}; optax.apply_updates()", tmp_path)
+    assert done.stdout == "imported\n"
+    assert done.stderr.startswith(f"atoll: Atoll is not installed for {sys.executable}")
+
+
+def install(folder: Path, name: str, entries: str, code: str) -> None:
+    """Install a package of one module, with these lines as its integrations."""
+    (metadata := folder / f"{name}-1.0.dist-info").mkdir()
+    others = "[console_scripts]\ntool = tool:main\n"
+    (metadata / "entry_points.txt").write_text(f"{others}[atoll.integrations]\n{entries}\n\n[more]\njson = x:y\n")
+    (folder / f"{name}.py").write_text(code)
+
+
+@pytest.fixture
+def tools(tmp_path: Path) -> Callable[..., subprocess.CompletedProcess[str]]:
+    """tools(CODE): run Python with the programs `tool` and `other`. The latter has an integration that works."""
+    for name in ("tool", "other"):
+        (tmp_path / f"{name}.py").touch()
+    install(tmp_path, "good", "other = good:attach", "def attach(module): print('attached to', module.__name__)")
+    return partial(python, folder=tmp_path, PYTHONPATH=str(tmp_path))
+
+
+def test_an_integration__is_loaded_only_with_its_program__and_not_with_no_attach(tools) -> None:
+    assert tools("import other, other").stdout == "attached to other\n"
+    assert tools("import sys, json, tool; print('good' in sys.modules)").stdout == "False\n"
+    assert tools("import other; print('alone')", ATOLL_ATTACH="").stdout == "alone\n"
+
+
+@pytest.mark.parametrize(
+    ("target", "code", "reason"),
+    [
+        ("broken:attach", "def attach(:", "SyntaxError"),
+        ("broken:attach", "import missing", "broken.py:1 (ModuleNotFoundError: No module named 'missing')"),
+        ("broken:attach", "def attach(_):\n    raise KeyError('a\\nb')", "broken.py:2 (KeyError"),
+        ("broken:attach", "def attach(): pass", "failed (TypeError: attach() takes 0 positional"),
+        ("broken:typo", "", "failed (AttributeError: module 'broken' has no attribute 'typo')"),
+        ("absent:attach", "", "failed (ModuleNotFoundError: No module named 'absent')"),
+        ("not a name", "", "failed (ValueError"),
+    ],
+)
+def test_a_broken_integration__gets_one_line__and_spares_other_programs(target, code, reason, tools, tmp_path) -> None:
+    install(tmp_path, "broken", f"tool = {target}", code)
+    done = tools("import other\ntry:\n    import tool\nexcept Exception:\n    print('swallowed')")
+    [line] = done.stderr.splitlines()
+    assert (done.stdout, done.returncode) == ("attached to other\n", 1)
+    assert line.startswith(f"atoll: the integration {target} for tool failed")
+    assert reason in line
+
+
+def test_damaged_metadata__spares_other_programs(tools, tmp_path: Path) -> None:
+    install(tmp_path, "broken", "no sign\n= x", "")
+    (tmp_path / "binary.egg-info").mkdir()
+    (tmp_path / "binary.egg-info/entry_points.txt").write_bytes(b"[atoll.integrations]\n\xff\0=\xfe")
+    (tmp_path / "file.egg-info").touch()
+    done = tools("import other")
+    assert (done.stdout, done.stderr) == ("attached to other\n", "")
+
+
+def test_an_integration__replaces_ours__but_not_another_packages(tools, tmp_path: Path) -> None:
+    (tmp_path / "torchtitan.py").touch()
+    install(tmp_path, "fork", "torchtitan = good:attach\nother = fork:attach", "")
+    done = tools("import torchtitan, other")
+    assert done.stdout == "attached to torchtitan\n"
+    assert "fork:attach and good:attach all attach to other" in done.stderr
+
+
+def test_a_broken_integration__ends_the_command_without_a_restart(start_atoll, tools, tmp_path: Path) -> None:
+    install(tmp_path, "broken", "tool = broken:attach", "import missing")
+    (tmp_path / "train.py").write_text("import tool")
+    process = start_atoll(*RUN, "train.py", PYTHONPATH=os.pathsep.join([*filter(None, sys.path), str(tmp_path)]))
+    output = process.communicate(timeout=120)[0]
+    assert "the integration broken:attach for tool failed" in output.splitlines()[-1]
+    assert "restarting" not in output
+    assert process.returncode == 1
 
 
 @pytest.mark.parametrize(

@@ -17,8 +17,8 @@ from atoll.launcher.faults import KINDS, FaultInjector, FaultTarget
 from atoll.launcher.process_registry import register
 from atoll.storage.tape.files import read_tape
 from atoll.storage.tape.records import NoticeLine
+from atoll.testing.waiting import wait_for
 from tests.support.launched_runs import FAST, SCRIPT, merges
-from tests.support.waiting import wait_for
 
 LEARNER = """
 import subprocess, sys

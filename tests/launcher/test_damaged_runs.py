@@ -13,11 +13,11 @@ import pytest
 
 from atoll.cli.rollback import checkpoints_of
 from atoll.storage.checkpoints.files import file_of
+from atoll.testing.ports import free_port
+from atoll.testing.waiting import wait_for
 from tests.support.launched_runs import FAST, SCRIPT, merges, pid_of, workers_of
-from tests.support.ports import free_port
 from tests.support.real_runs import nothing_counts_twice
 from tests.support.tapes import audit
-from tests.support.waiting import wait_for
 
 
 @pytest.mark.slow

@@ -10,10 +10,10 @@ from atoll.monitor.view.reader import fold_run
 from atoll.protocol.reasons import ReasonCode
 from atoll.storage.tape.files import read_tape
 from atoll.storage.tape.records import SessionEndLine
+from atoll.testing.waiting import wait_for
 from tests.support.launched_runs import FAST
 from tests.support.paths import SCRIPTS
 from tests.support.tapes import audit
-from tests.support.waiting import wait_for
 
 SCRIPT = str(SCRIPTS / "endings.py")
 RUN = ("--run", "run", "--listen", "127.0.0.1:0", *FAST)

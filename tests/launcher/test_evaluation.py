@@ -24,10 +24,10 @@ from atoll.protocol.codec import encode
 from atoll.storage.checkpoints.merged_model import MergedReader, write_merged
 from atoll.storage.logs.evaluations import EvalLog, read_evals
 from atoll.syncer.serving import report_service
+from atoll.testing.ports import free_port
+from atoll.testing.waiting import wait_for
 from tests.support.checkpointed_run import Run
 from tests.support.launched_runs import FAST, SCRIPT
-from tests.support.ports import free_port
-from tests.support.waiting import wait_for
 
 
 @pytest.fixture

@@ -13,10 +13,10 @@ from safetensors.numpy import load_file
 
 from atoll.cli.rollback import checkpoints_of
 from atoll.storage.logs.evaluations import read_evals
+from atoll.testing.ports import free_port
+from atoll.testing.waiting import wait_for
 from tests.support.launched_runs import FAST, SCRIPT, merges, sessions
-from tests.support.ports import free_port
 from tests.support.tapes import audit
-from tests.support.waiting import wait_for
 
 RUN = ("--run", "run", "--keep-contributions", "--plain", *FAST)
 LISTEN = ("--listen", "127.0.0.1:0")

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from atoll.launcher import keeper
+from atoll.testing.waiting import wait_for
 from tests.support.launched_runs import FAST, SCRIPT
-from tests.support.waiting import wait_for
 
 pytestmark = pytest.mark.slow
 RUN = ("--run", "run", "--listen", "127.0.0.1:0", "--steps", "48", *FAST)

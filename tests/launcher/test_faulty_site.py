@@ -10,10 +10,10 @@ import pytest
 
 from atoll.cli.main import main
 from atoll.storage.tape.records import FleetLine, SimilarityLine, SlotLine
+from atoll.testing.waiting import wait_for
 from tests.support.paths import SCRIPTS
 from tests.support.real_runs import lines_of
 from tests.support.tapes import audit
-from tests.support.waiting import wait_for
 
 SCRIPT = SCRIPTS / "faulty_site.py"
 

@@ -10,8 +10,8 @@ from atoll.errors import RunError
 from atoll.launcher.first_options import store_options, with_stored_options
 from atoll.launcher.options import RunOptions
 from atoll.storage.directory.run_directory import OPTIONS_FILE, layout_file, read_settings
+from atoll.testing.waiting import wait_for
 from tests.support.paths import SCRIPTS
-from tests.support.waiting import wait_for
 
 SCRIPT = str(SCRIPTS / "endings.py")
 RUN = ("--run", "run", "--listen", "127.0.0.1:0")

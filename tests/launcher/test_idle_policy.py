@@ -34,8 +34,8 @@ from atoll.launcher.idle.probes import CommandProbe, GpuProbe, ProbeError
 from atoll.launcher.idle.reclaim import RECLAIM_FILE, borrowing_processes, reclaim_file
 from atoll.launcher.script import Script
 from atoll.monitor.remote.run_watch import SyncerOutage
+from atoll.testing.waiting import wait_for
 from tests.support.paths import ROOT
-from tests.support.waiting import wait_for
 
 GB = 10**9
 

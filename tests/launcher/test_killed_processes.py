@@ -14,8 +14,8 @@ from pathlib import Path
 import pytest
 
 from atoll.launcher.keeper import descendants
+from atoll.testing.waiting import wait_for
 from tests.support.launched_runs import MARK, processes
-from tests.support.waiting import wait_for
 
 SCRIPT = """
 import os, signal, subprocess, sys, time

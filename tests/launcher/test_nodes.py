@@ -18,8 +18,8 @@ from atoll.launcher.nodes.attempts import AttemptEnd, Attempts, NodePhase, NodeS
 from atoll.launcher.nodes.links import Head, HeadClient, open_endpoint
 from atoll.launcher.nodes.site import Site, site_of
 from atoll.protocol.site_link import handshake
-from tests.support.ports import free_port
-from tests.support.waiting import wait_for
+from atoll.testing.ports import free_port
+from atoll.testing.waiting import wait_for
 
 
 @pytest.mark.parametrize(

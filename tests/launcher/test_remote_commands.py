@@ -21,11 +21,11 @@ from atoll.network.endpoint import Endpoint
 from atoll.protocol.ticket import access_to
 from atoll.storage.directory.run_directory import EVALUATED_FOLDER
 from atoll.storage.logs.evaluations import EvalLine, read_evals
+from atoll.testing.ports import free_port
+from atoll.testing.waiting import wait_for
 from tests.support.checkpointed_run import Run
 from tests.support.launched_runs import FAST, SCRIPT, merges, pulled
-from tests.support.ports import free_port
 from tests.support.real_runs import first_answer
-from tests.support.waiting import wait_for
 
 EVALUATE = sys.executable, "-c", "import sys; print(-int(sys.argv[1][-20:-12]) if 'model-' in sys.argv[1] else 0)"
 """Prints minus the slot, so the newest model is the best."""

@@ -21,9 +21,9 @@ from atoll.launcher.script import JOIN_SLOW_S, Script
 from atoll.monitor.view.reader import fold_run
 from atoll.protocol.ticket import read_ticket
 from atoll.storage.directory.terms import PauseCause, announce_pause
+from atoll.testing.waiting import wait_for
 from tests.support.launched_runs import FAST, SCRIPT, merges, pid_of, sessions
 from tests.support.tapes import audit
-from tests.support.waiting import wait_for
 
 STAND_IN = """
 import json
@@ -103,7 +103,7 @@ def test_a_script_that_never_joins__is_told_how_to(start_atoll, tmp_path: Path) 
     process = start_atoll("run", "--run", "run", "plain.py")
     out = process.communicate(timeout=60)[0]
     assert process.returncode == 2
-    assert "any other script must call atoll.join" in out.splitlines()[-1], out
+    assert "it must call atoll.join, or be a program" in out.splitlines()[-1], out
     assert not (tmp_path / "run").exists()
     (tmp_path / "plain.py").write_text("print('the result of a long training')\n")
     assert start_atoll("run", "--run", "run", "plain.py").wait(60) == 2

@@ -14,8 +14,8 @@ import pytest
 from atoll.cli.main import main
 from atoll.storage.tape.data_ledger import DataLedger
 from atoll.storage.tape.files import read_tape
+from atoll.testing.waiting import wait_for
 from tests.support.launched_runs import FAST, SCRIPT, merges, pid_of, sessions
-from tests.support.waiting import wait_for
 
 ROWS = 1500
 

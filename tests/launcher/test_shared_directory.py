@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
+from atoll.testing.waiting import wait_for
 from tests.support.launched_runs import FAST, SCRIPT, merges
-from tests.support.waiting import wait_for
 
 
 @pytest.mark.slow

@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
+from atoll.testing.waiting import wait_for
 from tests.support.launched_runs import FAST
 from tests.support.paths import SCRIPTS
-from tests.support.waiting import wait_for
 
 SCRIPT = str(SCRIPTS / "files.py")
 RUN = ("run", "--run", "run", "--listen", "127.0.0.1:0", "--learners", "2", *FAST)

@@ -11,11 +11,11 @@ import pytest
 from atoll.cli.main import main
 from atoll.storage.directory.operator_requests import ask_to_stop, pending_request
 from atoll.storage.directory.terms import Term, release
+from atoll.testing.waiting import wait_for
 from tests.support.fake_run import FakeRun
 from tests.support.launched_runs import FAST, SCRIPT, merges
 from tests.support.real_runs import nothing_counts_twice
 from tests.support.tapes import tape_lines
-from tests.support.waiting import wait_for
 
 
 @pytest.mark.slow

@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
+from atoll.testing.waiting import wait_for
 from tests.support.launched_runs import FAST, SCRIPT, merges, pid_of
 from tests.support.paths import ROOT
-from tests.support.waiting import wait_for
 
 SITES = str(SCRIPT.with_name("sites.py"))
 AUDIT = ROOT / "tools" / "audit.py"

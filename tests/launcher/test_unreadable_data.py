@@ -14,8 +14,8 @@ from atoll.cli.main import main
 from atoll.protocol.reasons import ReasonCode
 from atoll.storage.tape.files import read_tape
 from atoll.storage.tape.records import FilesLine, ProblemsLine, SessionEndLine
+from atoll.testing.waiting import wait_for
 from tests.support.launched_runs import FAST, SCRIPT, merges, pid_of, sessions
-from tests.support.waiting import wait_for
 
 TRAIN = str(SCRIPT.with_name("tar_files.py"))
 TWO_RANKS = ("--", sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2")

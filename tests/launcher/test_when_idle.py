@@ -17,9 +17,9 @@ from atoll.launcher import keeper
 from atoll.monitor.display.page_data import page_data
 from atoll.monitor.view.reader import fold_run
 from atoll.protocol.ticket import read_ticket
+from atoll.testing.waiting import wait_for
 from tests.support.launched_runs import FAST, MARK, SCRIPT, merges, pid_of, processes
 from tests.support.tapes import audit, tape_lines
-from tests.support.waiting import wait_for
 
 
 class Lent:

@@ -17,11 +17,11 @@ from safetensors.numpy import load_file
 from atoll.cli.main import main
 from atoll.cli.rollback import checkpoints_of
 from atoll.storage.tape.records import RecoveredLine, SlotLine
+from atoll.testing.ports import free_port
+from atoll.testing.waiting import wait_for
 from tests.support.launched_runs import FAST, merges, sessions, workers_of
-from tests.support.ports import free_port
 from tests.support.real_runs import lines_of, nothing_counts_twice
 from tests.support.tapes import audit
-from tests.support.waiting import wait_for
 from tests.support.wan.servers import documented_location
 
 WIDTH = 1200

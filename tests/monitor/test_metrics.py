@@ -22,13 +22,13 @@ from atoll.monitor.view import run_view
 from atoll.monitor.view.run_view import RunView
 from atoll.storage.logs.evaluations import EvalLine
 from atoll.storage.tape.records import Record
+from atoll.testing.ports import free_port
+from atoll.testing.waiting import wait_for
 from simulator.specs import S
 from simulator.world import World
 from tests.support.launched_runs import FAST, SCRIPT
 from tests.support.paths import ROOT
-from tests.support.ports import free_port
 from tests.support.tapes import tape_path
-from tests.support.waiting import wait_for
 from tests.support.world_tapes import crashed, equal, tape_of, world, write_tape
 
 MONITORING = ROOT / "examples" / "monitoring"

@@ -21,7 +21,7 @@ from atoll.protocol.channel import BULK_OPTIONS, parse_target
 from atoll.protocol.ticket import Access
 from atoll.protocol.tls import load_tls
 from atoll.syncer.serving import gateway
-from tests.support.ports import free_port
+from atoll.testing.ports import free_port
 from tests.support.relay import Relay
 from tests.support.tls import credentials
 

@@ -13,7 +13,7 @@ from atoll.launcher.options import RunOptions
 from atoll.protocol.channel import load_token
 from atoll.protocol.tls import CREDENTIALS, load_tls
 from atoll.syncer.serving.credentials import environment_credentials
-from tests.support.ports import free_port
+from atoll.testing.ports import free_port
 from tests.support.tls import TLS_FOLDER, credentials
 
 

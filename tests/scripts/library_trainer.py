@@ -11,7 +11,7 @@ from pathlib import Path
 from datasets import Dataset
 
 from atoll.integrations.transformers import AtollCallback
-from tests.support.waiting import wait_for
+from atoll.testing.waiting import wait_for
 
 ROWS = 256
 ARGUMENTS = {"use_cpu": True, "report_to": "none", "disable_tqdm": True, "bf16": False, "logging_steps": 1}

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import torch
 
-from tests.support.waiting import wait_for
+from atoll.testing.waiting import wait_for
 
 
 def wait_for_the_others():

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from atoll.common.bucket import Location
+from atoll.testing.waiting import wait_for
 from tests.support.launched_runs import SCRIPT, merges
-from tests.support.waiting import wait_for
 
 URL = "s3://runs/first"
 TRAIN = (str(SCRIPT), "--step-s", "0.05")

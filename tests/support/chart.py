@@ -16,8 +16,8 @@ import psutil
 import pytest
 import yaml
 
+from atoll.testing.ports import free_port
 from tests.support.paths import ROOT, SCRIPTS
-from tests.support.ports import free_port
 
 CHART = ROOT / "examples" / "clusters" / "kubernetes"
 PATH = f"{Path(sys.executable).parent}:{os.environ['PATH']}"

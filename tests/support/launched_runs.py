@@ -16,8 +16,8 @@ from atoll.monitor.remote.remote_model import NetworkReader
 from atoll.storage.tape.files import read_tape
 from atoll.storage.tape.records import GrantLine, SlotLine
 from atoll.syncer.workers import supervisor
+from atoll.testing.waiting import wait_for
 from tests.support.paths import SCRIPTS
-from tests.support.waiting import wait_for
 
 SCRIPT = SCRIPTS / "train.py"
 FAST = ("--set", "interval=8", "--set", "fragments=2")

@@ -17,9 +17,9 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import ClassVar
 
+from atoll.testing.ports import free_port
+from atoll.testing.waiting import wait_for
 from tests.support.paths import ROOT
-from tests.support.ports import free_port
-from tests.support.waiting import wait_for
 
 PREFIX = ROOT / "build" / "s3"
 BUCKET = "s3://runs"

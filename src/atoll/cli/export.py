@@ -68,7 +68,7 @@ class Export:
     keep: int | None = option("With --every: keep only this many of the models that this command saves.")
     like: str | None = option(
         "Write a folder for from_pretrained, with the configuration, tokenizer and frozen weights of this model: a "
-        "folder, a name on the Hugging Face hub, or a recipe of torchtitan as MODULE:CONFIG. With --every, each model "
+        "folder, a name on the Hugging Face hub, or your program's recipe as MODULE:CONFIG. With --every, each model "
         "gets a subfolder."
     )
     shard_size: str = option("With --like: largest size of a weight file.", "5GB")

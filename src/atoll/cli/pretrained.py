@@ -17,7 +17,8 @@ from safetensors import SafetensorError
 from atoll.cli.console import warn
 from atoll.common.units import count
 from atoll.errors import ConfigError, LayoutError, require
-from atoll.protocol.model_settings import RECIPE
+from atoll.integrations.converters import converter_for
+from atoll.protocol.model_settings import RECIPE, program_hint
 from atoll.storage.checkpoints.merged_model import MergedModel, write_merged
 
 SKIPPED_FILES = ("*.safetensors", "*.bin", "*.pt", "*.pth", "*.h5", "*.msgpack", "*.onnx", "*.index.json", ".*")
@@ -28,14 +29,7 @@ REMEDY = (
     "export a FILE without --like, build the model as your script does, then call atoll.load(model, FILE) and "
     "model.save_pretrained(DIR)"
 )
-NO_CONVERTER = "Atoll has no converter for {}; export without --like (docs/guide/programs.md#use-the-model)"
-REMEDIES = {
-    ".lora_": "for an adapter, give a folder with its adapter_config.json, such as a learner's output folder",
-    ".attention_norm.": "for a model of torchtitan, give its recipe: --like MODULE:CONFIG",
-    ".self_attention.linear_proj.": NO_CONVERTER.format("Megatron"),
-    "token_embedder": NO_CONVERTER.format("MaxText"),
-}
-"""The remedy for a model that has this part in a tensor's name."""
+ADAPTER_REMEDY = "for an adapter, give a folder with its adapter_config.json, such as a learner's output folder"
 
 
 class Pretrained:
@@ -47,9 +41,7 @@ class Pretrained:
         require("torch", "atoll export --like")
         self._file_bytes_max = file_bytes_max
         if RECIPE.fullmatch(like) and not Path(like).is_dir():
-            from atoll.integrations.torchtitan.export import TitanRecipe
-
-            self._save: Callable[[Path, Path, int], None] = TitanRecipe(like).save
+            self._save: Callable[[Path, Path, int], None] = converter_for(like).save
             return
         require("transformers", "atoll export --like")
         template = folder_of(like)
@@ -106,7 +98,7 @@ def load_merged_model(file: Path, like: str, template: Path) -> Any:
             trained = _trained_part(model, names)
             untrained = load_tensors(trained, weights, _inner_names(names, trained), file)
         except (AttributeError, ImportError, LayoutError, OSError, RuntimeError, ValueError, SafetensorError) as error:
-            remedy = _remedy_for(names)
+            remedy = _remedy_for(names, program_hint(weights.metadata.get("settings", "")))
             raise ConfigError(
                 f"like={like!r} is not the model that the run trained ({_first_clause(error)}); {remedy}"
             ) from error
@@ -127,11 +119,12 @@ def _trained_part(model: Any, names: Sequence[str]) -> Any:
     return max(model, getattr(model, "base_model", model), key=match_count)
 
 
-def _remedy_for(names: Sequence[str]) -> str:
-    for name_part, remedy in REMEDIES.items():
-        if any(name_part in name for name in names):
-            return remedy
-    return REMEDY
+def _remedy_for(names: Sequence[str], hint: str | None) -> str:
+    if hint is None:
+        return ADAPTER_REMEDY if any(".lora_" in name for name in names) else REMEDY
+    if RECIPE.fullmatch(hint):
+        return f"give its recipe: --like {hint}"
+    return f"Atoll has no converter for {hint}; export without --like (docs/guide/programs.md#use-the-model)"
 
 
 def _build_model(like: str, template: Path, names: Sequence[str]) -> Any:

@@ -20,7 +20,7 @@ from atoll.monitor.analysis.summary_file import write_summary
 from atoll.monitor.view.overview import load_overview
 from atoll.monitor.view.run_view import RunView
 from atoll.monitor.view.states import ObservedPhase
-from atoll.protocol.model_settings import HINT, RECIPE, parse_settings
+from atoll.protocol.model_settings import RECIPE, parse_settings, program_hint
 from atoll.storage.directory.run_directory import TAPE_FOLDER, read_layout
 from atoll.storage.logs.evaluations import EvalLog
 from atoll.storage.models.final_model import final_model_of
@@ -154,12 +154,12 @@ def _describe_loss(train_loss: float | None, view: RunView) -> str:
 def _how_to_use(run_dir: Location) -> list[str]:
     """Return a line that says how to load the model in the program that has trained it, if that is known."""
     layout = read_layout(run_dir)
-    settings = parse_settings(layout.extra) if layout is not None else {}
-    program_hint = settings.get(HINT, "").strip("'")
-    if RECIPE.fullmatch(program_hint):
-        return [f"export     atoll export {run_dir} --to DIR --like {program_hint}"]
-    if program_hint in ("Megatron", "MaxText"):
+    settings = "" if layout is None else layout.extra
+    hint = program_hint(settings)
+    if hint is not None and RECIPE.fullmatch(hint):
+        return [f"export     atoll export {run_dir} --to DIR --like {hint}"]
+    if hint is not None:
         return ["load       see docs/guide/programs.md#use-the-model"]
-    if any(name.endswith("config.model_type") for name in settings):
+    if any(name.endswith("config.model_type") for name in parse_settings(settings)):
         return [f"export     atoll export {run_dir} --to DIR --like FOLDER   (a model that a learner has saved)"]
     return [] if isinstance(run_dir, Path) else [f"download   atoll export {run_dir} --to DIR"]

@@ -35,6 +35,9 @@ def should_attach(parts: Iterable[Any]) -> bool:
     Args:
         parts: The trainer, its callbacks, and any other object whose hooks it calls.
 
+    Returns:
+        False outside of `atoll run`, or if the script or one of these parts calls `atoll.join` by itself.
+
     Raises:
         ConfigError: An attached trainer of this learner has trained before.
     """
@@ -45,7 +48,8 @@ def should_attach(parts: Iterable[Any]) -> bool:
             "the command trains a second time, but a run has only one stage; give each stage its own `atoll run`, or "
             f"start a new run with `--stage N` to share only the N-th training (this is number {stages_done() + 2})"
         )
-    is_loader_worker = sys.modules["torch"].utils.data.get_worker_info() is not None
+    torch = sys.modules.get("torch")
+    is_loader_worker = torch is not None and torch.utils.data.get_worker_info() is not None
     return not is_loader_worker
 
 

@@ -41,7 +41,7 @@ from atoll.integrations.trainers import (
     tokenizer_in,
 )
 from atoll.learner.data.streams import batch_count
-from atoll.learner.initial_weights import declare_missing_weights
+from atoll.learner.initial_weights import declare_weights, missing_weights
 from atoll.learner.notes import note
 from atoll.learner.process.default_name import process_name
 from atoll.learner.pytorch.data.samplers import reorder
@@ -394,7 +394,7 @@ def _select_checkpoint(hidden: str, select: Callable[..., Any], stage: str, want
     """Call Lightning's `select`. If it finds no "last" checkpoint, record that the weights in `hidden` are missing."""
     found = select(stage, wanted, **kwargs)
     if stage == "fit" and wanted == "last" and found is None:
-        declare_missing_weights(hidden, "load it as the model, and turn off resuming or move it")
+        declare_weights(missing_weights(hidden, "load it as the model, and turn off resuming or move it"))
     return found
 
 

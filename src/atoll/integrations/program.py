@@ -7,7 +7,7 @@
     recipe       Factors do not depend on the order of arrival. A config's batch is divided, and sets a budget.
     optimizer    Weight decay, the translated recipe and rollbacks work.
 
-tests/integrations/contract/test_contract.py checks these for each program.
+`atoll.testing.contract` checks these for each program.
 """
 
 from __future__ import annotations
@@ -21,8 +21,10 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from atoll.common.script_state import PRIVATE_DATA, own_folder
+from atoll.common.script_events import Ending, report_end
+from atoll.common.script_state import PRIVATE_DATA
 from atoll.errors import ConfigError, JoinError
+from atoll.learner.endings import report_failed_join
 from atoll.learner.notes import note
 from atoll.learner.options import DEFAULTS, JoinOptions
 from atoll.protocol.declared_recipe import DeclaredRecipe
@@ -108,9 +110,13 @@ def check_release(title: str, requirement: str, interface: Mapping[str, str]) ->
         title: The program and its version.
         requirement: The release that is tested, for pip.
         interface: The names of the first parameters of each function, by "module:name".
+
+    Raises:
+        SystemExit: A function is missing, or has other parameters.
     """
     for function, names in interface.items():
         if not _starts_with_parameters(function, names.split()):
+            report_end(Ending.MISTAKE)
             raise SystemExit(
                 f"atoll: cannot attach to {title}, whose {function.partition(':')[2]} is missing or has changed; pip "
                 f"install {requirement}, or pass --no-attach if your script calls atoll.join"
@@ -126,9 +132,19 @@ def _starts_with_parameters(function: str, expected: list[str]) -> bool:
     return parameters[: len(expected)] == expected
 
 
+@report_failed_join()
 def refuse(title: str, modes: Mapping[str, object]) -> None:
-    """Raise ConfigError for the first of these modes that is turned on. They could train wrongly in silence."""
-    if used := [name for name, is_on in modes.items() if is_on]:
+    """Refuse the modes of a program that its integration has not tested, because they could train wrongly in silence.
+
+    Args:
+        title: The program's name.
+        modes: For the name of each mode, a value that is true if the mode is turned on.
+
+    Raises:
+        ConfigError: One of them is turned on.
+    """
+    used = [name for name, is_on in modes.items() if is_on]
+    if used:
         raise ConfigError(
             f"Atoll does not support {title} with {used[0]}; change that setting (docs/guide/programs.md)"
         )
@@ -159,11 +175,6 @@ def expected_run(given: Mapping[str, Any]) -> str:
         return ""
 
 
-def checkpoint_folder(folder: str, name: str) -> str:
-    """Return a subfolder for this learner and this run, for programs that resume any checkpoint in their folder."""
-    return os.path.join(own_folder(folder, name), expected_run({}))
-
-
 def own_name(text: str, name: str) -> str:
     """Return `text` with the learner's `name` as its suffix, unless it has that already."""
     return text if text.endswith(f"-{name}") else f"{text}-{name}"
@@ -177,6 +188,18 @@ def name_tracker_runs(name: str) -> None:
 
 
 def wrap(owner: Any, method: str, wrapper: Callable[..., Any]) -> None:
-    """Route calls of one object's method to `wrapper`, which receives the method as its first argument."""
+    """Route the calls of a method or function to `wrapper`, which receives the original as its first argument.
+
+    Args:
+        owner: An object, a module or a class. For a class, the wrapper's second argument is the instance.
+        method: The name of the method or function.
+        wrapper: Is called instead.
+    """
     inner = getattr(owner, method)
-    setattr(owner, method, functools.update_wrapper(functools.partial(wrapper, inner), inner))
+
+    def call(*args: Any, **kwargs: Any) -> Any:
+        return wrapper(inner, *args, **kwargs)
+
+    # Only a function binds to the instances of a class, but only a partial can be copied with its object.
+    replacement = call if isinstance(owner, type) else functools.partial(wrapper, inner)
+    setattr(owner, method, functools.update_wrapper(replacement, inner))

@@ -12,7 +12,7 @@ from safetensors import SafetensorError, safe_open
 from transformers.trainer_utils import get_last_checkpoint
 
 from atoll.integrations.trainers import RUN_MARK, check_checkpoint, has_failed
-from atoll.learner.initial_weights import declare_missing_weights
+from atoll.learner.initial_weights import declare_weights, missing_weights
 
 _log = logging.getLogger("atoll")
 CHECKPOINTS = "checkpoint-[0-9]*"
@@ -35,10 +35,10 @@ def choose_checkpoint(resume_from: str | Path | bool | None, folder: Path, run: 
         check_checkpoint(named_path, run_of(named_path), run)
         if not has_failed(named_path):
             return str(named_path)
-        declare_missing_weights(named_path, "repair it")
+        declare_weights(missing_weights(named_path, "repair it"))
     script_checkpoint = max(folder.parent.glob(CHECKPOINTS), key=_saved_ns, default=None)
     if resume_from is True and script_checkpoint is not None:  # Without Atoll, the Trainer would continue from it.
-        declare_missing_weights(script_checkpoint, "load it as the model, and turn off resuming or move it")
+        declare_weights(missing_weights(script_checkpoint, "load it as the model, and turn off resuming or move it"))
     return _newest_own_checkpoint(folder, run, is_requested=bool(resume_from))
 
 

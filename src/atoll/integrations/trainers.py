@@ -20,7 +20,7 @@ from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
 from atoll.common.script_events import EVENTS_FILE, NOT_ON_THE_TAPE, report_warning
 from atoll.errors import AtollError, ConfigError, DivergedError
-from atoll.learner.initial_weights import declare_missing_weights
+from atoll.learner.initial_weights import declare_weights, missing_weights
 from atoll.learner.process.default_name import NAME_LENGTH_MAX, process_name
 from atoll.learner.pytorch.checks.arguments import has_peft_adapter
 from atoll.learner.pytorch.parallel import zero
@@ -163,7 +163,7 @@ def resumable(checkpoint: Any) -> Any:
     is_same_on_all_ranks = highest_hash == -negated_lowest_hash
     if not checkpoint or (is_same_on_all_ranks and not failed):
         return checkpoint
-    declare_missing_weights(checkpoint, "repair it, and make it visible to all ranks")
+    declare_weights(missing_weights(checkpoint, "repair it, and make it visible to all ranks"))
     _log.addFilter(report_warning)  # This sends warnings to the launcher. `atoll.join` adds it too, but only later.
     reason = "an earlier start failed soon after resuming" if failed else "some ranks cannot see"
     _log.warning("%s %s, so this start uses a fresh optimizer", reason, checkpoint, extra=NOT_ON_THE_TAPE)

@@ -44,7 +44,7 @@ class RunOptions(Method):
     )
     recipe_batch_tokens: str | None = option(
         "For pretraining: the global batch, in tokens per step, for which you tuned the recipe, such as 4194304. "
-        "Atoll adapts the optimizer to each learner's part of it. Default: that of torchtitan's or Megatron's config."
+        "Atoll adapts the optimizer to each learner's part of it. Default: that of the program's config."
     )
     expected_learners: int | None = option(f"{EXPECTED_LEARNERS_HELP} Default: --learners.")
     init: Path | None = option(

@@ -8,19 +8,29 @@ from atoll.protocol.validation import one_line
 _declared: list[InitialWeights] = []
 
 
-def declare_random_weights() -> None:
-    """Record that the program trains from scratch."""
-    _declared.append(RANDOM_WEIGHTS)
+def random_weights() -> InitialWeights:
+    """Describe a program that trains from scratch."""
+    return RANDOM_WEIGHTS
 
 
-def declare_loaded_weights(checkpoint: object) -> None:
-    """Record that the program has loaded a checkpoint from before the run."""
-    _declared.append(InitialWeights(WeightsOrigin.LOADED, one_line(str(checkpoint))))
+def loaded_weights(checkpoint: object) -> InitialWeights:
+    """Describe a program that has loaded this checkpoint from before the run."""
+    return InitialWeights(WeightsOrigin.LOADED, one_line(str(checkpoint)))
 
 
-def declare_missing_weights(checkpoint: object, remedy: str) -> None:
-    """Record that the program should have loaded a checkpoint. It may join a run, but not supply its first model."""
-    _declared.append(InitialWeights(WeightsOrigin.MISSING, one_line(str(checkpoint)), remedy))
+def missing_weights(checkpoint: object, remedy: str) -> InitialWeights:
+    """Describe a program that should have loaded this checkpoint. It may join a run, but not supply its first model.
+
+    Args:
+        checkpoint: Its path, for the user.
+        remedy: How the user can load it, such as "set load_path to it".
+    """
+    return InitialWeights(WeightsOrigin.MISSING, one_line(str(checkpoint)), remedy)
+
+
+def declare_weights(weights: InitialWeights) -> None:
+    """Record the origin for the next `join`."""
+    _declared.append(weights)
 
 
 def take_declared_weights() -> InitialWeights:

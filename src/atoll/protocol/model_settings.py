@@ -16,9 +16,9 @@ from atoll.tensors.layout import EXTRA_LENGTH_MAX
 SEPARATOR = " ;; "
 VALUE_LENGTH_MAX = 60
 HINT = "made by"
-"""Name of the only setting that is not compared. It names the training program, for advice on exporting the model."""
+"""Name of the only setting that is not compared. It names the training program or its recipe, for advice on exports."""
 RECIPE = re.compile(r"[A-Za-z_][\w.]*:[A-Za-z_]\w*", re.ASCII)
-"""MODULE:CONFIG, a recipe of torchtitan."""
+"""MODULE:CONFIG, the name of a function that returns a program's config."""
 
 
 def with_settings(line: str, settings: Mapping[str, object]) -> str:
@@ -47,6 +47,12 @@ def conflict(run: str, learner: str, who: str = "the learner") -> str | None:
         if name != HINT and learner_value != run_value:
             return f"{name:.200} is {run_value:.200} in the run and {learner_value:.200} in {who}"
     return None
+
+
+def program_hint(line: str) -> str | None:
+    """Return the program or the recipe that a line names, if any."""
+    text = parse_settings(line).get(HINT)
+    return None if text is None else text.strip("'")
 
 
 def parse_settings(line: str) -> dict[str, str]:

@@ -14,8 +14,8 @@ from pathlib import Path
 import psutil
 import pytest
 
+from atoll.testing.waiting import wait_for
 from tests.support.paths import SCRIPTS
-from tests.support.waiting import wait_for
 from tests.support.wan.links import HUB, LINKS, Machine, connect_sites, environment, missing, network
 
 SCRIPT = SCRIPTS / "two_nodes.py"

@@ -11,8 +11,8 @@ from typing import Any
 
 import pytest
 
+from atoll.testing.ports import free_port
 from tests.support.paths import ROOT
-from tests.support.ports import free_port
 from tests.support.processes.child import Process, Start
 from tests.support.tapes import summarise_run, tape_lines
 

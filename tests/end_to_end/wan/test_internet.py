@@ -14,9 +14,9 @@ import pytest
 from atoll.protocol.ticket import read_ticket
 from atoll.storage.directory.operator_requests import ask_to_stop
 from atoll.storage.tape.records import SessionEndLine
+from atoll.testing.waiting import wait_for
 from tests.support.launched_runs import merges, sessions
 from tests.support.tapes import audit
-from tests.support.waiting import wait_for
 from tests.support.wan.links import HUB, LINKS, Machine, missing, network
 from tests.support.wan.runs import STAND_IN, WanRun, lines
 from tests.support.wan.servers import PASSWORD, drop, nginx, reverse_tunnel, tinyproxy, wait_for_port

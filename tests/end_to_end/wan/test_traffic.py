@@ -8,9 +8,9 @@ import pytest
 
 from atoll.storage.directory.operator_requests import ask_to_stop
 from atoll.storage.tape.records import SessionEndLine, SlotLine, TrafficLine
+from atoll.testing.waiting import wait_for
 from tests.support.launched_runs import merges
 from tests.support.tapes import audit
-from tests.support.waiting import wait_for
 from tests.support.wan.links import HUB, LINKS, missing, network
 from tests.support.wan.runs import STAND_IN, WanRun, lines
 
@@ -18,7 +18,7 @@ pytestmark = pytest.mark.slow
 VALUES = 2e6
 JOIN = """
 import os, sys, torch, atoll
-from tests.support.waiting import wait_for
+from atoll.testing.waiting import wait_for
 torch.manual_seed(int(sys.argv[1]))
 model = torch.nn.Linear(1000, 1000, bias=False)
 optimizer = torch.optim.SGD(model.parameters())

@@ -14,9 +14,9 @@ import yaml
 
 from atoll.common.bucket import location_of
 from atoll.storage.directory.run_directory import read_settings
+from atoll.testing.waiting import wait_for
 from tests.support.chart import CHART, Pods, first_process, of_kind, render, tool
 from tests.support.launched_runs import SCRIPT, merges, sessions
-from tests.support.waiting import wait_for
 
 ONE_LEARNER = "expectedLearners=1,learners=1,command={torchrun,train.py,--step-s,0.03}"
 BUCKET = "bucket.url=s3://runs/first,bucket.secret=keys"

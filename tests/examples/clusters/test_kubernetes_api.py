@@ -13,10 +13,10 @@ from pathlib import Path
 import pytest
 
 from atoll.syncer.serving.credentials import new_certificate
+from atoll.testing.ports import free_port
+from atoll.testing.waiting import wait_for
 from tests.support.chart import CHART, Manifest, environment_of, tool
 from tests.support.paths import ROOT
-from tests.support.ports import free_port
-from tests.support.waiting import wait_for
 
 PREFIX = ROOT / "build" / "kubernetes"
 PACKAGES = ("kubernetes-server", "kubernetes-client", "etcd")

@@ -14,9 +14,9 @@ import pytest
 
 from atoll.protocol.messages import SessionId
 from atoll.storage.directory.run_directory import read_settings
+from atoll.testing.waiting import wait_for
 from tests.support.launched_runs import merges, sessions
 from tests.support.paths import ROOT
-from tests.support.waiting import wait_for
 
 EXAMPLE = ROOT / "examples" / "clusters" / "ray_learners.py"
 

@@ -8,10 +8,10 @@ import pytest
 import yaml
 
 from atoll.common.bucket import location_of
+from atoll.testing.ports import free_port
+from atoll.testing.waiting import wait_for
 from tests.support.launched_runs import SCRIPT
 from tests.support.paths import ROOT, SCRIPTS
-from tests.support.ports import free_port
-from tests.support.waiting import wait_for
 
 NODE_SCRIPT = SCRIPTS / "two_nodes.py"
 TASKS = ROOT / "examples" / "clusters" / "skypilot"

@@ -18,11 +18,11 @@ import psutil
 import pytest
 
 from atoll.storage.directory.run_directory import read_settings
+from atoll.testing.ports import free_port
+from atoll.testing.waiting import wait_for
 from tests.support.launched_runs import SCRIPT, merges, sessions
 from tests.support.paths import ROOT, SCRIPTS
-from tests.support.ports import free_port
 from tests.support.tapes import tape_lines
-from tests.support.waiting import wait_for
 
 NODE_SCRIPT = SCRIPTS / "two_nodes.py"
 TRAIN = ("--", "torchrun", str(SCRIPT), "--step-s", "0.05")

@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 from peft import AutoPeftModelForCausalLM
 
+from atoll.testing.waiting import wait_for
 from tests.support.trainer_runs import NEEDS_TOOLS, TEXTS, assert_is_merged
-from tests.support.waiting import wait_for
 
 SLOW = """
 import os, sys, time

@@ -8,7 +8,8 @@ from statistics import fmean
 import pytest
 
 from atoll.monitor.view.reader import fold_run
-from tests.support.programs import PROGRAMS, Lab
+from atoll.testing.lab import Lab
+from tests.support.programs import PROGRAMS, lab_of
 from tests.support.tapes import tape_lines
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
@@ -22,7 +23,7 @@ def session_ends(lab: Lab, count: int) -> list[dict]:
 
 @pytest.mark.parametrize("program", PROGRAMS)
 def test_a_swallowed_error_restarts__and_a_planned_exit_uploads_and_returns_0(tmp_path: Path, program: str) -> None:
-    with Lab(program, tmp_path, 1000) as lab:
+    with lab_of(program, tmp_path, 1000) as lab:
         lab.set_pace(0.1)
         syncer = lab.syncer(*SYNCER)
         fault = tmp_path / ("fail-loader" if program in ("torchtitan", "maxtext") else "fail")
@@ -44,7 +45,7 @@ def test_a_swallowed_error_restarts__and_a_planned_exit_uploads_and_returns_0(tm
 
 
 def test_megatron__on_two_ranks__uploads_at_its_planned_exit(tmp_path: Path) -> None:
-    with Lab("megatron", tmp_path, 1000) as lab:
+    with lab_of("megatron", tmp_path, 1000) as lab:
         lab.syncer(*SYNCER)
         lab.finish(*lab.site("a", "--exit-interval", "11", ranks=2))
         [end] = session_ends(lab, 1)
@@ -52,7 +53,7 @@ def test_megatron__on_two_ranks__uploads_at_its_planned_exit(tmp_path: Path) -> 
 
 
 def test_maxtext__at_its_target_loss__ends_the_run(tmp_path: Path) -> None:
-    with Lab("maxtext", tmp_path, 1000) as lab:
+    with lab_of("maxtext", tmp_path, 1000) as lab:
         syncer = lab.syncer(*SYNCER)
         lab.finish(*lab.site("a", "target_eval_loss=100", "eval_interval=9"), syncer)
         assert fold_run(tmp_path / "run").lifecycle.was_stopped
@@ -60,7 +61,7 @@ def test_maxtext__at_its_target_loss__ends_the_run(tmp_path: Path) -> None:
 
 def test_megatron__starts_the_run_at_the_loss_of_its_checkpoint__whoever_comes_first(tmp_path: Path) -> None:
     padding = ("--make-vocab-size-divisible-by", "1024")  # Eight times as much would raise the loss.
-    with Lab("megatron", tmp_path, 60) as lab:
+    with lab_of("megatron", tmp_path, 60) as lab:
         syncer = lab.syncer(*SYNCER)
         [away] = lab.site("away", *padding, "--finetune", "--load", "elsewhere")
         lab.finish(lab.start(*lab.command(*padding, "--lr", "0.01", "--save", "base")))
@@ -77,7 +78,7 @@ def test_megatron__starts_the_run_at_the_loss_of_its_checkpoint__whoever_comes_f
 def test_a_job_that_would_resume_without_atoll__does_not_start_from_random_weights(
     tmp_path: Path, program: str
 ) -> None:
-    with Lab(program, tmp_path, 2) as lab:
+    with lab_of(program, tmp_path, 2) as lab:
         lab.finish(lab.start(*lab.command()))
         syncer = lab.syncer(*SYNCER)
         [site] = lab.site("a")

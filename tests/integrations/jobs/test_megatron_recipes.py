@@ -7,14 +7,14 @@ from pathlib import Path
 import pytest
 
 from tests.scripts.contract import witness
-from tests.support.programs import Lab
+from tests.support.programs import lab_of
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 SCHEDULES = "--lr-warmup-samples 320 --weight-decay-incr-style linear --start-weight-decay 0.01 --end-weight-decay 0.1"
 
 
 def test_a_recipe_in_samples__costs_its_samples_once__and_its_schedules_follow_them(tmp_path: Path) -> None:
-    with Lab("megatron", tmp_path, 0, SAMPLES="1920", RECIPE_BATCH_TOKENS="128") as lab:
+    with lab_of("megatron", tmp_path, 0, SAMPLES="1920", RECIPE_BATCH_TOKENS="128") as lab:
         lab.set_pace(0.1)
         syncer = lab.syncer("--expected-learners", "2")
         words = [*SCHEDULES.split(), "--save-interval", "9999", "--eval-micro-batch-size", "2"]

@@ -12,8 +12,9 @@ import torch
 from safetensors.torch import load_file
 
 from atoll.launcher.environment import HOOK
+from atoll.testing.lab import Lab
 from tests.support.launched_runs import merges
-from tests.support.programs import PREFIX, Lab
+from tests.support.programs import PREFIX, lab_of
 
 SYNCER = "--set", "interval=8", "--set", "fragments=2", "--set", "quorum=1", "--expected-learners", "2"
 OVERLAP = "--overlap-grad-reduce --overlap-param-gather"
@@ -58,7 +59,7 @@ def train_through_a_kill(lab: Lab, both: str, split: str, **environ: str) -> Non
 
 @pytest.mark.parametrize("layout", [pytest.param(name, marks=heavy) for name in LAYOUTS])
 def test_megatron__sites_that_are_split_differently__end_with_the_same_function(layout: str, tmp_path: Path) -> None:
-    with Lab("megatron", tmp_path, steps=200) as lab:
+    with lab_of("megatron", tmp_path, steps=200) as lab:
         train_through_a_kill(lab, *LAYOUTS[layout])
         whole, split = (lab.events("noise", f"{site}.*")[-1]["losses"] for site in "ab")
         assert max(whole) - min(whole) > 2
@@ -72,7 +73,7 @@ def test_megatron__sites_that_are_split_differently__end_with_the_same_function(
 
 @pytest.mark.parametrize("split", [pytest.param("ici_fsdp_parallelism=2 ici_tensor_parallelism=2", marks=heavy)])
 def test_maxtext__with_several_devices_per_host__and_parquet_files(split: str, tmp_path: Path) -> None:
-    with Lab("maxtext", tmp_path, steps=200) as lab:
+    with lab_of("maxtext", tmp_path, steps=200) as lab:
         parquet = "grain_file_type=parquet grain_train_files=data/*.parquet grain_eval_files=data/00.parquet"
         train_through_a_kill(lab, parquet, f"{split} param_scan_axis=0", JAX_NUM_CPU_DEVICES="2")
         rows = [tuple(row) for each in lab.events("batch") for row in each["rows"]]
@@ -81,7 +82,7 @@ def test_maxtext__with_several_devices_per_host__and_parquet_files(split: str, t
 
 @pytest.mark.slow
 def test_maxtext__skips_a_damaged_parquet_file(tmp_path: Path) -> None:
-    with Lab("maxtext", tmp_path, steps=30) as lab:
+    with lab_of("maxtext", tmp_path, steps=30) as lab:
         (tmp_path / "data/01.parquet").write_bytes(b"PAR1")
         parquet = pytest.importorskip("pyarrow.parquet")
         intact = tmp_path / "data/02.parquet"
@@ -95,7 +96,7 @@ def test_maxtext__skips_a_damaged_parquet_file(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_megatron__names_a_truncated_data_set(tmp_path: Path) -> None:
-    with Lab("megatron", tmp_path, steps=200) as lab:
+    with lab_of("megatron", tmp_path, steps=200) as lab:
         path = min(tmp_path.rglob("*.bin"))
         os.truncate(path, path.stat().st_size // 4)
         lab.syncer()
@@ -108,9 +109,9 @@ def test_torchtitan__on_a_newer_pytorch__ends_with_the_merged_model(degree: str,
     if not (newer := PREFIX / "newer-torch").exists():
         pytest.skip("`make newer-torch` installs PyTorch 2.16, which takes 5 GB")
     monkeypatch.setenv("MODEL", "experts" if degree == "expert" else "dense")
-    with Lab("torchtitan", tmp_path, 160, newer) as lab:
+    with lab_of("torchtitan", tmp_path, 160, newer) as lab:
         train_through_a_kill(lab, "--config split", "", DEGREE=degree)
-        saved = lab.program.saved(lab, tmp_path / "outputs/b")
+        saved = lab.program.load_checkpoint(lab, tmp_path / "outputs/b")
         merged = load_file(tmp_path / "run/model/model.safetensors")
         assert {name for name in merged if not torch.equal(saved[name], merged[name])} == set()
 
@@ -119,7 +120,7 @@ def test_torchtitan__on_a_newer_pytorch__ends_with_the_merged_model(degree: str,
 def test_one_site_with_plain_averaging__has_the_losses_of_the_program_alone__which_loads_its_export(
     name: str, tmp_path: Path
 ) -> None:
-    with Lab(name, tmp_path, steps=96) as lab:
+    with lab_of(name, tmp_path, steps=96) as lab:
         lab.finish(lab.start(*lab.command()))
         (tmp_path / "outputs").rename(tmp_path / "outputs alone")
         lab.set_pace(0.2)  # an update that is many steps late would be damped
@@ -151,7 +152,7 @@ def test_one_site_with_plain_averaging__has_the_losses_of_the_program_alone__whi
     ],
 )
 def test_an_untested_mode__is_refused_by_name(name: str, mode: str, tmp_path: Path) -> None:
-    with Lab(name, tmp_path, steps=96) as lab:
+    with lab_of(name, tmp_path, steps=96) as lab:
         process = lab.atoll("run", "--listen", "127.0.0.1:0", "--", *lab.command(mode, *["3"] * (name == "megatron")))
         assert process.wait(300) != 0
         assert f"with {mode}; change that" in lab.output_of(process)

@@ -19,10 +19,10 @@ from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
 
 from atoll.cli.rollback import checkpoints_of
 from atoll.launcher.environment import HOOK
+from atoll.testing.ports import free_port
+from atoll.testing.waiting import wait_for
 from tests.support.launched_runs import merges
-from tests.support.ports import free_port
 from tests.support.programs import EXAMPLE, SCRIPTS
-from tests.support.waiting import wait_for
 
 PACKAGES = Path(sys.prefix, "titan")
 ON_CPU = EXAMPLE / "on_cpu.py"

@@ -15,12 +15,12 @@ from atoll.storage.directory.terms import newest_number
 from atoll.storage.logs.evaluations import read_evals
 from atoll.storage.tape.files import is_closed
 from atoll.storage.tape.records import GrantLine, RecoveredLine
+from atoll.testing.ports import free_port
+from atoll.testing.waiting import wait_for
 from tests.support.bucket_runs import TRAIN, URL, merges_go_on
 from tests.support.launched_runs import FAST, merges
-from tests.support.ports import free_port
 from tests.support.real_runs import lines_of
 from tests.support.tapes import audit
-from tests.support.waiting import wait_for
 
 pytestmark = pytest.mark.slow
 

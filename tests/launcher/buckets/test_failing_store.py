@@ -17,9 +17,9 @@ from atoll.common import bucket
 from atoll.common.bucket import location_of
 from atoll.storage.directory.terms import newest_number
 from atoll.storage.models.final_model import final_model_of
+from atoll.testing.ports import free_port
 from tests.support.bucket_runs import TRAIN, URL, merges_go_on
 from tests.support.launched_runs import FAST
-from tests.support.ports import free_port
 from tests.support.s3 import FaultyProxy
 
 pytestmark = pytest.mark.slow

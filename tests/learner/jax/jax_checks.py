@@ -25,7 +25,7 @@ from atoll.method import weight_decay
 from atoll.method.bands import matrices_of
 from atoll.tensors.codec import decode_fragment, encode_fragment
 from atoll.tensors.layout import make_layout
-from tests.support.waiting import wait_for
+from atoll.testing.waiting import wait_for
 
 jax.config.update("jax_num_cpu_devices", 4)
 STACKED = (6, 100, 320)

@@ -9,7 +9,7 @@ import jax
 import numpy as np
 
 import atoll.jax
-from tests.support.waiting import wait_for
+from atoll.testing.waiting import wait_for
 
 jax.config.update("jax_num_cpu_devices", 2)
 jax.distributed.initialize(f"127.0.0.1:{sys.argv[2]}", 2, int(sys.argv[1]))

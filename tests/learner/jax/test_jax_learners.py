@@ -20,11 +20,11 @@ import atoll
 from atoll.errors import JoinError
 from atoll.storage.tape.files import read_tape
 from atoll.storage.tape.records import SessionEndLine
+from atoll.testing.ports import free_port
+from atoll.testing.waiting import wait_for
 from tests.support.launched_runs import FAST, merges, pid_of
 from tests.support.paths import ROOT
-from tests.support.ports import free_port
 from tests.support.real_runs import address_of
-from tests.support.waiting import wait_for
 
 DEPENDENCIES = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["dependencies"]
 Command = Callable[..., subprocess.Popen[str]]

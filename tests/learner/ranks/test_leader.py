@@ -24,9 +24,9 @@ from atoll.learner.ranks.leader import LeaderRank
 from atoll.learner.ranks.messages import RankSocket
 from atoll.learner.ranks.rendezvous import Connections
 from atoll.protocol.reasons import Reason, ReasonCode
+from atoll.testing.waiting import wait_for
 from tests.support.real_runs import address_of
 from tests.support.tapes import tape_lines
-from tests.support.waiting import wait_for
 
 RANKS = 12
 MACHINE_RANKS = 2

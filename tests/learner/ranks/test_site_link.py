@@ -22,7 +22,7 @@ from atoll.learner.ranks.listener import Listener, RankAddress, connect
 from atoll.learner.ranks.messages import Failed, RankSocket
 from atoll.protocol.shared_memory import SharedMemory, create_file
 from atoll.protocol.site_link.sockets import KEEP_ALIVE
-from tests.support.waiting import wait_for
+from atoll.testing.waiting import wait_for
 
 INTERFACES = {"lo": "127.0.0.1", "eth0": "10.0.0.5", "ib0": "fe80::1%ib0", "ib10": "10.2.0.5", "ib1": "10.1.0.5"}
 LARGE_BYTES = 16 * 2**20

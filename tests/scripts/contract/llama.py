@@ -6,9 +6,10 @@ import sys
 from pathlib import Path
 
 import torch
-import witness
 from torch.utils.data import DataLoader, Dataset
 from transformers import AutoTokenizer, LlamaConfig, LlamaForCausalLM
+
+from atoll.testing import witness
 
 
 class Rows(Dataset):

@@ -12,10 +12,10 @@ os.environ |= {"DECOUPLE_GCLOUD": "TRUE", "JAX_PLATFORMS": "cpu"}
 
 import jax
 import numpy as np
-import witness
 from flax import nnx
 
 import atoll.jax
+from atoll.testing import witness
 
 NODES = int(os.environ.get("NNODES", 1))
 RECIPE = f"""

@@ -12,7 +12,6 @@ import on_cpu  # noqa: F401
 
 # isort: split
 import torch
-import witness
 from megatron.core import parallel_state as ranks
 from megatron.core.datasets.indexed_dataset import IndexedDatasetBuilder
 from megatron.core.enums import ModelType
@@ -25,6 +24,7 @@ from megatron.training.losses import language_model_loss
 from tokenizers import Tokenizer
 
 from atoll.integrations.megatron import load
+from atoll.testing import witness
 
 GLOBAL_ROWS = witness.RECIPE_BATCH_TOKENS // witness.SEQUENCE_TOKENS or 4
 LENGTH = f"--train-samples {os.environ['SAMPLES']}" if "SAMPLES" in os.environ else f"--train-iters {witness.STEPS}"

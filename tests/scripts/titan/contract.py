@@ -1,10 +1,9 @@
-"""The recipe of tests/integrations/contract/test_contract.py in torchtitan."""
+"""The recipe of atoll.testing.witness in torchtitan."""
 
 import os
 from dataclasses import replace
 from functools import partial
 
-import witness
 from torchtitan.components.checkpointer import CheckpointManager
 from torchtitan.components.data.loader import DataloaderExhaustedError
 from torchtitan.components.data.sources import IndexedJsonlSource
@@ -13,6 +12,8 @@ from torchtitan.components.validator import Validator
 from torchtitan.training_engine import TrainingEngine
 from torchtitan_recipes.tests.models.llama3 import llama3_debugmodel
 from torchtitan_recipes.tests.models.qwen3 import qwen3_moe_debug
+
+from atoll.testing import witness
 
 
 def recipe():

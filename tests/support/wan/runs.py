@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from atoll.storage.tape.files import read_tape
-from tests.support.waiting import wait_for
+from atoll.testing.waiting import wait_for
 from tests.support.wan.links import Machine, environment
 
 STAND_IN = Path(__file__).with_name("stand_in.py")

@@ -7,8 +7,8 @@ import shutil
 import subprocess
 from pathlib import Path
 
+from atoll.testing.waiting import wait_for
 from tests.support.paths import ROOT
-from tests.support.waiting import wait_for
 from tests.support.wan.links import Machine
 
 PAGE = ROOT / "docs/guide/networks.md"

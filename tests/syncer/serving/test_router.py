@@ -19,7 +19,7 @@ from atoll.protocol.ticket import Access
 from atoll.protocol.tls import load_tls
 from atoll.syncer.serving import router
 from atoll.syncer.serving.entrance import Entrance
-from tests.support.ports import free_port
+from atoll.testing.ports import free_port
 from tests.support.tls import credentials
 
 TLS = load_tls(credentials("run"), listens=True)

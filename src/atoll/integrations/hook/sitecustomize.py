@@ -1,9 +1,8 @@
 """Runs at the start of every Python process of a learner, because `atoll run` puts this folder on PYTHONPATH.
 
-It attaches Atoll to the training programs that it knows, refuses settings that cannot work, and leaves advice
-for the launcher if an optimizer steps. All this happens when the command itself imports the library. Most of these
-processes never train, and their environment may lack Atoll, so this file imports only modules that Python has already
-loaded.
+It attaches the installed integrations (atoll/plugin.py), refuses settings that cannot work, and leaves advice for the
+launcher if an optimizer steps. All this happens when the command itself imports the library. Most of these processes
+never train, and their environment may lack Atoll, so this file imports only modules that Python has already loaded.
 """
 
 import os
@@ -14,10 +13,13 @@ ATTACH = "ATOLL_ATTACH"
 OWN_GPUS = "ATOLL_OWN_GPUS"
 EVENTS_FILE = "ATOLL_EVENTS_FILE"
 JOIN_LINE = "learner = atoll.join(model, optimizer, epochs=N, steps_per_epoch=len(loader))  # or steps=N"
-TRAINERS = {"transformers": "transformers", "lightning": "lightning", "pytorch_lightning": "lightning"}
-"""The integration of each package that has a Trainer."""
+SECTION = "[atoll.integrations]"
+"""The group of entry points, as a package's entry_points.txt spells it."""
+METADATA_SUFFIXES = (".dist-info", ".egg-info")
 WRAPPERS = ("torch.", "accelerate.", "lightning.fabric.", "lightning_fabric.", "importlib.", "sitecustomize.")
 """Packages that pass an optimizer's step on, and have no training loop."""
+unattached = []
+"""Modules that have an integration, but were imported by a Python without Atoll."""
 
 
 class AfterImport:
@@ -75,110 +77,164 @@ def after_call(owner, name, then):
     setattr(owner, name, wrapper)
 
 
-def advise(text):
-    """Leave a sentence that the launcher shows unless this learner joins soon."""
+def report(event):
+    """Send an event of common/script_events.py to the launcher, if there is one."""
     import json
 
     try:
         with open(os.environ[EVENTS_FILE], "a") as file:
-            file.write(json.dumps({"type": "TrainsAlone", "advice": text}) + "\n")
+            file.write(json.dumps(event) + "\n")
     except (KeyError, OSError):
         return
 
 
-def integration(name):
-    """Import a module of atoll.integrations."""
-    from importlib import import_module, util
-
-    if getattr(util.find_spec("atoll"), "origin", None) is None:  # A mere folder named atoll has no origin.
-        raise SystemExit(f"atoll: Atoll is not installed for {sys.executable}; install it there, beside your tool")
-    return import_module(f"atoll.integrations.{name}")
+def advise(text):
+    """Leave a sentence that the launcher shows unless this learner joins soon."""
+    report({"type": "TrainsAlone", "advice": text})
 
 
-def attach(trainer, *_):
-    if os.environ.get(ATTACH) or "atoll.integrations.attach" in sys.modules:
-        integration("transformers").attach(trainer)
+def fail(text):
+    """Exit with one line, for a mistake that a restart would only repeat."""
+    report({"type": "Ended", "ending": "mistake"})
+    raise SystemExit(f"atoll: {text}")
 
 
-def attach_torchtitan(module):
-    """Attach when `torchtitan.trainer` is imported.
+def find_integrations():
+    """Return the "module:function" of each installed integration, as a set for each module that it attaches to.
 
-    Old releases lack that module. For them, this attaches when `torchtitan` is imported, which reports the release as
-    unsupported.
+    This reads the packages' metadata itself. `importlib.metadata` would add dozens of imports to every process, and
+    fails for all packages if one is malformed. The launcher's packages count too, in case this Python lacks them.
     """
+    launcher_packages = os.path.normpath(os.path.join(__file__, "../../../.."))
+    targets = {}
+    for folder in dict.fromkeys([*sys.path, launcher_packages]):
+        for file in entry_point_files(folder):
+            for module, target in read_entries(file):
+                targets.setdefault(module, set()).add(target)
+    return targets
+
+
+def entry_point_files(folder):
+    try:
+        names = os.listdir(folder)
+    except OSError:
+        return []
+    return [os.path.join(folder, name, "entry_points.txt") for name in names if name.endswith(METADATA_SUFFIXES)]
+
+
+def read_entries(file):
+    """Yield the name and the value of each entry point in SECTION."""
+    try:
+        with open(file, encoding="utf-8", errors="replace") as lines:
+            text = lines.read()
+    except OSError:
+        return
+    _, _, rest = text.partition(SECTION)
+    section, _, _ = rest.partition("\n[")
+    for line in section.splitlines():
+        name, _, value = line.partition("=")
+        if value:
+            yield name.strip(), value.strip()
+
+
+def has_atoll():
     from importlib.util import find_spec
 
-    if os.environ.get(ATTACH) and (module.__name__ == "torchtitan.trainer" or not find_spec("torchtitan.trainer")):
-        integration("torchtitan").attach()
+    return getattr(find_spec("atoll"), "origin", None) is not None  # A mere folder named atoll has no origin.
 
 
-def make_attach_patch(name):
-    """Return a patch that calls the `attach` of an integration, unless `atoll run` has --no-attach."""
+def attach_integration(module):
+    """Call the integration of a module that has just been imported. Exits with one line if it is broken."""
+    if not os.environ.get(ATTACH):
+        return
+    if not has_atoll():
+        unattached.append(module.__name__)  # This is an error only if the process trains.
+        return
+    from pkgutil import resolve_name
 
-    def patch(_):
-        if os.environ.get(ATTACH):
-            integration(name).attach()
+    target = choose_integration(module.__name__)
+    try:
+        resolve_name(target)(module)
+    except Exception as error:
+        reason = " ".join(f"{type(error).__name__}: {error}".split())
+        fail(
+            f"the integration {target} for {module.__name__} failed{origin_of(error)} ({reason}); repair or "
+            f"uninstall its package for {sys.executable}, or pass --no-attach if your script calls atoll.join"
+        )
 
-    return patch
+
+def choose_integration(module_name):
+    """Return the one integration of a module. That of another package replaces Atoll's own."""
+    targets = sorted(INTEGRATIONS[module_name])
+    foreign = [target for target in targets if not target.startswith("atoll.")]
+    if len(foreign) > 1:
+        fail(f"{' and '.join(foreign)} all attach to {module_name}; keep only one of their packages")
+    return foreign[0] if foreign else targets[0]
 
 
-def find_own_checkpoints(module):
-    """Let `get_last_checkpoint` search the learner's folder, even if a script passes its parent."""
-    find = module.get_last_checkpoint
+def origin_of(error):
+    """Return " at FILE:LINE" for the code that has raised an error; empty if that is Python's own search."""
+    from traceback import extract_tb
 
-    def get_last_checkpoint(folder):
-        own = os.path.join(folder, os.environ.get("ATOLL_NAME", ""))
-        return find(own if os.path.isdir(own) else folder)
+    frame = extract_tb(error.__traceback__)[-1]
+    is_search = frame.filename.startswith("<") or frame.name in ("resolve_name", "attach_integration")
+    return "" if is_search else f" at {frame.filename}:{frame.lineno}"
 
-    module.get_last_checkpoint = get_last_checkpoint
+
+def advise_unless_attached(text):
+    """Handle the first step of an optimizer. A job of an integration may step before it joins, as in a dry run."""
+    if unattached:
+        fail(f"Atoll is not installed for {sys.executable}; install it there, beside your tool")
+    jobs = sys.modules.get("atoll.integrations.job")
+    if jobs is None or not jobs.Job.has_begun:
+        advise(text)
 
 
 def advice_for(frame):
     """Return advice for the training loop that has called an optimizer from this frame."""
     while frame.f_back is not None and f"{frame.f_globals.get('__name__')}.".startswith(WRAPPERS):
         frame = frame.f_back
-    package = str(frame.f_globals.get("__name__")).partition(".")[0]
     file = frame.f_code.co_filename
-    if package in TRAINERS and not os.environ.get(ATTACH):
-        return f"omit --no-attach, or give its Trainer the AtollCallback of atoll.integrations.{TRAINERS[package]}"
-    stage = os.environ.get(ATTACH)
-    if package in TRAINERS and stage != "1":
-        return f"with --stage {stage}, only call number {stage} of train() or fit() joins"
-    if package in TRAINERS:
-        return f"install Atoll for {sys.executable}, or give its Trainer the AtollCallback"
     if {"site-packages", "dist-packages"} & set(file.split(os.sep)):
-        return f"Atoll cannot attach to the training loop in {file}; it needs a Trainer, or a call of atoll.join"
+        return advice_for_library(file)
     if any(type(value).__name__ == "Accelerator" for value in frame.f_locals.values()):
         return f"in {file}, use `for epoch in run_epochs(accelerator, args)`, from atoll.integrations.accelerate"
     return f"add this line before the loop at {file}:{frame.f_lineno} (see the README):  {JOIN_LINE}"
 
 
+def advice_for_library(file):
+    """Return advice for a training loop that the user cannot edit."""
+    stage = os.environ.get(ATTACH)
+    if not stage:
+        return "omit --no-attach, or give its Trainer an AtollCallback"
+    if stage != "1":
+        return f"with --stage {stage}, only call number {stage} of train() or fit() joins"
+    if not has_atoll():
+        return f"install Atoll for {sys.executable}"
+    return (
+        f"Atoll cannot attach to the training loop in {file}; it needs an integration (docs/guide/integrations.md), or "
+        "a call of atoll.join"
+    )
+
+
 def check_launch():
     """Refuse a launcher's settings that cannot work, before the script loads its model."""
     if os.environ.get("ACCELERATE_USE_FSDP") == "true" and os.environ.get("FSDP_VERSION") == "1":
-        raise SystemExit("atoll: FSDP1 is not supported; set `fsdp_version: 2` in the fsdp_config of Accelerate")
+        fail("FSDP1 is not supported; set `fsdp_version: 2` in the fsdp_config of Accelerate")
     variable, _, own = os.environ.get(OWN_GPUS, "").partition("=")
     ranks = os.environ.get("LOCAL_WORLD_SIZE", "")
     gpus = set(own.split(","))
     if own and ranks.isdecimal() and int(ranks) > len(gpus):
-        raise SystemExit(
-            f"atoll: the command starts {ranks} ranks, but this learner has only {len(gpus)} GPU(s); set num_processes "
+        fail(
+            f"the command starts {ranks} ranks, but this learner has only {len(gpus)} GPU(s); set num_processes "
             f"(Accelerate, TRL) or --nproc-per-node (torchrun) to {len(gpus)}, or use fewer --learners"
         )
     visible = set(os.environ.get(variable, own).split(","))
     if own and not visible <= gpus | {"", "-1"}:  # The last two hide all GPUs.
-        raise SystemExit(
-            f"atoll: the command sets {variable}={os.environ[variable]}, but this learner has only the GPUs {own}; "
+        fail(
+            f"the command sets {variable}={os.environ[variable]}, but this learner has only the GPUs {own}; "
             "remove that setting (Accelerate: `gpu_ids: all`)"
         )
-
-
-def adapt_arguments(arguments):
-    """Refuse FSDP1, and give the learner its own folder before the script looks for checkpoints."""
-    if arguments.fsdp and (getattr(arguments, "fsdp_plugin_args", None) or {}).get("fsdp_version") == 1:
-        raise SystemExit("atoll: FSDP1 is not supported; set `version: 2` in the Trainer's fsdp_config")
-    if os.environ.get(ATTACH) and "ATOLL_NAME" in os.environ and integration("attach").early_stage() is None:
-        integration("attach").separate_output_dir(arguments, os.environ["ATOLL_NAME"])
 
 
 def separate_ports(module):
@@ -202,7 +258,7 @@ def watch_torch(module):
         nonlocal has_advised
         if not has_advised and not torch.compiler.is_compiling():
             has_advised = True
-            advise(advice_for(sys._getframe()))
+            advise_unless_attached(advice_for(sys._getframe()))
 
     module.register_optimizer_step_post_hook(after_step)
 
@@ -213,10 +269,9 @@ def watch_optax(module):
 
     def after_update(*_):
         nonlocal has_advised
-        is_maxtext = "atoll.integrations.maxtext.training" in sys.modules  # It compiles its step before it joins.
-        if not has_advised and not is_maxtext:
+        if not has_advised:
             has_advised = True
-            advise(
+            advise_unless_attached(
                 "add this line before its loop (docs/guide/jax.md):  learner, params = atoll.jax.join(params, steps=N)"
             )
 
@@ -243,20 +298,16 @@ def import_user_sitecustomize():
         sys.modules.setdefault(__name__, ours)
 
 
-PATCHES = {
-    "transformers.trainer": lambda module: after_call(module.Trainer, "__init__", attach),
-    "transformers.training_args": lambda module: after_call(module.TrainingArguments, "__post_init__", adapt_arguments),
-    "transformers.trainer_utils": find_own_checkpoints,
-    "torchtitan": attach_torchtitan,
-    "torchtitan.trainer": attach_torchtitan,
-    "megatron.training.training": make_attach_patch("megatron"),
-    "maxtext.utils.train_utils": make_attach_patch("maxtext"),
+WATCHERS = {
     "accelerate.commands.launch": separate_ports,
     "torch.optim.optimizer": watch_torch,
     "optax": watch_optax,
     "keras.src.optimizers.base_optimizer": watch_keras,
 }
+"""Patches of the frameworks and launchers that all programs share."""
 
 if __name__ == "sitecustomize":
-    sys.meta_path.insert(0, AfterImport(PATCHES))
+    INTEGRATIONS = find_integrations() if os.environ.get(ATTACH) else {}
+    sys.meta_path.insert(0, AfterImport(WATCHERS))
+    sys.meta_path.insert(0, AfterImport(dict.fromkeys(INTEGRATIONS, attach_integration)))
     import_user_sitecustomize()

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from atoll.integrations.program import check_release
+from types import ModuleType
+
+from atoll.plugin import check_release
 
 REQUIREMENT = "maxtext==0.2.7"
 INTERFACE = {
@@ -20,7 +22,7 @@ INTERFACE = {
 }
 
 
-def attach() -> None:
+def attach(_: ModuleType) -> None:
     """Let MaxText's training loop join the run. Exits with one line if this release has another interface."""
     check_release("this release of MaxText", REQUIREMENT, INTERFACE)
     from atoll.integrations.maxtext.training import patch_training

@@ -5,24 +5,18 @@ from __future__ import annotations
 import math
 from typing import Any
 
-import jax
 from maxtext.common.common_types import FP8_QUANTIZATIONS_WITHOUT_GRADIENT_ACCUMULATION
 
 from atoll.errors import ConfigError
-from atoll.integrations.config_recipe import BatchShare, ConfigRecipe, fetch_share
-from atoll.learner.jax.process_model import all_gather
-from atoll.method.batch_share import SiteBatch
-from atoll.protocol.config import Length
+from atoll.plugin import JaxJob, SiteBatch
 
 
-def divide_batch(config: Any) -> BatchShare | None:
-    """Write this site's share to the config, with the sizes that MaxText has derived from it, and return the share."""
+def divide_batch(job: JaxJob, config: Any) -> None:
+    """Write this site's share to the config, with the sizes that MaxText has derived from it."""
     configured = _site_batch(config)
-    recipe = ConfigRecipe(site_batch=configured, batch_tokens=None, length=Length(steps=config.steps))
-    share = fetch_share(recipe, jax.process_index(), all_gather)
-    if share is None:
-        return None
-    batch = share.batch
+    batch = job.divide_batch(configured, batch_tokens=None, steps=config.steps)
+    if batch is None:
+        return
     values = config.get_keys()
     if (batch.accumulation > 1) != (configured.accumulation > 1):
         _refuse_fixed_gradient_scales(values, batch)
@@ -31,7 +25,6 @@ def divide_batch(config: Any) -> BatchShare | None:
     values["micro_batch_size_to_train_on"] = batch.micro_rows * batch.replicas
     values["global_batch_size_to_train_on"] = batch.rows
     values["global_batch_size_to_load"] = config.global_batch_size_to_load * batch.rows // configured.rows
-    return share
 
 
 def _refuse_fixed_gradient_scales(values: dict[str, Any], batch: SiteBatch) -> None:

@@ -17,7 +17,8 @@ from maxtext.input_pipeline.synthetic_data_processing import PlaceHolderDataIter
 from atoll.integrations.grain import RowFiles, SampleDataset
 from atoll.learner.api import running_learners
 from atoll.learner.data.file_stream import Inputs, leased_batches
-from atoll.learner.data.sources import FileSource, Raw, SampleChunk, Slice, chunks_of
+from atoll.learner.data.sources import Raw
+from atoll.plugin import FileSource, SampleChunk, Slice, chunks_of
 
 
 def _checksum(row: Any) -> int:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import inspect
-import os
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from functools import partial
@@ -20,27 +19,22 @@ from maxtext.layers.moe import MoEBiasVar
 from maxtext.optimizers.optimizers import get_adamw_mask
 from maxtext.utils import exceptions, train_utils
 
-import atoll.jax
-from atoll.common.script_state import own_folder
 from atoll.errors import ConfigError, DataError
-from atoll.integrations.config_recipe import BatchShare
 from atoll.integrations.maxtext import REQUIREMENT
 from atoll.integrations.maxtext.batch import divide_batch
 from atoll.integrations.maxtext.data import SharedBatches
 from atoll.integrations.maxtext.optimizer import Control, controlled_adamw
-from atoll.integrations.program import (
-    Program,
-    checkpoint_folder,
-    name_tracker_runs,
-    own_name,
-    plain_value,
+from atoll.integrations.program import plain_value
+from atoll.plugin import (
+    InitialWeights,
+    JaxJob,
+    loaded_weights,
+    missing_weights,
+    random_weights,
     refuse,
     settings_named,
-    shares_data,
     wrap,
 )
-from atoll.learner.initial_weights import declare_loaded_weights, declare_missing_weights, declare_random_weights
-from atoll.protocol.model_settings import HINT
 
 SETTINGS = """
     decoder_block attention_type num_query_heads num_kv_heads head_dim mlp_activations mlp_activations_limit add_bos
@@ -73,7 +67,7 @@ def patch_training() -> None:
     wrap(train_utils, "setup_train_loop", _set_up)
 
 
-def _untested_modes(config: Any) -> dict[str, object]:
+def _untested_modes(config: Any, *, shares_data: bool) -> dict[str, object]:
     """Return the name of each unsupported mode, with a value that is true if the mode is turned on."""
     kind = plain_value(config.dataset_type)
     files = plain_value(config.grain_file_type)
@@ -84,37 +78,37 @@ def _untested_modes(config: Any) -> dict[str, object]:
         "lora.enable_lora": config.lora.enable_lora,
         "moe_dropless_fallback=step": config.moe_dropless_fallback == "step",
         "expansion_factor_real_data": config.expansion_factor_real_data > 0,
-        f"dataset_type={kind}, {remedy}": shares_data() and kind not in ("grain", "synthetic"),
-        f"hf_path, {remedy}": shares_data() and kind == "grain" and not config.grain_train_files,
-        f"grain_file_type={files}, {remedy}": shares_data() and files not in ("arrayrecord", "parquet"),
+        f"dataset_type={kind}, {remedy}": shares_data and kind not in ("grain", "synthetic"),
+        f"hf_path, {remedy}": shares_data and kind == "grain" and not config.grain_train_files,
+        f"grain_file_type={files}, {remedy}": shares_data and files not in ("arrayrecord", "parquet"),
     }
 
 
 def _set_up(set_up: Callable[..., Any], config: Any, *args: Any, **kwargs: Any) -> Any:
-    refuse("MaxText", _untested_modes(config))
-    share = divide_batch(config)
-    _declare_weights(config)
-    _separate_outputs(config, os.environ["ATOLL_NAME"])
-    if shares_data():
+    job = JaxJob("MaxText")
+    refuse("MaxText", _untested_modes(config, shares_data=job.shares_data))
+    divide_batch(job, config)
+    weights = _initial_weights(config)
+    _separate_outputs(job, config)
+    if job.shares_data:
         input_pipeline_interface.make_grain_train_iterator = SharedBatches
     train_utils.validate_completed_steps = lambda *_: None  # The run decides when training is complete.
     wrap(train_utils, "create_training_optimizer", partial(_create_optimizer, config))
-    wrap(train_utils, "prepare_before_run_start", partial(_join, share))
+    wrap(train_utils, "prepare_before_run_start", partial(_join, job, weights))
     data_loader.loader_exception_guard = _raise_data_errors
     return set_up(config, *args, **kwargs)
 
 
-def _separate_outputs(config: Any, name: str) -> None:
+def _separate_outputs(job: JaxJob, config: Any) -> None:
     """Give the learner its own folders, and its own runs in trackers."""
-    name_tracker_runs(name)
     values = config.get_keys()
     if config.checkpoint_dir:
-        values["checkpoint_dir"] = checkpoint_folder(config.checkpoint_dir, name)
+        values["checkpoint_dir"] = job.checkpoint_folder(config.checkpoint_dir)
     if config.wandb_run_name:
-        values["wandb_run_name"] = own_name(config.wandb_run_name, name)
+        values["wandb_run_name"] = job.own_name(config.wandb_run_name)
     for key in ("tensorboard_dir", "metrics_dir"):
         if values[key]:
-            values[key] = own_folder(values[key], name)
+            values[key] = job.own_folder(values[key])
 
 
 def _create_optimizer(config: Any, create: Callable[..., Any], /, *args: Any, **kwargs: Any) -> tuple[Any, Any]:
@@ -122,20 +116,18 @@ def _create_optimizer(config: Any, create: Callable[..., Any], /, *args: Any, **
     return schedule, controlled_adamw(config)
 
 
-def _declare_weights(config: Any) -> None:
-    """Record where the initial weights come from. Call this before `_separate_outputs` changes `checkpoint_dir`."""
+def _initial_weights(config: Any) -> InitialWeights:
+    """Return where the initial weights come from. Call this before `_separate_outputs` changes `checkpoint_dir`."""
     if config.load_parameters_path:  # MaxText itself fails if it is missing.
-        declare_loaded_weights(config.load_parameters_path)
-        return
+        return loaded_weights(config.load_parameters_path)
     folder = epath.Path(config.checkpoint_dir or "")
     steps = []
     if config.enable_checkpointing and folder.exists():
         steps = [int(path.name) for path in folder.iterdir() if path.name.isdecimal() and (path / "items").exists()]
     if steps:
         remedy = "set load_parameters_path to it; to train from random weights, use another run_name"
-        declare_missing_weights(folder / str(max(steps)) / "items", remedy)
-    else:
-        declare_random_weights()
+        return missing_weights(folder / str(max(steps)) / "items", remedy)
+    return random_weights()
 
 
 @contextlib.contextmanager
@@ -148,7 +140,8 @@ def _raise_data_errors(config: Any) -> Iterator[None]:
 
 
 def _join(
-    share: BatchShare | None,
+    job: JaxJob,
+    weights: InitialWeights,
     prepare: Callable[..., None],
     config: Any,
     state: Any,
@@ -162,7 +155,7 @@ def _join(
     loop = next(loops, {})
     if not set(LOOP) <= loop.keys():
         raise ConfigError(f"Atoll cannot attach to this training loop of MaxText; pip install {REQUIREMENT}")
-    MaxTextLoop(config, share, schedule, *map(loop.get, LOOP))
+    MaxTextLoop(job, weights, config, schedule, *map(loop.get, LOOP))
 
 
 class MaxTextLoop:
@@ -172,10 +165,10 @@ class MaxTextLoop:
     """
 
     def __init__(
-        self, config: Any, share: BatchShare | None, schedule: Any, device: Any, counters: Any, limits: Any
+        self, job: JaxJob, weights: InitialWeights, config: Any, schedule: Any, device: Any, counters: Any, limits: Any
     ) -> None:
         self._config = config
-        self._share = share
+        self._share = job.batch
         self._recipe_lr = 0.0
         """The newest learning rate before translation, which the syncer compares between sites."""
         self._counters = counters
@@ -185,7 +178,14 @@ class MaxTextLoop:
         # The schedule is tabulated, because calling it in each step would wait for the device.
         self._rates = np.asarray(jax.vmap(schedule)(np.arange(config.steps)))
 
-        self._learner, params = _describe(config, share).join(atoll.jax.join, _params_of(self._state), donate=True)
+        self._learner, params = job.join(
+            _params_of(self._state),
+            steps=config.steps,
+            weights=weights,
+            settings=settings_named(config, SETTINGS),
+            tokenizer=_tokenizer_of(config),
+            donate=True,
+        )
         _assign(_params_of(self._state), params)
         if counters["step"]:  # MaxText has resumed a checkpoint.
             self._learner._policy.skip_warmup()
@@ -235,7 +235,7 @@ class MaxTextLoop:
     def _exchange(self, state: Any) -> None:
         scalars = self._metrics["scalar"]
         # A recipe also counts padding and masked tokens.
-        tokens = scalars["learning/total_weights"] if self._share is None else self._share.batch.tokens
+        tokens = scalars["learning/total_weights"] if self._share is None else self._share.tokens
         step_decay = self._control.lr * self._control.weight_decay
         params = self._learner.step(
             _params_of(state),
@@ -264,19 +264,11 @@ class MaxTextLoop:
             variable.set_value(_replicated(np.float32(value), variable.get_value().sharding))
 
 
-def _describe(config: Any, share: BatchShare | None) -> Program:
-    tokenizer = None
-    if config.tokenize_train_data and config.dataset_type != "synthetic":
-        tokenizer, _ = data_processing_utils.get_tokenizer_and_pad_id(config)
-    return Program(
-        length={"steps": config.steps},
-        recipe=None if share is None else share.recipe,
-        tokenizer=tokenizer,
-        settings=settings_named(config, SETTINGS) | {HINT: "MaxText"},
-        title="MaxText",
-        announces=jax.process_index() == 0,
-        folder=config.checkpoint_dir,
-    )
+def _tokenizer_of(config: Any) -> Any:
+    if not config.tokenize_train_data or config.dataset_type == "synthetic":
+        return None
+    tokenizer, _ = data_processing_utils.get_tokenizer_and_pad_id(config)
+    return tokenizer
 
 
 def _replicated(value: Any, sharding: Any) -> Any:

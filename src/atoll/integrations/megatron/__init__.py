@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import os
 import sys
+from types import ModuleType
 from typing import Any
 
-from atoll.integrations.program import check_release
+from atoll.plugin import check_release
 
 INTERFACE = {
     "megatron.training.training:pretrain": "cfg_container train_valid_test_dataset_provider model_type",
@@ -22,7 +23,7 @@ INTERFACE = {
 }
 
 
-def attach() -> None:
+def attach(_: ModuleType) -> None:
     """Let `pretrain` join the run. Exits with one line if this release has another interface."""
     version = getattr(sys.modules.get("megatron.core"), "__version__", "of an unknown version")
     check_release(f"Megatron {version}", "megatron-core==0.21.0", INTERFACE)

@@ -10,10 +10,7 @@ from megatron.core.num_microbatches_calculator import reconfigure_num_microbatch
 from megatron.training import get_args
 
 from atoll.errors import ConfigError
-from atoll.integrations.config_recipe import BatchShare, ConfigRecipe, fetch_share
-from atoll.integrations.trainers import all_gather
-from atoll.method.batch_share import SiteBatch
-from atoll.protocol.config import Length
+from atoll.plugin import SiteBatch, TorchJob
 
 
 class MegatronBatch:
@@ -30,24 +27,21 @@ class MegatronBatch:
             pass_rows = train.micro_batch_size * config.get_batch_parallel_size()
             train.global_batch_size = pass_rows * math.ceil(self._recipe_rows / pass_rows)
 
-    def divide(self) -> BatchShare | None:
-        """Configure this site's share, and return it. Call this once the ranks are connected."""
-        train = self._config.train
-        rank = torch.distributed.get_rank()
-        share = fetch_share(self._read_recipe(), rank, all_gather)
-        if share is None:
+    def divide(self, job: TorchJob) -> None:
+        """Configure this site's share. Call this once the ranks are connected."""
+        batch = self._fetch_share(job)
+        if batch is None:
             self._check_batch_fits_ranks()
-            return None
-        for settings in (train, get_args()):  # Training scripts still read the arguments.
-            settings.micro_batch_size = share.batch.micro_rows
-            settings.global_batch_size = share.batch.rows
+            return
+        for settings in (self._config.train, get_args()):  # Training scripts still read the arguments.
+            settings.micro_batch_size = batch.micro_rows
+            settings.global_batch_size = batch.rows
         reconfigure_num_microbatches_calculator(
-            rank=rank,
-            global_batch_size=share.batch.rows,
-            micro_batch_size=share.batch.micro_rows,
-            data_parallel_size=share.batch.replicas,
+            rank=torch.distributed.get_rank(),
+            global_batch_size=batch.rows,
+            micro_batch_size=batch.micro_rows,
+            data_parallel_size=batch.replicas,
         )
-        return share
 
     def _check_batch_fits_ranks(self) -> None:
         fitting_rows = self._config.train.global_batch_size
@@ -57,14 +51,13 @@ class MegatronBatch:
                 f"data-parallel ranks; try {fitting_rows}"
             )
 
-    def _read_recipe(self) -> ConfigRecipe:
+    def _fetch_share(self, job: TorchJob) -> SiteBatch | None:
         train = self._config.train
         batch = _site_batch(self._config)
-        length = Length(steps=train.train_iters)
-        if train.train_samples:
-            length = Length(tokens=train.train_samples * batch.row_tokens)
         batch_tokens = None if self._recipe_rows is None else self._recipe_rows * batch.row_tokens
-        return ConfigRecipe(site_batch=batch, batch_tokens=batch_tokens, length=length)
+        if train.train_samples:
+            return job.divide_batch(batch, batch_tokens=batch_tokens, tokens=train.train_samples * batch.row_tokens)
+        return job.divide_batch(batch, batch_tokens=batch_tokens, steps=train.train_iters)
 
 
 def _site_batch(config: Any) -> SiteBatch:

@@ -7,9 +7,8 @@ lengths, and with them their numbers of samples, differ.
 from __future__ import annotations
 
 import math
-import random
 import zlib
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from itertools import chain, repeat
 from typing import Any
@@ -17,15 +16,12 @@ from typing import Any
 import numpy as np
 from megatron.core.datasets.gpt_dataset import GPTDataset
 from megatron.training.datasets.data_samplers import build_pretraining_data_loader
-from torch.utils.data import ChainDataset, DataLoader
+from torch.utils.data import default_collate
 
 from atoll.errors import ConfigError, DataError
-from atoll.learner.data.file_stream import can_lease
 from atoll.learner.data.permutation import rows_at
 from atoll.learner.data.read_errors import public_error
-from atoll.learner.data.sources import FileSource, IndexedSource
-from atoll.learner.pytorch.data.stream_files import LoaderFiles
-from atoll.learner.pytorch.parallel.parallelism import Place
+from atoll.plugin import FileSource, IndexedSource, mixed_loader
 
 FILE_TOKENS = 2**27
 SMALL_FILE_TOKENS = 2**11
@@ -92,37 +88,27 @@ def _load_sample(dataset: Any, index: int) -> Any:
         ) from error
 
 
-class Blend:
-    """Draws from its sources by their weights.
+def _sources_of(dataset: Any) -> list[FileSource]:
+    """Return the sources of a blend.
 
     Data sets that are weighted only by their sizes form a single source, so a blend may have thousands of them.
     """
+    datasets = getattr(dataset, "datasets", [dataset])
+    weights = np.array(getattr(dataset, "weights", [1.0]))
+    if not isinstance(datasets[0], GPTDataset):
+        raise ConfigError(
+            f"Atoll cannot divide Megatron's {type(datasets[0]).__name__}; use a GPTDataset, or give each site its "
+            "own data and pass --private-data"
+        )
+    shares = weights / weights.sum()
+    sizes = np.array([len(part) for part in datasets])
+    if np.allclose(shares, sizes / sizes.sum()):
+        return [TokenFiles(datasets, 1.0)]
+    return [TokenFiles([part], float(share)) for part, share in zip(datasets, shares, strict=True)]
 
-    def __init__(self, dataset: Any) -> None:
-        datasets = getattr(dataset, "datasets", [dataset])
-        weights = np.array(getattr(dataset, "weights", [1.0]))
-        if not isinstance(datasets[0], GPTDataset):
-            raise ConfigError(
-                f"Atoll cannot divide Megatron's {type(datasets[0]).__name__}; use a GPTDataset, or give each site its "
-                "own data and pass --private-data"
-            )
-        shares = weights / weights.sum()
-        sizes = np.array([len(part) for part in datasets])
-        self.sources: Sequence[FileSource]
-        if np.allclose(shares, sizes / sizes.sum()):
-            self.sources = [TokenFiles(datasets, 1.0)]
-        else:
-            self.sources = [TokenFiles([part], float(share)) for part, share in zip(datasets, shares, strict=True)]
 
-    def samples(self, inputs: Callable[[int], Iterator[Any]], seed: int) -> Iterator[Any]:
-        """Return the samples of the blend, given those of each source."""
-        sources = [inputs(index) for index in range(len(self.sources))]
-        weights = [source.weight for source in self.sources]
-        rng = random.Random(seed)
-        while True:
-            [source] = rng.choices(sources, weights)
-            load_sample = next(source)
-            yield load_sample()
+def _load_and_collate(sample_loaders: list[Callable[[], Any]]) -> Any:
+    return default_collate([load_sample() for load_sample in sample_loaders])
 
 
 def endless_loader(build: Callable[[Any, int], Any], dataset: Any, consumed_samples: int) -> Any:
@@ -134,16 +120,16 @@ def endless_loader(build: Callable[[Any, int], Any], dataset: Any, consumed_samp
     return chain(rest_of_epoch, chain.from_iterable(repeat(whole)))
 
 
-def shared_loader(dataset: Any, config: Any, place: Place) -> LoaderFiles:
-    """Return the `Files` of a training set that was built for one epoch. Raises ConfigError."""
-    blend = Blend(dataset)
+def shared_loader(dataset: Any, config: Any, data_group: Any) -> Any:
+    """Return the loader of a training set that was built for one epoch. Raises ConfigError."""
+    sources = _sources_of(dataset)
     megatron_loader = build_pretraining_data_loader(dataset, 0)
     options = {name: getattr(megatron_loader, name) for name in ("num_workers", "pin_memory", "worker_init_fn")}
-    loader = DataLoader(ChainDataset([]), config.train.micro_batch_size, **options)
-    files = LoaderFiles([loader, blend], blend, place.rank, place.ranks)
-    if not can_lease(files):
-        raise ConfigError(
-            f"Atoll cannot divide {len(blend.sources)} weighted data sets among {place.ranks * files.workers} readers; "
-            "merge those of one kind with tools/merge_datasets.py, omit the weights, or use fewer --num-workers"
-        )
-    return files
+    return mixed_loader(
+        sources,
+        data_group,
+        remedy="merge those of one kind with tools/merge_datasets.py, omit the weights, or use fewer --num-workers",
+        batch_size=config.train.micro_batch_size,
+        collate_fn=_load_and_collate,
+        **options,
+    )

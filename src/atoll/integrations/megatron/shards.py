@@ -8,8 +8,7 @@ from typing import Any
 from torch import Tensor
 
 from atoll.errors import ConfigError
-from atoll.learner.pytorch.parallel.declared import DeclaredShard, declare
-from atoll.learner.ranks.regions import Region
+from atoll.plugin import DeclaredShard, Region, declare
 
 
 def declare_shards(chunks: list[Any], optimizers: list[Any] | None = None) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import functools
 import inspect
 import math
@@ -19,27 +18,22 @@ from megatron.training import get_args, get_tokenizer, training
 from megatron.training.callbacks import Callback, normalize_callbacks
 from megatron.training.checkpointing import checkpoint_exists
 
-import atoll
-from atoll.common.script_state import own_folder
-from atoll.integrations.attach import record_training_done, should_attach
+from atoll import JoinOptions
 from atoll.integrations.megatron.batch import MegatronBatch
 from atoll.integrations.megatron.data import endless_loader, shared_loader
 from atoll.integrations.megatron.shards import declare_shards
 from atoll.integrations.megatron.stages import share_batches
-from atoll.integrations.program import (
-    Program,
-    checkpoint_folder,
-    name_tracker_runs,
-    own_name,
+from atoll.plugin import (
+    InitialWeights,
+    TorchJob,
+    loaded_weights,
+    missing_weights,
+    random_weights,
     refuse,
     settings_named,
-    shares_data,
+    should_attach,
     wrap,
 )
-from atoll.integrations.trainers import learner_name, mark_checkpoint_on_failure, resumable
-from atoll.learner.initial_weights import declare_loaded_weights, declare_missing_weights, declare_random_weights
-from atoll.learner.pytorch.parallel.parallelism import place_in
-from atoll.protocol.model_settings import HINT
 
 MODEL_SETTINGS = (
     "position_embedding_type rotary_percent rotary_base rope_scaling rope_scaling_factor seq_len_interpolation_factor"
@@ -69,16 +63,14 @@ def patch_pretrain() -> None:
         if cfg_container.validation.skip_train or not should_attach([]):
             return inner(cfg_container, *args, **kwargs)
         call = inspect.signature(inner).bind(cfg_container, *args, **kwargs)
-        callback = MegatronCallback(cfg_container, call.arguments)
-        with callback.cleanup:
-            result = inner(*call.args, **call.kwargs)
-        record_training_done()
-        return result
+        with TorchJob("Megatron") as job:
+            MegatronCallback(job, cfg_container, call.arguments)
+            return inner(*call.args, **call.kwargs)
 
     wrap(training, "pretrain", pretrain)
 
 
-def _untested_modes(config: Any, arguments: dict[str, Any]) -> dict[str, object]:
+def _untested_modes(config: Any, arguments: dict[str, Any], *, shares_data: bool) -> dict[str, object]:
     """Return the name of each unsupported mode, with a value that is true if the mode is turned on."""
     args = get_args()
     layers = config.model.transformer
@@ -94,28 +86,27 @@ def _untested_modes(config: Any, arguments: dict[str, Any]) -> dict[str, object]
         "--tensor-parallel-num-weight-shards": weight_shards > 1,
         "in-process restarts": arguments.get("inprocess_call_wrapper"),
         "a pg_collection of your own": arguments.get("pg_collection"),
-        "--dataloader-fast-cache-load": getattr(args, "dataloader_fast_cache_load", None) and shares_data(),
-        "--dataloader-defer-npy-index-mmap": getattr(args, "dataloader_defer_npy_index_mmap", None) and shares_data(),
-        "a next_train_iterator of your own": arguments.get("next_train_iterator") and shares_data(),
+        "--dataloader-fast-cache-load": getattr(args, "dataloader_fast_cache_load", None) and shares_data,
+        "--dataloader-defer-npy-index-mmap": getattr(args, "dataloader_defer_npy_index_mmap", None) and shares_data,
+        "a next_train_iterator of your own": arguments.get("next_train_iterator") and shares_data,
     }
 
 
-def _declare_weights(checkpointing: Any) -> None:
-    """Declare where the weights come from.
+def _initial_weights(checkpointing: Any) -> InitialWeights:
+    """Return where the weights come from.
 
     If `--load` has no checkpoint, Megatron silently starts from random weights. That is intended only for the first
     job of a pretraining, which has the same folder as `--save`.
     """
     if checkpoint_exists(checkpointing.load):
-        declare_loaded_weights(checkpointing.load)
-    elif checkpointing.pretrained_checkpoint:  # Megatron itself fails if this one is missing.
-        declare_loaded_weights(checkpointing.pretrained_checkpoint)
-    elif checkpointing.load and (
+        return loaded_weights(checkpointing.load)
+    if checkpointing.pretrained_checkpoint:  # Megatron itself fails if this one is missing.
+        return loaded_weights(checkpointing.pretrained_checkpoint)
+    if checkpointing.load and (
         checkpointing.finetune or Path(checkpointing.load).resolve() != Path(checkpointing.save or "").resolve()
     ):
-        declare_missing_weights(checkpointing.load, "correct --load; to train from random weights, omit --load")
-    else:
-        declare_random_weights()
+        return missing_weights(checkpointing.load, "correct --load; to train from random weights, omit --load")
+    return random_weights()
 
 
 def _newest_checkpoint(folder: str | None) -> Path | None:
@@ -152,23 +143,23 @@ def _separate_step_counts(optimizer: Any) -> None:
 class MegatronCallback(Callback):  # type: ignore[misc]
     """One call of `pretrain` as a learner. It changes the call's `arguments`."""
 
-    def __init__(self, config: Any, arguments: dict[str, Any]) -> None:
-        refuse("Megatron", _untested_modes(config, arguments))
+    def __init__(self, job: TorchJob, config: Any, arguments: dict[str, Any]) -> None:
+        refuse("Megatron", _untested_modes(config, arguments, shares_data=job.shares_data))
+        self._job = job
         self._config = config
         self._batch = MegatronBatch(config)
-        self.cleanup = contextlib.ExitStack()
         self._learner: Any = None
         self._dataset: Any = None
         self._delayed_exit: SystemExit | None = None
         self._chunk_reads_data: list[bool] = []
         """Whether each of this rank's chunks of the model reads batches."""
-        _declare_weights(config.checkpoint)
-        self._separate_outputs(learner_name(None))
+        self._weights = _initial_weights(config.checkpoint)
+        self._separate_outputs()
         _pad_vocabulary_alike(config.model)
         config.scheduler.override_opt_param_scheduler = not config.scheduler.use_checkpoint_opt_param_scheduler
         if config.data.dataloader.dataloader_type in (None, "single") and not config.validation.full_validation:
             wrap(training, "build_pretraining_data_loader", endless_loader)
-        if shares_data():
+        if job.shares_data:
             provider = arguments["train_valid_test_dataset_provider"]
             datasets = functools.update_wrapper(functools.partial(self._build_datasets, provider), provider)
             arguments |= {
@@ -178,36 +169,34 @@ class MegatronCallback(Callback):  # type: ignore[misc]
         arguments["callbacks"] = normalize_callbacks(arguments.get("callbacks"))
         arguments["callbacks"].add(self)
 
-    def _separate_outputs(self, name: str) -> None:
+    def _separate_outputs(self) -> None:
         checkpointing = self._config.checkpoint
         logger = self._config.logger
-        name_tracker_runs(name)
         if logger.tensorboard_dir:
-            logger.tensorboard_dir = own_folder(logger.tensorboard_dir, name)
+            logger.tensorboard_dir = self._job.own_folder(logger.tensorboard_dir)
         if logger.wandb_exp_name:
-            logger.wandb_exp_name = own_name(logger.wandb_exp_name, name)
+            logger.wandb_exp_name = self._job.own_name(logger.wandb_exp_name)
         checkpointing.finetune = bool(checkpointing.load)  # A checkpoint from before the run supplies only its weights.
         if checkpointing.save:
-            checkpointing.save = checkpoint_folder(checkpointing.save, name)
+            checkpointing.save = self._job.checkpoint_folder(checkpointing.save)
 
     def on_setup_start(self, context: Any) -> None:
         """Record the length of Megatron's schedule, divide the batch, and choose the checkpoint to resume."""
         train = self._config.train
         self._steps = train.train_iters
         self._samples = train.train_samples or train.train_iters * train.global_batch_size
-        self._share = self._batch.divide()
+        self._batch.divide(self._job)
         self._resume()
 
     def _resume(self) -> None:
         """Resume the learner's newest checkpoint, unless an earlier start has failed with it."""
         checkpointing = self._config.checkpoint
-        resumed = resumable(_newest_checkpoint(checkpointing.save))
-        if resumed:
+        # The optimizers do not exist yet. They need no preparation, because Megatron loads whole parameter groups.
+        if self._job.should_resume(_newest_checkpoint(checkpointing.save), optimizers=[]):
             checkpointing.load = checkpointing.save
             checkpointing.finetune = False
             checkpointing.load_optim = checkpointing.save_optim
             checkpointing.ckpt_step = None
-        self.cleanup.enter_context(mark_checkpoint_on_failure(resumed, lambda: self._learner))
 
     def on_data_init_start(self, context: Any) -> None:
         """Allow at least one more iteration.
@@ -229,7 +218,7 @@ class MegatronCallback(Callback):  # type: ignore[misc]
         """Join the run."""
         group = parallel_state.get_data_parallel_group()
         reads_data = self._dataset is not None and parallel_state.get_tensor_model_parallel_rank() == 0
-        files = shared_loader(self._dataset, self._config, place_in("data_group", group)) if reads_data else None
+        files = shared_loader(self._dataset, self._config, group) if reads_data else None
         chunks = unwrap_model(context.model)
         chain = getattr(context.optimizer, "chained_optimizers", [context.optimizer])
         wrappers = [wrapper for wrapper in chain if not wrapper.is_stub_optimizer]
@@ -237,25 +226,23 @@ class MegatronCallback(Callback):  # type: ignore[misc]
         optimizers = [wrapper.optimizer for wrapper in wrappers]
         for optimizer in optimizers:
             _separate_step_counts(optimizer)
-        learner = self._describe().join(atoll.join, chunks, optimizers, data_group=group)
-        self._learner = self.cleanup.enter_context(learner)
+        self._learner = self._join(chunks, optimizers, group)
         self._batches = self._open_iterators(files, len(chunks))
         wrap(training, "get_canonical_lr_for_logging", self._real_lr)
         context.optimizer.quantize_and_sync_model_params_from_main_params()
         self._follow_run(context, context.train_state.iteration)
 
-    def _describe(self) -> Program:
+    def _join(self, chunks: Any, optimizers: list[Any], data_group: Any) -> Any:
         model = self._config.model
-        settings = settings_named(model, MODEL_SETTINGS) | settings_named(model.transformer, LAYER_SETTINGS)
-        return Program(
-            length={"steps": self._steps},
-            recipe=None if self._share is None else self._share.recipe,
+        return self._job.join(
+            chunks,
+            optimizers,
+            steps=self._steps,
+            weights=self._weights,
+            settings=settings_named(model, MODEL_SETTINGS) | settings_named(model.transformer, LAYER_SETTINGS),
             tokenizer=get_tokenizer(),
-            settings=settings | {HINT: "Megatron"},
-            options={"loss_scaling": model.transformer.fp16},
-            title="Megatron",
-            announces=torch.distributed.get_rank() == 0,
-            folder=self._config.checkpoint.save,
+            data_group=data_group,
+            options=JoinOptions(loss_scaling=model.transformer.fp16),
         )
 
     def _open_iterators(self, files: Any, chunks: int) -> Any:
@@ -263,8 +250,7 @@ class MegatronCallback(Callback):  # type: ignore[misc]
         if files is None:
             iterators: list[Any] = [None] * chunks
         else:
-            batches = self.cleanup.enter_context(contextlib.closing(self._learner.batches(files)))
-            copies = share_batches(iter(batches), sum(self._chunk_reads_data))
+            copies = share_batches(self._job.batches(files), sum(self._chunk_reads_data))
             iterators = [RerunDataIterator(copies.pop()) if reads else None for reads in self._chunk_reads_data]
         return iterators if len(iterators) > 1 else iterators[0]
 

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import sys
+from importlib.util import find_spec
+from types import ModuleType
 
-from atoll.integrations.program import check_release
+from atoll.plugin import check_release
 
 INTERFACE = {
     "trainer:Trainer.__init__": "config",
@@ -28,8 +30,13 @@ INTERFACE = {
 """The methods that Atoll wraps or calls, with their parameters."""
 
 
-def attach() -> None:
-    """Let torchtitan's Trainer join the run. Exits with one line if this release has another interface."""
+def attach(module: ModuleType) -> None:
+    """Let torchtitan's Trainer join the run. Exits with one line if this release has another interface.
+
+    This is called for `torchtitan.trainer`, and for `torchtitan` itself, because old releases lack that module.
+    """
+    if module.__name__ == "torchtitan" and find_spec("torchtitan.trainer"):
+        return
     version = getattr(sys.modules["torchtitan"], "__version__", "of an unknown version")
     interface = {f"torchtitan.{method}": parameters for method, parameters in INTERFACE.items()}
     check_release(f"torchtitan {version}", "torchtitan==0.4.0", interface)

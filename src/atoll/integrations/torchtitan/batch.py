@@ -5,28 +5,18 @@ from __future__ import annotations
 import math
 from typing import Any
 
-import torch
-
-from atoll.integrations.config_recipe import BatchShare, ConfigRecipe, fetch_share
-from atoll.integrations.trainers import all_gather
-from atoll.method.batch_share import SiteBatch
-from atoll.protocol.config import Length
+from atoll.plugin import SiteBatch, TorchJob
 
 
-def divide_batch(config: Any, layout: Any) -> BatchShare | None:
-    """Write this site's share to the config, and return it. `layout` is the engine's `parallelism_context`."""
+def divide_batch(job: TorchJob, config: Any, layout: Any) -> None:
+    """Write this site's share to the config. `layout` is the engine's `parallelism_context`."""
     training = config.training
     states_global_batch = training.num_tokens_per_train_step > 0
-    recipe = ConfigRecipe(
-        site_batch=_site_batch(config, layout),
-        batch_tokens=training.num_tokens_per_train_step if states_global_batch else None,
-        length=Length(steps=training.steps),
-    )
-    share = fetch_share(recipe, torch.distributed.get_rank(), all_gather)
-    if share is not None:
-        training.num_tokens_per_microbatch_per_dp_rank = share.batch.micro_rows * share.batch.row_tokens
-        training.num_tokens_per_train_step = share.batch.tokens
-    return share
+    batch_tokens = training.num_tokens_per_train_step if states_global_batch else None
+    batch = job.divide_batch(_site_batch(config, layout), batch_tokens=batch_tokens, steps=training.steps)
+    if batch is not None:
+        training.num_tokens_per_microbatch_per_dp_rank = batch.micro_rows * batch.row_tokens
+        training.num_tokens_per_train_step = batch.tokens
 
 
 def data_ranks(layout: Any) -> int:

@@ -15,14 +15,16 @@ from torchtitan.components.data.loader import GrainDataLoader
 
 from atoll.integrations.grain import RowFiles, SampleDataset
 from atoll.learner.data.file_stream import Inputs, can_lease
-from atoll.learner.data.sources import FileSource, Raw, SampleChunk, Slice
+from atoll.learner.data.sources import Raw
 from atoll.learner.pytorch.data.fingerprint import sample_checksum
 from atoll.learner.pytorch.data.hub_source import HubStream
-from atoll.learner.pytorch.parallel.parallelism import Place
+from atoll.learner.pytorch.parallel.parallelism import Place, place_in
+from atoll.plugin import FileSource, SampleChunk, Slice
 
 
-def shared_loader(trainer: Any, place: Place) -> Any:
+def shared_loader(trainer: Any, data_group: Any) -> Any:
     """Return the Trainer's data as `Files`, or as a plain stream if a source is unknown."""
+    place = place_in("data_group", data_group)
     trainer.dataloader.close()
     if type(trainer.dataloader) is GrainDataLoader:
         with contextlib.suppress(NotImplementedError):

@@ -12,7 +12,7 @@ import atoll
 from atoll.cli.main import main
 from atoll.cli.rollback import checkpoints_of
 from atoll.learner.pytorch.optim.undone_state import UndoneState, expect_rollbacks
-from tests.support.ports import free_port
+from atoll.testing.ports import free_port
 from tests.support.processes.child import Start
 from tests.support.tapes import merged_slots
 

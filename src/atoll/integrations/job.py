@@ -1,0 +1,110 @@
+"""The steps that every pretraining program must take as a learner, in any framework."""
+
+from __future__ import annotations
+
+import os
+from abc import ABC, abstractmethod
+from collections.abc import Mapping
+from typing import Any, ClassVar
+
+from atoll.common.script_state import own_folder
+from atoll.integrations.config_recipe import BatchShare, ConfigRecipe, fetch_share
+from atoll.integrations.program import Program, expected_run, name_tracker_runs, own_name, shares_data
+from atoll.method.batch_share import SiteBatch
+from atoll.protocol.config import Length
+from atoll.protocol.model_settings import HINT, VALUE_LENGTH_MAX
+
+
+class Job(ABC):
+    """One training of a program as a learner. Create it, and call its methods, on all ranks."""
+
+    has_begun: ClassVar[bool] = False
+    """Whether this process has a job. If so, an optimizer's step before the join is no reason for the hook to warn."""
+
+    def __init__(self, title: str, name: str) -> None:
+        Job.has_begun = True
+        name_tracker_runs(name)
+        self.name = name
+        """Name of this learner in the run."""
+        self._title = title
+        self._share: BatchShare | None = None
+        self._folder: str | None = None
+        """A folder of this learner, as an example for the console."""
+
+    @property
+    def run_id(self) -> str:
+        """Id of the run that this job will join."""
+        return expected_run({})
+
+    @property
+    def shares_data(self) -> bool:
+        """Whether the run divides the data and stores the position in it. False with `--private-data`."""
+        return shares_data()
+
+    @property
+    def batch(self) -> SiteBatch | None:
+        """This site's share of the recipe's batch; None unless `divide_batch` has returned one."""
+        return None if self._share is None else self._share.batch
+
+    def own_name(self, text: str) -> str:
+        """Return `text` with the learner's name as its suffix, for a run in a tracker."""
+        return own_name(text, self.name)
+
+    def own_folder(self, folder: str | os.PathLike[str]) -> str:
+        """Return this learner's subfolder of a folder or URL, so that learners do not overwrite each other's files."""
+        subfolder = own_folder(folder, self.name)
+        if self._folder is None:
+            self._folder = subfolder
+        return subfolder
+
+    def checkpoint_folder(self, folder: str | os.PathLike[str]) -> str:
+        """Return a subfolder for this learner and this run, so that no checkpoint of another run is resumed."""
+        self._folder = os.path.join(own_folder(folder, self.name), self.run_id)
+        return self._folder
+
+    def divide_batch(
+        self, configured: SiteBatch, *, batch_tokens: int | None, steps: int = 0, tokens: int = 0
+    ) -> SiteBatch | None:
+        """Fetch this site's share of the recipe's batch. Call this once the ranks are connected.
+
+        With a share, the run translates the optimizer and lasts for the recipe's tokens. `learner.step` must then
+        count padding and masked tokens too, as a recipe does.
+
+        Args:
+            configured: This site's parallelism, and the micro-batch in its config.
+            batch_tokens: The config's global batch; None if it states only a batch per device.
+            steps: The config's length in steps.
+            tokens: The config's length, if it is in tokens instead.
+
+        Returns:
+            The batch to write to the config. None if the config must stay as it is, as with `--keep-recipe`.
+
+        Raises:
+            ConfigError: The recipe's batch is unknown or implausible.
+            JoinError: The syncer does not answer, or refuses this site.
+        """
+        length = Length(steps=steps, tokens=tokens)
+        recipe = ConfigRecipe(site_batch=configured, batch_tokens=batch_tokens, length=length)
+        self._share = fetch_share(recipe, self._rank(), self._all_gather)
+        return self.batch
+
+    def _describe(self, steps: int, tokenizer: Any, settings: Mapping[str, object], like: str | None) -> Program:
+        if like is not None and len(ascii(like)) > VALUE_LENGTH_MAX:
+            like = "MODULE:CONFIG"
+        return Program(
+            length={"steps": steps},
+            recipe=None if self._share is None else self._share.recipe,
+            tokenizer=tokenizer,
+            settings={HINT: self._title if like is None else like, **settings},
+            title=self._title,
+            announces=self._rank() == 0,
+            folder=self._folder,
+        )
+
+    @abstractmethod
+    def _rank(self) -> int:
+        """Return the number of this process among the site's."""
+
+    @abstractmethod
+    def _all_gather(self, data: bytes) -> list[bytes]:
+        """Return the data of every rank, in order."""

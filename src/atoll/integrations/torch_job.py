@@ -1,0 +1,126 @@
+"""The steps that a pretraining program in PyTorch must take as a learner."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from types import TracebackType
+from typing import Any, Self
+
+import torch
+
+import atoll
+from atoll.integrations.attach import record_training_done
+from atoll.integrations.job import Job
+from atoll.integrations.trainers import all_gather, learner_name, mark_checkpoint_on_failure, resumable
+from atoll.learner.initial_weights import declare_weights
+from atoll.learner.pytorch.api import Learner
+from atoll.learner.pytorch.optim.undone_state import expect_rollbacks
+from atoll.protocol.initial_weights import InitialWeights
+
+
+class TorchJob(Job):
+    """One training of a PyTorch program as a learner. Create it, and call its methods, on all ranks.
+
+    Load the checkpoint and train inside `with job:`. An exception there makes the launcher restart the program. If the
+    block ends before the run does, the learner uploads its work, and the run waits for the next job.
+
+    Args:
+        title: The program's name, for the console.
+    """
+
+    def __init__(self, title: str) -> None:
+        super().__init__(title, learner_name(None))
+        self._learner: Learner | None = None
+        self._has_skipped_checkpoint = False
+        self._cleanup = contextlib.ExitStack()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        if error is not None:
+            self._cleanup.__exit__(kind, error, trace)
+            return
+        with self._cleanup:
+            if self._learner is not None:
+                self._learner.leave()
+        record_training_done()
+
+    def should_resume(self, checkpoint: str | os.PathLike[str] | None, optimizers: Sequence[Any]) -> bool:
+        """Return whether to load the learner's newest checkpoint, and prepare the optimizers for it.
+
+        A checkpoint is skipped if some ranks cannot see it, or if an earlier start failed soon after loading it. That
+        costs only the optimizer's state. The next checkpoint must then still become the newest.
+
+        Args:
+            checkpoint: The newest one in the `checkpoint_folder`; None if there is none.
+            optimizers: The optimizers that will load it. Without this preparation, a distributed checkpoint would lose
+                their state at every restart after a rollback.
+        """
+        resumed = resumable(checkpoint)
+        if resumed is None:
+            self._has_skipped_checkpoint = checkpoint is not None
+            return False
+        self._cleanup.enter_context(mark_checkpoint_on_failure(resumed, lambda: self._learner))
+        expect_rollbacks(optimizers, resumed)
+        return True
+
+    def join(
+        self,
+        model: Any,
+        optimizers: Sequence[Any],
+        *,
+        steps: int,
+        weights: InitialWeights,
+        settings: Mapping[str, object],
+        tokenizer: Any = None,
+        like: str | None = None,
+        **arguments: Any,
+    ) -> Learner:
+        """Join the run, after the program has loaded its checkpoint.
+
+        Args:
+            model: The model, or a list of this rank's pipeline stages.
+            optimizers: All its optimizers.
+            steps: The config's length. It applies if `divide_batch` has returned no share.
+            weights: `random_weights()`, `loaded_weights(...)` or `missing_weights(...)`, for the program's first start.
+            settings: Values that change what the weights mean, such as the base of RoPE, by name. A site that differs
+                from the run in one of them is refused.
+            tokenizer: A tokenizer of Hugging Face, SentencePiece or tiktoken, whose vocabulary must agree too.
+            like: The value of `atoll export --like` for this job, if the integration has a converter.
+            **arguments: Other arguments of `atoll.join`, such as `data_group`.
+
+        Returns:
+            The learner. Call its `step` after each step of the optimizers, before the program saves or validates.
+
+        Raises:
+            ConfigError: An argument is invalid.
+            JoinError: The syncer does not answer, or refuses this site.
+        """
+        if not self._has_skipped_checkpoint:  # `resumable` has declared those weights as missing.
+            declare_weights(weights)
+        program = self._describe(steps, tokenizer, settings, like)
+        learner: Learner = program.join(atoll.join, model, list(optimizers), **arguments)
+        self._learner = self._cleanup.enter_context(learner)
+        return learner
+
+    def batches(self, loader: Iterable[Any]) -> Iterator[Any]:
+        """Return this rank's batches of a loader, which no other learner gets. They last until the run is over.
+
+        Args:
+            loader: A `DataLoader`, the result of `mixed_loader`, or anything else that `learner.batches` accepts.
+        """
+        assert self._learner is not None, "call job.join before job.batches"
+        batches: Any = self._learner.batches(loader)
+        self._cleanup.callback(batches.close)
+        return iter(batches)
+
+    def _rank(self) -> int:
+        return int(torch.distributed.get_rank()) if torch.distributed.is_initialized() else 0
+
+    def _all_gather(self, data: bytes) -> list[bytes]:
+        return all_gather(data)

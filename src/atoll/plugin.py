@@ -1,0 +1,67 @@
+"""The public interface for adding a training program to Atoll. docs/guide/integrations.md walks through it.
+
+A package registers a function under the name of a module. In each process of a learner, `atoll run` calls that function
+with the module, right after the module is imported:
+
+    [project.entry-points."atoll.integrations"]
+    "my_trainer.train" = "atoll_my_trainer:attach"
+
+The function wraps the program's training, which then becomes a `TorchJob` or a `JaxJob`.
+"""
+
+from __future__ import annotations
+
+from importlib import import_module
+from typing import TYPE_CHECKING, Any
+
+from atoll.integrations.attach import should_attach
+from atoll.integrations.program import check_release, refuse, settings_named, wrap
+from atoll.learner.data.sources import FileSource, IndexedSource, SampleChunk, Slice, chunks_of
+from atoll.learner.initial_weights import loaded_weights, missing_weights, random_weights
+from atoll.learner.ranks.regions import Region
+from atoll.method.batch_share import SiteBatch
+from atoll.protocol.initial_weights import InitialWeights
+
+if TYPE_CHECKING:
+    from atoll.integrations.jax_job import JaxJob
+    from atoll.integrations.source_mix import mixed_loader
+    from atoll.integrations.torch_job import TorchJob
+    from atoll.learner.pytorch.parallel.declared import DeclaredShard, declare
+
+__all__ = [
+    "DeclaredShard",
+    "FileSource",
+    "IndexedSource",
+    "InitialWeights",
+    "JaxJob",
+    "Region",
+    "SampleChunk",
+    "SiteBatch",
+    "Slice",
+    "TorchJob",
+    "check_release",
+    "chunks_of",
+    "declare",
+    "loaded_weights",
+    "missing_weights",
+    "mixed_loader",
+    "random_weights",
+    "refuse",
+    "settings_named",
+    "should_attach",
+    "wrap",
+]
+_LAZY_MODULES = {
+    "JaxJob": "atoll.integrations.jax_job",
+    "TorchJob": "atoll.integrations.torch_job",
+    "mixed_loader": "atoll.integrations.source_mix",
+    "DeclaredShard": "atoll.learner.pytorch.parallel.declared",
+    "declare": "atoll.learner.pytorch.parallel.declared",
+}
+"""These are imported on first use, because a program has only one of PyTorch and JAX."""
+
+
+def __getattr__(name: str) -> Any:
+    if name not in _LAZY_MODULES:
+        raise AttributeError(f"module 'atoll.plugin' has no attribute {name!r}")
+    return getattr(import_module(_LAZY_MODULES[name]), name)

@@ -1,0 +1,130 @@
+"""The tests that every integration must pass. `story.py` describes the run that they examine."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from statistics import fmean
+from typing import ClassVar
+
+import pytest
+import torch
+
+from atoll.protocol.config import RunConfig
+from atoll.storage.directory.run_directory import read_settings
+from atoll.storage.tape.files import read_tape
+from atoll.storage.tape.records import ReopenedLine, SessionEndLine, SlotLine
+from atoll.testing import witness
+from atoll.testing.lab import Lab, Setup
+from atoll.testing.story import DIVIDED_BATCH_TOKENS, FIRST_STEPS, STEPS, Story
+
+WARMED_UP_STEPS = 12
+"""Steps after which a fresh optimizer has its full learning rate."""
+
+
+class Contract:
+    """Subclass this in a test file, with a name that starts with `Test`, and set `program`.
+
+    All tests share one run with real processes, which takes a few minutes on two cores.
+    """
+
+    program: ClassVar[Setup]
+
+    @pytest.fixture(scope="class")
+    @classmethod
+    def story(cls, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Story]:
+        folder = tmp_path_factory.mktemp(cls.__name__)
+        with Lab(cls.program, folder, STEPS, RECIPE_BATCH_TOKENS=str(DIVIDED_BATCH_TOKENS)) as lab:
+            story = Story(lab)
+            story.play()
+            yield story
+
+    def test_sites__read_different_data(self, story: Story) -> None:
+        rows = story.rows_before_the_kill
+        rows_per_step = 8 if story.is_divided else 12
+        assert len(set(rows)) == len(rows) >= FIRST_STEPS * rows_per_step
+
+    def test_sites__report_true_tokens_and_loss(self, story: Story) -> None:
+        steps = 20
+        for site in "ab":
+            reports = story.starts("report", site)[0][:steps]
+            batches = story.first_batches(site)
+            loaded_tokens = sum(batch["tokens"] for batch in batches if batch["step"] < steps)
+            assert sum(report["tokens"] for report in reports) == loaded_tokens
+            first_loss = fmean(batch["loss"] for batch in batches if batch["step"] == 0)
+            assert reports[0]["loss"] == pytest.approx(first_loss, rel=1e-3)
+
+    def test_sites__follow_the_schedule_of_the_run__translated_to_their_own_batch(self, story: Story) -> None:
+        for site, start, lr_scale in (("a", 0, 1), ("b", 0, 1), ("b", 1, 1), ("a", 1, 0.5), ("c", 0, 0.5)):
+            steps = list(zip(story.starts("adam", site)[start], story.starts("report", site)[start], strict=False))
+            k = story.batch_ratio(site)
+            for adam, report in steps[WARMED_UP_STEPS:]:
+                share = adam["lr"] / (witness.LR * k ** (-1 / 3) * lr_scale)
+                assert share == pytest.approx(1 - report["progress"], abs=0.02), (site, start, adam)
+                assert adam["weight_decay"] == pytest.approx(witness.WEIGHT_DECAY * k ** (1 / 3))
+                assert adam["beta2"] == pytest.approx(witness.BETA2 ** (1 / k))
+        assert 0.95 < story.starts("report", "c")[0][-1]["progress"] <= 1
+
+    def test_the_recipe_in_a_config__is_divided__and_lasts_for_its_tokens(self, story: Story) -> None:
+        run = story.lab.folder / "run"
+        if not story.is_divided:
+            assert read_settings(run)["steps"] == STEPS
+            assert story.batch_tokens("b") > story.batch_tokens("a")
+            return
+        assert [story.batch_tokens(site) for site in "abc"] == [DIVIDED_BATCH_TOKENS // 2] * 3
+        trained_tokens = _count_trained_tokens(story)
+        assert trained_tokens == pytest.approx(STEPS * DIVIDED_BATCH_TOKENS, rel=0.02)
+        summary = json.loads((run / "summary.json").read_text())
+        assert summary["recipe"]["trained_tokens"] == pytest.approx(trained_tokens, rel=0.01)
+
+    def test_weight_decay__is_reported_for_every_matrix(self, story: Story) -> None:
+        decays = {site: story.starts("report", site)[0][20]["decay"] for site in "ab"}
+        for site, decay in decays.items():
+            adam = story.starts("adam", site)[0][20]
+            assert len(decay) >= 5
+            assert decay == pytest.approx(dict.fromkeys(decay, adam["lr"] * adam["weight_decay"]))
+        assert decays["a"].keys() == decays["b"].keys()
+
+    def test_a_site_with_another_tokenizer_or_rope__is_refused_by_name(self, story: Story) -> None:
+        for difference, output in story.refusals.items():
+            assert any(difference in line and "in the run and" in line for line in output.splitlines()), output
+            assert "restarting it" not in output
+        assert not story.lab.events("adam", "[xy].*")
+
+    def test_a_killed_site__resumes_its_optimizer(self, story: Story) -> None:
+        assert story.starts("adam", "b")[1][0]["count"] >= 2 * witness.SAVE_EVERY
+
+    def test_after_a_rollback__an_old_optimizer_begins_again_like_that_of_an_empty_disk(self, story: Story) -> None:
+        for site, start in (("a", 1), ("c", 0)):
+            adam = story.starts("adam", site)[start][2]
+            report = story.starts("report", site)[start][2]
+            # Until its first report, a site that declares no recipe is assumed to have the run's batch, which is b's.
+            usual_lr = witness.LR * story.batch_ratio("b") ** (-1 / 3) / 2 * (1 - report["progress"])
+            assert adam["count"] == 2
+            assert adam["lr"] == pytest.approx(0.3 * usual_lr, rel=0.1)
+
+    def test_a_site_that_is_killed_after_a_rollback__resumes_its_newer_optimizer(self, story: Story) -> None:
+        _, before_the_kill, after_the_kill = story.starts("adam", "a")
+        assert witness.SAVE_EVERY <= after_the_kill[0]["count"] <= len(before_the_kill)
+
+    def test_the_last_checkpoint_and_validation__have_the_merged_model(self, story: Story) -> None:
+        lab = story.lab
+        merged = torch.tensor(lab.merged()).to(getattr(torch, lab.program.dtype)).tolist()
+        for site in "ac":
+            assert lab.saved(site) == merged
+            assert lab.events("validation", f"{site}.0")[-1]["seen"] == merged
+
+
+def _count_trained_tokens(story: Story) -> float:
+    """Count the tokens in the final model: those in the checkpoint of the rollback, and those loaded since then."""
+    run = story.lab.folder / "run"
+    tape = [entry.record for entry in read_tape(run / "tape")]
+    [rollback] = (line for line in tape if isinstance(line, ReopenedLine))
+    later_starts = story.starts("batch", "a")[1:] + story.starts("batch", "c")
+    loaded = sum(batch["tokens"] for start in later_starts for batch in start)
+    lost = sum(fmean(line.lost) for line in tape[tape.index(rollback) :] if isinstance(line, SessionEndLine))
+    assert rollback.checkpoint is not None
+    fragments = RunConfig.from_dict(read_settings(run)).fragments
+    kept_merges = (line for line in tape if isinstance(line, SlotLine) and line.slot <= rollback.checkpoint)
+    kept = sum(work.c_tokens for line in kept_merges for work in line.merged) / fragments
+    return float(kept + loaded - lost)

@@ -1,0 +1,132 @@
+"""The one run through which the contract takes a program.
+
+1. Site a has one process. Site b is split differently, and has twice the batch unless Atoll divides a recipe.
+2. A site with another tokenizer and one with another RoPE try to join, while b is killed and returns.
+3. The run is rolled back, with half the learning rate. a returns with its disk, and c joins without one.
+4. a saves a checkpoint, is killed, and returns.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+from typing import NamedTuple
+
+from atoll.cli.rollback import checkpoints_of
+from atoll.testing import witness
+from atoll.testing.lab import DEADLINE_S, ConfigBatch, Event, Lab, Process
+
+STEPS = 400
+FIRST_STEPS = 45
+"""Steps of a and b before the first kill."""
+WAITING_PACE_S = 1.5
+"""Step time while a site starts, so that the others do not finish the run meanwhile."""
+TRAINING_PACE_S = 0.25
+FINAL_PACE_S = 0.02
+SYNCER_OPTIONS = ("--set", "interval=8", "--set", "fragments=2", "--set", "quorum=1", "--expected-learners", "2")
+DIVIDED_BATCH_TOKENS = 128
+"""The batch in the configs that Atoll divides. Half of their tokens are masked."""
+STATED_BATCH_TOKENS = 512
+"""The value of --recipe-batch-tokens for the other programs."""
+
+
+class Goal(NamedTuple):
+    """A number of steps that a site must make, counted from one of its starts on."""
+
+    site: str
+    start: int
+    steps: int
+
+
+class Story:
+    """Plays the run in a lab, and answers questions about it."""
+
+    def __init__(self, lab: Lab) -> None:
+        self.lab = lab
+        self.is_divided = lab.program.config_batch is not ConfigBatch.UNKNOWN
+        self.refusals: dict[str, str] = {}
+        """The output of each wrong site, by the setting in which it differs."""
+        self.rows_before_the_kill: list[tuple[int, ...]] = []
+        self._recipe_tokens = DIVIDED_BATCH_TOKENS if self.is_divided else STATED_BATCH_TOKENS
+
+    def play(self) -> None:
+        """Run all four parts, to the end of the run."""
+        self.lab.set_pace(WAITING_PACE_S)
+        self._train_through_a_kill()
+        slot = checkpoints_of(self.lab.folder / "run")[1].slot
+        self.lab.finish(self.lab.atoll("rollback", "run", "--to", str(slot), "--lr-scale", "0.5"))
+        self._finish_through_a_kill()
+
+    def _train_through_a_kill(self) -> None:
+        lab = self.lab
+        syncer = self._start_syncer()
+        sites = [*lab.site("a"), *lab.site("b", *lab.program.split_arguments, ranks=2, SPLIT="1")]
+        self._train([Goal("a", 0, FIRST_STEPS), Goal("b", 0, FIRST_STEPS)], syncer, *sites)
+        self.rows_before_the_kill = [tuple(row) for batch in lab.events("batch") for row in batch["rows"]]
+        self._kill("b")
+        self._try_wrong_sites()
+        self._train([Goal("b", 1, 15)], syncer, *sites)
+        for site in sites:
+            site.send_signal(signal.SIGTERM)
+        pause = lab.atoll("pause", "run")
+        for process in (*sites, pause, syncer):
+            process.wait(DEADLINE_S)
+
+    def _finish_through_a_kill(self) -> None:
+        lab = self.lab
+        syncer = self._start_syncer()
+        sites = [*lab.site("a"), *lab.site("c")]
+        self._train([Goal("a", 1, 2 * witness.SAVE_EVERY + 5), Goal("c", 0, 1)], syncer, *sites)
+        self._kill("a")
+        self._train([Goal("a", 2, 1)], syncer, *sites)
+        lab.set_pace(FINAL_PACE_S)
+        lab.finish(*sites, syncer)
+
+    def _start_syncer(self) -> Process:
+        if self.lab.program.config_batch is ConfigBatch.GLOBAL:
+            return self.lab.syncer(*SYNCER_OPTIONS)
+        return self.lab.syncer(*SYNCER_OPTIONS, "--recipe-batch-tokens", str(self._recipe_tokens))
+
+    def _kill(self, site: str) -> None:
+        os.kill(self.lab.events("adam", f"{site}.0")[-1]["pid"], signal.SIGKILL)
+
+    def _train(self, goals: list[Goal], *processes: Process) -> None:
+        """Train slowly until the starts of these goals have begun, and then quickly until they are reached."""
+
+        def steps_toward(goal: Goal) -> int:
+            return sum(map(len, self.starts("adam", goal.site)[goal.start :]))
+
+        self.lab.wait_for(lambda: all(map(steps_toward, goals)), "the starts", *processes)
+        self.lab.set_pace(TRAINING_PACE_S)
+        self.lab.wait_for(lambda: all(steps_toward(goal) >= goal.steps for goal in goals), "the steps", *processes)
+        self.lab.set_pace(WAITING_PACE_S)
+
+    def _try_wrong_sites(self) -> None:
+        lab = self.lab
+        wrong = {"tokenizer": lab.site("x", TOKENIZER="other"), lab.program.rope_setting: lab.site("y", THETA="500000")}
+        for difference, [process] in wrong.items():
+            has_failed = process.wait(DEADLINE_S) != 0
+            self.refusals[difference] = lab.output_of(process) if has_failed else "it has trained"
+
+    def starts(self, kind: str, site: str) -> list[list[Event]]:
+        """Return the events of a site's first rank, for each of its starts."""
+        by_pid: dict[int, list[Event]] = {}
+        for event in self.lab.events(kind, f"{site}.0"):
+            by_pid.setdefault(event["pid"], []).append(event)
+        return list(by_pid.values())
+
+    def first_batches(self, site: str) -> list[Event]:
+        """Return the batches of all ranks in a site's first start."""
+        found: list[Event] = []
+        for file in self.lab.folder.glob(f"{site}.*.events"):
+            batches = self.lab.events("batch", file.stem)
+            found.extend(batch for batch in batches if batch["pid"] == batches[0]["pid"])
+        return found
+
+    def batch_tokens(self, site: str) -> int:
+        """Return the tokens that the loaders of all ranks have yielded for a site's first step."""
+        return sum(batch["tokens"] for batch in self.first_batches(site) if batch["step"] == 0)
+
+    def batch_ratio(self, site: str) -> float:
+        """Return k, which depends only on the site's own batch."""
+        return round(self._recipe_tokens / self.batch_tokens(site), 1)
