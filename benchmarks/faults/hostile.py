@@ -49,10 +49,10 @@ from atoll.protocol.ticket import access_to
 from atoll.storage.directory.operator_requests import ask_to_stop
 from atoll.storage.directory.site_tickets import SiteTicket, TicketState, digest_of, write_site_ticket
 from atoll.syncer.serving.credentials import new_token
+from atoll.testing.ports import free_port
+from atoll.testing.waiting import wait_for
 from benchmarks.common import circumstances, running_job, write
 from tests.support.launched_runs import merges, pid_of
-from tests.support.ports import free_port
-from tests.support.waiting import wait_for
 
 CONNECTIONS = 1000
 SLOTS = 60

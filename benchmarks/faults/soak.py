@@ -21,9 +21,9 @@ from statistics import linear_regression
 import psutil
 
 from atoll.storage.directory.operator_requests import ask_to_stop
+from atoll.testing.waiting import wait_for
 from benchmarks.common import circumstances, running_job, write
 from tests.support.launched_runs import merges
-from tests.support.waiting import wait_for
 
 SAMPLE_S = 15.0
 WARM_UP = 0.1

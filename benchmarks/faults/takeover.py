@@ -27,9 +27,9 @@ from atoll.common.bucket import local_folder, location_of
 from atoll.storage.directory.terms import newest_number
 from atoll.storage.tape.files import TapeReader
 from atoll.storage.tape.records import GrantLine, Record, RecoveredLine, SlotLine
+from atoll.testing.ports import free_port
 from benchmarks.common import circumstances, write
 from tests.support.launched_runs import SCRIPT, pid_of
-from tests.support.ports import free_port
 from tests.support.s3 import BUCKET, FaultyProxy, s3_server
 from tests.support.tapes import AUDIT
 from tests.support.wan.links import HUB, LINKS, environment, network

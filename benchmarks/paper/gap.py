@@ -25,7 +25,7 @@ from atoll.protocol.config import RunConfig, check_between, check_choice
 from benchmarks import charts
 from benchmarks.cli import run_module
 from benchmarks.common import OUT, ROOT
-from benchmarks.speedup.results import RECIPES, RESULTS, Job, Results, setting_of, spread, stored_trials
+from benchmarks.speedup.results import FLEETS, RECIPES, RESULTS, Job, Results, setting_of, spread, stored_trials
 from benchmarks.speedup.trial import DOWN_STEPS
 
 PAPER = "apply=overwrite merge=rda weighting=paper"
@@ -35,6 +35,7 @@ PAPER_OUTER = tuple(
 )
 UNSLICED = "fragments=6"
 """With 24 fragments, the layout would cut this small model's matrices into slices. A large model's stay whole."""
+MODELS = {"pretrain": "GPT", "llama": "Llama"}
 
 
 class Row(NamedTuple):
@@ -57,9 +58,10 @@ class Row(NamedTuple):
     translations: tuple[bool, ...] = (True, False)
 
 
-def _any_fleet(title: str, fleet: str, expected: int) -> Row:
+def _any_fleet(title: str, fleet: str, expected: int, recipe: str = "pretrain") -> Row:
     """Return the row of a fleet that divides the batch among the expected learners, and trains the recipe's tokens."""
-    return Row(f"GPT, {title}", learners=expected, fleet=fleet, settings=f"learners={expected}", translations=(True,))
+    settings = f"learners={expected}"
+    return Row(f"{MODELS[recipe]}, {title}", recipe, expected, settings, fleet=fleet, translations=(True,))
 
 
 FLEET_ROWS = {str(n): Row(f"GPT, {n} learners", learners=n) for n in (2, 8, 16, 32)}
@@ -87,12 +89,15 @@ ROWS = FLEET_ROWS | {
     "absent": _any_fleet("4 sites expected, 1 comes", "1", 4),
     "by-day": _any_fleet("4 sites expected, 16 by day", "4-16", 4),
     "down": _any_fleet("4 sites, no merges for a tenth of the run", "4", 4)._replace(outage_rounds=7),
+    "failing": _any_fleet("8 sites, 64 kills", "8", 8)._replace(kills=64),
     "links": Row("GPT, 8 learners on slow links", fleet="8-thin"),
     "4-bits": Row("GPT, 8 learners, 4 bits", settings="bits=4", translations=(True,)),
     "bits": Row("GPT, 8 learners, 2 bits", settings="bits=2"),
     "paper": Row("GPT, 8 learners, the paper's rule", settings=PAPER, sweep=PAPER_OUTER, translations=(False,)),
     "muon": Row("GPT with Muon, 8 learners", "pretrain-muon"),
     **{f"llama-{n}": Row(f"Llama, {n} learners", "llama", n) for n in (2, 8, 16)},
+    "llama-slow": _any_fleet("speeds 4:1:1:1", "slow", 4, "llama"),
+    "llama-failing": _any_fleet("8 sites, 64 kills", "8", 8, "llama")._replace(kills=64),
     "llama-wide": Row("Llama, 8 learners, width 256, 768 steps", "llama-256", settings=UNSLICED),
     "bands": Row(
         "The same with bands of a quarter, against whole matrices",
@@ -107,6 +112,13 @@ ROWS = FLEET_ROWS | {
     "no-decay": Row("Llama with Muon, 2 learners, no weight decay, 384 steps", "llama-muon-short", 2),
     "no-decay-average": Row("The same with plain averaging", "llama-muon-short", **AVERAGING),
 }
+OVERVIEW = {
+    "2 equal sites": "2",
+    "8 equal sites": "8",
+    "4 sites, three at a quarter of the speed": "slow",
+    "8 sites, killed 64 times": "failing",
+}
+"""The fleets of the README, each with the name of its row for the GPT."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -122,10 +134,19 @@ class Options:
 
 
 def _tried(recipe: str, results: Results, batch: int = 1) -> list[Job]:
-    """Return the stored baselines of the first seed, best first."""
+    """Return the stored baselines of the first seed, best first.
+
+    Those with the most seeds come first, by their mean loss. The best rate on one seed may be unstable on another.
+    """
+
+    def rank(job: Job) -> tuple[int, float]:
+        stored_jobs = takewhile(results.stored.__contains__, (job._replace(seed=seed) for seed in count()))
+        losses = [results.stored[stored_job].loss for stored_job in stored_jobs]
+        return -len(losses), fmean(losses)
+
     first = Job(recipe, RECIPES[recipe].steps // batch, RECIPES[recipe].lr, batch=batch)
     jobs = [job for job in results.stored if job._replace(lr=first.lr, decay_factor=1.0) == first]
-    return sorted(jobs, key=lambda job: results.stored[job].loss) or [first]
+    return sorted(jobs, key=rank) or [first]
 
 
 def _tune(row: Row, results: Results) -> None:
@@ -178,6 +199,29 @@ def table(options: Options, results: Results) -> Iterator[str]:
         yield f"| {' | '.join((row.title, gaps.get(True, ''), gaps.get(False, ''), *baseline))} |"
 
 
+def _time(row: Row, options: Options, results: Results) -> float:
+    """Return the mean time of a row's three seeds, relative to that of its baseline."""
+    baseline, ours = _jobs(row, options, results, translated=True)
+    return fmean(results.stored[ours._replace(seed=seed)].time for seed in range(3)) / baseline.steps
+
+
+def _synchronous_time(row: Row) -> float:
+    """Compute that time for data-parallel training, which waits for its slowest site and for each killed one."""
+    _, machines = FLEETS[row.fleet or str(row.learners)]
+    steps = RECIPES[row.recipe].steps
+    return 1 / min(machine.speed for machine in machines) + row.kills * DOWN_STEPS / steps
+
+
+def overview(options: Options, results: Results) -> Iterator[str]:
+    """Yield the README's table in Markdown."""
+    yield "| Fleet | Time with Atoll | Data-parallel time | Gap, GPT | Gap, Llama |\n" + "|---" * 5 + "|"
+    for title, name in OVERVIEW.items():
+        gpt = ROWS[name]
+        times = f"{_time(gpt, options, results):.2f}", f"{_synchronous_time(gpt):.2f}"
+        gaps = (_cell(_gaps(row, options, results, translated=True)) for row in (gpt, ROWS[f"llama-{name}"]))
+        yield f"| {' | '.join((title, *times, *gaps))} |"
+
+
 def _curve(title: str, options: Options, results: Results, *, translated: bool) -> charts.Curve:
     """Return the mean gap over the number of learners, with a dot for each seed."""
     gaps = {row.learners: _gaps(row, options, results, translated=translated) for row in FLEET_ROWS.values()}
@@ -218,6 +262,8 @@ def main(options: Options) -> int:
                 seeds = options.seeds or len(_gaps(row, options, results, translated=translated))
                 results.of(job._replace(seed=seed) for seed in range(seeds) for job in jobs)
     print("\n".join(table(options, results)))
+    if options == Options():
+        print("", *overview(options, results), sep="\n")
     picture = (ROOT / "docs/images" if options == Options() else OUT) / "gap.svg"
     draw(options, results, picture)
     print(f"The gap over the number of learners: {picture.relative_to(ROOT)}")

@@ -33,10 +33,10 @@ from atoll.common.options import option
 from atoll.launcher import keeper
 from atoll.launcher.environment import hooked_path
 from atoll.monitor.view.reader import fold_run
+from atoll.testing.waiting import wait_for
 from benchmarks.cli import run_module
 from benchmarks.common import ROOT, circumstances, write
 from tests.support.launched_runs import merges, pid_of, sessions
-from tests.support.waiting import wait_for
 from tests.support.wan import links
 
 MODEL = "distilbert/distilgpt2"

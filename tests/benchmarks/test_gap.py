@@ -23,6 +23,16 @@ def test_atoll__is_compared_at_the_baselines_best_recipe(tmp_path) -> None:
     assert "not measured" in lines[1]
 
 
+def test_a_baseline_that_is_unstable_on_one_seed__is_not_the_best(tmp_path) -> None:
+    results = Results(tmp_path / "none", OUT, None, again=False)
+    for lr, losses in {0.016: (2.0, 2.0, 3.0), 0.008: (2.1, 2.1, 2.1), 0.032: (1.9,)}.items():
+        for seed, loss in enumerate(losses):
+            results.stored[Job("pretrain", 1536, lr, seed)] = Outcome(
+                loss=loss, accuracies=[], tokens=1, time=1, curve=[]
+            )
+    assert "| GPT, 8 learners | not measured | not measured | 2.100 | 3 |" in gap.table(gap.Options(), results)
+
+
 def test_the_papers_rule__gets_its_best_outer_step(tmp_path) -> None:
     results = Results(tmp_path / "none", OUT, None, again=False)
     baseline = Job("pretrain", 1536, 0.008)
@@ -41,10 +51,11 @@ def test_the_docs__show_the_stored_table() -> None:
 
 
 def test_the_readme__shows_stored_gaps() -> None:
-    table = "\n".join(gap.table(gap.Options(), Results(RESULTS, OUT, None, again=False)))
-    shown = [line for line in (ROOT / "README.md").read_text().splitlines() if line.startswith(("| GPT", "| Llama"))]
-    assert shown
-    assert [line for line in shown if line not in table] == []
+    overview = "\n".join(gap.overview(gap.Options(), Results(RESULTS, OUT, None, again=False)))
+    readme = (ROOT / "README.md").read_text()
+    assert overview in readme
+    assert "seed" not in overview, "every cell has three seeds"
+    assert len(readme.split()) < 1000
 
 
 def test_four_sites__the_page_shows_the_stored_runs() -> None:

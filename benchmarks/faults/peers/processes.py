@@ -16,9 +16,9 @@ from typing import NamedTuple
 import psutil
 
 from atoll.errors import RunError
+from atoll.testing.waiting import wait_for
 from benchmarks.common import ROOT
 from benchmarks.faults.peers.train import SITES, Site
-from tests.support.waiting import wait_for
 from tests.support.wan import links
 
 PACKAGES = ROOT / "build" / "torchft"

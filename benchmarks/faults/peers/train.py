@@ -19,12 +19,12 @@ from torch import nn
 
 import atoll
 from atoll.protocol.config import INTERVAL
+from atoll.testing.waiting import wait_for
 from benchmarks.common import OUT
 from benchmarks.recipe.schedule import rate_factor
 from benchmarks.recipe.training import CLIP, WARMUP, set_rate
 from benchmarks.speedup.results import PRETRAINING, task_of
 from benchmarks.speedup.trial import Machine, Reader, Trainee, Trial
-from tests.support.waiting import wait_for
 
 SITES = 4
 CURVE_POINTS = 40

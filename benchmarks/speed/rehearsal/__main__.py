@@ -27,6 +27,7 @@ JOBS = (
     Job("1B", 2, sites=8, machines=1, cores=32, memory_gb=64),
     Job("8B", 2, sites=2, machines=1, cores=64, memory_gb=256),
     Job("8B", 2, sites=8, machines=1, cores=128, memory_gb=256),
+    Job("8B", 1.2, sites=3, machines=1, cores=128, memory_gb=256),
     Job("70B", 10, sites=2, machines=4, cores=64, memory_gb=512),
     Job("70B", 10, sites=8, machines=4, cores=128, memory_gb=512),
 )

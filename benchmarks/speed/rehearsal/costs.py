@@ -38,9 +38,9 @@ from atoll.syncer.serving.router import Router
 from atoll.syncer.workers import supervisor
 from atoll.tensors.bits import PLAIN
 from atoll.tensors.layout import make_layout
+from atoll.testing.ports import free_port
 from benchmarks.common import circumstances
 from benchmarks.speed import agent, merge
-from tests.support.ports import free_port
 
 FILE = Path(__file__).with_name("costs.json")
 REPEATS = 3
