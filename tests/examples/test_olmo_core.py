@@ -25,6 +25,7 @@ def test_the_package__passes_the_contract(tmp_path: Path) -> None:
     pip = sys.executable, "-m", "pip", "install", "--no-deps", "--no-build-isolation", "--target", installed
     subprocess.run([*pip, package], check=True)
     environ = os.environ | {"PYTHONPATH": os.pathsep.join([str(installed), str(PACKAGES)])}
+    environ["PYTEST_DISABLE_PLUGIN_AUTOLOAD"] = "1"  # Our environment's plugins do not fit OLMo-core's older libraries.
     tests = sys.executable, "-P", "-m", "pytest", "tests", "--basetemp", tmp_path / "runs"
     done = subprocess.run(tests, cwd=package, env=environ, capture_output=True, text=True)
     assert " 10 passed" in done.stdout, done.stdout + done.stderr

@@ -92,7 +92,7 @@ def test_frozen_weights_come_from_an_old_folder(tmp_path: Path, capsys) -> None:
 
 @pytest.mark.parametrize(
     ("made_by", "remedy"),
-    [("recipes:small", "give its recipe: --like recipes:small"), ("OLMo", "no converter for OLMo")],,
+    [("recipes:small", "give its recipe: --like recipes:small"), ("OLMo", "no converter for OLMo")],
 )
 def test_the_model_of_a_pretraining_program__gets_its_remedy(made_by, remedy, tmp_path: Path, capsys) -> None:
     tiny_gpt2().save_pretrained(tmp_path / "like")
@@ -109,14 +109,18 @@ class Converter:
         if like != "lab:recipe":
             raise ConfigError("it is not the lab's")
     def save(self, file, folder, file_bytes_max):
-        folder.mkdir()
-        (folder / "converted").touch()
+        if file.stem == "crash":
+            raise KeyError("head")
+        if file.stem != "nothing":
+            (folder / "converted").touch()
 """
 
 
 def test_a_packages_converter__is_found_beside_a_broken_one(tmp_path: Path, monkeypatch, capsys) -> None:
     (metadata := tmp_path / "lab-1.0.dist-info").mkdir()
     (metadata / "entry_points.txt").write_text("[atoll.converters]\nbad = absent:Converter\nlab = lab_export:Converter")
+    (tmp_path / "malformed-1.0.dist-info").mkdir()
+    (tmp_path / "malformed-1.0.dist-info/entry_points.txt").write_text("[console_scripts]\nno sign")
     (tmp_path / "lab_export.py").write_text(CONVERTER)
     monkeypatch.syspath_prepend(tmp_path)
     save_file({"weight": torch.zeros(1)}, file := tmp_path / "run.safetensors")
@@ -126,6 +130,10 @@ def test_a_packages_converter__is_found_beside_a_broken_one(tmp_path: Path, monk
     [line] = capsys.readouterr().err.splitlines()
     assert "absent:Converter is broken" in line
     assert "it is not the lab's" in line
+    for name, error in (("crash", "is broken (KeyError('head'))"), ("nothing", "has written no file")):
+        file = file.rename(file.with_stem(name))
+        assert main(["export", str(file), "--like", "lab:recipe", "--to", str(tmp_path / name)]) == 2
+        assert error in capsys.readouterr().err
 
 
 def test_a_model_inside_a_wrapper(tmp_path: Path, capsys) -> None:

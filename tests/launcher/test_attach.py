@@ -111,7 +111,7 @@ def test_an_integration__is_loaded_only_with_its_program__and_not_with_no_attach
         ("broken:attach", "def attach(): pass", "failed (TypeError: attach() takes 0 positional"),
         ("broken:typo", "", "failed (AttributeError: module 'broken' has no attribute 'typo')"),
         ("absent:attach", "", "failed (ModuleNotFoundError: No module named 'absent')"),
-        ("not a name", "", "failed (ValueError"),
+        ("no/name", "", "failed (ValueError"),
     ],
 )
 def test_a_broken_integration__gets_one_line__and_spares_other_programs(target, code, reason, tools, tmp_path) -> None:
@@ -121,6 +121,29 @@ def test_a_broken_integration__gets_one_line__and_spares_other_programs(target, 
     assert (done.stdout, done.returncode) == ("attached to other\n", 1)
     assert line.startswith(f"atoll: the integration {target} for tool failed")
     assert reason in line
+
+
+def test_an_integration__may_have_extras__use_its_modules_full_name__and_hide_an_older_copy(tools, tmp_path) -> None:
+    for folder in ("package", "older"):
+        (tmp_path / folder).mkdir()
+    (tmp_path / "package/train.py").write_text("NAME = 'train'")
+    install(
+        tmp_path,
+        "lab",
+        "package.train = lab : attach [gpu]",
+        "import package.train\nattach = print\npackage.train.NAME",
+    )
+    install(tmp_path / "older", "lab", "package.train = lab:old_attach", "")
+    done = tools("import package.train", PYTHONPATH=f"{tmp_path}:{tmp_path / 'older'}")
+    assert (done.stdout.startswith("<module 'package.train'"), done.stderr) == (True, "")
+
+
+@pytest.mark.parametrize(("steps", "advice"), [(32, None), (33, "its integration must call job.join before it trains")])
+def test_a_job__may_make_a_few_steps_before_it_joins(steps: int, advice: str | None, tmp_path: Path) -> None:
+    (tmp_path / "optax.py").write_text("def apply_updates(): pass")
+    code = "import optax; from atoll.integrations.job import Job; Job.has_begun = True\n"
+    assert python(f"{code}for _ in range({steps}): optax.apply_updates()", tmp_path).returncode == 0
+    assert script_events.EventReader(tmp_path / "l1.events").read().advice == advice
 
 
 def test_damaged_metadata__spares_other_programs(tools, tmp_path: Path) -> None:

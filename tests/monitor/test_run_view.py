@@ -5,6 +5,7 @@ from __future__ import annotations
 import io
 import re
 from collections import Counter
+from dataclasses import replace
 
 import pytest
 from rich.console import Console
@@ -218,6 +219,13 @@ def test_live__every_line_fits(width: int) -> None:
     text = text_of(view, width)
     assert max(map(len, text.splitlines())) <= width
     assert "l0" in text
+
+
+def test_status__in_80_columns__breaks_no_phrase() -> None:
+    now = replace(status(fold(tape_of(world(equal(2))))), tokens=10**11, evaluated=2.5, evaluated_at=0.5)
+    console = Console(width=80, record=True, file=io.StringIO())
+    console.print(draw_picture(now, 80))
+    assert re.search(r"held-out 2.500 at 50%\)\nwork merged \d+%  participation \d+%\n", console.export_text())
 
 
 def test_live__redraws_now_and_then_and_says_lines_above() -> None:

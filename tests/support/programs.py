@@ -83,4 +83,4 @@ def lab_of(name: str, folder: Path, steps: int, *packages: Path, **environ: str)
     if not INSTALLED_IN.get(name, PREFIX).exists():
         pytest.skip(MISSING.format(name))
     program = PROGRAMS[name]
-    return Lab(replace(program, python_path=(*program.python_path, *packages)), folder, steps, **environ)
+    return Lab(replace(program, python_path=(ROOT / "src", *program.python_path, *packages)), folder, steps, **environ)

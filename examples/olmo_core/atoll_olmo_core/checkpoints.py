@@ -10,27 +10,35 @@ from atoll.plugin import loaded_weights, missing_weights, random_weights
 
 def load_checkpoints(job, trainer):
     """Load a checkpoint in place of `fit`, and return the origin of the weights at the learner's first start."""
-    weights = initial_weights(trainer)
+    load_path = pending_load_path(trainer)
+    weights = initial_weights(trainer, load_path)
     separate_outputs(job, trainer)
     is_resumed = resume(job, trainer)
-    if not is_resumed and trainer.load_path is not None:
-        trainer.maybe_load_checkpoint(trainer.load_path, load_trainer_state=False, load_optim_state=False)
+    if not is_resumed and load_path is not None:
+        trainer.maybe_load_checkpoint(load_path, load_trainer_state=False, load_optim_state=False)
     trainer.load_strategy = LoadStrategy.never
     return weights
 
 
-def initial_weights(trainer):
+def pending_load_path(trainer):
+    """Return the Trainer's `load_path`, unless `fit` would ignore it."""
+    is_ignored = trainer.checkpoint_loaded or trainer.no_checkpoints or trainer.load_strategy == LoadStrategy.never
+    return None if is_ignored else trainer.load_path
+
+
+def initial_weights(trainer, load_path):
     """Return where the weights come from. Without a checkpoint, OLMo-core silently starts from random ones."""
     contains_checkpoint = trainer.checkpointer.contains_checkpoint
+    if load_path is not None:
+        if contains_checkpoint(load_path):
+            return loaded_weights(load_path)
+        return missing_weights(load_path, "correct load_path; to train from random weights, omit it")
+    if contains_checkpoint(trainer.save_folder):  # Without Atoll, OLMo-core would continue that earlier training.
+        return missing_weights(trainer.save_folder, "use another save_folder; to start from it, make it the load_path")
     if trainer.checkpoint_loaded:
         return loaded_weights("the checkpoint that the script has loaded")
-    if trainer.load_path is not None:
-        if contains_checkpoint(trainer.load_path):
-            return loaded_weights(trainer.load_path)
-        return missing_weights(trainer.load_path, "correct load_path; to train from random weights, omit it")
-    if contains_checkpoint(trainer.save_folder):  # Without Atoll, OLMo-core would resume it.
-        remedy = "set load_path to it; to train from random weights, use another save_folder"
-        return missing_weights(trainer.save_folder, remedy)
+    if trainer.load_strategy == LoadStrategy.always:
+        return missing_weights(trainer.save_folder, "set load_path, or change load_strategy")
     return random_weights()
 
 

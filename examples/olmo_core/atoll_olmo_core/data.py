@@ -35,6 +35,7 @@ def divide_data(job, loader):
         collate_fn=loader.collator,
         num_workers=loader.num_workers,
         prefetch_factor=loader.prefetch_factor,
+        pin_memory=loader.target_device_type == "cuda",
     )
     batches = job.batches(rows)
     wrap(loader, "_iter_batches", lambda _: batches)

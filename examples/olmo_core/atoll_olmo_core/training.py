@@ -9,6 +9,7 @@ from olmo_core.train.callbacks import (
     BatchSizeSchedulerCallback,
     Callback,
     EvaluatorCallback,
+    ModelMergeCallback,
     SequenceLengthSchedulerCallback,
 )
 from olmo_core.train.common import TRAIN_CE_LOSS_METRIC
@@ -18,7 +19,7 @@ from atoll.plugin import TorchJob, refuse, settings_named, should_attach, wrap
 from atoll_olmo_core.checkpoints import load_checkpoints
 from atoll_olmo_core.data import divide_batch, divide_data, remember_tokenizer
 
-MODULE_SETTINGS = "theta rope_scaling n_heads n_kv_heads head_dim window_size clip_qkv eps top_k"
+MODULE_SETTINGS = "theta scaling rotary_dim n_heads n_kv_heads head_dim window_size clip_qkv eps top_k"
 """Attributes of the model's modules that change what the weights mean, but not their shapes."""
 
 
@@ -29,15 +30,18 @@ def patch_trainer():
 
 def fit(inner, trainer):
     if not should_attach([trainer, *trainer.callbacks.values()]):
-        return inner(trainer)
+        inner(trainer)
+        return
     refuse("OLMo-core", untested_modes(trainer))
     steps = trainer.max_steps  # Dividing the batch would change this number.
     tokens = trainer.max_tokens
     with TorchJob("OLMo-core") as job:
         divide_batch(job, trainer)
         weights = load_checkpoints(job, trainer)
-        trainer.add_callback("atoll", RunCallback(job, weights, steps, tokens))
-        return inner(trainer)
+        callback = RunCallback(job, weights, steps, tokens)
+        trainer.add_callback("atoll", callback)
+        inner(trainer)
+        callback.exit_if_preempted()
 
 
 def untested_modes(trainer):
@@ -50,6 +54,7 @@ def untested_modes(trainer):
         type(trainer.data_loader).__name__: not isinstance(trainer.data_loader, NumpyFSLDataLoader),
         "a max_duration in epochs": trainer.max_duration.unit == DurationUnit.epochs,
         "hard_stop": trainer.hard_stop,
+        "ModelMergeCallback": trainer.has_callback(ModelMergeCallback),
         "steps_to_skip": trainer.steps_to_skip,
         "a schedule for the batch size": trainer.has_callback(BatchSizeSchedulerCallback),
         "a schedule for the sequence length": trainer.has_callback(SequenceLengthSchedulerCallback),
@@ -85,12 +90,11 @@ class RunCallback(Callback):
         self._recipe_steps = recipe_steps
         self._recipe_tokens = recipe_tokens
         self._learner = None
+        self._delayed_exit = None
 
     def pre_train(self):
-        self.trainer.max_duration = Duration.steps(self.step + 1)  # A resumed learner may have passed the recipe's end.
-        for callback in self.trainer.callbacks.values():
-            if isinstance(callback, EvaluatorCallback):
-                callback.eval_on_finish = True
+        """Allow at least one more step, because a resumed learner may have passed the recipe's end."""
+        self.trainer.max_duration = Duration.steps(max(self.step + 1, self._recipe_steps))
 
     def pre_epoch(self):
         """Join after the dry run, so that the run does not wait for the compiler."""
@@ -106,6 +110,7 @@ class RunCallback(Callback):
             steps=self._recipe_steps,
             weights=self._weights,
             settings=settings_of(trainer),
+            folder=trainer.save_folder,
             data_group=trainer.dp_process_group,
         )
         divide_data(self._job, trainer.data_loader)
@@ -128,6 +133,19 @@ class RunCallback(Callback):
         """Exchange work, and move the Trainer's last step to the expected end of the run."""
         trainer = self.trainer
         learner = self._learner
-        learner.step(trainer.data_loader.rank_batch_size, trainer.get_metric(TRAIN_CE_LOSS_METRIC))
+        try:
+            learner.step(trainer.data_loader.rank_batch_size, trainer.get_metric(TRAIN_CE_LOSS_METRIC))
+        except SystemExit as preemption:  # Let OLMo-core save a checkpoint first, as it does without Atoll.
+            self._delayed_exit = preemption
         remaining = max(1, round(self._recipe_steps * (1 - learner.progress))) if learner.running else 0
         trainer.max_duration = Duration.steps(self.step + remaining)
+
+    def post_train(self):
+        """Evaluate the merged model."""
+        for callback in self.trainer.callbacks.values():
+            if isinstance(callback, EvaluatorCallback):
+                callback.eval_on_finish = self._delayed_exit is None
+
+    def exit_if_preempted(self):
+        if self._delayed_exit is not None:
+            raise self._delayed_exit

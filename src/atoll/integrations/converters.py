@@ -1,29 +1,50 @@
-"""Finds the installed converter for `atoll export --like MODULE:CONFIG`."""
+"""Runs the installed converter for `atoll export --like MODULE:CONFIG`."""
 
 from __future__ import annotations
 
-from importlib.metadata import EntryPoint, entry_points
+import contextlib
+from collections.abc import Iterator
+from importlib.metadata import EntryPoint, distributions
 from pathlib import Path
-from typing import Protocol
 
-from atoll.errors import ConfigError
+from atoll.errors import AtollError, ConfigError
 
 GROUP = "atoll.converters"
 
 
-class Converter(Protocol):
-    """Converts one recipe's model. Its constructor takes MODULE:CONFIG, and raises ConfigError for other programs."""
+class Converter:
+    """The converter of one entry point. Raises ConfigError unless that accepts the recipe `like`."""
+
+    def __init__(self, entry: EntryPoint, like: str) -> None:
+        self._name = entry.value
+        with self._blame_plugin():
+            self._save = entry.load()(like).save
 
     def save(self, file: Path, folder: Path, file_bytes_max: int) -> None:
         """Write a run's model file to a new folder for `from_pretrained`, in files of at most this size."""
+        folder.mkdir()
+        with self._blame_plugin():
+            self._save(file, folder, file_bytes_max)
+        if not any(folder.iterdir()):
+            raise ConfigError(f"the converter {self._name} has written no file; repair or uninstall it")
+
+    @contextlib.contextmanager
+    def _blame_plugin(self) -> Iterator[None]:
+        """Turn a crash into a ConfigError. Errors of Atoll and of the disk have their own remedies."""
+        try:
+            yield
+        except (AtollError, OSError):
+            raise
+        except (Exception, SystemExit) as error:
+            raise ConfigError(f"the converter {self._name} is broken ({error!r}); repair or uninstall it") from error
 
 
 def converter_for(like: str) -> Converter:
     """Return the first converter that accepts this recipe. Raises ConfigError with the reason of each."""
     reasons = []
-    for entry in entry_points(group=GROUP):
+    for entry in _installed_entries():
         try:
-            return _create(entry, like)
+            return Converter(entry, like)
         except ConfigError as error:
             reasons.append(str(error))
     if not reasons:
@@ -31,11 +52,9 @@ def converter_for(like: str) -> Converter:
     raise ConfigError(". Also, ".join(reasons))
 
 
-def _create(entry: EntryPoint, like: str) -> Converter:
-    try:
-        converter: Converter = entry.load()(like)
-    except ConfigError:
-        raise
-    except Exception as error:  # A plugin may raise anything, and must not hide the other converters.
-        raise ConfigError(f"the converter {entry.value} is broken ({error!r}); repair or uninstall it") from error
-    return converter
+def _installed_entries() -> list[EntryPoint]:
+    by_target: dict[str, EntryPoint] = {}
+    for package in distributions():
+        with contextlib.suppress(TypeError, ValueError):  # Malformed metadata must not hide the other packages.
+            by_target |= {entry.value: entry for entry in package.entry_points.select(group=GROUP)}
+    return list(by_target.values())

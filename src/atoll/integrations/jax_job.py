@@ -34,6 +34,7 @@ class JaxJob(Job):
         settings: Mapping[str, object],
         tokenizer: Any = None,
         like: str | None = None,
+        folder: str | None = None,
         **arguments: Any,
     ) -> tuple[atoll.jax.Learner, Any]:
         """Join the run, and return the learner and the run's parameters.
@@ -41,7 +42,7 @@ class JaxJob(Job):
         `params` and `arguments` go to `atoll.jax.join`. The other arguments and the errors are as in `TorchJob.join`.
         """
         declare_weights(weights)
-        program = self._describe(steps, tokenizer, settings, like)
+        program = self._begin_join(steps, tokenizer, settings, like, folder)
         learner, run_params = program.join(atoll.jax.join, params, **arguments)
         return learner, run_params
 

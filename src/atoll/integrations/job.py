@@ -8,6 +8,7 @@ from collections.abc import Mapping
 from typing import Any, ClassVar
 
 from atoll.common.script_state import own_folder
+from atoll.errors import ConfigError
 from atoll.integrations.config_recipe import BatchShare, ConfigRecipe, fetch_share
 from atoll.integrations.program import Program, expected_run, name_tracker_runs, own_name, shares_data
 from atoll.method.batch_share import SiteBatch
@@ -19,7 +20,7 @@ class Job(ABC):
     """One training of a program as a learner. Create it, and call its methods, on all ranks."""
 
     has_begun: ClassVar[bool] = False
-    """Whether this process has a job. If so, an optimizer's step before the join is no reason for the hook to warn."""
+    """Whether this process has a job. If so, the hook tolerates a few steps of an optimizer before the join."""
 
     def __init__(self, title: str, name: str) -> None:
         Job.has_begun = True
@@ -28,8 +29,7 @@ class Job(ABC):
         """Name of this learner in the run."""
         self._title = title
         self._share: BatchShare | None = None
-        self._folder: str | None = None
-        """A folder of this learner, as an example for the console."""
+        self._has_joined = False
 
     @property
     def run_id(self) -> str:
@@ -52,15 +52,11 @@ class Job(ABC):
 
     def own_folder(self, folder: str | os.PathLike[str]) -> str:
         """Return this learner's subfolder of a folder or URL, so that learners do not overwrite each other's files."""
-        subfolder = own_folder(folder, self.name)
-        if self._folder is None:
-            self._folder = subfolder
-        return subfolder
+        return own_folder(folder, self.name)
 
     def checkpoint_folder(self, folder: str | os.PathLike[str]) -> str:
         """Return a subfolder for this learner and this run, so that no checkpoint of another run is resumed."""
-        self._folder = os.path.join(own_folder(folder, self.name), self.run_id)
-        return self._folder
+        return os.path.join(self.own_folder(folder), self.run_id)
 
     def divide_batch(
         self, configured: SiteBatch, *, batch_tokens: int | None, steps: int = 0, tokens: int = 0
@@ -80,15 +76,24 @@ class Job(ABC):
             The batch to write to the config. None if the config must stay as it is, as with `--keep-recipe`.
 
         Raises:
-            ConfigError: The recipe's batch is unknown or implausible.
+            ConfigError: The recipe's batch is unknown or implausible, or the job has joined already.
             JoinError: The syncer does not answer, or refuses this site.
         """
+        self._check_not_joined("divide_batch")
         length = Length(steps=steps, tokens=tokens)
         recipe = ConfigRecipe(site_batch=configured, batch_tokens=batch_tokens, length=length)
         self._share = fetch_share(recipe, self._rank(), self._all_gather)
         return self.batch
 
-    def _describe(self, steps: int, tokenizer: Any, settings: Mapping[str, object], like: str | None) -> Program:
+    def _check_not_joined(self, method: str) -> None:
+        if self._has_joined:
+            raise ConfigError(f"the integration of {self._title} calls job.{method} after job.join; call it before")
+
+    def _begin_join(
+        self, steps: int, tokenizer: Any, settings: Mapping[str, object], like: str | None, folder: str | None
+    ) -> Program:
+        """Return the description with which this job joins. From now on, it cannot change."""
+        self._has_joined = True
         if like is not None and len(ascii(like)) > VALUE_LENGTH_MAX:
             like = "MODULE:CONFIG"
         return Program(
@@ -98,7 +103,7 @@ class Job(ABC):
             settings={HINT: self._title if like is None else like, **settings},
             title=self._title,
             announces=self._rank() == 0,
-            folder=self._folder,
+            folder=folder,
         )
 
     @abstractmethod

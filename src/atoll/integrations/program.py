@@ -19,6 +19,7 @@ import os
 import pkgutil
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
+from types import ModuleType
 from typing import Any
 
 from atoll.common.script_events import Ending, report_end
@@ -31,6 +32,7 @@ from atoll.protocol.declared_recipe import DeclaredRecipe
 from atoll.protocol.messages import GREETING
 from atoll.protocol.model_settings import with_settings
 from atoll.protocol.ticket import access_to, source_of
+from atoll.protocol.validation import one_line
 
 INNER_TOKENIZERS = ("tokenizer", "_tokenizer", "_tokenizer_model", "model")
 """Attributes in which processors and the programs' own classes keep a library's tokenizer."""
@@ -115,21 +117,22 @@ def check_release(title: str, requirement: str, interface: Mapping[str, str]) ->
         SystemExit: A function is missing, or has other parameters.
     """
     for function, names in interface.items():
-        if not _starts_with_parameters(function, names.split()):
+        problem = _interface_problem(function, names.split())
+        if problem is not None:
             report_end(Ending.MISTAKE)
             raise SystemExit(
-                f"atoll: cannot attach to {title}, whose {function.partition(':')[2]} is missing or has changed; pip "
-                f"install {requirement}, or pass --no-attach if your script calls atoll.join"
+                f"atoll: cannot attach to {title}, whose {function.partition(':')[2]} {problem}; pip install "
+                f"{requirement}, or pass --no-attach if your script calls atoll.join"
             )
 
 
-def _starts_with_parameters(function: str, expected: list[str]) -> bool:
+def _interface_problem(function: str, expected: list[str]) -> str | None:
     try:
         signature = inspect.signature(pkgutil.resolve_name(function))
-    except (ImportError, AttributeError):
-        return False
+    except (ImportError, AttributeError) as error:
+        return f"cannot be imported ({one_line(str(error))})"
     parameters = [name for name in signature.parameters if name != "self"]
-    return parameters[: len(expected)] == expected
+    return None if parameters[: len(expected)] == expected else "has other parameters"
 
 
 @report_failed_join()
@@ -145,13 +148,13 @@ def refuse(title: str, modes: Mapping[str, object]) -> None:
     """
     used = [name for name, is_on in modes.items() if is_on]
     if used:
-        raise ConfigError(
-            f"Atoll does not support {title} with {used[0]}; change that setting (docs/guide/programs.md)"
-        )
+        raise ConfigError(f"Atoll does not support {title} with {used[0]}; change that setting")
 
 
 def settings_named(config: Any, names: str) -> dict[str, object]:
-    """Return the attributes of a config that are among the space-separated `names`."""
+    """Return the attributes or items of a config that are among the space-separated `names`. It may lack some."""
+    if isinstance(config, Mapping):
+        return {name: plain_value(config[name]) for name in names.split() if name in config}
     return {name: plain_value(getattr(config, name)) for name in names.split() if hasattr(config, name)}
 
 
@@ -197,9 +200,13 @@ def wrap(owner: Any, method: str, wrapper: Callable[..., Any]) -> None:
     """
     inner = getattr(owner, method)
 
+    @functools.wraps(inner)
     def call(*args: Any, **kwargs: Any) -> Any:
         return wrapper(inner, *args, **kwargs)
 
-    # Only a function binds to the instances of a class, but only a partial can be copied with its object.
-    replacement = call if isinstance(owner, type) else functools.partial(wrapper, inner)
-    setattr(owner, method, functools.update_wrapper(replacement, inner))
+    if not isinstance(owner, type | ModuleType):  # Unlike a local function, a partial can be copied with its object.
+        setattr(owner, method, functools.update_wrapper(functools.partial(wrapper, inner), inner))
+    elif isinstance(inspect.getattr_static(owner, method), staticmethod | classmethod):
+        setattr(owner, method, staticmethod(call))
+    else:
+        setattr(owner, method, call)

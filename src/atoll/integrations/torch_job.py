@@ -11,6 +11,7 @@ from typing import Any, Self
 import torch
 
 import atoll
+from atoll.errors import ConfigError
 from atoll.integrations.attach import record_training_done
 from atoll.integrations.job import Job
 from atoll.integrations.trainers import all_gather, learner_name, mark_checkpoint_on_failure, resumable
@@ -33,10 +34,13 @@ class TorchJob(Job):
     def __init__(self, title: str) -> None:
         super().__init__(title, learner_name(None))
         self._learner: Learner | None = None
+        self._is_entered = False
+        self._resumed: str | os.PathLike[str] | None = None
         self._has_skipped_checkpoint = False
         self._cleanup = contextlib.ExitStack()
 
     def __enter__(self) -> Self:
+        self._is_entered = True
         return self
 
     def __exit__(
@@ -46,9 +50,21 @@ class TorchJob(Job):
             self._cleanup.__exit__(kind, error, trace)
             return
         with self._cleanup:
-            if self._learner is not None:
-                self._learner.leave()
+            self._leave()
         record_training_done()
+
+    def _leave(self) -> None:
+        """End as planned. A job without any step has failed instead, because the next job would repeat it."""
+        learner = self._learner
+        if learner is None:
+            raise ConfigError(f"{self._title} has ended without joining; its integration must call job.join")
+        if learner.running and learner.steps == 0:
+            raise ConfigError(f"{self._title} has ended without a step; its integration must call learner.step")
+        learner.leave()
+
+    def _check_entered(self, method: str) -> None:
+        if not self._is_entered:
+            raise ConfigError(f"the integration of {self._title} must call job.{method} inside `with job:`")
 
     def should_resume(self, checkpoint: str | os.PathLike[str] | None, optimizers: Sequence[Any]) -> bool:
         """Return whether to load the learner's newest checkpoint, and prepare the optimizers for it.
@@ -61,37 +77,44 @@ class TorchJob(Job):
             optimizers: The optimizers that will load it. Without this preparation, a distributed checkpoint would lose
                 their state at every restart after a rollback.
         """
-        resumed = resumable(checkpoint)
-        if resumed is None:
+        self._check_entered("should_resume")
+        self._check_not_joined("should_resume")
+        self._resumed = resumable(checkpoint)
+        if self._resumed is None:
             self._has_skipped_checkpoint = checkpoint is not None
             return False
-        self._cleanup.enter_context(mark_checkpoint_on_failure(resumed, lambda: self._learner))
-        expect_rollbacks(optimizers, resumed)
+        self._watch_checkpoint()
+        expect_rollbacks(optimizers, self._resumed)
         return True
+
+    def _watch_checkpoint(self) -> None:
+        self._cleanup.enter_context(mark_checkpoint_on_failure(self._resumed, lambda: self._learner))
 
     def join(
         self,
         model: Any,
-        optimizers: Sequence[Any],
+        optimizers: Any,
         *,
         steps: int,
         weights: InitialWeights,
         settings: Mapping[str, object],
         tokenizer: Any = None,
         like: str | None = None,
+        folder: str | None = None,
         **arguments: Any,
     ) -> Learner:
         """Join the run, after the program has loaded its checkpoint.
 
         Args:
             model: The model, or a list of this rank's pipeline stages.
-            optimizers: All its optimizers.
+            optimizers: Its optimizer, or a list of them.
             steps: The config's length. It applies if `divide_batch` has returned no share.
             weights: `random_weights()`, `loaded_weights(...)` or `missing_weights(...)`, for the program's first start.
             settings: Values that change what the weights mean, such as the base of RoPE, by name. A site that differs
                 from the run in one of them is refused.
             tokenizer: A tokenizer of Hugging Face, SentencePiece or tiktoken, whose vocabulary must agree too.
             like: The value of `atoll export --like` for this job, if the integration has a converter.
+            folder: Where this learner saves, for the console.
             **arguments: Other arguments of `atoll.join`, such as `data_group`.
 
         Returns:
@@ -101,11 +124,13 @@ class TorchJob(Job):
             ConfigError: An argument is invalid.
             JoinError: The syncer does not answer, or refuses this site.
         """
+        self._check_entered("join")
         if not self._has_skipped_checkpoint:  # `resumable` has declared those weights as missing.
             declare_weights(weights)
-        program = self._describe(steps, tokenizer, settings, like)
-        learner: Learner = program.join(atoll.join, model, list(optimizers), **arguments)
+        program = self._begin_join(steps, tokenizer, settings, like, folder)
+        learner: Learner = program.join(atoll.join, model, optimizers, **arguments)
         self._learner = self._cleanup.enter_context(learner)
+        self._watch_checkpoint()  # Again, so that the mark precedes the learner's closing, which a kill may cut short.
         return learner
 
     def batches(self, loader: Iterable[Any]) -> Iterator[Any]:

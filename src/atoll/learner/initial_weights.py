@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from atoll.errors import ConfigError
 from atoll.protocol.initial_weights import RANDOM_WEIGHTS, UNKNOWN_WEIGHTS, InitialWeights, WeightsOrigin
 from atoll.protocol.validation import one_line
 
@@ -29,7 +30,11 @@ def missing_weights(checkpoint: object, remedy: str) -> InitialWeights:
 
 
 def declare_weights(weights: InitialWeights) -> None:
-    """Record the origin for the next `join`."""
+    """Record the origin for the next `join`. Raises ConfigError for a value of another type."""
+    if not isinstance(weights, InitialWeights):
+        raise ConfigError(
+            f"weights={weights!r:.60} must be random_weights(), loaded_weights(...) or missing_weights(...)"
+        )
     _declared.append(weights)
 
 

@@ -33,6 +33,8 @@ def with_settings(line: str, settings: Mapping[str, object]) -> str:
 def _format_value(value: object) -> str:
     if isinstance(value, float) and value.is_integer():
         value = int(value)  # 10000.0 and 10000 are the same setting
+    elif isinstance(value, set | frozenset):
+        value = sorted(value, key=ascii)  # Their order differs between processes.
     text = ascii(value)
     if len(text) > VALUE_LENGTH_MAX:
         return f"<checksum {zlib.crc32(text.encode()):08x}>"

@@ -18,6 +18,9 @@ SECTION = "[atoll.integrations]"
 METADATA_SUFFIXES = (".dist-info", ".egg-info")
 WRAPPERS = ("torch.", "accelerate.", "lightning.fabric.", "lightning_fabric.", "importlib.", "sitecustomize.")
 """Packages that pass an optimizer's step on, and have no training loop."""
+JOB_STEPS_MAX = 32
+"""Steps that an integration's job may make before it joins, as in a dry run, or to create its optimizers' state."""
+JAX_ADVICE = "add this line before its loop (docs/guide/jax.md):  learner, params = atoll.jax.join(params, steps=N)"
 unattached = []
 """Modules that have an integration, but were imported by a Python without Atoll."""
 
@@ -59,6 +62,9 @@ class Loader:
         module.__loader__ = self._inner
         module.__spec__.loader = self._inner
         self._inner.exec_module(module)
+        package, _, name = module.__name__.rpartition(".")
+        if package:  # Python does this only afterward, but the patch may need `package.name`.
+            setattr(sys.modules[package], name, module)
         self._patch(module)
 
 
@@ -106,20 +112,29 @@ def find_integrations():
     fails for all packages if one is malformed. The launcher's packages count too, in case this Python lacks them.
     """
     launcher_packages = os.path.normpath(os.path.join(__file__, "../../../.."))
-    targets = {}
+    files = {}
     for folder in dict.fromkeys([*sys.path, launcher_packages]):
-        for file in entry_point_files(folder):
-            for module, target in read_entries(file):
-                targets.setdefault(module, set()).add(target)
+        files = entry_point_files(folder) | files  # As in an import, the first package of a name counts.
+    targets = {}
+    for file in files.values():
+        for module, target in read_entries(file):
+            targets.setdefault(module, set()).add(target)
     return targets
 
 
 def entry_point_files(folder):
+    """Return the file of entry points for the name of each package in a folder."""
     try:
-        names = os.listdir(folder)
+        entries = os.listdir(folder)
     except OSError:
-        return []
-    return [os.path.join(folder, name, "entry_points.txt") for name in names if name.endswith(METADATA_SUFFIXES)]
+        return {}
+    files = {}
+    for entry in entries:
+        stem, suffix = os.path.splitext(entry)
+        if suffix in METADATA_SUFFIXES:
+            package, _, _version = stem.partition("-")
+            files[package.lower()] = os.path.join(folder, entry, "entry_points.txt")
+    return files
 
 
 def read_entries(file):
@@ -134,7 +149,8 @@ def read_entries(file):
     for line in section.splitlines():
         name, _, value = line.partition("=")
         if value:
-            yield name.strip(), value.strip()
+            target, _, _extras = value.partition("[")
+            yield name.strip(), target.replace(" ", "")
 
 
 def has_atoll():
@@ -181,13 +197,24 @@ def origin_of(error):
     return "" if is_search else f" at {frame.filename}:{frame.lineno}"
 
 
-def advise_unless_attached(text):
-    """Handle the first step of an optimizer. A job of an integration may step before it joins, as in a dry run."""
-    if unattached:
-        fail(f"Atoll is not installed for {sys.executable}; install it there, beside your tool")
-    jobs = sys.modules.get("atoll.integrations.job")
-    if jobs is None or not jobs.Job.has_begun:
-        advise(text)
+class StepWatch:
+    """Leaves advice once, in case a script that steps an optimizer never joins."""
+
+    def __init__(self):
+        self.is_done = False
+        self._job_steps = 0
+
+    def record_step(self, advice):
+        if unattached:
+            fail(f"Atoll is not installed for {sys.executable}; install it there, beside your tool")
+        jobs = sys.modules.get("atoll.integrations.job")
+        if jobs is not None and jobs.Job.has_begun:
+            self._job_steps += 1
+            if self._job_steps <= JOB_STEPS_MAX:
+                return
+            advice = "its integration must call job.join before it trains"
+        self.is_done = True
+        advise(advice)
 
 
 def advice_for(frame):
@@ -195,6 +222,9 @@ def advice_for(frame):
     while frame.f_back is not None and f"{frame.f_globals.get('__name__')}.".startswith(WRAPPERS):
         frame = frame.f_back
     file = frame.f_code.co_filename
+    stage = os.environ.get(ATTACH)
+    if stage and stage != "1":
+        return f"with --stage {stage}, only call number {stage} of train() or fit() joins"
     if {"site-packages", "dist-packages"} & set(file.split(os.sep)):
         return advice_for_library(file)
     if any(type(value).__name__ == "Accelerator" for value in frame.f_locals.values()):
@@ -204,13 +234,10 @@ def advice_for(frame):
 
 def advice_for_library(file):
     """Return advice for a training loop that the user cannot edit."""
-    stage = os.environ.get(ATTACH)
-    if not stage:
+    if not os.environ.get(ATTACH):
         return "omit --no-attach, or give its Trainer an AtollCallback"
-    if stage != "1":
-        return f"with --stage {stage}, only call number {stage} of train() or fit() joins"
-    if not has_atoll():
-        return f"install Atoll for {sys.executable}"
+    if not has_atoll() or not INTEGRATIONS:
+        return f"install Atoll with pip for {sys.executable}, which registers its integrations"
     return (
         f"Atoll cannot attach to the training loop in {file}; it needs an integration (docs/guide/integrations.md), or "
         "a call of atoll.join"
@@ -252,28 +279,22 @@ def watch_torch(module):
     """Leave advice at the first step of any optimizer, in case the script never joins."""
     check_launch()
     torch = sys.modules["torch"]
-    has_advised = False
+    watch = StepWatch()
 
     def after_step(*_):
-        nonlocal has_advised
-        if not has_advised and not torch.compiler.is_compiling():
-            has_advised = True
-            advise_unless_attached(advice_for(sys._getframe()))
+        if not torch.compiler.is_compiling() and not watch.is_done:
+            watch.record_step(advice_for(sys._getframe()))
 
     module.register_optimizer_step_post_hook(after_step)
 
 
 def watch_optax(module):
     """Leave advice at the first update of any parameters, in case the script never joins."""
-    has_advised = False
+    watch = StepWatch()
 
     def after_update(*_):
-        nonlocal has_advised
-        if not has_advised:
-            has_advised = True
-            advise_unless_attached(
-                "add this line before its loop (docs/guide/jax.md):  learner, params = atoll.jax.join(params, steps=N)"
-            )
+        if not watch.is_done:
+            watch.record_step(JAX_ADVICE)
 
     after_call(module, "apply_updates", after_update)
     module.apply_updates.__module__ = module.__name__  # pickle looks a function up by its module and name.

@@ -184,6 +184,7 @@ class MaxTextLoop:
             weights=weights,
             settings=settings_named(config, SETTINGS),
             tokenizer=_tokenizer_of(config),
+            folder=config.checkpoint_dir,
             donate=True,
         )
         _assign(_params_of(self._state), params)

@@ -64,7 +64,9 @@ def patch_pretrain() -> None:
             return inner(cfg_container, *args, **kwargs)
         call = inspect.signature(inner).bind(cfg_container, *args, **kwargs)
         with TorchJob("Megatron") as job:
-            MegatronCallback(job, cfg_container, call.arguments)
+            refuse("Megatron", _untested_modes(cfg_container, call.arguments, shares_data=job.shares_data))
+            callback = MegatronCallback(job, cfg_container)
+            callback.install(call.arguments)
             return inner(*call.args, **call.kwargs)
 
     wrap(training, "pretrain", pretrain)
@@ -141,10 +143,9 @@ def _separate_step_counts(optimizer: Any) -> None:
 
 
 class MegatronCallback(Callback):  # type: ignore[misc]
-    """One call of `pretrain` as a learner. It changes the call's `arguments`."""
+    """One call of `pretrain` as a learner."""
 
-    def __init__(self, job: TorchJob, config: Any, arguments: dict[str, Any]) -> None:
-        refuse("Megatron", _untested_modes(config, arguments, shares_data=job.shares_data))
+    def __init__(self, job: TorchJob, config: Any) -> None:
         self._job = job
         self._config = config
         self._batch = MegatronBatch(config)
@@ -154,12 +155,16 @@ class MegatronCallback(Callback):  # type: ignore[misc]
         self._chunk_reads_data: list[bool] = []
         """Whether each of this rank's chunks of the model reads batches."""
         self._weights = _initial_weights(config.checkpoint)
+
+    def install(self, arguments: dict[str, Any]) -> None:
+        """Adapt the config, and add this callback and the run's data to the arguments of `pretrain`."""
+        config = self._config
         self._separate_outputs()
         _pad_vocabulary_alike(config.model)
         config.scheduler.override_opt_param_scheduler = not config.scheduler.use_checkpoint_opt_param_scheduler
         if config.data.dataloader.dataloader_type in (None, "single") and not config.validation.full_validation:
             wrap(training, "build_pretraining_data_loader", endless_loader)
-        if job.shares_data:
+        if self._job.shares_data:
             provider = arguments["train_valid_test_dataset_provider"]
             datasets = functools.update_wrapper(functools.partial(self._build_datasets, provider), provider)
             arguments |= {
@@ -241,6 +246,7 @@ class MegatronCallback(Callback):  # type: ignore[misc]
             weights=self._weights,
             settings=settings_named(model, MODEL_SETTINGS) | settings_named(model.transformer, LAYER_SETTINGS),
             tokenizer=get_tokenizer(),
+            folder=self._config.checkpoint.save,
             data_group=data_group,
             options=JoinOptions(loss_scaling=model.transformer.fp16),
         )

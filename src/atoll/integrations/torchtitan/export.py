@@ -56,8 +56,7 @@ class TitanRecipe:
         self._config = self._llama_config() if type(model).__name__ == "Llama3Model" else self._stored_config()
 
     def save(self, file: Path, folder: Path, file_bytes_max: int) -> None:
-        """Write a model's file or folder to a new folder. Memory holds one layer and one file at a time."""
-        folder.mkdir()
+        """Write a model's file or folder to an empty folder. Memory holds one layer and one file at a time."""
         # Write under temporary names first, because the final names include the total number of files.
         parts = []
         for number, tensors in enumerate(self._parts(file, file_bytes_max), 1):

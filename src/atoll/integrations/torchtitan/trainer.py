@@ -123,15 +123,15 @@ class TitanLoop:
         engine = self._engine
         optim = self._engine.optim
         config = self._trainer.config
-        loaded = config.checkpointer is not None and self._resume(load)
         for optimizer in optim.optimizers:
             if type(optimizer).__name__ == "DistMuon":
                 optimizer.decoupled_weight_decay = True
         layout = engine.parallelism_context
         steps = config.training.steps
         data_group = layout.get_mesh("dp") if layout.dp_enabled else torch.distributed.new_subgroups(1)[0]
-        if self._job.shares_data:  # Indexing may take long, so it comes before the run expects steps.
+        if self._job.shares_data:  # Indexing comes first: it may take long, and its errors are not the checkpoint's.
             self._loader = shared_loader(self._trainer, data_group)
+        loaded = config.checkpointer is not None and self._resume(load)
         model = engine.model_parts if layout.pp_enabled else engine.model_parts[0]
         self._learner = self._job.join(
             model,
@@ -141,6 +141,7 @@ class TitanLoop:
             settings=settings_of(config.model),
             tokenizer=self._trainer.tokenizer,
             like=_recipe_name(),
+            folder=config.dump_folder,
             data_group=data_group,
         )
         for scheduler in optim.lr_schedulers:
