@@ -86,10 +86,10 @@ def trained_on(ids: Any, loss: Any, tokens: int | None = None) -> None:
     write("batch", rows=rows, tokens=tokens or ROW_TOKENS * len(rows), loss=float(loss))
 
 
-def stepped(*, lr: float, beta2: float, weight_decay: float, count: int) -> None:
-    """Record the values that Adam really uses, and its earlier steps. Then wait, so that the test can set the pace."""
+def stepped(count: int, **hyperparameters: float) -> None:
+    """Record Adam's earlier steps, and the `lr`, `beta2` and `weight_decay` that it really uses. Then keep the pace."""
     global _steps, _stepped_at_s
-    write("adam", lr=lr, beta2=beta2, weight_decay=weight_decay, count=count)
+    write("adam", count=count, **hyperparameters)
     _steps += 1
     step_s = float(Path("pace").read_text() or 0)
     time.sleep(max(0.0, _stepped_at_s + step_s - time.monotonic()))
