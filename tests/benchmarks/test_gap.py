@@ -47,7 +47,7 @@ def test_the_docs__show_the_stored_table() -> None:
     table = "\n".join(gap.table(gap.Options(), Results(RESULTS, OUT, None, again=False)))
     assert table in (ROOT / "benchmarks/trials.md").read_text()
     rows = re.findall(r"^\| (?:GPT|Llama).*%.*", (ROOT / "docs/reference/quality.md").read_text(), re.MULTILINE)
-    assert (len(rows), [row for row in rows if row not in table]) == (25, [])
+    assert (len(rows), [row for row in rows if row not in table]) == (27, [])
 
 
 def test_the_readme__shows_stored_gaps() -> None:
