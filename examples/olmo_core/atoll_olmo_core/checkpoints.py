@@ -54,7 +54,8 @@ def separate_outputs(job, trainer):
 
 def resume(job, trainer):
     """Load the learner's newest checkpoint, if Atoll allows it. Return whether it was loaded."""
-    step, newest = 0, None
+    step = 0
+    newest = None
     if trainer.checkpointer.contains_checkpoint(trainer.save_folder):
         step, newest = max(trainer.checkpointer.find_checkpoints(trainer.save_folder))
     if not job.should_resume(newest, [trainer.train_module.optim]):
