@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.scripts.contract import witness
+from atoll.testing import witness
 from tests.support.programs import lab_of
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
