@@ -113,12 +113,21 @@ class Converter:
             raise KeyError("head")
         if file.stem != "nothing":
             (folder / "converted").touch()
+class FileConverter:
+    def __init__(self, like):
+        raise FileNotFoundError(like)
+"""
+CONVERTER_ENTRIES = """
+[atoll.converters]
+absent = absent:Converter
+file = lab_export:FileConverter
+lab = lab_export:Converter
 """
 
 
 def test_a_packages_converter__is_found_beside_a_broken_one(tmp_path: Path, monkeypatch, capsys) -> None:
     (metadata := tmp_path / "lab-1.0.dist-info").mkdir()
-    (metadata / "entry_points.txt").write_text("[atoll.converters]\nbad = absent:Converter\nlab = lab_export:Converter")
+    (metadata / "entry_points.txt").write_text(CONVERTER_ENTRIES)
     (tmp_path / "malformed-1.0.dist-info").mkdir()
     (tmp_path / "malformed-1.0.dist-info/entry_points.txt").write_text("[console_scripts]\nno sign")
     (tmp_path / "lab_export.py").write_text(CONVERTER)
@@ -129,6 +138,7 @@ def test_a_packages_converter__is_found_beside_a_broken_one(tmp_path: Path, monk
     assert main(["export", str(file), "--like", "lab:typo", "--to", str(tmp_path / "typo")]) == 2
     [line] = capsys.readouterr().err.splitlines()
     assert "absent:Converter is broken" in line
+    assert "lab_export:FileConverter is broken" in line
     assert "it is not the lab's" in line
     for name, error in (("crash", "is broken (KeyError('head'))"), ("nothing", "has written no file")):
         file = file.rename(file.with_stem(name))

@@ -17,23 +17,23 @@ class Converter:
 
     def __init__(self, entry: EntryPoint, like: str) -> None:
         self._name = entry.value
-        with self._blame_plugin():
+        with self._blame_plugin(unless=(ConfigError,)):
             self._save = entry.load()(like).save
 
     def save(self, file: Path, folder: Path, file_bytes_max: int) -> None:
         """Write a run's model file to a new folder for `from_pretrained`, in files of at most this size."""
         folder.mkdir()
-        with self._blame_plugin():
+        with self._blame_plugin(unless=(AtollError, OSError)):
             self._save(file, folder, file_bytes_max)
         if not any(folder.iterdir()):
             raise ConfigError(f"the converter {self._name} has written no file; repair or uninstall it")
 
     @contextlib.contextmanager
-    def _blame_plugin(self) -> Iterator[None]:
-        """Turn a crash into a ConfigError. Errors of Atoll and of the disk have their own remedies."""
+    def _blame_plugin(self, unless: tuple[type[Exception], ...]) -> Iterator[None]:
+        """Turn a crash into a ConfigError, unless it is one of these errors, which have their own remedies."""
         try:
             yield
-        except (AtollError, OSError):
+        except unless:
             raise
         except (Exception, SystemExit) as error:
             raise ConfigError(f"the converter {self._name} is broken ({error!r}); repair or uninstall it") from error
