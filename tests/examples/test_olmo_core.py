@@ -15,11 +15,18 @@ from tests.support.paths import ROOT
 PACKAGES = Path(sys.prefix, "olmo")
 
 
+def test_the_guides_command__needs_none_of_our_pytest_plugins() -> None:
+    environ = os.environ | {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
+    collect = sys.executable, "-m", "pytest", "examples/olmo_core/tests", "--collect-only", "-p", "no:cacheprovider"
+    done = subprocess.run(collect, cwd=ROOT, env=environ, capture_output=True, text=True)
+    assert done.returncode == 0, done.stdout + done.stderr
+
+
 @pytest.mark.slow
 @pytest.mark.alone
 @pytest.mark.timeout(1200)
 @pytest.mark.skipif(not PACKAGES.exists(), reason="`make slow` installs OLMo-core")
-def test_the_package__passes_the_contract(tmp_path: Path) -> None:
+def test_the_package__passes_the_contract_and_its_own_tests(tmp_path: Path) -> None:
     package = shutil.copytree(ROOT / "examples/olmo_core", tmp_path / "package")
     installed = tmp_path / "installed"
     pip = sys.executable, "-m", "pip", "install", "--no-deps", "--no-build-isolation", "--target", installed
@@ -28,4 +35,4 @@ def test_the_package__passes_the_contract(tmp_path: Path) -> None:
     environ["PYTEST_DISABLE_PLUGIN_AUTOLOAD"] = "1"  # Our environment's plugins do not fit OLMo-core's older libraries.
     tests = sys.executable, "-P", "-m", "pytest", "tests", "--basetemp", tmp_path / "runs"
     done = subprocess.run(tests, cwd=package, env=environ, capture_output=True, text=True)
-    assert " 10 passed" in done.stdout, done.stdout + done.stderr
+    assert " 13 passed" in done.stdout, done.stdout + done.stderr

@@ -1,6 +1,6 @@
 """An OLMo-core script for the contract's recipe. With the argument `prepare`, it tokenizes the data."""
 
-import sys
+import argparse
 from dataclasses import dataclass
 
 import numpy as np
@@ -10,7 +10,7 @@ from olmo_core.data.utils import get_labels
 from olmo_core.distributed.parallel import DataParallelType
 from olmo_core.distributed.utils import get_full_tensor
 from olmo_core.nn.transformer import TransformerConfig
-from olmo_core.optim import AdamWConfig, LinearWithWarmup
+from olmo_core.optim import AdamWConfig, LinearWithWarmup, SkipStepAdamWConfig
 from olmo_core.train import Duration, TrainerConfig, prepare_training_environment, teardown_training_environment
 from olmo_core.train.callbacks import Callback, CheckpointerCallback, EvaluatorCallback, LMEvaluatorCallbackConfig
 from olmo_core.train.common import TRAIN_CE_LOSS_METRIC
@@ -58,20 +58,27 @@ class WitnessCallback(Callback):
         record_model("saved", self.trainer)
 
 
-def build_train_module():
+def build_train_module(options):
+    optimizer = SkipStepAdamWConfig if options.skip_step_adamw else AdamWConfig
     model = TransformerConfig.llama_like(d_model=32, vocab_size=1024, n_layers=1, n_heads=2, rope_theta=witness.THETA)
     config = TransformerTrainModuleConfig(
         rank_microbatch_size=4 * witness.ROW_TOKENS,
         max_sequence_length=witness.ROW_TOKENS,
-        optim=AdamWConfig(lr=witness.LR, betas=(0.9, witness.BETA2), weight_decay=witness.WEIGHT_DECAY),
+        optim=optimizer(lr=witness.LR, betas=(0.9, witness.BETA2), weight_decay=witness.WEIGHT_DECAY),
         scheduler=LinearWithWarmup(warmup=0, alpha_f=0),
         dp_config=TransformerDataParallelConfig(name=DataParallelType.fsdp),
     )
     return config.build(model.build(init_device="meta"), device=torch.device("cpu"))
 
 
-def train():
-    module = build_train_module()
+def duration_of(options):
+    if options.length_in_tokens:
+        return Duration.tokens(witness.STEPS * witness.RECIPE_BATCH_TOKENS)
+    return Duration.steps(witness.STEPS)
+
+
+def train(options):
+    module = build_train_module(options)
     data = {"tokenizer": TOKENIZER, "sequence_length": witness.ROW_TOKENS, "work_dir": "cache"}
     dataset = NumpyFSLDatasetConfig.glob("data/*.npy", **data).build()
     loader_config = NumpyDataLoaderConfig(global_batch_size=witness.RECIPE_BATCH_TOKENS, seed=0)
@@ -82,18 +89,30 @@ def train():
         "evaluator": LMEvaluatorCallbackConfig(eval_dataset=validation, eval_interval=77),
         "witness": WitnessCallback(),
     }
-    config = TrainerConfig(save_folder="outputs", max_duration=Duration.steps(witness.STEPS), callbacks=callbacks)
+    config = TrainerConfig(
+        save_folder="outputs", load_path=options.load_path, max_duration=duration_of(options), callbacks=callbacks
+    )
     config.build(module, loader).fit()
 
 
+def parse_options():
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("command", nargs="?", choices=["prepare"])
+    parser.add_argument("--load-path")
+    parser.add_argument("--length-in-tokens", action="store_true")
+    parser.add_argument("--skip-step-adamw", action="store_true")
+    return parser.parse_args()
+
+
 def main():
-    if sys.argv[1:] == ["prepare"]:
+    options = parse_options()
+    if options.command == "prepare":
         prepare()
         return
     wrap(EvaluatorCallback, "perform_eval", evaluate)
     witness.watch_torch()
     prepare_training_environment(backend="gloo", shared_filesystem=True)
-    train()
+    train(options)
     teardown_training_environment()
 
 
