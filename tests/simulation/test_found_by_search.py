@@ -337,6 +337,7 @@ def test_stop__while_files_are_lost__one_that_slept_through_it_is_told_when_it_w
         pytest.param(1798331524, id="the final checkpoint is lost after a learner has left"),
         pytest.param(1798331699, id="the syncer dies after a stop before the first slot"),
         pytest.param(1010470, id="the token budget is spent exactly"),
+        pytest.param(1798867250, id="an announcement makes the slot before its own the last"),
     ],
 )
 def test_rare_ends__break_no_rule(seed: int) -> None:

@@ -146,6 +146,10 @@ class Shadow:
         """Streams on which it was said that the run is ending."""
         self._closed = 0
         """Newest slot that has closed."""
+        self._last_slot = 0
+        """The run's last slot before the current event. An announcement can lower it after it has been accepted."""
+        self._has_slots_left = False
+        """Whether that slot still lacked its quorum."""
         self._late: dict[tuple[SessionId, int], ReasonCode | None] = {}
         """Of each contribution with an outcome: what came too late."""
         self.written: set[ContributionId] = set()
@@ -225,6 +229,9 @@ class Shadow:
 
     def before(self, event: SyncerEvent) -> None:
         now_ns = self._world.clock.now_ns
+        slots = self._world.syncer.core.slots
+        self._last_slot = slots.last
+        self._has_slots_left = slots.reached < slots.last
         match event:
             case Received(stream, message):
                 member = self._by_stream.get(stream)
@@ -372,9 +379,8 @@ class Shadow:
                 current.progress_at_ns = self._world.clock.now_ns
                 current.kept_back_ns = current.progress_at_ns - current.announced_ns
             return
-        slots = self._world.syncer.core.slots
-        may_add_slots = member.uploading and slots.reached < slots.last
-        last = announce.slot > slots.last and not may_add_slots
+        may_add_slots = member.uploading and self._has_slots_left
+        last = announce.slot > self._last_slot and not may_add_slots
         assert announce.final or not last, f"{session} named slot {announce.slot} as a regular one (R22)"
         assert last or member.state in TRAINING or member.uploading, f"{session} takes part and is {member.state} (R3)"
         newest = self._world.syncer.core.fragments.version(announce.fragment)
