@@ -74,3 +74,9 @@ def test_eight_gpus__share_the_cores_and_ports__and_the_evaluation_gets_the_spar
     assert "leave 2 of 8 GPUs unused" in sharing_notice(environ, 3)
     scripts = Processes(run_dir=tmp_path, environ=environ).scripts(["true"], "ab", 1)
     assert all(int(each.child.environ["PET_MASTER_PORT"]) for each in scripts)
+
+
+@pytest.mark.parametrize(("timeout_s", "torchrun_s"), [(8, "30"), (90.5, "91")])
+def test_torchrun__waits_at_least_as_long_as_the_last_upload_may_take(tmp_path, timeout_s, torchrun_s) -> None:
+    [script] = Processes(run_dir=tmp_path, environ={}).scripts(["true"], "a", timeout_s)
+    assert script.child.environ["TORCH_ELASTIC_SHUTDOWN_TIMEOUT"] == torchrun_s

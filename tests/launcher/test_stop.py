@@ -11,6 +11,7 @@ import pytest
 from atoll.cli.main import main
 from atoll.storage.directory.operator_requests import ask_to_stop, pending_request
 from atoll.storage.directory.terms import Term, release
+from atoll.testing.lab import TORCHRUN
 from atoll.testing.waiting import wait_for
 from tests.support.fake_run import FakeRun
 from tests.support.launched_runs import FAST, SCRIPT, merges
@@ -41,13 +42,13 @@ def test_stop__paused_continued_and_ended_from_another_terminal(start_atoll, tmp
 
 
 WORKERS = """
-import pathlib, sys, time, torch, atoll
+import pathlib, time, torch, atoll
 model = torch.nn.Linear(4, 4)
 learner = atoll.join(model, torch.optim.SGD(model.parameters()), steps=10**6)
 for batch in learner.batches(torch.utils.data.DataLoader(range(999), num_workers=1)):
     if learner.steps == 20:
         pathlib.Path("long step").touch()
-        time.sleep(5)  # longer than the keeper waits for leftovers
+        time.sleep({step_s})
     model.bias.data += 0.01
     time.sleep(0.05)
     learner.step(1)
@@ -59,9 +60,9 @@ WRAPPERS = {
 }
 
 
-def wrapped(kind: str, script: str, folder: Path) -> list[str]:
+def wrapped(wrapper: tuple[str, ...], script: str, folder: Path) -> list[str]:
     (folder / "script.py").write_text(script)
-    return [word.format(python=sys.executable) for word in WRAPPERS[kind]]
+    return [word.format(python=sys.executable) for word in wrapper]
 
 
 @pytest.mark.parametrize("kind", WRAPPERS)
@@ -78,16 +79,25 @@ print("worker:", worker.poll())
 worker.kill()
 """
     code = "import os, sys, atoll.launcher.keeper as k; k.REST_S = 0; k.main(os.pipe()[0], 60, sys.argv[1:])"
-    keeper = start_python("-c", code, *wrapped(kind, script, tmp_path))
+    keeper = start_python("-c", code, *wrapped(WRAPPERS[kind], script, tmp_path))
     wait_for((tmp_path / "ready").exists, "the script", of=keeper)
     keeper.terminate()
     assert "worker: None" in keeper.communicate()[0]
 
 
 @pytest.mark.slow
-def test_pause__in_a_long_step_behind_a_wrapper__merges_every_step(start_atoll, tmp_path: Path) -> None:
-    command = wrapped("python", WORKERS, tmp_path)
-    launcher = start_atoll("run", "--run", "run", "--shutdown-timeout", "30", *FAST, "--", *command)
+@pytest.mark.parametrize(
+    ("wrapper", "step_s"),
+    [
+        pytest.param(WRAPPERS["python"], 5, id="longer than the keeper waits for leftovers"),
+        pytest.param((*TORCHRUN, "script.py"), 35, id="longer than torchrun waits by default"),
+    ],
+)
+def test_pause__in_a_long_step_behind_a_wrapper__merges_every_step(
+    start_atoll, tmp_path: Path, wrapper: tuple[str, ...], step_s: int
+) -> None:
+    command = wrapped(wrapper, WORKERS.format(step_s=step_s), tmp_path)
+    launcher = start_atoll("run", "--run", "run", "--shutdown-timeout", "90", *FAST, "--", *command)
     wait_for((tmp_path / "long step").exists, "the long step", of=launcher)
     launcher.terminate()
     launcher.communicate()

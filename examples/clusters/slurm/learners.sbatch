@@ -29,7 +29,6 @@ trap : TERM   # Slurm signals the nodes too. If this shell exited at once, they 
 
 : "${ATOLL_JOIN:?set it to the directory of a run, or to a file with its ticket}"
 export ATOLL_NAME=$SLURM_CLUSTER_NAME-$SLURM_ARRAY_TASK_ID
-export TORCH_ELASTIC_SHUTDOWN_TIMEOUT=$upload_seconds
 
 # Both torchrun and `atoll run` read the PET_ variables.
 # If host names belong to a management network, export NCCL_SOCKET_IFNAME too. Atoll then uses that interface.

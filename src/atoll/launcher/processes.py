@@ -19,6 +19,9 @@ from atoll.launcher.process_registry import SYNCER, TRACKER
 from atoll.launcher.script import Script
 
 SYNCER_GRACE_S = 10.0
+TORCHRUN_TIMEOUT = "TORCH_ELASTIC_SHUTDOWN_TIMEOUT"
+TORCHRUN_TIMEOUT_S = 30
+"""By default, torchrun kills its ranks this long after SIGTERM, even during their last upload."""
 TRACKER_STEADY_S = 600.0
 """A tracker that fails within this time is not restarted."""
 
@@ -78,6 +81,7 @@ class Processes:
             environ = learner_environment(self.environ, index, len(names)) | {
                 "ATOLL_NAME": name,
                 "ATOLL_SHUTDOWN_TIMEOUT": f"{shutdown_timeout_s:g}",
+                TORCHRUN_TIMEOUT: str(max(math.ceil(shutdown_timeout_s), TORCHRUN_TIMEOUT_S)),
                 EVENTS_FILE: str(events_file_of(log)),
                 "PYTHONPATH": hooked_path(self.environ),
             }

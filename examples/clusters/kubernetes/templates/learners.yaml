@@ -50,7 +50,6 @@ containers:
         valueFrom: {fieldRef: {fieldPath: "metadata.labels['batch.kubernetes.io/job-name']"}}
       - {name: PET_MASTER_ADDR, value: "$(JOB_NAME)-0.{{ .Release.Name }}-learners"}
       - {name: PET_MASTER_PORT, value: "29500"}
-      - {name: TORCH_ELASTIC_SHUTDOWN_TIMEOUT, value: "{{ int .Values.shutdownSeconds }}"}
       - {name: HOME, value: /tmp}
       - {name: USER, value: atoll}  # PyTorch needs a name, and the image may have none for user 1000
       {{- range .Values.learnerEnv }}

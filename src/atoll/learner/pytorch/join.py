@@ -34,6 +34,7 @@ from atoll.learner.pytorch.checks.arguments import (
 )
 from atoll.learner.pytorch.checks.settings import settings_of
 from atoll.learner.pytorch.copy_path import copies_setting
+from atoll.learner.pytorch.data.workers import protect_workers
 from atoll.learner.pytorch.local_model import LocalModel
 from atoll.learner.pytorch.optim.decay import warn_of_unknown_decay
 from atoll.learner.pytorch.optim.hyperparameters import warn_of_lr_in_tensor
@@ -128,6 +129,7 @@ def join(
     """
     prepare_process()
     limit_threads()
+    protect_workers()
     length = length_of(steps, tokens, epochs)
     arguments = JoinArguments(address, name, shared, data_weight, timeout_s, options, length, steps_per_epoch)
     if options.one_learner_per_rank and process_group is not None:
