@@ -3,8 +3,14 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
 import secrets
 import socket
+
+PORTS = range(20_000, 28_000, 2)
+
+_candidates = itertools.cycle(secrets.SystemRandom().sample(PORTS, len(PORTS)))
+"""Two calls must get different ports, even if no server has taken the first one yet."""
 
 
 def free_port() -> int:
@@ -14,7 +20,7 @@ def free_port() -> int:
     restarts.
     """
     while True:
-        port = 20_000 + 2 * secrets.randbelow(4000)
+        port = next(_candidates)
         with contextlib.suppress(OSError), socket.socket() as first, socket.socket() as second:
             first.bind(("127.0.0.1", port))
             second.bind(("127.0.0.1", port + 1))
