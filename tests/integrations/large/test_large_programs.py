@@ -62,8 +62,10 @@ def test_megatron__sites_that_are_split_differently__end_with_the_same_function(
     with lab_of("megatron", tmp_path, steps=200) as lab:
         train_through_a_kill(lab, *LAYOUTS[layout])
         whole, split = (lab.events("noise", f"{site}.*")[-1]["losses"] for site in "ab")
-        assert max(whole) - min(whole) > 2
-        assert split == pytest.approx(whole, abs=0.1)
+        spread = max(whole) - min(whole)  # It depends on the order of the data, and so on CPU scheduling.
+        difference = max(abs(one - other) for one, other in zip(whole, split, strict=True))
+        assert difference < min(0.1, spread / 20)
+        assert lab.events("batch", "a.0")[-1]["loss"] < 2
         inputs = [[row[1:3] for row in each["ids"]] for each in lab.events("input", "b.*")]
         targets = [each["rows"] for each in lab.events("batch", "b.*")]
         assert (inputs[:50], inputs[-50:]) == (targets[:50], targets[-50:]), "the stages of a pipeline agree"
