@@ -72,6 +72,7 @@ class World(Environment):
         self.make_body = make_body
         self.make_merger = make_merger
         self.linger_ns = linger_ns
+        self.shard_link_ns = shard_link_ns if shards > 1 else 0
         self.merge_path_ns = 2 * merge_ns + 2 * commit_ns
         """Time from complete contributions to a published version."""
         if shards > 1:

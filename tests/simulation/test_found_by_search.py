@@ -342,3 +342,7 @@ def test_stop__while_files_are_lost__one_that_slept_through_it_is_told_when_it_w
 )
 def test_rare_ends__break_no_rule(seed: int) -> None:
     run_plan(draw(seed))
+
+
+def test_shards_that_are_farther_than_half_an_interval__break_no_rule() -> None:
+    run_plan(draw(1798870324))

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 from atoll.protocol.messages import SessionId
 from atoll.protocol.reasons import ReasonCode
-from atoll.storage.tape.records import ClosedLine, MemberLine, OutcomeLine, SessionEndLine, SlotLine
+from atoll.storage.tape.records import ClosedLine, MemberLine, OutcomeLine, QuorumLine, SessionEndLine, SlotLine
 from simulator.specs import TAIL_FACTOR, LearnerSpec
 
 if TYPE_CHECKING:
@@ -126,10 +126,18 @@ class Progress:
         for code, what, share in (
             (ReasonCode.STALE, "anchors too old", STALE_MOST),
             (ReasonCode.SLOT_CLOSED, "announcements too late", ANNOUNCED_MOST if foreseen else 1.0),
-            (ReasonCode.BYTES_LATE, "bytes too late", BYTES_MOST),
+            (ReasonCode.BYTES_LATE, "bytes too late", BYTES_MOST if self._has_near_shards() else 1.0),
         ):
             limit = share * (merged + missed.total()) + IN_VAIN_FEW
             assert missed[code] <= limit, f"{calm.session}: {missed[code]} {what}, {merged} merged (R4)"
+
+    def _has_near_shards(self) -> bool:
+        """Return whether a shard can confirm an upload within half of the run's longest interval (R5)."""
+        world = self._world
+        step_ns = min(spec.step_ns for spec in world.learners)
+        stretch = max(line.stretch for line in world.records(QuorumLine))
+        collecting_ns = stretch * world.config.interval * step_ns / 2
+        return 2 * world.shard_link_ns <= collecting_ns
 
     def _rounds(self, first: int, last: int, closed_ns: dict[int, int], interval_ns: float) -> float:
         """Slots between two, but no more than their time allows: when all slow ones idle at once, slots fly by."""
