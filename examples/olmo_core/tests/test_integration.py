@@ -10,6 +10,8 @@ from atoll.testing import witness
 from atoll.testing.contract import Contract
 from atoll.testing.lab import DEADLINE_S, ConfigBatch, Lab, Launcher, Setup
 
+STEPS = 100
+BATCH_TOKENS = 128
 OLMO_CORE = Setup(
     script=(Path(__file__).with_name("train.py"),),
     rope_setting="theta",
@@ -18,8 +20,6 @@ OLMO_CORE = Setup(
     prepares_data=True,
     environ={"TORCHDYNAMO_DISABLE": "1"},
 )
-STEPS = 100
-BATCH_TOKENS = 128
 
 
 class TestOlmoCore(Contract):
@@ -36,17 +36,21 @@ def mean_loss(batches):
     return fmean(batch["loss"] for batch in batches)
 
 
+def start_private_site(lab):
+    return lab.atoll("run", "--private-data", "--", *lab.command(ranks=2), ATOLL_JOIN="run/ticket", ATOLL_NAME="a")
+
+
 def test_after_sigterm__a_site_resumes_its_optimizer_and_its_private_data(lab):
     lab.set_pace(0.25)
     syncer = lab.syncer()
-    [site] = lab.site("a", ranks=2, ATOLL_PRIVATE_DATA="1")
+    site = start_private_site(lab)
     lab.wait_for(lambda: len(lab.events("adam", "a.0")) >= 5, "the first steps", site, syncer)
     site.send_signal(signal.SIGTERM)
     site.wait(DEADLINE_S)
     steps_before = len(lab.events("adam", "a.0"))
 
     lab.set_pace(0.02)
-    lab.finish(*lab.site("a", ranks=2, ATOLL_PRIVATE_DATA="1"), syncer)
+    lab.finish(start_private_site(lab), syncer)
     assert lab.events("adam", "a.0")[steps_before]["count"] == steps_before
     rows = [tuple(row) for batch in lab.events("batch") for row in batch["rows"]]
     assert len(set(rows)) == len(rows)
