@@ -20,7 +20,7 @@ PIP := $(BIN)/pip install --quiet --disable-pip-version-check $(PIP_ARGS) $(if $
 install: $(VENV)/.installed
 dev: $(VENV)/.dev
 
-$(VENV)/.installed: pyproject.toml constraints.txt src/atoll/tensors/kernels.c
+$(VENV)/.installed: pyproject.toml constraints.txt $(shell find src -name '*.c')
 	$(PYTHON) -m venv $(VENV)
 	$(PIP) -e ".[torch]"
 	touch $@

@@ -2,35 +2,117 @@
 
 from __future__ import annotations
 
+import contextlib
+import os
 import signal
+import subprocess
+from collections.abc import Callable, Iterator
+from pathlib import Path
 
+import psutil
+import pytest
 from torch.utils.data._utils import signal_handling
 
-from atoll.learner.pytorch.data.workers import protect_workers
+from atoll.learner.pytorch.data import workers
+from atoll.testing.waiting import wait_for
 
-SCRIPT = """
-import os, signal, subprocess, torch
+NO_PENDING_SIGNAL = "ShdPnd:\t0000000000000000"
+PRELUDE = """
+import ctypes, os, signal, subprocess, sys, torch
 from atoll.learner.pytorch.data.workers import protect_workers
 protect_workers()
 os.setpgid(0, 0)
-batches = iter(torch.utils.data.DataLoader(range(999), num_workers=1))
+def batches_of(collate):
+    return iter(torch.utils.data.DataLoader(range(999), num_workers=1, collate_fn=collate))
+def block_in_c(rows):
+    os.write(1, b"blocked\\n")
+    while True:
+        ctypes.PyDLL(None).sleep(999)  # This holds the GIL.
+"""
+SIGNALS_ITS_JOB = """
+batches = batches_of(sum)
 next(batches)
 signal.signal(signal.SIGTERM, signal.SIG_IGN)
 subprocess.run(["sh", "-c", "kill -TERM 0"])
 for _ in range(20):
     last = next(batches)
-print("last row:", int(last))
+print("last row:", last)
+"""
+TERMINATES_A_DECODER = """
+def decode(rows):
+    decoder = subprocess.Popen(["sleep", "999"])
+    decoder.terminate()
+    return decoder.wait()
+print(next(batches_of(decode)))
+"""
+HAS_A_BLOCKED_WORKER = """
+signal.signal(signal.SIGUSR1, lambda *_: sys.exit())
+batches = batches_of(block_in_c)
+os.write(1, b"blocked\\n")
+next(batches)
 """
 
 
-def test_workers__outlive_the_signal__but_end_with_their_script(start_python) -> None:
-    script = start_python("-c", SCRIPT)
-    output, _ = script.communicate(timeout=120)
+@pytest.fixture
+def start_script(start_python) -> Iterator[Callable[[str], subprocess.Popen[str]]]:
+    """start_script(CODE): a script with protected workers. They share its output, so `communicate` waits for them."""
+    scripts = []
+
+    def start(code: str) -> subprocess.Popen[str]:
+        script = start_python("-c", PRELUDE + code)
+        scripts.append(script)
+        return script
+
+    yield start
+    for script in scripts:
+        with contextlib.suppress(ProcessLookupError):
+            os.killpg(script.pid, signal.SIGKILL)
+
+
+@pytest.fixture
+def blocked_script(start_script) -> subprocess.Popen[str]:
+    """A script whose worker no longer runs Python code. It exits at SIGUSR1."""
+    script = start_script(HAS_A_BLOCKED_WORKER)
+    for _ in ("script", "worker"):
+        assert script.stdout.readline() == "blocked\n"
+    return script
+
+
+def test_workers__outlive_the_signal__but_end_with_their_script(start_script) -> None:
+    script = start_script(SIGNALS_ITS_JOB)
+    output, _ = script.communicate()
     assert (script.returncode, output) == (0, "last row: 20\n")
 
 
-def test_on_macos__workers_stay_as_they_are(monkeypatch) -> None:
-    monkeypatch.delattr(signal, "sigwaitinfo")
+def test_a_worker__can_terminate_its_own_subprocess(start_script) -> None:
+    output, _ = start_script(TERMINATES_A_DECODER).communicate()
+    assert int(output) == -signal.SIGTERM
+
+
+def test_a_blocked_worker__lets_its_script_exit(blocked_script) -> None:
+    blocked_script.send_signal(signal.SIGUSR1)
+    output, _ = blocked_script.communicate()
+    assert (blocked_script.returncode, output) == (0, "")
+
+
+def test_a_blocked_worker__ends_if_its_script_dies_after_the_signal(blocked_script) -> None:
+    [worker] = psutil.Process(blocked_script.pid).children()
+    worker.terminate()
+    status = Path(f"/proc/{worker.pid}/status")
+    wait_for(lambda: NO_PENDING_SIGNAL in status.read_text(), "the signal's delivery")
+    blocked_script.kill()
+    blocked_script.communicate()
+
+
+def test_an_orphaned_worker__ends_at_the_signal(blocked_script) -> None:
+    blocked_script.kill()
+    blocked_script.wait()
+    os.killpg(blocked_script.pid, signal.SIGTERM)
+    blocked_script.communicate()
+
+
+def test_without_the_compiled_handler__workers_stay_as_they_are(monkeypatch) -> None:
+    monkeypatch.setattr(workers, "LIBRARY", "atoll._absent")
     before = signal_handling._set_worker_signal_handlers
-    protect_workers.__wrapped__()
+    workers.protect_workers.__wrapped__()
     assert signal_handling._set_worker_signal_handlers is before

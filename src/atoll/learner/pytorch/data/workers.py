@@ -6,32 +6,30 @@ step, and the learner could no longer upload its last work.
 
 from __future__ import annotations
 
+import ctypes
 import functools
-import os
-import signal
-import threading
+from importlib.util import find_spec
 
 from torch.utils.data._utils import signal_handling
+
+LIBRARY = "atoll.learner.pytorch.data._workers"
+"""The compiled workers.c. It is missing on macOS, and after an installation from source without a compiler."""
 
 
 @functools.cache
 def protect_workers() -> None:
     """Let the workers that are forked from now on ignore SIGTERM, unless their own loader sends it."""
-    if not hasattr(signal, "sigwaitinfo"):  # macOS lacks this call
+    spec = find_spec(LIBRARY)
+    if spec is None:
         return
+    try:
+        library = ctypes.CDLL(spec.origin)
+    except OSError:
+        return  # It was built for another machine. Training works without it.
     set_handlers = signal_handling._set_worker_signal_handlers  # Each worker calls this first.
 
     def start_worker() -> None:
-        signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
-        threading.Thread(target=_exit_at_the_parents_signal, daemon=True).start()
         set_handlers()
+        library.atoll_protect_worker()
 
     signal_handling._set_worker_signal_handlers = start_worker
-
-
-def _exit_at_the_parents_signal() -> None:
-    """Wait for a blocked SIGTERM. A handler in Python could not tell who has sent it."""
-    while True:
-        sender_pid = signal.sigwaitinfo([signal.SIGTERM]).si_pid
-        if sender_pid == os.getppid():
-            os._exit(0)
