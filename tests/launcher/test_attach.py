@@ -109,6 +109,8 @@ def test_an_integration__is_loaded_only_with_its_program__and_not_with_no_attach
         ("broken:attach", "import missing", "broken.py:1 (ModuleNotFoundError: No module named 'missing')"),
         ("broken:attach", "def attach(_):\n    raise KeyError('a\\nb')", "broken.py:2 (KeyError"),
         ("broken:attach", "def attach(): pass", "failed (TypeError: attach() takes 0 positional"),
+        ("broken:attach", "raise SystemExit('needs CUDA')", "broken.py:1 (SystemExit: needs CUDA)"),
+        ("broken:attach", "def attach(_):\n    raise SystemExit(0)", "broken.py:2 (SystemExit: 0)"),
         ("broken:typo", "", "failed (AttributeError: module 'broken' has no attribute 'typo')"),
         ("absent:attach", "", "failed (ModuleNotFoundError: No module named 'absent')"),
         ("no/name", "", "failed (ValueError"),

@@ -171,7 +171,9 @@ def attach_integration(module):
     target = choose_integration(module.__name__)
     try:
         resolve_name(target)(module)
-    except Exception as error:
+    except (Exception, SystemExit) as error:
+        if isinstance(error, SystemExit) and str(error).startswith("atoll: "):
+            raise  # Atoll's own refusal already has its remedy.
         reason = " ".join(f"{type(error).__name__}: {error}".split())
         fail(
             f"the integration {target} for {module.__name__} failed{origin_of(error)} ({reason}); repair or "
