@@ -161,7 +161,11 @@ def test_new_key__replaces_the_certificate__and_revokes_all_sites(ticket, tmp_pa
     write_ticket(run, "r", "example.org:7700", old := credentials_of(run))
     ticket("add", "lab")
     assert "for the whole run" in ticket("revoke", "lab", "--key", status=2)
-    assert "site lab needs a new ticket" in ticket("revoke", "owner", "--key")
+    ticket("add", "banned")
+    ticket("revoke", "banned")
+    advice = ticket("revoke", "owner", "--key")
+    assert "site lab needs a new ticket" in advice
+    assert "banned" not in advice
     new = credentials_of(run)
     assert not {new.token, new.tls.key, new.tls.certificate} & {old.token, old.tls.key, old.tls.certificate}
     assert access_to(ticket("add", "lab")).tls.certificate == new.tls.certificate
