@@ -44,6 +44,7 @@ def test_doctor__ticket_route_and_link_of_a_run(start, tmp_path, capsys, monkeyp
     found = checks(capsys, address, status=0)
     assert found["run"].startswith("ok")
     assert found["link"].startswith("ok")
+    assert "bit/s up" in found["link"], "the unit of the guides"
     assert "is known once learners train" in found["link"]
     monkeypatch.setenv("ATOLL_CREDENTIALS", str(TLS_FOLDER / "wrong"))
     assert "PROBLEM" in checks(capsys, address, status=1)["run"]

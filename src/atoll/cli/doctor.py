@@ -22,6 +22,7 @@ from atoll.common.bucket import is_bucket, location_of
 from atoll.common.cores import usable_cores
 from atoll.common.memory_limits import GIB, free_memory, gib
 from atoll.common.options import argument, option
+from atoll.common.units import format_quantity
 from atoll.common.version import __version__
 from atoll.errors import EXIT_NO_GPU, AtollError, JoinError, is_installed
 from atoll.launcher.environment import NO_PREALLOCATION, THREADS, gpus_of
@@ -40,7 +41,6 @@ from atoll.tensors.bits import PLAIN
 SHARED_MEMORY = Path("/dev/shm")
 SHARED_MEMORY_MIN_BYTES = GIB // 4
 DISK_MIN_BYTES = GIB
-MB = 1e6
 FRAMEWORKS = {"PyTorch": "torch", "JAX": "jax"}
 LIBRARIES = ("transformers", "accelerate", "trl", "peft", "deepspeed", "bitsandbytes", "lightning")
 SELF_CHECK_TIMEOUT_S = 300
@@ -213,9 +213,11 @@ def _link_checks(reader: NetworkReader, observed: Observed) -> Iterator[Check]:
         yield Check("route", f"{endpoint.address} is reachable {endpoint.route()}")
     up = asyncio.run(measure_speed(shards[0], up=True))
     down = asyncio.run(measure_speed(shards[0], up=False))
+    up_rate = format_quantity(up.bytes_per_s, "rate")
+    down_rate = format_quantity(down.bytes_per_s, "rate")
     text = (
-        f"{up.bytes_per_s / MB:.3g} MB/s up, {down.bytes_per_s / MB:.3g} MB/s down, round trip "
-        f"{1e3 * up.round_trip_s:.0f} ms (connections: {up.connections} up, {down.connections} down)"
+        f"{up_rate} up, {down_rate} down, round trip {1e3 * up.round_trip_s:.0f} ms "
+        f"(connections: {up.connections} up, {down.connections} down)"
     )
     if not observed.tensors:
         yield Check("link", f"{text}. Whether that is enough is known once learners train")
