@@ -38,7 +38,10 @@ PROXY_REMEDIES = {
 PROXY_REMEDIES[407] = PROXY_REMEDIES[401]
 HTTP2_PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\4\0\0\0\0\0"
 HTTP2_SETTINGS = b"\4"
-IS_IT_RUNNING = "check that the syncer is running and that its port is open or forwarded (docs/guide/networks.md)"
+IS_IT_RUNNING = (
+    "unless the run is over, check that the syncer is running and that its port is open or forwarded "
+    "(docs/guide/networks.md)"
+)
 
 
 class Hop(StrEnum):
@@ -303,7 +306,10 @@ async def _upgrade_to_websocket(stream: TcpStream, url: str, shard: int | None) 
     from websockets.asyncio.client import connect
     from websockets.exceptions import InvalidStatus, WebSocketException
 
-    remedy = "check that the syncer is running and that this URL leads to its WebSocket port (docs/guide/networks.md)"
+    remedy = (
+        "unless the run is over, check that the syncer is running and that this URL leads to its WebSocket port "
+        "(docs/guide/networks.md)"
+    )
     cert_file = os.environ.get("SSL_CERT_FILE")
     trust = _web_trust(cert_file) if url.startswith("https") else None
     async with _hop(Hop.WEBSOCKET, f"{url} did not open a connection", remedy):
