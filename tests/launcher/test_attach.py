@@ -125,6 +125,13 @@ def test_a_broken_integration__gets_one_line__and_spares_other_programs(target, 
     assert reason in line
 
 
+@pytest.mark.parametrize(("code", "status", "stderr"), [(143, 143, ""), ("atoll: too old", 1, "atoll: too old\n")])
+def test_a_preemption_or_refusal__is_not_blamed_on_the_integration(code, status, stderr, tools, tmp_path) -> None:
+    install(tmp_path, "sound", "tool = sound:attach", f"raise SystemExit({code!r})")
+    done = tools("import tool")
+    assert (done.returncode, done.stderr) == (status, stderr)
+
+
 def test_an_integration__may_have_extras__use_its_modules_full_name__and_hide_an_older_copy(tools, tmp_path) -> None:
     for folder in ("package", "older"):
         (tmp_path / folder).mkdir()

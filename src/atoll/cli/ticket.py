@@ -128,7 +128,7 @@ def revoke(options: Revoke) -> int:
         if options.key:  # The tickets of all sites trust the old key.
             for ticket in tickets.values():
                 write_site_ticket(run, replace(ticket, state=TicketState.REVOKED))
-                if ticket.state == TicketState.VALID:
+                if ticket.state != TicketState.REVOKED:
                     print(f"site {ticket.site} needs a new ticket: atoll ticket add {run} {ticket.site}")
     elif options.key:
         raise ConfigError(f"--key is for the whole run, not for site {site[:40]!r}; use it with the site {OWNER}")

@@ -172,13 +172,22 @@ def attach_integration(module):
     try:
         resolve_name(target)(module)
     except (Exception, SystemExit) as error:
-        if isinstance(error, SystemExit) and str(error).startswith("atoll: "):
-            raise  # Atoll's own refusal already has its remedy.
+        if is_explained_exit(error):
+            raise
         reason = " ".join(f"{type(error).__name__}: {error}".split())
         fail(
             f"the integration {target} for {module.__name__} failed{origin_of(error)} ({reason}); repair or "
             f"uninstall its package for {sys.executable}, or pass --no-attach if your script calls atoll.join"
         )
+
+
+def is_explained_exit(error):
+    """Return whether an exit is a refusal by Atoll, or comes from the script's own handler for SIGTERM."""
+    from signal import SIGTERM
+
+    if not isinstance(error, SystemExit):
+        return False
+    return error.code == 128 + SIGTERM or str(error.code).startswith("atoll: ")
 
 
 def choose_integration(module_name):

@@ -7,16 +7,14 @@ import os
 import signal
 import subprocess
 from collections.abc import Callable, Iterator
-from pathlib import Path
+from importlib.util import find_spec
 
 import psutil
 import pytest
 from torch.utils.data._utils import signal_handling
 
 from atoll.learner.pytorch.data import workers
-from atoll.testing.waiting import wait_for
 
-NO_PENDING_SIGNAL = "ShdPnd:\t0000000000000000"
 PRELUDE = """
 import ctypes, os, signal, subprocess, sys, torch
 from atoll.learner.pytorch.data.workers import protect_workers
@@ -25,9 +23,12 @@ os.setpgid(0, 0)
 def batches_of(collate):
     return iter(torch.utils.data.DataLoader(range(999), num_workers=1, collate_fn=collate))
 def block_in_c(rows):
-    os.write(1, b"blocked\\n")
+    signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
+    libc = ctypes.PyDLL(None)  # Its calls hold the GIL.
+    os.write(1, b"ready\\n")
     while True:
-        ctypes.PyDLL(None).sleep(999)  # This holds the GIL.
+        libc.sigsuspend(bytes(128))  # This unblocks all signals and waits in one step, so none comes too early.
+        os.write(1, b"survived\\n")
 """
 SIGNALS_ITS_JOB = """
 batches = batches_of(sum)
@@ -48,7 +49,7 @@ print(next(batches_of(decode)))
 HAS_A_BLOCKED_WORKER = """
 signal.signal(signal.SIGUSR1, lambda *_: sys.exit())
 batches = batches_of(block_in_c)
-os.write(1, b"blocked\\n")
+os.write(1, b"ready\\n")
 next(batches)
 """
 
@@ -56,6 +57,7 @@ next(batches)
 @pytest.fixture
 def start_script(start_python) -> Iterator[Callable[[str], subprocess.Popen[str]]]:
     """start_script(CODE): a script with protected workers. They share its output, so `communicate` waits for them."""
+    assert find_spec(workers.LIBRARY), "workers.c is not compiled; run `make install`"
     scripts = []
 
     def start(code: str) -> subprocess.Popen[str]:
@@ -74,41 +76,40 @@ def blocked_script(start_script) -> subprocess.Popen[str]:
     """A script whose worker no longer runs Python code. It exits at SIGUSR1."""
     script = start_script(HAS_A_BLOCKED_WORKER)
     for _ in ("script", "worker"):
-        assert script.stdout.readline() == "blocked\n"
+        assert script.stdout.readline() == "ready\n"
     return script
 
 
 def test_workers__outlive_the_signal__but_end_with_their_script(start_script) -> None:
     script = start_script(SIGNALS_ITS_JOB)
-    output, _ = script.communicate()
+    output, _ = script.communicate(timeout=120)
     assert (script.returncode, output) == (0, "last row: 20\n")
 
 
 def test_a_worker__can_terminate_its_own_subprocess(start_script) -> None:
-    output, _ = start_script(TERMINATES_A_DECODER).communicate()
+    output, _ = start_script(TERMINATES_A_DECODER).communicate(timeout=120)
     assert int(output) == -signal.SIGTERM
 
 
 def test_a_blocked_worker__lets_its_script_exit(blocked_script) -> None:
     blocked_script.send_signal(signal.SIGUSR1)
-    output, _ = blocked_script.communicate()
+    output, _ = blocked_script.communicate(timeout=120)
     assert (blocked_script.returncode, output) == (0, "")
 
 
 def test_a_blocked_worker__ends_if_its_script_dies_after_the_signal(blocked_script) -> None:
     [worker] = psutil.Process(blocked_script.pid).children()
     worker.terminate()
-    status = Path(f"/proc/{worker.pid}/status")
-    wait_for(lambda: NO_PENDING_SIGNAL in status.read_text(), "the signal's delivery")
+    assert blocked_script.stdout.readline() == "survived\n"
     blocked_script.kill()
-    blocked_script.communicate()
+    blocked_script.communicate(timeout=120)
 
 
 def test_an_orphaned_worker__ends_at_the_signal(blocked_script) -> None:
     blocked_script.kill()
     blocked_script.wait()
     os.killpg(blocked_script.pid, signal.SIGTERM)
-    blocked_script.communicate()
+    blocked_script.communicate(timeout=120)
 
 
 def test_without_the_compiled_handler__workers_stay_as_they_are(monkeypatch) -> None:

@@ -1,7 +1,7 @@
 /* The SIGTERM handler of a DataLoader's worker. Compiled when the package is built, and loaded by workers.py.
 
-   Python cannot do this. Its handlers need the GIL and do not learn the sender, and a signal that is blocked or ignored
-   stays so in every program that the dataset starts. */
+   A handler in Python needs the GIL, and does not receive the sender's PID. A blocked or ignored signal would be
+   inherited by every program that the dataset starts. */
 #include <signal.h>
 #include <sys/prctl.h>
 #include <unistd.h>
@@ -12,8 +12,9 @@ static void on_sigterm(int number, siginfo_t *info, void *context) {
     if (info->si_pid == getppid()) {
         _exit(0); /* The loader ends its worker, and would report any other status as an error. */
     }
-    /* Keep working, but only while the script lives. The check comes second, because the script may die in between. */
+    /* Keep working, but only as long as the script's thread that has forked this worker. */
     prctl(PR_SET_PDEATHSIG, SIGKILL);
+    /* That call has no effect if the script is already dead. Processes that the worker has forked end here too. */
     if (getppid() != script_pid) {
         signal(number, SIG_DFL);
         raise(number);
