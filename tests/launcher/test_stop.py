@@ -15,6 +15,7 @@ from atoll.testing.lab import TORCHRUN
 from atoll.testing.waiting import wait_for
 from tests.support.fake_run import FakeRun
 from tests.support.launched_runs import FAST, SCRIPT, merges
+from tests.support.paths import SCRIPTS
 from tests.support.real_runs import nothing_counts_twice
 from tests.support.tapes import tape_lines
 
@@ -41,28 +42,15 @@ def test_stop__paused_continued_and_ended_from_another_terminal(start_atoll, tmp
     assert "is over; its model is in" in refusal(run, capsys)
 
 
-WORKERS = """
-import pathlib, time, torch, atoll
-model = torch.nn.Linear(4, 4)
-learner = atoll.join(model, torch.optim.SGD(model.parameters()), steps=10**6)
-for batch in learner.batches(torch.utils.data.DataLoader(range(999), num_workers=1)):
-    if learner.steps == 20:
-        pathlib.Path("long step").touch()
-        time.sleep({step_s})
-    model.bias.data += 0.01
-    time.sleep(0.05)
-    learner.step(1)
-"""
+PYTHON_WRAPPER = (sys.executable, "-c", "import subprocess, sys; subprocess.run([sys.executable, *sys.argv[1:]])")
+ACCELERATE = (sys.executable, "-m", "accelerate.commands.launch")
+DEEPSPEED = (sys.executable, "-m", "deepspeed.launcher.runner")
 WRAPPERS = {
-    "shell": ("bash", "-c", "{python} script.py; echo done"),
-    "shell with a trap": ("bash", "-c", "trap 'echo bye' TERM; {python} script.py"),
-    "python": ("{python}", "-c", "import subprocess; subprocess.run(['{python}', 'script.py'])"),
+    "shell": ("bash", "-c", f"{sys.executable} script.py; echo done"),
+    "shell with a trap": ("bash", "-c", f"trap 'echo bye' TERM; {sys.executable} script.py"),
+    "python": (*PYTHON_WRAPPER, "script.py"),
 }
-
-
-def wrapped(wrapper: tuple[str, ...], script: str, folder: Path) -> list[str]:
-    (folder / "script.py").write_text(script)
-    return [word.format(python=sys.executable) for word in wrapper]
+killed_by_deepspeed = pytest.mark.xfail(strict=True, reason="its launcher always kills a rank 30 s after SIGTERM")
 
 
 @pytest.mark.parametrize("kind", WRAPPERS)
@@ -79,7 +67,8 @@ print("worker:", worker.poll())
 worker.kill()
 """
     code = "import os, sys, atoll.launcher.keeper as k; k.REST_S = 0; k.main(os.pipe()[0], 60, sys.argv[1:])"
-    keeper = start_python("-c", code, *wrapped(WRAPPERS[kind], script, tmp_path))
+    (tmp_path / "script.py").write_text(script)
+    keeper = start_python("-c", code, *WRAPPERS[kind])
     wait_for((tmp_path / "ready").exists, "the script", of=keeper)
     keeper.terminate()
     assert "worker: None" in keeper.communicate()[0]
@@ -87,21 +76,25 @@ worker.kill()
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("wrapper", "step_s"),
+    ("wrapper", "ranks", "step_s"),
     [
-        pytest.param(WRAPPERS["python"], 5, id="longer than the keeper waits for leftovers"),
-        pytest.param((*TORCHRUN, "script.py"), 35, id="longer than torchrun waits by default"),
+        pytest.param(PYTHON_WRAPPER, 1, 5, id="longer than the keeper waits for leftovers"),
+        pytest.param(TORCHRUN, 1, 35, id="longer than torchrun waits by default"),
+        pytest.param((*ACCELERATE, "--cpu"), 1, 5, id="accelerate"),
+        pytest.param((*ACCELERATE, "--multi_gpu", "--num_processes=2"), 2, 35, id="accelerate with two ranks"),
+        pytest.param((*DEEPSPEED, "--num_gpus=2"), 2, 5, id="deepspeed with two ranks"),
+        pytest.param((*DEEPSPEED, "--num_gpus=1"), 1, 35, id="longer than deepspeed waits", marks=killed_by_deepspeed),
     ],
 )
 def test_pause__in_a_long_step_behind_a_wrapper__merges_every_step(
-    start_atoll, tmp_path: Path, wrapper: tuple[str, ...], step_s: int
+    start_atoll, tmp_path: Path, wrapper: tuple[str, ...], ranks: int, step_s: int
 ) -> None:
-    command = wrapped(wrapper, WORKERS.format(step_s=step_s), tmp_path)
+    command = (*wrapper, str(SCRIPTS / "long_step.py"), str(step_s))
     launcher = start_atoll("run", "--run", "run", "--shutdown-timeout", "90", *FAST, "--", *command)
     wait_for((tmp_path / "long step").exists, "the long step", of=launcher)
     launcher.terminate()
     launcher.communicate()
-    assert json.loads((tmp_path / "run/summary.json").read_text())["tokens"]["merged"] == 21
+    assert json.loads((tmp_path / "run/summary.json").read_text())["tokens"]["merged"] == 21 * ranks
 
 
 def refusal(run: Path, capsys: pytest.CaptureFixture[str], command: str = "stop") -> str:

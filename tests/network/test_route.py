@@ -183,6 +183,12 @@ def test_failures__name_their_hop(port, http_server, monkeypatch) -> None:
         assert words in text
 
 
+def test_an_absent_syncer__may_mean_that_the_run_is_over(http_server) -> None:
+    web_port, _ = http_server(b"HTTP/1.1 502 Bad\r\n\r\n")
+    assert "unless the run is over" in failure(f"127.0.0.1:{free_port()}")
+    assert "unless the run is over" in failure(f"http://127.0.0.1:{web_port}")
+
+
 def test_websocket__shows_a_tunnel_neither_token_nor_model(port: int) -> None:
     tunnel = Relay(port + 1, keep=True)
     echo(f"http://127.0.0.1:{tunnel.port}/any/path")
