@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import importlib.util
 import json
 import os
 import sys
@@ -21,6 +20,7 @@ from atoll.integrations.transformers import AtollCallback
 from atoll.protocol.ticket import Ticket
 from tests.scripts.tiny_gpt2 import LENGTH, loss_of, rows, tiny_gpt2, trainer_of
 from tests.support.hf_trainer import StopAt, logged
+from tests.support.marks import needs_deepspeed
 from tests.support.paths import SCRIPTS
 
 EPOCH_STEPS = 16
@@ -188,7 +188,7 @@ def test_a_callback_that_is_added_late__is_refused(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(importlib.util.find_spec("deepspeed") is None, reason="needs atoll[slow]")
+@needs_deepspeed
 @pytest.mark.parametrize(("stage", "scheduler"), [("2", "deepspeed"), ("3", "trainer")])
 def test_deepspeed__trains_without_a_change(start_atoll, tmp_path: Path, stage: str, scheduler: str) -> None:
     process = start_atoll(*RUN, "--learners", "2", *TORCHRUN, str(SCRIPT.with_name("zero.py")), stage, scheduler)

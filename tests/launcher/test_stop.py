@@ -15,6 +15,7 @@ from atoll.testing.lab import TORCHRUN
 from atoll.testing.waiting import wait_for
 from tests.support.fake_run import FakeRun
 from tests.support.launched_runs import FAST, SCRIPT, merges
+from tests.support.marks import needs_deepspeed
 from tests.support.paths import SCRIPTS
 from tests.support.real_runs import nothing_counts_twice
 from tests.support.tapes import tape_lines
@@ -50,7 +51,11 @@ WRAPPERS = {
     "shell with a trap": ("bash", "-c", f"trap 'echo bye' TERM; {sys.executable} script.py"),
     "python": (*PYTHON_WRAPPER, "script.py"),
 }
-killed_by_deepspeed = pytest.mark.xfail(strict=True, reason="its launcher always kills a rank 30 s after SIGTERM")
+killed_by_deepspeed = pytest.mark.xfail(
+    strict=True,
+    raises=pytest.RaisesExc(AssertionError, match="steps were lost"),
+    reason="its launcher always kills a rank 30 s after SIGTERM",
+)
 
 
 @pytest.mark.parametrize("kind", WRAPPERS)
@@ -75,6 +80,7 @@ worker.kill()
 
 
 @pytest.mark.slow
+@pytest.mark.alone  # Accelerate and DeepSpeed both take port 29500.
 @pytest.mark.parametrize(
     ("wrapper", "ranks", "step_s"),
     [
@@ -82,8 +88,14 @@ worker.kill()
         pytest.param(TORCHRUN, 1, 35, id="longer than torchrun waits by default"),
         pytest.param((*ACCELERATE, "--cpu"), 1, 5, id="accelerate"),
         pytest.param((*ACCELERATE, "--multi_gpu", "--num_processes=2"), 2, 35, id="accelerate with two ranks"),
-        pytest.param((*DEEPSPEED, "--num_gpus=2"), 2, 5, id="deepspeed with two ranks"),
-        pytest.param((*DEEPSPEED, "--num_gpus=1"), 1, 35, id="longer than deepspeed waits", marks=killed_by_deepspeed),
+        pytest.param((*DEEPSPEED, "--num_gpus=2"), 2, 5, id="deepspeed with two ranks", marks=needs_deepspeed),
+        pytest.param(
+            (*DEEPSPEED, "--num_gpus=1"),
+            1,
+            35,
+            id="longer than deepspeed waits",
+            marks=[needs_deepspeed, killed_by_deepspeed],
+        ),
     ],
 )
 def test_pause__in_a_long_step_behind_a_wrapper__merges_every_step(
@@ -94,7 +106,8 @@ def test_pause__in_a_long_step_behind_a_wrapper__merges_every_step(
     wait_for((tmp_path / "long step").exists, "the long step", of=launcher)
     launcher.terminate()
     launcher.communicate()
-    assert json.loads((tmp_path / "run/summary.json").read_text())["tokens"]["merged"] == 21 * ranks
+    summary = json.loads((tmp_path / "run/summary.json").read_text())
+    assert summary["tokens"]["merged"] == 21 * ranks, "steps were lost"
 
 
 def refusal(run: Path, capsys: pytest.CaptureFixture[str], command: str = "stop") -> str:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import importlib.util
 import re
 import subprocess
 import sys
@@ -13,6 +12,7 @@ import pytest
 import torch
 from safetensors.torch import load_file, save_model
 
+from tests.support.marks import needs_deepspeed
 from tests.support.paths import ROOT
 from tests.support.processes.child import Process, Start
 from tests.support.processes.cluster_jobs import DATA, LENGTH, ROWS, Net, experts_of, job_of, loss_of
@@ -28,7 +28,6 @@ FP32_ERROR = 1e-4
 """Largest relative error of a contribution. In bf16, the forward and the backward pass round."""
 SCALAR_CHANGE_MIN = 0.03
 """A scalar usually moves by about 0.1. With some batches its steps cancel, but their rounding errors do not."""
-needs_deepspeed = pytest.mark.skipif(importlib.util.find_spec("deepspeed") is None, reason="needs atoll[slow]")
 
 
 def case(how: str, ranks: int, data_ranks: int, machines: int = 1) -> Any:

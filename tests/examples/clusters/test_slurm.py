@@ -244,13 +244,13 @@ def test_learner_with_only_a_ticket__trains_through_both_time_limits(slurm: Slur
 
 @pytest.mark.slow
 @pytest.mark.alone  # torchrun's port follows from the job's ID
-@pytest.mark.parametrize("options", [(), ("--batch", "--signal=USR1")], ids=["canceled", "time limit"])
-def test_job_with_loader_workers__finishes_its_step__and_loses_nothing(slurm: Slurm, options: tuple[str, ...]) -> None:
+@pytest.mark.parametrize("scancel_options", [(), ("--batch", "--signal=USR1")], ids=["canceled", "time limit"])
+def test_job_with_loader_workers__merges_its_last_step(slurm: Slurm, scancel_options: tuple[str, ...]) -> None:
     run = slurm.folder / "run"
     slurm.submit_syncer(f"--run={run}", "--steps=1M")
     job = slurm.submit_learners(run, "--", "torchrun", str(SCRIPTS / "long_step.py"), "5", options=["--array=0"])
     wait_for((slurm.folder / "long step").exists, "the long step")
-    slurm.call("scancel", *options, f"{job}_0")
+    slurm.call("scancel", *scancel_options, f"{job}_0")
     wait_for(lambda: tape_lines(run, "sessionendline"), "the end of its session")
     [end] = tape_lines(run, "sessionendline")
     assert (end["reason"][0], end["steps"], sum(end["lost"])) == ("interrupted", 21, 0)
