@@ -71,6 +71,9 @@ def interrupt(world: World, kind: str, for_ns: int) -> None:
 @given(st.sampled_from(["syncer", "store"]), st.integers(5, 60), st.integers(2, 4), st.sampled_from(Length._fields))
 @example("syncer", 30, 4, "steps")
 @example("store", 30, 4, "steps")
+@example("syncer", 48, 3, "tokens").xfail(
+    raises=AssertionError, reason="the run ends 13 steps late, because UNMERGED_ROUNDS hides a part of the backlog"
+)
 def test_work_from_an_outage__counts_once(kind: str, at_step: int, count: int, unit: str) -> None:
     learners = equal(count, step_ns=2 * S, batches=360 * count, up_bytes_per_s=250_000, down_bytes_per_s=250_000)
     length = {"steps": 0, unit: getattr(Length(360, 360_000 * count, 1.0), unit)}
