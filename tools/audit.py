@@ -284,8 +284,8 @@ class Run:
         self.run = self.lines[0]
         self.set = self.lines[0]["settings"]
         must(
-            self.run["kind"] == "runline" and self.heads[-1]["schema"] == 15,
-            "the tape does not begin a run, in schema 15",
+            self.run["kind"] == "runline" and self.heads[-1]["schema"] in (15, 16),
+            "the tape does not begin a run, in schema 15 or 16",
         )
         self.P = self.set["fragments"]
         self.s = self.set["interval"] // self.set["fragments"]

@@ -39,7 +39,7 @@ from atoll.protocol.recipe import FIXED_RECIPE, Recipe
 from atoll.tensors.bits import PLAIN
 from atoll.tensors.layout import CONSTANTS_BYTES_MAX, EXTRA_LENGTH_MAX, TENSORS_MAX, TensorName, TensorSpec
 
-PROTOCOL_VERSION = 21
+PROTOCOL_VERSION = 22
 ADDRESS_LENGTH_MAX = 300
 FINGERPRINT_ROWS = 32
 FIELDS_MAX = 16

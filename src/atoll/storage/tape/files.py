@@ -26,7 +26,7 @@ from atoll.common.atomic_files import QUIET_S, is_locked, sync_directory, try_lo
 from atoll.common.bucket import BucketPath, Location, local_folder
 from atoll.errors import DamagedError, RunError
 from atoll.storage.directory.terms import newest_term
-from atoll.storage.tape.records import TAPE_SCHEMA, HeadLine, Record, RunState, TapeFile
+from atoll.storage.tape.records import OLDEST_SCHEMA, TAPE_SCHEMA, HeadLine, Record, RunState, TapeFile
 from atoll.storage.tape.run_snapshot import RunSnapshot
 from atoll.storage.tape.segments import Segments
 from atoll.storage.tape.states import MemberState
@@ -145,7 +145,7 @@ def _newest_head(folder: Location, lost: list[str] | None) -> tuple[str, HeadLin
             continue  # the file's writer died while creating it
         try:
             schema = msgspec.json.decode(line, type=_Schema).schema
-            record = decode_line(line)[2] if schema == TAPE_SCHEMA else None
+            record = decode_line(line)[2] if schema in range(OLDEST_SCHEMA, TAPE_SCHEMA + 1) else None
         except msgspec.DecodeError as error:
             damage = f"{folder / name} is damaged at byte 0 ({error})"
             if lost is None:
@@ -154,8 +154,8 @@ def _newest_head(folder: Location, lost: list[str] | None) -> tuple[str, HeadLin
             continue
         if not isinstance(record, HeadLine):
             raise RunError(
-                f"{folder / name} has schema {schema}, but this version of Atoll reads {TAPE_SCHEMA}; "
-                "install the version that wrote it"
+                f"{folder / name} has schema {schema}, but this version of Atoll reads {OLDEST_SCHEMA} to "
+                f"{TAPE_SCHEMA}; install the version that wrote it"
             )
         return name, record
     return None

@@ -25,7 +25,9 @@ from atoll.storage.tape.data_state import NO_DATA, DataState, RowSource
 from atoll.storage.tape.states import DataKind, Phase
 from atoll.tensors.bits import PLAIN
 
-TAPE_SCHEMA = 15
+TAPE_SCHEMA = 16
+OLDEST_SCHEMA = 15
+"""The schema of Atoll 0.9. Runs from this schema on can be continued, which tests/stored_runs/ checks."""
 VERSION_HISTORY = 64
 """Number of recent versions per fragment whose hashes are kept, so that a recovery can verify a learner's copy."""
 NORM_HISTORY = 64
