@@ -35,6 +35,10 @@ class DataError(AtollError):
     """Training data is missing, unreadable, empty or too short."""
 
 
+class DataUnreachableError(DataError):
+    """No file of a source can be reached, as during an outage of its bucket or its disk."""
+
+
 class LayoutError(AtollError):
     """Two models do not have the same tensors, or a model cannot be split as asked."""
 

@@ -51,7 +51,7 @@ def test_the_wait__is_in_the_status_and_at_the_site__and_ends_with_the_run(start
     run = tmp_path / "run"
     process = start_waiting(start_atoll, tmp_path)
     main(["status", str(run)])
-    assert "Waiting: 2 of 8 files cannot be decoded" in capsys.readouterr().out
+    assert "Waiting: 2 of 8 files cannot be read" in capsys.readouterr().out
     assert main(["stop", str(run)]) == 0
     out = process.communicate(timeout=60)[0]
     assert process.returncode == 0, out

@@ -17,8 +17,8 @@ import webdataset
 from torch.utils.data import DataLoader
 
 import atoll
-from atoll.errors import DataError
-from atoll.learner.data import unreadable_files
+from atoll.errors import DataError, DataUnreachableError
+from atoll.learner.data import file_reader, unreadable_files
 from atoll.learner.data.read_errors import is_damage, public_error, public_label
 from atoll.learner.data.sources import SampleChunk, Slice
 from atoll.learner.pytorch.data.stream_files import WebSource
@@ -37,12 +37,23 @@ def tries_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(unreadable_files, "run_in_background", lambda work: work())
 
 
+@pytest.fixture(autouse=True)
+def reader_time(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
+    virtual = SimpleNamespace(sleep=lambda pause_s: None)
+    monkeypatch.setattr(file_reader, "time", virtual)
+    return virtual
+
+
+def http_error(status: int) -> Callable[[str], Exception]:
+    return lambda text: urllib.error.HTTPError("https://host/0.tar", status, text, None, None)
+
+
 class Damaged(Corpus):
     """damage: for each file that fails, the number of samples before that."""
 
     spread = 0.0
 
-    def __init__(self, damage: dict[int, int], error: type[Exception] = ValueError, files: int = FILES) -> None:
+    def __init__(self, damage: dict[int, int], error: Callable = ValueError, files: int = FILES) -> None:
         super().__init__("web", range(files), FILES * SIZE // files)
         self.damage = damage
         self._error = error
@@ -106,10 +117,10 @@ def test_copies_that_fail_at_one_site__are_read_by_another(error, files, clock) 
 @pytest.mark.parametrize(
     ("damaged", "error", "cause"),
     [
-        ([3, 4], ValueError, "2 of 12 files cannot be decoded"),
-        (range(FILES), KeyError, "of 12 files cannot be decoded"),
-        ([3], PermissionError, "no site can read web/3 (PermissionError"),
-        ([3], ConnectionResetError, "no site can read web/3 (ConnectionResetError"),
+        ([3, 4], ValueError, "2 of 12 files cannot be read"),
+        (range(FILES), KeyError, "of 12 files cannot be read"),
+        ([3, 4], PermissionError, "(PermissionError"),
+        (range(FILES), ConnectionResetError, "(ConnectionResetError"),
     ],
 )
 @pytest.mark.parametrize("count", [1, 2])
@@ -132,6 +143,68 @@ def test_one_percent_of_a_source__may_be_skipped(damaged: int, waits: bool, cloc
     site = site_of(Fleet(), [Damaged(dict.fromkeys(range(damaged), 0), files=300)])
     train([site], EPOCH_STEPS + 20, clock)
     assert site.leader.files.must_wait == waits
+
+
+@pytest.mark.parametrize("error", [*map(http_error, (404, 403, 429, 503)), TimeoutError, PermissionError])
+@pytest.mark.parametrize(("files", "lost"), [(FILES, [3]), (300, [3, 4, 5])])
+def test_a_few_unreachable_files__stop_nobody__and_stay_a_problem(error, files: int, lost: list[int], clock) -> None:
+    fleet = Fleet(3)
+    sites = [site_of(fleet, [Damaged(dict.fromkeys(lost, 0), error, files)]) for _ in range(3)]
+    samples = train(sites, EPOCH_STEPS, clock)
+    assert len(samples) == 3 * FILES * SIZE
+    [problem] = fleet.problems
+    assert problem.cause.startswith("the run skips web/")
+
+
+@pytest.mark.parametrize(("status", "waits"), [(404, False), (410, False), (403, True), (503, True)])
+def test_a_quarter_of_the_data__is_awaited__unless_it_is_one_missing_file(status: int, waits: bool, clock) -> None:
+    site = site_of(Fleet(), [Damaged({1: 0}, http_error(status), files=4)])
+    train([site], EPOCH_STEPS + 20, clock)
+    assert site.leader.files.must_wait == waits
+
+
+@pytest.mark.parametrize("error", [ValueError, TimeoutError])
+def test_files_that_are_too_many_to_skip__stop_the_run_only_after_all_others(error, clock) -> None:
+    corpus = Damaged(dict.fromkeys(range(0, 600, 20), 0), error, files=600)
+    fleet = Fleet(2)
+    sites = [site_of(fleet, [corpus]) for _ in range(2)]
+    samples = train(sites, EPOCH_STEPS, clock)
+    assert len(set(samples)) > 0.75 * FILES * SIZE
+    assert train(sites, 20, clock) == []
+    assert any(problem.is_blocking for problem in fleet.problems)
+    corpus.damage.clear()
+    assert len(set(samples + train(sites, EPOCH_STEPS, clock))) == FILES * SIZE
+
+
+@pytest.mark.parametrize(("lost", "waits"), [(1, False), (FILES // 2, True)])
+def test_a_mix__waits_for_much_of_one_source__but_not_for_one_file(lost: int, waits: bool, clock) -> None:
+    web = Damaged(dict.fromkeys(range(lost), 10), TimeoutError)
+    site = site_of(Fleet(), [web, Corpus("code", range(1000), SIZE)])
+    train([site], 3 * EPOCH_STEPS, clock)
+    assert site.leader.files.must_wait == waits
+
+
+@pytest.mark.parametrize("error", [http_error(503), FileNotFoundError])
+@pytest.mark.parametrize("files", [1, FILES, 300])
+def test_a_short_outage_of_all_files__ends_no_script__and_loses_no_data(error, files, clock, reader_time) -> None:
+    corpus = Damaged({}, error, files)
+    fleet = Fleet()
+    site = site_of(fleet, [corpus])
+    samples = train([site], 5, clock)
+    pauses_s = []
+
+    def sleep(pause_s: float) -> None:
+        pauses_s.append(pause_s)
+        if sum(pauses_s) > 45:
+            corpus.damage.clear()
+
+    reader_time.sleep = sleep
+    corpus.damage = dict.fromkeys(range(files), 0)
+    samples += train([site], 50, clock)
+    corpus.damage.clear()  # A site that has reached the end of a step waits there instead.
+    samples += train([site], EPOCH_STEPS + 60, clock)
+    assert len(set(samples)) == FILES * SIZE
+    assert fleet.problems == []
 
 
 def test_sites_that_fail_on_different_files__read_them_for_each_other__epoch_after_epoch(clock) -> None:
@@ -196,8 +269,9 @@ def test_if_no_file_works__the_error_names_one(steps_before, error, remedy, cloc
     site = site_of(Fleet(), [corpus], 2)
     train([site], steps_before, clock)
     corpus.damage = dict.fromkeys(range(FILES), 0)
-    with pytest.raises(DataError, match=rf"cannot read web/\d+ \({error.__name__}.*{remedy}"):
+    with pytest.raises(DataError, match=rf"cannot read web/\d+ \({error.__name__}.*{remedy}") as caught:
         [site.step() for _ in range(50)]
+    assert (caught.type is DataUnreachableError) == (error is TimeoutError)
 
 
 @pytest.mark.parametrize(
@@ -214,7 +288,7 @@ def test_ranks_that_share_batches__stay_in_step(damaged_ranks, offset, unequal_s
         clock.s += STEP_S
         first, second = site.step()
         unequal_steps += first != second
-        if site.leader.files.must_wait:
+        if fleet.problems and damaged_ranks == (1,):  # Each later try, after a growing pause, may cost another step.
             break
     assert unequal_steps <= unequal_steps_max
     assert "web/3" in fleet.problems[0].cause

@@ -18,9 +18,9 @@ from megatron.core.datasets.gpt_dataset import GPTDataset
 from megatron.training.datasets.data_samplers import build_pretraining_data_loader
 from torch.utils.data import default_collate
 
-from atoll.errors import ConfigError, DataError
+from atoll.errors import ConfigError, DataError, DataUnreachableError
 from atoll.learner.data.permutation import rows_at
-from atoll.learner.data.read_errors import public_error
+from atoll.learner.data.read_errors import may_be_outage, public_error
 from atoll.plugin import FileSource, IndexedSource, mixed_loader
 
 FILE_TOKENS = 2**27
@@ -82,7 +82,8 @@ def _load_sample(dataset: Any, index: int) -> Any:
     try:
         return dataset[index]
     except (OSError, ValueError, IndexError) as error:
-        raise DataError(
+        kind = DataUnreachableError if may_be_outage(error) else DataError
+        raise kind(
             f"cannot read {dataset.dataset_path}.bin ({public_error(error)}); repair it and its .idx file, or remove "
             "it from the data paths"
         ) from error

@@ -15,6 +15,7 @@ import logging
 import math
 import random
 import threading
+import time
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
@@ -22,7 +23,7 @@ from typing import Any
 
 from atoll.errors import AtollError, ConfigError
 from atoll.learner.data.feed import Feed
-from atoll.learner.data.read_errors import public_error, public_label, unreadable_source
+from atoll.learner.data.read_errors import may_be_outage, public_error, public_label, unreadable_source
 from atoll.learner.data.read_progress import BufferedSamples, EpochCounter
 from atoll.learner.data.sources import FileSource, Raw, SampleChunk, Slice
 from atoll.learner.machine.shared_files import ReadFailure
@@ -39,10 +40,16 @@ Each further such pass is twice as long, because every pass must fill the shuffl
 UNLEASED_SAMPLES_MAX = 2**14
 EMPTY_EPOCHS_MAX = 4
 """A source that is read this many times without any output is an error."""
-FAILED_FILES_MAX = 64
-"""Files that may fail in a row before the reader raises an error.
+FAILURES_MAX = 64
+"""Failures in a row after which the reader raises an error.
 
 A learner can wait for repaired files only at a step boundary, which it never reaches without a batch.
+"""
+PAUSE_STEP_S = 0.05
+PAUSE_MAX_S = 1.0
+"""The pause after each unreachable file in a row grows to this, so that a reader outlasts about a minute of outage.
+
+A longer wait within a step could exceed the timeout of the ranks' collectives.
 """
 NAMED_FILES_MAX = 8
 
@@ -73,7 +80,7 @@ class FileReader:
         """The pieces of this lease that the stages have begun to read."""
         self._failed_at: dict[int, int] = {}
         """The offset at which each failed piece of this lease has ended, by its index."""
-        self._failed_in_a_row: set[int] = set()
+        self._failed_in_a_row: list[int] = []
         self._failed_files: set[int] = set()
         """Files that have failed. Passes without a lease do not choose them."""
         self._unleased_part = Slice(0)
@@ -129,9 +136,12 @@ class FileReader:
     def _fail(self, index: int, rest: Slice, error: Exception) -> None:
         """Report the rest of a piece as unreadable. Raises DataError if no other file works either."""
         label = self.source.labels[rest.file]
+        is_unreachable = may_be_outage(error)
         with self._lock:
-            self._failed_in_a_row.add(rest.file)
-            is_hopeless = len(self._failed_in_a_row) >= min(len(self.source.labels), FAILED_FILES_MAX)
+            earlier_failures = len(self._failed_in_a_row)
+            self._failed_in_a_row.append(rest.file)
+            have_all_failed = len(set(self._failed_in_a_row)) == len(self.source.labels)
+            is_hopeless = len(self._failed_in_a_row) >= FAILURES_MAX or (have_all_failed and not is_unreachable)
             if is_hopeless or not self.feed.has_room_for_failure:
                 raise unreadable_source(label, error) from error
             _log.warning("cannot read %s (%s); it will be tried again", public_label(label), public_error(error))
@@ -140,6 +150,8 @@ class FileReader:
             self._files_without_output = 0.0
             self.feed.put_failure(ReadFailure(int(self.feed.started), index, rest.file, rest.offset))
             self._request_lease()
+        if is_unreachable:
+            time.sleep(min(earlier_failures * PAUSE_STEP_S, PAUSE_MAX_S))
 
     def _blame_file_or_raise(self, error: Exception, parts: Iterable[Slice]) -> int:
         """Return the index of the file that caused a decoding error.

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import errno
 import re
+from http import HTTPStatus
 
-from atoll.errors import DataError
+from atoll.errors import DataError, DataUnreachableError
 from atoll.protocol.file_messages import FILE_TEXT_MAX
 from atoll.protocol.validation import one_line
 
@@ -22,12 +23,33 @@ NETWORK_TEXTS = re.compile(
     re.IGNORECASE,
 )
 """Arrow, ArrayRecord and WebDataset's pipes report such errors only as text."""
+MISSING_STATUSES = (HTTPStatus.NOT_FOUND, HTTPStatus.GONE)
+MISSING_TEXTS = re.compile(r"\b(NoSuchKey|NO_SUCH_KEY|BlobNotFound)\b|An error occurred \(404\)")
+"""The clients of buckets name a missing object in these ways."""
 URL_SECRETS = re.compile(r"\?\S+|(?<=://)[^/\s]*@")
 
 
 def is_damage(error: BaseException) -> bool:
     """Return whether the file itself is at fault, rather than the network, the permissions or this machine."""
-    return not any(map(_is_access_error, _chain_of(error)))
+    chain = _chain_of(error)
+    return any(map(_is_missing_on_server, chain)) or not any(map(_is_access_error, chain))
+
+
+def may_be_outage(error: BaseException) -> bool:
+    """Return whether a file was not even reached. Missing files count, because a disk may be unmounted."""
+    return any(
+        isinstance(cause, FileNotFoundError) or _is_missing_on_server(cause) or _is_access_error(cause)
+        for cause in _chain_of(error)
+    )
+
+
+def _is_missing_on_server(error: BaseException) -> bool:
+    response = getattr(error, "response", error)
+    for name in ("status_code", "status", "code"):  # Each HTTP client has its own name.
+        status = getattr(response, name, None)
+        if isinstance(status, int):
+            return status in MISSING_STATUSES
+    return MISSING_TEXTS.search(str(error)) is not None
 
 
 def _is_access_error(error: BaseException) -> bool:
@@ -70,7 +92,7 @@ def public_error(error: BaseException) -> str:
 
 def unreadable_source(label: str, error: BaseException) -> DataError:
     """Return the error for a source of which no file works, so that no batch can be made."""
-    remedy = "the files, and the code that reads them" if is_damage(error) else "the network and the permissions"
-    return DataError(
-        f"cannot read {public_label(label)} ({public_error(error)}), nor any other file that was tried; check {remedy}"
-    )
+    cause = f"cannot read {public_label(label)} ({public_error(error)}), nor any other file that was tried"
+    if may_be_outage(error):
+        return DataUnreachableError(f"{cause}; check the paths, the network and the permissions")
+    return DataError(f"{cause}; check the files, and the code that reads them")

@@ -13,6 +13,7 @@ from dataclasses import replace
 
 from atoll.protocol.file_messages import (
     PARTS,
+    UNREADABLE_MAX,
     FileAccess,
     LeaseRequest,
     Piece,
@@ -31,16 +32,29 @@ CANDIDATES_MAX = 16
 PIECES_MIXED = 4
 """Number of files from which a short lease takes its parts, if its source reads several at once."""
 SKIPPED_SHARE_MAX = 0.01
-"""Share of a source's files that an epoch may skip because they are damaged."""
+"""Share of a source's files that an epoch may skip because they are unreadable."""
+POSTPONED_SHARE_MAX = 0.1
+"""Share of a source's files that may be unreadable while the run trains on the others."""
+POSTPONED_FILES_MAX = UNREADABLE_MAX // 4
+"""Limit on the number of such files, which a learner must be able to list for several sources."""
 SHUFFLE_MULTIPLIER = 0x9E3779B97F4A7C15
 """2^64 divided by the golden ratio. Multiplying by it scatters consecutive integers over all 64 bits."""
 
 
 def may_skip(unreadable: Collection[UnreadableFile], files: int) -> bool:
     """Return whether an epoch may omit these files of a source with this many files (R49)."""
-    limit = max(1, SKIPPED_SHARE_MAX * files)
-    has_other_files = len(unreadable) < files
-    return len(unreadable) <= limit and has_other_files and all(file.is_damaged for file in unreadable)
+    count = len(unreadable)
+    if count >= files or not all(file.is_confirmed for file in unreadable):
+        return False
+    if count == 1:  # One of only a few files is worth waiting for, if it may come back by itself.
+        [file] = unreadable
+        return file.is_damaged or may_postpone(count, files)
+    return count <= SKIPPED_SHARE_MAX * files
+
+
+def may_postpone(count: int, files: int) -> bool:
+    """Return whether the rest of a source is still a fair sample of it, while `count` files are unreadable (R49)."""
+    return count <= min(POSTPONED_SHARE_MAX * files, POSTPONED_FILES_MAX)
 
 
 def _mask_of(bits: Iterable[int], width: int) -> int:
@@ -149,6 +163,7 @@ class LeasePlanner:
         position = ledger.position(own.number)
         readable = {key: piece for key, piece in position.free.items() if own.can_read(piece.file)}
         self.position = replace(position, free=readable)
+        self._unreadable = {key: piece for key, piece in position.free.items() if key not in readable}
         self._held = held
         self._own = own
         self._others = others
@@ -192,7 +207,8 @@ class LeasePlanner:
         run may not skip.
         """
         lacking = ~self._own.mask & ~self.position.taken
-        if any(other.readable_mask & lacking for other in self._others) or self._own.is_stuck(self.position):
+        with_unreadable = replace(self.position, free=self.position.free | self._unreadable)
+        if any(other.readable_mask & lacking for other in self._others) or self._own.is_stuck(with_unreadable):
             return False
         self.position.begin_epoch(self.position.epoch + 1)
         self._supply = None

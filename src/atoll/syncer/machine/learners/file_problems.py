@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 
 from atoll.protocol.file_messages import FileAccess, FilesRequest, Piece, UnreadableFile
 from atoll.protocol.problems import Problem
-from atoll.syncer.machine.learners.file_offers import OwnFiles, may_skip, unread_files
+from atoll.syncer.machine.learners.file_offers import OwnFiles, may_postpone, may_skip, unread_files
 
 NAMED_FILES_MAX = 3
 UNREAD_SHARE_MIN = 0.1
@@ -18,7 +18,7 @@ UNREAD_SHARE_MIN = 0.1
 UNLEASED_SHARE_MIN = 0.01
 UNLEASED_SAMPLES_MIN = 1000
 REPAIR = "repair the data, which the sites keep trying, or remove it from their lists of files and restart them"
-RESTORE_ACCESS = "check the network and the permissions, because such a file is never skipped; the sites keep trying it"
+RESTORE_ACCESS = "check the network and the permissions; the sites keep trying"
 
 
 def unreadable_everywhere(holders: Sequence[OwnFiles]) -> list[UnreadableFile]:
@@ -33,17 +33,27 @@ def unreadable_everywhere(holders: Sequence[OwnFiles]) -> list[UnreadableFile]:
     return found
 
 
-def source_problem(unreadable: Sequence[UnreadableFile], files: int) -> Problem | None:
-    """Describe the files that no site can read, in a source with this many `files`."""
+def source_problem(unreadable: Sequence[UnreadableFile], files: int, *, is_used_up: bool) -> Problem | None:
+    """Describe the files that no site can read.
+
+    Args:
+        unreadable: These files.
+        files: Number of all files of their source.
+        is_used_up: Whether the epoch has no other files left.
+    """
     if not unreadable:
         return None
+    is_damage = all(file.is_damaged for file in unreadable)
+    remedy = REPAIR if is_damage else RESTORE_ACCESS
+    names = _describe_files(unreadable)
     if may_skip(unreadable, files):
-        return Problem(f"the run skips {_describe_files(unreadable)}, which no site can decode", REPAIR)
-    unreachable = [file for file in unreadable if not file.is_damaged]
-    if unreachable:
-        return Problem(f"no site can read {_describe_files(unreachable)}", RESTORE_ACCESS, is_blocking=True)
-    cause = f"{len(unreadable):,} of {files:,} files cannot be decoded, too many to skip: {_describe_files(unreadable)}"
-    return Problem(cause, f"check the code that reads them, or {REPAIR}", is_blocking=True)
+        return Problem(f"the run skips {names}, which no site can read", remedy)
+    summary = f"{len(unreadable):,} of {files:,} files cannot be read"
+    if may_postpone(len(unreadable), files) and not is_used_up:
+        return Problem(f"{summary}, so the run will wait for them at the end of their epoch: {names}", remedy)
+    if is_damage:
+        remedy = f"check the code that reads them, or {remedy}"
+    return Problem(f"{summary}, too many to skip: {names}", remedy, is_blocking=True)
 
 
 def site_problem(name: str, unreadable: Sequence[UnreadableFile], *, is_waiting: bool) -> Problem | None:

@@ -42,7 +42,9 @@ class FileWatch:
         held = self._held_pieces()
         for source, readers in self._sources().items():
             everywhere = unreadable_everywhere(list(readers))
-            shared_problem = source_problem(everywhere, max(own.source.files for own in readers))
+            files = max(own.source.files for own in readers)
+            is_used_up = any(self._is_stuck(own) for own in readers)
+            shared_problem = source_problem(everywhere, files, is_used_up=is_used_up)
             if shared_problem is not None:
                 # Only a new key is logged. So the key changes when the run stops skipping the files, and waits.
                 problems[f"unreadable {source} {shared_problem.is_blocking}"] = shared_problem
@@ -50,7 +52,7 @@ class FileWatch:
                 local_problem = self._site_problem(reader, own, everywhere)
                 problems[f"unreadable {source} at {reader.session.name}"] = local_problem
                 if reader is member:
-                    own_problems += [shared_problem, local_problem]
+                    own_problems += [source_problem(everywhere, files, is_used_up=self._is_stuck(own)), local_problem]
             problems[f"repeats {source}"] = early_repeats({own: held[own] for own in readers})
         for name, problem in self._unleased.items():
             problems[f"unleased {name}"] = problem
@@ -91,8 +93,10 @@ class FileWatch:
         """Describe the files that a learner cannot read, except for files that are unreadable `everywhere`."""
         common_names = {file.file for file in everywhere}
         files = [file for file in own.unreadable.values() if file.is_confirmed and file.file not in common_names]
-        is_stuck = own.is_stuck(self._ctx.data.files.position(own.number))
-        return site_problem(member.session.name, files, is_waiting=is_stuck)
+        return site_problem(member.session.name, files, is_waiting=self._is_stuck(own))
+
+    def _is_stuck(self, own: OwnFiles) -> bool:
+        return own.is_stuck(self._ctx.data.files.position(own.number))
 
     def _held_pieces(self) -> defaultdict[OwnFiles, list[Piece]]:
         """Return the leased pieces of those sources that are beyond their first epoch."""
