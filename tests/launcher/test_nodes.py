@@ -141,6 +141,25 @@ def test_new_node_that_cannot_train__does_not_end_those_that_could(running: Atte
     assert decided(running, veterans | {7: NodeState(2)}).attempt == "2"
 
 
+def test_new_node_that_was_never_merged__does_not_end_the_retries_of_the_others(running: Attempts) -> None:
+    veterans = {rank: NodeState(rank, "1", has_trained=True, was_ever_merged=True) for rank in (0, 1)}
+    new_node = NodeState(2, "1", NodePhase.GAVE_UP, "no memory", has_trained=True)
+    assert decided(running, veterans | {2: new_node}).end == AttemptEnd.NODE_FAILED
+
+
+def test_unreachable_data_on_one_node__is_reported_to_all(running: Attempts) -> None:
+    assert decided(running, idle(0, 1) | {2: NodeState(2, lacks_data=True)}).lacks_data
+    assert not decided(running, idle(0, 1, 2)).lacks_data
+
+
+def test_node__ends_during_its_restart_delay__if_another_gives_up(monkeypatch) -> None:
+    link = Mock(**{"exchange.return_value": Verdict(end=AttemptEnd.GAVE_UP, cause="refused")})
+    monkeypatch.setattr(node, "open_endpoint", lambda _: link)
+    child = Mock(environ={"ATOLL_JOIN": "a:1"}, is_running=False, is_restart_due=False)
+    script = Mock(child=child, is_done=False, record=StartRecord(), decision=None, has_succeeded=False)
+    assert node.Node(Site(2, "a", 1, 1), script, print).poll() == "refused"
+
+
 def test_two_nodes_of_one_rank__start_nothing() -> None:
     verdict = decided(Attempts(3, iter("1")), idle(0, 1) | {7: NodeState(1)})
     assert verdict == Verdict(waiting_for="a duplicate of node 1 to exit (check --node-rank)")

@@ -11,10 +11,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from atoll.common import script_events
-from atoll.common.script_events import Ended, Ending, EventReader, Joining, append_event
+from atoll.common.script_events import Ended, Ending, EventReader, Joining, WorkMerged, append_event
 from atoll.launcher.child import Child
 from atoll.launcher.crash_log import has_traceback
-from atoll.launcher.restart_policy import Action, ScriptExit, decide
+from atoll.launcher.restart_policy import RETRY_S, Action, ScriptExit, decide
 from atoll.launcher.script import LastOutput, Script
 from atoll.learner.endings import ending_of_error
 from atoll.learner.process.connection import _error_of
@@ -47,6 +47,14 @@ TABLE = [
     (1, Ending.FAILED, {"earlier_failures": 2, "observed": Ending.PREEMPTED}, Action.RESTART),
     (143, Ending.PREEMPTED, {"earlier_failures": 2}, Action.RESTART),
     (143, Ending.PREEMPTED, {"earlier_failures": 2, "may_be_excused": False}, Action.GIVE_UP),
+    (1, Ending.FAILED, {"earlier_failures": 99, "was_ever_merged": True, "unmerged_s": 7199}, Action.RESTART),
+    (1, Ending.FAILED, {"earlier_failures": 99, "was_ever_merged": True, "unmerged_s": 7200}, Action.GIVE_UP),
+    (1, Ending.FAILED, {"was_ever_merged": True, "unmerged_s": 9999}, Action.RESTART),
+    (1, Ending.REFUSED, {"was_ever_merged": True}, Action.GIVE_UP),
+    (1, Ending.DATA_UNREACHABLE, {"earlier_failures": 2}, Action.GIVE_UP),
+    (1, Ending.DATA_UNREACHABLE, {"earlier_failures": 2, "has_run_trained": True}, Action.RESTART),
+    (1, Ending.FAILED, {"earlier_failures": 2, "has_run_trained": True}, Action.GIVE_UP),
+    (1, Ending.FAILED, {"earlier_failures": 2, "has_run_trained": True, "site_lacks_data": True}, Action.RESTART),
     (1, Ending.SYNCER_ABSENT, {"earlier_failures": 2}, Action.RESTART),
     (1, Ending.SYNCER_ABSENT_AT_END, {}, Action.GIVE_UP),
     (1, Ending.SYNCER_ABSENT_AT_END, {"has_local_syncer": True}, Action.RESTART),
@@ -82,7 +90,21 @@ def crashed_script(folder: Path, output: str, *, has_trained: bool = False) -> S
 
 
 def restarts_of_ten(script: Script) -> int:
-    return sum(script.decide_after_exit(has_local_syncer=False).action is Action.RESTART for _ in range(10))
+    decisions = [script.decide_after_exit(has_local_syncer=False, has_run_trained=True) for _ in range(10)]
+    return sum(decision.action is Action.RESTART for decision in decisions)
+
+
+def test_a_script_that_was_merged_before_it_yielded__is_retried_for_two_hours(tmp_path: Path) -> None:
+    script = crashed_script(tmp_path, "ValueError: no")
+    append_event(script.child.events.path, WorkMerged())
+    script.start()
+    assert script.child.wait(time.monotonic() + 10)
+    delays_s = []
+    while script.decide_after_exit(has_local_syncer=False).action is Action.RESTART:
+        delays_s.append(script.schedule_restart())
+        script.child.started_s = time.monotonic()
+    assert delays_s[:9] == [0.5, 1, 2, 4, 8, 16, 32, 60, 60]
+    assert sum(delays_s) == pytest.approx(RETRY_S, abs=60)
 
 
 @pytest.mark.parametrize(
@@ -90,6 +112,12 @@ def restarts_of_ten(script: Script) -> int:
     [
         ("TypeError: no", True, 2),
         ("TypeError: no", False, 0),
+        ("[rank1]: atoll.errors.DataUnreachableError: cannot read 0.tar", False, 10),
+        ("botocore.exceptions.EndpointConnectionError: Could not connect", False, 10),
+        ("urllib.error.HTTPError: HTTP Error 503", False, 10),
+        ("OSError: [Errno 116] Stale file handle", False, 10),
+        ("FileNotFoundError: [Errno 2] No such file", False, 2),
+        ("atoll.errors.DataError: cannot read 0.tar", False, 2),
         ("[rank1]: NameError: no", False, 0),
         ("torch.OutOfMemoryError: CUDA out of memory", True, 2),
         ("torch.distributed.elastic.multiprocessing.api.SignalException: got signal: 15", False, 10),

@@ -33,6 +33,7 @@ class Ending(Enum):
     SYNCER_ABSENT = "syncer absent"
     SYNCER_ABSENT_AT_END = "syncer absent at end"
     """The learner has trained to the end without its syncer, so the run may be over."""
+    DATA_UNREACHABLE = "data unreachable"
     FAILED = "failed"
     MISTAKE = "mistake"
     """A wrong option, a missing module, or another error that is usually in the script itself."""

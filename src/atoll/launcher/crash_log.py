@@ -19,6 +19,11 @@ MISTAKES = {
     "ImportError", "ModuleNotFoundError",
 }  # fmt: skip
 """Exceptions that a restart would only repeat."""
+OUTAGE = re.compile(
+    r"atoll\.errors\.DataUnreachableError|Connection\w*Error|OSError: (\[Errno (5|101|107|113|116)\]|.*AWS Error)"
+    r"|(aiohttp|azure|botocore|gcsfs|google\.api_core|httpx?|huggingface_hub|requests|urllib3?)\."
+)
+"""Errors of a data server or a network disk. Most scripts open their data before they join, and so cannot report."""
 ECHO = re.compile(r"subprocess\.CalledProcessError|atoll\.errors\.RankError|Connection (closed|reset) by peer")
 """Errors that only repeat the failure of a child process or of another rank, without its cause."""
 KILLED_RANK = re.compile(r"traceback : Signal \d+ \((\w+)\)")
@@ -57,15 +62,18 @@ def last_error(lines: Sequence[str]) -> str:
 
 def ending_of_crash(lines: Sequence[str]) -> Ending:
     """Classify a crash by the type of its last exception, or else by the signal that has killed a rank."""
-    exceptions = (EXCEPTION.match(line) for line in lines if not ECHO.search(line))
-    types = [exception["type"] for exception in exceptions if exception is not None]
-    if not types:
+    matches = (EXCEPTION.match(line) for line in lines if not ECHO.search(line))
+    exceptions = [match for match in matches if match is not None]
+    if not exceptions:
         signals = KILLED_RANK.findall("\n".join(lines))
         is_preempted = bool(signals) and signals[-1] in ("SIGTERM", "SIGHUP")
         return Ending.PREEMPTED if is_preempted else Ending.FAILED
-    if types[-1].endswith(".SignalException"):  # torchrun itself was terminated.
+    last = exceptions[-1]
+    if last["type"].endswith(".SignalException"):  # torchrun itself was terminated.
         return Ending.PREEMPTED
-    return Ending.MISTAKE if types[-1] in MISTAKES else Ending.FAILED
+    if OUTAGE.match(last["line"]):
+        return Ending.DATA_UNREACHABLE
+    return Ending.MISTAKE if last["type"] in MISTAKES else Ending.FAILED
 
 
 def has_traceback(lines: Sequence[str]) -> bool:

@@ -244,7 +244,7 @@ class LocalRun:
 
     def _after_last_script(self) -> int | None:
         """Return the exit status now that all scripts have ended; None while the local syncer still runs."""
-        if self.lender is not None and self.lender.is_run_over:
+        if self._supervisor.is_run_over:
             self.show("the run is over")
             return EXIT_OVER
         self._check_that_a_script_joined()

@@ -13,7 +13,9 @@ from typing import NamedTuple
 from atoll.common.script_events import Ending
 
 FAILURES_MAX = 3
-"""Starts in a row without a merge after which a script is given up."""
+"""Starts in a row without a merge after which a script is given up, unless its fault is likely to pass."""
+RETRY_S = 7200.0
+"""Time for which a script is restarted if its fault is likely to pass."""
 EXCUSED = (Ending.PREEMPTED, Ending.SYNCER_ABSENT, Ending.SYNCER_ABSENT_AT_END)
 """Endings that are not the script's fault. SIGKILL is not excused, because running out of memory looks the same."""
 
@@ -43,6 +45,14 @@ class ScriptExit:
     has_trained: bool = True
     """Whether it has made a step, in this start or an earlier one."""
     was_merged: bool = False
+    """Whether work of this start was merged."""
+    was_ever_merged: bool = False
+    unmerged_s: float = 0.0
+    """Time spent on starts, and on the delays between them, since the last start that brought a merge."""
+    has_run_trained: bool = False
+    """Whether the run has made progress, at any site."""
+    site_lacks_data: bool = False
+    """Whether any node of this learner cannot reach its data. The other nodes then fail with unrelated errors."""
     earlier_failures: int = 0
     """Starts in a row that have brought no merge."""
     may_be_excused: bool = True
@@ -75,9 +85,17 @@ def decide(facts: ScriptExit) -> RestartDecision:
         case Ending.SYNCER_ABSENT_AT_END if not facts.has_local_syncer:  # A local syncer would come back.
             return RestartDecision(Action.GIVE_UP, ending)
     failures = _count_failures(facts, ending)
-    if failures >= FAILURES_MAX:
+    if failures >= FAILURES_MAX and not _may_recover(facts, ending):
         return RestartDecision(Action.GIVE_UP, ending, failures)
     return RestartDecision(Action.RESTART, ending, failures)
+
+
+def _may_recover(facts: ScriptExit, ending: Ending) -> bool:
+    """Return whether the fault looks like an outage: the script or the run's data has worked before."""
+    if facts.unmerged_s >= RETRY_S:
+        return False
+    lacks_data = ending is Ending.DATA_UNREACHABLE or facts.site_lacks_data
+    return facts.was_ever_merged or (lacks_data and facts.has_run_trained)
 
 
 def _actual_ending(facts: ScriptExit) -> Ending:

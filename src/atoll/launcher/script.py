@@ -64,12 +64,15 @@ class Script:
     was_warned_unjoined: bool = False
     has_trained: bool = False
     """Whether it has made a step, in any start."""
+    was_ever_merged: bool = False
+    lacks_data: bool = False
+    """Whether its newest end was due to unreachable data."""
     failures: int = 0
     """Starts in a row that have brought no merge."""
     _advised_at_s: float | None = None
     _has_lost_the_hook: bool = False
     _unmerged_s: float = 0.0
-    """Total time of the starts since the last merge. Beyond the hang timeout, even preemptions count as failures."""
+    """Time of the starts and delays since the last merge. Beyond the hang timeout, even preemptions are failures."""
     _last_output: LastOutput = field(default_factory=LastOutput)
     _activity: object = None
     """A value that changes with every start, step and line of output."""
@@ -94,18 +97,39 @@ class Script:
 
     def start(self) -> None:
         """Start the script's command."""
+        self.was_ever_merged |= self.record.was_merged  # A start that has yielded its machine gets no decision.
         self.decision = None
         self._advised_at_s = None
         self._last_output = LastOutput()
         self.child.start()
 
-    def decide_after_exit(self, *, has_local_syncer: bool, has_lost_a_node: bool = False) -> RestartDecision:
+    def schedule_restart(self) -> float:
+        """Plan the next start. Return its delay in seconds, which doubles with each failure in a row."""
+        delay_s = self.child.backoff.delay_s(self.failures)
+        self.child.schedule_restart(delay_s)
+        self._unmerged_s += delay_s
+        return delay_s
+
+    def forget_failures(self) -> None:
+        """Count the next failure as the first in a row."""
+        self.failures = 0
+        self._unmerged_s = 0.0
+
+    def decide_after_exit(
+        self,
+        *,
+        has_local_syncer: bool,
+        has_run_trained: bool = False,
+        has_lost_a_node: bool = False,
+        site_lacks_data: bool = False,
+    ) -> RestartDecision:
         """Count the end of the current start, and decide what follows it."""
         record = self.record
         self.has_trained = self.has_trained or record.has_trained
         self._unmerged_s += time.monotonic() - self.child.started_s
         if record.was_merged:
-            self._unmerged_s = 0.0
+            self.was_ever_merged = True
+            self.forget_failures()
         facts = ScriptExit(
             status=self.child.exit_status or 0,
             reported=record.ending,
@@ -113,12 +137,17 @@ class Script:
             has_joined=record.has_joined,
             has_trained=self.has_trained,
             was_merged=record.was_merged,
+            was_ever_merged=self.was_ever_merged,
+            unmerged_s=self._unmerged_s,
+            has_run_trained=has_run_trained,
+            site_lacks_data=site_lacks_data,
             earlier_failures=self.failures,
             may_be_excused=self._unmerged_s < self.hang_timeout_s,
             has_local_syncer=has_local_syncer,
         )
         self.decision = decide(facts)
         self.failures = self.decision.failures
+        self.lacks_data = self.decision.ending is Ending.DATA_UNREACHABLE
         is_blameless = self.has_succeeded or self.decision.ending in EXCUSED or self.child.was_killed
         self.last_crash = None if is_blameless else self.how_it_ended()
         return self.decision

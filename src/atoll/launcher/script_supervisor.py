@@ -2,18 +2,24 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable
+from typing import TYPE_CHECKING
 
 from atoll.common.script_events import Ending
+from atoll.common.units import duration
 from atoll.errors import AtollError
 from atoll.launcher.idle.lender import Lender
 from atoll.launcher.nodes.node import Node
 from atoll.launcher.nodes.site import site_of
 from atoll.launcher.orphans import Orphans
-from atoll.launcher.restart_policy import Action
+from atoll.launcher.restart_policy import FAILURES_MAX, RETRY_S, Action
 from atoll.launcher.script import Script
 from atoll.protocol.messages import SessionId
 from atoll.protocol.ticket import JOIN, source_of
+
+if TYPE_CHECKING:
+    from atoll.monitor.remote.run_watch import RunWatch
 
 
 class ScriptSupervisor:
@@ -46,8 +52,17 @@ class ScriptSupervisor:
         self._has_local_syncer = has_local_syncer
         self._node: Node | None = None
         """Set if the only script is one of a learner's several nodes."""
+        self._watch: RunWatch | None = None
+        """Follows the run from the first restart on, because a script that cannot join gets no news of it."""
         self.failures: dict[str, str] = {}
         """A sentence about each script that has failed for good, by name."""
+
+    @property
+    def is_run_over(self) -> bool:
+        """Whether a syncer elsewhere has reported the end of the run to this launcher."""
+        if self._lender is not None:
+            return self._lender.is_run_over
+        return not self._has_local_syncer and self._watch is not None and self._watch.is_over
 
     def connect_to_other_nodes(self) -> None:
         """If the command is one of several nodes, make it wait for the others. Raises ConfigError."""
@@ -108,13 +123,27 @@ class ScriptSupervisor:
             self._follow_training(script)
         elif child.restart_at_s is None:
             self._handle_exit(script)
+        else:
+            self._poll_restart(script)
+
+    def _poll_restart(self, script: Script) -> None:
+        """Restart a script once its delay has passed, unless the run has ended or refuses this site by now."""
+        child = script.child
+        refusal = None if self._watch is None else self._watch.refusal
+        if self.is_run_over:
+            script.is_done = True
+            if script.last_crash is not None:
+                self.failures[child.name] = child.failure_text(script.last_crash)
+        elif refusal is not None:
+            script.is_done = True
+            self.failures[child.name] = f"{child.name} is not restarted: {refusal}"
         elif child.is_restart_due and (self._node is None or self._node.begin_attempt()):
             script.start()
 
     def _poll_node(self, node: Node) -> None:
         obstacle = node.poll()
-        if obstacle is not None:
-            [script] = self._scripts
+        [script] = self._scripts
+        if obstacle is not None and not script.is_done:
             script.is_done = True
             self.failures[script.child.name] = f"{script.child.name} cannot start: {obstacle}"
 
@@ -129,14 +158,17 @@ class ScriptSupervisor:
         child = script.child
         self._orphans.kill()
         self._show_warnings()
-        has_lost_a_node = self._node is not None and self._node.has_lost_a_node
-        decision = script.decide_after_exit(has_local_syncer=self._has_local_syncer, has_lost_a_node=has_lost_a_node)
+        decision = script.decide_after_exit(
+            has_local_syncer=self._has_local_syncer,
+            # Until the syncer answers, assume so: the outage that hides the data may hide the syncer too.
+            has_run_trained=self._watch is None or not self._watch.is_untrained,
+            has_lost_a_node=self._node is not None and self._node.has_lost_a_node,
+            site_lacks_data=self._node is not None and self._node.site_lacks_data,
+        )
         script.is_done = decision.action is not Action.RESTART
         match decision.action:
             case Action.RESTART:
-                delay_s = child.backoff.delay_s(decision.failures)
-                child.schedule_restart(delay_s)
-                self._show(child.restart_text(script.how_it_ended(), delay_s))
+                self._schedule_restart(script)
             case Action.GIVE_UP:
                 if decision.ending is not Ending.RUN_OVER:
                     self._show(child.given_up_text(script.how_it_ended()))
@@ -146,6 +178,15 @@ class ScriptSupervisor:
             case Action.LEAVE:
                 if not script.record.has_joined and len(self._scripts) > 1:
                     self._show(f"the script of {child.name} ended without joining the run")
+
+    def _schedule_restart(self, script: Script) -> None:
+        delay_s = script.schedule_restart()
+        text = script.child.restart_text(script.how_it_ended(), delay_s)
+        if script.failures >= FAILURES_MAX:
+            text += f"; it is given up after {duration(RETRY_S)} without a merge"
+        self._show(text)
+        if self._watch is None:
+            self._watch = _watch_run_of(script)
 
     def _confirm_stop(self, script: Script) -> None:
         """Report to the syncer that a script has stopped early on purpose. Only its exit status could prove that."""
@@ -159,3 +200,10 @@ class ScriptSupervisor:
             syncer.confirm_stop(SessionId(*ended.session))
         except AtollError as error:
             self._show(f"the early stop of {script.child.name} cannot be reported ({error}); use `atoll stop RUN`")
+
+
+def _watch_run_of(script: Script) -> RunWatch:
+    os.environ.setdefault("GRPC_VERBOSITY", "NONE")
+    from atoll.monitor.remote.run_watch import RunWatch  # gRPC is slow to import, and rarely needed here.
+
+    return RunWatch(source_of(script.child.environ.get(JOIN)))

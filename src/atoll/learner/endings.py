@@ -21,6 +21,7 @@ ERROR_ENDINGS: dict[type[BaseException], Ending] = {
     errors.OptimizerError: Ending.REFUSED,
     errors.DataKindError: Ending.REFUSED,
     errors.SyncerGoneError: Ending.SYNCER_ABSENT,
+    errors.DataUnreachableError: Ending.DATA_UNREACHABLE,
     errors.ConfigError: Ending.MISTAKE,
 }
 SESSION_ENDINGS = {

@@ -227,6 +227,8 @@ class Watched:
 
     over: bool
     recipe_options: RecipeOptions = KEEP_BATCH
+    is_untrained: bool = False
+    """Whether the run has made no progress yet. Unreachable data is then more likely a mistake than an outage."""
 
 
 @dataclass(frozen=True, slots=True)

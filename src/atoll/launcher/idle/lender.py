@@ -172,7 +172,7 @@ class Lender:
         elif action is IdleAction.STOP:
             child.signal(signal.SIGTERM)
             if observed.has_trained:
-                script.failures = 0  # Earlier crashes are no longer failures in a row.
+                script.forget_failures()
         elif action is IdleAction.KILL:
             child.kill()
         return action is IdleAction.SUPERVISE

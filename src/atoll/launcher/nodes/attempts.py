@@ -63,6 +63,9 @@ class NodeState(msgspec.Struct, frozen=True):
     has_trained: bool = False
     ending: Ending | None = None
     """The kind of that failure."""
+    was_ever_merged: bool = False
+    lacks_data: bool = False
+    """Whether its script's newest end, in any attempt, was due to unreachable data."""
 
     @property
     def name(self) -> str:
@@ -83,6 +86,8 @@ class Verdict(msgspec.Struct, frozen=True):
     """The obstacle to the next attempt, as a noun phrase."""
     ending: Ending | None = None
     """The kind of failure, if a node has failed."""
+    lacks_data: bool = False
+    """Whether any node lacks its data."""
 
 
 class Attempts:
@@ -99,11 +104,13 @@ class Attempts:
         self._verdict = Verdict()
         self._participants: dict[int, NodeState] = {}
         """The nodes of the current attempt, by connection."""
+        self._lacks_data = False
 
     def decide(self, states: Mapping[int, NodeState]) -> None:
         """Update the verdict from the newest state on each connection."""
         if self._verdict.end in FINAL_ENDS:
             return
+        self._lacks_data = any(state.lacks_data for state in states.values())
         quitter = _find_quitter(list(states.values()))
         if quitter is not None:
             self._verdict = Verdict(end=AttemptEnd.GAVE_UP, cause=f"{quitter.name} has given up: {quitter.cause}")
@@ -116,7 +123,7 @@ class Attempts:
         """Return the instruction for the node on this connection."""
         if self._verdict.attempt is not None and connection not in self._participants:
             return Verdict(waiting_for="the node that it replaces to time out (up to 30 s)")
-        return self._verdict
+        return msgspec.structs.replace(self._verdict, lacks_data=self._lacks_data)
 
     def _check_attempt(self, states: Mapping[int, NodeState]) -> Verdict:
         """Return a verdict that ends the attempt if one of its nodes has dropped out, or else the current verdict."""
@@ -150,6 +157,8 @@ class Attempts:
         if len(states) < self._nodes:
             return f"{self._name_absent_nodes(states)} ({len(states)} of {self._nodes} are here)"
         for state in states:
+            if state.phase is NodePhase.FAILED:
+                return f"the restart delay of {state.name}"
             if state.phase is not NodePhase.IDLE:
                 return f"the old processes on {state.name} to exit"
         return None
@@ -172,6 +181,7 @@ def _find_quitter(states: Sequence[NodeState]) -> NodeState | None:
 
     If other nodes have trained and only a new one cannot, its machine is at fault, and they wait for a better one.
     """
-    veterans = [state for state in states if state.has_trained]
-    witnesses = veterans if veterans else states
+    merged = [state for state in states if state.was_ever_merged]
+    trained = [state for state in states if state.has_trained]
+    witnesses = merged or trained or states
     return next((state for state in witnesses if state.phase is NodePhase.GAVE_UP), None)

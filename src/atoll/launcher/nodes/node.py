@@ -60,10 +60,18 @@ class Node:
         """Whether the attempt has ended only because another node went away."""
         return self._verdict.end in (AttemptEnd.NODE_LOST, AttemptEnd.NODE_LEAVING)
 
+    @property
+    def site_lacks_data(self) -> bool:
+        """Whether the script has last failed on unreachable data, on any node."""
+        return self._verdict.lacks_data
+
     def poll(self, *, is_leaving: bool = False) -> str | None:
         """Report to the head, and end the script if its attempt is over. Return why it can never start again, if so."""
         self._state = self._current_state(is_leaving=is_leaving)
         self._verdict = self._exchange_with_head()
+        is_waiting = self._script.child.restart_at_s is not None
+        if is_waiting and self._verdict.end in FINAL_ENDS:
+            return self._verdict.cause
         if self._state.phase is NodePhase.IDLE:
             return self._wait_for_attempt()
         self._idle_since_s = time.monotonic()
@@ -76,7 +84,13 @@ class Node:
 
     def _current_state(self, *, is_leaving: bool) -> NodeState:
         script = self._script
-        state = replace(self._state, has_trained=script.has_trained, phase=self._current_phase(is_leaving=is_leaving))
+        state = replace(
+            self._state,
+            has_trained=script.has_trained,
+            was_ever_merged=script.was_ever_merged,
+            lacks_data=script.lacks_data,
+            phase=self._current_phase(is_leaving=is_leaving),
+        )
         if script.decision is not None and not script.has_succeeded and state.cause is None:
             return replace(state, cause=script.how_it_ended()[:CAUSE_LENGTH_MAX], ending=script.decision.ending)
         return state
@@ -143,8 +157,6 @@ class Node:
 
     def _wait_for_attempt(self) -> str | None:
         """Report what this idle node waits for. Return why it stops waiting, if it does."""
-        if self._verdict.end in FINAL_ENDS:
-            return self._verdict.cause
         waited_s = time.monotonic() - self._idle_since_s
         obstacle = self._verdict.waiting_for
         if obstacle is not None and obstacle != self._reported_obstacle and waited_s > REPORT_WAIT_AFTER_S:

@@ -44,21 +44,24 @@ class RunWatch:
         self._method = "Watch" if will_train else "Follow"
         self.is_online = False
         self.is_over = False
+        self.is_untrained = False
+        """Whether the syncer has answered that the run has made no progress yet."""
         self.recipe_options: RecipeOptions | None = None
         """None until the syncer has answered."""
         self._outage: SyncerOutage | None = None
-        self._refusal: AtollError | None = None
+        self.refusal: AtollError | None = None
+        """Why this machine can never join, if so."""
         threading.Thread(target=self._watch_until_over, name="atoll-watch", daemon=True).start()
 
     def outage(self) -> SyncerOutage | None:
         """Return the current outage, if any. Raises JoinError or ConfigError if this machine can never join."""
-        if self._refusal is not None:
-            raise self._refusal
+        if self.refusal is not None:
+            raise self.refusal
         return self._outage
 
     def _watch_until_over(self) -> None:
         delay_s = RETRY_FIRST_S
-        while self._refusal is None:
+        while self.refusal is None:
             cause = self._watch_once()
             if self.is_over:
                 return
@@ -91,14 +94,14 @@ class RunWatch:
             access = access_to(self._source)
             failure = self._stream_from(Endpoint(access), access.run_id)
         except ConfigError as error:
-            self._refusal = error
+            self.refusal = error
             return str(error)
         except AtollError as error:
             return str(error)
         if failure is None:
             return None
         if failure.final:
-            self._refusal = JoinError(f"cannot join the run at {access.address}. {failure}")
+            self.refusal = JoinError(f"cannot join the run at {access.address}. {failure}")
         return f"no syncer answers at {access.address}. {failure}"
 
     def _stream_from(self, syncer: Endpoint, run_id: str) -> HopError | None:
@@ -109,6 +112,7 @@ class RunWatch:
                 for data in call(encode(WatchQuery(PROTOCOL_VERSION, run_id)), metadata=syncer.metadata):
                     watched = WATCHED.read(data)
                     self.is_over = watched.over
+                    self.is_untrained = watched.is_untrained
                     self.recipe_options = watched.recipe_options
                     self._mark_online()
         except grpc.RpcError as error:

@@ -235,10 +235,13 @@ class Observers:
             await context.abort(grpc.StatusCode.FAILED_PRECONDITION, "it serves another run; ask for that run's ticket")
         async with self._watchers.admitted(context):
             while not self._ended.is_set():
-                await context.write(encode(Watched(False, self.recipe_options())))
+                await context.write(encode(self._watched()))
                 with suppress(TimeoutError):
                     await asyncio.wait_for(self._ended.wait(), WATCH_EVERY_S)
-            await context.write(encode(Watched(self._over, self.recipe_options())))
+            await context.write(encode(self._watched()))
+
+    def _watched(self) -> Watched:
+        return Watched(self._over, self.recipe_options(), is_untrained=self.position().progress == 0)
 
     async def fetch(self, data: bytes, context: Any) -> None:
         """Wait as long as the observer requests, then send the fragments that it lacks, all from one instant."""
