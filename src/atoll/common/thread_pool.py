@@ -32,6 +32,8 @@ class ThreadPool:
 
     def __init__(self, threads: int) -> None:
         self.threads = threads
+        self.started_items = 0
+        """Number of items that `map` has started. It stands still while the pool is idle or hangs."""
         self._running_max = threads + 1
         self._threads = ThreadPoolExecutor(threads, thread_name_prefix="atoll-range")
 
@@ -42,6 +44,7 @@ class ThreadPool:
         ones before raising, because they may still write to files that the caller closes.
         """
         if len(items) == 1:
+            self.started_items += 1
             return [work(items[0])]
         futures: list[Future[Result]] = []
         running: set[Future[Result]] = set()
@@ -51,6 +54,7 @@ class ThreadPool:
                 if any(future.exception() for future in done):
                     break
             future = self._threads.submit(work, item)
+            self.started_items += 1
             futures.append(future)
             running.add(future)
         wait(running)

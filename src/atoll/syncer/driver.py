@@ -334,7 +334,7 @@ class SyncerServer:
         was_gone = False
         while True:
             await asyncio.sleep(POLL_S)
-            is_gone = self.held.is_directory_gone()
+            is_gone = await asyncio.to_thread(self.held.is_directory_gone)  # A network disk may hang.
             if is_gone and not was_gone:
                 self._show(f"{gone_text(run)}; the run continues when it comes back, and a signal ends it")
             was_gone = is_gone

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from contextlib import closing
 
 import psutil
@@ -58,3 +59,19 @@ def test_a_worker_that_loses_its_remote_syncer__ends_the_others(monkeypatch, sta
 def test_a_worker_that_keeps_failing__makes_its_machine_give_up(monkeypatch) -> None:
     with pytest.raises(RunError, match=r"10 times in a row \(killed by signal 9\)"):
         supervise(monkeypatch, ["kill -9 $$"] * 20, Placement(2, cores=1))
+
+
+def test_a_stalled_syncer__reads_the_waiting_pulses__and_kills_no_worker() -> None:
+    async def stall() -> str:
+        loop = asyncio.get_running_loop()
+        output = asyncio.StreamReader()
+        output.feed_data(b"\n")
+        reading = asyncio.create_task(supervisor._read_last_line(output))
+        for _ in range(10):
+            await asyncio.sleep(0)
+        loop.time = lambda: time.monotonic() + 10 * supervisor.HANG_TIMEOUT_S
+        loop.call_soon(output.feed_data, b"healthy\n")
+        loop.call_soon(output.feed_eof)
+        return await reading
+
+    assert asyncio.run(stall()) == "healthy"

@@ -45,6 +45,7 @@ from atoll.syncer.persistence.log_once import LogOnce
 from atoll.syncer.shard.arrivals import Arrival, InspectedRange, norm, sketch_of, tensor_norms
 from atoll.syncer.shard.bulk_service import BulkService
 from atoll.syncer.shard.checkpointer import Checkpointer
+from atoll.syncer.shard.merge_thread import MergeThread
 from atoll.syncer.shard.merger import Merger, Sent
 from atoll.syncer.shard.versions import NOTHING, FragmentValues, Published
 from atoll.syncer.shard.worker_thread import WorkerThread
@@ -105,7 +106,7 @@ class ShardDriver:
         self._log_once = LogOnce(notice)
         self._transfer_load = ThreadLoad()
         self._merger = Merger(config, layout, pool, digest_text if part is None else bytes.hex)
-        self._merge_thread = WorkerThread(reserve, fail)
+        self._merge_thread = MergeThread(reserve, fail, pool)
         self._audit_thread = WorkerThread(reserve, fail)
         self._checkpoint_thread = WorkerThread(reserve, fail)
         self._checkpointer = Checkpointer(
@@ -306,7 +307,11 @@ class ShardDriver:
             else:
                 self._dispatch(done)
 
-        self._merge_thread.try_run(lambda: self._merger.merge(action, state, sent, delta), on_merged)
+        def merge() -> tuple[MergeDone, FragmentValues | None]:
+            with self._merge_thread.merging():
+                return self._merger.merge(action, state, sent, delta)
+
+        self._merge_thread.try_run(merge, on_merged)
 
     def _write_audit_files(
         self, action: Merge, base: FragmentValues, arrivals: Sequence[Arrival], delta: np.ndarray | None

@@ -23,6 +23,7 @@ MAIN = "atoll.syncer.workers.main"
 START_TIMEOUT_S = 600.0
 """Time until the first pulse. Imports can be very slow on a network file system."""
 HANG_TIMEOUT_S = 60.0
+TIMEOUT_PARTS = 6
 USUAL_EXIT_S = 5.0
 FIRST_DELAY_S = 0.1
 DELAY_MAX_S = 10.0
@@ -143,10 +144,16 @@ async def _run_worker(setup: WorkerSetup) -> tuple[int | None, str]:
 
 async def _read_last_line(output: asyncio.StreamReader) -> str:
     """Read a worker's output to its end. Raises TimeoutError if its pulses stop."""
-    last_line = await asyncio.wait_for(output.readline(), START_TIMEOUT_S)
-    while True:
-        async with asyncio.timeout(HANG_TIMEOUT_S):
-            line = await output.readline()
-        if not line:
-            return last_line.decode(errors="replace").strip()
+    last_line = await _read_line(output, START_TIMEOUT_S)
+    while line := await _read_line(output, HANG_TIMEOUT_S):
         last_line = line
+    return last_line.decode(errors="replace").strip()
+
+
+async def _read_line(output: asyncio.StreamReader, timeout_s: float) -> bytes:
+    """Read a line, or raise TimeoutError. A stall of this process uses up only one part of the timeout."""
+    for _ in range(TIMEOUT_PARTS):
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s / TIMEOUT_PARTS):
+                return await output.readline()
+    raise TimeoutError
