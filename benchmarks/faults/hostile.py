@@ -1,12 +1,16 @@
 """A running job under attack from its own machine: learners must notice nothing, and memory must stay bounded.
 
-    python -m benchmarks.faults.hostile --minutes 5
+    python -m benchmarks.faults.hostile --minutes 5             # two shards, behind the router
+    python -m benchmarks.faults.hostile --minutes 5 --shards 1  # gRPC listens itself
 
 The run has two learners, TLS and a WebSocket port. At the same time come, on both ports: 1,000 connections that say
 nothing, random bytes, TLS handshakes that stop halfway, calls with a wrong token, and, from somebody who has the token,
 uploads under the names of contributions that were merged long ago. The WebSocket port also gets endless headers, huge
 messages, empty frames and pings. A site's ticket is revoked again and again while its call is open, and then used
-anyway. Calls are opened and never read. The figures before the attack stand beside those during it.
+anyway. Calls are opened and never read. Hundreds of connections per second send one byte, half a CONNECT request, or a
+whole one, and then stay silent. Others send HTTP/2 pings and never read.
+
+A new site must be merged during the attack. The figures before the attack stand beside those during it.
 """
 
 from __future__ import annotations
@@ -14,12 +18,15 @@ from __future__ import annotations
 import argparse
 import contextlib
 import itertools
+import os
 import random
 import socket
 import ssl
+import subprocess
+import sys
 import threading
 import time
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
@@ -29,6 +36,7 @@ from typing import Any
 import grpc
 import psutil
 
+from atoll.common.open_files_limit import raise_limit
 from atoll.launcher.process_registry import read_listening
 from atoll.monitor.analysis.recent import window
 from atoll.monitor.view.reader import fold_run
@@ -52,7 +60,7 @@ from atoll.syncer.serving.credentials import new_token
 from atoll.testing.ports import free_port
 from atoll.testing.waiting import wait_for
 from benchmarks.common import circumstances, running_job, write
-from tests.support.launched_runs import merges, pid_of
+from tests.support.launched_runs import SCRIPT, merges, pid_of, workers_of
 
 CONNECTIONS = 1000
 SLOTS = 60
@@ -62,6 +70,9 @@ UPGRADE = (
     b"GET / HTTP/1.1\r\nHost: x\r\nUpgrade: websocket\r\nConnection: upgrade\r\nSec-WebSocket-Version: 13\r\n"
     b"Sec-WebSocket-Key: AAAAAAAAAAAAAAAAAAAAAA==\r\n\r\n"
 )
+BEGINNINGS = (HELLO[:1], b"CONNECT atoll-sh", b"CONNECT atoll-shard-1:1 HTTP/1.1\r\n\r\n")
+PING = b"\0\0\x08\x06" + bytes(5 + 8)
+"""An HTTP/2 frame."""
 BUSY = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED, grpc.StatusCode.RESOURCE_EXHAUSTED)
 """Under attack, a call may fail in these ways too."""
 
@@ -69,16 +80,18 @@ BUSY = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED, grpc.Sta
 class Attack:
     """Attacks one syncer from several threads until it is stopped."""
 
-    def __init__(self, run: Path) -> None:
+    def __init__(self, run: Path, shards: int) -> None:
         where = read_listening(run)
         assert where is not None
         self._run = run
         self._ports = (where.port, websocket_port(where.port))
         self._access = access_to(str(run))
+        self._shard = 0 if shards > 1 else None
         self.revocations_s: list[float] = []
         self._merged = [line.merged[0].id for line in merges(run)]
         self._over = threading.Event()
         self.count: Counter[str] = Counter()
+        self._held = deque[socket.socket]()
         kinds = (
             self.hold,
             self.garbage,
@@ -88,6 +101,8 @@ class Attack:
             self.websocket,
             self.revoked,
             self.unread,
+            self.trickle,
+            self.pings,
         )
         self._pool = ThreadPoolExecutor(len(kinds))
         self._attackers = [self._pool.submit(self._repeat, kind) for kind in kinds]
@@ -132,16 +147,33 @@ class Attack:
                     held.enter_context(socket.create_connection(("127.0.0.1", self._ports[1]), 5)).sendall(data)
             self._over.wait(1)
 
-    def unread(self) -> None:
-        """Open thousands of calls on one connection without a token, and never read the refusals."""
+    def trickle(self) -> None:
+        """Send the beginning of a request, and keep the connection open."""
+        if len(self._held) >= 5 * CONNECTIONS:
+            self._held.popleft().close()
+        self._held.append(socket.create_connection(("127.0.0.1", self._ports[0]), 5))
+        self._held[-1].sendall(random.choice(BEGINNINGS))
+        self._over.wait(0.002)
+
+    def pings(self) -> None:
+        """Send pings and never read their answers, so that a relay blocks in its write."""
+        with self._connect_with_tls() as sock:
+            sock.sendall(HTTP2_PREFACE + PING * 30_000)
+            self._over.wait(40)
+
+    def _connect_with_tls(self) -> ssl.SSLSocket:
         context = ssl.create_default_context(cadata=self._access.tls.certificate.decode())
         context.verify_flags = ssl.VERIFY_DEFAULT
         context.set_alpn_protocols(["h2"])
+        plain = socket.create_connection(("127.0.0.1", self._ports[0]), 5)
+        return context.wrap_socket(plain, server_hostname="atoll")
+
+    def unread(self) -> None:
+        """Open thousands of calls on one connection without a token, and never read the refusals."""
         fields = {":method": "POST", ":scheme": "https", ":path": "/atoll.Control/Session", ":authority": "atoll"}
         fields |= {"content-type": "application/grpc", "te": "trailers"}
         block = "".join(f"\0{len(key):c}{key}{len(value):c}{value}" for key, value in fields.items()).encode()
-        plain = socket.create_connection(("127.0.0.1", self._ports[0]), 5)
-        with context.wrap_socket(plain, server_hostname="atoll") as sock:
+        with self._connect_with_tls() as sock:
             sock.sendall(HTTP2_PREFACE)
             for stream in range(1, 200_000, 2):
                 # These bytes are a HEADERS frame.
@@ -169,7 +201,8 @@ class Attack:
         ended = threading.Event()
         ticket = SiteTicket("evil", digest_of(token), False, 0.0, TicketState.VALID)
         write_site_ticket(self._run, ticket)
-        endpoint = self._endpoint(token)
+        self._call("Control/Observe", token, [b""])  # The syncer then passes the new ticket to its shards.
+        endpoint = self._endpoint("Bulk/Measure", token)
         with endpoint.blocking_channel(BULK_OPTIONS) as channel, contextlib.suppress(grpc.RpcError):
             ping_and_wait = itertools.chain([encode(Request())], iter(ended.wait, True))
             call = channel.stream_stream("/atoll.Bulk/Measure")(ping_and_wait, metadata=endpoint.metadata)
@@ -190,13 +223,14 @@ class Attack:
                 assert answer in (grpc.StatusCode.PERMISSION_DENIED, *BUSY), f"{method}: {answer!r}"
         ended.set()
 
-    def _endpoint(self, token: str) -> Endpoint:
+    def _endpoint(self, method: str, token: str) -> Endpoint:
         address = random.choice((f"127.0.0.1:{self._ports[0]}", self._access.address))
-        return Endpoint(self._access._replace(address=address, token=token))
+        shard = self._shard if method.startswith("Bulk") else None
+        return Endpoint(self._access._replace(address=address, token=token, shard=shard))
 
     def _call(self, method: str, token: str, messages: Iterable[bytes]) -> Any:
         """Return the last answer, or the status code of a failed call."""
-        endpoint = self._endpoint(token)
+        endpoint = self._endpoint(method, token)
         with endpoint.blocking_channel(BULK_OPTIONS) as channel:
             call = channel.stream_stream(f"/atoll.{method}")
             try:
@@ -208,6 +242,8 @@ class Attack:
         """End all threads. Raises AssertionError if the syncer gave one of them a wrong answer."""
         self._over.set()
         self._pool.shutdown()
+        for sock in self._held:
+            sock.close()
         for attacker in self._attackers:
             attacker.result()
 
@@ -221,26 +257,46 @@ def figures(run: Path, syncer: psutil.Process) -> dict[str, Any]:
         "slot_ms": round((recent.slot_ns or 0) / 1e6, 1),
         "syncer_rss_mib": syncer.memory_info().rss // 2**20,
         "syncer_descriptors": syncer.num_fds(),
+        "worker_descriptors": [worker.num_fds() for worker in workers_of(syncer.pid)],
     }
+
+
+def time_new_site(run: Path) -> float:
+    """Start another site, and return the seconds until its first merge."""
+    started_s = time.monotonic()
+    environ = os.environ | {"ATOLL_JOIN": str(run), "ATOLL_NAME": "new"}
+    with subprocess.Popen([sys.executable, SCRIPT, "--step-s", "0.1"], env=environ, stdout=subprocess.DEVNULL) as site:
+        try:
+            wait_for(lambda: "new" in {part.id.session.name for part in merges(run)[-1].merged}, "the new site")
+            return time.monotonic() - started_s
+        finally:
+            site.terminate()
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--minutes", type=float, default=5.0)
-    minutes = parser.parse_args().minutes
+    parser.add_argument("--shards", type=int, default=2)
+    arguments = parser.parse_args()
+    minutes = arguments.minutes
+    shards = arguments.shards
+    raise_limit()
     port = free_port()
     where = ("--listen", f"127.0.0.1:{port}", "--address", f"http://127.0.0.1:{websocket_port(port)}")
-    with running_job("--learners", 2, *where) as (run, process):
+    with running_job("--learners", 2, "--set", f"shards={shards}", *where) as (run, process):
         wait_for(lambda: len(merges(run)) > SLOTS, "the first merges")
         syncer = psutil.Process(pid_of(run, "syncer"))
         before = figures(run, syncer)
-        attack = Attack(run)
+        attack = Attack(run, shards)
         rss_mib = []
         for _ in range(10):
             time.sleep(6 * minutes)
             rss_mib.append(syncer.memory_info().rss // 2**20)
         during = figures(run, syncer)
-        attack.stop()
+        try:
+            during["new_site_s"] = round(time_new_site(run), 1)
+        finally:
+            attack.stop()
         ask_to_stop(run)
         assert process.wait(120) == 0
         sessions = fold_run(run).sessions
@@ -248,7 +304,7 @@ def main() -> None:
         write(
             "hostile",
             circumstances()
-            | {"minutes": minutes, "attacks": dict(attack.count), "before": before, "during": during}
+            | {"minutes": minutes, "shards": shards, "attacks": dict(attack.count), "before": before, "during": during}
             | {"syncer_rss_mib": rss_mib, "slowest_revocation_s": round(max(attack.revocations_s), 2)}
             | {"sessions": len(sessions), "longest_gap_s": round(max(gaps), 2)},
         )

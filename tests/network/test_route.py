@@ -20,7 +20,7 @@ from atoll.network.tunnel import TcpStream, in_background, splice
 from atoll.protocol.channel import BULK_OPTIONS, parse_target
 from atoll.protocol.ticket import Access
 from atoll.protocol.tls import load_tls
-from atoll.syncer.serving import gateway
+from atoll.syncer.serving import gateway, relay, strangers
 from atoll.testing.ports import free_port
 from tests.support.relay import Relay
 from tests.support.tls import credentials
@@ -55,7 +55,7 @@ def port() -> Iterator[int]:
     server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler("test", {"Echo": handler}),))
     port = open_port(server, "127.0.0.1", free_port(), TLS)
     server.start()
-    with contextlib.closing(gateway.Gateway("127.0.0.1", port)):
+    with contextlib.closing(gateway.Gateway("127.0.0.1", port, relay.Relay())):
         yield port
         server.stop(None).wait()
 
@@ -200,7 +200,7 @@ def test_websocket__shows_a_tunnel_neither_token_nor_model(port: int) -> None:
 
 
 def test_gateway__under_a_silent_crowd__drops_the_oldest_and_lets_learners_in(port: int, monkeypatch) -> None:
-    monkeypatch.setattr(gateway, "STRANGERS_MAX", 4)
+    monkeypatch.setattr(strangers, "STRANGERS_MAX", 4)
     with contextlib.ExitStack() as stack:
         crowd = [stack.enter_context(socket.create_connection(("127.0.0.1", port + 1))) for _ in range(10)]
         echo(f"http://127.0.0.1:{port + 1}")
@@ -208,7 +208,7 @@ def test_gateway__under_a_silent_crowd__drops_the_oldest_and_lets_learners_in(po
         crowd[-1].sendall(b"GET /health HTTP/1.1\r\nHost: x\r\n\r\n")
         assert crowd[-1].recv(100).startswith(b"HTTP/1.1 200")
     with pytest.raises(RunError, match=f"WebSocket port {port + 1} of 127.0.0.1 cannot be opened"):
-        gateway.Gateway("127.0.0.1", port)
+        gateway.Gateway("127.0.0.1", port, relay.Relay())
 
 
 @pytest.mark.parametrize(

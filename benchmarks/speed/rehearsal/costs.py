@@ -34,6 +34,7 @@ from atoll.network.tunnel import FRAME_BYTES, in_background
 from atoll.protocol.channel import LOOPBACK, MIB, websocket_port
 from atoll.storage.checkpoints.files import Tensors, write_tensors
 from atoll.syncer.serving.entrance import Entrance, Framing
+from atoll.syncer.serving.relay import Relay
 from atoll.syncer.serving.router import Router
 from atoll.syncer.workers import supervisor
 from atoll.tensors.bits import PLAIN
@@ -171,7 +172,7 @@ def _relay_ns(framing: Framing) -> float:
     with (
         socket.create_server((LOOPBACK, 0)) as listener,
         closing(Router(LOOPBACK, free_port(), websocket=True)) as router,
-        closing(Entrance(router.handover_to(None).fds, listener.getsockname()[1])),
+        closing(Entrance(router.handover_to(None).fds, listener.getsockname()[1], Relay())),
         ThreadPoolExecutor(1) as server,
     ):
         router.start()

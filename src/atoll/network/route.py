@@ -216,12 +216,13 @@ async def open_tcp(host: str, port: int, remedy: str = IS_IT_RUNNING) -> TcpStre
     async with _hop(Hop.TCP, f"cannot connect to {format_address(host, port)}", remedy):
         for family, *_, target in found[:-1]:
             with contextlib.suppress(OSError):
-                return await asyncio.wait_for(_connect(family, target), HOP_S / len(found))
+                return await asyncio.wait_for(connect_tcp(family, target), HOP_S / len(found))
         family, *_, target = found[-1]
-        return await _connect(family, target)
+        return await connect_tcp(family, target)
 
 
-async def _connect(family: int, target: tuple[object, ...]) -> TcpStream:
+async def connect_tcp(family: int, target: tuple[object, ...]) -> TcpStream:
+    """Connect to a resolved address. Raises OSError."""
     with contextlib.ExitStack() as on_failure:
         sock = on_failure.enter_context(socket.socket(family))
         stream = TcpStream(sock)

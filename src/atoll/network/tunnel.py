@@ -22,6 +22,11 @@ from atoll.protocol.channel import KIB, shard_name
 
 T = TypeVar("T")
 FRAME_BYTES = 128 * KIB
+WRITE_TIMEOUT_S = 120.0
+"""Time for a peer to read one frame. A relay that is blocked in a write cannot notice that its other side has ended."""
+ACCEPTS_AT_ONCE = 32
+"""Connections accepted per turn of the event loop. With only one, a flood would fill the listener's queue."""
+ACCEPT_RETRY_S = 0.1
 QUIET = logging.Logger("atoll.websocket", logging.CRITICAL + 1)
 """A logger that drops everything, so that strangers who connect cannot fill the log."""
 WEBSOCKET_OPTIONS: dict[str, Any] = {
@@ -104,48 +109,87 @@ class WebStream:
             self._websocket.transport.abort()
 
 
-async def splice(near: Stream, connect: Callable[[], Awaitable[Stream]]) -> None:
-    """Copy bytes between `near` and a new stream until either ends, then close both."""
+async def splice(
+    near: Stream, connect: Callable[[], Awaitable[Stream]], on_answer: Callable[[], None] | None = None
+) -> None:
+    """Copy bytes between `near` and a new stream until either ends, then close both.
+
+    `on_answer` is called whenever the new stream has sent bytes.
+    """
     async with contextlib.AsyncExitStack() as stack:
         stack.push_async_callback(near.close)
         with contextlib.suppress(AtollError, OSError):
             far = await connect()
             stack.push_async_callback(far.close)
             async with asyncio.TaskGroup() as group:
-                copies = [group.create_task(_copy(near, far)), group.create_task(_copy(far, near))]
+                copies = [group.create_task(_copy(near, far)), group.create_task(_copy(far, near, on_answer))]
                 await asyncio.wait(copies, return_when=asyncio.FIRST_COMPLETED)
                 for task in copies:
                     task.cancel()
 
 
-async def _copy(source: Stream, target: Stream) -> None:
+async def _copy(source: Stream, target: Stream, on_data: Callable[[], None] | None = None) -> None:
     with contextlib.suppress(OSError):
         while data := await source.read():
-            await target.write(data)
+            if on_data is not None:
+                on_data()
+            async with asyncio.timeout(WRITE_TIMEOUT_S):
+                await target.write(data)
             await asyncio.sleep(0)  # a fast stream never blocks, and would starve the others
 
 
 def forward(connect: Callable[[], Awaitable[Stream]]) -> int:
     """Listen on a new loopback port, and return it. Each connection to it is forwarded to a stream from `connect`."""
     listener = socket.create_server(("127.0.0.1", 0))
-    relay_connections(listener, connect)
+    Acceptor(listener, lambda connection: splice(TcpStream(connection), connect))
     return int(listener.getsockname()[1])
 
 
-def relay_connections(listener: socket.socket, connect: Callable[[], Awaitable[Stream]]) -> None:
-    """From now on, accept the listener's connections in this event loop, and splice each to a stream from `connect`."""
-    loop = asyncio.get_running_loop()
-    listener.setblocking(False)
-    running: set[asyncio.Task[None]] = set()
+class Acceptor:
+    """Accepts a listener's connections in this event loop. Each gets a task that runs `serve`, and then closes it."""
 
-    def accept() -> None:
-        with contextlib.suppress(OSError):
-            sock, _ = listener.accept()
-            task = loop.create_task(splice(TcpStream(sock), connect))
-            running.add(task)
-            task.add_done_callback(running.discard)
+    def __init__(self, listener: socket.socket, serve: Callable[[socket.socket], Awaitable[None]]) -> None:
+        self._listener = listener
+        self._serve = serve
+        self._loop = asyncio.get_running_loop()
+        self._retry: asyncio.TimerHandle | None = None
+        self.tasks: set[asyncio.Task[None]] = set()
+        listener.setblocking(False)
+        self._listen()
 
-    loop.add_reader(listener, accept)
+    def close(self) -> None:
+        """Close the listener. Open connections continue."""
+        if self._retry is not None:
+            self._retry.cancel()
+        self._loop.remove_reader(self._listener)
+        self._listener.close()
+
+    def _listen(self) -> None:
+        self._loop.add_reader(self._listener, self._accept)
+
+    def _accept(self) -> None:
+        for _ in range(ACCEPTS_AT_ONCE):
+            try:
+                connection, _ = self._listener.accept()
+            except (BlockingIOError, ConnectionAbortedError):
+                return
+            except OSError:  # This process has no free descriptor, and the listener stays readable.
+                self._loop.remove_reader(self._listener)
+                self._retry = self._loop.call_later(ACCEPT_RETRY_S, self._listen)
+                return
+            task = self._loop.create_task(self._run(connection))
+            self.tasks.add(task)
+            task.add_done_callback(self.tasks.discard)
+
+    async def _run(self, connection: socket.socket) -> None:
+        with connection, contextlib.suppress(OSError):
+            connection.setblocking(False)
+            await self._serve(connection)
+
+
+def call_in_background(callback: Callable[[], None]) -> None:
+    """Call a function soon in this process's network thread."""
+    _background_loop(os.getpid()).call_soon_threadsafe(callback)
 
 
 def in_background(work: Coroutine[Any, Any, T]) -> Future[T]:

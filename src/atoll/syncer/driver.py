@@ -262,7 +262,8 @@ class SyncerServer:
             )
         )
         kind = RoutedPorts if isinstance(self._shards, RemoteShards) else DirectPorts
-        self.ports = kind(server, self._credentials.tls, options.host, port, websocket=options.websocket)
+        relay = self._access_control.relay
+        self.ports = kind(server, relay, self._credentials.tls, options.host, port, websocket=options.websocket)
 
     async def _fit_ports_to(self, opened: Opened) -> None:
         """Replace the ports if they were opened for another number of shards. New ones are not started yet.

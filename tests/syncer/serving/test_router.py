@@ -17,8 +17,9 @@ from atoll.network.route import HopError
 from atoll.protocol.channel import BULK_OPTIONS, LOOPBACK, SHARD_CONNECTED
 from atoll.protocol.ticket import Access
 from atoll.protocol.tls import load_tls
-from atoll.syncer.serving import router
+from atoll.syncer.serving import router, strangers
 from atoll.syncer.serving.entrance import Entrance
+from atoll.syncer.serving.relay import Relay
 from atoll.testing.ports import free_port
 from tests.support.tls import credentials
 
@@ -38,7 +39,7 @@ def port() -> Iterator[int]:
         listening = stack.enter_context(closing(router.Router(LOOPBACK, free_port(), websocket=True)))
         for shard in DESTINATIONS:
             server = echo_server(shard)
-            entrance = Entrance(listening.handover_to(shard).fds, open_port(server, LOOPBACK, 0, TLS), shard)
+            entrance = Entrance(listening.handover_to(shard).fds, open_port(server, LOOPBACK, 0, TLS), Relay(), shard)
             server.start()
             stack.callback(entrance.close)
             stack.callback(server.stop, None)
@@ -85,8 +86,8 @@ def test_a_request_in_pieces__is_awaited(port: int) -> None:
 
 @pytest.mark.parametrize("sent", [b"", b"CONN", b"C" * 40_000, b"CONNECT example.org:80 HTTP/1.1\r\n\r\n"], ids=len)
 def test_strangers__are_disconnected__and_keep_nobody_out(port: int, monkeypatch, sent: bytes) -> None:
-    monkeypatch.setattr(router, "STRANGERS_MAX", 4)
-    monkeypatch.setattr(router, "HEAD_TIMEOUT_S", 600)
+    monkeypatch.setattr(strangers, "STRANGERS_MAX", 4)
+    monkeypatch.setattr(strangers, "STRANGER_TIMEOUT_S", 600)
     with ExitStack() as stack:
         crowd = []
         for _ in range(8):

@@ -9,6 +9,7 @@ from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from contextlib import asynccontextmanager
 from contextvars import ContextVar
+from functools import partial
 from operator import countOf
 from typing import Any
 
@@ -19,6 +20,7 @@ from atoll.protocol.messages import SessionId
 from atoll.protocol.sites import OWNER, name_at, site_of_token
 from atoll.protocol.validation import WireError
 from atoll.storage.directory.site_tickets import SiteTicket, TicketState, digest_of
+from atoll.syncer.serving.relay import Relay
 
 OBSERVERS_CALLS = ("Observe", "Fetch", "Measure", "Status", "Follow")
 """The calls that a read-only ticket allows."""
@@ -29,6 +31,7 @@ LINGERING_MAX = 8192
 OBSERVER_CALLS_MAX = 256
 """Maximum number of open calls per site for each method in LIMITED_CALLS."""
 caller_site: ContextVar[str] = ContextVar("caller_site", default=OWNER)
+caller_address: ContextVar[str] = ContextVar("caller_address", default="")
 
 
 def name_fault(name: str) -> str | None:
@@ -86,6 +89,7 @@ class AccessControl(grpc.aio.ServerInterceptor):  # type: ignore[misc]
         self._owner_digest = digest_of(token) if token else ""
         self._on_stranger = on_stranger
         self._on_unknown = on_unknown
+        self.relay = Relay()
         self.tickets: dict[str, SiteTicket] = {}
         self._calls: dict[OpenCall, tuple[str, str]] = {}
         """Token and method of each call of a site."""
@@ -102,8 +106,10 @@ class AccessControl(grpc.aio.ServerInterceptor):  # type: ignore[misc]
         handler = await continuation(details)
         token = wire_channel.token_in(details.invocation_metadata)
         method = details.method.rpartition("/")[2]
-        if handler is None or not self._owner_digest or hmac.compare_digest(digest_of(token), self._owner_digest):
-            return handler
+        if handler is None:
+            return None
+        if not self._owner_digest or hmac.compare_digest(digest_of(token), self._owner_digest):
+            return grpc.stream_stream_rpc_method_handler(partial(self._run_admitted, handler))
         site = site_of_token(token)
         if site == OWNER:
             return self._make_refusing_handler(method, grpc.StatusCode.UNAUTHENTICATED, "the token is missing or wrong")
@@ -142,17 +148,23 @@ class AccessControl(grpc.aio.ServerInterceptor):  # type: ignore[misc]
             async with open_call(context) as call:
                 self._calls[call] = token, method
                 try:
-                    await _run_as_stream(handler, requests, context)
+                    await self._run_admitted(handler, requests, context)
                 finally:
                     del self._calls[call]
 
         return serve
 
+    async def _run_admitted(self, handler: Any, requests: Any, context: Any) -> None:
+        peer = context.peer()
+        self.relay.admit(peer)
+        caller_address.set(self.relay.address_of(peer))
+        await _run_as_stream(handler, requests, context)
+
     def _make_refusing_handler(self, method: str, code: grpc.StatusCode, text: str) -> Any:
         caller = "an observer" if method in (*OBSERVERS_CALLS, "Evaluated", "EvaluationFailed") else "a learner"
 
         async def refuse(_: Any, context: Any) -> None:
-            peer = context.peer()
+            peer = self.relay.address_of(context.peer())
             self._on_stranger(peer, f"{caller} at {peer} was refused, because {text.partition(';')[0]}")
             await context.abort(code, text)
 

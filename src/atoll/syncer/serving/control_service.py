@@ -13,7 +13,7 @@ from atoll.protocol import codec
 from atoll.protocol.channel import CONTROL
 from atoll.protocol.messages import Announce, Hello, LearnerMessage, RefusalKind, Refuse, protocol_fault
 from atoll.protocol.validation import WireError
-from atoll.syncer.serving.access import name_fault
+from atoll.syncer.serving.access import caller_address, name_fault
 from atoll.syncer.serving.outbox import Outbox
 from atoll.syncer.serving.tape_quota import TapeQuota
 
@@ -130,7 +130,7 @@ class ControlService:
             await self._refuse(context, RefusalKind.TICKET, f"ticket: {fault}")
             return
         await self._quota.wait()
-        stream = ControlStream(self._next_number, hello, context.peer())
+        stream = ControlStream(self._next_number, hello, caller_address.get())
         self._next_number += 1
         self.streams[stream.number] = stream
         try:

@@ -8,17 +8,15 @@ relays its bytes to the server's loopback port:
 
 from __future__ import annotations
 
-import asyncio
-import contextlib
 import socket
 from enum import Enum, auto
-from functools import partial
 from typing import Any, NamedTuple
 
-from atoll.network.route import open_tcp
-from atoll.network.tunnel import in_background, relay_connections
+from atoll.network.tunnel import Acceptor, TcpStream, in_background
 from atoll.protocol.channel import LOOPBACK
 from atoll.syncer.serving.gateway import Gateway
+from atoll.syncer.serving.relay import Relay
+from atoll.syncer.serving.strangers import Stage, count_as_stranger
 
 
 class Framing(Enum):
@@ -80,20 +78,25 @@ class Entrance:
     Args:
         fds: The receiving ends of the handover.
         port: The gRPC server's port.
+        relay: Records that server's callers.
         shard: The shard that listens there, or None for the syncer.
     """
 
-    def __init__(self, fds: EntranceFds, port: int, shard: int | None = None) -> None:
-        self._gateway = Gateway(LOOPBACK, port, _HandoverListener(fds.websocket), shard)
-        self._listener = _HandoverListener(fds.plain)
-        in_background(self._start_relay(port)).result()
+    def __init__(self, fds: EntranceFds, port: int, relay: Relay, shard: int | None = None) -> None:
+        self._port = port
+        self._relay = relay
+        self._gateway = Gateway(LOOPBACK, port, relay, _HandoverListener(fds.websocket), shard)
+        self._acceptor = in_background(self._start_relay(fds.plain)).result()
 
-    async def _start_relay(self, port: int) -> None:
-        relay_connections(self._listener, partial(open_tcp, LOOPBACK, port))
+    async def _start_relay(self, fd: int) -> Acceptor:
+        return Acceptor(_HandoverListener(fd), self._serve)
+
+    async def _serve(self, connection: socket.socket) -> None:
+        with count_as_stranger(connection, Stage.UNANSWERED) as caller:
+            await self._relay.carry(TcpStream(connection), caller, (LOOPBACK, self._port))
 
     async def _stop_relay(self) -> None:
-        with contextlib.closing(self._listener):
-            asyncio.get_running_loop().remove_reader(self._listener)
+        self._acceptor.close()
 
     def close(self) -> None:
         """Accept no more connections. Those that are open end with their server."""

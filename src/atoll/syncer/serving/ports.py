@@ -12,16 +12,19 @@ from atoll.protocol.channel import LOOPBACK
 from atoll.protocol.tls import Tls
 from atoll.syncer.serving.entrance import Entrance
 from atoll.syncer.serving.gateway import Gateway
+from atoll.syncer.serving.relay import Relay
 from atoll.syncer.serving.router import Router
 
 
 class DirectPorts:
     """The ports of a syncer without workers, on which gRPC listens itself. Raises RunError if one is in use."""
 
-    def __init__(self, server: grpc.aio.Server, tls: Tls, host: str, port: int, *, websocket: bool) -> None:
+    def __init__(
+        self, server: grpc.aio.Server, relay: Relay, tls: Tls, host: str, port: int, *, websocket: bool
+    ) -> None:
         self._server = server
         self.port = _bind(server, tls, host, port)
-        self._gateway = Gateway(host, self.port) if websocket else None
+        self._gateway = Gateway(host, self.port, relay) if websocket else None
         self._is_started = False
 
     async def start(self) -> None:
@@ -41,14 +44,16 @@ class DirectPorts:
 class RoutedPorts:
     """The ports of a syncer with workers, on which a router listens. Raises RunError if one is in use."""
 
-    def __init__(self, server: grpc.aio.Server, tls: Tls, host: str, port: int, *, websocket: bool) -> None:
+    def __init__(
+        self, server: grpc.aio.Server, relay: Relay, tls: Tls, host: str, port: int, *, websocket: bool
+    ) -> None:
         self._server = server
         self._opened = ExitStack()
         self.router = self._opened.enter_context(closing(Router(host, port, websocket=websocket)))
         self.port = self.router.port
         self.loopback_port = _bind(server, tls, LOOPBACK, 0)
         """The port of the gRPC server, which the router's connections and this machine's workers use."""
-        entrance = Entrance(self.router.handover_to(None).fds, self.loopback_port)
+        entrance = Entrance(self.router.handover_to(None).fds, self.loopback_port, relay)
         self._opened.callback(entrance.close)
         self._is_started = False
 

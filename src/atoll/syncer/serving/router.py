@@ -15,17 +15,17 @@ import contextlib
 import re
 import socket
 from collections.abc import Iterable
+from functools import partial
 
 from atoll.errors import RunError
-from atoll.network.tunnel import in_background
+from atoll.network.tunnel import Acceptor, in_background
 from atoll.protocol.channel import SHARD_CONNECTED, SHARD_PREFIX, websocket_port
 from atoll.protocol.site_link.sockets import BACKLOG, listen_everywhere
 from atoll.syncer.serving.credentials import ANYWHERE
 from atoll.syncer.serving.entrance import Framing, Handover
-from atoll.syncer.serving.gateway import STRANGER_BYTES_MAX, STRANGERS_MAX
+from atoll.syncer.serving.strangers import STRANGER_BYTES_MAX, Stage, count_as_stranger
 
-HEAD_TIMEOUT_S = 10.0
-RETRY_S = 0.1
+FIRST_PEEK_DELAY_S = 0.1
 END_OF_HEAD = b"\r\n\r\n"
 SHARD_NUMBER = SHARD_PREFIX.encode() + rb"(\d{1,4})\b"
 CONNECT_REQUEST = re.compile(rb"CONNECT " + SHARD_NUMBER)
@@ -54,9 +54,7 @@ class Router:
                 self._listeners[Framing.WEBSOCKET] = _listen(host, websocket_port(self.port))
             on_failure.pop_all()
         self._handovers: dict[int | None, Handover] = {}
-        self._accepting: list[asyncio.Task[None]] = []
-        self._strangers: dict[asyncio.Task[None], None] = {}
-        """One task for each connection that has not named its destination yet, oldest first."""
+        self._acceptors: list[Acceptor] = []
 
     def handover_to(self, shard: int | None) -> Handover:
         """Return the handover for a shard's connections, or with None for the syncer's own."""
@@ -73,34 +71,22 @@ class Router:
         in_background(self._close()).result()
 
     async def _start(self) -> None:
-        self._accepting = [asyncio.create_task(self._accept(framing)) for framing in self._listeners]
+        for framing, listener in self._listeners.items():
+            self._acceptors.append(Acceptor(listener, partial(self._route, framing=framing)))
 
     async def _close(self) -> None:
-        await _cancel([*self._accepting, *self._strangers])
+        for acceptor in self._acceptors:
+            acceptor.close()
+        await asyncio.sleep(0)  # A task that is canceled before its start would not close its connection.
+        await _cancel(task for acceptor in self._acceptors for task in acceptor.tasks)
         for listener in self._listeners.values():
             listener.close()
         for handover in self._handovers.values():
             handover.close()
 
-    async def _accept(self, framing: Framing) -> None:
-        while True:
-            try:
-                connection, _ = await asyncio.get_running_loop().sock_accept(self._listeners[framing])
-            except OSError:  # This process has no free descriptor.
-                await asyncio.sleep(RETRY_S)
-                continue
-            task = asyncio.create_task(self._route(connection, framing))
-            self._strangers[task] = None
-            task.add_done_callback(self._strangers.pop)
-            await asyncio.sleep(0)  # Accepting never blocks during a flood, and would starve the other tasks.
-            if len(self._strangers) > STRANGERS_MAX:  # Silent connections must not lock learners out.
-                oldest = next(iter(self._strangers))
-                await _cancel([oldest])
-
     async def _route(self, connection: socket.socket, framing: Framing) -> None:
-        with connection, contextlib.suppress(OSError):
-            async with asyncio.timeout(HEAD_TIMEOUT_S):
-                shard = await _read_destination(connection, framing)
+        with count_as_stranger(connection, Stage.ROUTING):
+            shard = await _read_destination(connection, framing)
             if shard not in self._handovers:
                 connection.send(NOT_FOUND)
                 return
@@ -146,25 +132,34 @@ async def _read_destination(connection: socket.socket, framing: Framing) -> int 
 
 async def _peek_head(connection: socket.socket) -> bytes:
     """Wait for the head of an HTTP request, and return it without consuming it. Raises OSError if it is too long."""
+    delay_s = FIRST_PEEK_DELAY_S
     while True:
         head, end, _ = (await _peek(connection)).partition(END_OF_HEAD)
         if end:
             return head + end
         if len(head) == STRANGER_BYTES_MAX:
             raise ConnectionAbortedError
-        await asyncio.sleep(RETRY_S)  # Unconsumed bytes keep the socket readable, so waiting for it would spin.
+        await asyncio.sleep(delay_s)  # Unconsumed bytes keep the socket readable, so waiting for it would spin.
+        delay_s *= 2
 
 
 async def _peek(connection: socket.socket) -> bytes:
     """Wait for a connection's first bytes, and return them without consuming them. Raises OSError if it ends."""
-    loop = asyncio.get_running_loop()
-    is_readable = asyncio.Event()
-    loop.add_reader(connection, is_readable.set)
     try:
-        await is_readable.wait()
-    finally:
-        loop.remove_reader(connection)
-    data = connection.recv(STRANGER_BYTES_MAX, socket.MSG_PEEK)
+        data = connection.recv(STRANGER_BYTES_MAX, socket.MSG_PEEK)
+    except BlockingIOError:
+        await _wait_until_readable(connection)
+        data = connection.recv(STRANGER_BYTES_MAX, socket.MSG_PEEK)
     if not data:
         raise ConnectionResetError
     return data
+
+
+async def _wait_until_readable(connection: socket.socket) -> None:
+    loop = asyncio.get_running_loop()
+    is_readable = asyncio.Event()
+    loop.add_reader(connection.fileno(), is_readable.set)
+    try:
+        await is_readable.wait()
+    finally:
+        loop.remove_reader(connection.fileno())

@@ -172,7 +172,7 @@ class HostedShard:
         )
         port = open_port(self._server, wire_channel.LOOPBACK, 0, self._setup.syncer.tls)
         await self._server.start()
-        self._entrance = Entrance(self._fds, port, self._number)
+        self._entrance = Entrance(self._fds, port, self._access_control.relay, self._number)
 
     def _notice(self, text: str) -> None:
         self._outbox.send(ShardNotice(text))
