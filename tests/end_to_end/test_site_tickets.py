@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import itertools
+import json
 import queue
 import signal
+import time
 from pathlib import Path
 
 import grpc
@@ -20,6 +22,7 @@ from atoll.protocol.channel import BULK_OPTIONS
 from atoll.protocol.messages import PROTOCOL_VERSION, Hello, SessionId
 from atoll.protocol.ticket import OVER, access_to
 from atoll.storage.directory.run_directory import open_rundir
+from atoll.storage.directory.site_tickets import read_site_tickets
 from atoll.storage.tape.files import is_written
 from atoll.syncer.serving.credentials import Credentials, credentials_of, store_ticket, write_ticket
 from atoll.testing.ports import free_port
@@ -130,6 +133,38 @@ def test_tickets__survive_kill_9__and_expire(start_python, start_atoll, ticket, 
         assert "the ticket of site evil has expired" in out
         assert "restarting it" not in out
     assert stays.poll() is None
+
+
+def test_expiry__is_announced__and_an_extension_keeps_the_job(start, start_atoll, ticket, tmp_path, capsys) -> None:
+    def is_announced() -> bool:
+        main(["status", str(run)])
+        return "ticket of site lab expires" in " ".join(capsys.readouterr().out.split())
+
+    run = tmp_path / "run"
+    syncer = start_atoll("syncer", "--run", "run", "--steps", "1000000", *FAST, "--listen", "127.0.0.1:0")
+    wait_for((run / "listening.json").exists, "the syncer", of=syncer)
+    issued = ticket("add", "lab", "--expires", "30m")
+    site = start("learner", {"ATOLL_JOIN": issued}, address=None, name="a")
+    wait_for(lambda: "expires at" in site.errors and is_announced(), "the announcement")
+    assert any("expires at" in line for line in syncer.stdout)
+    assert ticket("add", "lab", "--expires", "7d") == issued
+    wait_for(lambda: not is_announced(), "the end of the problem")
+    merged = len(merges(run))
+    wait_for(lambda: len(merges(run)) > merged + 2, "more merges")
+    assert sessions(run, "a@lab") == 1
+
+
+def test_a_ticket_of_version_0_9__is_extended__and_keeps_its_access(ticket, tmp_path: Path) -> None:
+    run = tmp_path / "run"
+    open_rundir(run, "r")
+    write_ticket(run, "r", "127.0.0.1:1", Credentials("secret"))
+    ticket("add", "lab")
+    assert "allows training" in ticket("add", "lab", "--read-only", "--expires", "7d", status=2)
+    stored = {"site": "lab", "digest": "0" * 64, "read_only": True, "expires_s": time.time() + 3600, "state": "valid"}
+    (run / "sites/lab.json").write_text(json.dumps(stored))
+    assert ticket("add", "lab", "--expires", "7d") == ""
+    [extended] = read_site_tickets(run, time.time() + 86_400)
+    assert (extended.digest, extended.read_only, extended.state) == ("0" * 64, True, "valid")
 
 
 def test_command__lists_sites__and_refuses_bad_input(ticket, tmp_path: Path) -> None:

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import hmac
 import re
+import secrets
 import sys
 import time
 from dataclasses import dataclass, replace
@@ -16,7 +18,7 @@ from atoll.common.options import argument, option
 from atoll.common.units import interval_s
 from atoll.errors import ConfigError, RunError
 from atoll.protocol.sites import OWNER, site_token
-from atoll.protocol.ticket import JOIN, TICKET_FILE, is_over, ticket_in
+from atoll.protocol.ticket import JOIN, TICKET_FILE, Ticket, is_over, ticket_in
 from atoll.storage.directory.run_directory import TAPE_FOLDER, owner_of
 from atoll.storage.directory.site_tickets import (
     SITES_MAX,
@@ -29,6 +31,8 @@ from atoll.storage.directory.site_tickets import (
 from atoll.storage.tape.files import is_written
 from atoll.syncer.persistence.takeover import keep_paused
 from atoll.syncer.serving.credentials import Credentials, new_certificate, new_token, store_ticket, write_ticket
+
+SECRET_BYTES = 20
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -56,12 +60,13 @@ class Revoke(OneSite):
 
 @dataclass(frozen=True, kw_only=True)
 class Add(OneSite):
-    """Create a ticket for a site, and print it. It works at once, and cannot be shown again.
+    """Create a ticket for a site, and print it. It works at once.
 
-    All machines of the site may use it. Their learners appear as NAME@SITE.
+    All machines of the site may use it. Their learners appear as NAME@SITE. If the site has a valid ticket,
+    --expires extends it, and its jobs keep running.
     """
 
-    expires: str | None = option("Lifetime, such as 12h or 7d. Default: until it is revoked.")
+    expires: str | None = option("Lifetime from now, such as 12h or 7d. Default: until it is revoked.")
     read_only: bool = option("Allow `atoll export` and `atoll doctor`, but no training.", False)
 
 
@@ -83,16 +88,40 @@ def add(options: Add) -> int:
     expires_s = 0.0 if options.expires is None else time.time() + interval_s("expires", options.expires)
     owner_ticket = ticket_in(run)
     if site in tickets and tickets[site].state == TicketState.VALID:
-        raise RunError(f"site {site} already has a ticket; to replace it, first run: atoll ticket revoke {run} {site}")
+        _extend(options, tickets[site], owner_ticket, expires_s)
+        return 0
     if len(tickets.keys() - {site}) >= SITES_MAX:
         raise RunError(f"the run already has {SITES_MAX} sites, its limit; reuse the name of a revoked one")
-    token = site_token(site, new_token())
-    write_site_ticket(run, SiteTicket(site, digest_of(token), options.read_only, expires_s, TicketState.VALID))
+    salt = secrets.token_hex(16)
+    token = _token_of(site, salt, owner_ticket)
+    ticket = SiteTicket(site, digest_of(token), options.read_only, expires_s, TicketState.VALID, time.time(), salt)
+    write_site_ticket(run, ticket)
     print(
         f"send this ticket to {site} privately; on each machine there, set {JOIN} to it:", file=sys.stderr, flush=True
     )
     print(replace(owner_ticket, token=token))
     return 0
+
+
+def _token_of(site: str, salt: str, owner_ticket: Ticket) -> str:
+    secret = hmac.digest(owner_ticket.token.encode(), f"{site}/{salt}".encode(), "sha256")
+    return site_token(site, secret[:SECRET_BYTES].hex())
+
+
+def _extend(options: Add, ticket: SiteTicket, owner_ticket: Ticket, expires_s: float) -> None:
+    """Change when a valid ticket expires. Its token stays, because all nodes of a running job must have the same."""
+    site = ticket.site
+    how_to_replace = f"to replace it, first run: atoll ticket revoke {options.run} {site}"
+    if options.read_only and not ticket.read_only:
+        raise RunError(f"site {site} already has a ticket that allows training; {how_to_replace}")
+    if options.expires is None:
+        raise RunError(f"site {site} already has a ticket; to extend it, add --expires; {how_to_replace}")
+    extended = replace(ticket, expires_s=expires_s, issued_s=time.time())
+    write_site_ticket(options.run, extended)
+    print(f"site {site} keeps its ticket, which now expires at {extended.expiry_text}", file=sys.stderr, flush=True)
+    token = _token_of(site, ticket.salt, owner_ticket)
+    if digest_of(token) == ticket.digest:  # It differs if the ticket is from 0.9, or the owner's was replaced since.
+        print(replace(owner_ticket, token=token))
 
 
 @command(List)
@@ -103,8 +132,7 @@ def show(options: List) -> int:
     rows = [("site", "access", "state", "expires")]
     for ticket in (owner, *tickets_of(options.run).values()):
         state = "run over" if has_ended and ticket.state == TicketState.VALID else ticket.state
-        expires = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(ticket.expires_s)) if ticket.expires_s else "never"
-        rows.append((ticket.site, _access_of(ticket), state, expires))
+        rows.append((ticket.site, _access_of(ticket), state, ticket.expiry_text))
     width = max(len(row[0]) for row in rows)
     for site, access, state, expires in rows:
         print(f"{site:<{width}}  {access:<6}  {state:<8}  {expires}")
@@ -156,4 +184,4 @@ def replace_owner_ticket(run: Location, *, key: bool) -> None:
     print(f"the owner's new ticket is in {run / TICKET_FILE}; if you use ATOLL_CREDENTIALS, change it too")
 
 
-main = click.Group("ticket", [add, show, revoke], help="Add, list or revoke the join tickets of other sites.")
+main = click.Group("ticket", [add, show, revoke], help="Add, extend, list or revoke the join tickets of other sites.")

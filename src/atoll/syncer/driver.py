@@ -12,6 +12,7 @@ import asyncio
 import gc
 import os
 import sys
+import time
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -56,6 +57,7 @@ from atoll.syncer.machine.events import (
     StreamClosed,
     StreamOpened,
     SyncerAction,
+    TicketsChecked,
     Write,
 )
 from atoll.syncer.machine.syncer import Syncer
@@ -81,7 +83,7 @@ from atoll.syncer.serving.report_service import Reports
 from atoll.syncer.serving.stop_service import stop_handlers
 from atoll.syncer.serving.tape_quota import TapeQuota
 from atoll.syncer.serving.throttled_log import ThrottledLog
-from atoll.syncer.serving.ticket_watch import TicketWatch
+from atoll.syncer.serving.ticket_watch import TicketWatch, expiry_problem
 from atoll.syncer.shard.bulk_service import CONNECTIONS_TOTAL
 from atoll.syncer.shard.host import ShardHost
 from atoll.syncer.shard.worker_thread import WorkerThread
@@ -329,7 +331,7 @@ class SyncerServer:
             self._streams.close_all()
 
     async def _poll(self) -> None:
-        """Watch the run's directory, the free file descriptors and operators' requests."""
+        """Watch the run's directory, the tickets' expiry, the free file descriptors and operators' requests."""
         run = self._options.run_dir
         requests = RequestFile(run, self._pauses, self._runner, self._tape_writer, self.lifetime, self._notice)
         was_gone = False
@@ -339,6 +341,8 @@ class SyncerServer:
             if is_gone and not was_gone:
                 self._show(f"{gone_text(run)}; the run continues when it comes back, and a signal ends it")
             was_gone = is_gone
+            expiry = expiry_problem(self._access_control.tickets.values(), time.time())
+            self._runner.dispatch(TicketsChecked(expiry))
             shortage = self._reserve.shortage()
             if shortage is not None:  # gRPC itself waits for a descriptor silently.
                 self._throttled_log.write("descriptors:", f"new connections wait: {reason_of(shortage)}")

@@ -151,3 +151,13 @@ def test_file_with_any_byte_damaged__does_not_crash_the_reader(tmp_path: Path) -
     for index in range(len(whole)):
         file.write_bytes(whole[:index] + b"\xff" + whole[index + 1 :])
         assert [each.state for each in read_site_tickets(tmp_path, 0)] == [TicketState.DAMAGED]
+
+
+@pytest.mark.parametrize(("lifetime_h", "warning_h"), [(2, 1), (12, 3), (720, 72)])
+def test_expiry__is_a_problem_near_the_end_of_a_ticket_for_training(lifetime_h: int, warning_h: int) -> None:
+    ticket = replace(TICKET, issued_s=1e9 - 3600 * lifetime_h, expires_s=1e9)
+    warned_s = 1e9 - 3600 * warning_h
+    assert ticket_watch.expiry_problem([ticket], warned_s - 1) is None
+    assert "site lab expires at 2001-09-09 01:46 UTC" in ticket_watch.expiry_problem([ticket], warned_s).cause
+    harmless = [TICKET, replace(ticket, read_only=True), replace(ticket, state=TicketState.REVOKED)]
+    assert ticket_watch.expiry_problem(harmless, warned_s) is None

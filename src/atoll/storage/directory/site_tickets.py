@@ -1,12 +1,13 @@
 """The tickets that `atoll ticket` has issued: one file per site in the run's directory.
 
-A file holds only the digest of the token, so it cannot be used to join. The syncer reads the files every second.
+A file holds the digest of the token, and is not enough to join. The syncer reads the files every second.
 """
 
 from __future__ import annotations
 
 import hashlib
 import re
+import time
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from enum import StrEnum
@@ -48,6 +49,15 @@ class SiteTicket:
     """Unix time at which the ticket expires; 0 if it never does."""
     state: Word
     """A value of `TicketState`."""
+    issued_s: float = 0.0
+    """Unix time at which the ticket was created or last extended."""
+    salt: Annotated[str, Meta(max_length=64)] = ""
+    """Gives the token, but only together with the owner's token. So extending a ticket can print it again."""
+
+    @property
+    def expiry_text(self) -> str:
+        """The time at which the ticket expires, for people."""
+        return time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(self.expires_s)) if self.expires_s else "never"
 
     def at(self, now_s: float) -> SiteTicket:
         """Return the ticket with its state at this Unix time."""
@@ -87,10 +97,10 @@ def read_site_ticket(run_dir: Location, site: str, now_s: float, known: SiteTick
         if not re.fullmatch(SITE_PATTERN, site) or not path.is_file():
             return None
         with path.open("rb") as file:
-            ticket = msgspec.json.decode(file.read(FILE_BYTES_MAX), type=SiteTicket)
+            ticket = msgspec.json.decode(file.read(FILE_BYTES_MAX).decode(), type=SiteTicket)
         ticket = replace(ticket, site=site)  # The file's name decides, in case the file was copied.
         check(ticket)
-    except (msgspec.DecodeError, WireError, RecursionError, PermissionError):
+    except (msgspec.DecodeError, UnicodeDecodeError, WireError, RecursionError, PermissionError):
         return damaged
     except OSError as error:
         if known is None and isinstance(error, BlockingIOError):

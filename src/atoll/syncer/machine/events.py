@@ -14,6 +14,7 @@ from atoll.method.outer_step import OuterRates
 from atoll.protocol.config import SHARDS_MAX
 from atoll.protocol.messages import Announce, ContributionId, SessionId, SyncerMessage, Version
 from atoll.protocol.messages import Hello as HelloMessage
+from atoll.protocol.problems import Problem
 from atoll.storage.tape.records import Checkpoint, CommittedFragment, Record, RunState
 from atoll.tensors.bits import PLAIN
 from atoll.tensors.sketches import SKETCH_BYTES
@@ -195,6 +196,13 @@ class ShardBack:
 
 
 @dataclass(frozen=True, slots=True)
+class TicketsChecked:
+    """The sites' tickets were compared with the date. `problem` describes those that expire soon."""
+
+    problem: Problem | None
+
+
+@dataclass(frozen=True, slots=True)
 class SiteLockedOut:
     """The ticket of a site was revoked or has expired. Its learners are refused with `message`."""
 
@@ -253,6 +261,7 @@ SyncerEvent = (
     | ShardBack
     | Wake
     | SiteLockedOut
+    | TicketsChecked
     | StopConfirmed
     | StopRequested
     | PauseRequested

@@ -65,6 +65,7 @@ from atoll.syncer.machine.events import (
     StreamOpened,
     SyncerAction,
     SyncerEvent,
+    TicketsChecked,
     ValuesArrived,
 )
 from atoll.syncer.machine.intake.departures import Departures
@@ -185,13 +186,20 @@ class Syncer:
                 self._on_started(event)
             case ClockJumped():
                 self._on_clock_jumped(event)
-            case SettingsRequested() | SiteLockedOut() | StopConfirmed() | StopRequested() | PauseRequested():
+            case (
+                SettingsRequested()
+                | SiteLockedOut()
+                | TicketsChecked()
+                | StopConfirmed()
+                | StopRequested()
+                | PauseRequested()
+            ):
                 self._on_operator_event(event)
             case _:
                 self._on_shard_event(event)
 
     def _on_operator_event(
-        self, event: SettingsRequested | SiteLockedOut | StopConfirmed | StopRequested | PauseRequested
+        self, event: SettingsRequested | SiteLockedOut | TicketsChecked | StopConfirmed | StopRequested | PauseRequested
     ) -> None:
         match event:
             case SettingsRequested():
@@ -199,6 +207,8 @@ class Syncer:
                 self._screening.follow_settings()
             case SiteLockedOut():
                 self._departures.lock_out(event)
+            case TicketsChecked():
+                self._departures.announce_expiry(event.problem)
             case StopConfirmed():
                 self.roster.confirm_stop(event.session)
             case StopRequested():

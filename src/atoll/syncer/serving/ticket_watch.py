@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from pathlib import Path
 
 from atoll.common.bucket import Location
+from atoll.protocol.problems import Problem
 from atoll.storage.directory.site_tickets import SiteTicket, TicketState, read_site_ticket, read_site_tickets
 from atoll.syncer.open_files import DescriptorReserve
 from atoll.syncer.serving.access import invalid_text
@@ -16,6 +17,32 @@ POLL_S = 1.0
 BUCKET_POLL_S = 5.0
 LOOKUPS_MAX = 16
 """Number of files that unknown tokens can make the syncer read between two polls."""
+WARNING_SHARE = 0.25
+"""An expiry is announced during this last share of the ticket's lifetime, within the two limits below."""
+WARNING_MIN_S = 3600.0
+WARNING_MAX_S = 3 * 86_400.0
+NAMED_SITES_MAX = 3
+
+
+def expiry_problem(tickets: Iterable[SiteTicket], now_s: float) -> Problem | None:
+    """Describe the tickets for training that expire soon after this Unix time, if there are any."""
+    expiring = [ticket for ticket in tickets if _expires_soon(ticket, now_s)]
+    if not expiring:
+        return None
+    first, *others = sorted(expiring, key=lambda ticket: ticket.expires_s)
+    cause = f"the ticket of site {first.site} expires at {first.expiry_text}"
+    if others:
+        names = ", ".join(ticket.site for ticket in others[:NAMED_SITES_MAX])
+        cause += f", and {len(others)} more soon after ({names})"
+    return Problem(cause, f"the run's owner can extend it with `atoll ticket add RUN {first.site} --expires 7d`")
+
+
+def _expires_soon(ticket: SiteTicket, now_s: float) -> bool:
+    if ticket.state != TicketState.VALID or ticket.read_only:
+        return False
+    lifetime_s = ticket.expires_s - ticket.issued_s
+    warning_s = min(max(WARNING_SHARE * lifetime_s, WARNING_MIN_S), WARNING_MAX_S)
+    return now_s < ticket.expires_s <= now_s + warning_s
 
 
 class TicketWatch:

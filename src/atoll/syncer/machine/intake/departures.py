@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from atoll.protocol.messages import Leave, RefusalKind, Refuse, Replaced
+from atoll.protocol.problems import Problem
 from atoll.protocol.reasons import Reason, ReasonCode
 from atoll.protocol.sites import site_of_name
 from atoll.storage.tape.states import MemberState, Phase
@@ -53,6 +54,13 @@ class Departures:
         self._fleet.distrust(member)
         message = Refuse(RefusalKind.EVICTED, f"the syncer evicted this learner: {reason}")
         self.end_session(member, Reason(ReasonCode.EVICTED, reason), message)
+
+    def announce_expiry(self, problem: Problem | None) -> None:
+        """Publish which tickets expire soon."""
+        shown = self._ctx.problems.get("tickets")
+        if problem is not None and shown not in (None, problem):
+            self._ctx.notice(str(problem))  # The console shows only the beginning of a problem by itself.
+        self._ctx.set_problem("tickets", problem)
 
     def lock_out(self, event: SiteLockedOut) -> None:
         """End the sessions of a site whose ticket is no longer valid, and drop its unmerged contributions (R35)."""
