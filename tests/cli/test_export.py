@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import json
 import os
+import shutil
 import signal
 import threading
 from pathlib import Path
@@ -234,3 +235,22 @@ def test_export__every__waits_for_a_store_that_fails_just_as_the_run_ends(tmp_pa
     feed = Mock(activity=RunActivity.OVER, next_model=Mock(side_effect=answers))
     monkeypatch.setattr(export, "open_feed", lambda source, scratch: feed)
     assert main(["export", "run", "--to", str(tmp_path / "to"), "--every", "1h"]) == 0
+
+
+@pytest.mark.parametrize(("replacements", "status"), [(2, 0), (export.OVERTAKEN_READS_MAX, 2)])
+def test_export__whose_checkpoint_is_replaced__reads_the_next(run, monkeypatch, replacements: int, status: int) -> None:
+    write_merged = export.write_merged
+
+    def replace_and_write(folder: Path, model):
+        if model.slot < 6 + replacements:
+            old = run.file(model.slot).parent
+            run.commit(model.slot + 1, save=False)
+            run.save(removed=(old.name,))
+            shutil.rmtree(old)
+        return write_merged(folder, model)
+
+    run.begin(6)
+    monkeypatch.setattr(following, "RETRY_S", 0)
+    monkeypatch.setattr(export, "write_merged", replace_and_write)
+    assert main(["export", "run", "--to", "models"]) == status
+    assert names(Path("models")) == ([] if status else ["model-00000008.safetensors"])

@@ -41,6 +41,8 @@ from atoll.storage.models.final_model import final_model_of, saved_versions
 
 NO_MODEL_RETRY_S = 5.0
 SUSPENDED_POLL_S = 2.0
+OVERTAKEN_READS_MAX = 10
+"""A single export gives up after the run has replaced its model during this many reads."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -221,6 +223,7 @@ class Exporter:
         """The run that the feed has served so far."""
         self._sleep_s = 0.0
         self._is_last_model = False
+        self._overtaken_reads = 0
 
     def next_request(self) -> ModelRequest:
         remove_temporary_files(self._folder.path)
@@ -248,6 +251,8 @@ class Exporter:
             self._recover_from_lost_syncer(error)
         elif isinstance(error, OSError):
             self._recover_from_storage_error(error)
+        elif isinstance(error, OvertakenError) and self._every_s is None:
+            self._count_overtaken_read()
         else:
             self._recover_without_model(error)
         return True
@@ -264,6 +269,14 @@ class Exporter:
                 "its model is in model/ of its directory; export the new run to another --to"
             )
         self._run_id = self._feed.run_id
+
+    def _count_overtaken_read(self) -> None:
+        self._overtaken_reads += 1
+        if self._overtaken_reads >= OVERTAKEN_READS_MAX:
+            raise RunError(
+                f"the model of {self._feed.name} changed during each of {OVERTAKEN_READS_MAX} reads; use a machine "
+                "nearer to the run, or pause the run"
+            )
 
     def _recover_without_model(self, error: NothingMergedError | OvertakenError) -> None:
         self._on_answer()
