@@ -39,6 +39,12 @@ for _ in range(20):
     last = next(batches)
 print("last row:", last)
 """
+TERMINATES_ITS_WORKER = """
+[worker] = batches._workers
+worker.terminate()
+worker.join()
+print("status:", worker.exitcode)
+"""
 TERMINATES_A_DECODER = """
 def decode(rows):
     decoder = subprocess.Popen(["sleep", "999"])
@@ -84,6 +90,23 @@ def test_workers__outlive_the_signal__but_end_with_their_script(start_script) ->
     script = start_script(SIGNALS_ITS_JOB)
     output, _ = script.communicate(timeout=120)
     assert (script.returncode, output) == (0, "last row: 20\n")
+
+
+@pytest.mark.parametrize("method", ["spawn", "forkserver"])
+def test_unforked_workers__outlive_the_signal__unless_their_loader_sends_it(start_script, method: str) -> None:
+    choice = f"torch.multiprocessing.set_start_method({method!r})"
+    script = start_script(choice + SIGNALS_ITS_JOB + TERMINATES_ITS_WORKER)
+    output, _ = script.communicate(timeout=120)
+    assert (script.returncode, output) == (0, "last row: 20\nstatus: 0\n")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("method", ["spawn", "forkserver"])
+def test_unforked_workers__end_if_their_script_dies_after_the_signal(start_script, method: str) -> None:
+    choice = f"torch.multiprocessing.set_start_method({method!r})"
+    script = start_script(choice + SIGNALS_ITS_JOB + "os.kill(os.getpid(), signal.SIGKILL)")
+    script.communicate(timeout=120)
+    assert script.returncode == -signal.SIGKILL
 
 
 def test_a_worker__can_terminate_its_own_subprocess(start_script) -> None:

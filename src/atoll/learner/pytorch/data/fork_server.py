@@ -1,0 +1,11 @@
+"""Imported by multiprocessing's fork server, which must outlive SIGTERM too: workers exit when their parent dies."""
+
+import os
+import sys
+
+from atoll.learner.pytorch.data.workers import load_library
+
+if "multiprocessing.forkserver" in sys.orig_argv[-1]:
+    library = load_library()
+    if library is not None:
+        library.atoll_protect_worker(os.getppid())
