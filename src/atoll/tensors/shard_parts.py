@@ -10,6 +10,9 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
+from hashlib import sha256
+
+import msgspec
 
 from atoll.tensors.layout import PARAMETER, Fragment, Layout
 from atoll.tensors.ranges import Grid, Part, Range, Segment
@@ -23,6 +26,16 @@ def parts_of(layout: Layout, shards: int) -> Parts:
     totals = [0] * shards
     rows = [_distribute(fragment, totals) for fragment in layout.fragments]
     return tuple(tuple(row[shard] for row in rows) for shard in range(shards))
+
+
+def hash_of_cut(layout: Layout, shards: int) -> str:
+    """Return a hash of which values each shard holds of each fragment, and in which order.
+
+    Checkpoints are flat, and the cut is computed anew at each start. A changed cut could silently swap equal tensors.
+    """
+    labels = [[tensor.label for tensor in fragment.tensors] for fragment in layout.fragments]
+    values = [[part.values for part in row] for row in parts_of(layout, shards)]
+    return sha256(msgspec.json.encode((labels, values))).hexdigest()
 
 
 def layout_of(layout: Layout, parts: Sequence[Part]) -> Layout:
