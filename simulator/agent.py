@@ -259,7 +259,7 @@ class SimAgent:
     def _connect(self, generation: int) -> None:
         if not self.alive:
             return
-        if self._control.cuts or not self._syncer.alive:
+        if self._control.cuts or not (self._syncer.alive or self._syncer.is_paused):
             self._feed(ConnectionLost("cut"))
             return
         stream = self._world.new_stream()

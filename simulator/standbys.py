@@ -7,12 +7,11 @@ from functools import partial
 from typing import TYPE_CHECKING, Protocol
 
 from atoll.common.atomic_files import QUIET_S
-from atoll.syncer.machine.recovery.standby import Sign, Standby
-from atoll.syncer.persistence.takeover import BEAT_S
+from atoll.storage.directory.terms import BEAT_S
+from atoll.syncer.machine.recovery.standby import Role, Sign, Standby, role_without_leader
 from simulator.specs import MS, S
 
 if TYPE_CHECKING:
-    from atoll.storage.tape.run_snapshot import RunSnapshot
     from simulator.disk import Disk
     from simulator.environment import Environment
 
@@ -26,12 +25,11 @@ class WatchedSyncer(Protocol):
     """The part of the simulated syncer that its standbys use."""
 
     alive: bool
+    is_paused: bool
     disk: Disk
 
     @property
     def asleep(self) -> bool: ...
-
-    def snapshot(self) -> RunSnapshot: ...
 
     def replace(self, loading_ns: int, /) -> None: ...
 
@@ -56,10 +54,10 @@ class SimStandbys:
         self.sign = Sign(term, released=False)
         self._is_loading = False
 
-    def offered(self) -> None:
-        """Record that the syncer has paused and offers the run. This has no effect if a standby already took over."""
+    def released(self) -> None:
+        """Record that the syncer has given up its term. This has no effect if a standby already took over."""
         if not self._is_loading:
-            self.sign = self.sign._replace(released=True, offered=True)
+            self.sign = self.sign._replace(released=True)
 
     def _beat(self) -> None:
         syncer = self._syncer
@@ -78,8 +76,10 @@ class SimStandbys:
             standby.store_failed()
         else:
             standby.record_sign(sign, asked_ns / S, self._clock.now_ns / S)
+        role = role_without_leader(is_over=False, is_paused=self._syncer.is_paused)
+        may_lead = standby.is_gone and role is Role.LEAD
         # Creating the next term's file fails if another standby was faster.
-        if standby.takes_over and standby.sign.term == self.sign.term and self._syncer.snapshot().committed.model():
+        if may_lead and standby.sign.term == self.sign.term:
             assert not self._is_loading, "a standby deposes another one that is starting"
             self.sign = Sign(self.sign.term + 1, released=False)
             self._is_loading = True

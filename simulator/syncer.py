@@ -8,7 +8,7 @@ from typing import Any, Protocol
 
 from atoll.common.state_machine import SetTimer, Wake
 from atoll.protocol.config import with_changes
-from atoll.protocol.messages import Announce, ContributionId, Hello, SyncerMessage
+from atoll.protocol.messages import RUN_PAUSED, Announce, ContributionId, Hello, SyncerMessage
 from atoll.protocol.reasons import ReasonCode
 from atoll.storage.checkpoints.reopening import reopening_lines
 from atoll.storage.tape.records import Checkpoint, Record
@@ -21,6 +21,7 @@ from atoll.syncer.machine.events import (
     Discard,
     Notice,
     Paused,
+    PauseRequested,
     Publish,
     Received,
     RollBack,
@@ -96,6 +97,9 @@ class SimSyncer:
         self._closing: dict[int, Peer] = {}
         """Streams that the machine has closed, but whose peers are notified only once the tape is stored."""
         self.over = False
+        self.is_paused = False
+        """Whether `atoll pause` holds the run."""
+        self.was_paused = False
         self.standbys: SimStandbys | None = None
         link_ns = shard_link_ns if shards > 1 else None
         self.shards = [SimShard(world, self, number, merge_ns=merge_ns, link_ns=link_ns) for number in range(shards)]
@@ -160,10 +164,20 @@ class SimSyncer:
         self._term += 1  # This cancels the restart that `die` has scheduled.
         self._world.clock.call_after(loading_ns, self._restart)
 
+    def pause(self) -> None:
+        """Simulate `atoll pause`."""
+        self.is_paused = True
+        self.was_paused = True
+        self.feed(PauseRequested(holds_sites=True))
+
+    def resume(self) -> None:
+        """Simulate `atoll resume`."""
+        self.is_paused = False
+
     def _exit_for_pause(self) -> None:
-        """Exit as after SIGTERM, which offers the run to the standbys."""
+        """Give up the term, as after SIGTERM or `atoll pause`."""
         if self.die(PAUSED_NS) and self.standbys:
-            self.standbys.offered()
+            self.standbys.released()
 
     def roll_back(self, target: Checkpoint, code: ReasonCode, for_ns: int = 0) -> bool:
         """End the syncer, and write the tape lines that return the run to a checkpoint.
@@ -191,7 +205,10 @@ class SimSyncer:
         return snapshot
 
     def _restart(self) -> None:
-        """Start a new state machine from the tape lines that are on the disk."""
+        """Start a new state machine from the tape lines that are on the disk, as soon as the run is not paused."""
+        if self.is_paused:
+            self._world.clock.call_after(PAUSED_NS, self.unless_dead(self._restart))
+            return
         self.disk.sync_now("tape")
         records = self.disk.read("tape")
         snapshot = self.snapshot()
@@ -357,6 +374,8 @@ class SimSyncer:
             self.streams[stream] = agent
             self.feed(StreamOpened(stream, hello))
         else:
+            if self.is_paused:
+                agent.receive(stream, RUN_PAUSED)
             agent.syncer_died(stream)
 
     def stream_closed(self, stream: int) -> None:

@@ -90,7 +90,7 @@ def measure(run: Run) -> dict[str, float]:
     took_s = {"status": seconds("status", URL), "dashboard": seconds("dashboard", URL, "--save", run.folder / "page")}
     syncer = run.syncer(0)
     took_s["continue"] = run.wait(lambda: run.merges(term + 1))
-    standby = run.syncer(1, "--standby")
+    standby = run.syncer(1)
     run.wait(lambda: run.merges(term + 1) >= 12)
     run.destroy(0, syncer)
     took_s["takeover"] = run.wait(lambda: run.merges(term + 2))

@@ -113,7 +113,7 @@ def on_links(stack: ExitStack, sites: list[str]) -> dict[str, Any]:
     for site in sites:
         run.start("ip", "netns", "exec", site, sys.executable, STAND_IN, 25e6, 0.25, ATOLL_JOIN=ticket, ATOLL_NAME=site)
     for term in range(1, TAKEOVERS + 1):
-        standby = run.syncer(term, "--standby")
+        standby = run.syncer(term)
         run.wait(lambda term=term: run.merges(term) >= 70)  # type: ignore[misc]
         run.destroy(term - 1, syncer)
         syncer = standby
@@ -148,7 +148,7 @@ def in_chaos(stack: ExitStack, minutes: float) -> dict[str, Any]:
     chaos = run.start(*ATOLL, "chaos", URL, "--rate", "300/h", "--last", f"{minutes:g}m")
     for number in range(1, TAKEOVERS + 1):
         time.sleep(60 * minutes / (TAKEOVERS + 3))
-        standby = run.syncer(number, "--standby")
+        standby = run.syncer(number)
         frozen = pid_of(local_folder(run.path), "syncer")
         term = newest_number(run.path)
         os.kill(frozen, signal.SIGSTOP)
@@ -175,7 +175,7 @@ def requests(stack: ExitStack) -> dict[str, Any]:
     run = Run(stack, "127.0.0.1")
     words = "--run", URL, "--listen", run.addresses[0], "--address", ",".join(run.addresses), "--steps", 10**6
     run.start(*ATOLL, "run", *words, "--quiet", SCRIPT, "--step-s", 2, AWS_ENDPOINT=run.proxy.url)
-    run.syncer(1, "--standby")
+    run.syncer(1)
     counts = []
     for wait_s in (340, 200):
         time.sleep(wait_s)

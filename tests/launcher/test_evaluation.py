@@ -200,7 +200,7 @@ def test_real_run__shows_faults__and_serves_a_restored_model_under_its_own_slot(
     (tmp_path / "result").write_text("2")
     wait_for(lambda: len(read_evals(store)) > 1, "results", of=first)
     assert "NaN" not in atoll("status", "run")
-    atoll("pause", "run")
+    first.terminate()
     first.communicate(timeout=120)
 
     atoll("export", "run", "--to", "models")

@@ -67,11 +67,13 @@ def test_run__is_extended__while_running_paused_and_finished(start_atoll, atoll,
     assert "schedules that follow the run move back" in atoll("set", "run", "steps=439")
     assert "shorter than the run's 440 steps" in atoll("set", "run", "steps=420", code=2)
     pause(first)
-    assert "give its length in steps" in atoll(*words, "--tokens", "2B", str(SCRIPT), code=2)
-    assert "the run now lasts 480 steps" in atoll(*words, "--steps", "480", str(SCRIPT))
+    assert "give its length in steps" in atoll("set", "run", "tokens=2B", code=2)
+    atoll("set", "run", "steps=480")
+    assert "is ignored, because the run lasts 480 steps" in atoll(*words, "--steps", "900", str(SCRIPT))
     assert "is over" in atoll(*words, "--steps", "400", str(SCRIPT))
     before = len(merges(run))
-    assert "progress is now 80%" in atoll(*words, "--steps", "600", str(SCRIPT), "--step-s", "0.02")
+    assert "progress is now 80%" in atoll("set", "run", "steps=600")
+    atoll(*words, str(SCRIPT), "--step-s", "0.02")
     assert len(merges(run)) > before + 20
     assert json.loads((run / "summary.json").read_text())["steps"] == 600
     assert "100% of 600 steps" in atoll("status", "run")
@@ -153,6 +155,7 @@ def test_a_run_by_epochs__that_skips_its_undone_data__reads_only_the_rest(start_
     rows = undone + take_rows()
     assert len(set(rows)) == 4000 >= len(rows) - len(undone) / 2
     earlier = str(checkpoints_of(tmp_path / "run")[-2].slot)
-    assert "--run run and a greater length" in atoll("rollback", "run", "--to", earlier, "--skip-data")
-    atoll("run", *RUN, *LISTEN, "--epochs", "1.5", *script)
+    assert "atoll set run epochs=" in atoll("rollback", "run", "--to", earlier, "--skip-data")
+    atoll("set", "run", "epochs=1.5")
+    atoll("run", *RUN, *LISTEN, *script)
     assert len(take_rows()) == pytest.approx(2000, rel=0.05)

@@ -128,8 +128,8 @@ def test_a_pause_while_the_run_opens__keeps_the_term_until_its_files_are_written
     (tmp_path / "sitecustomize.py").write_text(
         "import os, time\n"
         "from atoll.storage.directory import run_directory, terms\n"
-        "def slow(self, layout, write=run_directory.RunDir.write_layout):\n"
-        "    os.kill(os.getpid(), 15); time.sleep(6); write(self, layout)\n"
+        "def slow(self, *cut, write=run_directory.RunDir.write_layout):\n"
+        "    os.kill(os.getpid(), 15); time.sleep(6); write(self, *cut)\n"
         "    print('released:', terms.newest_term(self.path)[0].released)\n"
         "run_directory.RunDir.write_layout = slow\n"
     )

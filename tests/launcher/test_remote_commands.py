@@ -66,7 +66,7 @@ def test_a_site__evaluates_checkpoints__and_sees_the_status(start_atoll, tmp_pat
     assert "its evaluation was -" in output(start_atoll("rollback", "run", "--to", "best"))
     undone = merges(run)[-1].slot
     before = len(read_evals(run))
-    syncer = start_atoll(*words)
+    output(start_atoll("resume", "run"))
     wait_for(lambda: read_evals(run)[-1].slot > undone, "a result after the rollback", of=evaluations[0])
 
     now = json.loads(output(start_atoll("status", "--json", ATOLL_JOIN=guest)))
@@ -114,14 +114,14 @@ def test_status__shows_a_standby__until_it_takes_over__and_sites_learn_of_a_paus
     site = start_atoll("run", str(SCRIPT), "--step-s", "0.02", ATOLL_JOIN=str(run))
     wait_for(lambda: merges(run), "a merge", of=site)
     assert not standby()
-    second = start_atoll("syncer", "--run", "run", "--standby")
+    second = start_atoll("syncer", "--run", "run")
     wait_for(standby, "the standby", of=second)
     first.kill()
     before = len(merges(run))
     wait_for(lambda: len(merges(run)) > before + 4, "merges of the standby", of=second)
     assert not standby()
     output(start_atoll("pause", "run"))
-    assert any("the run is paused; training continues" in line for line in site.stdout)
+    assert any("waits without training" in line for line in site.stdout)
 
 
 @pytest.mark.slow

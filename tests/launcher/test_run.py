@@ -20,7 +20,6 @@ from atoll.launcher.local_run import LocalRun
 from atoll.launcher.script import JOIN_SLOW_S, Script
 from atoll.monitor.view.reader import fold_run
 from atoll.protocol.ticket import read_ticket
-from atoll.storage.directory.terms import PauseCause, announce_pause
 from atoll.testing.waiting import wait_for
 from tests.support.launched_runs import FAST, SCRIPT, merges, pid_of, sessions
 from tests.support.tapes import audit
@@ -135,19 +134,14 @@ def test_a_command_that_is_ended_before_its_keeper_has_started_it__does_not_run_
     assert child.wait(time.monotonic() + 10)
 
 
-@pytest.mark.parametrize(("cause", "timeout_s"), [(PauseCause.REQUESTED, 6000), (None, 8)])
-def test_sigterm__allows_as_much_time_as_ctrl_c__if_it_comes_from_atoll_pause(
-    cause: PauseCause | None, timeout_s: float, tmp_path: Path, monkeypatch
-) -> None:
-    (tmp_path / "logs").mkdir()
-    if cause is not None:
-        announce_pause(tmp_path, cause)
+@pytest.mark.parametrize(("number", "timeout_s"), [(signal.SIGINT, 6000), (signal.SIGTERM, 8)])
+def test_ctrl_c__allows_more_time_than_sigterm(number: int, timeout_s: float, tmp_path: Path, monkeypatch) -> None:
     run = LocalRun(run_dir=tmp_path, scripts=[], shutdown_timeout_s=8, pause_timeout_s=6000, show=print)
     deadlines_s: list[float] = []
     monkeypatch.setattr(run, "_wait_while", lambda condition, deadline_s: deadlines_s.append(deadline_s))
-    run._signals.first = signal.SIGTERM
+    run._signals.first = number
     before_s = time.monotonic()
-    assert run._poll() == 143
+    assert run._poll() == 128 + number
     assert before_s + timeout_s <= deadlines_s[0] <= time.monotonic() + timeout_s
 
 

@@ -10,10 +10,8 @@ import pytest
 
 from atoll.cli.main import main
 from atoll.storage.directory.operator_requests import ask_to_stop, pending_request
-from atoll.storage.directory.terms import Term, release
 from atoll.testing.lab import TORCHRUN
 from atoll.testing.waiting import wait_for
-from tests.support.fake_run import FakeRun
 from tests.support.launched_runs import FAST, SCRIPT, merges
 from tests.support.marks import needs_deepspeed
 from tests.support.paths import SCRIPTS
@@ -28,16 +26,15 @@ def test_stop__paused_continued_and_ended_from_another_terminal(start_atoll, tmp
     first = start_atoll(*words)
     wait_for(lambda: len(merges(run)) >= 2, "two merges", of=first)
     assert main(["pause", str(run)]) == 0
-    assert first.wait(60) == 143
     paused = len(merges(run))
-    again = start_atoll(*words)
-    wait_for(lambda: len(merges(run)) > paused, "another merge", of=again)
+    assert main(["resume", str(run)]) == 0
+    wait_for(lambda: len(merges(run)) > paused, "another merge", of=first)
     both = [start_atoll("stop", "run") for _ in (1, 2)]
     for each in both:
         out = each.communicate(timeout=120)[0]
         assert each.returncode == 0, out
         assert out.endswith("is over; its model is in run/model/model.safetensors\n")
-    assert again.wait(60) == 0
+    assert first.wait(60) == 0
     nothing_counts_twice(run)
     assert len(tape_lines(run, "stopline")) == 1
     assert "is over; its model is in" in refusal(run, capsys)
@@ -117,11 +114,8 @@ def refusal(run: Path, capsys: pytest.CaptureFixture[str], command: str = "stop"
 
 def test_stop__what_cannot_be_stopped_is_refused_with_what_to_do(tmp_path, capsys) -> None:
     assert "holds no run: run.toml is missing" in refusal(tmp_path, capsys)
-    run = FakeRun(tmp_path / "run")
-    run.begin(1)
-    run.tape.close()
-    release(run.path, Term(1))
-    assert "is not running; the command that started it continues it" in refusal(run.path, capsys, "pause")
+    for command in ("pause", "resume"):
+        assert "holds no run" in refusal(tmp_path, capsys, command)
 
 
 def test_stop__several_requests_are_one(tmp_path) -> None:

@@ -97,7 +97,7 @@ def test_two_sites__behind_nginx__survive_a_worker_and_the_machine(start, start_
     options = "--address", url, "--expected-learners", "2", "--keep-contributions", "--set", "bits=16"
     syncer = start_atoll(*SYNCER, *NEW_RUN, *options, "--syncer-cores", "4", "--listen", f"127.0.0.1:{port}")
     wait_for((run / "listening.json").exists, "the syncer", of=syncer)
-    standby = start_atoll(*SYNCER, "--standby", "--syncer-cores", "2", "--listen", f"127.0.0.1:{standby_port}")
+    standby = start_atoll(*SYNCER, "--syncer-cores", "2", "--listen", f"127.0.0.1:{standby_port}")
     ticket = {"ATOLL_JOIN": (run / "ticket").read_text().strip()}
     sites = [start("learner", ticket, address=None, name=name, width=WIDTH, step_s=0.15) for name in "ab"]
     wait_for_merges(run, 24, syncer)

@@ -249,6 +249,10 @@ class FaultWorld(World):
                 syncer.feed(PauseRequested())
                 self.clock.call_after(for_ns, syncer.unless_dead(lambda: syncer.die(1)))
                 return True
+            case "operator pauses":
+                syncer.pause()
+                self._for(fault, syncer.resume)
+                return True
         return self._strike_checkpoint(fault)
 
     def _strike_checkpoint(self, fault: Fault) -> bool:

@@ -26,12 +26,13 @@ FAULTY_FROM = 2_000_000
 """Share of such plans from this seed on. Earlier seeds keep their plans, because tests name them."""
 STANDBY_SEEDS = range(600_000, 700_000)
 STANDBYS = 0.2
-"""Seeds whose plans have two standbys, SIGTERMs and often a slow syncer, and their share from FAULTY_FROM on."""
+"""Seeds whose plans have two standbys, SIGTERMs, a pause and often a slow syncer; their share from FAULTY_FROM on."""
 USUAL_CHANGES = 4
 """Entries of CHANGES that are not about exclusion."""
 LIMIT_FACTOR = 12
 LOSSES = ("machine lost", "second syncer", "all lost", "pause", "checkpoint damaged", "rollback", "lies")
-ANYWHERE = tuple(kind for kind in FAULTS if kind not in ("shard dies", "syncer dies", "set", "disagrees", *LOSSES))
+DRAWN_APART = ("shard dies", "syncer dies", "set", "disagrees", "operator pauses", *LOSSES)
+ANYWHERE = tuple(kind for kind in FAULTS if kind not in DRAWN_APART)
 """Faults that can happen in every run."""
 AIMED = 0.85
 """Share of faults that wait for a state of a slot."""
@@ -70,12 +71,16 @@ def draw(seed: int) -> Plan:
     if seed not in STANDBY_SEEDS and (seed < FAULTY_FROM or chance.random() > STANDBYS):
         return plan
     sigterms = [Fault(kind="pause", at_ns=chance.randrange(plan.heal_at_ns), for_ns=for_ns) for for_ns in (S, 30 * S)]
+    pauses = random.Random(f"pauses/{seed}")
+    pause = Fault(kind="operator pauses", at_ns=pauses.randrange(plan.heal_at_ns), for_ns=pauses.choice((S, 20 * S)))
     slot_ns = plan.learners[0].step_ns * plan.settings["interval"] // plan.settings["fragments"]
     merge_ns = chance.choice((plan.merge_ns, min(3 * slot_ns, plan.settings.get("liveness_timeout_ns", S))))
     plan = replace(plan, settings=plan.settings | {"hang_timeout_ns": chance.choice((0, 10 * S))})
     if "stretch_max" in plan.settings and chance.random() < 0.5:  # as if Atoll had shortened the interval
         plan = replace(plan, settings=plan.settings | {"stretch_max": 64})
-    return replace(plan, standbys=2, faults=(*plan.faults, *sigterms), merge_ns=merge_ns, limit_ns=3 * plan.limit_ns)
+    return replace(
+        plan, standbys=2, faults=(*plan.faults, *sigterms, pause), merge_ns=merge_ns, limit_ns=3 * plan.limit_ns
+    )
 
 
 def _draw(seed: int) -> Plan:

@@ -141,7 +141,7 @@ def test_other_data__is_never_written_to(store, capsys, key: str, words: str) ->
 def test_store_on_which_several_creates_win__has_no_standby(store) -> None:
     check_races(RUN)
     store.fault = "unconditional"
-    with pytest.raises(RunError, match="omit --standby"):
+    with pytest.raises(RunError, match="only one syncer"):
         check_races(RUN)
     assert not store.names()
 

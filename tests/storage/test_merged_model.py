@@ -127,7 +127,7 @@ def test_read__of_what_is_no_run_or_has_nothing_yet__says_so(run, tmp_path) -> N
 def test_read__of_another_layout__says_so(run) -> None:
     run.begin(2)
     other = make_layout((TensorSpec("a", (9,), "float32"), TensorSpec("b", (9,), "float32"), SPECS[2]), FRAGMENTS)
-    run_directory.RunDir(run.path, "r").write_layout(other)
+    run_directory.RunDir(run.path, "r").write_layout(other, shards=1)
     with pytest.raises(RunError, match="no intact checkpoint"):
         merged_model.MergedReader(run.path).read(exported)
     file = run.path / "layout.json"

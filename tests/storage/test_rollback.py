@@ -117,7 +117,7 @@ def test_rollback__of_a_run_in_progress__is_refused(tmp_path, capsys) -> None:
 def test_finished_run__is_extended__and_checkpoints_follow_the_new_length(run) -> None:
     with closing(Tape(run.path / "tape", take_term(run.path, 2).number, "", load_past(run.path / "tape", 100))) as tape:
         tape.append(PhaseLine(99, "over", 15, NO_REASON))
-    assert run.idle().extend(Length(steps=60)) == 0.25
+    assert run.idle().change({"steps": 60}).progress == 0.25
     state = run.state()
     assert (state.phase, state.last, state.changes, run.slots()) == ("running", -1, (("steps", 60),), [15, 13, 14])
     assert run.idle().roll_back(checkpoints_of(run.path)[2]) == 0.1

@@ -72,7 +72,7 @@ class FakeRun:
             {"run_id": "r", "steps": 30, "interval": FRAGMENTS, "fragments": FRAGMENTS, "payload": payload}
         )
         directory.write_settings(self.config.to_dict())
-        directory.write_layout(self.layout)
+        directory.write_layout(self.layout, self.config.shards)
         self.tape = Tape(directory.tape, directory.take_term().number, "", **tape)
 
     def commit(self, slot: int, *, save: bool = True) -> None:

@@ -44,9 +44,11 @@ class DataclassCommand(click.Command):
         function: Callable[[Any], Any],
         usual: Mapping[str, Any],
         renamed: Mapping[str, str],
+        removed: Mapping[str, str],
         context_settings: Mapping[str, Any],
     ) -> None:
         self._kind = kind
+        self._removed = removed
         self._function = function
         self._settings = _settings_of(kind, usual)
         spellings = [spelling_of(setting.name) for setting in self._settings]
@@ -65,6 +67,8 @@ class DataclassCommand(click.Command):
         except click.NoSuchOption as error:
             if error.option_name in self._renamed:
                 raise ConfigError(f"`{error.option_name}` is now `{self._renamed[error.option_name]}`") from None
+            if error.option_name in self._removed:
+                raise ConfigError(f"`{error.option_name}` was removed; {self._removed[error.option_name]}") from None
             raise
 
     def format_epilog(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
@@ -107,6 +111,7 @@ def command(
     *,
     usual: Mapping[str, Any] | None = None,
     renamed: Mapping[str, str] | None = None,
+    removed: Mapping[str, str] | None = None,
     **context_settings: Any,
 ) -> Callable[[Callable[[Options], Any]], click.Command]:
     """Return a decorator that turns a function of the dataclass `kind` into a command.
@@ -115,9 +120,12 @@ def command(
         kind: Its docstring is the command's help, and its fields are the options and arguments.
         usual: Effective defaults of options whose value is None, for the help.
         renamed: Options of earlier versions, each with its replacement.
+        removed: Options of earlier versions that have no replacement, each with advice.
         context_settings: Settings of the command's `click.Context`.
     """
-    return lambda function: DataclassCommand(kind, function, usual or {}, renamed or {}, context_settings)
+    return lambda function: DataclassCommand(
+        kind, function, usual or {}, renamed or {}, removed or {}, context_settings
+    )
 
 
 def parse(kind: type[Options], name: str, argv: Sequence[str], program: str = "atoll") -> Options:

@@ -1,38 +1,33 @@
-"""Extends an existing run, or reports that it is over, for `atoll run` and `atoll syncer`."""
+"""Messages about a run that exists: the options that it ignores, how to continue it, and its end."""
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterator
 from contextlib import suppress
+from dataclasses import fields
 
-from atoll.cli.console import Console
-from atoll.cli.run_end import close_run, refresh_summary
+from atoll.cli.console import warn
+from atoll.cli.run_end import close_run
+from atoll.cli.run_options import Run
+from atoll.cli.settings import spelling_of
 from atoll.common.bucket import Location
-from atoll.common.limits import COUNT_MAX
+from atoll.common.options import dashed
 from atoll.errors import NothingMergedError
+from atoll.launcher.handles.stored_run import StoredRun
 from atoll.launcher.options import RunOptions
 from atoll.monitor.view.reader import fold_run
-from atoll.protocol.config import Length, with_changes
-from atoll.protocol.ticket import OVER as TICKET_OVER
+from atoll.protocol.config import Method, RunConfig
 from atoll.protocol.ticket import is_over as is_ticket_over
 from atoll.storage.checkpoints.merged_model import MergedReader
-from atoll.storage.directory.run_directory import TAPE_FOLDER
-from atoll.storage.directory.terms import newest_number, newest_term
-from atoll.storage.tape.files import load_past
-from atoll.syncer.machine.slots.tuning import RESCALED, apply_changes
-from atoll.syncer.persistence.bootstrap import resumed_run
-from atoll.syncer.serving.credentials import (
-    store_ticket,
-)
+from atoll.storage.directory.operator_requests import is_paused
+from atoll.storage.directory.terms import has_standby, newest_term
+from atoll.syncer.machine.slots.tuning import TUNABLE
+from atoll.syncer.persistence.takeover import ended_term
+from atoll.syncer.serving.credentials import expire_ticket
 
 
-def over_text(run: Location) -> str:
-    """Return the answer to a command that would continue a finished run."""
-    remedy = "to keep training, give Atoll a greater --epochs, --steps or --tokens (the script's length is ignored)"
-    return f"the run in {run} is over; its model is in {run / 'model'}; {remedy}"
-
-
-def report_over(run: Location) -> int:
-    """Print that a run is over. If its syncer was killed at the very end, first write the model and the summary."""
+def report_over(run: Location, show: Callable[[str], None]) -> None:
+    """Show that a run is over. If its syncer was killed at the very end, first write the model and the summary."""
     if not is_ticket_over(run):
         newest = newest_term(run)
         was_killed = newest is not None and not newest[0].released
@@ -40,37 +35,55 @@ def report_over(run: Location) -> int:
             with suppress(NothingMergedError):
                 MergedReader(run).export()
         close_run(run, fold_run(run), is_paused=False)
-        store_ticket(run, TICKET_OVER)
-    print(over_text(run))
-    return 0
+        expire_ticket(run)
+    config = StoredRun(run).config()
+    if config is None:
+        show(f"the run in {run} was stopped before a learner joined; start a new one with another --run")
+        return
+    remedy = f"to train for longer: atoll set {run} {config.length.unit}=TOTAL"
+    show(f"the run in {run} is over; its model is in {run / 'model'}; {remedy}")
 
 
-def greater_length(options: RunOptions, run: Location) -> Length | None:
-    """Return the length on the command line if it extends the run. Raises ConfigError if it contradicts the run's.
-
-    The length with which the run began is ignored, so that its first command still works after an extension.
-    """
-    opened = resumed_run(run)
-    given = options.length()
-    if opened is None or not given.amount:
-        return None
-    length = opened.config.with_length(given).length
-    if length == opened.config.length:
-        return None
-    past = load_past(run / TAPE_FOLDER, COUNT_MAX, until_damage=True)
-    config = with_changes(opened.config, past.snapshot.run_state().changes)
-    if length == config.length or not past.lines:
-        return None
-    return apply_changes(config, {given.unit: given.amount}).length
+def how_to_continue(run: Location) -> str:
+    """Return what a run that is not over needs, after a syncer or a command has released its term."""
+    if is_paused(run):
+        return f"the run is paused; to continue it: atoll resume {run}"
+    if has_standby(run) or ended_term(run) is None:
+        return f"the run continues with another syncer; to pause it: atoll pause {run}"
+    return f"the run is paused; the same command that started it continues it, with --run {run}"
 
 
-def extend_run(run: Location, length: Length, console: Console) -> int:
-    """Extend a run that has no syncer, and print the effect on its schedules. Return the number of the new term."""
-    from atoll.storage.checkpoints.rollback import IdleRun
+def warn_of_ignored_options(options: RunOptions, run: Location) -> None:
+    """Print a line for each given option that differs from the stored run. Options only create a run."""
+    config = StoredRun(run).config()
+    if config is None:
+        return
+    length = options.length()
+    if length.amount and config.with_length(length).length != config.length:
+        warn(
+            f"--{length.unit} {getattr(options, length.unit)} is ignored, because the run lasts {config.length}; "
+            f"to extend it: atoll set {run} {config.length.unit}=TOTAL"
+        )
+    for typed, name, stored in _differing_options(options, config):
+        remedy = f"use `atoll set {run}`" if name in TUNABLE else "start a new run"
+        warn(f"{typed} is ignored, because the run has {stored}; to change that, {remedy}")
 
-    opened = resumed_run(run)
-    assert opened is not None
-    progress = IdleRun(run, opened.config, opened.layout).extend(length)
-    refresh_summary(run)
-    console.announce(f"the run now lasts {length}; {RESCALED.format(progress)}")
-    return newest_number(run)
+
+def _differing_options(options: RunOptions, config: RunConfig) -> Iterator[tuple[str, str, str]]:
+    """Yield each option as it was typed, the name of its setting, and the run's value."""
+    for field in fields(Method):
+        value = getattr(options, field.name)
+        stored = getattr(config, field.name)
+        if value not in (field.default, stored):
+            spelling = spelling_of(field.name)
+            yield f"--set {spelling}={value}", field.name, f"{spelling}={stored}"
+    if options.expected_learners not in (None, config.learners):
+        yield f"--expected-learners {options.expected_learners}", "learners", f"expected-learners={config.learners}"
+    has_scripts = isinstance(options, Run)  # Their launcher applies the timeout to them.
+    is_timeout_given = options.hang_timeout != RunOptions.hang_timeout
+    if is_timeout_given and not has_scripts and int(1e9 * options.hang_timeout_s) != config.hang_timeout_ns:
+        stored = f"hang-timeout={config.hang_timeout_ns / 1e9:g}s"
+        yield f"--hang-timeout {options.hang_timeout}", "hang_timeout_ns", stored
+    for name, value in options.recipe_settings().items():
+        if value not in (0, getattr(config, name)):
+            yield f"--{dashed(name)}", name, f"{dashed(name)}={getattr(config, name)}"

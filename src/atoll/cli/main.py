@@ -23,7 +23,8 @@ EVERYDAY_COMMANDS = {
     "dashboard": "Show runs in a browser, or save the page as a file.",
     "eval": "Evaluate the merged model with your command, on any machine.",
     "export": "Save the merged model as safetensors or for Hugging Face.",
-    "pause": "Pause a run from another terminal, to continue it later.",
+    "pause": "Pause a run and all its sites, until `atoll resume`.",
+    "resume": "Continue a paused run.",
     "stop": "End a run early and for good.",
     "ticket": "Add, list or revoke the join tickets of other sites.",
     "reclaim": "Take this machine back from `atoll run --when-idle`.",
@@ -31,7 +32,7 @@ EVERYDAY_COMMANDS = {
 }
 OTHER_COMMANDS = {
     "syncer": "Start only a syncer, for learners that you start elsewhere.",
-    "set": "Change the length or other settings of a run in progress.",
+    "set": "Change the length or other settings of a run.",
     "rollback": "List the checkpoints of a run, or return to one.",
     "track": "Log the metrics of a run to Weights & Biases or TensorBoard.",
     "chaos": "Inject faults into your own run, and show what they cost.",

@@ -2,23 +2,24 @@
 
 from __future__ import annotations
 
-import os
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from operator import attrgetter
 
 from atoll.cli.arguments import command
+from atoll.cli.continuation import how_to_continue
 from atoll.cli.run_end import refresh_summary
 from atoll.cli.tables import table
 from atoll.common.bucket import Location
 from atoll.common.limits import COUNT_MAX
 from atoll.common.options import argument, option
 from atoll.errors import ConfigError, RunError
-from atoll.launcher.preflight import claim_run
 from atoll.storage.checkpoints.reader import read_best
 from atoll.storage.checkpoints.rollback import IdleRun
+from atoll.storage.directory.operator_requests import begin_pause
 from atoll.storage.directory.run_directory import TAPE_FOLDER
+from atoll.storage.directory.terms import has_standby
 from atoll.storage.logs.evaluations import EvalLine, read_evals
 from atoll.storage.tape.files import load_past
 from atoll.storage.tape.records import Checkpoint, CheckpointKind
@@ -79,8 +80,9 @@ def report(options: Rollback, target: Checkpoint, progress: float) -> None:
         print("the data that it has read since then is skipped")
     if options.lr_scale is not None:
         print(f"all learners multiply their learning rate by {options.lr_scale:g}; `atoll set` can change that")
-    more = " and a greater length" if progress >= 1 else ""
-    print(f"to continue, give --run {run}{more} to the command that started it")
+    if progress >= 1:
+        print(f"to train on, give it a greater length: atoll set {run} {target.length.unit}=TOTAL")
+    print(how_to_continue(run))
     if target.kind != CheckpointKind.UNDO:
         print(f"to undo this: atoll rollback {run} --to undo")
 
@@ -143,13 +145,12 @@ def roll_back(options: Rollback, opened: Opened, target: Checkpoint) -> float:
     run = options.run
     if not TermWatch(run).poll() and is_running(run):
         raise RunError(f"the run in {run} is in progress; pause it first: atoll pause {run}")
-    claim = claim_run(run)
     try:
+        if has_standby(run):  # It would continue the run before its owner has checked the result.
+            begin_pause(run)
         idle = IdleRun(run, opened.config, opened.layout)
         progress = idle.roll_back(target, skip_data=options.skip_data, lr_scale=options.lr_scale)
     except OSError as error:
         raise RunError(f"the rollback did not complete ({error}); fix that, and repeat the command") from error
-    finally:
-        os.close(claim)
     refresh_summary(run)
     return progress

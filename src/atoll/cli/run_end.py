@@ -56,7 +56,8 @@ def refresh_summary(run_dir: Location) -> None:
     """Write summary.json after a change to a run without a syncer."""
     whole = _whole_view(run_dir)
     whole.evaluations.read(EvalLog(run_dir))
-    write_summary(run_dir, summarise(whole, extra={"exit": "paused"}), warn)
+    end = "finished" if whole.phase is ObservedPhase.OVER else "paused"
+    write_summary(run_dir, summarise(whole, extra={"exit": end}), warn)
 
 
 def closing_lines(run_dir: Location, summary: Mapping[str, Any], view: RunView) -> list[str]:

@@ -9,8 +9,8 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 
 from atoll.cli.console import Console, console_for, replay_tape, warn
-from atoll.cli.continuation import extend_run, greater_length, report_over
-from atoll.cli.run_access import access_of, how_to_add_machines, how_to_join, is_local, urls_in
+from atoll.cli.continuation import how_to_continue, report_over, warn_of_ignored_options
+from atoll.cli.run_access import access_of, given_address, how_to_add_machines, how_to_join, is_local, urls_in
 from atoll.cli.run_end import close_run, closing_lines, report_failures
 from atoll.cli.run_options import Run, runnable
 from atoll.common.bucket import BucketPath, Location, local_folder, poll_s
@@ -19,28 +19,31 @@ from atoll.errors import ConfigError, RunError, is_installed
 from atoll.integrations.trackers import check_tracker
 from atoll.launcher.first_options import store_options, with_stored_options
 from atoll.launcher.handles.stored_run import StoredRun
-from atoll.launcher.local_run import EXIT_OVER, LocalRun
+from atoll.launcher.local_run import EXIT_OVER, LocalRun, OtherSites
 from atoll.launcher.preflight import check_run_dir, claim_run, where_to_listen
 from atoll.launcher.processes import Processes
 from atoll.launcher.tape_poller import TapePoller
 from atoll.monitor.analysis.diagnostics import evaluation_rise
+from atoll.monitor.view.run_view import RunView
 from atoll.monitor.view.states import ObservedPhase
 from atoll.protocol.channel import ADDRESSES_MAX, addresses_in, format_address
-from atoll.protocol.config import Length, settings_of
+from atoll.protocol.config import settings_of
 from atoll.protocol.ticket import JOIN, Ticket
+from atoll.storage.directory import operator_requests
 from atoll.storage.directory.run_directory import (
     TAPE_FOLDER,
     open_rundir,
     owner_of,
     remove_run,
 )
+from atoll.storage.directory.terms import has_standby
 from atoll.storage.logs.evaluations import EvalLog
 from atoll.storage.models.final_model import final_model_of
 from atoll.storage.models.initial_model import check_model_file
 from atoll.storage.tape.files import TapeReader, tape_files
 from atoll.syncer.memory_budget import describe_capacity
 from atoll.syncer.options import new_run_id
-from atoll.syncer.persistence.takeover import OFFERED, ended_term, wait_for_last_syncer
+from atoll.syncer.persistence.takeover import ended_term, wait_for_last_syncer
 from atoll.syncer.serving.credentials import local_host, write_ticket
 
 
@@ -54,6 +57,8 @@ class PreparedRun:
     host: str
     port: int
     ticket: Ticket
+    has_other_syncer: bool
+    """Whether a syncer on another machine leads the run, or stands by."""
     replayed_lines: int
     """Lines of the tape that the console's view has read; 0 for a run that has not begun."""
 
@@ -63,21 +68,22 @@ def start_run(options: Run, run_dir: Location, command: Sequence[str]) -> int:
     existing_id = owner_of(run_dir)
     exists = existing_id is not None
     if exists:
+        warn_of_ignored_options(options, run_dir)
         options = with_stored_options(options, run_dir)
     _check_options(options)
-    extended_length = greater_length(options, run_dir) if exists else None
     if not exists:
         _check_new_run(options, run_dir)
-    elif StoredRun(run_dir).is_over() and extended_length is None:
-        return report_over(run_dir)
+    elif StoredRun(run_dir).is_over():
+        report_over(run_dir, print)
+        return EXIT_OVER
     options = _without_missing_tracker(options, run_dir)
 
     console = console_for(options)
     run_id = new_run_id() if existing_id is None else existing_id
     with _claimed(run_dir, run_id, console, is_new=not exists):
-        if exists:
+        if exists and given_address(options, run_dir) is None:  # Otherwise its syncer can stand by.
             wait_for_last_syncer(run_dir, warn)
-        prepared = _prepare(options, run_dir, run_id, console, extended_length)
+        prepared = _prepare(options, run_dir, run_id, console)
         _announce(prepared, console)
         run = _create_processes(prepared, command, console)
         with console.displaying():
@@ -157,17 +163,10 @@ def _remove_if_unused(run_dir: Location, run_id: str, console: Console, *, folde
             run_dir.rmdir()  # This fails unless it is empty.
 
 
-def _prepare(
-    options: Run, run_dir: Location, run_id: str, console: Console, extended_length: Length | None
-) -> PreparedRun:
+def _prepare(options: Run, run_dir: Location, run_id: str, console: Console) -> PreparedRun:
     """Create or reopen the run's directory, and write its ticket."""
     host, port = where_to_listen(run_dir, options.listen, warn)
-    if extended_length is not None:
-        extend_run(run_dir, extended_length, console)
     replayed_lines = replay_tape(run_dir, console, options.init) if (run_dir / TAPE_FOLDER).exists() else 0
-    if replayed_lines:
-        # The syncer reads the length from the tape. A length in its command would be wrong after an extension.
-        options = replace(options, steps=None, tokens=None, epochs=None)
     open_rundir(run_dir, run_id)
     store_options(options, run_dir)
     if console.view.run is None:
@@ -177,7 +176,13 @@ def _prepare(
     ticket = write_ticket(run_dir, run_id, address, credentials)
     options = replace(options, listen=format_address(host, port))
     return PreparedRun(
-        options=options, run_dir=run_dir, host=host, port=port, ticket=ticket, replayed_lines=replayed_lines
+        options=options,
+        run_dir=run_dir,
+        host=host,
+        port=port,
+        ticket=ticket,
+        has_other_syncer=has_standby(run_dir) or ended_term(run_dir) is None,
+        replayed_lines=replayed_lines,
     )
 
 
@@ -255,8 +260,18 @@ def _create_processes(prepared: PreparedRun, command: Sequence[str], console: Co
         pause_timeout_s=options.pause_timeout_s,
         show=console.show,
         tape=_tape_poller(prepared, console, has_evaluation=evaluation is not None),
-        has_model=lambda: console.view.lifecycle.has_model,
+        other_sites=lambda: _other_sites(console.view, names),
     )
+
+
+def _other_sites(view: RunView, local_names: Sequence[str]) -> OtherSites:
+    """Return whether learners that this command has not started need its syncer."""
+    states = [known.state for session, known in view.sessions.items() if session.name not in local_names]
+    if any(state.is_online for state in states):
+        return OtherSites.ONLINE
+    expects_more = view.config is not None and view.config.learners > len(local_names)
+    has_trained = view.participation.settled_slots > 0
+    return OtherSites.EXPECTED if has_trained and (states or expects_more) else OtherSites.NONE
 
 
 def _local_ticket(prepared: PreparedRun) -> Ticket:
@@ -266,7 +281,7 @@ def _local_ticket(prepared: PreparedRun) -> Ticket:
     """
     addresses = [format_address(local_host(prepared.host), prepared.port)]
     public_addresses = addresses_in(prepared.ticket.address)
-    if len(public_addresses) > 1:
+    if len(public_addresses) > 1 or prepared.has_other_syncer:  # One URL may lead to several syncers.
         addresses += public_addresses[: ADDRESSES_MAX - 1]
     return replace(prepared.ticket, address=",".join(addresses))
 
@@ -335,20 +350,17 @@ def _report(run: LocalRun, run_dir: Location, console: Console, exit_status: int
 def _print_summary(run: LocalRun, run_dir: Location, console: Console) -> None:
     """Write summary.json and print it, with how to continue a run that is not over."""
     is_paused = run.is_paused and console.view.phase is not ObservedPhase.OVER
-    term = ended_term(run_dir) if is_paused else None
-    if is_paused and term is None:
-        console.show(f"the run continues with another syncer; to pause it:  atoll pause {run_dir}")
+    if is_paused and ended_term(run_dir) is None:  # The syncer that has taken over writes the summary.
+        console.show(how_to_continue(run_dir))
         return
     summary = close_run(run_dir, console.view, is_paused=is_paused)
     console.show_end(closing_lines(run_dir, summary, console.view), summary)
     if not is_paused:
         return
-    console.show(f"the run is paused; the same command with --run {run_dir} continues it")
-    if term is not None and term.offered:
-        console.show(OFFERED)
+    console.show(how_to_continue(run_dir))
     local_names = {script.child.name for script in run.scripts}
     remote_names = [name for name in console.view.ready_names() if name not in local_names]
-    if remote_names:
+    if remote_names and not operator_requests.is_paused(run_dir):
         console.show(
             f"still training elsewhere: {', '.join(remote_names)}; their work is merged when the run continues"
         )

@@ -6,15 +6,20 @@ from collections.abc import Sequence
 from dataclasses import dataclass, fields
 
 from atoll.cli.arguments import command
+from atoll.cli.console import warn
+from atoll.cli.continuation import how_to_continue
+from atoll.cli.run_end import refresh_summary
 from atoll.cli.settings import Setting, parse_settings, respell, spelling_of
 from atoll.common.bucket import Location
 from atoll.common.options import argument
 from atoll.errors import ConfigError, RunError
 from atoll.launcher.handles.control import request_changes
 from atoll.launcher.handles.stored_run import StoredRun
-from atoll.protocol.config import RunConfig, with_changes
-from atoll.storage.tape.files import load_past
-from atoll.syncer.machine.slots.tuning import RESCALED, SWITCH, TUNABLE, apply_changes, describe_changes, length_in
+from atoll.protocol.config import RunConfig
+from atoll.storage.checkpoints.rollback import IdleRun
+from atoll.storage.directory.operator_requests import is_paused
+from atoll.storage.tape.records import SettingsLine
+from atoll.syncer.machine.slots.tuning import RESCALED, SWITCH, TUNABLE, apply_changes, describe_changes
 from atoll.syncer.persistence.bootstrap import resumed_run
 
 SPELLINGS = {name: spelling_of(name) for name in TUNABLE}
@@ -23,7 +28,7 @@ WHOLE_NUMBERS = ("quorum", "batch_tokens", "steps", "tokens")
 
 @dataclass(frozen=True, kw_only=True)
 class Set:
-    """Change settings of a run in progress, from its next slot on.
+    """Change settings of a run, from its next slot on. It may be running, paused or over.
 
     lr-scale: a factor of at most 1 on the learning rate of all learners, which replaces any earlier one.
     outer-lr and outer-momentum: the outer Nesterov step. quorum: learners needed for a merge; 0: the default.
@@ -49,32 +54,35 @@ def main(options: Set) -> int:
 
 
 def change_settings(run: StoredRun, changes: dict[str, int | float]) -> None:
-    """Send the changes to the run's syncer, and print its answer. Raises ConfigError if they are refused."""
-    opened = resumed_run(run.location)
-    if opened is None:
+    """Store the changes, through the run's syncer if it has one. Raises ConfigError if they are refused."""
+    config = run.config()
+    if config is None:
         raise RunError(
             f"the run in {run.location} has not begun, because no learner has joined; set its options when you start it"
         )
-    if run.is_over() or not run.has_syncer():
-        raise RunError(f"the run in {run.location} has no running syncer; {_remedy_without_syncer(run, changes)}")
-    earlier_changes = load_past(run.tape, opened.config.norm_steps_max).snapshot.run_state().changes
-    current_config = with_changes(opened.config, earlier_changes)
-    apply_changes(current_config, changes)  # This only validates the changes, before anything is sent.
-    answer = request_changes(run, changes)
+    apply_changes(config, changes)  # This only validates the changes, before anything is stored.
+    location = run.location
+    # A syncer that is pausing or exiting no longer answers.
+    is_over = run.is_over()
+    run.wait_while(lambda: (is_over or is_paused(location)) and run.has_syncer(), warn)
+    has_syncer = run.has_syncer()
+    answer = request_changes(run, changes) if has_syncer else _change_idle_run(location, changes)
     if answer.refused:
         raise ConfigError(answer.refused)
     description = describe_changes(answer.changes)
     print(f"from slot {answer.slot} on: {respell(description, SPELLINGS)}")
     if answer.progress is not None:
         print(RESCALED.format(answer.progress))
+    if not has_syncer and not run.is_over():
+        print(how_to_continue(location))
 
 
-def _remedy_without_syncer(run: StoredRun, changes: dict[str, int | float]) -> str:
-    length = length_in(changes)
-    if not length.amount:
-        return "settings can only change while it is running"
-    option = f"--{length.unit} {max(length)}"
-    return f"to continue it for {length} in total, use `atoll run --run {run.location} {option} SCRIPT`"
+def _change_idle_run(location: Location, changes: dict[str, int | float]) -> SettingsLine:
+    opened = resumed_run(location)
+    assert opened is not None
+    line = IdleRun(location, opened.config, opened.layout).change(changes)
+    refresh_summary(location)
+    return line
 
 
 def changes_of(words: Sequence[str]) -> dict[str, int | float]:

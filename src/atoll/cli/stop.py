@@ -9,9 +9,12 @@ from atoll.cli.console import warn
 from atoll.common.bucket import Location, local_folder
 from atoll.common.options import argument
 from atoll.errors import RunError
-from atoll.launcher.handles.control import finish_paused_run, request_stop
+from atoll.launcher.handles.control import finish_without_syncer, request_stop
 from atoll.launcher.handles.stored_run import StoredRun
 from atoll.launcher.process_registry import read_listening
+from atoll.protocol.ticket import is_over as is_ticket_over
+from atoll.storage.directory.operator_requests import is_paused, pending_request
+from atoll.storage.directory.terms import has_standby
 from atoll.storage.models.final_model import final_model_of
 
 EXIT_FAILED = 1
@@ -33,17 +36,27 @@ def main(options: Stop) -> int:
     """Return 0 if the run is over, 1 if it ended without a model."""
     run = StoredRun(options.run)
     run.check_not_over()
-    is_active = run.is_active()
-    listening = read_listening(options.run)
-    if listening is not None and listening.machines > 1 and not is_active:
-        raise RunError(f"the run in {options.run} is paused and needs several machines; continue it, then stop it")
-    request_stop(run, warn)
-    if is_active:
+    if run.is_active() or has_standby(options.run):
+        request_stop(run, warn)
         print(f"stopping the run in {options.run}; learners upload their remaining work", flush=True)
-        run.wait_while(run.is_active, warn)
-    else:
-        finish_paused_run(run, warn)
+        run.wait_while(lambda: _is_stopping(run), warn)
+        if pending_request(options.run) is None or run.is_over():
+            return report_end(run)
+    listening = read_listening(options.run)
+    if listening is not None and listening.machines > 1:
+        raise RunError(f"the run in {options.run} is paused and needs several machines; continue it, then stop it")
+    finish_without_syncer(run, warn)
     return report_end(run)
+
+
+def _is_stopping(run: StoredRun) -> bool:
+    """Return whether a syncer is ending the run, or a standby is about to."""
+    if is_paused(run.location):  # Another command has paused it meanwhile.
+        return False
+    may_take_over = has_standby(run.location)  # This comes first, because a standby withdraws once it leads.
+    if run.is_active():
+        return True
+    return may_take_over and not is_ticket_over(run.location)
 
 
 def report_end(run: StoredRun) -> int:

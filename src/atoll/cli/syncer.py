@@ -1,308 +1,249 @@
-"""`atoll syncer`."""
+"""`atoll syncer`: one command for a run's whole life, which takes whichever role the run's store calls for.
+
+syncer_term.py leads the run for one term. In all other roles, this process polls the store.
+"""
 
 from __future__ import annotations
 
 import asyncio
+import gc
+import time
 from collections.abc import Callable
-from contextlib import suppress
-from dataclasses import dataclass, fields, replace
-from typing import Any
+from contextlib import ExitStack, suppress
 
 from atoll.cli.arguments import command
-from atoll.cli.console import Console, OutputOptions, console_for, replay_tape, warn
-from atoll.cli.continuation import extend_run, greater_length, over_text, report_over
-from atoll.cli.run_access import access_of, given_address, how_to_add_machines, how_to_join, machines_of, urls_in
-from atoll.cli.run_end import close_run, closing_lines
-from atoll.common.allocator import tune_allocator
-from atoll.common.bucket import Location, is_unreachable
-from atoll.common.cores import usable_cores
-from atoll.common.limits import CORES_MAX
-from atoll.common.options import advanced, option, required
+from atoll.cli.console import console_for, warn
+from atoll.cli.continuation import report_over, warn_of_ignored_options
+from atoll.cli.run_access import given_address, machines_of, urls_in
+from atoll.cli.syncer_term import SyncerCommand, TermCallbacks, recipe_options_for, serve_term
+from atoll.common.bucket import is_unreachable
+from atoll.common.limits import CORES_MAX, COUNT_MAX
 from atoll.common.priority import yield_to_training
-from atoll.common.script_events import has_launcher
-from atoll.common.units import quantity
-from atoll.errors import AtollError, ConfigError, FencedError
-from atoll.launcher.first_options import store_options, with_stored_options
-from atoll.launcher.handles.stored_run import StoredRun
-from atoll.launcher.options import EXPECTED_LEARNERS_HELP, HELP_DEFAULTS, RENAMED_OPTIONS, RunOptions
+from atoll.common.script_events import report_line
+from atoll.common.stdio import exiting_on_signals
+from atoll.errors import AtollError, FencedError, RunError
+from atoll.launcher.options import HELP_DEFAULTS, RENAMED_OPTIONS
 from atoll.launcher.preflight import check_port, check_run_dir, where_to_listen
-from atoll.launcher.process_registry import read_listening, register_syncer, report_listening, unregister_syncer
+from atoll.launcher.process_registry import read_listening, unregister_syncer
 from atoll.monitor.view.overview import keep_overview
-from atoll.protocol.channel import addresses_in, format_address, is_loopback, parse_address
-from atoll.protocol.config import LEARNERS_MAX, Length, Method, check_between, settings_of
-from atoll.protocol.problems import Problem
-from atoll.protocol.ticket import OVER as TICKET_OVER
-from atoll.protocol.ticket import Ticket
-from atoll.storage.directory.run_directory import keeps_contributions, owner_of, read_settings
-from atoll.storage.directory.terms import has_standby, newest_term
-from atoll.storage.logs.evaluations import EvalLog
-from atoll.storage.tape.records import NoticeLine, Record
+from atoll.monitor.view.reader import fold_run
+from atoll.monitor.view.run_view import RunView
+from atoll.protocol.channel import format_address, is_loopback, parse_address
+from atoll.protocol.config import LEARNERS_MAX, check_between
+from atoll.protocol.messages import RUN_OVER, RUN_PAUSED, Refuse
+from atoll.storage.directory.run_directory import TAPE_FOLDER, owner_of
+from atoll.storage.tape.files import load_past
+from atoll.syncer.machine.recovery.standby import Role
 from atoll.syncer.memory_budget import check_memory
-from atoll.syncer.options import Listening, SyncerOptions
+from atoll.syncer.options import Listening, new_run_id
 from atoll.syncer.persistence.bootstrap import resumed_run
-from atoll.syncer.persistence.takeover import OFFERED, TermWatch, stand_by, wait_for_last_syncer
-from atoll.syncer.serving.credentials import (
-    Credentials,
-    store_ticket,
-    write_ticket,
-)
+from atoll.syncer.persistence.takeover import RoleWatch
+from atoll.syncer.serving.credentials import identity_of
 from atoll.syncer.workers.placement import Placement
 
-
-@dataclass(frozen=True, kw_only=True)
-class SyncerCommand(RunOptions, OutputOptions):
-    """Start a syncer without learners, or continue the run in --run. Needs no GPU.
-
-    Prints how learners on any machine can join. Ctrl-C saves the model and pauses the run; the same command continues
-    it. Exit status 0 means that the run is over.
-    """
-
-    run: Location = required(
-        "Directory or bucket URL (s3://BUCKET/PATH) of the run. If it holds a run already, that run continues."
-    )
-    standby: bool = option(
-        "Wait, and take the run over if its syncer fails. This machine must be in the run's --address.", False
-    )
-    rate_limit: str | None = advanced('Bandwidth limit of uploads and downloads together, such as "1 Gbit/s".')
-    expected_learners: int | None = option(f"{EXPECTED_LEARNERS_HELP} Default: 1.")
+RETRY_S = 1.0
+RETURN_S = 10.0
+"""Time in which the sites of a paused run reconnect. They wait without a limit, so none may miss the run's end."""
+NO_STANDBY_OPTION = "run the same `atoll syncer` command on every machine, and it leads or stands by as needed"
 
 
-@command(SyncerCommand, usual=HELP_DEFAULTS, renamed=RENAMED_OPTIONS)
+@command(SyncerCommand, usual=HELP_DEFAULTS, renamed=RENAMED_OPTIONS, removed={"--standby": NO_STANDBY_OPTION})
 def main(options: SyncerCommand) -> int:
-    """Return 0 when the run is over, and 128 plus the signal's number if one paused it."""
+    """Return 0 when the run is over, and 128 plus the number of a signal that ends this syncer earlier."""
     if options.expected_learners is not None:
         check_between("expected_learners", options.expected_learners, 1, LEARNERS_MAX)
-    check_between("syncer_cores", _cores_of(options), 1, CORES_MAX)
-    run = options.run
-    exists = owner_of(run) is not None
-    if exists:
-        check_settings(options)
-        if not options.standby:
-            options = with_stored_options(options, run)
-    elif not options.standby:
-        check_run_dir(run)
-    extended_length = greater_length(options, run) if exists else None
-    keep_overview(run)
-    if options.standby:
-        return serve_as_standby(options, extended_length)
-    if exists and StoredRun(run).is_over() and extended_length is None:
-        return report_over(run)
-    previous_term = wait_for_last_syncer(run, warn) if exists else None
-    console = console_for(options)
-    if extended_length is not None:
-        previous_term = extend_run(run, extended_length, console)
-    set_ready = serve_metrics(options, console)
-    return serve_term(options, console, previous_term, set_ready)
+    check_between("syncer_cores", options.cores, 1, CORES_MAX)
+    if options.listen is not None:
+        parse_address(options.listen, "listen")
+    if owner_of(options.run) is not None:
+        warn_of_ignored_options(options, options.run)
+    keep_overview(options.run)
+    return SyncerService(options).run()
 
 
-def check_settings(options: SyncerCommand) -> None:
-    """Raise ConfigError if an option contradicts the settings with which the run began."""
-    stored = read_settings(options.run)
-    converted = options.recipe_settings()
-    setting_of_option = {field.name: field.name for field in fields(Method)}
-    setting_of_option |= {"expected_learners": "learners"}
-    setting_of_option |= {name: name for name in converted}
-    for option_name, setting_name in setting_of_option.items():
-        value = getattr(options, option_name)
-        is_given = value != getattr(SyncerCommand, option_name)
-        if is_given and setting_name in stored and converted.get(setting_name, value) != stored[setting_name]:
-            raise ConfigError(
-                f"{option_name}={value} differs from {stored[setting_name]} in {options.run}/run.toml; omit it"
-            )
+class SyncerService:
+    """Takes one role after another, until the run is over or a signal arrives."""
 
+    def __init__(self, options: SyncerCommand) -> None:
+        self._options = options
+        self._run = options.run
+        self._run_id = owner_of(options.run)
+        self._console = console_for(options)
+        self._set_ready = self._serve_metrics()
+        self._watch = RoleWatch(options.run, self._console.announce)
+        self._exit_status: int | None = None
+        self._was_paused = False
+        self._answer_until_s = 0.0
+        """Time before which this syncer does not exit, because paused sites may not have reconnected."""
 
-def serve_as_standby(options: SyncerCommand, extended_length: Length | None) -> int:
-    """Take the run over whenever its syncer fails, until it is over or this syncer pauses it."""
-    run = options.run
-    is_over = StoredRun(run).is_over
-    console = console_for(options)
-    _check_standby(options, extended_length)
-    set_ready = serve_metrics(options, console)
-    watch = TermWatch(run)
-    while (previous_term := stand_by(run, is_over, console.announce, watch)) is not None:
+    def run(self) -> int:
+        """Return the exit status. Raises AtollError if this machine cannot serve the run."""
+        if self._run_id is None:
+            with exiting_on_signals():
+                self._create_run()
         try:
-            return report_over(run) if is_over() else serve_term(options, console, previous_term, set_ready)
+            while self._exit_status is None:
+                with exiting_on_signals():  # A leader replaces these handlers, and does not restore them.
+                    self._try_next_role()
+        finally:
+            self._watch.withdraw()
+        return self._exit_status
+
+    def _create_run(self) -> None:
+        """Create the run and lead it, unless another machine with the same command is faster."""
+        self._run_id = new_run_id()
+        try:
+            check_run_dir(self._run)
+            self._lead(previous_term=None)
+        except RunError as error:
+            owner = None if is_unreachable(error) else owner_of(self._run)
+            if owner in (None, self._run_id):
+                raise
+            self._run_id = owner
+
+    def _try_next_role(self) -> None:
+        try:
+            self._take(self._watch.poll())
+        except (AtollError, OSError) as error:
+            if not is_unreachable(error) or self._exit_status is not None:
+                raise
+            warn(f"the store of {self._run} has failed; trying again")
+            time.sleep(RETRY_S)
+
+    def _take(self, role: Role) -> None:
+        match role:
+            case Role.LEAD:
+                self._lead(self._watch.term.number)
+            case Role.STAND_BY:
+                self._stand_by()
+            case Role.PAUSED:
+                self._was_paused = True
+                self._announce(f"the run is paused, and its sites wait; to continue it: atoll resume {self._run}")
+                self._answer_sites(RUN_PAUSED, self._watch.wait_for_change)
+            case Role.OVER:
+                report_over(self._run, self._console.announce)
+                self._after_the_end()
+
+    def _announce(self, text: str) -> None:
+        self._console.announce(text)
+        report_line(text)
+
+    # ------------------------------------------------------------ lead
+
+    def _lead(self, previous_term: int | None) -> None:
+        assert self._run_id is not None
+        term = self._watch.term
+        if not term.released:
+            self._console.announce(f"syncer {term.number} on {term.host} is gone; this one takes over")
+        callbacks = TermCallbacks(on_ready=self._on_ready, on_signal=self._on_signal)
+        is_over = False
+        try:
+            is_over = serve_term(self._options, self._run_id, previous_term, callbacks)
         except FencedError as error:
             warn(str(error))
-        except (AtollError, OSError) as error:
-            if not is_unreachable(error):
-                raise
-            warn(f"the store of {run} has failed; trying again")
-        unregister_syncer(run)
-        set_ready(False)
-        console = console_for(options)
-    print(over_text(run))
-    return 0
+        finally:
+            self._set_ready(False)
+            unregister_syncer(self._run)
+        gc.collect()  # Reference cycles still hold the model, and the next term needs that memory.
+        must_answer = self._options.service or time.monotonic() < self._answer_until_s
+        if is_over and (self._exit_status is not None or not must_answer):
+            self._exit_status = 0
 
+    def _on_ready(self) -> None:
+        self._set_ready(True)
+        self._watch.withdraw()
+        if self._was_paused:
+            self._answer_until_s = time.monotonic() + RETURN_S
+        self._was_paused = False
 
-def _check_standby(options: SyncerCommand, extended_length: Length | None) -> None:
-    """Report now what would keep a standby from working. At a takeover, it is too late to find another machine."""
-    run = options.run
-    if extended_length is not None:
-        raise ConfigError(
-            f"a standby cannot extend the run to {extended_length}; omit the length, and use `atoll set {run}`"
+    def _on_signal(self, exit_status: int) -> None:
+        self._exit_status = exit_status
+
+    # ------------------------------------------------------------ the other roles
+
+    def _stand_by(self) -> None:
+        term = self._watch.term
+        if not term.released:  # Otherwise the store has failed, which the watch reports.
+            self._check_standby()
+            self._announce(f"standing by: syncer {term.number} on {term.host} holds the run")
+        self._watch.wait_for_change()
+
+    def _check_standby(self) -> None:
+        """Report now what would prevent a takeover. Then it would be too late to find another machine."""
+        listening = read_listening(self._run)
+        if listening is not None and listening.address is None and not is_loopback(listening.host):
+            warn("learners with a ticket cannot find a standby; give all syncers --address FIRST,SECOND")
+        opened = resumed_run(self._run)
+        if opened is not None:
+            placement = Placement(opened.config.shards, self._options.cores, machines_of(self._options, self._run))
+            check_memory(opened.config, opened.layout, placement)
+
+    def _after_the_end(self) -> None:
+        if self._options.service:
+            self._answer_sites(RUN_OVER, self._watch.wait_for_change)
+            return
+        left_s = self._answer_until_s - time.monotonic()
+        if left_s > 0:
+            self._answer_sites(RUN_OVER, lambda: time.sleep(left_s))
+        self._exit_status = 0
+
+    def _answer_sites(self, answer: Refuse, wait: Callable[[], None]) -> None:
+        """Refuse every site with this answer during `wait`."""
+        with ExitStack() as stack:
+            try:
+                self._open_reception(answer, stack)
+            except RunError as error:  # Another syncer on this machine may be answering at the port.
+                if is_unreachable(error):
+                    raise
+                warn(f"this syncer cannot answer sites: {error}")
+            wait()
+
+    def _open_reception(self, answer: Refuse, stack: ExitStack) -> None:
+        from atoll.syncer.serving.reception import Reception  # gRPC is slow to import.
+
+        assert self._run_id is not None
+        run = self._run
+        host, port = where_to_listen(run, self._options.listen)
+        tls, owner_digest = identity_of(run)
+        model = load_past(run / TAPE_FOLDER, COUNT_MAX).snapshot.committed.model()
+        reception = Reception(
+            run=run,
+            answer=answer,
+            listening=Listening(self._run_id, host, port),
+            websocket=bool(urls_in(given_address(self._options, run) or "")),
+            tls=tls,
+            owner_digest=owner_digest,
+            recipe_options=recipe_options_for(self._options),
+            newest_slot=max((fragment.slot for fragment in model), default=-1),
+            status=lambda: asyncio.to_thread(self._read_status),
+            warn=warn,
         )
-    listening = read_listening(run)
-    if listening is not None and listening.address is None and not is_loopback(listening.host):
-        warn("learners that join with a ticket cannot find a standby; restart the run with --address SYNCER,STANDBY")
-    opened = None if owner_of(run) is None else resumed_run(run)
-    if opened is not None:
-        placement = Placement(opened.config.shards, _cores_of(options), machines_of(options, run))
-        check_memory(opened.config, opened.layout, placement)
+        stack.enter_context(reception.opened())
 
-
-def _cores_of(options: SyncerCommand) -> int:
-    return usable_cores() if options.syncer_cores is None else options.syncer_cores
-
-
-def serve_term(
-    options: SyncerCommand, console: Console, previous_term: int | None, set_ready: Callable[[bool], None]
-) -> int:
-    """Serve the run until it is over or paused, and return the exit status. A new run has no previous term."""
-    tune_allocator()
-    from atoll.syncer.driver import serve
-
-    if previous_term is not None:
-        replay_tape(options.run, console, options.init)
-    if console.view.lifecycle.has_model:
-        options = replace(options, init=None)  # This machine may lack the file.
-    syncer_options = syncer_options_of(options, console, previous_term, set_ready)
-    with console.displaying():
-        exit_status = serve(syncer_options)
-    try:
-        _report_end(options, console, is_paused=exit_status != 0)
-    except BlockingIOError as error:  # The launcher must still get the exit status that says how the run ended.
-        warn(f"the summary of {options.run} cannot be written ({error.strerror})")
-    return exit_status
-
-
-def _report_end(options: SyncerCommand, console: Console, *, is_paused: bool) -> None:
-    """Write summary.json, and print how the run has ended."""
-    run = options.run
-    if is_paused:
-        command_text = "the same command without --standby" if options.standby else "the same command"
-        console.announce(f"the run is paused; {command_text} continues it, and so does --run {run}")
-        newest = newest_term(run)
-        if newest is not None and (newest[0].offered or not newest[0].released):
-            console.announce(OFFERED)
-    else:
-        store_ticket(run, TICKET_OVER)
-    summary = close_run(run, console.view, is_paused=is_paused)
-    console.show_end(closing_lines(run, summary, console.view), summary)
-
-
-def syncer_options_of(
-    options: SyncerCommand, console: Console, previous_term: int | None, set_ready: Callable[[bool], None]
-) -> SyncerOptions:
-    """Convert the command line to options of the syncer. Raises ConfigError for invalid ones."""
-    settings = _run_settings(options)
-    host, port = where_to_listen(options.run, options.listen)
-    credentials, address = access_of(options, options.run, host, port)
-    reporter = SyncerReporter(options.run, console)
-
-    def on_listening(listening: Listening) -> None:
-        ticket = _publish_address(options, listening, address, credentials)
-        set_ready(True)
-        console.announce(
-            f"syncer of run {listening.run_id} listens at {format_address(listening.host, listening.port)}"
-        )
-        for line in how_to_join(options.run, ticket, "atoll run -- YOUR_TRAINING_COMMAND", host, port):
-            console.announce(line)
-        for line in how_to_add_machines(options, options.run):
-            console.announce(line)
-
-    return SyncerOptions(
-        run_dir=options.run,
-        resume=previous_term is not None,
-        after_term=previous_term,
-        has_standby=len(addresses_in(address)) > 1,
-        settings=settings,
-        host=host,
-        credentials=credentials,
-        port=port,
-        websocket=bool(urls_in(address)),
-        init=options.init,
-        keep_contributions=options.keep_contributions or keeps_contributions(options.run),
-        memory_bytes=None if options.memory is None else int(quantity(options.memory, "size", "memory")),
-        cores=_cores_of(options),
-        machines=machines_of(options, options.run),
-        bytes_s=None if options.rate_limit is None else quantity(options.rate_limit, "rate", "rate_limit"),
-        on_listening=on_listening,
-        on_record=reporter.on_record,
-        on_store_problem=reporter.on_store_problem,
-        on_notice=console.warn,
-        status=reporter.status,
-    )
-
-
-def _run_settings(options: SyncerCommand) -> dict[str, Any]:
-    """Return the fields of RunConfig that follow from the command line."""
-    learners = 1 if options.expected_learners is None else options.expected_learners
-    settings = settings_of(options, learners=learners, counted_as="--expected-learners")
-    settings |= options.length()._asdict()
-    settings["hang_timeout_ns"] = int(1e9 * options.hang_timeout_s)
-    settings |= options.recipe_settings()
-    run_id = owner_of(options.run)
-    if run_id is not None:
-        settings["run_id"] = run_id
-    return settings
-
-
-def _publish_address(options: SyncerCommand, listening: Listening, address: str, credentials: Credentials) -> Ticket:
-    """Write the files through which learners and other commands find this syncer, and return the ticket."""
-    if not has_launcher():  # `atoll run` has stored the options as the user gave them.
-        store_options(options, options.run)
-    ticket = write_ticket(options.run, listening.run_id, address, credentials)
-    report_listening(options.run, replace(listening, address=given_address(options, options.run)))
-    register_syncer(options.run)
-    return ticket
-
-
-class SyncerReporter:
-    """Passes the syncer's events to the console, and answers requests for the status from the console's view."""
-
-    def __init__(self, run: Location, console: Console) -> None:
-        self._run = run
-        self._console = console
-        self._eval_log = EvalLog(run)
-
-    def on_record(self, record: Record) -> None:
-        if isinstance(record, NoticeLine):  # The syncer prints notices through a callback of their own.
-            self._console.view.feed(record)
-        else:
-            self._console.record(record)
-
-    def on_store_problem(self, problem: Problem | None) -> None:
-        self._console.view.alerts.store_problem = problem
-
-    async def status(self) -> bytes:
-        """Return the status as JSON, for a site that has only a ticket."""
+    def _read_status(self) -> bytes:
         from atoll.monitor.remote.remote_status import public_status
 
-        view = self._console.view
-        with suppress(OSError):  # The status then has older evaluations.
-            await asyncio.to_thread(view.evaluations.read, self._eval_log)
-            view.has_standby = await asyncio.to_thread(has_standby, self._run)
-        answer = public_status(view)
-        view.evaluations.fault = None  # Only these calls refresh it, so the console would show a stale one.
-        return answer
+        view = RunView()
+        with suppress(RunError):  # No learner has joined yet.
+            view = fold_run(self._run)
+        return public_status(view)
 
+    def _serve_metrics(self) -> Callable[[bool], None]:
+        """Serve `--metrics` from now on. Return a function that sets whether learners can join."""
+        address = self._options.metrics
+        if address is None:
+            return lambda ready: None
+        from atoll.monitor.display.metrics import MetricsPages
+        from atoll.monitor.display.web import WebServer
 
-def serve_metrics(options: SyncerCommand, console: Console) -> Callable[[bool], None]:
-    """Serve `--metrics` from now on. Return a function that sets whether learners can join."""
-    if options.metrics is None:
-        return lambda ready: None
-    from atoll.monitor.display.metrics import MetricsPages
-    from atoll.monitor.display.web import WebServer
+        host, port = parse_address(address, "metrics")
+        check_port("metrics port", host, port)
+        pages = MetricsPages(self._run)
+        yield_to_training()  # the server's threads inherit this priority
+        server = WebServer(address, pages.routes)
+        self._console.show(f"metrics: http://{format_address(server.host, server.port)}/metrics")
 
-    host, port = parse_address(options.metrics, "metrics")
-    check_port("metrics port", host, port)
-    pages = MetricsPages(options.run)
-    yield_to_training()  # the server's threads inherit this priority
-    server = WebServer(options.metrics, pages.routes)
-    console.show(f"metrics: http://{format_address(server.host, server.port)}/metrics")
+        def set_ready(is_ready: bool) -> None:
+            pages.ready = is_ready
 
-    def set_ready(is_ready: bool) -> None:
-        pages.ready = is_ready
-
-    return set_ready
+        return set_ready

@@ -15,9 +15,10 @@ from atoll.common.limits import SITE_PATTERN, SITE_RULE
 from atoll.common.options import argument, option
 from atoll.common.units import interval_s
 from atoll.errors import ConfigError, RunError
+from atoll.launcher.process_registry import LAUNCHER, living_pids
 from atoll.protocol.sites import OWNER, site_token
 from atoll.protocol.ticket import JOIN, TICKET_FILE, is_over, ticket_in
-from atoll.storage.directory.run_directory import TAPE_FOLDER, owner_of
+from atoll.storage.directory.run_directory import TAPE_FOLDER, RunDir, owner_of
 from atoll.storage.directory.site_tickets import (
     SITES_MAX,
     SiteTicket,
@@ -27,7 +28,7 @@ from atoll.storage.directory.site_tickets import (
     write_site_ticket,
 )
 from atoll.storage.tape.files import is_written
-from atoll.syncer.persistence.takeover import keep_paused
+from atoll.syncer.persistence.takeover import ended_term
 from atoll.syncer.serving.credentials import Credentials, new_certificate, new_token, store_ticket, write_ticket
 
 
@@ -143,16 +144,16 @@ def revoke(options: Revoke) -> int:
 def replace_owner_ticket(run: Location, *, key: bool) -> None:
     """Give the owner a new token. Without `key`, the certificate stays, and with it the tickets of all sites."""
     owner_ticket = ticket_in(run)
-    if is_written(run / TAPE_FOLDER) or not keep_paused(run):
-        raise RunError(
-            f"the run's own learners and shards use the owner's ticket; first pause the run: atoll pause {run}"
-        )
-    if key and owner_ticket.certificate:
-        owner_ticket = write_ticket(
-            run, owner_ticket.run_id, owner_ticket.address, Credentials(owner_ticket.token, new_certificate())
-        )
-    new_ticket = replace(owner_ticket, token=new_token())
-    store_ticket(run, str(new_ticket))
+    if LAUNCHER in living_pids(run):
+        raise RunError("the learners of this run's `atoll run` use the owner's ticket; first end it with Ctrl-C")
+    last_term = None if is_written(run / TAPE_FOLDER) else ended_term(run)
+    if last_term is None:
+        raise RunError(f"the run's syncer and shards use the owner's ticket; first pause the run: atoll pause {run}")
+    with RunDir(run, owner_ticket.run_id).holding_term(last_term.number):  # Waiting syncers then load the new ticket.
+        if key and owner_ticket.certificate:
+            credentials = Credentials(owner_ticket.token, new_certificate())
+            owner_ticket = write_ticket(run, owner_ticket.run_id, owner_ticket.address, credentials)
+        store_ticket(run, str(replace(owner_ticket, token=new_token())))
     print(f"the owner's new ticket is in {run / TICKET_FILE}; if you use ATOLL_CREDENTIALS, change it too")
 
 

@@ -22,6 +22,7 @@ from atoll.monitor.analysis.learner_status import LearnerStatus
 from atoll.monitor.analysis.status import RunStatus, status
 from atoll.monitor.view.reader import TapeFollower, not_begun_error
 from atoll.monitor.view.run_view import RunView
+from atoll.storage.directory.operator_requests import is_paused
 from atoll.storage.directory.run_directory import read_settings
 from atoll.storage.logs.evaluations import EvalLine
 from atoll.storage.tape.records import MetricsLine, Record
@@ -41,7 +42,7 @@ class Track:
 
 @command(Track)
 def main(options: Track) -> int:
-    """Follow the run until it is over, paused or interrupted. Ctrl-C ends only the tracking.
+    """Follow the run until it is over, or has no syncer. Ctrl-C ends only the tracking.
 
     After SIGTERM it sends what is on the tape, and ends.
     """
@@ -73,7 +74,7 @@ def follow(run_dir: Location, follower: TapeFollower, tracker: Tracker, stop: th
         sender.evals = follower.evals.read()
         follower.follow_into(sender.feed, sender.view)
         # While other processes run, the syncer may be restarted, or the evaluation may add a result.
-        has_ended = not sender.view.phase.has_syncer and not running_names
+        has_ended = not sender.view.phase.has_syncer and not running_names and not is_paused(run_dir)
         if is_stopping or has_ended:
             break
         _explain_wait(notice, sender.view, running_names)

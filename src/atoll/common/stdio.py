@@ -16,7 +16,8 @@ import stat
 import sys
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
+from types import FrameType
 from typing import TYPE_CHECKING, TextIO, TypeVar
 
 if TYPE_CHECKING:
@@ -26,6 +27,8 @@ T = TypeVar("T")
 
 CHUNK_BYTES = 4096
 """Bytes that a writable pipe accepts at once (PIPE_BUF)."""
+SIGNAL_STATUS = 128
+"""By convention, a process that a signal ends exits with this plus the signal's number."""
 READER_WAIT_S = 1.0
 """Seconds to wait for a stalled reader, such as a pager or a terminal after Ctrl-S, before output is dropped."""
 
@@ -149,10 +152,21 @@ def ending_signals() -> tuple[signal.Signals, ...]:
 @contextmanager
 def interrupted_by_signals() -> Iterator[None]:
     """Treat every request to end like Ctrl-C, so that the block deletes its temporary files."""
+    with _handling_signals(signal.default_int_handler):
+        yield
+
+
+def exiting_on_signals() -> AbstractContextManager[None]:
+    """Unwind the block and exit at a request to end. Without a handler, a container's first process ignores it."""
+    return _handling_signals(lambda number, frame: sys.exit(SIGNAL_STATUS + number))
+
+
+@contextmanager
+def _handling_signals(new_handler: Callable[[int, FrameType | None], object]) -> Iterator[None]:
     previous_handlers = {}
     if threading.current_thread() is threading.main_thread():  # Other threads cannot set handlers.
         for number in ending_signals():
-            previous_handlers[number] = signal.signal(number, signal.default_int_handler)
+            previous_handlers[number] = signal.signal(number, new_handler)
     try:
         yield
     finally:

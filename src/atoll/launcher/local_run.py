@@ -16,6 +16,7 @@ import signal
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from enum import Enum, auto
 from pathlib import Path
 
 from atoll.common.script_events import Ending
@@ -31,7 +32,6 @@ from atoll.launcher.script_supervisor import ScriptSupervisor
 from atoll.launcher.signals import SignalRecorder
 from atoll.launcher.tape_poller import TapePoller
 from atoll.storage.directory.run_directory import TAPE_FOLDER, gone_text
-from atoll.storage.directory.terms import PauseCause, announce_pause, announced_pause
 
 POLL_S = 0.1
 POLL_EMPTY_S = 0.25
@@ -46,6 +46,17 @@ EXPLAIN_WAIT_AFTER_S = 30.0
 EXIT_OVER = 0
 EXIT_FAILED = 1
 EXIT_BAD_INPUT = 2
+OTHER_SITES_WAIT_S = 2 * 3600.0
+"""Time for which the syncer of a failed site waits for other sites. They retry a fault for just as long."""
+
+
+class OtherSites(Enum):
+    """The state of the learners that this launcher has not started."""
+
+    NONE = auto()
+    EXPECTED = auto()
+    """None is online, but the run has had some, or expects some."""
+    ONLINE = auto()
 
 
 @dataclass(kw_only=True)
@@ -68,7 +79,7 @@ class LocalRun:
     tracker: Child | None = None
     """`atoll track`, which starts once the syncer listens."""
     tape: TapePoller = field(default_factory=TapePoller)
-    has_model: Callable[[], bool] = lambda: False
+    other_sites: Callable[[], OtherSites] = lambda: OtherSites.NONE
     lender: Lender | None = None
     """Starts and stops the scripts, if the machine is only borrowed."""
     failures: dict[str, str] = field(init=False)
@@ -78,6 +89,7 @@ class LocalRun:
     _registered_s: float = -REGISTER_EVERY_S
     _is_run_dir_gone: bool = False
     _explain_wait_at_s: float | None = None
+    _serve_others_until_s: float | None = None
 
     def __post_init__(self) -> None:
         self._orphans = Orphans(self._started_pids)
@@ -135,12 +147,14 @@ class LocalRun:
             self.tracker.start()
 
     def _wait_until_listening(self, syncer: Child, previous_listening_ns: int | None) -> None:
-        """Wait until the syncer has rewritten the file with its address. Raises RunError if it exits before."""
+        """Wait until the syncer has published its address, or reported another role. Raises RunError if it exits."""
         explain_at_s = time.monotonic() + EXPLAIN_WAIT_AFTER_S
         while modified_ns(self.run_dir / LISTENING_FILE) == previous_listening_ns and not self._signals.count:
             if time.monotonic() >= explain_at_s:
                 explain_at_s = math.inf
                 self.show(f"the syncer has not started yet; check the run's store and {syncer.log}, or press Ctrl-C")
+            if self._show_syncer_messages():
+                return
             exit_status = syncer.exit_status
             if exit_status is not None:
                 if exit_status < EXIT_SIGNAL and syncer.last_error():
@@ -177,14 +191,19 @@ class LocalRun:
 
     def _show_warnings(self) -> None:
         """Show the warnings that processes have reported, except those that the console gets from the tape."""
-        if self.syncer is not None:
-            for message in self.syncer.events.take_messages():
-                self.show(message.text)
+        self._show_syncer_messages()
         for script in self.scripts:
             for message in script.child.events.take_messages():
                 comes_by_tape = self.syncer is not None and not message.is_local and not script.record.is_run_over
                 if not comes_by_tape:
                     self.show(f"{script.child.name}: {message.text}")
+
+    def _show_syncer_messages(self) -> bool:
+        """Show what the syncer has reported since the last call. Return whether there was anything."""
+        messages = [] if self.syncer is None else self.syncer.events.take_messages()
+        for message in messages:
+            self.show(message.text)
+        return bool(messages)
 
     def _register_if_due(self) -> None:
         """Every few seconds, write processes.json for `atoll stop`, and make the slower checks."""
@@ -211,9 +230,6 @@ class LocalRun:
         if exit_status == EXIT_BAD_INPUT and syncer.backoff.failures >= SYNCER_TRIES:
             self._pause(EXIT_BAD_INPUT)
             raise RunError(syncer.last_error())
-        if self.has_model() and "--standby" not in syncer.command:
-            # From now on it restarts as a standby, because another standby may take the run over first.
-            syncer.command = [*syncer.command, "--standby"]
         self._keep_running(syncer)
         return None
 
@@ -251,6 +267,8 @@ class LocalRun:
         endings = {script.record.ending for script in self.scripts}
         is_run_over = Ending.RUN_OVER in endings
         if not is_run_over and not all(script.has_succeeded for script in self.scripts):
+            if self._serves_other_sites():
+                return None
             self.show("no learner is left")
             for script in self.scripts:
                 self._end_if_run_cannot_start(script.child)
@@ -263,6 +281,19 @@ class LocalRun:
             return None
         self.show("the run is over" if is_run_over else "training has stopped early; the run ends once all sites have")
         return EXIT_OVER
+
+    def _serves_other_sites(self) -> bool:
+        """Return whether the syncer must stay, although this site's scripts have failed for good."""
+        if self._serve_others_until_s is None:
+            self.tape.read_last_lines()  # The view of a bucket may be old.
+        others = self.other_sites()
+        if others is OtherSites.NONE:
+            return False
+        if self._serve_others_until_s is None:
+            self.show("no learner is left here, but the syncer stays for the other sites; to rejoin, use their command")
+        if self._serve_others_until_s is None or others is OtherSites.ONLINE:
+            self._serve_others_until_s = time.monotonic() + OTHER_SITES_WAIT_S
+        return time.monotonic() < self._serve_others_until_s
 
     def _check_that_a_script_joined(self) -> None:
         """Raise RunError with advice if the command has succeeded without joining the run."""
@@ -324,13 +355,10 @@ class LocalRun:
             self.show("leaving: learners upload their work; Ctrl-C skips this")
         for script in self.scripts:
             script.child.signal(signal.SIGTERM)
-        # `atoll pause` sends SIGTERM too, but announces it first.
-        is_preempted = self._signals.first == signal.SIGTERM and announced_pause(self.run_dir) is PauseCause.PREEMPTED
+        is_preempted = self._signals.first == signal.SIGTERM
         timeout_s = self.shutdown_timeout_s if is_preempted else max(self.shutdown_timeout_s, self.pause_timeout_s)
         self._wait_while(self._is_uploading, time.monotonic() + timeout_s)
         if self.syncer is not None:
-            if not is_preempted:  # Without this announcement, the syncer offers the run to a standby.
-                announce_pause(self.run_dir, PauseCause.JOB_ENDED if exit_status == EXIT_OVER else PauseCause.REQUESTED)
             self._end_syncer(self.syncer)
         return exit_status
 

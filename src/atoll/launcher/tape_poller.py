@@ -46,7 +46,7 @@ class TapePoller:
             self._read_in_thread(READ_WAIT_S)
 
     def read_last_lines(self) -> None:
-        """Read the tape to its end, after the syncer has exited."""
+        """Read the tape to its end now."""
         if not self.is_bucket:
             self._read()
             return

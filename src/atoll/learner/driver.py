@@ -27,7 +27,7 @@ from atoll.learner.machine.events import (
 )
 from atoll.learner.machine.learner import LearnerMachine, LearnerState
 from atoll.learner.notes import note_waste
-from atoll.learner.process.connection import Connection, run_over
+from atoll.learner.process.connection import CheckRanks, Connection, no_other_ranks, run_over
 from atoll.learner.process.learner_log import LearnerLog
 from atoll.learner.process.log_lines import (
     TransferLog,
@@ -125,8 +125,7 @@ class Driver:
         self.interrupt = DeferredInterrupt()
         self.termination = Termination()
         self.data = LeasedData(self.settings.run_id, self.client)
-        self.check_ranks: Callable[[], None] | None = None
-        """Called again and again during a wait for data, if the learner has other ranks."""
+        self.check_ranks: CheckRanks = no_other_ranks
         self._connection = connection
         self._step_logs = logs
         self._user_log = LearnerLog(connection.setup.address, self.client)
@@ -189,7 +188,7 @@ class Driver:
         self._handle_agent_events(self._connection.events)
         self.termination.watch()
         try:
-            self._wait(time.monotonic() + timeout_s)
+            self._wait(timeout_s)
         finally:
             if self._machine.state in (LearnerState.JOINING, LearnerState.OVER):
                 self.termination.close()
@@ -376,10 +375,11 @@ class Driver:
                 self.client.memory.free_copy(message.fragment)
         self._user_log.problems.log_due(time.monotonic())
 
-    def _wait(self, deadline_s: float) -> None:
-        """Block while the machine waits. `deadline_s` limits only the wait for the first parameters."""
+    def _wait(self, timeout_s: float) -> None:
+        """Block while the machine waits. `timeout_s` limits only the wait for the first parameters."""
         if self._machine.waiting is None:
             return
+        deadline_s = time.monotonic() + timeout_s
         memory = self.client.memory
         transfers = TransferLog(self.settings.fragments, memory.progress_bytes, time.monotonic())
         while (cause := self._machine.waiting) is not None:
@@ -391,6 +391,9 @@ class Driver:
                 self._check_joining(timed_out=time.monotonic() >= deadline_s + transfers.busy_s)
             elif cause is WaitCause.DATA:
                 self._check_data()
+            elif cause is WaitCause.PAUSE:
+                self.check_ranks(self.termination)
+                deadline_s = time.monotonic() + timeout_s
             items = self._receive_while_waiting(cause, transfers)
             received_s = time.monotonic()
             self._handle_agent_events(items or [Wake()])
@@ -421,8 +424,7 @@ class Driver:
     def _check_data(self) -> None:
         """End a wait for unreadable files if they work again, here or at another site."""
         self.data.poll()
-        if self.check_ranks is not None:
-            self.check_ranks()
+        self.check_ranks(self.termination)
         self._core.handle(DataChecked(self.data.files.must_wait))
 
     def _check_termination(self) -> None:

@@ -29,7 +29,7 @@ from atoll.learner.initial_weights import take_declared_weights
 from atoll.learner.model_fragments import FastCopies, ModelFragments
 from atoll.learner.notes import forget_notes, note
 from atoll.learner.options import DEFAULTS, JoinOptions, check_waits
-from atoll.learner.process.connection import Connection, connect, run_over
+from atoll.learner.process.connection import CheckRanks, Connection, connect, no_other_ranks, run_over
 from atoll.learner.process.default_name import NAME_LENGTH_MAX, hold_default_name
 from atoll.learner.process.signals import load_shutdown_timeout_s
 from atoll.learner.step_timers import Timers
@@ -209,15 +209,19 @@ def _name_wait_s(options: JoinOptions) -> float:
 
 
 def start_driver(
-    backend: ModelBackend, prepared: PreparedJoin, attach: Callable[[Connection, Timers], ActionExecutor]
+    backend: ModelBackend,
+    prepared: PreparedJoin,
+    attach: Callable[[Connection, Timers], ActionExecutor],
+    check_ranks: CheckRanks = no_other_ranks,
 ) -> Driver:
     """Connect, `attach` the model to the session, and wait for the parameters. Leaves nothing behind on failure."""
     timers = Timers()
     offline_timeout_s = prepared.options.offline_timeout_s
-    connection = connect(prepared.setup, time.monotonic() + prepared.timeout_s, timers)
+    connection = connect(prepared.setup, time.monotonic() + prepared.timeout_s, timers, check_ranks)
     try:
         executor = attach(connection, timers)
         driver = Driver(connection, executor, timers, prepared.logs, offline_timeout_s)
+        driver.check_ranks = check_ranks
         driver.data.choice = prepared.data_choice
         driver.start(prepared.timeout_s)  # The timeout starts again: a link that connected slowly is slow here too.
     except BaseException:

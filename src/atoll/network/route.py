@@ -30,6 +30,8 @@ HOP_S = 8.0
 """Timeout of one hop. A full queue in a home router stretches a round trip to seconds."""
 HEAD_START_S = 2.0
 """Time for which the preferred route is tried alone."""
+REDIAL_S = 1.0
+"""Time without an answer from a URL after which a further connection is tried beside the first."""
 PROXY_REPLY_BYTES_MAX = 16_384
 PROXY_REMEDIES = {
     401: "put the right user and password into https_proxy, as in http://USER:PASSWORD@HOST:PORT",
@@ -93,6 +95,21 @@ class Route:
 
     async def open(self) -> Stream:
         """Return a stream to the server's gRPC port. Raises HopError."""
+        if not is_url(self.address):
+            return await self._connect()
+        # A web server may pass a connection to a syncer that has gone silent, and the next one to its standby.
+        attempts: list[asyncio.Task[Stream]] = []
+        try:
+            while not any(attempt.done() for attempt in attempts):
+                attempts.append(asyncio.create_task(self._connect()))
+                await asyncio.wait(attempts, timeout=REDIAL_S, return_when=asyncio.FIRST_COMPLETED)
+            first = next(attempt for attempt in attempts if attempt.done())
+            attempts.remove(first)
+            return first.result()
+        finally:
+            await _discard(attempts)
+
+    async def _connect(self) -> Stream:
         host, port = parse_target(self.address)
         if self.proxy:
             stream = await _open_through_proxy(self.proxy, host, port)
@@ -103,6 +120,15 @@ class Route:
         if self.shard is not None:
             await _request_shard(stream, self.address, self.shard)
         return stream
+
+
+async def _discard(attempts: list[asyncio.Task[Stream]]) -> None:
+    """Cancel attempts to connect, and close the streams of those that have succeeded."""
+    for attempt in attempts:
+        attempt.cancel()
+    for outcome in await asyncio.gather(*attempts, return_exceptions=True):
+        if not isinstance(outcome, BaseException):
+            await outcome.close()
 
 
 async def find_route(

@@ -17,7 +17,7 @@ from atoll.protocol.codec import Shape
 from atoll.protocol.config import NO_LENGTH, Length
 from atoll.protocol.declared_recipe import KEEP_BATCH, RecipeOptions
 from atoll.protocol.eval_faults import EvalFault
-from atoll.protocol.messages import SETTINGS_MAX, Addresses, Merged, SessionId, Setting, Version
+from atoll.protocol.messages import SETTINGS_MAX, Addresses, Merged, Refuse, SessionId, Setting, Version
 from atoll.tensors.layout import EXTRA_LENGTH_MAX, TENSORS_MAX, TensorSpec
 
 INTERVALS_MAX = 4096
@@ -182,6 +182,8 @@ class Observed:
     restored: RestoredModel | None = None
     machines: Annotated[int, Meta(ge=1)] = 1
     """Number of machines that host the shards."""
+    refusal: Refuse | None = None
+    """Set instead of the model while the run is paused or over."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -428,6 +428,7 @@ class RefusalKind(StrEnum):
     - `token`: The token or the certificate is wrong.
     - `settings`: The syncer has reached its limit of learners or connections.
     - `finished`: The run is over.
+    - `paused`: The run is paused. The learner waits without training, and tries again.
     - `replaced`: A newer session has the learner's name.
     - `length`: Neither the run nor the script has a length.
     - `start`: The first model does not fit the run's options.
@@ -446,6 +447,7 @@ class RefusalKind(StrEnum):
     TOKEN = "token"
     SETTINGS = "settings"
     FINISHED = "finished"
+    PAUSED = "paused"
     REPLACED = "replaced"
     LENGTH = "length"
     START = "start"
@@ -466,6 +468,10 @@ class Refuse:
 
     kind: RefusalKind
     message: str
+
+
+RUN_OVER = Refuse(RefusalKind.FINISHED, "the run is over")
+RUN_PAUSED = Refuse(RefusalKind.PAUSED, "the run is paused until its owner runs `atoll resume`")
 
 
 @dataclass(frozen=True, slots=True)
@@ -588,7 +594,7 @@ class Finished:
 
 
 class AdviceKind(StrEnum):
-    """The subject of an `Advice`. PAUSED means that an operator has paused the run, so the stream ends next."""
+    """The subject of an `Advice`. PAUSED means that an operator has paused the run, so the learner waits."""
 
     WARNING = "warning"
     PAUSED = "paused"

@@ -28,16 +28,15 @@ from atoll.protocol import channel as wire_channel
 from atoll.protocol.bulk_messages import RestoredModel
 from atoll.protocol.config import RunConfig, with_changes
 from atoll.protocol.declared_recipe import recipe_options_of
-from atoll.protocol.messages import Advice, AdviceKind, Refuse
+from atoll.protocol.messages import Advice, Refuse
 from atoll.protocol.reasons import ReasonCode
 from atoll.protocol.ticket import Access
 from atoll.storage.checkpoints.reopening import reopening_lines
-from atoll.storage.directory import terms
 from atoll.storage.directory.run_directory import gone_text
 from atoll.storage.directory.site_tickets import SiteTicket
 from atoll.storage.tape.records import Checkpoint, NoticeLine, PhaseLine, Record, SessionEndLine
 from atoll.storage.tape.states import Phase
-from atoll.syncer.lifetime import Lifetime
+from atoll.syncer.lifetime import Interlude, Lifetime, TermEnd
 from atoll.syncer.machine.events import (
     CloseStream,
     Commit,
@@ -90,16 +89,14 @@ from atoll.syncer.workers.setup import MachineSetup
 from atoll.syncer.workers.supervisor import LocalWorkers, Supervisor
 
 POLL_S = 1.0
-RESTART = -1
-"""Exit status that makes `serve` restart the syncer after a rollback."""
 GOODBYE_S = 3.0
 """Seconds that open calls get to finish when the port closes."""
 
 __all__ = ["Listening", "SyncerOptions", "serve"]
 
 
-def serve(options: SyncerOptions) -> int:
-    """Run a syncer; return 0 when its run is over, and 128 + signal when a signal has paused it.
+def serve(options: SyncerOptions) -> TermEnd:
+    """Lead a run until it is over or paused, or a signal arrives.
 
     Raises AtollError if it cannot start.
     """
@@ -109,7 +106,7 @@ def serve(options: SyncerOptions) -> int:
     while True:
         server = SyncerServer(options)
         status = asyncio.run(server.run())
-        if status != RESTART:
+        if status is not Interlude.ROLLED_BACK:
             return status
         options = replace(options, resume=True, after_term=server.held.term.number, port=server.ports.port)
 
@@ -135,7 +132,7 @@ class SyncerServer:
         self._opening = asyncio.Lock()
         self.lifetime = Lifetime()
         self._runner = MachineRunner(self.lifetime, self._perform)
-        self._pauses = Pauses(options.run_dir, self._begin_pause)
+        self._pauses = Pauses(self._begin_pause, options.on_signal)
         self._callbacks = SafeCallbacks()
         self._log_once = LogOnce(self._notice)
         self._throttled_log = ThrottledLog(self._show)
@@ -171,9 +168,8 @@ class SyncerServer:
 
     # ------------------------------------------------------------ process
 
-    async def run(self) -> int:
+    async def run(self) -> TermEnd:
         """Open the ports, serve until the run is over, and close; return the exit status."""
-        terms.forget_pause(self._options.run_dir)
         # Our handlers are installed before the first await, because asyncio's own would cancel the current task.
         if self._options.handle_signals:
             self._pauses.handle_signals()
@@ -214,15 +210,14 @@ class SyncerServer:
             await asyncio.to_thread(self._options.on_listening, where)
 
     def _end_term(self) -> None:
-        """Close the tape. After a pause or the end, release the run first, or a standby would take it over."""
+        """Close the tape. After a pause or the end, release the term, so that no successor waits."""
         status = self.lifetime.exit_status
         try:
-            if status is not None and status != RESTART:
+            if status is not None and status is not Interlude.ROLLED_BACK:
                 self.held.fence()
-                was_preempted = self._pauses.conclude(status)
-                self.held.release(offered=was_preempted)
+                self.held.release()
         except OSError as error:
-            self._show(f"the end of this syncer cannot be recorded, so a standby may take over: {reason_of(error)}")
+            self._show(f"the end of this syncer cannot be recorded: {reason_of(error)}")
         finally:
             self._tape_writer.close()
 
@@ -384,8 +379,6 @@ class SyncerServer:
             case RunOver():
                 self.lifetime.spawn(self._end_run())
             case Paused():
-                if self._pauses.is_requested:
-                    self._streams.advise_everyone(Advice("the run is paused", AdviceKind.PAUSED))
                 assert self._pauses.exit_status is not None
                 self.lifetime.spawn(self._exit(self._pauses.exit_status))
             case RollBack():
@@ -537,7 +530,7 @@ class SyncerServer:
             self.lifetime.fail(RunError(f"{gone_text(self._options.run_dir)}, and it was stopped"))
         else:
             self._notice(f"the run pauses after the merges in progress ({cause}); Ctrl-C exits at once")
-            self._runner.dispatch(PauseRequested())
+            self._runner.dispatch(PauseRequested(holds_sites=self._pauses.is_requested))
             is_in_bucket = not isinstance(self._options.run_dir, Path)
             if is_in_bucket:
                 self.lifetime.spawn(self._exit_if_store_fails())
@@ -560,8 +553,8 @@ class SyncerServer:
         self._shards.end()
         await self._exit(0)
 
-    async def _exit(self, status: int) -> None:
-        """Write the model and exit. If the run is not over, learners train on and reconnect to the next syncer."""
+    async def _exit(self, status: TermEnd) -> None:
+        """Write the model and exit. If the run is not over, learners reconnect to the next syncer."""
         assert self._export is not None
         self._reserve.close()
         await self._export.write_and_report()
@@ -578,7 +571,7 @@ class SyncerServer:
             self._write(line)
         await self._tape_writer.all_stored()
         pause_status = self._pauses.exit_status
-        self.lifetime.finish(RESTART if pause_status is None else pause_status)
+        self.lifetime.finish(Interlude.ROLLED_BACK if pause_status is None else pause_status)
 
 
 def _to_stderr(text: str) -> None:

@@ -5,8 +5,22 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Coroutine
 from contextvars import Context
+from enum import Enum, auto
 from functools import cached_property
 from typing import Any
+
+
+class Interlude(Enum):
+    """An end of a term after which the process goes on."""
+
+    ROLLED_BACK = auto()
+    """The run has returned to a checkpoint, which the next term loads."""
+    PAUSED = auto()
+    """`atoll pause` holds the run."""
+
+
+TermEnd = int | Interlude
+"""How a term has ended. A number is the exit status: 0 if the run is over, or 128 plus a signal's number."""
 
 
 class Lifetime:
@@ -16,7 +30,7 @@ class Lifetime:
         self._tasks: set[asyncio.Task[None]] = set()
 
     @cached_property
-    def _outcome(self) -> asyncio.Future[int]:
+    def _outcome(self) -> asyncio.Future[TermEnd]:
         return asyncio.get_running_loop().create_future()
 
     @property
@@ -24,17 +38,17 @@ class Lifetime:
         return self._outcome.done()
 
     @property
-    def exit_status(self) -> int | None:
+    def exit_status(self) -> TermEnd | None:
         """The status that was passed to `finish`; None before the end, and after a failure."""
         if not self._outcome.done() or self._outcome.cancelled() or self._outcome.exception() is not None:
             return None
         return self._outcome.result()
 
-    async def wait(self) -> int:
+    async def wait(self) -> TermEnd:
         """Wait for the end, and return the exit status or raise the error."""
         return await self._outcome
 
-    def finish(self, exit_status: int) -> None:
+    def finish(self, exit_status: TermEnd) -> None:
         if not self.has_ended:
             self._outcome.set_result(exit_status)
 

@@ -6,34 +6,34 @@ import asyncio
 import os
 import signal
 from collections.abc import Callable
+from contextlib import suppress
 
 from atoll.common.bucket import Location
-from atoll.common.stdio import EndRequests, ending_signals
+from atoll.common.stdio import SIGNAL_STATUS, EndRequests, ending_signals
 from atoll.protocol.validation import one_line
-from atoll.storage.directory import operator_requests, terms
-from atoll.syncer.lifetime import Lifetime
+from atoll.storage.directory import operator_requests
+from atoll.syncer.lifetime import Interlude, Lifetime, TermEnd
 from atoll.syncer.machine.events import SettingsRequested, StopRequested
 from atoll.syncer.machine_runner import MachineRunner
 from atoll.syncer.persistence.tape_writer import TapeWriter
 
-SIGNAL_STATUS = 128
-"""By convention, a process that a signal ends exits with this plus the signal's number."""
-
 
 class Pauses:
-    """Tracks why the syncer pauses, and calls `begin_pause(cause)` when it must.
+    """Tracks why the syncer gives up its term before the run is over.
 
-    The cause matters afterward: a standby takes over from a preempted syncer, but not if the user wanted the pause.
+    Args:
+        begin_pause: Called with the cause, in words.
+        on_signal: Called with the exit status that a signal asks for.
     """
 
-    def __init__(self, run_dir: Location, begin_pause: Callable[[str], None]) -> None:
-        self._run_dir = run_dir
+    def __init__(self, begin_pause: Callable[[str], None], on_signal: Callable[[int], None]) -> None:
         self._begin_pause = begin_pause
+        self._report_signal = on_signal
         self._signals = EndRequests()
-        self.exit_status: int | None = None
-        """The status with which the syncer will exit; None until a pause has begun."""
+        self.exit_status: TermEnd | None = None
+        """How the term will end; None until a pause has begun."""
         self.is_requested = False
-        """Whether the user wants the pause."""
+        """Whether `atoll pause` holds the run. Sites then wait; after a signal, they train on."""
 
     def handle_signals(self) -> None:
         """Pause at the first ending signal, and exit at once at the second."""
@@ -42,18 +42,12 @@ class Pauses:
 
     def request(self) -> None:
         """Pause because an operator has asked for it."""
+        if self.is_requested:
+            return
         self.is_requested = True
         if self.exit_status is None:
-            self._pause(signal.SIGTERM, "atoll pause")
-
-    def conclude(self, exit_status: int) -> bool:
-        """Remove a pending request for a pause as the syncer exits. Return whether a standby should take over."""
-        was_announced = terms.announced_pause(self._run_dir) is terms.PauseCause.REQUESTED
-        request = operator_requests.pending_request(self._run_dir)
-        if request is not None and request.pause:
-            operator_requests.remove_request(self._run_dir)
-            self.is_requested = True
-        return exit_status == SIGNAL_STATUS + signal.SIGTERM and not (was_announced or self.is_requested)
+            self.exit_status = Interlude.PAUSED
+        self._begin_pause("atoll pause")
 
     def _on_signal(self, number: int) -> None:
         """Pause at the first signal, and exit at once at the second."""
@@ -63,16 +57,9 @@ class Pauses:
             return
         if count > 1:
             os._exit(SIGNAL_STATUS + number)
-        cause = terms.PauseCause.REQUESTED
-        # SIGTERM may be a preemption, unless its sender has announced another cause in the run's directory.
-        if number == signal.SIGTERM and not self.is_requested:
-            cause = terms.announced_pause(self._run_dir)
-        self.is_requested = cause is terms.PauseCause.REQUESTED
-        self._pause(number, cause.value)
-
-    def _pause(self, signal_number: int, cause: str) -> None:
-        self.exit_status = SIGNAL_STATUS + signal_number
-        self._begin_pause(cause)
+        self.exit_status = SIGNAL_STATUS + number
+        self._report_signal(self.exit_status)
+        self._begin_pause(signal.Signals(number).name)
 
 
 class RequestFile:
@@ -96,13 +83,13 @@ class RequestFile:
 
     async def poll(self) -> None:
         """Handle the pending request, if any. It is removed only once its answer is stored, so no crash loses it."""
+        with suppress(OSError):  # The tape's writer reports a store that fails.
+            if await asyncio.to_thread(operator_requests.is_paused, self._run_dir):
+                self._pauses.request()
         request = await asyncio.to_thread(operator_requests.pending_request, self._run_dir)
-        if request is None:
+        if request is None or self._pauses.exit_status is not None:  # A pausing machine may ignore it.
             return
-        if request.pause:
-            # The request stays until the syncer exits, so that a standby that takes over meanwhile pauses too.
-            self._pauses.request()
-        elif self._runner.machine is not None:
+        if self._runner.machine is not None:
             self._apply(request)
             await self._tape_writer.all_stored()
             await self._remove_request()

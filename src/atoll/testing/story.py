@@ -55,6 +55,7 @@ class Story:
         self._train_through_a_kill()
         slot = checkpoints_of(self.lab.folder / "run")[1].slot
         self.lab.finish(self.lab.atoll("rollback", "run", "--to", str(slot), "--lr-scale", "0.5"))
+        self.lab.finish(self.lab.atoll("resume", "run"))
         self._finish_through_a_kill()
 
     def _train_through_a_kill(self) -> None:
@@ -68,8 +69,9 @@ class Story:
         self._train([Goal("b", 1, 15)], syncer, *sites)
         for site in sites:
             site.send_signal(signal.SIGTERM)
-        pause = lab.atoll("pause", "run")
-        for process in (*sites, pause, syncer):
+        lab.finish(lab.atoll("pause", "run"))
+        syncer.send_signal(signal.SIGTERM)
+        for process in (*sites, syncer):
             process.wait(DEADLINE_S)
 
     def _finish_through_a_kill(self) -> None:

@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import contextlib
 import os
 import shutil
 from collections.abc import Iterator
 from pathlib import Path
 
-import psutil
 import pytest
 import yaml
 
@@ -76,14 +74,6 @@ def pods(tmp_path: Path) -> Iterator[Pods]:
     started.close()
 
 
-def is_sleeping(pod) -> bool:
-    """Return whether a syncer's pod has outlived its syncer."""
-    process = first_process(pod)
-    with contextlib.suppress(psutil.NoSuchProcess):
-        return any(child.name() == "sleep" for child in process.children())
-    return False
-
-
 @pytest.mark.slow
 def test_containers__of_an_unprivileged_user_train(pods: Pods, tmp_path: Path) -> None:
     shutil.copytree(SCRIPT.parent, tmp_path / "corpus")
@@ -91,7 +81,8 @@ def test_containers__of_an_unprivileged_user_train(pods: Pods, tmp_path: Path) -
     manifests = pods.install(ONE_LEARNER, values)
     syncer = pods.start(*of_kind(manifests, "StatefulSet"))
     assert pods.start(*of_kind(manifests, "Job")).wait(120) == 0
-    wait_for(lambda: is_sleeping(syncer), "the pod keeps the model at hand", of=syncer)
+    wait_for(lambda: "is over; its model" in pods.log_of(syncer), "the pod keeps the model at hand", of=syncer)
+    assert pods.start(*of_kind(manifests, "Job")).wait(120) == 0, "a late pod ends at once"
     assert merges(tmp_path / "runs/main")
     assert (tmp_path / "runs/main/model/model.safetensors").exists()
 
@@ -128,6 +119,7 @@ def test_syncer_and_standby__swap_roles__and_keep_a_pause(s3, pods: Pods) -> Non
     manifests = pods.install(ONE_LEARNER, BUCKET, ENDLESS, "standby=true")
     syncer_deployment, standby_deployment = of_kind(manifests, "Deployment")
     syncer = pods.start(syncer_deployment)
+    wait_for((run / "listening.json").exists, "the first pod leads", of=syncer)
     standby = pods.start(standby_deployment)
     learner = pods.start(*of_kind(manifests, "Job"))
     wait_for(lambda: merges(run), "a merge", of=syncer)
@@ -140,8 +132,9 @@ def test_syncer_and_standby__swap_roles__and_keep_a_pause(s3, pods: Pods) -> Non
     wait_for(lambda: merges(run)[-1].version.term == 3, "a merge of the new pod", of=syncer)
 
     tool("atoll", "pause", str(run))
-    wait_for(lambda: is_sleeping(syncer), "the pod stays, so that nothing restarts it", of=syncer)
     first_process(syncer).terminate()
     syncer.wait(60)
-    pods.start(syncer_deployment)
+    syncer = pods.start(syncer_deployment)
+    wait_for(lambda: "its sites wait" in pods.log_of(syncer), "a new pod keeps the pause", of=syncer)
+    tool("atoll", "resume", str(run))
     wait_for(lambda: merges(run)[-1].version.term > 3, "an empty pod continues the run", of=learner)

@@ -188,7 +188,7 @@ def test_a_damaged_file__is_named_and_skipped(titan, tmp_path: Path) -> None:
 def test_two_sites__roll_back__skip_data__lower_the_rate__and_anneal(titan, start_atoll, tmp_path: Path) -> None:
     process = titan("mixed", "--learners", "2", "--keep-recipe", steps=160)
     wait_for(lambda: min(len(steps_of(tmp_path, f"l{n}.0")) for n in "12") > 60, "steps", of=process, deadline_s=400)
-    assert start_atoll("pause", "run").wait(200) == 0
+    process.send_signal(signal.SIGINT)
     process.communicate(timeout=200)
     before = rows_of(tmp_path)
     for file in tmp_path.glob("*.steps"):

@@ -55,13 +55,15 @@ def test_same_command__continues_on_an_empty_machine__and_any_machine_steers(s3,
     atoll("export", URL, "--to", "models")
     atoll("dashboard", URL, "--save", "page.html")
     atoll("pause", URL)
+    first.terminate()
     said = first.communicate(timeout=60)[0] + "".join(log.read_text() for log in tmp_path.glob("first/**/*.log"))
     assert not [name for name in ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY") if os.environ[name] in said]
     assert "best" in atoll("rollback", URL)
 
     shutil.rmtree(tmp_path / "first")
+    atoll("resume", URL)
     again = start_atoll(*words)
-    merges_go_on(run, 2, of=again)
+    merges_go_on(run, 3, of=again)
     wait_for(lambda: len(merges(run)[-1].merged) == 2, "the site with its old ticket", of=again)
     assert "1 syncer restart" in atoll("status", URL)
     assert f"{URL}/model/model.safetensors" in atoll("stop", URL)
@@ -82,9 +84,9 @@ def test_standbys__replace_a_dead_and_a_frozen_syncer(s3, start_atoll, atoll, tm
         state = {"XDG_STATE_HOME": str(tmp_path / f"machine{number}")}
         return start_atoll("syncer", "--run", where, "--listen", addresses[number], "--quiet", *words, **state)
 
-    second = syncer(1, "--standby")
     first = syncer(0, "--address", ",".join(addresses), "--steps", "100000", "--keep-contributions", *FAST)
     wait_for((run / "listening.json").exists, "the syncer listens", of=first)
+    second = syncer(1)
     site = start_atoll("run", "--learners", "2", *TRAIN, ATOLL_JOIN=(run / "ticket").read_bytes().decode())
     merges_go_on(run, 1, of=site)
     wait_for(lambda: len(merges(run)[-1].merged) == 2, "both learners", of=site)
@@ -92,7 +94,7 @@ def test_standbys__replace_a_dead_and_a_frozen_syncer(s3, start_atoll, atoll, tm
     shutil.rmtree(tmp_path / "machine0", ignore_errors=True)
     merges_go_on(run, 2, of=second)
 
-    third = syncer(0, "--standby")
+    third = syncer(0)
     second.send_signal(signal.SIGSTOP)
     merges_go_on(run, 3, of=third)
     second.send_signal(signal.SIGCONT)
@@ -110,15 +112,17 @@ def test_pause__while_the_syncer_fails__pauses_the_run(s3, start_atoll, atoll, t
     addresses = [f"127.0.0.1:{free_port()}" for _ in range(2)]
     words = ("--run", URL, "--listen", addresses[0], "--address", ",".join(addresses), "--steps", "100000", *FAST)
     first = start_atoll("syncer", *words, XDG_STATE_HOME=str(tmp_path / "first"))
-    start_atoll("syncer", "--run", URL, "--listen", addresses[1], "--standby")
     wait_for((run / "listening.json").exists, "the syncer listens", of=first)
+    start_atoll("syncer", "--run", URL, "--listen", addresses[1])
     site = start_atoll("run", *TRAIN, ATOLL_JOIN=(run / "ticket").read_bytes().decode())
     merges_go_on(run, 1, of=site)
     first.send_signal(fault)
     assert "is paused" in atoll("pause", URL)
     assert is_closed(run / "tape")
     first.send_signal(signal.SIGCONT)
-    assert first.wait(60) == (2 if fault == signal.SIGSTOP else -signal.SIGKILL)
+    assert any("waits without training" in line for line in site.stdout)
+    if fault == signal.SIGSTOP:
+        assert any("its sites wait" in line for line in first.stdout)
     assert (is_closed(run / "tape"), (run / "request.json").exists()) == (True, False)
 
 
@@ -139,7 +143,7 @@ def test_store_is_away__merges_wait__and_nobody_takes_over(s3, start_atoll, atol
     words = ("--run", URL, "--listen", f"127.0.0.1:{free_port()}")
     first = start_atoll("run", *words, "--steps", "100000", "--keep-contributions", *FAST, *TRAIN)
     merges_go_on(run, 1, of=first)
-    standby = start_atoll("syncer", "--run", URL, "--standby")
+    standby = start_atoll("syncer", "--run", URL)
     assert "standing by" in standby.stdout.readline()
     s3.send_signal(signal.SIGSTOP)
     assert "cannot be read" in standby.stdout.readline()

@@ -15,8 +15,8 @@ import pytest
 
 from atoll.common import bucket
 from atoll.common.bucket import location_of
-from atoll.storage.directory.terms import newest_number
 from atoll.storage.models.final_model import final_model_of
+from atoll.storage.tape.files import is_closed
 from atoll.testing.ports import free_port
 from tests.support.bucket_runs import TRAIN, URL, merges_go_on
 from tests.support.launched_runs import FAST
@@ -86,21 +86,23 @@ def test_an_object_that_is_too_large_for_one_copy__is_streamed(proxy, monkeypatc
     assert (source.parent / "copy").read_bytes() == data
 
 
-@pytest.mark.parametrize("how", ["SIGTERM", "SIGINT", "stop"])
-def test_only_sigterm__passes_the_run_to_a_standby(start_atoll, tmp_path: Path, how: str) -> None:
+@pytest.mark.parametrize("how", ["SIGTERM", "SIGINT", "pause"])
+def test_a_signal__passes_the_run_to_a_standby__but_a_pause_does_not(start_atoll, tmp_path: Path, how: str) -> None:
     run = tmp_path / "run"
     addresses = [f"127.0.0.1:{free_port()}" for _ in range(2)]
     first = start_atoll(*RUN, "--run", "run", "--listen", addresses[0], "--address", ",".join(addresses), *TRAIN)
     merges_go_on(run, 1, of=first)
-    standby = start_atoll("syncer", "--run", "run", "--listen", addresses[1], "--standby", "--quiet")
+    standby = start_atoll("syncer", "--run", "run", "--listen", addresses[1], "--quiet")
     assert "standing by: syncer 1" in standby.stdout.readline()
     ticket = (run / "ticket").read_text()
-    start_atoll("pause", "run") if how == "stop" else first.send_signal(getattr(signal, how))
-    first.communicate(timeout=60)
-    if how == "SIGTERM":
-        merges_go_on(run, 2, of=start_atoll("run", *TRAIN, ATOLL_JOIN=ticket))
+    if how == "pause":
+        assert start_atoll("pause", "run").wait() == 0
+        assert "the run is paused" in standby.stdout.readline()
+        assert is_closed(run / "tape")
     else:
-        assert (standby.stdout.readline(), newest_number(run)) == ("standing by: the run is paused\n", 1)
+        first.send_signal(getattr(signal, how))
+        first.communicate(timeout=60)
+        merges_go_on(run, 2, of=start_atoll("run", *TRAIN, ATOLL_JOIN=ticket))
 
 
 def test_checkpoints_whose_disk_is_missing_for_a_while__are_loaded_once_it_is_back(start_atoll, tmp_path) -> None:

@@ -78,7 +78,7 @@ class Waits:
             assert not back, f"{learner.session} holds updates back: {back}"
 
     def waits(self, learner: SimLearner, cause: str) -> None:
-        """R9: a training thread waits in five places."""
+        """R9: a training thread waits in six places."""
         core = learner.machine
         config = self._world.config
         if cause == "parameters":
@@ -92,6 +92,8 @@ class Waits:
             mine = self._captured.get(learner.session, {}).values()
             due = [a for a in mine if a.own_step + config.overlap <= core.ledger.steps]
             assert any(not self._taken(learner, a) for a in due), f"{learner.session} waits and nothing is due"
+        elif cause == "pause":
+            assert self._world.syncer.was_paused, f"{learner.session} waits, and nobody has paused the run"
         elif cause == "shutdown":
             assert learner.terminated, f"{learner.session} shuts down, and nobody asked it to"
         else:

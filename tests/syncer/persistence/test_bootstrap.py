@@ -12,7 +12,7 @@ from atoll.cli.main import main
 from atoll.common.memory_limits import GIB, FreeSpace
 from atoll.errors import RunError
 from atoll.protocol.messages import PROTOCOL_VERSION, Hello, Refuse
-from atoll.storage.directory.terms import newest_number
+from atoll.storage.directory.terms import Term, newest_number, release
 from atoll.syncer import memory_budget
 from atoll.syncer.options import SyncerOptions
 from atoll.syncer.persistence.bootstrap import Bootstrap, Opened
@@ -94,7 +94,8 @@ def test_too_little_memory__to_continue_a_run__takes_no_term(
     run = tmp_path / "run"
     assert isinstance(first_join(run, monkeypatch, 128), Opened)
     monkeypatch.setattr(memory_budget, "free_memory", lambda: FreeSpace(36 * GIB, "the test"))
-    monkeypatch.setattr("atoll.cli.syncer.wait_for_last_syncer", lambda *_: 1)
-    assert main(["syncer", "--run", str(run), "--listen", "127.0.0.1:0", *["--standby"] * standby]) == 2
+    if not standby:
+        release(run, Term(1))
+    assert main(["syncer", "--run", str(run), "--listen", "127.0.0.1:0"]) == 2
     assert "the syncer needs 10" in capsys.readouterr().err
     assert newest_number(run) == 1

@@ -14,10 +14,14 @@ from atoll.cli import syncer
 from atoll.errors import FencedError, RunError
 from atoll.monitor.view import reader
 from atoll.monitor.view.run_view import RunView
+from atoll.protocol.reasons import NO_REASON
 from atoll.storage.directory import terms
+from atoll.storage.directory.operator_requests import begin_pause, end_pause
 from atoll.storage.directory.run_directory import open_rundir
 from atoll.storage.directory.site_tickets import SiteTicket, write_site_ticket
 from atoll.storage.tape.files import load_past
+from atoll.storage.tape.records import PhaseLine
+from atoll.syncer.machine.recovery.standby import Role
 from atoll.syncer.persistence import takeover
 from atoll.syncer.serving.ticket_watch import TicketWatch
 from tests.support.fake_run import FakeRun
@@ -56,8 +60,12 @@ def run(tmp_path):
     run.tape.close()
 
 
-def stand_by(run: FakeRun, *, over: bool = False) -> int | None:
-    return takeover.stand_by(run.path, lambda: over, print)
+def stand_by(run: FakeRun) -> int:
+    """Wait until a syncer would lead, and return the term that it would succeed."""
+    watch = takeover.RoleWatch(run.path, print)
+    while watch.poll() is not Role.LEAD:
+        watch.wait_for_change()
+    return watch.term.number
 
 
 def test_silent_syncer__is_replaced_after_the_quiet_time(run, clock) -> None:
@@ -84,29 +92,29 @@ def test_store_with_another_clock__makes_no_syncer_look_dead(run, clock, monkeyp
     clock.on_sleep = lambda: terms.os.utime(run.path / "terms/0000000001", (clock.now_s, clock.now_s))
     clock.sleep(1)
     assert takeover.is_running(run.path)
-    assert not takeover.keep_paused(run.path)
+    assert not takeover.fence_last_syncer(run.path)
     assert terms.newest_number(run.path) == 1
 
 
-def test_keep_paused__fences_a_frozen_syncer__and_no_standby_takes_over(run, clock) -> None:
-    assert takeover.keep_paused(run.path)
+def test_pause__fences_a_frozen_syncer__and_no_standby_takes_over(run, clock) -> None:
+    begin_pause(run.path)
+    assert takeover.fence_last_syncer(run.path)
     with pytest.raises(FencedError):
         terms.check_term(run.path, terms.Term(1))
     with pytest.raises(RunError, match="still waiting"):
         stand_by(run)
 
 
-def test_keep_paused__loses_the_race_with_a_standby(run, clock, monkeypatch) -> None:
+def test_pause__loses_the_race_with_a_standby(run, clock, monkeypatch) -> None:
     monkeypatch.setattr(takeover, "ended_term", lambda _: terms.Term(1))
     terms.take_term(run.path, 2)
-    assert not takeover.keep_paused(run.path)
+    assert not takeover.fence_last_syncer(run.path)
 
 
-def test_run_without_a_model__is_left_to_its_own_command(tmp_path, clock, capsys) -> None:
-    open_rundir(tmp_path, "new").take_term()
-    with pytest.raises(RunError, match="still waiting"):
-        takeover.stand_by(tmp_path, lambda: False, print)
-    assert capsys.readouterr().out.count("repeat the command that started it") == 1
+def test_run_without_a_model__is_taken_over_too(tmp_path, clock) -> None:
+    directory = open_rundir(tmp_path, "new")
+    directory.take_term()
+    assert stand_by(directory) == 1
 
 
 @pytest.mark.parametrize("wrapped", [False, True])
@@ -116,8 +124,9 @@ def test_store_fails_during_a_takeover__the_standby_tries_again(run, clock, monk
         cause = error
         error = RunError("layout.json cannot be read")
         error.__cause__ = cause
-    monkeypatch.setattr(syncer, "serve_term", Mock(side_effect=[error, 0]))
-    assert syncer.serve_as_standby(syncer.SyncerCommand(run=run.path, standby=True), None) == 0
+    monkeypatch.setattr(syncer, "serve_term", Mock(side_effect=[error, True]))
+    monkeypatch.setattr(syncer, "RETRY_S", 0)
+    assert syncer.SyncerService(syncer.SyncerCommand(run=run.path)).run() == 0
 
 
 def test_store_fails_at_the_start__no_site_is_locked_out(run, monkeypatch) -> None:
@@ -140,9 +149,10 @@ def test_open_view__follows_the_run_through_a_takeover(run, monkeypatch) -> None
     assert phases == ["waiting", "interrupted", "interrupted", "waiting"]
 
 
-def test_paused_finished_or_missing_run__is_not_taken(run, clock, tmp_path) -> None:
+def test_finished_or_missing_run__is_not_taken(run, clock, tmp_path) -> None:
     terms.release(run.path, terms.Term(1))
-    assert stand_by(run, over=True) is None
+    run.tape.append(PhaseLine(0, "over", 0, NO_REASON), sync=True)
+    assert takeover.RoleWatch(run.path, print).poll() is Role.OVER
     for path in (run.path, tmp_path / "none"):
         run.path = path
         clock.now_s = 0
@@ -170,8 +180,18 @@ def test_syncer_that_recovers_while_the_standby_reads_the_tape__keeps_its_run(ru
         stand_by(run)
 
 
-def test_an_offer__is_taken_by_a_standby_that_waits__but_not_by_a_later_one(run, clock) -> None:
-    clock.on_sleep = lambda: terms.release(run.path, terms.Term(1), offered=True)
+def test_released_run__is_taken_at_once__unless_it_is_paused(run, clock) -> None:
+    clock.on_sleep = lambda: terms.release(run.path, terms.Term(1))
     assert (stand_by(run), clock.now_s) == (1, 1)
-    with pytest.raises(RunError, match="still waiting"):
-        stand_by(run)
+    begin_pause(run.path)
+    assert takeover.RoleWatch(run.path, print).poll() is Role.PAUSED
+    clock.on_sleep = lambda: end_pause(run.path)
+    assert (stand_by(run), clock.now_s) == (1, 2)
+
+
+def test_pause__fences_a_standby_that_has_just_decided_to_lead(run, clock) -> None:
+    last_term = stand_by(run)
+    begin_pause(run.path)
+    assert takeover.fence_last_syncer(run.path)
+    with pytest.raises(FencedError):
+        terms.take_term(run.path, last_term + 1)

@@ -16,7 +16,7 @@ affinity:
 containers:
   - name: syncer
     image: {{ .Values.image }}
-    command: [bash, -c, {{ .Files.Get "syncer.sh" | quote }}, syncer]
+    command: [atoll, syncer, --service]
     args:
       - --run={{ .Values.bucket.url | default "/runs/main" }}
       - --expected-learners={{ int .Values.expectedLearners }}
@@ -27,16 +27,12 @@ containers:
       - --address={{ include "atoll.serviceAddresses" . }}
       {{- end }}
       - --metrics=0.0.0.0:7790
-      {{- if eq .role "standby" }}
-      - --standby
-      {{- end }}
       {{- range .Values.syncerOptions }}
       - {{ quote . }}
       {{- end }}
     env:
       - {name: ATOLL_CREDENTIALS, value: /access}
       - {name: XDG_STATE_HOME, value: /runs}
-      - {name: HAS_STANDBY, value: {{ quote .Values.standby }}}
     {{- with .Values.bucket.secret }}
     envFrom: [{secretRef: {name: {{ . }}}}]
     {{- end }}

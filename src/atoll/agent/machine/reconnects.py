@@ -17,6 +17,8 @@ REFUSED_LAST_NS = 30_000_000_000
 """Longest delay between two attempts after a refusal."""
 NAME_RETRY_NS = 500_000_000
 """Delay between two attempts to join under a name that is still in use."""
+PAUSED_RETRY_NS = 1_000_000_000
+"""Delay between two attempts while the run is paused. It does not grow, because the site's GPUs are waiting."""
 FINAL_REFUSALS = (RefusalKind.FINISHED, RefusalKind.REPLACED, RefusalKind.DATA, RefusalKind.TICKET)
 """Refusals that end a granted session: its run is over, its name has a newer session, its data does not fit, or its
 site is locked out."""
@@ -45,8 +47,8 @@ class Reconnects:
         self._started_ns = now_ns
 
     def is_final(self, refusal: Refuse, now_ns: int, *, has_session: bool) -> bool:
-        """Return whether the agent gives up. Before its first session, it retries only for a name that is in use."""
-        if has_session:
+        """Return whether the agent gives up. Before its first session, it retries only for a pause or a busy name."""
+        if has_session or refusal.kind is RefusalKind.PAUSED:
             return refusal.kind in FINAL_REFUSALS
         assert self._started_ns is not None
         waits_for_name = refusal.kind == RefusalKind.NAME and now_ns < self._started_ns + self._name_wait_ns
@@ -69,7 +71,10 @@ class Reconnects:
             self._backoff_ns = min(2 * delay_ns, BACKOFF_LAST_NS)
             self._refusal_backoff_ns = REFUSED_FIRST_NS
             return StreamLost(reason), delay_ns
-        if has_session:
+        if refusal.kind is RefusalKind.PAUSED:
+            delay_ns = PAUSED_RETRY_NS
+            self._backoff_ns = BACKOFF_FIRST_NS
+        elif has_session:
             delay_ns = self._refusal_backoff_ns
             self._refusal_backoff_ns = min(2 * delay_ns, REFUSED_LAST_NS)
         else:

@@ -1,10 +1,8 @@
-"""Pauses, stops and reconfigures a run from outside, through requests in its store."""
+"""Pauses, resumes, stops and reconfigures a run from outside, through requests in its store."""
 
 from __future__ import annotations
 
-import signal
 import subprocess
-import sys
 import time
 from collections.abc import Callable
 
@@ -12,50 +10,70 @@ from atoll.common.bucket import poll_s
 from atoll.common.thread_pool import in_background
 from atoll.errors import RunError
 from atoll.launcher.handles.stored_run import POLL_S, StoredRun
-from atoll.launcher.keeper import send_signal
-from atoll.launcher.process_registry import LAUNCHER, registered
-from atoll.storage.directory.operator_requests import ask_to_change, ask_to_stop, remove_request
+from atoll.launcher.processes import atoll_command
+from atoll.storage.directory.operator_requests import (
+    ask_to_change,
+    ask_to_stop,
+    begin_pause,
+    end_pause,
+    is_paused,
+    remove_request,
+)
 from atoll.storage.directory.run_directory import layout_file
-from atoll.storage.directory.terms import PauseCause, announce_pause
+from atoll.storage.directory.terms import has_standby
 from atoll.storage.tape.files import TapeReader, is_closed, is_written
 from atoll.storage.tape.records import SettingsLine
-from atoll.syncer.persistence.takeover import keep_paused
+from atoll.syncer.persistence.takeover import fence_last_syncer
 
 RESPONSE_TIMEOUT_S = 30.0
 Warn = Callable[[str], None]
 
 
-def request_stop(run: StoredRun, warn: Warn, *, pause: bool = False) -> None:
-    """Ask the syncer to end or pause the run. An earlier request comes first, if a syncer can still answer it."""
+def pause_run(run: StoredRun, warn: Warn) -> None:
+    """Pause the run, and wait until its syncer has saved it. Raises RunError if it ends or resumes meanwhile."""
+    location = run.location
+    begin_pause(location)
+    run.wait_while(lambda: is_paused(location) and not fence_last_syncer(location), warn)
+    if run.is_over():
+        end_pause(location)
+        run.check_not_over()
+    if not is_paused(location):
+        raise RunError(f"another command has resumed the run in {location}; repeat this one to pause it")
+
+
+def resume_run(run: StoredRun, warn: Warn) -> bool:
+    """End a pause, and wait until a waiting syncer leads the run. Return False if the run has no syncer."""
+    end_pause(run.location)
+    run.wait_while(lambda: has_standby(run.location) and is_closed(run.tape) and not is_paused(run.location), warn)
+    return run.has_syncer()
+
+
+def request_stop(run: StoredRun, warn: Warn) -> None:
+    """Ask the syncer to end the run, even if it is paused. An earlier request comes first, if it can be answered."""
     has_begun = layout_file(run.location).exists()
     can_be_answered = has_begun and (run.has_local_processes() or is_written(run.tape))
-    if not can_be_answered:
+    if not can_be_answered or is_paused(run.location):
         remove_request(run.location)
-    run.wait_while(lambda: not ask_to_stop(run.location, pause=pause), warn)
+    run.wait_while(lambda: not ask_to_stop(run.location), warn)
+    end_pause(run.location)
 
 
-def pause_run(run: StoredRun, warn: Warn) -> None:
-    """Pause the run, and wait until its processes have ended. A launcher first lets its learners upload their work."""
-    launcher = registered(run.location).get(LAUNCHER)
-    if launcher is not None and launcher.is_alive:
-        announce_pause(run.location, PauseCause.REQUESTED)
-        send_signal(launcher.pid, signal.SIGTERM)
-        run.wait_while(lambda: launcher.is_alive, warn)
-    is_paused = is_closed(run.tape) and keep_paused(run.location)
-    if not is_paused:
-        request_stop(run, warn, pause=True)
-        run.wait_while(lambda: not keep_paused(run.location), warn)
-        remove_request(run.location)  # A syncer that has died must not leave the request to the next one.
-    run.wait_while(run.has_local_processes, warn)
-
-
-def finish_paused_run(run: StoredRun, warn: Warn) -> None:
-    """Start the syncer of a paused run once more. It finds the request to stop, writes the final model and exits."""
-    options = ["--run", str(run.location), "--listen", "127.0.0.1:0", "--quiet"]
-    command = [sys.executable, "-m", "atoll", "syncer", *options]
+def finish_without_syncer(run: StoredRun, warn: Warn) -> None:
+    """Start a syncer once more, which writes the final model and exits."""
+    location = run.location
+    has_waiting_sites = is_paused(location)
+    options = ["--run", str(location), "--quiet"]
+    if not has_waiting_sites:
+        options += ["--listen", "127.0.0.1:0"]
+        request_stop(run, warn)
+    command = atoll_command("syncer", *options)
     syncer = in_background(
         lambda: subprocess.run(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, check=False)
     )
+    if has_waiting_sites:  # Only a syncer that has seen the pause stays until they have reconnected.
+        run.wait_while(lambda: not syncer.done() and not has_standby(location), warn)
+        if not syncer.done():
+            request_stop(run, warn)
     run.wait_while(lambda: not syncer.done(), warn)
     result = syncer.result()
     if result.returncode:

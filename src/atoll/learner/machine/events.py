@@ -116,6 +116,8 @@ class WaitCause(StrEnum):
     """An update, in the synchronous modes."""
     DATA = "data"
     """Files that cannot be read."""
+    PAUSE = "pause"
+    """`atoll resume`."""
     FINISH = "finish"
     """The final round."""
     SHUTDOWN = "shutdown"

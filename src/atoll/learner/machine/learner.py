@@ -59,6 +59,7 @@ from atoll.protocol.link_fit import LinkFit
 from atoll.protocol.messages import (
     Admitted,
     Advice,
+    AdviceKind,
     AnchorQuery,
     AnchorRequest,
     Declare,
@@ -198,6 +199,8 @@ class LearnerMachine:
         """
         if self.state is LearnerState.OVER:
             return None
+        if self._offline.is_paused and self._clock.is_at_boundary and self._shutdown.request is None:
+            return WaitCause.PAUSE
         if self.state is LearnerState.FINISHING:
             return WaitCause.FINISH
         if self._shutdown.request is not None:
@@ -262,7 +265,7 @@ class LearnerMachine:
 
     def must_save(self, now_ns: int, *, script_ended: bool = False) -> bool:
         """Return whether the learner must save its model if it ends now, because the run may be lost (R28)."""
-        if self._offline.connected or not self.holds_run_model:
+        if self._offline.connected or self._offline.is_paused or not self.holds_run_model:
             return False
         gave_up = self.ended is not None and self.ended.kind is EndKind.SYNCER_LOST
         return gave_up or script_ended or self._offline.is_overdue(now_ns)
@@ -326,6 +329,7 @@ class LearnerMachine:
             case StreamLost():
                 self._anchor_requests.clear()
                 self._offline.disconnect(self._now_ns)
+                self._offline.is_paused |= event.refusal is RefusalKind.PAUSED
             case AgentRestarted():
                 self._send_again()
             case Interrupted():
@@ -366,6 +370,8 @@ class LearnerMachine:
                 self._anchor_requests.add(message)
             case Finishing() | FinalRound() | Finished():
                 self._final_round.receive(message)
+            case Advice(kind=AdviceKind.PAUSED):
+                self._offline.is_paused = True
             case Advice() | Problems() | SeedProgress():
                 pass  # The driver logs these.
             case ShardsAt() | AnchorQuery() | Admitted() | RowsGranted() | FilesGranted():

@@ -36,6 +36,8 @@ class OfflineProgress:
         self.passes = 0.0
         """This session's own passes over the data."""
         self.has_private_data = False
+        self.is_paused = False
+        """Whether `atoll pause` holds the run. Only a Welcome ends that, so no syncer is overdue meanwhile (R50)."""
 
     @property
     def connected(self) -> bool:
@@ -74,6 +76,7 @@ class OfflineProgress:
 
     def reconnect(self) -> None:
         """Record that the syncer is back."""
+        self.is_paused = False
         self._lost_at_ns = None
         self._at_end_since_ns = None
 
@@ -118,7 +121,7 @@ class OfflineProgress:
         return self._is_offline_for(RETURN_TIMEOUTS * self._config.liveness_timeout_ns, now_ns)
 
     def _is_offline_for(self, span_ns: int, now_ns: int) -> bool:
-        return self._lost_at_ns is not None and now_ns >= self._lost_at_ns + span_ns
+        return not self.is_paused and self._lost_at_ns is not None and now_ns >= self._lost_at_ns + span_ns
 
     def reason_to_give_up(self, now_ns: int) -> str | None:
         """Return why the learner should stop waiting for the syncer; None if it should go on.

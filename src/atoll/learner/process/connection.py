@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import logging
 import time
+from collections.abc import Callable
+from contextlib import closing
 from typing import Any, NamedTuple
 
-from atoll.common.script_events import Ending, report_end
+from atoll.common.script_events import ActivityReporter, Ending, report_end
 from atoll.errors import (
     AtollError,
     CannotStartError,
@@ -17,6 +19,8 @@ from atoll.errors import (
     SyncerGoneError,
 )
 from atoll.learner.process.agent_client import AgentClient
+from atoll.learner.process.log_lines import log_pause
+from atoll.learner.process.signals import EXIT_TERMINATED, Termination
 from atoll.learner.step_timers import Timers
 from atoll.protocol.agent_messages import MessageReceived, StreamLost
 from atoll.protocol.agent_pipe import Setup
@@ -28,6 +32,13 @@ from atoll.tensors.layout import Layout, make_layout
 _log = logging.getLogger("atoll")
 QUIET_S = 5.0
 """Seconds without a reply before `join` logs that it is still trying."""
+PAUSED_WAKE_S = 0.25
+CheckRanks = Callable[[Termination], None]
+"""Contacts a learner's other ranks during a wait without a time limit, and passes their SIGTERM on to the argument."""
+
+
+def no_other_ranks(termination: Termination) -> None:
+    """Do nothing, as the `CheckRanks` of a learner with one process."""
 
 
 class Connection(NamedTuple):
@@ -42,12 +53,12 @@ class Connection(NamedTuple):
     layout: Layout
 
 
-def connect(setup: Setup, deadline_s: float, timers: Timers) -> Connection:
+def connect(setup: Setup, deadline_s: float, timers: Timers, check_ranks: CheckRanks) -> Connection:
     """Join the run as `setup` says, until `deadline_s` by time.monotonic(). Raises JoinError with the remedy."""
     client = AgentClient(setup)
     try:
         with timers.timed("parameters"):
-            events = _wait_for_welcome(client, setup, deadline_s)
+            events = _wait_for_welcome(client, setup, deadline_s, check_ranks)
         welcome = events[0].message
         assert isinstance(welcome, Welcome)
         settings = RunConfig.from_dict(dict(welcome.settings))
@@ -68,7 +79,7 @@ def run_over(address: str, reason: str) -> RunOverError:
     return error
 
 
-def _wait_for_welcome(client: AgentClient, setup: Setup, deadline_s: float) -> list[Any]:
+def _wait_for_welcome(client: AgentClient, setup: Setup, deadline_s: float, check_ranks: CheckRanks) -> list[Any]:
     """Return what the agent has received, from the Welcome on."""
     reason = "It has not answered yet"
     logged_reason = None
@@ -81,14 +92,40 @@ def _wait_for_welcome(client: AgentClient, setup: Setup, deadline_s: float) -> l
             logged_reason = reason
         wake_s = min(quiet_until_s, deadline_s) if logged_reason is None else deadline_s
         items = client.wait(wake_s - now_s)
-        for index, item in enumerate(items):
-            if isinstance(item, StreamLost):
-                reason = item.reason or reason
-            elif isinstance(item, MessageReceived) and isinstance(item.message, Refuse):
-                raise _error_of(item.message, setup.address)
-            elif isinstance(item, MessageReceived) and isinstance(item.message, Welcome):
-                return items[index:]
+        events = _from_welcome_on(items, setup)
+        if events:
+            return events
+        for outage in (item for item in items if isinstance(item, StreamLost)):
+            if outage.refusal is RefusalKind.PAUSED:
+                return _wait_through_pause(client, setup, check_ranks)
+            reason = outage.reason or reason
     raise SyncerGoneError(f"no syncer answers at {setup.address}. {reason}")
+
+
+def _wait_through_pause(client: AgentClient, setup: Setup, check_ranks: CheckRanks) -> list[Any]:
+    """Wait for the Welcome without a time limit, and show the launcher that this is no hang. SIGTERM still works."""
+    log_pause()
+    activity = ActivityReporter()
+    with closing(Termination()) as termination:
+        termination.watch()
+        while termination.deadline_ns is None:
+            events = _from_welcome_on(client.wait(PAUSED_WAKE_S), setup)
+            if events:
+                return events
+            activity.report(was_merged=False)
+            check_ranks(termination)
+    raise SystemExit(EXIT_TERMINATED)
+
+
+def _from_welcome_on(items: list[Any], setup: Setup) -> list[Any]:
+    """Return the Welcome and all later items, or none without a Welcome. Raises the error of a refusal."""
+    for index, item in enumerate(items):
+        message = item.message if isinstance(item, MessageReceived) else None
+        if isinstance(message, Refuse):
+            raise _error_of(message, setup.address)
+        if isinstance(message, Welcome):
+            return items[index:]
+    return []
 
 
 def _error_of(refusal: Refuse, address: str) -> AtollError:

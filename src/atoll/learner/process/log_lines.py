@@ -13,12 +13,16 @@ from atoll.learner.machine.events import WaitCause
 from atoll.learner.machine.ledger import LearnerLedger
 from atoll.protocol.agent_messages import MessageReceived, StreamLost
 from atoll.protocol.agent_pipe import BulkTrouble
-from atoll.protocol.messages import Advice, AdviceKind, Outcome, RefusalKind, SeedProgress, Welcome
+from atoll.protocol.messages import RUN_PAUSED, Advice, AdviceKind, Outcome, RefusalKind, SeedProgress, Welcome
 from atoll.protocol.notice_rules import LOST_SHARE_MIN, is_power_of_two
 from atoll.protocol.problems import Problem, Problems
 from atoll.protocol.reasons import OutcomeKind, Reason, ReasonCode
 
 _log = logging.getLogger("atoll")
+
+
+def log_pause() -> None:
+    _log.warning("%s; this learner waits without training", RUN_PAUSED.message)
 
 
 class ConnectionLog:
@@ -60,7 +64,9 @@ class ConnectionLog:
             self._on_refusal(message.reason)
 
     def _on_welcome(self) -> None:
-        if self._outage is not None and self.joined:
+        if self._is_paused:
+            _log.warning("the run continues")
+        elif self._outage is not None and self.joined:
             what = "is reached again" if self._outage.of_agent else "is back"
             _log.warning("the syncer at %s %s", self._address, what)
         self._outage = None
@@ -69,11 +75,16 @@ class ConnectionLog:
 
     def _on_advice(self, advice: Advice) -> None:
         if advice.kind is AdviceKind.PAUSED:
-            self._is_paused = True
+            self._on_pause()
             return
         _log.warning("%s", advice.text)
         if advice.kind is not AdviceKind.WARNING:
             self.store_fails = advice.kind is AdviceKind.STORE_FAILS
+
+    def _on_pause(self) -> None:
+        if not self._is_paused:
+            log_pause()
+        self._is_paused = True
 
     def log_shard_trouble(self, trouble: BulkTrouble | None) -> None:
         """Log once that transfers fail although the syncer answers. Pass None while they work."""
@@ -86,11 +97,15 @@ class ConnectionLog:
         """Log a lost connection once, and again if a syncer answers but refuses. `AgentClient` logs a lost agent."""
         earlier = self._outage
         self._outage = outage
+        if outage.refusal is RefusalKind.PAUSED:
+            self._on_pause()
+            return
         is_logged = earlier is not None and (earlier.refusal, earlier.of_agent) == (outage.refusal, outage.of_agent)
         if not self.joined or is_logged or outage.of_agent:
             return
-        if self._is_paused and not outage.refusal:
-            _log.warning("the run is paused; training continues offline, and its steps are merged when the run resumes")
+        if self._is_paused:
+            if outage.refusal is not None:
+                _log.warning("the run was paused, and now %s refuses this learner (%s)", self._address, outage.reason)
             return
         what = "refuses this learner" if outage.refusal else "does not answer"
         _log.warning(

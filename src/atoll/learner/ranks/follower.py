@@ -85,6 +85,10 @@ class FollowerRank:
         """Wait until rank 0 has joined the run, and connect this rank's blocks to the agent's memory."""
         self._log_long_wait()
         [message], descriptor = self._link.receive_with_descriptor()
+        while isinstance(message, StillWaiting):  # The run is paused.
+            self._activity.report(was_merged=False)
+            self._send(StillWaiting())
+            [message], descriptor = self._link.receive_with_descriptor()
         session_start = self._raise_if_failed(message)
         self.status = BoundaryStatus(SessionId(session_start.name, session_start.generation), steps=0)
         self.settings = RunConfig.from_dict(session_start.settings)

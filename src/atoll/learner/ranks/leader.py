@@ -20,6 +20,7 @@ from atoll.learner.driver import BoundaryStatus, Driver
 from atoll.learner.join import JoinArguments, PreparedJoin, prepare_join, start_driver
 from atoll.learner.machine.events import Captured, CaptureSeed, CopyOut, End, ModelAction, UpdateApplied
 from atoll.learner.process.connection import Connection
+from atoll.learner.process.signals import Termination
 from atoll.learner.ranks.blocks import Share
 from atoll.learner.ranks.messages import (
     IF_IT_HANGS,
@@ -208,7 +209,7 @@ class LeaderRank:
         with self._sharing_errors():
             self.local = create()
             prepared = self._distribute_roles(arguments)
-            self._driver: Driver = start_driver(self.local.backend, prepared, self._attach)
+            self._driver: Driver = start_driver(self.local.backend, prepared, self._attach, self._check_ranks)
             self._end_boundary(None)
         driver = self._driver
         self.settings = driver.settings
@@ -221,7 +222,6 @@ class LeaderRank:
         self.data.ranks = self._roles[0].data_ranks
         self.data.has_one_process = False
         self.data.send_first = lambda leases, identity: self._group.send(FirstLeases(leases, identity))
-        driver.check_ranks = self._check_ranks
         self._executor.own.sampler.record_baseline()
 
     def _distribute_roles(self, arguments: JoinArguments) -> PreparedJoin:
@@ -308,12 +308,12 @@ class LeaderRank:
         self._executor.receive([step.progress for step in steps])
         return steps
 
-    def _check_ranks(self) -> None:
+    def _check_ranks(self, termination: Termination) -> None:
         """Contact all ranks during a long wait. That keeps their launchers from seeing a hang, and finds lost ranks."""
         self._group.send(StillWaiting())
         for answer in self._group.answers():
             if answer.shutdown_timeout_s is not None:
-                self._driver.termination.request(answer.shutdown_timeout_s)
+                termination.request(answer.shutdown_timeout_s)
 
     def _end_boundary(self, end: End | None) -> None:
         """Let all ranks carry out their orders, and then train their next step or end."""

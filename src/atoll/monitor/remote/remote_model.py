@@ -186,6 +186,8 @@ class NetworkReader:
 
     def _observe(self) -> Observed:
         observed = OBSERVED.read(self._call_syncer("Observe", ObserveQuery(PROTOCOL_VERSION)))
+        if observed.refusal is not None:
+            raise SyncerGoneError(f"no model is served at {self._address}: {observed.refusal.message}")
         self.run_id = observed.run_id
         self._restored = observed.restored
         return observed

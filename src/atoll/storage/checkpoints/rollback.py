@@ -1,22 +1,23 @@
-"""Returns a run to a checkpoint, and extends a run that has no syncer.
+"""Returns a run to a checkpoint, and changes the settings of a run that has no syncer.
 
 Both write a tape file in a term of their own. The caller must have checked that no syncer is running.
 """
 
 from __future__ import annotations
 
-from contextlib import closing
+from collections.abc import Iterator, Mapping
+from contextlib import closing, contextmanager
 from dataclasses import replace
 from functools import partial
 
 from atoll.common.bucket import Location
 from atoll.errors import DamagedError, RunError
-from atoll.protocol.config import Length, RunConfig, with_changes
+from atoll.protocol.config import RunConfig, with_changes
 from atoll.protocol.reasons import ReasonCode
 from atoll.protocol.ticket import TICKET_FILE, is_over
 from atoll.storage.checkpoints.reader import CheckpointReader, copy_checkpoint
 from atoll.storage.checkpoints.reopening import reopening_lines
-from atoll.storage.directory.run_directory import KEY_FILE, open_rundir
+from atoll.storage.directory.run_directory import EXPIRED_TICKET_FILE, KEY_FILE, open_rundir
 from atoll.storage.directory.terms import Term, check_term, newest_number
 from atoll.storage.tape.data_ledger import DataLedger
 from atoll.storage.tape.files import Tape, load_past
@@ -65,7 +66,10 @@ class IdleRun:
             RunError: The checkpoint is damaged. Nothing has changed then.
         """
         target = self._prepare_for_training(target)
-        term = self._take_term()
+        with self._holding_term() as term:
+            return self._return_to(target, term, skip_data=skip_data, lr_scale=lr_scale)
+
+    def _return_to(self, target: Checkpoint, term: Term, *, skip_data: bool, lr_scale: float | None) -> float:
         if target.kind == CheckpointKind.BEST:  # It is copied, because the evaluation may delete its files.
             target = copy_checkpoint(self._dir.path, target, checkpoint_name(term.number, 1))
         if skip_data:
@@ -90,25 +94,27 @@ class IdleRun:
             return target
         return replace(target, epochs=state.epochs, progress=state.progress, length=self._length)
 
-    def extend(self, length: Length) -> float:
-        """Give the run a greater length, rounded to whole slots, and reopen it if it has reached its end.
+    def change(self, changes: Mapping[str, int | float]) -> SettingsLine:
+        """Record settings that the caller has validated. A greater length reopens a run that has reached its end.
 
         Returns:
-            The progress toward the new length.
+            The line on the tape. After an extension, it has the progress toward the new length.
 
         Raises:
-            RunError: The run's last checkpoint is damaged or missing.
+            RunError: The run must be reopened, but its last checkpoint is damaged or missing.
         """
-        state = self._past.snapshot.run_state()
-        has_reached_end = state.last != NO_LAST_SLOT or state.phase == Phase.OVER
-        final = self._final_checkpoint() if has_reached_end else None
-        term = self._take_term()
-        progress = self._length.rescaled(state.progress, length)
-        lines = [] if final is None else self._reopening_lines(final, term, ReasonCode.RUN_OVER)
-        changes = tuple((unit, value) for unit, value in length._asdict().items() if value)
-        lines.append(SettingsLine(self._past.last_ns, state.reached + 1, changes, request="", progress=progress))
-        self._write(term, lines)
-        return progress
+        with self._holding_term() as term:
+            state = self._past.snapshot.run_state()
+            length = with_changes(self._config, [*state.changes, *changes.items()]).length
+            is_extended = length != self._length
+            has_reached_end = state.last != NO_LAST_SLOT or state.phase == Phase.OVER
+            lines = []
+            if is_extended and has_reached_end:
+                lines = self._reopening_lines(self._final_checkpoint(), term, ReasonCode.RUN_OVER)
+            progress = self._length.rescaled(state.progress, length) if is_extended else None
+            line = SettingsLine(self._past.last_ns, state.reached + 1, tuple(changes.items()), "", progress=progress)
+            self._write(term, [*lines, line])
+        return line
 
     def _final_checkpoint(self) -> Checkpoint:
         """Return the checkpoint of the newest model, with the run's present progress."""
@@ -129,21 +135,23 @@ class IdleRun:
             remedy = f"choose an intact checkpoint from the list of `atoll rollback {self._dir.path}`"
             raise RunError(f"{error.damage}; {remedy}") from error
 
-    def _take_term(self) -> Term:
-        """Take the next term. Then read the tape again, because an old syncer may have committed lines until now."""
-        term = self._dir.take_term(self._last_term, released=True)
-        self._past = load_past(self._dir.tape, self._config.norm_steps_max)
-        return term
+    @contextmanager
+    def _holding_term(self) -> Iterator[Term]:
+        """Hold the next term, and read the tape again, because an old syncer may have committed lines until now."""
+        with self._dir.holding_term(self._last_term) as term:
+            self._past = load_past(self._dir.tape, self._config.norm_steps_max)
+            yield term
 
     def _reopening_lines(self, target: Checkpoint, term: Term, code: ReasonCode) -> list[Record]:
         return reopening_lines(self._past.snapshot, target, self._length, term.number, self._past.last_ns, code)
 
     def _write(self, term: Term, lines: list[Record]) -> None:
-        """Commit the lines in a new tape file. If the run had ended, remove its old credentials first."""
+        """Commit the lines in a new tape file. If they reopen a finished run, remove its old credentials first."""
         run = self._dir.path
-        if is_over(run):
+        if is_over(run) and any(isinstance(line, ReopenedLine) for line in lines):
             # The token was erased at the run's end. Without these files, the next syncer creates new credentials.
             (run / KEY_FILE).unlink(missing_ok=True)
+            (run / EXPIRED_TICKET_FILE).unlink(missing_ok=True)
             (run / TICKET_FILE).unlink()
         fence = partial(check_term, run, term)
         with closing(Tape(self._dir.tape, term.number, term.holder, self._past, fence=fence)) as tape:

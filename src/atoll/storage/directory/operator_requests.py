@@ -1,4 +1,4 @@
-"""Requests of `atoll set`, `atoll stop` and `atoll chaos`, left as a file for the syncer.
+"""Requests of `atoll set`, `atoll stop`, `atoll pause` and `atoll chaos`, left as files for the syncer.
 
 Write access to the run directory is the only permission needed, since it already allows everything else. Requests also
 work over a shared disk or a bucket, and a syncer that is restarting finds them when it is back.
@@ -11,23 +11,24 @@ import secrets
 
 import msgspec
 
-from atoll.common.atomic_files import create_exclusively
+from atoll.common.atomic_files import create_exclusively, write_atomic
 from atoll.common.bucket import Location
 from atoll.errors import RunError
 
 REQUEST_FILE = "request.json"
+PAUSE_FILE = "paused"
+"""No syncer leads the run while this file exists. Unlike a request, it stays until `atoll resume`."""
 REQUEST_BYTES_MAX = 4096
 
 
 class OperatorRequest(msgspec.Struct, frozen=True):
-    """A request for other settings, a pause, the end of the run, or a note on the tape."""
+    """A request for other settings, the end of the run, or a note on the tape."""
 
     name: str
     """A random name that identifies the syncer's answer on the tape."""
     changes: dict[str, int | float] = {}
     """Settings that apply from the next slot on."""
     stop: bool = False
-    pause: bool = False
     note: str = ""
     """A line for the tape, about something that was done to the run."""
 
@@ -40,16 +41,27 @@ def ask_to_change(run_dir: Location, changes: dict[str, int | float]) -> Operato
     return request
 
 
-def ask_to_stop(run_dir: Location, *, pause: bool = False) -> bool:
-    """Request the end of the run or a pause. Returns False while a request of another kind is pending."""
-    request = OperatorRequest(_random_name(), stop=not pause, pause=pause)
-    if _submit(run_dir, request):
+def ask_to_stop(run_dir: Location) -> bool:
+    """Request the end of the run. Returns False while a request of another kind is pending."""
+    if _submit(run_dir, OperatorRequest(_random_name(), stop=True)):
         return True
     pending = pending_request(run_dir)
-    if pending is None:
-        return False
-    # A pending stop also satisfies a request to pause.
-    return pending.stop or (pause and pending.pause)
+    return pending is not None and pending.stop
+
+
+def begin_pause(run_dir: Location) -> None:
+    """Make the run's syncer pause, and keep all others from continuing it. Raises OSError."""
+    write_atomic(run_dir / PAUSE_FILE, b"`atoll resume` removes this file.\n")
+
+
+def end_pause(run_dir: Location) -> None:
+    """Let a syncer continue the run. Raises OSError."""
+    (run_dir / PAUSE_FILE).unlink(missing_ok=True)
+
+
+def is_paused(run_dir: Location) -> bool:
+    """Return whether `atoll pause` holds the run. Raises OSError."""
+    return (run_dir / PAUSE_FILE).is_file()
 
 
 def ask_to_note(run_dir: Location, text: str) -> None:

@@ -2,7 +2,7 @@
 
 run.toml             resolved settings
 options.json         the options of its first start (launcher/first_options.py)
-layout.json          the tensors of the model: names, shapes, dtypes (the split into fragments follows from them)
+layout.json          the tensors of the model: names, shapes, dtypes; and a hash of their cut into fragments and shards
 tape/                every decision (storage/tape/files.py)
 terms/               which syncer holds the run (storage/directory/terms.py)
 checkpoints/         parameters and momentum at some instants (storage/checkpoints/files.py)
@@ -17,10 +17,10 @@ import json
 import os
 import stat
 import tomllib
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Annotated, Any
 
 import msgspec
 
@@ -34,9 +34,11 @@ from atoll.common.atomic_files import (
 )
 from atoll.common.bucket import Location, local_folder
 from atoll.errors import AtollError, RunError
+from atoll.protocol.config import SHARDS_MAX
 from atoll.protocol.ticket import TICKET_FILE
-from atoll.storage.directory.terms import TERMS_FOLDER, Term, newest_number, take_term
+from atoll.storage.directory.terms import TERMS_FOLDER, Term, beating, newest_number, release, take_term
 from atoll.tensors.layout import Layout, TensorSpec, make_layout
+from atoll.tensors.shard_parts import hash_of_cut
 
 Value = str | int | float | bool | tuple[str, ...]
 SETTINGS_BYTES_MAX = 1024 * 1024
@@ -47,6 +49,8 @@ OPTIONS_FILE = "options.json"
 SITES_FOLDER = "sites"
 KEY_FILE = "key.pem"
 """Key of the syncer's certificate. Only its owner can read it."""
+EXPIRED_TICKET_FILE = "ticket.expired"
+"""The ticket of a finished run, with a digest in place of its token."""
 TAPE_FOLDER = "tape"
 SUMMARY_FILE = "summary.json"
 CONTRIBUTIONS_FOLDER = "contributions"
@@ -55,8 +59,8 @@ EVALUATED_FOLDER = "evaluated"
 CHECKPOINTS_FOLDER = "checkpoints"
 MODEL_FOLDER = "model"
 RUN_FILES = (
-    "layout.json", TAPE_FOLDER, "listening.json", "processes.json", TICKET_FILE, KEY_FILE,
-    "request.json", "evals.jsonl", CONTRIBUTIONS_FOLDER, TERMS_FOLDER, "steps", "logs",
+    "layout.json", TAPE_FOLDER, "listening.json", "processes.json", TICKET_FILE, EXPIRED_TICKET_FILE, KEY_FILE,
+    "request.json", "paused", "evals.jsonl", CONTRIBUTIONS_FOLDER, TERMS_FOLDER, "steps", "logs",
     MODEL_FOLDER, SUMMARY_FILE, EVALUATED_FOLDER, SITES_FOLDER, CHECKPOINTS_FOLDER, OPTIONS_FILE, SETTINGS_FILE,
 )  # fmt: skip
 """Everything that a run creates in its directory, in the order in which `remove_run` removes it."""
@@ -70,6 +74,9 @@ class LayoutFile(msgspec.Struct, frozen=True, kw_only=True):
     fragments: int
     tensors: tuple[TensorSpec, ...]
     extra: str = ""
+    shards: Annotated[int, msgspec.Meta(ge=1, le=SHARDS_MAX)] = 1
+    cut: str | None = None
+    """The result of `hash_of_cut`. Atoll 0.9 did not store it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -103,22 +110,30 @@ class RunDir:
             )
         write_atomic(self.settings_file, toml_bytes(settings))
 
-    def write_layout(self, layout: Layout) -> None:
+    def write_layout(self, layout: Layout, shards: int) -> None:
         """Write layout.json, the only record of names and shapes: checkpoints hold flat fragments."""
         file = LayoutFile(
             fingerprint=layout.fingerprint,
             fragments=len(layout.fragments),
             tensors=layout.tensors(),
             extra=layout.extra,
+            shards=shards,
+            cut=hash_of_cut(layout, shards),
         )
         write_atomic(layout_file(self.path), msgspec.json.encode(file) + b"\n")
 
-    def take_term(self, after: int | None = None, *, released: bool = False) -> Term:
+    def add_missing_cut(self, layout: Layout, shards: int) -> None:
+        """Store the hash of the cut in a run of Atoll 0.9, so that later versions can check it."""
+        with contextlib.suppress(OSError):  # A full disk must not keep the run from continuing.
+            stored = msgspec.json.decode(layout_file(self.path).read_bytes(), type=LayoutFile)
+            if stored.cut is None:
+                self.write_layout(layout, shards)
+
+    def take_term(self, after: int | None = None) -> Term:
         """Take the next term.
 
         Args:
             after: The term to succeed; by default, the newest.
-            released: Leave the run paused.
 
         Raises:
             FencedError: Another process was faster.
@@ -129,7 +144,18 @@ class RunDir:
         prefixes = (path.name[:10] for path in self.tape.glob("*.jsonl"))
         if after == 0:
             after = max((int(prefix) for prefix in prefixes if prefix.isdigit()), default=0)
-        return take_term(self.path, after + 1, released=released)
+        return take_term(self.path, after + 1)
+
+    @contextlib.contextmanager
+    def holding_term(self, after: int) -> Iterator[Term]:
+        """Hold the term after this one during a change to the run, so that no syncer starts. Raises FencedError."""
+        term = self.take_term(after)
+        try:
+            with beating(self.path, term):
+                yield term
+        finally:
+            with contextlib.suppress(OSError):  # The term then ends by its silence.
+                release(self.path, term)
 
 
 def open_rundir(path: Location, run_id: str) -> RunDir:
@@ -279,6 +305,11 @@ def read_layout(path: Location) -> Layout | None:
         raise RunError(f"{file} cannot be read: {' '.join(str(error).split())}") from error
     if layout.fingerprint != stored.fingerprint:
         raise RunError(f"{file} is damaged: its fingerprint does not match its tensors")
+    if stored.cut is not None and stored.cut != hash_of_cut(layout, stored.shards):
+        raise RunError(
+            f"this version of Atoll cuts the model of run {path} into other fragments or shards, so it would misread "
+            "the checkpoints; install the version that wrote them"
+        )
     return layout
 
 

@@ -3,7 +3,8 @@
 A syncer takes a term by creating the next numbered file in `terms/`, which only one process can do. The syncer with
 the highest term holds the run. An older one finds the new file at its next commit or heartbeat, and ends: it is fenced.
 
-The holder touches its file as a heartbeat, and marks it as released when it pauses or ends the run.
+The holder touches its file as a heartbeat, and marks it as released when it is done. Commands that change a run
+without a syncer, such as a rollback, hold a term too.
 """
 
 from __future__ import annotations
@@ -13,19 +14,22 @@ import os
 import re
 import secrets
 import socket
+import threading
 import time
-from enum import Enum
+from collections.abc import Iterator
 from pathlib import Path
 
 import msgspec
 
 from atoll.common.atomic_files import create_exclusively, write_atomic
-from atoll.common.bucket import Location, local_folder
+from atoll.common.bucket import Location
 from atoll.errors import FencedError
 
 TERMS_FOLDER = "terms"
 TERM_NAME = re.compile(r"[0-9]{1,18}")
 FILE_BYTES_MAX = 4096
+BEAT_S = 2.5
+"""Time between two heartbeats of a term's holder."""
 STANDBY_FILE = "standby"
 STANDBY_BEAT_S = 10.0
 """Time between two heartbeats of a standby. A standby counts as gone after three missed heartbeats."""
@@ -39,9 +43,7 @@ class Term(msgspec.Struct, frozen=True):
     """A random name for that process."""
     host: str = ""
     released: bool = False
-    """Whether the holder has paused or ended the run."""
-    offered: bool = False
-    """Whether the holder has paused because of SIGTERM, so that a waiting standby should take over."""
+    """Whether the holder has given the run up in good order."""
 
 
 def _file(run: Location, number: int) -> Location:
@@ -78,10 +80,10 @@ def newest_term(run: Location, known: int = 0) -> tuple[Term, float] | None:
 
 
 def take_term(run: Location, number: int, *, released: bool = False) -> Term:
-    """Take this term. With `released`, the run stays paused. Raises FencedError if another process was faster."""
+    """Take this term. A `released` one only fences the last holder. Raises FencedError if another was faster."""
     term = Term(number, secrets.token_hex(8), socket.gethostname(), released)
     if not create_exclusively(_file(run, number), msgspec.json.encode(term)):
-        raise FencedError(f"another syncer has just taken over the run in {run}; add --standby to wait for its end")
+        raise FencedError(f"another syncer has just taken over the run in {run}")
     return term
 
 
@@ -109,9 +111,28 @@ def heartbeat(run: Location, term: Term) -> None:
         path.put(msgspec.json.encode(term))
 
 
-def release(run: Location, term: Term, *, offered: bool = False) -> None:
-    """Record that the run is paused or over. A standby then takes over only if `offered` is set. Raises OSError."""
-    released_term = msgspec.structs.replace(term, released=True, offered=offered)
+@contextlib.contextmanager
+def beating(run: Location, term: Term) -> Iterator[None]:
+    """Write heartbeats during slow work, or a standby would take the run over."""
+    done = threading.Event()
+
+    def follow() -> None:
+        while not done.wait(BEAT_S):
+            with contextlib.suppress(OSError, FencedError):  # The first commit will raise the same error.
+                heartbeat(run, term)
+
+    thread = threading.Thread(target=follow, name="atoll-heartbeat", daemon=True)
+    thread.start()
+    try:
+        yield
+    finally:
+        done.set()
+        thread.join()
+
+
+def release(run: Location, term: Term) -> None:
+    """Record that the holder is done, so that the next one need not wait. Raises OSError."""
+    released_term = msgspec.structs.replace(term, released=True)
     write_atomic(_file(run, term.number), msgspec.json.encode(released_term))
 
 
@@ -133,36 +154,3 @@ def has_standby(run: Location) -> bool:
     except (FileNotFoundError, NotADirectoryError):
         return False
     return age_s < 3 * STANDBY_BEAT_S
-
-
-class PauseCause(Enum):
-    """Why a syncer receives SIGTERM. The values are for its console."""
-
-    REQUESTED = "as requested"
-    """A person has paused the run, so no standby may take it over."""
-    JOB_ENDED = "this site's job has ended"
-    PREEMPTED = "SIGTERM"
-
-
-def announce_pause(run: Location, cause: PauseCause) -> None:
-    """Record the cause of the SIGTERM that this machine's syncer is about to receive."""
-    with contextlib.suppress(OSError):
-        _pause_file(run).write_text(cause.name)
-
-
-def announced_pause(run: Location) -> PauseCause:
-    """Return the cause of a SIGTERM. Without an announcement, it is a preemption."""
-    try:
-        return PauseCause[_pause_file(run).read_text()]
-    except (OSError, KeyError):
-        return PauseCause.PREEMPTED
-
-
-def forget_pause(run: Location) -> None:
-    """Remove the announcement that an earlier syncer received."""
-    with contextlib.suppress(OSError):
-        _pause_file(run).unlink()
-
-
-def _pause_file(run: Location) -> Path:
-    return local_folder(run) / "logs" / "pausing"

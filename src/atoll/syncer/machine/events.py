@@ -216,7 +216,10 @@ class StopRequested:
 
 @dataclass(frozen=True, slots=True)
 class PauseRequested:
-    """The syncer is asked to exit: settle the slots in progress. Another syncer will continue the run."""
+    """The syncer must save the run, and give up its term."""
+
+    holds_sites: bool = False
+    """Whether learners wait for the next syncer, as after `atoll pause`. After a signal, they train on."""
 
 
 @dataclass(frozen=True, slots=True)

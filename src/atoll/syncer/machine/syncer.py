@@ -204,7 +204,7 @@ class Syncer:
             case StopRequested():
                 self.finish.stop()
             case PauseRequested():
-                self._early_end.pause()
+                self._early_end.pause(holds_sites=event.holds_sites)
 
     # ------------------------------------------------------------ the loop
 
@@ -415,6 +415,7 @@ class Syncer:
             ),
         )
         self._problems.send_to(member)
+        self._early_end.send_pause(member)
         self._seeding.resend_request(member)
         if self._recovery is not None:
             self._recovery.query(member)

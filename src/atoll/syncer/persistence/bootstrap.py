@@ -31,7 +31,7 @@ from atoll.storage.directory.run_directory import (
     read_layout,
     read_settings,
 )
-from atoll.storage.directory.terms import Term, release
+from atoll.storage.directory.terms import Term, beating, release
 from atoll.storage.models.initial_model import check_fits, check_model_file, unused_names, with_constants_of
 from atoll.storage.tape.files import Past, is_closed, load_past, outage_ns
 from atoll.storage.tape.records import RunLine
@@ -39,7 +39,6 @@ from atoll.storage.tape.states import Phase
 from atoll.syncer.machine.intake.handshake import wrong_syncer
 from atoll.syncer.memory_budget import check_disk, check_memory, memory_for_contributions
 from atoll.syncer.options import SyncerOptions
-from atoll.syncer.persistence.takeover import beating
 from atoll.syncer.workers.placement import shard_count
 from atoll.tensors.layout import Layout, balance_warning, check_tensors, fragments_of, make_layout
 from atoll.tensors.shard_parts import parts_of, shares_of
@@ -129,6 +128,8 @@ class Bootstrap:
         if run_state.phase == Phase.OVER:
             release(path, term)
             raise RunError(f"the run in {path} is over; its model is in {self.rundir.model}")
+        if self.resumed is not None:
+            self.rundir.add_missing_cut(self.resumed.layout, self.resumed.config.shards)
         return self.rundir, term
 
     def _begin_again(self, path: Location) -> None:
@@ -150,7 +151,7 @@ class Bootstrap:
         try:
             config, layout = self._plan_run(hello, length)
             self.rundir.write_settings(config.to_dict())
-            self.rundir.write_layout(layout)
+            self.rundir.write_layout(layout, config.shards)
         except BlockingIOError:
             raise
         except (AtollError, OSError) as error:

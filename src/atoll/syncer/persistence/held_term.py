@@ -14,7 +14,6 @@ from atoll.storage.directory import terms
 from atoll.storage.directory.run_directory import is_gone
 from atoll.storage.tape.files import Tape
 from atoll.syncer.persistence.bootstrap import Bootstrap
-from atoll.syncer.persistence.takeover import BEAT_S
 from atoll.syncer.persistence.tape_writer import BUCKET_INTERVAL_S, FLUSH_INTERVAL_S, TapeWriter
 from atoll.syncer.shard.worker_thread import WorkerThread
 
@@ -62,7 +61,7 @@ class HeldTerm:
         written_s = time.monotonic()
         with closing(self._make_thread()) as thread:
             while True:
-                await asyncio.sleep(BEAT_S)
+                await asyncio.sleep(terms.BEAT_S)
                 # If a heartbeat fails or is slow, the tape tries the store at once, and reports what is wrong with it.
                 probe = loop.call_later(SLOW_HEARTBEAT_S, self.tape_writer.store_soon)
                 with suppress(OSError):
@@ -73,6 +72,6 @@ class HeldTerm:
                     written_s = time.monotonic()
                     on_cut_off()
 
-    def release(self, *, offered: bool) -> None:
-        """Record that this syncer ends on purpose. A standby takes the run over only if it is `offered`."""
-        terms.release(self._path, self.term, offered=offered)
+    def release(self) -> None:
+        """Record that this syncer ends on purpose."""
+        terms.release(self._path, self.term)

@@ -1,4 +1,4 @@
-"""Waits until the syncer of a run is gone.
+"""Watches a run's store, to find out whether its syncer is gone, and which role the others have.
 
 There is no election. Even a takeover from a live syncer is safe, because the new term makes its next commit fail.
 """
@@ -8,35 +8,33 @@ from __future__ import annotations
 import contextlib
 import secrets
 import socket
-import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 
 from atoll.common.atomic_files import QUIET_S, is_locked
 from atoll.common.bucket import BucketPath, Location, local_folder, poll_s
 from atoll.common.limits import COUNT_MAX
 from atoll.errors import FencedError, RunError
-from atoll.storage.directory.run_directory import TAPE_FOLDER
+from atoll.protocol.ticket import is_over as is_ticket_over
+from atoll.storage.directory.operator_requests import is_paused
+from atoll.storage.directory.run_directory import SETTINGS_FILE, TAPE_FOLDER
 from atoll.storage.directory.terms import (
     STANDBY_BEAT_S,
     TERMS_FOLDER,
     Term,
     announce_standby,
-    heartbeat,
     newest_term,
     take_term,
 )
 from atoll.storage.tape.files import is_written, load_past, lock_of
-from atoll.syncer.machine.recovery.standby import Sign, Standby
+from atoll.storage.tape.states import Phase
+from atoll.syncer.machine.recovery.standby import Role, Sign, Standby, role_without_leader
 from atoll.syncer.persistence.log_once import LogOnce
 
-BEAT_S = 2.5
-"""Time between two heartbeats of a syncer."""
 POLL_S = 0.1
 LAST_SYNCER_S = 20.0
 """Seconds for which a new syncer waits for the previous one to end."""
-OFFERED = "if a standby is waiting, it takes the run over"
 RACES = 3
 RACERS = 4
 """A bucket is tested with RACES attempts, in each of which this many threads create the same object."""
@@ -59,7 +57,7 @@ class TermWatch:
             self.standby.store_failed()
             raise
         self.term, beat_s = (Term(0, released=True), 0.0) if newest is None else newest
-        sign = Sign(self.term.number, self.term.released, self.term.offered, beat_s)
+        sign = Sign(self.term.number, self.term.released, beat_s)
         self.standby.record_sign(sign, asked_s, time.monotonic(), has_exited=self._has_ended_here())
         return self.standby.is_gone
 
@@ -75,33 +73,11 @@ class TermWatch:
         time.sleep(poll_s(self._run, POLL_S))
 
 
-@contextlib.contextmanager
-def beating(run: Location, term: Term) -> Iterator[None]:
-    """Write heartbeats during a slow start. Otherwise two standbys could take over from each other in turn."""
-    done = threading.Event()
-
-    def follow() -> None:
-        while not done.wait(BEAT_S):
-            with contextlib.suppress(OSError, FencedError):  # The first commit will raise the same error.
-                heartbeat(run, term)
-
-    thread = threading.Thread(target=follow, name="atoll-heartbeat", daemon=True)
-    thread.start()
-    try:
-        yield
-    finally:
-        done.set()
-        thread.join()
-
-
 def ended_term(run: Location) -> Term | None:
     """Watch the run's syncer for up to QUIET_S. Return its term if it is gone, or None if it is alive."""
     watch = TermWatch(run)
-    first = None
     while not watch.poll():
-        if first is None:
-            first = watch.standby.sign
-        elif first != watch.standby.sign:
+        if watch.standby.has_seen_heartbeat:
             return None
         watch.sleep()
     return watch.term
@@ -112,10 +88,10 @@ def is_running(run: Location) -> bool:
     return is_written(run / TAPE_FOLDER) or ended_term(run) is None
 
 
-def keep_paused(run: Location) -> bool:
-    """Keep standbys and frozen syncers from continuing a run. Return False, and do nothing, if its syncer is alive."""
+def fence_last_syncer(run: Location) -> bool:
+    """Fence a syncer that is frozen or about to start. Return False, and do nothing, if the run's syncer is alive."""
     term = ended_term(run)
-    if term is not None and (term.offered or not term.released):
+    if term is not None:
         try:
             take_term(run, term.number + 1, released=True)
         except FencedError:
@@ -131,8 +107,8 @@ def wait_for_last_syncer(run: Location, warn: Callable[[str], None]) -> int:
     while not watch.poll():
         if time.monotonic() >= give_up_s:
             raise RunError(
-                f"the run in {run} is alive: its syncer is on {watch.term.host}; stop that syncer first, or use "
-                "`atoll syncer --standby` to take over if it fails"
+                f"the run in {run} is alive: its syncer is on {watch.term.host}; stop that syncer first, or join it "
+                "with ATOLL_JOIN"
             )
         if not warned:
             warn(f"the last syncer of {run} may still be running; waiting up to {LAST_SYNCER_S:.0f} s until it ends")
@@ -141,68 +117,82 @@ def wait_for_last_syncer(run: Location, warn: Callable[[str], None]) -> int:
     return watch.term.number
 
 
-def stand_by(
-    run: Location, is_over: Callable[[], bool], show: Callable[[str], None], watch: TermWatch | None = None
-) -> int | None:
-    """Wait until the run's syncer has failed, and return its term; None once the run is over.
+class RoleWatch:
+    """Polls the store for the role of a syncer that does not lead. Meanwhile, the run's status shows it as a standby.
 
-    A run that is paused or has no model yet is not taken over, because only its start command has its options.
-    After a failed takeover, pass the earlier call's `watch`, which has already timed the silence.
-    Raises RunError for a store on which two syncers could take the same term.
+    Its methods raise RunError for a store on which two syncers could take the same term.
     """
-    try:
-        return _stand_by(run, is_over, show, watch or TermWatch(run))
-    finally:
-        with contextlib.suppress(OSError):
-            announce_standby(run, is_waiting=False)
 
+    def __init__(self, run: Location, show: Callable[[str], None]) -> None:
+        self._run = run
+        self._terms = TermWatch(run)
+        self._log = LogOnce(show)
+        self._role = Role.STAND_BY
+        self._is_over = False
+        self._sign_at_tape_read: Sign | None = None
+        self._has_checked_races = False
+        self._is_announced = False
 
-def _stand_by(run: Location, is_over: Callable[[], bool], show: Callable[[str], None], watch: TermWatch) -> int | None:
-    """Poll the run's term for `stand_by`, show each change, and announce regularly that a standby is waiting."""
-    log = LogOnce(show)
-    shown_term: Term | None = None
-    shown_failed = False
-    next_announcement_s = 0.0
-    while True:
+    @property
+    def term(self) -> Term:
+        """The newest term at the last poll."""
+        return self._terms.term
+
+    def poll(self) -> Role:
+        """Return the present role. While the store fails, that is to stand by."""
         try:
-            failed = watch.poll() and watch.standby.takes_over
-            term = watch.term
-            has_begun = term.number > 0
-            was_begun = shown_term is not None and shown_term.number > 0
-            if has_begun and not was_begun and isinstance(run, BucketPath):
-                check_races(run)
-            if failed and _has_model(run):
-                has_recovered = not watch.poll() or watch.term != term  # Reading the tape may have taken long.
-                if has_recovered:
-                    continue
-                show(f"syncer {term.number} on {term.host} is gone; this one takes over")
-                return term.number
-            if term != shown_term and has_begun and term.released and is_over():
-                return None
-            if term != shown_term or failed != shown_failed:
-                show(f"standing by: {_state_of(term, failed=failed)}")
-            shown_term = term
-            shown_failed = failed
-            if has_begun and time.monotonic() >= next_announcement_s:
-                next_announcement_s = time.monotonic() + STANDBY_BEAT_S
-                announce_standby(run, is_waiting=True)
-            log.report("the run cannot be read", None)
+            self._role = self._read_role()
+            self._log.report("the run cannot be read", None)
         except OSError as error:
-            log.report("the run cannot be read", error)
-        watch.sleep()
+            self._role = Role.STAND_BY
+            self._log.report("the run cannot be read", error)
+        return self._role
 
+    def wait_for_change(self) -> None:
+        """Poll until the role or the term differs from that of the last poll."""
+        before = (self._role, self.term)
+        announce_at_s = 0.0
+        while (self._role, self.term) == before:
+            if time.monotonic() >= announce_at_s:
+                announce_at_s = time.monotonic() + STANDBY_BEAT_S
+                self._announce(is_waiting=True)
+            self._terms.sleep()
+            self.poll()
 
-def _has_model(run: Location) -> bool:
-    past = load_past(run / TAPE_FOLDER, COUNT_MAX)
-    return bool(past.snapshot.committed.model())
+    def withdraw(self) -> None:
+        """Record that this syncer no longer stands by, because it leads or exits."""
+        if self._is_announced:
+            self._announce(is_waiting=False)
 
+    def _announce(self, *, is_waiting: bool) -> None:
+        self._is_announced = is_waiting
+        with contextlib.suppress(OSError):
+            announce_standby(self._run, is_waiting=is_waiting)
 
-def _state_of(term: Term, *, failed: bool) -> str:
-    if failed:
-        return "the syncer failed before the run had a model; repeat the command that started it"
-    if not term.number:
-        return "the run has not begun"
-    return "the run is paused" if term.released else f"syncer {term.number} on {term.host} holds the run"
+    def _read_role(self) -> Role:
+        if not self._terms.poll():
+            self._check_races_once()
+            return Role.STAND_BY
+        sign = self._terms.standby.sign
+        if sign != self._sign_at_tape_read:
+            self._is_over = self._read_is_over()
+            self._sign_at_tape_read = sign
+            return self._read_role()  # The syncer may have recovered during that slow read.
+        # This is read after the term. `atoll pause` takes a term after it, so a pause that we miss fences us.
+        return role_without_leader(is_over=self._is_over, is_paused=is_paused(self._run))
+
+    def _read_is_over(self) -> bool:
+        (self._run / SETTINGS_FILE).stat()  # A disk that is not mounted must not look like a run without a tape.
+        past = load_past(self._run / TAPE_FOLDER, COUNT_MAX)
+        if not past.lines:  # `atoll stop` may have come before the first learner.
+            return is_ticket_over(self._run)
+        return past.snapshot.run_state().phase == Phase.OVER
+
+    def _check_races_once(self) -> None:
+        has_rival = self._terms.standby.has_seen_heartbeat
+        if has_rival and not self._has_checked_races and isinstance(self._run, BucketPath):
+            check_races(self._run)
+            self._has_checked_races = True
 
 
 def check_races(run: BucketPath) -> None:
@@ -215,5 +205,5 @@ def check_races(run: BucketPath) -> None:
             if winners > 1:
                 raise RunError(
                     f"the store of {run} let {winners} writers create the same object, so a standby could damage the "
-                    "run; use a store with conditional writes, or omit --standby"
+                    "run; use a store with conditional writes, or only one syncer"
                 )

@@ -83,7 +83,7 @@ class AccessControl(grpc.aio.ServerInterceptor):  # type: ignore[misc]
         on_stranger: Callable[[str, str], None],
         on_unknown: Callable[[str], Awaitable[None]] | None = None,
     ) -> None:
-        self._owner_digest = digest_of(token) if token else ""
+        self.owner_digest = digest_of(token) if token else ""
         self._on_stranger = on_stranger
         self._on_unknown = on_unknown
         self.tickets: dict[str, SiteTicket] = {}
@@ -102,7 +102,7 @@ class AccessControl(grpc.aio.ServerInterceptor):  # type: ignore[misc]
         handler = await continuation(details)
         token = wire_channel.token_in(details.invocation_metadata)
         method = details.method.rpartition("/")[2]
-        if handler is None or not self._owner_digest or hmac.compare_digest(digest_of(token), self._owner_digest):
+        if handler is None or not self.owner_digest or hmac.compare_digest(digest_of(token), self.owner_digest):
             return handler
         site = site_of_token(token)
         if site == OWNER:

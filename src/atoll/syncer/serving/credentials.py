@@ -11,16 +11,19 @@ import secrets
 import socket
 import ssl
 from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from typing import NamedTuple
 
 from atoll.common.atomic_files import write_atomic
 from atoll.common.bucket import Location, local_folder
-from atoll.errors import ConfigError
+from atoll.errors import ConfigError, JoinError
 from atoll.protocol.channel import addresses_in, format_address, load_token, parse_address, parse_url
-from atoll.protocol.ticket import TICKET_FILE, Ticket, ticket_in
+from atoll.protocol.ticket import OVER, TICKET_FILE, Ticket, is_over, ticket_in
 from atoll.protocol.tls import CREDENTIALS, NAME, Tls, load_tls
-from atoll.storage.directory.run_directory import KEY_FILE
+from atoll.storage.directory.run_directory import EXPIRED_TICKET_FILE, KEY_FILE
+from atoll.storage.directory.site_tickets import digest_of
 
 TOKEN_BYTES = 18
 VALID_DAYS = 3650
@@ -52,7 +55,7 @@ def credentials_of(run_dir: Location, *, create: bool = True) -> Credentials:
         return own
     if own.tls:
         raise ConfigError(f"{CREDENTIALS}={os.environ[CREDENTIALS]!r} has no token; add one, or unset that variable")
-    if (run_dir / KEY_FILE).exists():
+    if (run_dir / KEY_FILE).exists() and not (create and is_over(run_dir)):
         access = ticket_in(run_dir).access
         tls = Tls(access.tls.certificate, (run_dir / KEY_FILE).read_bytes())
         return Credentials(access.token or new_token(), tls)
@@ -105,6 +108,25 @@ def store_ticket(run_dir: Location, line: str) -> None:
     local_folder(run_dir).mkdir(parents=True, exist_ok=True)
     for folder in dict.fromkeys([run_dir, local_folder(run_dir)]):
         write_atomic(folder / TICKET_FILE, f"{line}\n".encode(), private=True)
+
+
+def expire_ticket(run_dir: Location) -> None:
+    """Erase the token of a finished run. Its certificate and the token's digest stay, for answering late sites."""
+    with suppress(JoinError, ConfigError):  # Another syncer was faster, or the ticket is damaged.
+        ticket = ticket_in(run_dir)
+        expired = replace(ticket, token=digest_of(ticket.token))
+        write_atomic(run_dir / EXPIRED_TICKET_FILE, f"{expired}\n".encode(), private=True)
+    store_ticket(run_dir, OVER)
+
+
+def identity_of(run_dir: Location) -> tuple[Tls, str]:
+    """Return the syncer's certificate and key, and the digest of the owner's token, even after the run's end."""
+    if is_over(run_dir) and (run_dir / EXPIRED_TICKET_FILE).is_file():
+        access = ticket_in(run_dir / EXPIRED_TICKET_FILE).access
+        key = (run_dir / KEY_FILE).read_bytes() if access.tls else b""
+        return Tls(access.tls.certificate, key), access.token
+    credentials = credentials_of(run_dir)
+    return credentials.tls, digest_of(credentials.token)
 
 
 def reachable_address(host: str, port: int, given: str | None = None) -> str:

@@ -36,7 +36,7 @@ from atoll.protocol.channel import BULK, CONTROL, MIB
 from atoll.protocol.codec import encode
 from atoll.protocol.config import NO_LENGTH, Length
 from atoll.protocol.declared_recipe import KEEP_BATCH, RecipeOptions
-from atoll.protocol.messages import protocol_fault
+from atoll.protocol.messages import Refuse, protocol_fault
 from atoll.syncer.persistence.bootstrap import Opened
 from atoll.syncer.serving.access import CallLimit, caller_site, reporting_faults
 from atoll.syncer.serving.link_meter import LinkMeter
@@ -112,6 +112,8 @@ class Observers:
         self.shards: Callable[[], tuple[str, ...]] = tuple
         """Returns the addresses of several shards (protocol.messages.ShardsAt), which then serve Fetch themselves."""
         self.machines = 1
+        self.refusal: Refuse | None = None
+        """Why no model is served, in a reception."""
 
     def control_handlers(self) -> grpc.GenericRpcHandler:
         """Return the handlers of Observe and Watch. Follow is Watch for callers that will not join."""
@@ -203,7 +205,7 @@ class Observers:
     def _observed(self) -> Observed:
         opened = self._opened()
         if opened is None:
-            return Observed(self._run_id, machines=self.machines)
+            return Observed(self._run_id, machines=self.machines, refusal=self.refusal)
         layout = opened.layout
         payload = opened.config.payload
         fragments = len(layout.fragments)

@@ -25,7 +25,7 @@ from atoll.protocol import channel as wire_channel
 from atoll.protocol.bulk_messages import OBSERVED, Observed, ObserveQuery
 from atoll.protocol.codec import encode
 from atoll.protocol.config import SYNCER_WAIT_NS, RunConfig
-from atoll.protocol.messages import PROTOCOL_VERSION
+from atoll.protocol.messages import PROTOCOL_VERSION, RefusalKind
 from atoll.protocol.ticket import Access, is_over
 from atoll.storage.directory.run_directory import open_rundir
 from atoll.syncer.memory_budget import check_memory
@@ -143,6 +143,10 @@ class _ExtraMachine:
 
     async def _run_workers(self, observed: Observed) -> None:
         """Host this machine's shards until the run is over. Raises SyncerGoneError if the syncer ends before."""
+        if observed.refusal is not None:
+            if observed.refusal.kind is RefusalKind.FINISHED:
+                return
+            raise SyncerGoneError(observed.refusal.message)
         options = self._options
         setup = MachineSetup(
             syncer=options.syncer._replace(run_id=observed.run_id),

@@ -114,7 +114,8 @@ def test_a_learner_that_trains_through_a_rollback__restarts_adam__at_the_lower_r
                 learner.step(tokens=4)
 
         train_until(lambda: len(merged_slots(run)) > 8)
-        assert (main(["pause", str(run)]), syncer.wait()) == (0, 143)
+        syncer.popen.terminate()
+        assert syncer.wait() == 143
         assert main(["rollback", str(run), "--to", str(checkpoints_of(run)[0].slot), "--lr-scale", "0.5"]) == 0
         generation = learner.generation
         start("syncer", settings=settings, port=port, resume=True)

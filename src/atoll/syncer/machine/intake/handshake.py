@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from atoll.protocol.declared_recipe import recipe_conflict
-from atoll.protocol.messages import Hello, RefusalKind, Refuse, SessionId, protocol_fault
+from atoll.protocol.messages import RUN_OVER, Hello, RefusalKind, Refuse, SessionId, protocol_fault
 from atoll.protocol.model_settings import conflict
 from atoll.storage.tape.states import MemberState
 from atoll.syncer.machine.context import Context
@@ -71,7 +71,7 @@ class Handshake:
         if self._roster.newest_generation(hello.name) > hello.generation > 0:
             return Refuse(RefusalKind.REPLACED, f"a newer session of learner {hello.name!r} replaced this one")
         if not self._finish.joinable:
-            return Refuse(RefusalKind.FINISHED, "the run is over")
+            return RUN_OVER
         if member is not None and member.present and member.stream is not None:
             return Refuse(RefusalKind.NAME, f"the name {hello.name!r} is in use by a live learner; {OTHER_NAME}")
         if member is None and len(self._roster.present()) >= self.learners_max:

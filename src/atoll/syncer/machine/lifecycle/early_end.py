@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from atoll.protocol.messages import RUN_PAUSED, Advice, AdviceKind
+from atoll.protocol.reasons import Reason, ReasonCode
 from atoll.storage.tape.states import Phase
 from atoll.syncer.machine.context import Context
 from atoll.syncer.machine.events import Paused
-from atoll.syncer.machine.learners.members import Roster
+from atoll.syncer.machine.learners.members import TRAINING_STATES, Member, MemberCause, Roster
 from atoll.syncer.machine.lifecycle.checkpoints import Checkpoints
 from atoll.syncer.machine.lifecycle.finish import Finish
 from atoll.syncer.machine.model.fragments import CommittedFragments
@@ -37,13 +39,22 @@ class EarlyEnd:
         self._finish = finish
         self._pause_by_ns: int | None = None
         self._end_at_ns: int | None = None
+        self._holds_sites = False
         self.paused = False
         """Whether the syncer is about to exit. The machine ignores all further events."""
 
-    def pause(self) -> None:
+    def pause(self, *, holds_sites: bool) -> None:
         """Pause once the slots in progress and the work of learners that have left are merged."""
         self._slots.pausing = True
         self._pause_by_ns = self._ctx.now_ns + PAUSE_MAX_NS
+        self._holds_sites |= holds_sites
+        for member in self._roster:
+            self.send_pause(member)
+
+    def send_pause(self, member: Member) -> None:
+        """Make a learner wait if an operator is pausing the run. The checkpoint may take minutes (R50)."""
+        if self._holds_sites:
+            self._ctx.send(member.stream, Advice(RUN_PAUSED.message, AdviceKind.PAUSED))
 
     def advance(self) -> bool:
         """Pause or end the run if that is due. Return whether anything changed."""
@@ -58,9 +69,16 @@ class EarlyEnd:
             merging.frozen = True
         if merging.frozen and not merging.busy and self._ensure_saved():
             self._warn_of_unsaved_merges()
+            self._mark_waiting_learners()
             self.paused = True
             self._ctx.act(Paused())
         return False
+
+    def _mark_waiting_learners(self) -> None:
+        """Record that nobody trains, so that the run's clock stands still until the next syncer starts."""
+        for member in self._roster.present():
+            if self._holds_sites and member.state in TRAINING_STATES:
+                self._roster.move(member, MemberCause.STALLED, Reason(ReasonCode.WAITING))
 
     def _ensure_saved(self) -> bool:
         """Return whether the model is in a checkpoint, or cannot be saved. Otherwise start saving it."""

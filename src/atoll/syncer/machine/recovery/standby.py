@@ -1,11 +1,32 @@
-"""Decides when the syncer of a run is gone, and whether a standby takes its run over (R13).
+"""Decides when the syncer of a run is gone, and which role a syncer without the run's term takes (R13).
 
 Silence is timed by the clock of whoever waits, because the store's clock may differ.
 """
 
 from __future__ import annotations
 
+from enum import Enum, auto
 from typing import NamedTuple
+
+
+class Role(Enum):
+    """The duty of a syncer process. It follows from the store alone, so every machine can run the same command."""
+
+    LEAD = auto()
+    """Take the next term, and merge."""
+    STAND_BY = auto()
+    """Watch the process that holds the term."""
+    PAUSED = auto()
+    """Make sites wait, until `atoll resume`."""
+    OVER = auto()
+    """Send sites away, or exit."""
+
+
+def role_without_leader(*, is_over: bool, is_paused: bool) -> Role:
+    """Return the role of every syncer of a run whose last leader is gone."""
+    if is_over:
+        return Role.OVER
+    return Role.PAUSED if is_paused else Role.LEAD
 
 
 class Sign(NamedTuple):
@@ -14,8 +35,6 @@ class Sign(NamedTuple):
     term: int = 0
     released: bool = True
     """Whether the syncer has ended on purpose."""
-    offered: bool = False
-    """Whether it was preempted, and so wants a standby to continue the run."""
     heartbeat: float = 0.0
     """Any number that changes with each heartbeat."""
 
@@ -28,28 +47,19 @@ class Standby:
         self._since_s = 0.0
         self.sign = Sign()
         self.is_gone = False
-        self._has_seen_it_running = False
+        self.has_seen_heartbeat = False
+        """Whether a syncer has proved to be alive. Its first sign may be one that it has left behind."""
 
     def record_sign(self, sign: Sign, asked_s: float, answered_s: float, *, has_exited: bool = False) -> None:
         """Record the sign that the store has returned. The duration of the request never counts as silence."""
         if sign != self.sign:
+            if not sign.released and not self.sign.released:
+                self.has_seen_heartbeat = True
             self.sign = sign
             self._since_s = answered_s
-        if not sign.released:
-            self._has_seen_it_running = True
         self.is_gone = sign.released or has_exited or asked_s >= self._since_s + self._quiet_s
 
     def store_failed(self) -> None:
         """Restart the timeout once the store is back, because the syncer may have been cut off too."""
-        # No real heartbeat has this value, so the next sign counts as a new one.
-        self.sign = self.sign._replace(heartbeat=-1.0)
+        self.sign = Sign()
         self.is_gone = False
-
-    @property
-    def takes_over(self) -> bool:
-        """Whether the syncer has failed, or was preempted while this standby was already waiting."""
-        if not self.is_gone:
-            return False
-        if not self.sign.released:
-            return True
-        return self.sign.offered and self._has_seen_it_running

@@ -19,7 +19,7 @@ TUNABLE = (*RATES, *DECOUPLED_ONLY, "batch_tokens", "lr_scale", *Length._fields)
 SWITCH = ("off", "on")
 """The user's words for False and True, in this order."""
 ENDED = "the run is ending and its last merges have begun, so settings can no longer change"
-ENDING = "the run has reached its last slot; when it is over, continue it with `atoll run --run RUN` and the new length"
+ENDING = "the run has reached its last slot; when it is over, repeat this command to reopen it"
 RESCALED = "progress is now {:.0%}, so learning rate schedules that follow the run move back to that point"
 
 
@@ -63,6 +63,6 @@ def _check_longer(config: RunConfig, length: Length) -> None:
         raise ConfigError(f"the run lasts {config.length}, so it cannot last {length}; give its length in {unit}")
     if config.with_length(length).length < config.length:
         raise ConfigError(
-            f"{length} is shorter than the run's {config.length}; give a larger number or none, or end the run early "
+            f"{length} is shorter than the run's {config.length}; give a larger number, or end the run early "
             "with `atoll stop`"
         )

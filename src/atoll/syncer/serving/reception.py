@@ -1,0 +1,134 @@
+"""Answers sites at the syncer's ports while the run is paused or over (R50).
+
+Without an answer, a site could not tell either state from an outage, and would train offline or retry for hours. A
+reception holds neither the term nor the model, so every syncer machine has one, and commands can change the run.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterator
+from concurrent.futures import FIRST_COMPLETED, Future, wait
+from contextlib import AsyncExitStack, closing, contextmanager
+from dataclasses import dataclass
+from typing import Any
+
+import grpc
+
+from atoll.common.bucket import Location
+from atoll.common.thread_pool import in_background
+from atoll.protocol import channel as wire_channel
+from atoll.protocol.config import LEARNERS_MAX
+from atoll.protocol.declared_recipe import RecipeOptions
+from atoll.protocol.messages import RefusalKind, Refuse
+from atoll.protocol.tls import Tls
+from atoll.syncer.machine.intake.handshake import wrong_syncer
+from atoll.syncer.open_files import DescriptorReserve
+from atoll.syncer.options import Listening
+from atoll.syncer.serving.access import AccessControl
+from atoll.syncer.serving.control_service import ControlService, ControlStream
+from atoll.syncer.serving.observer_service import Observers
+from atoll.syncer.serving.ports import RoutedPorts
+from atoll.syncer.serving.report_service import Reports
+from atoll.syncer.serving.tape_quota import TapeQuota
+from atoll.syncer.serving.throttled_log import ThrottledLog
+from atoll.syncer.serving.ticket_watch import TicketWatch
+
+STREAMS_MAX = 2 * LEARNERS_MAX
+GOODBYE_S = 1.0
+
+
+@dataclass(frozen=True, kw_only=True)
+class Reception:
+    """A server that refuses every learner with the same answer, and still serves the status."""
+
+    run: Location
+    answer: Refuse
+    listening: Listening
+    websocket: bool
+    tls: Tls
+    owner_digest: str
+    """Digest of the owner's token. A finished run no longer stores the token itself."""
+    recipe_options: RecipeOptions
+    """A site needs these before it can join. It then waits in `join`, instead of in a collective with a timeout."""
+    newest_slot: int
+    status: Callable[[], Awaitable[bytes]]
+    warn: Callable[[str], None]
+
+    @contextmanager
+    def opened(self) -> Iterator[None]:
+        """Serve in a thread during this block. Raises RunError if a port is in use, and OSError if the store fails."""
+        started: Future[None] = Future()
+        block_ended: Future[None] = Future()
+        serving = in_background(lambda: asyncio.run(self._serve(started, block_ended)))
+        try:
+            wait([started, serving], return_when=FIRST_COMPLETED)
+            if serving.done():
+                serving.result()
+            yield
+        finally:
+            block_ended.set_result(None)
+            wait([serving])
+
+    async def _serve(self, started: Future[None], block_ended: Future[None]) -> None:
+        log = ThrottledLog(self.warn)
+        tickets = TicketWatch(self.run, lambda found: access_control.update(found), on_locked_out=_ignore)
+        access_control: AccessControl = AccessControl("", log.write, tickets.look_up)
+        access_control.owner_digest = self.owner_digest
+        tickets.load()
+        observers = self._make_observers()
+        server = self._make_server(access_control, observers)
+        async with AsyncExitStack() as stack:
+            reserve = stack.enter_context(closing(DescriptorReserve()))
+            ports = RoutedPorts(server, self.tls, self.listening.host, self.listening.port, websocket=self.websocket)
+            stack.push_async_callback(ports.close, GOODBYE_S)
+            stack.callback(observers.end, over=False)
+            await ports.start()
+            following = asyncio.create_task(tickets.follow(reserve, on_error=_ignore))
+            stack.callback(following.cancel)
+            started.set_result(None)
+            await asyncio.wrap_future(block_ended)
+
+    def _make_observers(self) -> Observers:
+        observers = Observers(self.listening.run_id, opened=lambda: None, published=dict, learners_ns=lambda: 0)
+        observers.recipe_options = lambda: self.recipe_options
+        observers.refusal = self.answer
+        if self.answer.kind is RefusalKind.FINISHED:
+            observers.end(over=True)
+        return observers
+
+    def _make_server(self, access_control: AccessControl, observers: Observers) -> grpc.aio.Server:
+        control = ControlService(
+            STREAMS_MAX,
+            TapeQuota(lambda: 0, _ignore),
+            on_open=self._refuse,
+            on_message=_ignore,
+            on_close=_ignore,
+            fragments=lambda: 0,
+            on_fault=_ignore,
+        )
+        reports = Reports(self.run, self.listening.run_id, self.status, lambda: self.newest_slot)
+        return grpc.aio.server(
+            handlers=(control.handlers(), observers.control_handlers(), reports.handlers(), _Unavailable()),
+            interceptors=(access_control,),
+            options=wire_channel.CONTROL_OPTIONS + wire_channel.SERVER_OPTIONS,
+            maximum_concurrent_rpcs=4 * STREAMS_MAX,
+        )
+
+    async def _refuse(self, stream: ControlStream) -> None:
+        stream.send(wrong_syncer(stream.hello, self.listening.run_id) or self.answer)
+        stream.close()
+
+
+class _Unavailable(grpc.GenericRpcHandler):  # type: ignore[misc]
+    """Ends all other calls like an outage, so that their callers retry."""
+
+    def service(self, details: Any) -> Any:
+        return grpc.stream_stream_rpc_method_handler(self._abort)
+
+    async def _abort(self, requests: Any, context: Any) -> None:
+        await context.abort(grpc.StatusCode.UNAVAILABLE, "no syncer leads the run")
+
+
+def _ignore(*arguments: object) -> None:
+    """Stand in for a callback about sessions or the tape, which a reception does not have."""
