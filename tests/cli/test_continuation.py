@@ -1,15 +1,56 @@
-"""A greater length on the command line extends an existing run."""
+"""Options only create a run. Afterward the store wins, and `atoll set` changes it even without a syncer."""
 
+import shutil
 from pathlib import Path
 
-from atoll.cli.continuation import greater_length
+import pytest
+
+from atoll.cli.continuation import warn_of_ignored_options
+from atoll.cli.main import main
+from atoll.launcher.handles.stored_run import StoredRun
 from atoll.launcher.options import RunOptions
-from atoll.protocol.config import Length
-from tests.support.checkpointed_run import Run
+from tests.support.paths import ROOT
 
 
-def test_more_steps__extend_the_run(tmp_path: Path) -> None:
-    run = Run(tmp_path / "run")
-    run.train(1, 2)
-    assert greater_length(RunOptions(steps=48_000), run.path) == Length(steps=48_000)
-    assert greater_length(RunOptions(), run.path) is None
+@pytest.fixture
+def run(tmp_path: Path) -> Path:
+    return shutil.copytree(ROOT / "tests/stored_runs/0.9/paused/run", tmp_path / "run")
+
+
+@pytest.mark.parametrize(
+    ("options", "typed"),
+    [
+        (RunOptions(steps=48_000), "--steps 48000"),
+        (RunOptions(tokens="3"), "--tokens 3"),
+        (RunOptions(tokens="2B"), "--tokens 2B"),
+        (RunOptions(outer_lr=0.25), "--set outer-lr=0.25"),
+        (RunOptions(expected_learners=9), "--expected-learners 9"),
+        (RunOptions(recipe_batch_tokens="4M"), "--recipe-batch-tokens"),
+        (RunOptions(hang_timeout="9h"), "--hang-timeout 9h"),
+    ],
+)
+def test_differing_option__is_named_in_one_line(run: Path, options: RunOptions, typed: str, capsys) -> None:
+    warn_of_ignored_options(options, run)
+    [line] = capsys.readouterr().err.splitlines()
+    assert f"{typed} is ignored" in line
+
+
+def test_first_command__gets_no_warning(run: Path, capsys) -> None:
+    warn_of_ignored_options(RunOptions(tokens="3200", fragments=2, expected_learners=2), run)
+    assert capsys.readouterr().err == ""
+
+
+def test_set__changes_a_paused_run__and_leaves_it_paused(run: Path, capsys) -> None:
+    assert main(["pause", str(run)]) == 0
+    assert main(["set", str(run), "tokens=48000", "outer-lr=0.25"]) == 0
+    assert "atoll resume" in capsys.readouterr().out.splitlines()[-1]
+    assert main(["set", str(run), "tokens=24000"]) == 2
+    config = StoredRun(run).config()
+    assert (config.tokens, config.outer_lr) == (48_000, 0.25)
+    assert main(["resume", str(run)]) == 0
+    assert "has no syncer" in capsys.readouterr().out
+
+
+def test_standby_option__is_refused_with_its_replacement(run: Path, capsys) -> None:
+    assert main(["syncer", "--run", str(run), "--standby"]) == 2
+    assert "the same `atoll syncer` command on every machine" in capsys.readouterr().err

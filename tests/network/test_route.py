@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import base64
 import contextlib
+import itertools
 import socket
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -218,3 +219,11 @@ def test_url__that_cannot_work__is_refused(url: str) -> None:
     with pytest.raises(ConfigError, match=r"^address.* must be") as caught:
         parse_target(url)
     assert "s3cret" not in str(caught.value)
+
+
+def test_web_server_that_passes_some_connections_to_a_silent_machine(port: int, monkeypatch) -> None:
+    monkeypatch.setattr(route, "REDIAL_S", 0.05)
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        upstreams = itertools.cycle([silent.getsockname()[1], port + 1])
+        monkeypatch.setattr(route, "open_tcp", lambda host, _: open_tcp(host, next(upstreams)))
+        assert "inside WebSocket" in echo(f"http://lab.test:{port + 1}/atoll")

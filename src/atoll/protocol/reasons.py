@@ -86,6 +86,7 @@ class ReasonCode(StrEnum):
     STALLED = "stalled", "no new step"
     STEPPING = "stepping", "training again"
     READMITTED = "readmitted", "its work is merged again"
+    PAUSED = "paused", "the run is paused"
     WAITING = "waiting", "waiting for the run"
 
     # a session ended

@@ -444,6 +444,8 @@ class Shadow:
         elif record.state == "away":
             assert now_ns >= member.last_sign_ns + timeout_ns, f"{member.session} was heard within its timeout (R10)"
             self._check_silence(member, now_ns - timeout_ns)
+        elif record.state == "idle" and reason == ReasonCode.PAUSED:
+            assert self._world.syncer.was_paused, f"{member.session} is held, and nobody has paused the run (R50)"
         elif record.state == "idle" and record.before in TRAINING:
             assert not member.waiting, f"{member.session} waits by R9 and is called idle"
             assert now_ns >= member.last_advance_ns + self.idle_after_ns(member), f"{member.session} steps (R10)"

@@ -86,7 +86,7 @@ class AccessControl(grpc.aio.ServerInterceptor):  # type: ignore[misc]
         on_stranger: Callable[[str, str], None],
         on_unknown: Callable[[str], Awaitable[None]] | None = None,
     ) -> None:
-        self._owner_digest = digest_of(token) if token else ""
+        self.owner_digest = digest_of(token) if token else ""
         self._on_stranger = on_stranger
         self._on_unknown = on_unknown
         self.relay = Relay()
@@ -108,7 +108,7 @@ class AccessControl(grpc.aio.ServerInterceptor):  # type: ignore[misc]
         method = details.method.rpartition("/")[2]
         if handler is None:
             return None
-        if not self._owner_digest or hmac.compare_digest(digest_of(token), self._owner_digest):
+        if not self.owner_digest or hmac.compare_digest(digest_of(token), self.owner_digest):
             return grpc.stream_stream_rpc_method_handler(partial(self._run_admitted, handler))
         site = site_of_token(token)
         if site == OWNER:
