@@ -1,4 +1,4 @@
-# make demo | quick | test | slow | slow-GROUP | fuzz | mutants | oldest-torch | newer-torch | wheel | lint | docs | bench | audit RUN=DIR
+# make demo | test | check | slow | slow-GROUP | fuzz | mutants | oldest-torch | newer-torch | wheel | lint | docs | bench | audit RUN=DIR
 # TORCH_SPEC: another torch (for example TORCH_SPEC=torch==2.6.0); PIP_ARGS: extra arguments for pip.
 PYTHON ?= python3
 PYTHON312 ?= python3.12
@@ -9,7 +9,7 @@ BIN := $(VENV)/bin
 RUN ?= runs/demo
 SLOW := $(addprefix slow-,$(shell $(PYTHON) tests/groups.py))
 
-.PHONY: install dev demo quick test slow $(SLOW) fuzz mutants oldest-torch newer-torch wheel lint docs bench audit clean
+.PHONY: install dev demo test check slow $(SLOW) fuzz mutants oldest-torch newer-torch wheel lint docs bench audit clean
 
 # Tests start hundreds of processes, and without cached bytecode each would compile Atoll again.
 unexport PYTHONDONTWRITEBYTECODE
@@ -36,15 +36,17 @@ demo: install
 PYTEST := $(BIN)/python -m pytest -q -n logical --maxprocesses 4 --dist loadfile --no-loadscope-reorder
 OLDEST_TORCH = $(shell sed -n 's/^torch = \["torch>=\(.*\)"\]/\1/p' pyproject.toml)
 
-QUICK := agent common learner network protocol method/test_merge_laws.py storage syncer tensors simulation/test_fuzz.py test_architecture.py
-
-# A test that is skipped halfway may leave sockets open.
-quick: dev
-	$(PYTEST) -m "not slow" -p tests.support.no_processes -W ignore::ResourceWarning -rfE $(addprefix tests/,$(QUICK))
+# `make test` runs these paths, and `make check` runs all others.
+CORE := $(addprefix tests/,agent cli common learner/machine learner/ranks learner/pytorch/optim method monitor network \
+	protocol storage syncer tensors integrations/test_config_recipe.py integrations/test_job.py \
+	launcher/test_restart_policy.py simulation/test_fuzz.py test_architecture.py)
 
 test: dev
+	$(PYTEST) -m "not slow" $(CORE)
+
+check: dev
 	$(MAKE) --no-print-directory --jobs 2 --output-sync lint docs
-	$(PYTEST) -m "not slow"
+	$(PYTEST) -m "not slow" $(addprefix --ignore=,$(CORE))
 
 # megatron-core wants Python 3.12, but runs on 3.11. MaxText does not, so its tests skip without PYTHON312.
 $(VENV)/.slow: $(VENV)/.dev $(wildcard tests/scripts/*/requirements.txt)

@@ -27,6 +27,7 @@ settings.load_profile("atoll")
 TESTS = Path(__file__).parent
 LONG = (
     "integrations/contract/test_contract.py",
+    "launcher/test_service.py",
     "launcher/test_endings.py",
     "integrations/attach/test_slow_sites.py",
     "learner/pytorch/gpu/test_trainer.py",

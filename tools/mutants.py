@@ -173,7 +173,7 @@ class Hunt:
         return left
 
     def test(self, mutants: list[Mutant]) -> None:
-        """Run each mutant's own test. `make test` shows that it passes unchanged."""
+        """Run each mutant's own test. `make test check` shows that it passes unchanged."""
         for mutant, failed in zip(mutants, self._pool.map(fails, mutants), strict=True):
             if failed:
                 self.needed[mutant.name] = 0

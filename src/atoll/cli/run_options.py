@@ -76,8 +76,8 @@ class Run(RunOptions, IdleOptions, OutputOptions):
         "GPU memory for Atoll's copies on each GPU, such as 1GiB. Default: at most a tenth of what training leaves."
     )
     shutdown_timeout: float | None = advanced(
-        "Time that learners have to upload their work and exit, such as 90 or 2m. Default: 60 seconds after Ctrl-C or "
-        "`atoll pause`, and 8 after SIGTERM or when the owner needs the machine.",
+        "Time that learners have to upload their work and exit, such as 90 or 2m. Default: 60 seconds after Ctrl-C, "
+        "and 8 after SIGTERM or when the owner needs the machine.",
         is_duration=True,
     )
 

@@ -16,6 +16,7 @@ from atoll.cli.console import console_for, warn
 from atoll.cli.continuation import report_over, warn_of_ignored_options
 from atoll.cli.run_access import given_address, machines_of, urls_in
 from atoll.cli.syncer_term import SyncerCommand, TermCallbacks, recipe_options_for, serve_term
+from atoll.common.allocator import tune_allocator
 from atoll.common.bucket import is_unreachable
 from atoll.common.limits import CORES_MAX, COUNT_MAX
 from atoll.common.priority import yield_to_training
@@ -25,6 +26,7 @@ from atoll.errors import AtollError, FencedError, RunError
 from atoll.launcher.options import HELP_DEFAULTS, RENAMED_OPTIONS
 from atoll.launcher.preflight import check_port, check_run_dir, where_to_listen
 from atoll.launcher.process_registry import read_listening, unregister_syncer
+from atoll.monitor.remote.remote_status import public_status
 from atoll.monitor.view.overview import keep_overview
 from atoll.monitor.view.reader import fold_run
 from atoll.monitor.view.run_view import RunView
@@ -39,6 +41,7 @@ from atoll.syncer.options import Listening, new_run_id
 from atoll.syncer.persistence.bootstrap import resumed_run
 from atoll.syncer.persistence.takeover import RoleWatch
 from atoll.syncer.serving.credentials import identity_of
+from atoll.syncer.serving.reception import Reception
 from atoll.syncer.workers.placement import Placement
 
 RETRY_S = 1.0
@@ -57,6 +60,7 @@ def main(options: SyncerCommand) -> int:
         parse_address(options.listen, "listen")
     if owner_of(options.run) is not None:
         warn_of_ignored_options(options, options.run)
+    tune_allocator()
     keep_overview(options.run)
     return SyncerService(options).run()
 
@@ -199,8 +203,6 @@ class SyncerService:
             wait()
 
     def _open_reception(self, answer: Refuse, stack: ExitStack) -> None:
-        from atoll.syncer.serving.reception import Reception  # gRPC is slow to import.
-
         assert self._run_id is not None
         run = self._run
         host, port = where_to_listen(run, self._options.listen)
@@ -222,8 +224,6 @@ class SyncerService:
         stack.enter_context(reception.opened())
 
     def _read_status(self) -> bytes:
-        from atoll.monitor.remote.remote_status import public_status
-
         view = RunView()
         with suppress(RunError):  # No learner has joined yet.
             view = fold_run(self._run)

@@ -12,7 +12,6 @@ from atoll.cli.console import Console, OutputOptions, console_for, replay_tape, 
 from atoll.cli.continuation import how_to_continue
 from atoll.cli.run_access import access_of, given_address, how_to_add_machines, how_to_join, machines_of, urls_in
 from atoll.cli.run_end import close_run, closing_lines
-from atoll.common.allocator import tune_allocator
 from atoll.common.bucket import Location
 from atoll.common.cores import usable_cores
 from atoll.common.options import advanced, option, required
@@ -22,6 +21,7 @@ from atoll.launcher.first_options import store_options, with_stored_options
 from atoll.launcher.options import EXPECTED_LEARNERS_HELP, RunOptions
 from atoll.launcher.preflight import where_to_listen
 from atoll.launcher.process_registry import register_syncer, report_listening
+from atoll.monitor.remote.remote_status import public_status
 from atoll.protocol.channel import addresses_in, format_address
 from atoll.protocol.config import settings_of
 from atoll.protocol.declared_recipe import RecipeOptions, recipe_options_of
@@ -31,6 +31,7 @@ from atoll.storage.directory.run_directory import keeps_contributions
 from atoll.storage.directory.terms import has_standby
 from atoll.storage.logs.evaluations import EvalLog
 from atoll.storage.tape.records import NoticeLine, Record
+from atoll.syncer.driver import serve
 from atoll.syncer.lifetime import Interlude, TermEnd
 from atoll.syncer.options import Listening, SyncerOptions
 from atoll.syncer.persistence.bootstrap import resumed_run
@@ -77,9 +78,6 @@ def serve_term(options: SyncerCommand, run_id: str, previous_term: int | None, c
 
     A new run has no previous term. Raises FencedError if another syncer takes over.
     """
-    tune_allocator()
-    from atoll.syncer.driver import serve
-
     console = console_for(options)
     if previous_term is not None:
         options = with_stored_options(options, options.run)
@@ -120,8 +118,8 @@ def syncer_options_of(
     options: SyncerCommand, run_id: str, console: Console, previous_term: int | None, callbacks: TermCallbacks
 ) -> SyncerOptions:
     """Convert the command line to options of the syncer. Raises ConfigError for invalid ones."""
-    has_begun = console.view.run is not None
-    settings = {} if has_begun else _run_settings(options)
+    stored = console.view.config
+    settings = _run_settings(options) if stored is None else stored.to_dict()
     settings["run_id"] = run_id
     host, port = where_to_listen(options.run, options.listen)
     credentials, address = access_of(options, options.run, host, port)
@@ -202,8 +200,6 @@ class SyncerReporter:
 
     async def status(self) -> bytes:
         """Return the status as JSON, for a site that has only a ticket."""
-        from atoll.monitor.remote.remote_status import public_status
-
         view = self._console.view
         with suppress(OSError):  # The status then has older evaluations.
             await asyncio.to_thread(view.evaluations.read, self._eval_log)

@@ -63,6 +63,10 @@ class WorkMerged(ScriptEvent, frozen=True, tag="Merged"):
     """The syncer has merged work of this learner."""
 
 
+class RunPaused(ScriptEvent, frozen=True):
+    """The learner waits for `atoll resume`."""
+
+
 class Ended(ScriptEvent, frozen=True):
     """The learner has ended, or could not join."""
 
@@ -97,7 +101,7 @@ class Message(ScriptEvent, frozen=True):
     """Whether the tape lacks this warning. A launcher that shows the tape's warnings skips the other messages."""
 
 
-_DECODER = msgspec.json.Decoder(Joining | Trained | WorkMerged | Ended | TrainsAlone | StageDone | Message)
+_DECODER = msgspec.json.Decoder(Joining | Trained | WorkMerged | RunPaused | Ended | TrainsAlone | StageDone | Message)
 
 
 @dataclass(slots=True)
@@ -107,6 +111,7 @@ class StartRecord:
     has_joined: bool = False
     has_trained: bool = False
     was_merged: bool = False
+    was_paused: bool = False
     ended: Ended | None = None
     advice: str | None = None
     stages_done: int = 0
@@ -130,6 +135,8 @@ class StartRecord:
                 self.has_trained = True
             case WorkMerged():
                 self.was_merged = True
+            case RunPaused():
+                self.was_paused = True
             case Ended():
                 # Keep the first error, because it causes the other ranks' errors. Only a voluntary end is replaced.
                 if self.ending is None or self.ending.is_voluntary:

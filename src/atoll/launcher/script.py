@@ -126,7 +126,8 @@ class Script:
         """Count the end of the current start, and decide what follows it."""
         record = self.record
         self.has_trained = self.has_trained or record.has_trained
-        self._unmerged_s += time.monotonic() - self.child.started_s
+        if not record.was_paused:  # A pause of any length must not use up the time for retries.
+            self._unmerged_s += time.monotonic() - self.child.started_s
         if record.was_merged:
             self.was_ever_merged = True
             self.forget_failures()

@@ -7,7 +7,7 @@ import math
 from collections.abc import Sequence
 from typing import Any
 
-from atoll.common.script_events import report_line
+from atoll.common.script_events import RunPaused, report_event, report_line
 from atoll.common.units import format_quantity
 from atoll.learner.machine.events import WaitCause
 from atoll.learner.machine.ledger import LearnerLedger
@@ -22,6 +22,8 @@ _log = logging.getLogger("atoll")
 
 
 def log_pause() -> None:
+    """Report to the user and to the launcher that this learner waits for `atoll resume`."""
+    report_event(RunPaused())
     _log.warning("%s; this learner waits without training", RUN_PAUSED.message)
 
 

@@ -9,7 +9,7 @@ import time
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from atoll.common.script_events import ActivityReporter
+from atoll.common.script_events import ActivityReporter, RunPaused, report_event
 from atoll.errors import RankError, RunError
 from atoll.learner.action_executor import ActionExecutor
 from atoll.learner.data.leases import Answers, FollowerData
@@ -85,7 +85,9 @@ class FollowerRank:
         """Wait until rank 0 has joined the run, and connect this rank's blocks to the agent's memory."""
         self._log_long_wait()
         [message], descriptor = self._link.receive_with_descriptor()
-        while isinstance(message, StillWaiting):  # The run is paused.
+        if isinstance(message, StillWaiting):
+            report_event(RunPaused())
+        while isinstance(message, StillWaiting):
             self._activity.report(was_merged=False)
             self._send(StillWaiting())
             [message], descriptor = self._link.receive_with_descriptor()
