@@ -128,3 +128,12 @@ def test_model__exported__starts_another_run(tmp_path) -> None:
         initial_model.check_fits(path, make_layout((TensorSpec("z", (3, 3), "float32"),), 1))
     with pytest.raises(RunError, match="cannot be read"):
         initial_model.check_model_file(tmp_path / "none")
+
+
+def test_two_machines_create_one_run__only_one_gets_a_term(tmp_path) -> None:
+    run = open_rundir(tmp_path, "r")
+    run.take_term(after=0)
+    run.tape.mkdir()
+    (run.tape / "0000000001-0000.jsonl").touch()
+    with pytest.raises(FencedError):
+        run.take_term(after=0)

@@ -141,8 +141,8 @@ class RunDir:
         if after is None:
             after = newest_number(self.path)
         # If the folder of terms has lost its files, the names of the tape's files still show which terms were used.
-        prefixes = (path.name[:10] for path in self.tape.glob("*.jsonl"))
-        if after == 0:
+        prefixes = [path.name[:10] for path in self.tape.glob("*.jsonl")]
+        if after == 0 and newest_number(self.path) == 0:
             after = max((int(prefix) for prefix in prefixes if prefix.isdigit()), default=0)
         return take_term(self.path, after + 1)
 

@@ -111,7 +111,7 @@ class Bootstrap:
         path = self._options.run_dir
         self.rundir = open_rundir(path, self.run_id)
         self.limits = check_filesystem(path) if isinstance(path, Path) else []
-        if self.rundir.tape.exists() and not self._options.resume:
+        if self.rundir.tape.exists() and not self._options.resume and self._options.after_term is None:
             raise RunError(f"directory {path} already holds a run; choose another")
         paused = is_closed(self.rundir.tape)
         # Take the term before reading the tape, so that the previous syncer cannot commit a line that we miss (R13).
