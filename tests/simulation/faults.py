@@ -23,13 +23,15 @@ from atoll.protocol.messages import (
     SyncerMessage,
 )
 from atoll.protocol.reasons import ReasonCode
-from atoll.syncer.machine.events import PauseRequested, SettingsRequested, StopRequested, SyncerEvent
+from atoll.storage.tape.records import SlotLine
+from atoll.syncer.machine.events import CommitDone, PauseRequested, SettingsRequested, StopRequested, SyncerEvent
 from atoll.tensors.kernels_numpy import SKETCH_VALUES
 from simulator.agent import SimAgent
 from simulator.learner import SimLearner
 from simulator.links import Bulk, Line, Rate
 from simulator.specs import MS, S
 from simulator.standbys import OPERATOR_NS, SimStandbys
+from tests.simulation.checkers.healing import Healing
 from tests.simulation.coverage import Coverage
 from tests.simulation.plan import CHANGES, SYNCER_FAULTS, Fault, Plan
 from tests.simulation.random_plans import LOSSES
@@ -69,6 +71,7 @@ class FaultWorld(World):
         """Learner (empty: the syncer) -> when a fault last touched it, its end included."""
         self.strangers: list[Stranger] = []
         self._chance = random.Random(f"faults/{plan.seed}")
+        self._healing = Healing(self)
         self._joined = 0
         self._armed: list[Fault] = []
         self._undo: dict[int, Callable[[], None]] = {}
@@ -111,6 +114,7 @@ class FaultWorld(World):
                 return
             if self.clock.now_ns > self.plan.limit_ns or not self.clock.run_next():
                 raise NoProgress(self.why_pending())
+            self._healing.check()
         if self.syncer.alive:  # otherwise it died while it recorded the run's end
             self.checkers.check_end()
         self.coverage.ended(self)
@@ -155,6 +159,8 @@ class FaultWorld(World):
 
     def after_syncer(self, event: SyncerEvent) -> None:
         super().after_syncer(event)
+        if isinstance(event, CommitDone) and isinstance(event.record, SlotLine) and event.record.merged:
+            self._healing.merged()
         if self._armed:
             states = self.slot_states()
             for fault in [f for f in self._armed if f.when in states]:
@@ -269,12 +275,17 @@ class FaultWorld(World):
         syncer.disk.remove(f"{intact[-1].name}/{self._chance.randrange(len(syncer.shards))}")
         return True
 
-    def _is_beyond_help(self) -> bool:
-        """Whether all checkpoints are damaged, and the syncer has looked in vain for a learner with the model."""
+    def has_lost_model(self) -> bool:
+        """Whether all checkpoints are damaged, and the syncer looks for a learner with the model."""
         if not self._damaged or not self.syncer.core.fragments.lost:
             return False
-        late = self.clock.now_ns > self.checkers.values.lost_ns + 30 * self.config.liveness_timeout_ns
-        return late and any("only learners can bring" in text for text in self.syncer.notices)
+        return any("only learners can bring" in text for text in self.syncer.notices)
+
+    def _is_beyond_help(self) -> bool:
+        """Whether that search has been in vain."""
+        if not self.has_lost_model():
+            return False
+        return self.clock.now_ns > self.checkers.values.lost_ns + 30 * self.config.liveness_timeout_ns
 
     def is_troubled(self, learner: SimLearner, since_ns: int) -> bool:
         # its agent backs off so long

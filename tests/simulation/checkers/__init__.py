@@ -15,6 +15,7 @@
 * `rows.py`       every row of the shared data has one outcome
 * `values.py`    what each version contains, through recoveries and rollbacks
 * `progress.py`  R4's bound, and what must hold when the run is over
+* `healing.py`   once faults end, merging resumes; `FaultWorld` runs it for every plan
 
 A rollback or a lost end of the tape rewrites the history that most of them follow. From then on, only `values.py` and
 `rows.py` check the run, besides the assertions of the state machines and of the fake models.

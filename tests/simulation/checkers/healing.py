@@ -1,0 +1,59 @@
+"""Once faults end, merging resumes without an operator (R60)."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from atoll.storage.tape.states import Phase
+from simulator.specs import LearnerSpec, S, Site
+
+if TYPE_CHECKING:
+    from tests.simulation.faults import FaultWorld
+
+RESTART_NS = 60 * S
+"""Time for a launcher to start a learner, and for agents to reconnect after their longest delay."""
+TIMEOUTS = 4
+"""Liveness timeouts that a recovery may need, one after the other."""
+ALL_LOST_TIMEOUTS = 60
+"""Further timeouts for which a syncer waits for a learner with the model, before it returns to a checkpoint."""
+ROUNDS = 8
+"""Rounds in which learners find a margin at which their uploads arrive in time."""
+
+
+class Healing:
+    """Limits the time without a merge after the last fault. It needs no history, so it also holds after rollbacks.
+
+    That a run ends in time is not enough, because its slots may close without merging anything.
+    """
+
+    def __init__(self, world: FaultWorld) -> None:
+        self._world = world
+        self._merged_ns = 0
+        self._has_lost_values = False
+
+    def merged(self) -> None:
+        self._has_lost_values = False
+        self._merged_ns = self._world.clock.now_ns
+
+    def check(self) -> None:
+        world = self._world
+        self._has_lost_values |= bool(world.syncer.core.fragments.lost)
+        if not world.plan.heal_at_ns or world.syncer.core.finish.phase not in (Phase.WAITING, Phase.RUNNING):
+            return
+        since_ns = max(self._merged_ns, world.plan.heal_at_ns, *world.disturbed.values())
+        waited_ns = world.clock.now_ns - since_ns
+        assert waited_ns <= RESTART_NS or waited_ns <= self._limit_ns() or world.has_lost_model(), (
+            f"nothing was merged for {waited_ns / S:.0f} s after the last fault (R60): {world.why_pending()}"
+        )
+
+    def _limit_ns(self) -> float:
+        world = self._world
+        config = world.config
+        links: list[LearnerSpec | Site] = [*world.plan.learners, *world.plan.sites]
+        rates = [rate for link in links for rate in (link.up_bytes_per_s, link.down_bytes_per_s) if rate]
+        transfer_ns = sum(world.fragment_bytes) / min(rates) * S if rates else 0
+        step_ns = max(spec.step_ns for spec in world.plan.learners)
+        round_ns = world.syncer.core.traffic.stretch * config.interval * step_ns
+        start_ns = config.start_wait_ns if not self._merged_ns else 0
+        timeouts = TIMEOUTS + ALL_LOST_TIMEOUTS if self._has_lost_values else TIMEOUTS
+        return RESTART_NS + start_ns + timeouts * config.liveness_timeout_ns + ROUNDS * max(round_ns, transfer_ns)
