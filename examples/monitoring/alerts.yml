@@ -1,26 +1,24 @@
+# atoll_problems has the problems that color the headline of `atoll status`. A paused or finished run has none.
 groups:
   - name: atoll
     rules:
-      - alert: AtollLearnerNotMerged
-        expr: atoll_learner_takes_part == 0
-        for: 10m
+      - alert: AtollCritical
+        expr: atoll_problems{severity="critical"} > 0
+        for: 10m # Restarts and takeovers take less.
         annotations:
-          summary: "No work of learner {{ $labels.learner }} reaches the model. `atoll status RUN` shows why."
-      - alert: AtollNothingMerged
-        # Raise the limit if the slots of your run take longer.
-        expr: atoll_last_merge_age_seconds > 900
+          summary: "The run or a site adds nothing to the model ({{ $labels.kind }} {{ $labels.learner }})."
+          description: "`atoll status RUN` shows the cause and its remedy."
+      - alert: AtollWarning
+        expr: atoll_problems{severity="warning"} > 0
+        for: 15m
         annotations:
-          summary: "Nothing has been merged for {{ $value | humanizeDuration }}. `atoll status RUN` shows each learner's state and any warnings."
-      - alert: AtollWorkRefused
-        expr: increase(atoll_refused_contributions_total[10m]) > 0
-        annotations:
-          summary: "Work of learner {{ $labels.learner }} was refused as faulty. Its training may diverge."
-      - alert: AtollTapeSilent
-        expr: atoll_tape_age_seconds > 300 and on (instance) sum by (instance) (atoll_learner_ready) > 0
-        annotations:
-          summary: "Learners train, but the syncer has written nothing for {{ $value | humanizeDuration }}. Check its disk."
+          summary: "The model gets worse, or the run is at risk ({{ $labels.kind }} {{ $labels.learner }})."
+          description: "`atoll status RUN` shows the cause and its remedy."
       - alert: AtollSyncerDown
-        expr: up{job="atoll"} == 0
+        # This needs one job per run. If only the standby is down, that is a warning above.
+        expr: max by (job) (up{job="atoll"}) == 0
         for: 2m
+        labels:
+          severity: critical
         annotations:
-          summary: "The syncer at {{ $labels.instance }} does not answer. Remove the target if its run is over."
+          summary: "No syncer answers. Remove the targets if their run is over."

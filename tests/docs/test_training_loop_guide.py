@@ -53,18 +53,6 @@ def test_metrics__are_those_that_step_takes() -> None:
     assert found.pop() == (("grad_norm", 1.5),)
 
 
-@pytest.mark.parametrize(("before", "after", "skipped"), [(2.0, 1.0, True), (2.0, 2.0, False), (1.0, 2.0, False)])
-def test_scaler__a_step_that_it_skipped_is_reported(before: float, after: float, skipped: bool) -> None:
-    told = []
-    scales = iter([before, after])
-    space = names()
-    space["scaler"] = SimpleNamespace(get_scale=lambda: next(scales), step=lambda _: None, update=lambda: None)
-    space["learner"] = SimpleNamespace(step=lambda **given: told.append(given) or True)
-    exec(snippet("scaler"), space)
-    assert told[0]["skipped"] is skipped
-    assert told[0]["tokens"] == 8
-
-
 def test_scheduler__follows_the_run(start: Start) -> None:
     served = start("syncer", settings={"interval": 4, "fragments": 2})
     space = names() | {"address": f"127.0.0.1:{served.expect('listening')['port']}", "atoll": atoll}

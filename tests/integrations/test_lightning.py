@@ -7,6 +7,8 @@ import re
 from pathlib import Path
 
 import pytest
+import torch
+from lightning.pytorch.plugins import MixedPrecision
 from torch.utils.data import DataLoader, IterableDataset
 
 from tests.support.lightning_module import BATCH, BATCHES, DATA, IGNORE_TIPS, Module, fit
@@ -85,3 +87,18 @@ def test_example__on_two_learners(two_learners, tmp_path: Path) -> None:
     assert first == pytest.approx(second, abs=1e-3)
     assert first < 0.5, "guessing gives 0.67"
     assert len(list(tmp_path.glob("checkpoints/*/*.ckpt"))) == 2
+
+
+@pytest.mark.slow
+@IGNORE_TIPS
+def test_steps_that_the_scaler_skips__do_not_count(run, tmp_path: Path) -> None:
+    class Overflowing(Module):
+        def on_after_backward(self) -> None:
+            if 3 <= len(self.losses) < 8:
+                self.net.weight.grad[0, 0] = torch.inf
+
+    run()
+    precision = MixedPrecision("16-mixed", "cpu", torch.amp.GradScaler("cpu", 64.0))
+    module = fit(Overflowing(), tmp_path, max_epochs=2, plugins=[precision])
+    ledger = module.trainer.callbacks[0].learner._rank._machine.ledger
+    assert ledger.tokens == ledger.steps * BATCH <= (len(module.losses) - 5) * BATCH

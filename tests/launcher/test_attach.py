@@ -230,15 +230,18 @@ def test_no_attach__leaves_a_trainer_alone(start_atoll) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("after", "problem"),
-    [
-        ("learner.step(0)", "had tokens=0"),
-        ("model.bias.requires_grad_(False); learner.step(1)", "is still exchanged"),
-    ],
-    ids=["no tokens", "frozen layer"],
-)
-def test_wasted_work__reaches_both_consoles_and_the_status(after, problem, start_atoll, tmp_path, capsys) -> None:
+def test_steps_without_tokens__are_reported__and_end_the_script(start_atoll, tmp_path) -> None:
+    before = "import atoll; learner = atoll.join(model, optimizer, steps=10**6)"
+    (tmp_path / "train.py").write_text(LOOP.format(before=before, after="learner.step(0)"))
+    output, _ = start_atoll(*RUN, "train.py").communicate(timeout=180)
+    assert "l1 adds nothing" in output
+    assert "had tokens=0, so it left the run" in output
+
+
+@pytest.mark.slow
+def test_wasted_work__reaches_both_consoles_and_the_status(start_atoll, tmp_path, capsys) -> None:
+    after = "model.bias.requires_grad_(False); learner.step(1)"
+    problem = "is still exchanged"
     before = "import atoll; learner = atoll.join(model, optimizer, steps=10**6)"
     (tmp_path / "train.py").write_text(LOOP.format(before=before, after=after))
     center = start_atoll(*RUN, "train.py")

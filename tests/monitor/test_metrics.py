@@ -42,8 +42,8 @@ def samples_of(text: bytes) -> Samples:
     found = {}
     for family in text_string_to_metric_families(text.decode()):
         for sample in family.samples:
-            assert sample.labels.keys() <= {"learner", "fragment"}
-            found[sample.name, "".join(sample.labels.values())] = sample.value
+            assert sample.labels.keys() <= {"learner", "fragment", "kind", "severity"}
+            found[sample.name, " ".join(sample.labels.values())] = sample.value
     return found
 
 
@@ -88,15 +88,16 @@ def test_a_learner_that_is_gone__takes_no_part() -> None:
         if view.progress.closed_slot < 60:
             view.feed(line)
     now = samples_of(generate_latest(RunCollector(view)))
-    assert [now["atoll_learner_takes_part", name] for name in ("l0", "l1", "l2")] == [1, 0, 1]
+    assert [labels for name, labels in now if name == "atoll_problems"] == ["absent l1 critical"]
     assert [now["atoll_learner_ready", name] for name in ("l0", "l1", "l2")] == [1, 0, 1]
 
 
 def test_examples__name_only_metrics_that_exist() -> None:
     view = RunView()
     view.evaluations.results = [EvalLine(slot=1, loss=2.0, cpu_s=0.0)]
-    for line in tape_of(world(equal(2), steps=48)):
-        view.feed(line)
+    for line in tape_of(crashed(back_after_ns=None)):
+        if view.progress.closed_slot < 60:
+            view.feed(line)
     known = {name for name, _ in samples_of(generate_latest(RunCollector(view)))} | OF_PROMETHEUS
     named = set(re.findall(r"\b(?:atoll_\w+|up)\b", " ".join(expressions())))
     assert len(named) > 8
@@ -163,10 +164,10 @@ def test_prometheus__scrapes_a_run__and_evaluates_every_expression(start_atoll, 
         wait_for(merged, "Prometheus has figures of both learners", of=run)
         for expression in expressions():
             values(expression)
-        assert values("min(atoll_learner_takes_part)") == [1]
+        assert values('atoll_problems{severity="critical"}') == []
         assert values("atoll_training_loss")[0] > 0
         assert values("sum(rate(atoll_merges_total[1m]))")[0] > 0
-        assert values("ALERTS") == []
+        wait_for(lambda: values("ALERTS") == [], "no alert is pending", of=run)
         assert values('up{job="atoll"}') == [1]
     finally:
         process.kill()

@@ -11,7 +11,7 @@ import pytest
 from rich.console import Console
 
 from atoll.monitor.analysis.diagnostics import advice, explain_unmerged, findings
-from atoll.monitor.analysis.learner_problems import LISTED_MAX
+from atoll.monitor.analysis.finding import LISTED_MAX
 from atoll.monitor.analysis.recent import window
 from atoll.monitor.analysis.status import status
 from atoll.monitor.analysis.summary import fold, summarise

@@ -130,7 +130,10 @@ class FaultWorld(World):
         late = bool(rise) and self.syncer.core.slots.progress.done > 0.5
         if late and (rise > 1 or self._chance.random() >= BURSTS):
             usual *= rise
-        if self._chance.random() >= self.plan.bad_share:
+        is_sound = self._chance.random() >= self.plan.bad_share
+        if not is_sound or (late and rise > 1):
+            self._healing.spoiled_ns = self.clock.now_ns
+        if is_sound:
             return True, True, usual
         return self._chance.choice(
             ((False, False, 0.0), (False, True, usual), (True, False, 0.0), (True, True, 1e6 * usual))

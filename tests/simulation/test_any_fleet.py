@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 
+from atoll.monitor.analysis.diagnostics import summary_findings
 from atoll.monitor.analysis.recipe_comparison import compare_with_recipe
 from atoll.monitor.analysis.summary import fold
 from atoll.protocol.config import STRETCH_MAX
@@ -123,15 +124,15 @@ def test_tokens_that_a_rollback_discards__are_trained_again() -> None:
     assert compare_with_recipe(fold(tape_of(world))).trained_tokens == pytest.approx(kept_tokens, rel=0.005)
 
 
-@pytest.mark.parametrize(("sites", "advice"), [(1, "0.5 times the recipe's, as"), (2, None), (4, "count all sites")])
+@pytest.mark.parametrize(("sites", "advice"), [(1, "0.5 times the recipe's"), (2, None), (4, "2.0 times the recipe's")])
 def test_the_summary__says_if_the_batch_of_the_fleet_is_far_from_the_recipe(sites: int, advice: str | None) -> None:
     world = recipe_world([LearnerSpec(name=f"l{index}", tokens=3200) for index in range(sites)], expected=2)
     world.run()
-    text = compare_with_recipe(fold(tape_of(world))).describe_batch()
-    assert text is None if advice is None else advice in text
+    found = summary_findings(fold(tape_of(world)), "run")
+    assert [advice in finding.text for finding in found] == ([] if advice is None else [True])
     line = "the recipe has 240 steps of 6,400 tokens; for a site with 3,200 tokens per step, Atoll multiplies the"
     assert notices(world).count(f"{line} learning rate by 0.79 and the weight decay by 1.3") == 1
-    assert ("4 learners have joined instead of 2" in notices(world)) == (sites == 4)
+    assert ("stop some sites" in notices(world)) == (sites == 4)
 
 
 def test_the_schedule__keeps_its_speed_while_the_syncer_is_down() -> None:

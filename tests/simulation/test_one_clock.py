@@ -68,17 +68,18 @@ def interrupt(world: World, kind: str, for_ns: int) -> None:
 
 
 @FEW
-@given(st.sampled_from(["syncer", "store"]), st.integers(5, 60), st.integers(2, 4), st.sampled_from(Length._fields))
-@example("syncer", 30, 4, "steps")
-@example("store", 30, 4, "steps")
-@example("syncer", 48, 3, "tokens").xfail(
-    raises=AssertionError, reason="the run ends 13 steps late, because UNMERGED_ROUNDS hides a part of the backlog"
-)
+@given(st.sampled_from(["syncer", "store"]), st.integers(5, 160), st.integers(2, 4), st.sampled_from(Length._fields))
+@example("syncer", 90, 4, "steps")
+@example("store", 90, 4, "steps")
+@example("syncer", 144, 3, "tokens")
+@example("syncer", 160, 3, "tokens")
+@example("store", 152, 4, "tokens")
 def test_work_from_an_outage__counts_once(kind: str, at_step: int, count: int, unit: str) -> None:
+    """The outage lasts for 200 of the run's 360 steps, so the latest one ends with the run."""
     learners = equal(count, step_ns=2 * S, batches=360 * count, up_bytes_per_s=250_000, down_bytes_per_s=250_000)
     length = {"steps": 0, unit: getattr(Length(360, 360_000 * count, 1.0), unit)}
     world = World(seed=at_step, learners=learners, fragments=8, fragment_values=150_000, **length)
-    world.run_until(lambda: world.syncer.core.slots.reached >= at_step, limit_s=600)
+    world.run_until(lambda: any(each.machine.ledger.steps >= at_step for each in world.sessions), limit_s=600)
     interrupt(world, kind, 400 * S)
     world.run_until(lambda: world.sessions[0].machine.ledger.steps >= at_step + 190, limit_s=600)
     assert unit != "steps" or world.sessions[0].machine.progress == pytest.approx((at_step + 190) / 360, abs=0.02)

@@ -11,9 +11,7 @@ from atoll.cli.console import warn
 from atoll.common.bucket import Location
 from atoll.common.units import count
 from atoll.launcher.local_run import EXIT_FAILED
-from atoll.monitor.analysis.bottlenecks import bottlenecks
-from atoll.monitor.analysis.diagnostics import evaluation_rise
-from atoll.monitor.analysis.learner_problems import abridge, describe_other_data
+from atoll.monitor.analysis.diagnostics import summary_findings
 from atoll.monitor.analysis.recipe_comparison import RecipeComparison
 from atoll.monitor.analysis.summary import summarise
 from atoll.monitor.analysis.summary_file import write_summary
@@ -38,9 +36,14 @@ def close_run(run_dir: Location, view: RunView, *, is_paused: bool) -> dict[str,
     eval_log = EvalLog(run_dir)
     view.evaluations.read(eval_log)
     whole.evaluations.read(eval_log)
-    summary = summarise(whole, extra={"exit": "paused" if is_paused else "finished"})
+    summary = _summary_of(run_dir, whole, is_paused=is_paused)
     write_summary(run_dir, summary, warn)
     return summary
+
+
+def _summary_of(run_dir: Location, view: RunView, *, is_paused: bool) -> dict[str, Any]:
+    problems = [{"kind": finding.kind.value, "text": finding.text} for finding in summary_findings(view, str(run_dir))]
+    return summarise(view, extra={"exit": "paused" if is_paused else "finished", "problems": problems})
 
 
 def _whole_view(run_dir: Location) -> RunView:
@@ -56,8 +59,8 @@ def refresh_summary(run_dir: Location) -> None:
     """Write summary.json after a change to a run without a syncer."""
     whole = _whole_view(run_dir)
     whole.evaluations.read(EvalLog(run_dir))
-    end = "finished" if whole.phase is ObservedPhase.OVER else "paused"
-    write_summary(run_dir, summarise(whole, extra={"exit": end}), warn)
+    is_paused = whole.phase is not ObservedPhase.OVER
+    write_summary(run_dir, _summary_of(run_dir, whole, is_paused=is_paused), warn)
 
 
 def closing_lines(run_dir: Location, summary: Mapping[str, Any], view: RunView) -> list[str]:
@@ -70,7 +73,7 @@ def closing_lines(run_dir: Location, summary: Mapping[str, Any], view: RunView) 
         f"learners   {_describe_learners(summary['sessions'])}",
         f"tokens     {_describe_tokens(summary)}",
         *_recipe_lines(summary),
-        *(f"problem    {text}" for text in abridge(_problems(run_dir, view))),
+        *(f"problem    {finding.text}" for finding in summary_findings(view, str(run_dir))),
         f"loss       {_describe_loss(summary['train_loss'], view)}",
     ]
     if view.alerts.local_state:
@@ -93,15 +96,6 @@ def report_failures(failures: Mapping[str, str], exit_status: int, whereabouts: 
     sys.stdout.flush()
     warn("; ".join(clauses))
     return EXIT_FAILED if exit_status == 0 else exit_status
-
-
-def _problems(run_dir: Location, view: RunView) -> list[str]:
-    rise = evaluation_rise(view, str(run_dir))
-    problems = [] if rise is None else [rise]
-    problems += describe_other_data(view)
-    problems += view.alerts.wasted
-    problems += [bottleneck.text for bottleneck in bottlenecks(view)]
-    return problems
 
 
 def _describe_state(view: RunView, phase: str) -> str:
@@ -137,11 +131,7 @@ def _recipe_lines(summary: Mapping[str, Any]) -> list[str]:
     if summary["recipe"] is None:
         return []
     comparison = RecipeComparison(**summary["recipe"])
-    lines = [f"recipe     {comparison.describe_tokens()}"]
-    batch_advice = comparison.describe_batch()
-    if batch_advice is not None:
-        lines.append(f"batch      {batch_advice}")
-    return lines
+    return [f"recipe     {comparison.describe_tokens()}"]
 
 
 def _describe_loss(train_loss: float | None, view: RunView) -> str:

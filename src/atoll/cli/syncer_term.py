@@ -28,7 +28,7 @@ from atoll.protocol.declared_recipe import RecipeOptions, recipe_options_of
 from atoll.protocol.problems import Problem
 from atoll.protocol.ticket import Ticket
 from atoll.storage.directory.run_directory import keeps_contributions
-from atoll.storage.directory.terms import has_standby
+from atoll.storage.directory.terms import read_standby
 from atoll.storage.logs.evaluations import EvalLog
 from atoll.storage.tape.records import NoticeLine, Record
 from atoll.syncer.lifetime import Interlude, TermEnd
@@ -207,7 +207,7 @@ class SyncerReporter:
         view = self._console.view
         with suppress(OSError):  # The status then has older evaluations.
             await asyncio.to_thread(view.evaluations.read, self._eval_log)
-            view.has_standby = await asyncio.to_thread(has_standby, self._run)
+            view.standby = await asyncio.to_thread(read_standby, self._run)
         answer = public_status(view)
         view.evaluations.fault = None  # Only these calls refresh it, so the console would show a stale one.
         return answer

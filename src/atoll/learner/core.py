@@ -132,9 +132,9 @@ class LearnerCore:
         self.handle(Stepped(tokens, loss, passes, self._data.private, self._data.surplus, decay))
         self.end_copies(self.executor.ready)
 
-    def report(self) -> None:
-        """Send a report now, without a new step."""
-        self._send_to_syncer(Report(self.machine.ledger.counters()))
+    def report_skipped(self, steps: int) -> None:
+        """Report this many skipped steps in a row. The machine itself reports only after steps that count."""
+        self._send_to_syncer(Report(self.machine.ledger.counters(), skipped_steps=steps))
 
     def end_copies(self, count: int) -> None:
         """End the `count` oldest copies, and only then notify the machine, which may begin new copies."""

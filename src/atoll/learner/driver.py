@@ -23,10 +23,10 @@ from atoll.learner.machine.events import (
     EndKind,
     Interrupted,
     ShutdownRequested,
+    StepSkipped,
     WaitCause,
 )
 from atoll.learner.machine.learner import LearnerMachine, LearnerState
-from atoll.learner.notes import note_waste
 from atoll.learner.process.connection import CheckRanks, Connection, no_other_ranks, run_over
 from atoll.learner.process.learner_log import LearnerLog
 from atoll.learner.process.log_lines import (
@@ -43,14 +43,17 @@ from atoll.protocol.agent_messages import AnchorOffered, InboxFreed, MessageRece
 from atoll.protocol.agent_pipe import AgentCost
 from atoll.protocol.config import LAST_UPLOAD_NS, NO_LENGTH, Length, RunConfig, rest_of
 from atoll.protocol.messages import Report, SeedProgress, SessionId, Timings, UpdateReady
+from atoll.protocol.notice_rules import SKIPS_REMEDY
 from atoll.protocol.reasons import Reason, ReasonCode
 from atoll.storage.logs.step_log import SessionLogs
 from atoll.tensors.bits import CHAIN_MAX
 
 _log = logging.getLogger("atoll")
 WAKE_S = 0.25
-EMPTY_STEPS_MAX = 32
-"""A learner warns if its first steps, this many, all have tokens=0."""
+SKIPS_PER_REPORT = 32
+"""Skipped steps in a row that are a problem. A loss scale that begins at 2**32 needs about 20 to settle."""
+SKIPS_MAX = 256
+"""Skipped steps in a row that end the learner. They use up shared data, and a loss scale of 0 never recovers."""
 RECONNECT_WAIT_S = 60.0
 """Seconds that a planned exit waits for a syncer that is offline. A restart or a takeover takes less."""
 NEAR_THE_END = 0.8
@@ -129,8 +132,7 @@ class Driver:
         self._connection = connection
         self._step_logs = logs
         self._user_log = LearnerLog(connection.setup.address, self.client)
-        self._empty_steps = 0
-        """Number of steps with tokens=0."""
+        self._skips_in_a_row = 0
         self._lent_anchors: set[int] = set()
         """Fragments whose copy buffers hold an anchor for the syncer, until it has recovered them."""
         session = SessionId(connection.setup.name, connection.welcome.generation)
@@ -209,8 +211,6 @@ class Driver:
         self._handle_agent_events(self.client.poll())
         self._wait(math.inf)  # Ctrl-C may have ended the previous step's wait.
         self.data.record_step()  # A skipped step has read its rows too, and the other ranks count them.
-        if not tokens and not skipped:
-            self._warn_of_empty_steps()
         can_train = not self._machine.over and self._machine.waiting is None
         if tokens and not skipped and can_train:
             self._count_step(tokens, loss or 0.0, decay)
@@ -219,6 +219,10 @@ class Driver:
             self._wait(math.inf)
             self.client.flush()
             self._user_log.record_step(self._machine.progress, tokens, loss)
+        elif can_train:
+            self._skip_step()
+            self._wait(math.inf)
+            self.client.flush()
         end = self._machine.ended
         return None if end is None else self._save_last_work(end)
 
@@ -339,6 +343,7 @@ class Driver:
     # ------------------------------------------------------------ steps and waits
 
     def _count_step(self, tokens: int, loss: float, decay: StepDecay) -> None:
+        self._skips_in_a_row = 0
         step = self._machine.ledger.steps + 1
         if not math.isfinite(loss):
             raise DivergedError(
@@ -352,15 +357,18 @@ class Driver:
         self._check_termination()
         self._core.step(tokens, loss, decay)
 
-    def _warn_of_empty_steps(self) -> None:
-        self._empty_steps += 1
-        if self._empty_steps == EMPTY_STEPS_MAX and not self._machine.ledger.steps:
-            note_waste(
-                f"the first {EMPTY_STEPS_MAX} steps had tokens=0, so none of them counts; pass the number of tokens or "
-                "examples of each batch to step()"
+    def _skip_step(self) -> None:
+        """Pass a step that did not train. Raises DivergedError after too many in a row."""
+        self._skips_in_a_row += 1
+        if self._skips_in_a_row >= SKIPS_MAX:
+            raise DivergedError(
+                f"the last {SKIPS_MAX} steps of learner {self._name} were skipped or had tokens=0, so it left the run; "
+                f"{SKIPS_REMEDY}"
             )
-            self._core.report()  # The machine itself reports only after steps that count.
-            self.client.flush()
+        if self._skips_in_a_row % SKIPS_PER_REPORT == 0 and self._machine.counts_steps:
+            self._core.report_skipped(self._skips_in_a_row)
+        self._check_termination()
+        self._core.handle(StepSkipped())
 
     def _handle_agent_events(self, items: list[Any]) -> None:
         """Pass the agent's events to the logs and to the state machine."""

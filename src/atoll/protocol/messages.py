@@ -280,6 +280,8 @@ class Report:
     """Checksum of this session's first inputs; 0 if it is unknown, or if the syncer divides the data."""
     lr: float = 0.0
     """The script's highest learning rate in its newest step; 0 if it is unknown."""
+    skipped_steps: Count = 0
+    """Steps in a row that were skipped or had no tokens. It is 0 unless there are so many that it is a problem."""
 
 
 @dataclass(frozen=True, slots=True)

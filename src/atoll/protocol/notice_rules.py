@@ -11,6 +11,9 @@ LOST_SHARE_MIN = 0.01
 FROZEN_DISTANCE = 0.1
 """Tolerance for signatures of frozen weights. Rounding to fp16 or bf16 changes a signature by under 0.03, while
 unrelated weights change it by about 1."""
+SKIPS_REMEDY = (
+    "if its gradients overflow, use bf16 or check its GPUs; otherwise check the tokens that it passes to step()"
+)
 
 
 def is_power_of_two(count: int) -> bool:

@@ -6,11 +6,31 @@ A notice is shown once. A problem stays in the status and at every site until it
 from __future__ import annotations
 
 from dataclasses import dataclass
+from enum import StrEnum
 from typing import Annotated
 
 from msgspec import Meta
 
 PROBLEMS_MAX = 16
+
+
+class ProblemKind(StrEnum):
+    """The subject of a problem, which is also its label in the metrics."""
+
+    OTHER = "other"
+    SHARD = "shard"
+    FILES = "files"
+    SKIPPED_STEPS = "skipped steps"
+    BATCH = "batch"
+    OTHER_DATA = "other data"
+    LEARNING_RATE = "learning rate"
+    UNUSED_CHECKPOINT = "unused checkpoint"
+
+
+INHERITED_KINDS = frozenset(
+    {ProblemKind.BATCH, ProblemKind.OTHER_DATA, ProblemKind.LEARNING_RATE, ProblemKind.UNUSED_CHECKPOINT}
+)
+"""Problems that a new syncer takes over, because it would detect them late or never. Their key is their kind."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -23,6 +43,7 @@ class Problem:
     """The way out, such as "repair or remove the file"."""
     is_blocking: bool = False
     """Whether the run, or one of its sites, makes no progress until the problem is solved."""
+    kind: ProblemKind = ProblemKind.OTHER
 
     def __str__(self) -> str:
         return f"{self.cause}; {self.remedy}"

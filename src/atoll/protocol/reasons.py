@@ -150,6 +150,8 @@ GOOD_ENDS = frozenset({ReasonCode.FINISHED, ReasonCode.RUN_OVER})
 """Ends of a session that stayed to the end of the run."""
 HANDOVERS = frozenset({ReasonCode.INTERRUPTED, ReasonCode.YIELDED, ReasonCode.JOB_ENDED})
 """Reasons for leaving after which the agent may still upload the learner's last work."""
+PLANNED_ENDS = HANDOVERS | {ReasonCode.LEFT}
+"""Early ends of a session that somebody has intended."""
 
 
 class OutcomeKind(StrEnum):

@@ -77,6 +77,7 @@ from atoll.syncer.serving.credentials import environment_credentials
 from atoll.syncer.serving.learner_streams import LearnerStreams
 from atoll.syncer.serving.observer_service import Observers, RunPosition
 from atoll.syncer.serving.ports import DirectPorts, RoutedPorts
+from atoll.syncer.serving.refusal_log import RefusalLog
 from atoll.syncer.serving.remote_shards import RemoteShards, joined_by
 from atoll.syncer.serving.report_service import Reports
 from atoll.syncer.serving.stop_service import stop_handlers
@@ -143,6 +144,8 @@ class SyncerServer:
         self._access_control = AccessControl(token, self._throttled_log.write, self._tickets.look_up)
         self._observers = self._make_observers()
         self._control = self._make_control_service()
+        self._access_control.on_expired = self._control.refusals.record
+        self._observers.on_refusal = self._control.refusals.report
         self._workers: LocalWorkers | None = None
 
     def _make_observers(self) -> Observers:
@@ -280,6 +283,7 @@ class SyncerServer:
         return ControlService(
             self._options.streams_max,
             TapeQuota(lambda: self._tape_writer.written_bytes, self._throttled_log.write),
+            RefusalLog(self._write, self._runner.now_ns, self._throttled_log),
             on_open=self._on_stream_opened,
             on_message=lambda number, message: self._runner.dispatch(Received(number, message)),
             on_close=self._on_stream_closed,
@@ -318,7 +322,7 @@ class SyncerServer:
             self._shards.set_tickets(tickets)
 
     def _lock_out(self, site: str, message: str) -> None:
-        self._runner.dispatch(SiteLockedOut(site, message))
+        self._runner.dispatch(SiteLockedOut(site, message, self._tickets.is_revoked(site)))
 
     def _on_cut_off(self) -> None:
         """Disconnect the learners while the store is unreachable, so that they try the standby's address."""
@@ -498,6 +502,7 @@ class SyncerServer:
             join=joined_by(layout, config.shards),
         )
         self._runner.start(machine, config.clock_jump_min_ns)
+        self._control.refusals.begin()
         for warning in (*self._bootstrap.limits, *opened.warnings):
             self._notice(warning)
         rundir = self._bootstrap.rundir

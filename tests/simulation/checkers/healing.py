@@ -29,6 +29,8 @@ class Healing:
     def __init__(self, world: FaultWorld) -> None:
         self._world = world
         self._merged_ns = 0
+        self.spoiled_ns = 0
+        """Time of the newest faulty contribution. Plans inject these to the end, and they must not be merged."""
         self._has_lost_values = False
 
     def merged(self) -> None:
@@ -40,7 +42,7 @@ class Healing:
         self._has_lost_values |= bool(world.syncer.core.fragments.lost)
         if not world.plan.heal_at_ns or world.syncer.core.finish.phase not in (Phase.WAITING, Phase.RUNNING):
             return
-        since_ns = max(self._merged_ns, world.plan.heal_at_ns, *world.disturbed.values())
+        since_ns = max(self._merged_ns, self.spoiled_ns, world.plan.heal_at_ns, *world.disturbed.values())
         waited_ns = world.clock.now_ns - since_ns
         assert waited_ns <= RESTART_NS or waited_ns <= self._limit_ns() or world.has_lost_model(), (
             f"nothing was merged for {waited_ns / S:.0f} s after the last fault (R60): {world.why_pending()}"

@@ -6,20 +6,25 @@ from collections.abc import Callable
 
 import pytest
 
-from atoll.storage.tape.records import NoticeLine
+from atoll.protocol.messages import Report
+from atoll.protocol.problems import ProblemKind
+from atoll.storage.tape.records import NoticeLine, ProblemsLine
 from atoll.syncer.machine.events import Write
 from atoll.syncer.machine.learners.differences import Differences
-from tests.support.syncer_bench import two
+from atoll.syncer.machine.learners.problems import ProblemPublisher
+from tests.support.syncer_bench import Bench, S, back, restarted, two
 
 
 def notices(lrs: Callable[[int], tuple[float, float]], rounds_with_other_data: int = 0) -> list[str]:
     core = two().core
     differences = Differences(core._ctx, core.roster)
+    publisher = ProblemPublisher(core._ctx, core.roster)
     fragments = core._ctx.config.fragments
     for slot in range(60 * fragments):
         for index, member in enumerate(core.roster):
             member.data.identity = index * (slot < rounds_with_other_data * fragments)
             differences.record_report(member, lrs(slot)[index], slot)
+        publisher.publish_changes()
     lines = (each.record for each in core._ctx.take_actions() if isinstance(each, Write))
     return [line.text for line in lines if isinstance(line, NoticeLine)]
 
@@ -51,3 +56,24 @@ def test_a_resumed_learning_rate__is_reported() -> None:
 @pytest.mark.parametrize(("rounds", "count"), [(15, 0), (60, 1)])
 def test_other_data__is_reported_after_a_grace_period(rounds: int, count: int) -> None:
     assert ["has read other data" in each for each in notices(lambda _: (0, 0), rounds)] == [True] * count
+
+
+def test_another_learning_rate__stays_a_problem_through_a_restart__until_it_is_corrected() -> None:
+    bench = Bench(learners=2, steps=400, grace_factor=0.0)
+
+    def train(steps: range, lr_of_b: float) -> list[ProblemKind]:
+        for step in steps:
+            bench.pass_ns(S)
+            bench.say("a", Report(bench.counters(step), lr=0.004))
+            bench.say("b", Report(bench.counters(step), lr=lr_of_b))
+        return [problem.kind for problem in bench.written(ProblemsLine)[-1].problems]
+
+    for name in "ab":
+        bench.join(name)
+    assert train(range(2, 40, 2), 0.002) == [ProblemKind.LEARNING_RATE]
+    restarted(bench)
+    for name in "ab":
+        back(bench, name)
+    train(range(40, 80, 2), 0.002)
+    assert [len(line.problems) for line in bench.written(ProblemsLine)] == [1]
+    assert train(range(80, 120, 2), 0.004) == []

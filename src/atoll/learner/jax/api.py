@@ -21,7 +21,7 @@ from atoll.learner.jax.background_copies import BackgroundCopies
 from atoll.learner.jax.process_model import join_together
 from atoll.learner.jax.statistics import omitted_statistics
 from atoll.learner.join import JoinArguments, check_framework, join_run
-from atoll.learner.notes import note, note_local_state
+from atoll.learner.notes import note_local_state, note_waste
 from atoll.learner.options import DEFAULTS, JoinOptions
 from atoll.method.translation import UNTRANSLATED, Translation
 from atoll.protocol.config import length_of
@@ -57,10 +57,14 @@ class Learner(BaseLearner):
         has_new_scale = status.lr_scale != self._lr_scale
         self._lr_scale = status.lr_scale
         if has_new_scale and status.lr_scale != self._read_translation.lr_scale:
-            note(f"lr-scale={status.lr_scale:g} has no effect; multiply by learner.translation.lr_factor in every step")
+            note_waste(
+                f"lr-scale={status.lr_scale:g} has no effect; multiply by learner.translation.lr_factor in every step"
+            )
         if status.rollbacks != self._read_rollbacks:
             self._read_rollbacks = status.rollbacks
-            note("the run was rolled back, but Atoll cannot reset a JAX optimizer; restart this site with a fresh one")
+            note_waste(
+                "the run was rolled back, but Atoll cannot reset a JAX optimizer; restart this site with a fresh one"
+            )
         if status.batch_ratio != self._read_translation.batch_ratio:
             raise ConfigError(
                 "this run has --recipe-batch-tokens, but the script has not read the current learner.translation; "
@@ -131,7 +135,7 @@ class Learner(BaseLearner):
 
         Raises:
             ConfigError: An argument is invalid, or the run translates its recipe and the script does not.
-            DivergedError: The loss is not finite.
+            DivergedError: The loss is not finite, or 256 steps in a row were skipped.
             SystemExit: With status 143 after SIGTERM, once the remaining work is uploaded.
         """
         self._check_script_follows_run()

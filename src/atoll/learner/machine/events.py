@@ -48,6 +48,11 @@ class DataChecked:
 
 
 @dataclass(frozen=True, slots=True)
+class StepSkipped:
+    """The script has reached a step boundary without training."""
+
+
+@dataclass(frozen=True, slots=True)
 class Stepped:
     """A training step is done, so the learner is at a boundary."""
 
@@ -98,6 +103,7 @@ LearnerEvent = (
     | Captured
     | UpdateApplied
     | Stepped
+    | StepSkipped
     | Interrupted
     | ShutdownRequested
     | Wake

@@ -31,6 +31,7 @@ from atoll.learner.machine.events import (
     SendMessage,
     ShutdownRequested,
     Stepped,
+    StepSkipped,
     UpdateApplied,
     WaitCause,
 )
@@ -335,6 +336,8 @@ class LearnerMachine:
             case Interrupted():
                 self._leave(event.reason)
                 self._end(EndKind.LEFT, str(event.reason))
+            case StepSkipped():
+                self._on_step_skipped()
             case DataChecked():
                 self._clock.reach_boundary()
                 self._lacks_data = event.must_wait
@@ -439,6 +442,12 @@ class LearnerMachine:
             self._capture_planned()
         self._report_if_due(is_surplus=event.surplus)
         self._give_up_if_overdue()
+
+    def _on_step_skipped(self) -> None:
+        """Let a learner that skips all its steps still shut down, and end with the run."""
+        self._clock.reach_boundary()
+        if self.state is LearnerState.TRAINING and self._may_finish():
+            self._enter_finish()
 
     def _count_step(self, event: Stepped) -> None:
         self.ledger.step(event.tokens, event.loss)

@@ -16,12 +16,13 @@ from atoll.learner.data.sampler import ONE_AT_A_TIME
 from atoll.learner.data.streams import batch_count
 from atoll.learner.driver import Rank
 from atoll.learner.machine.events import Revert
-from atoll.learner.notes import note
+from atoll.learner.notes import note, note_waste
 from atoll.learner.options import DEFAULTS, JoinOptions
 from atoll.learner.pytorch.data.order import Batch, DataOrder
 from atoll.learner.pytorch.local_model import LocalModel
 from atoll.learner.pytorch.optim.decay import DecayReader
 from atoll.learner.pytorch.optim.hyperparameters import Hyperparameters, is_scalable
+from atoll.learner.pytorch.optim.loss_scaling import ScalerSkips
 from atoll.learner.pytorch.optim.optimizers import OptimizerState, OptimizerSteps
 from atoll.learner.pytorch.optim.schedules import Schedules
 from atoll.learner.pytorch.optim.undone_state import UndoneState
@@ -45,6 +46,7 @@ class Learner(BaseLearner):
         self._hyperparameters = Hyperparameters(local.optimizers)
         self._decay = DecayReader(local.optimizers, local.reported_parameters())
         self._optimizer_steps = OptimizerSteps(local.optimizers)
+        self._scaler_skips = ScalerSkips(local.optimizers, local.backend.scalar)
         self._state = OptimizerState(local.backend.model, self._optimizer_steps, self.name, self.settings.run_id)
         self._data_order = DataOrder(rank.data, seed=lambda: self.data_seed, epochs=lambda: self.length.epochs)
         self._by_epoch = bool(script_length.epochs)
@@ -78,7 +80,8 @@ class Learner(BaseLearner):
         Args:
             tokens: Number of tokens or examples in this rank's batch.
             loss: Mean loss over them.
-            skipped: Whether a `GradScaler` found inf, so that the step does not count.
+            skipped: Whether your script skipped this step, so that it does not count. Atoll detects the skips of a
+                `GradScaler` by itself.
             metrics: Your own metrics for `atoll track`, such as `{"grad_norm": norm}`. Only rank 0 sends them.
 
         Returns:
@@ -86,7 +89,7 @@ class Learner(BaseLearner):
 
         Raises:
             ConfigError: An argument is invalid.
-            DivergedError: The loss is not finite.
+            DivergedError: The loss is not finite, or 256 steps in a row were skipped.
             OptimizerError: The optimizer updates tensors other than the model's.
             SystemExit: With status 143 after SIGTERM, once the remaining work is uploaded.
         """
@@ -94,6 +97,7 @@ class Learner(BaseLearner):
             return self._undo_step()
         with self.record_errors():
             self._local.diagnostics.after_batch(is_divided=self._rank.data.is_divided)
+            skipped = self._scaler_skips.end_batch(is_reported=bool(skipped))
             if not self._optimizer_steps.ends_step(skipped=skipped):
                 self.accumulate(tokens, loss, metrics)
                 return True
@@ -111,7 +115,9 @@ class Learner(BaseLearner):
         """Apply the policy's changes to the optimizers' next step."""
         warmup, short_run_factor, translation = self._policy.adjustment()
         if translation.lr_scale != self._lr_scale and not self._hyperparameters.can_change:
-            note(f"lr-scale={translation.lr_scale:g} has no effect; give atoll.join an optimizer whose lr is a number")
+            note_waste(
+                f"lr-scale={translation.lr_scale:g} has no effect; give atoll.join an optimizer whose lr is a number"
+            )
         self._lr_scale = translation.lr_scale
         if warmup == 1 and translation.lr_scale == 1 and not self._policy.follows_run:
             self._hyperparameters.suspend()

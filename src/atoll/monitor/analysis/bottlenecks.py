@@ -41,6 +41,8 @@ class Bottleneck(NamedTuple):
 
 def bottlenecks(view: RunView) -> list[Bottleneck]:
     """Return the learners that were left out of many recent merges while they trained, sorted by name."""
+    if view.alerts.has_shard_outage:
+        return []
     window_slots = max(WINDOW_SLOTS_MIN, WINDOW_ROUNDS * view.fragments)
     recent = window(view, window_slots)
     merges_by_name = _merges_by_name(recent)
@@ -77,7 +79,7 @@ def _training_since_ns(view: RunView, name: str, session: SessionView) -> int | 
     if drain_ns is not None:
         spans = [span for span in spans if span.start_ns <= drain_ns]
     if spans and spans[-1].state is ObservedState.READY:
-        return spans[-1].start_ns
+        return max(spans[-1].start_ns, view.alerts.unblocked_ns)  # An outage of the run is not its fault.
     return None
 
 

@@ -1,4 +1,4 @@
-"""Diagnoses a run and recommends changes, for the status and the dashboard.
+"""Diagnoses a run and recommends changes, for the status, the dashboard, the metrics and the summary.
 
 Each finding includes the figure behind it. A setting is recommended only if `python -m benchmarks.speedup` supports it.
 """
@@ -7,81 +7,56 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Collection, Iterator
-from dataclasses import dataclass
-from enum import StrEnum
+from dataclasses import replace
 
-from atoll.common.units import duration
-from atoll.monitor.analysis import learner_problems
+from atoll.monitor.analysis import learner_problems, outages, problems
+from atoll.monitor.analysis.attendance import (
+    UNMERGED_ROUNDS,
+    Attendance,
+    attendance,
+    find_absences,
+    find_absent_data,
+    find_missing_work,
+    unmerged_slots,
+)
 from atoll.monitor.analysis.bottlenecks import bottlenecks
-from atoll.monitor.analysis.learner_problems import abridge
-from atoll.monitor.analysis.problems import current_problems
+from atoll.monitor.analysis.finding import Finding, FindingKind, Severity, list_names, rank_findings
 from atoll.monitor.analysis.recent import SlotWindow, window
+from atoll.monitor.analysis.recipe_comparison import find_far_batch
 from atoll.monitor.view.run_view import RunView
-from atoll.monitor.view.sessions import SessionView
 from atoll.protocol.reasons import Reason, ReasonCode
 
 SETTLED_SLOTS_MIN = 8
 """Settled slots needed for a diagnosis."""
-UNMERGED_ROUNDS = 3
-"""Rounds without a merge after which a ready learner no longer takes part."""
 STARVED_SHARE = 0.5
 """A fragment is starved if its participation is below this share of the mean over all fragments."""
 MERGED_SHARE_MIN = 0.8
 DELAYED_SHARE_MAX = 0.1
 """Largest acceptable share of slots that wait for memory."""
-SILENT_S = 10.0
-SILENT_REPORTS = 4
-"""The tape counts as silent after this many report intervals of the slowest learner."""
 RISE_OF_BEST = 0.2
 """The status warns if the held-out loss rises above its lowest value by more than this share."""
 NOISE_SHARE = 0.05
 NOISE_MAX = 0.05
 NOISE_RESULTS = 10
-OVERDUE_S = 60.0
-"""A checkpoint is overdue after twice its planned interval, plus this margin."""
-
-
-class FindingKind(StrEnum):
-    """The subject of a finding."""
-
-    PROBLEM = "problem"
-    EVALUATION_RISE = "evaluation"
-    OVERDUE_CHECKPOINT = "checkpoint"
-    SILENT_TAPE = "silent"
-    BOTTLENECK = "bottleneck"
-    DISAGREEMENT = "faulty"
-    REFUSED = "refused"
-    WASTED = "wasted"
-    OTHER_UNITS = "units"
-    WRONG_PACE = "pace"
-    MISSED_ROUND = "missed round"
-    LOST_WORK = "left"
-    UNMERGED = "unmerged"
-    STARVED_FRAGMENT = "starved"
-    LOW_YIELD = "yield"
-    MEMORY = "memory"
-    TOO_EARLY = "early"
-    ALL_GOOD = "good"
-
-
-@dataclass(frozen=True, slots=True)
-class Finding:
-    """One problem with its remedy."""
-
-    kind: FindingKind
-    text: str
-    """Observation, figure and remedy."""
 
 
 def findings(view: RunView) -> list[Finding]:
     """Return the current findings, most severe first."""
-    if view.config is None:
-        return []
-    found = [Finding(FindingKind.PROBLEM, str(problem)) for problem in current_problems(view)]
-    rise = evaluation_rise(view)
-    if rise is not None:
-        found.append(Finding(FindingKind.EVALUATION_RISE, rise))
-    return [*found, *_find_overdue_checkpoint(view), *_find_silent_tape(view), *_find_fleet_problems(view)]
+    found = list(_find_model_problems(view, "RUN"))
+    if view.phase.has_syncer:
+        found += _find_outages(view)
+        found += find_absences(view)
+        found = _with_unmerged_learners(view, found)
+    found += _find_inefficiencies(view, found)
+    return rank_findings(found)
+
+
+def summary_findings(view: RunView, run: str) -> list[Finding]:
+    """Return the findings that have affected the model, which still matter after the syncer's exit."""
+    found = _find_model_problems(view, run)
+    return rank_findings(
+        finding for finding in found if finding.severity > Severity.NOTE or finding.kind is FindingKind.EARLIER
+    )
 
 
 def advice(view: RunView) -> list[Finding]:
@@ -91,9 +66,11 @@ def advice(view: RunView) -> list[Finding]:
     if settled_slots < SETTLED_SLOTS_MIN:
         if not found:
             text = f"only {settled_slots} slots are settled; diagnostics need {SETTLED_SLOTS_MIN}"
-            found.append(Finding(FindingKind.TOO_EARLY, text))
+            found.append(Finding(FindingKind.TOO_EARLY, text, Severity.NOTE))
     elif not found:
-        found.append(Finding(FindingKind.ALL_GOOD, "no problem found with learners, links or the syncer"))
+        found.append(
+            Finding(FindingKind.ALL_GOOD, "no problem found with learners, links or the syncer", Severity.NOTE)
+        )
     return found
 
 
@@ -118,12 +95,6 @@ def evaluation_rise(view: RunView, run: str = "RUN") -> str | None:
     )
 
 
-def unmerged_slots(view: RunView, session: SessionView) -> int:
-    """Return the number of slots since the session's last merge, or since it became ready."""
-    since_slot = max(session.outcomes.last_merged_slot, session.ready_since_slot)
-    return max(0, view.progress.closed_slot - since_slot)
-
-
 def explain_unmerged(view: RunView, names: Collection[str]) -> str:
     """Return the most common reason why contributions of these learners were not merged, with its remedy."""
     counts: Counter[ReasonCode] = Counter()
@@ -141,79 +112,73 @@ def _describe_most_common(counts: Counter[ReasonCode]) -> str:
     return f"mostly because {Reason(reason).with_remedy()}"
 
 
-def _find_overdue_checkpoint(view: RunView) -> Iterator[Finding]:
-    age_s = view.checkpoint_age_s
-    checkpoint = view.lifecycle.checkpoint
-    if age_s is None or checkpoint is None:
-        return
-    has_two_new_rounds = view.progress.closed_slot >= checkpoint.slot + 2 * view.fragments
-    if has_two_new_rounds and age_s > 2 * checkpoint.wait_ns / 1e9 + OVERDUE_S:
-        yield Finding(
-            FindingKind.OVERDUE_CHECKPOINT,
-            f"the last checkpoint is {duration(age_s)} old, and overdue; if the syncer and all learners fail at once, "
-            "the work since then is lost. The store may be full or slow, see the syncer's output",
-        )
+def _find_model_problems(view: RunView, run: str) -> Iterator[Finding]:
+    yield from problems.find_published_problems(view)
+    if view.evaluations.fault is not None:
+        yield Finding(FindingKind.EVALUATION, str(view.evaluations.fault.as_problem()))
+    yield from problems.find_refused_sites(view)
+    yield from find_absent_data(view)
+    limits = list(_find_bottlenecks(view))
+    yield from limits
+    yield from learner_problems.find_faulty_work(view)
+    rise = evaluation_rise(view, run)
+    if rise is not None:
+        yield Finding(FindingKind.EVALUATION, rise, brief="the held-out loss has risen")
+    yield from problems.find_lasting_notices(view)
+    yield from learner_problems.find_mismatches(view)
+    yield from find_far_batch(view)
+    limited_names = {limit.learner for limit in limits}
+    yield from (finding for finding in find_missing_work(view) if finding.learner not in limited_names)
 
 
-def _find_silent_tape(view: RunView) -> Iterator[Finding]:
-    """Detect a tape that does not grow although learners train and the syncer is running."""
-    step_times_ns = [session.speed.step_ns for session in view.sessions.values() if session.is_ready]
-    if not view.phase.has_syncer or view.config is None or not step_times_ns:
-        return
-    report_interval_s = view.config.slot_steps * max(step_times_ns) / 1e9
-    limit_s = max(SILENT_S, 2 * view.config.liveness_timeout_ns / 1e9, SILENT_REPORTS * report_interval_s)
-    if view.silent_s > limit_s:
-        yield Finding(
-            FindingKind.SILENT_TAPE,
-            f"the run's tape has not grown for {view.silent_s:.0f} s, although its syncer is running, so all figures "
-            "are outdated; its store may be full or disconnected, see the syncer's output",
-        )
+def _find_outages(view: RunView) -> list[Finding]:
+    found = list(problems.find_waits(view))
+    if not found:  # A wait explains the silence.
+        found += outages.find_silent_tape(view)
+        found += outages.find_stall(view)
+    return [*found, *outages.find_overdue_checkpoint(view), *outages.find_lost_standby(view)]
 
 
-def _find_fleet_problems(view: RunView) -> list[Finding]:
-    found = list(_find_learner_problems(view))
+def _find_bottlenecks(view: RunView) -> Iterator[Finding]:
+    limits = bottlenecks(view)
+    for limit in limits:
+        names = [other.name for other in limits if other.cause == limit.cause]
+        brief = f"{list_names(names)} missed many merges because of {limit.cause}"
+        yield Finding(FindingKind.BOTTLENECK, limit.text, learner=limit.name, brief=brief)
+
+
+def _with_unmerged_learners(view: RunView, found: list[Finding]) -> list[Finding]:
+    """Give each learner that trains without being merged a critical finding: the one with its cause, or a new one."""
+    sessions = view.newest_sessions()
+    unexplained = {name for name, state in attendance(view).items() if state is Attendance.UNMERGED}
+    result = []
+    for finding in found:
+        if finding.learner in unexplained and finding.severity > Severity.NOTE:
+            unexplained.remove(finding.learner)
+            result.append(replace(finding, severity=Severity.CRITICAL))
+        else:
+            result.append(finding)
+    for name in sorted(unexplained):
+        rounds = unmerged_slots(view, sessions[name]) / view.fragments
+        text = f"{name} has not been merged for {rounds:.0f} rounds; {explain_unmerged(view, [name])}"
+        result.append(Finding(FindingKind.UNMERGED, text, Severity.CRITICAL, name))
+    return result
+
+
+def _find_inefficiencies(view: RunView, causes: list[Finding]) -> list[Finding]:
+    """Return findings about late and lost work, except for the symptoms of a known bottleneck or outage."""
+    found = [Finding(FindingKind.LOST_WORK, text, Severity.NOTE) for text in learner_problems.describe_lost_work(view)]
+    is_explained = view.alerts.has_shard_outage or any(cause.kind is FindingKind.BOTTLENECK for cause in causes)
+    if not is_explained:
+        missed_rounds = learner_problems.describe_missed_rounds(view)
+        found += [Finding(FindingKind.MISSED_ROUND, text, Severity.NOTE) for text in missed_rounds]
     if view.participation.settled_slots < SETTLED_SLOTS_MIN:
         return found
     recent = window(view)
-    limit_texts = abridge(bottleneck.text for bottleneck in bottlenecks(view))
-    if limit_texts:
-        # Missed rounds and unmerged work would only repeat the symptoms of these bottlenecks.
-        limits = [Finding(FindingKind.BOTTLENECK, text) for text in limit_texts]
-        others = [finding for finding in found if finding.kind is not FindingKind.MISSED_ROUND]
-        return [*limits, *others, *_find_memory_waits(recent)]
-    return [
-        *found,
-        *_find_unmerged_learners(view),
-        *_find_starved_fragments(view),
-        *_find_low_yield(view, recent),
-        *_find_memory_waits(recent),
-    ]
-
-
-def _find_learner_problems(view: RunView) -> Iterator[Finding]:
-    for kind, texts in (
-        (FindingKind.DISAGREEMENT, learner_problems.describe_disagreements(view)),
-        (FindingKind.REFUSED, learner_problems.describe_refusals(view)),
-        (FindingKind.REFUSED, learner_problems.describe_other_data(view)),
-        (FindingKind.WASTED, view.alerts.wasted),
-        (FindingKind.OTHER_UNITS, learner_problems.describe_other_units(view)),
-        (FindingKind.WRONG_PACE, learner_problems.describe_wrong_pace(view)),
-        (FindingKind.MISSED_ROUND, learner_problems.describe_missed_rounds(view)),
-        (FindingKind.LOST_WORK, learner_problems.describe_lost_work(view)),
-    ):
-        for text in abridge(texts):
-            yield Finding(kind, text)
-
-
-def _find_unmerged_learners(view: RunView) -> Iterator[Finding]:
-    """Detect ready learners that have not been merged for a long time. A refusal is reported elsewhere."""
-    for (name, _), session in sorted(view.sessions.items()):
-        if not session.is_ready or session.outcomes.was_last_refused:
-            continue
-        rounds = unmerged_slots(view, session) / view.fragments
-        if rounds >= UNMERGED_ROUNDS:
-            why = explain_unmerged(view, [name])
-            yield Finding(FindingKind.UNMERGED, f"{name} has not been merged for {rounds:.0f} rounds; {why}")
+    if not is_explained:
+        found += _find_starved_fragments(view)
+        found += _find_low_yield(view, recent)
+    return [*found, *_find_memory_waits(recent)]
 
 
 def _find_starved_fragments(view: RunView) -> Iterator[Finding]:
@@ -244,6 +209,7 @@ def _find_low_yield(view: RunView, recent: SlotWindow) -> Iterator[Finding]:
             FindingKind.LOW_YIELD,
             f"only {recent.merged_share:.0%} of what was computed in the last {len(recent.rows)} slots was merged; "
             f"{why}",
+            Severity.NOTE,  # The work may only be late. A lasting cause has its own finding.
         )
 
 

@@ -5,20 +5,53 @@ The syncer logs each of these once, when it happens. Here they remain visible fo
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 
 from atoll.method.token_units import SIMILAR_FACTOR, batch_remedy, stride_of, units_problem
+from atoll.monitor.analysis.finding import Finding, FindingKind, Severity, list_names
+from atoll.monitor.analysis.recent import WINDOW_ROUNDS
 from atoll.monitor.analysis.summary import mean_over_fragments
 from atoll.monitor.view.run_view import RunView
 from atoll.monitor.view.sessions import SessionView
 from atoll.protocol.notice_rules import LOST_SHARE_MIN, fault_text
 from atoll.protocol.reasons import Reason, ReasonCode
 
-LISTED_MAX = 3
-"""Number of learners that are listed individually for each kind of problem."""
+REFUSED_SHARE_MAX = 0.05
+"""Share of a learner's work that may have been refused, without being a problem of the finished run."""
+EMPTY_ROUNDS = 2
+"""Rounds of contributions that change nothing, after which a learner is reported."""
 
 
-def describe_refusals(view: RunView) -> Iterator[str]:
+def find_faulty_work(view: RunView) -> Iterator[Finding]:
+    """Report learners whose work is empty, disagrees or is refused."""
+    yield from _find_empty_work(view)
+    yield from _find_disagreements(view)
+    yield from _find_refusals(view)
+
+
+def find_mismatches(view: RunView) -> Iterator[Finding]:
+    """Report learners whose kind of data or batch does not fit the run."""
+    for text in describe_other_data(view):
+        yield Finding(FindingKind.REFUSED_SITE, text)
+    for text in describe_other_units(view):
+        yield Finding(FindingKind.OTHER_UNITS, text, brief="their token counts are far apart")
+    for text in describe_wrong_pace(view):
+        yield Finding(FindingKind.WRONG_PACE, text, brief="the run's batch does not fit the strongest one")
+
+
+def _find_empty_work(view: RunView) -> Iterator[Finding]:
+    """Report learners that count steps, although their parameters do not change."""
+    for name, session in view.newest_sessions().items():
+        is_relevant = session.state.is_online or view.lifecycle.drain_ns is not None
+        if is_relevant and session.outcomes.empty_in_a_row > EMPTY_ROUNDS * view.fragments:
+            text = (
+                f"{name} adds nothing, because its steps do not change the model; check its learning rate and its "
+                "optimizer, and pass skipped=True for steps that it skips"
+            )
+            yield Finding(FindingKind.EMPTY_WORK, text, Severity.CRITICAL, name)
+
+
+def _find_refusals(view: RunView) -> Iterator[Finding]:
     """Report refused contributions, over all sessions of a learner."""
     for name, sessions in _matching_sessions(view, lambda session: session.outcomes.refused_count > 0).items():
         count = sum(session.outcomes.refused_count for session in sessions)
@@ -28,7 +61,18 @@ def describe_refusals(view: RunView) -> Iterator[str]:
         share = min(1.0, refused_tokens / max(1, computed_tokens))
         noun = "contribution" if count == 1 else "contributions"
         why = _with_remedy(sessions[-1].outcomes.last_refusal)
-        yield f"{count} {noun} of {name} refused, {share:.1%} of its computed tokens in these sessions; the last: {why}"
+        amount = f"{share:.1%} of its computed tokens in these sessions"
+        outcomes = sessions[-1].outcomes
+        is_recent = view.progress.closed_slot - outcomes.last_refused_slot < WINDOW_ROUNDS * view.fragments
+        is_much = refused_tokens > REFUSED_SHARE_MAX * view.fragments * view.work.tokens_by_learner[name]
+        is_problem = is_recent if view.phase.has_syncer else is_much
+        yield Finding(
+            FindingKind.REFUSED,
+            f"{count} {noun} of {name} refused, {amount}; the last: {why}",
+            Severity.WARNING if is_problem else Severity.NOTE,
+            name,
+            brief=f"work of {name} was refused",
+        )
 
 
 def describe_other_data(view: RunView) -> Iterator[str]:
@@ -91,11 +135,23 @@ def describe_wrong_pace(view: RunView) -> Iterator[str]:
         )
 
 
-def describe_disagreements(view: RunView) -> Iterator[str]:
+def _find_disagreements(view: RunView) -> Iterator[Finding]:
     """Report learners whose work persistently differs from the other sites'."""
-    for name, line in sorted(view.similarities.items()):
-        if line.fault:
-            yield fault_text(name, line.fault, line.similarity, line.expected, line.length, name in view.fleet.excluded)
+    sessions = view.newest_sessions()
+    faults = {
+        name: line for name, line in sorted(view.similarities.items()) if line.fault or name in view.fleet.excluded
+    }
+    brief = f"the work of {list_names(list(faults))} differs from that of the other sites"
+    for name, line in faults.items():
+        is_excluded = name in view.fleet.excluded
+        text = fault_text(name, line.fault, line.similarity, line.expected, line.length, is_excluded)
+        if not view.phase.has_syncer:
+            severity = Severity.WARNING
+        elif name not in sessions or sessions[name].state.is_gone:
+            severity = Severity.NOTE
+        else:
+            severity = Severity.CRITICAL if is_excluded else Severity.WARNING
+        yield Finding(FindingKind.DISAGREEMENT, text, severity, name, brief)
 
 
 def describe_lost_work(view: RunView) -> Iterator[str]:
@@ -119,14 +175,6 @@ def describe_lost_work(view: RunView) -> Iterator[str]:
             f"{subject} ended early ({end.reason}) with {lost / tokens:.1%} of its work not merged: {lost:,.0f} of "
             f"{tokens:,} tokens are lost{remedy}"
         )
-
-
-def abridge(problems: Iterable[str]) -> list[str]:
-    """Return the first LISTED_MAX problems, and a line with the number of omitted ones."""
-    texts = list(problems)
-    if len(texts) <= LISTED_MAX:
-        return texts
-    return [*texts[:LISTED_MAX], f"{len(texts) - LISTED_MAX} more: see the dashboard"]
 
 
 def _with_remedy(reason: Reason | None) -> str:

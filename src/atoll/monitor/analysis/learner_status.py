@@ -4,13 +4,12 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from atoll.monitor.analysis.diagnostics import UNMERGED_ROUNDS, unmerged_slots
+from atoll.monitor.analysis.attendance import unmerged_slots
 from atoll.monitor.analysis.summary import ratio, seconds_between
 from atoll.monitor.view.history import StateSpan
 from atoll.monitor.view.run_view import RunView
 from atoll.monitor.view.sessions import SessionView
 from atoll.monitor.view.states import ObservedState
-from atoll.protocol.reasons import GOOD_ENDS
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,11 +74,3 @@ def _observed_state(view: RunView, session: SessionView, span: StateSpan | None)
     if session.state is ObservedState.ENDED and span is not None and span.state is ObservedState.YIELDED:
         return ObservedState.YIELDED
     return session.state
-
-
-def takes_part(view: RunView, learner: LearnerStatus) -> bool:
-    """Return whether a learner's work reaches the model, or the learner has ended as planned."""
-    if learner.state is ObservedState.ENDED:
-        return view.history.reason_of(learner.name).code in GOOD_ENDS
-    was_merged_recently = learner.lag_slots is not None and learner.lag_slots < UNMERGED_ROUNDS * view.fragments
-    return learner.state is ObservedState.READY and was_merged_recently

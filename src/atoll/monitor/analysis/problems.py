@@ -1,18 +1,58 @@
-"""The lasting problems of a run, which the headline names and the warnings explain."""
+"""Turns the problems that the syncer has recorded into findings."""
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
+from atoll.monitor.analysis.attendance import EXPECTED_BACK_S
+from atoll.monitor.analysis.finding import Finding, FindingKind, Severity
 from atoll.monitor.view.run_view import RunView
-from atoll.protocol.problems import Problem
+from atoll.monitor.view.states import ObservedPhase
+from atoll.protocol.problems import ProblemKind
+from atoll.protocol.sites import OWNER
+from atoll.storage.tape.records import RefusalLine
 
 
-def current_problems(view: RunView) -> list[Problem]:
-    """Return the run's problems, blocking ones first."""
-    problems = list(view.alerts.problems)
-    if view.alerts.store_problem is not None:
-        problems.insert(0, view.alerts.store_problem)
-    if view.evaluations.fault is not None:
-        problems.append(view.evaluations.fault.as_problem())
-    if not view.phase.has_syncer:
-        problems = [problem for problem in problems if not problem.is_blocking]
-    return sorted(problems, key=lambda problem: not problem.is_blocking)
+def find_waits(view: RunView) -> Iterator[Finding]:
+    """Report the problems for which the run, or one of its sites, is waiting."""
+    for problem in (view.alerts.store_problem, *view.alerts.problems):
+        if problem is not None and problem.is_blocking:
+            yield Finding(problem.kind, str(problem), Severity.CRITICAL, is_blocking=True)
+
+
+def find_published_problems(view: RunView) -> Iterator[Finding]:
+    """Report the syncer's other problems. Their remedies are for a run that trains, so they end with it."""
+    is_over = view.phase is ObservedPhase.OVER
+    for problem in view.alerts.problems:
+        if problem.is_blocking:
+            continue
+        severity = Severity.CRITICAL if problem.kind is ProblemKind.SKIPPED_STEPS else Severity.WARNING
+        yield Finding(problem.kind, problem.cause if is_over else str(problem), severity)
+
+
+def find_lasting_notices(view: RunView) -> Iterator[Finding]:
+    """Report the notices that still apply, and the harmful problems that have ended."""
+    for text in view.alerts.wasted:
+        yield Finding(FindingKind.WASTED, text, brief="some work is wasted")
+    for text in view.alerts.harms:
+        yield Finding(FindingKind.HARM, text, brief="the model may be worse than planned")
+    for cause in reversed(view.alerts.earlier.values()):
+        yield Finding(FindingKind.EARLIER, f"earlier in the run: {cause}", Severity.NOTE)
+
+
+def find_refused_sites(view: RunView) -> Iterator[Finding]:
+    """Report the sites that were refused, and have not joined since."""
+    for line in view.alerts.refusals.values():
+        event = f"{_describe_refused(line)} was refused"
+        cause, _, _ = line.text.partition("; ")
+        if view.phase is ObservedPhase.OVER:
+            yield Finding(FindingKind.REFUSED_SITE, f"{event}: {cause}", Severity.WARNING, line.name)
+        else:
+            severity = Severity.CRITICAL if view.age_s(line.now_ns) < EXPECTED_BACK_S else Severity.NOTE
+            yield Finding(FindingKind.REFUSED_SITE, f"{event}: {line.text}", severity, line.name)
+
+
+def _describe_refused(line: RefusalLine) -> str:
+    if line.name:
+        return f"learner {line.name}"
+    return "a learner" if line.site == OWNER else f"a learner of site {line.site}"

@@ -2,10 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import NamedTuple
 
+from atoll.method.token_units import stride_of
 from atoll.method.translation import FAR_FACTOR
+from atoll.monitor.analysis.finding import Finding
 from atoll.monitor.view.run_view import RunView
+from atoll.monitor.view.states import ObservedPhase
+from atoll.protocol.problems import ProblemKind
 
 
 class RecipeComparison(NamedTuple):
@@ -26,16 +31,6 @@ class RecipeComparison(NamedTuple):
             return text
         return f"{text}, {self.trained_tokens / self.tokens:.1%} of the recipe's {self.tokens:,}"
 
-    def describe_batch(self) -> str | None:
-        """Return a sentence with advice if the fleet's batch is far from the recipe's."""
-        ratio = self.fleet_batch_tokens / self.batch_tokens
-        text = f"the fleet's total batch averaged {self.fleet_batch_tokens:,} tokens, {ratio:.2g} times the recipe's"
-        if ratio > FAR_FACTOR:
-            return f"{text}, which usually raises the loss; next time, count all sites in --expected-learners"
-        if ratio < 1 / FAR_FACTOR:
-            return f"{text}, as with slow or absent sites; with a length in tokens, this mainly costs time"
-        return None
-
 
 def compare_with_recipe(view: RunView) -> RecipeComparison | None:
     """Return the comparison; None if the run has no recipe, or has not trained yet."""
@@ -54,3 +49,50 @@ def compare_with_recipe(view: RunView) -> RecipeComparison | None:
         batch_tokens=config.tuned_batch_tokens,
         fleet_batch_tokens=round(view.work.tokens / view.progress.steps),
     )
+
+
+def find_far_batch(view: RunView) -> Iterator[Finding]:
+    """Report a fleet whose total batch is far from the recipe's. The syncer reports one that is too large right now."""
+    comparison = compare_with_recipe(view)
+    if comparison is None or any(problem.kind is ProblemKind.BATCH for problem in view.alerts.problems):
+        return
+    is_over = view.phase is ObservedPhase.OVER
+    effect = _effect_of_small_batch(view)
+    planned_ratio = _planned_batch_tokens(view) / comparison.batch_tokens
+    mean_ratio = comparison.fleet_batch_tokens / comparison.batch_tokens
+    mean = f"the fleet's total batch averaged {mean_ratio:.2g} times the recipe's"
+    if planned_ratio < 1 / FAR_FACTOR:
+        cause = f"the sites' batches add up to {planned_ratio:.2g} times the recipe's, {effect}"
+        yield Finding(ProblemKind.BATCH, cause if is_over else f"{cause}; {_small_batch_remedy(view)}")
+    elif is_over and mean_ratio > FAR_FACTOR:
+        yield Finding(ProblemKind.BATCH, f"{mean}, which usually raises the loss")
+    elif mean_ratio < 1 / FAR_FACTOR and _is_losing_tokens(view):
+        yield Finding(ProblemKind.BATCH, f"{mean}, {effect}; to make up for that, use `atoll set RUN steps=N`")
+
+
+def _is_losing_tokens(view: RunView) -> bool:
+    """Return whether absent or slow sites cost tokens. In the first round, their reports may only be late."""
+    config = view.config
+    return config is not None and config.steps > 0 and view.progress.steps > config.interval
+
+
+def _planned_batch_tokens(view: RunView) -> float:
+    """Return the total batch of all learners so far, so that a departure does not change it."""
+    total_tokens = 0.0
+    for session in view.newest_sessions().values():
+        own_tokens = session.tokens_per_step if session.steps else view.batch_tokens
+        total_tokens += own_tokens * stride_of(own_tokens, view.batch_tokens)
+    return total_tokens
+
+
+def _effect_of_small_batch(view: RunView) -> str:
+    if view.config is not None and view.config.steps:
+        return "so the run trains on fewer tokens"
+    return "so the run needs more steps and time"
+
+
+def _small_batch_remedy(view: RunView) -> str:
+    joined = len(view.learner_names)
+    if joined < view.expected_learners:
+        return f"only {joined} of {view.expected_learners} expected learners have joined, so start the others"
+    return "add sites, or restart them with a larger batch"

@@ -5,12 +5,14 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from atoll.monitor.analysis.diagnostics import findings
+from atoll.monitor.analysis.finding import Finding
 from atoll.monitor.analysis.headline import Health, headline
 from atoll.monitor.analysis.learner_status import LearnerStatus, learner_status
 from atoll.monitor.analysis.recent import newest_rows, window
 from atoll.monitor.analysis.summary import ratio, report_span_s, seconds_between
 from atoll.monitor.view.run_view import RunView
 from atoll.monitor.view.states import ObservedPhase, ObservedState
+from atoll.storage.directory.terms import StandbyState
 
 HOW_TO_CONTINUE = {
     ObservedPhase.PAUSED: "to continue the run, repeat the command that started it, with --run RUN",
@@ -87,7 +89,8 @@ def status(view: RunView) -> RunStatus:
     """Return the status after the newest line of the view."""
     total_weight = sum(view.merges.weight_by_learner.values())
     learners = [learner_status(view, name, total_weight) for name in view.learner_names]
-    level, text = headline(view, learners)
+    found = findings(view)
+    level, text = headline(view, found)
     evaluated = view.evaluated
     received_gb_per_hour, sent_gb_per_hour = _gb_per_hour(view)
     return RunStatus(
@@ -118,8 +121,8 @@ def status(view: RunView) -> RunStatus:
         syncer_restarts=view.lifecycle.syncer_restarts,
         learners=learners,
         shards=_shards(view),
-        standby=None if view.phase is ObservedPhase.OVER else view.has_standby,
-        warnings=_warnings(view),
+        standby=_has_standby(view),
+        warnings=_warnings(view, found),
     )
 
 
@@ -133,8 +136,14 @@ def remaining_s(view: RunView) -> float | None:
     return (1 - view.progress.share) / recent_progress * recent_s
 
 
-def _warnings(view: RunView) -> list[str]:
-    texts = [finding.text for finding in findings(view)]
+def _has_standby(view: RunView) -> bool | None:
+    if view.standby is None or view.phase is ObservedPhase.OVER:
+        return None
+    return view.standby is StandbyState.WAITING
+
+
+def _warnings(view: RunView, found: list[Finding]) -> list[str]:
+    texts = [finding.text for finding in found]
     return [HOW_TO_CONTINUE[view.phase], *texts] if view.phase.is_suspended else texts
 
 

@@ -4,20 +4,24 @@ from __future__ import annotations
 
 import threading
 import time
+from collections import Counter
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 
 from prometheus_client import CONTENT_TYPE_LATEST, generate_latest
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
 from atoll.common.bucket import Location
-from atoll.monitor.analysis.learner_status import takes_part
+from atoll.errors import RunError
+from atoll.monitor.analysis.diagnostics import findings
+from atoll.monitor.analysis.finding import Severity
 from atoll.monitor.analysis.status import RunStatus, status
 from atoll.monitor.analysis.summary import seconds_between
 from atoll.monitor.display.web import Response, Route
 from atoll.monitor.view.reader import TapeFollower
 from atoll.monitor.view.run_view import RunView
-from atoll.monitor.view.states import ObservedState
+from atoll.monitor.view.states import ObservedPhase, ObservedState
 
 UPDATE_INTERVAL_S = 1.0
 """Shortest time between two updates."""
@@ -35,9 +39,24 @@ class RunCollector(Collector):
     def collect(self) -> Iterator[Metric]:
         """Yield all metrics."""
         now = status(self._view)
+        yield _problems_metric(self._view)
         yield from _run_metrics(self._view, now)
         yield from _learner_metrics(self._view, now)
         yield from _counters(self._view)
+
+
+def _problems_metric(view: RunView) -> Metric:
+    """Count the findings that color the headline. A run that is paused or over needs nobody's attention."""
+    found = findings(view) if view.phase.has_syncer else []
+    problems = [finding for finding in found if finding.severity > Severity.NOTE]
+    counts = Counter((problem.severity.name.lower(), problem.kind.value, problem.learner) for problem in problems)
+    if view.phase is ObservedPhase.INTERRUPTED:  # A standby serves these metrics, and has not taken over.
+        counts["critical", "interrupted", ""] = 1
+    text = "Lasting problems, which atoll status explains"
+    metric = GaugeMetricFamily("atoll_problems", text, labels=["severity", "kind", "learner"])
+    for labels, count in counts.items():
+        metric.add_metric(labels, count)
+    return metric
 
 
 def _run_metrics(view: RunView, now: RunStatus) -> Iterator[Metric]:
@@ -64,7 +83,6 @@ def _learner_metrics(view: RunView, now: RunStatus) -> Iterator[Metric]:
     is_ready = [row.state is ObservedState.READY for row in now.learners]
     for name, text, values in (
         ("ready", "Whether the learner is online and training", is_ready),
-        ("takes_part", "Whether the learner's work reaches the model", [takes_part(view, row) for row in now.learners]),
         ("unmerged_slots", "Slots since the last merge of a ready learner", [row.lag_slots for row in now.learners]),
         ("merged_ratio", "Share of merges that included the ready learner", [row.merged for row in now.learners]),
         ("similarity", "Cosine between its work and the other sites'", [row.similarity for row in now.learners]),
@@ -100,7 +118,7 @@ def _counter(name: str, text: str, label: str, values: Mapping[str, int]) -> Met
 
 
 class MetricsPages:
-    """Serves /metrics, /healthz and /readyz. It reads the tape only when metrics are requested."""
+    """Serves /metrics, /healthz and /readyz. It reads the tape only on request."""
 
     def __init__(self, run_dir: Location) -> None:
         self.ready = False
@@ -118,8 +136,18 @@ class MetricsPages:
         return {
             "/metrics": self.metrics,
             "/healthz": lambda: Response(b"ok\n"),
-            "/readyz": lambda: Response(b"ok\n") if self.ready else Response(b"starting\n", status=UNAVAILABLE),
+            "/readyz": self.readiness,
         }
+
+    def readiness(self) -> Response:
+        """Return whether learners can join, for which all shards must respond."""
+        if not self.ready:
+            return Response(b"starting\n", status=UNAVAILABLE)
+        with suppress(RunError, OSError):  # A new run has no tape yet.
+            self.metrics()
+        if self._view.alerts.has_shard_outage:
+            return Response(b"a shard is offline or frozen\n", status=UNAVAILABLE)
+        return Response(b"ok\n")
 
     def metrics(self) -> Response:
         """Return the newest metrics. During an update, other requests get the previous ones, so that none waits."""

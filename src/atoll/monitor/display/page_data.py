@@ -13,9 +13,11 @@ from typing import Any
 
 from atoll.common.units import duration
 from atoll.method.outer_step import AUTO_RATE
-from atoll.monitor.analysis.diagnostics import FindingKind, advice
-from atoll.monitor.analysis.headline import Health, remedies
-from atoll.monitor.analysis.learner_status import LearnerStatus, takes_part
+from atoll.monitor.analysis.attendance import Attendance, attendance
+from atoll.monitor.analysis.diagnostics import advice
+from atoll.monitor.analysis.finding import FindingKind
+from atoll.monitor.analysis.headline import Health
+from atoll.monitor.analysis.learner_status import LearnerStatus
 from atoll.monitor.analysis.status import status
 from atoll.monitor.analysis.summary import fragment_ledgers, weighted_tokens
 from atoll.monitor.view.history import History, StateSpan
@@ -55,6 +57,7 @@ def page_data(view: RunView) -> dict[str, Any]:
         found = [finding for finding in found if finding.kind is not FindingKind.ALL_GOOD]
     problems = [finding.text for finding in found]
     bins = TimeBins(view)
+    states = attendance(view)
     return {
         "run": now.run_id,
         "phase": now.phase,
@@ -72,8 +75,8 @@ def page_data(view: RunView) -> dict[str, Any]:
         "evaluated": now.evaluated,
         "evaluated_at": now.evaluated_at,
         "kept": now.kept,
-        "problems": [*remedies(view, now.learners), *problems],
-        "learners": [_learner_data(view, learner, bins) for learner in now.learners],
+        "problems": problems,
+        "learners": [_learner_data(view, learner, states[learner.name], bins) for learner in now.learners],
         "seconds": bins.width_s * bins.count,
         "curve": _loss_curve(view),
         "evals": _evaluations(view),
@@ -194,7 +197,7 @@ def _elapsed_s(view: RunView, now_ns: int) -> float:
     return (now_ns - (view.first_ns or 0)) / 1e9
 
 
-def _learner_data(view: RunView, learner: LearnerStatus, bins: TimeBins) -> dict[str, Any]:
+def _learner_data(view: RunView, learner: LearnerStatus, presence: Attendance, bins: TimeBins) -> dict[str, Any]:
     curve = view.history.curves.get(learner.name)
     points = [] if curve is None else curve.means(LEARNER_POINTS_MAX)
     times_s = [round(_elapsed_s(view, point.now_ns), 2) for point in points]
@@ -202,7 +205,7 @@ def _learner_data(view: RunView, learner: LearnerStatus, bins: TimeBins) -> dict
     return {
         "name": learner.name,
         "state": learner.state,
-        "in": not view.phase.has_syncer or learner.state is ObservedState.YIELDED or takes_part(view, learner),
+        "in": not view.phase.has_syncer or presence in (Attendance.TAKES_PART, Attendance.EXCUSED),
         "merged": learner.merged,
         "token_share": learner.token_share,
         "weight_share": learner.weight_share,

@@ -3,17 +3,23 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
+from typing import TypeVar
 
 from atoll.protocol.messages import LOCAL_STATE, WASTED
-from atoll.protocol.problems import Problem
-from atoll.storage.tape.records import NoticeLine, ShardLine
+from atoll.protocol.problems import Problem, ProblemKind
+from atoll.protocol.sites import OWNER, site_of_name
+from atoll.storage.tape.records import HARM, NoticeLine, RefusalLine, ShardLine
 
-WASTED_MAX = 256
+ENTRIES_MAX = 256
+HARMFUL_KINDS = (ProblemKind.FILES, ProblemKind.SKIPPED_STEPS, ProblemKind.OTHER_DATA, ProblemKind.LEARNING_RATE)
+"""Problems whose effect on the model outlasts them."""
+
+Entry = TypeVar("Entry")
 
 
 @dataclass(slots=True)
 class Alerts:
-    """The problems and notices that currently apply."""
+    """The problems and notices that currently apply, and the harmful ones that have ended."""
 
     problems: tuple[Problem, ...] = ()
     """The lasting problems that the syncer has published."""
@@ -21,24 +27,83 @@ class Alerts:
     """A failure of the store. It cannot be on the tape, so only the syncer's own view has it."""
     wasted: dict[str, tuple[str, ...]] = field(default_factory=dict)
     """Maps each notice about wasted work to the learners that it concerns. Restarting one of them clears it."""
+    harms: list[str] = field(default_factory=list)
+    """Notices about events that have made the model worse. Extending the run or rolling it back clears them."""
+    refusals: dict[str, RefusalLine] = field(default_factory=dict)
+    """The newest refusal of each learner that has not joined since, by its name or else by @SITE."""
+    earlier: dict[str, str] = field(default_factory=dict)
+    """The causes of harmful problems that have ended, by subject."""
     local_state: str | None = None
     """The newest notice about tensors that the model file lacks."""
     shard_offline_since_ns: dict[int, int] = field(default_factory=dict)
+    unblocked_ns: int = 0
+    """Time at which a blocking problem last ended, or a syncer resumed the run."""
+
+    @property
+    def has_shard_outage(self) -> bool:
+        """Whether a shard is offline or frozen."""
+        return bool(self.shard_offline_since_ns) or any(problem.kind is ProblemKind.SHARD for problem in self.problems)
+
+    def on_problems(self, now_ns: int, problems: tuple[Problem, ...]) -> None:
+        for previous in self.problems:
+            if previous.is_blocking:
+                self.unblocked_ns = now_ns
+            elif previous.kind in HARMFUL_KINDS:
+                self.add_earlier(previous.kind.value, previous.cause)
+        for problem in problems:
+            self.earlier.pop(problem.kind.value, None)
+        self.problems = problems
+
+    def on_resumed(self, now_ns: int) -> None:
+        self.on_problems(now_ns, ())
+        self.unblocked_ns = now_ns
 
     def on_notice(self, line: NoticeLine) -> None:
         if line.about == WASTED:
-            self.wasted[line.text] = line.learners
-            if len(self.wasted) > WASTED_MAX:
-                oldest = next(iter(self.wasted))
-                del self.wasted[oldest]
+            _add_bounded(self.wasted, line.text, line.learners)
+        elif line.about == HARM and line.text not in self.harms:
+            self.harms.append(line.text)
+            del self.harms[:-ENTRIES_MAX]
         elif line.about == LOCAL_STATE:
             _, _, self.local_state = line.text.partition(": ")  # The text begins with the learner's name.
+        self.earlier.pop(line.text, None)
+
+    def on_refusal(self, line: RefusalLine) -> None:
+        _add_bounded(self.refusals, line.name or f"@{line.site}", line)
 
     def on_grant(self, name: str) -> None:
-        self.wasted = {text: names for text, names in self.wasted.items() if name not in names}
+        self.refusals.pop(name, None)
+        for text in [text for text, names in self.wasted.items() if name in names]:
+            del self.wasted[text]
+            self._end_notice(text)
+
+    def on_first_report(self, name: str, *, is_fleet_complete: bool) -> None:
+        """End the refusal of an unnamed learner if this may be the same one. Many sites share the owner's ticket."""
+        site = site_of_name(name)
+        if site != OWNER or is_fleet_complete:
+            self.refusals.pop(f"@{site}", None)
 
     def on_shard(self, line: ShardLine) -> None:
         if line.there:
             self.shard_offline_since_ns.pop(line.shard, None)
         else:
             self.shard_offline_since_ns[line.shard] = line.now_ns
+
+    def clear_harms(self) -> None:
+        for text in self.harms:
+            self._end_notice(text)
+        self.harms = []
+
+    def add_earlier(self, subject: str, cause: str) -> None:
+        _add_bounded(self.earlier, subject, cause)
+
+    def _end_notice(self, text: str) -> None:
+        cause, _, _ = text.partition("; ")  # The remedy no longer applies.
+        self.add_earlier(text, cause)
+
+
+def _add_bounded(entries: dict[str, Entry], key: str, entry: Entry) -> None:
+    entries[key] = entry
+    if len(entries) > ENTRIES_MAX:
+        oldest = next(iter(entries))
+        del entries[oldest]

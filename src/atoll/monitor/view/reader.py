@@ -12,7 +12,7 @@ from atoll.errors import RunError
 from atoll.monitor.view.overview import load_overview
 from atoll.monitor.view.run_view import RunView
 from atoll.storage.directory.run_directory import TAPE_FOLDER, check_version, read_settings
-from atoll.storage.directory.terms import has_standby
+from atoll.storage.directory.terms import read_standby
 from atoll.storage.logs.evaluations import EvalLog
 from atoll.storage.tape.files import TapeReader, is_closed, is_written, newest_file
 from atoll.storage.tape.records import Record
@@ -62,7 +62,7 @@ class TapeFollower:
                 self._unread = records
                 return False
         view.evaluations.read(self.evals)
-        view.has_standby = has_standby(self._path.parent)
+        view.standby = read_standby(self._path.parent)
         if not has_writer:
             view.lifecycle.suspend(is_tape_closed=is_closed(self._path))
         with contextlib.suppress(OSError):

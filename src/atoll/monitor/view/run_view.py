@@ -22,11 +22,14 @@ from atoll.monitor.view.states import ObservedPhase, ObservedState
 from atoll.monitor.view.totals import MergeTotals, ParticipationTotals, WorkTotals
 from atoll.protocol.config import RunConfig, with_changes
 from atoll.protocol.messages import SessionId
+from atoll.storage.directory.terms import StandbyState
 from atoll.storage.logs.evaluations import EvalLine
 from atoll.storage.tape.records import (
     NO_FLEET,
     CheckpointLine,
     ClosedLine,
+    DataLine,
+    FilesLine,
     FleetLine,
     GrantLine,
     HeadLine,
@@ -34,10 +37,12 @@ from atoll.storage.tape.records import (
     NoticeLine,
     OutcomeLine,
     PhaseLine,
+    PlannedEndLine,
     ProblemsLine,
     QuorumLine,
     Record,
     RecoveredLine,
+    RefusalLine,
     ReopenedLine,
     ReportLine,
     ResumedLine,
@@ -75,8 +80,8 @@ class RunView:
     last_ns: int | None = None
     silent_s: float = 0.0
     """Age of the tape's newest line when it was read."""
-    has_standby: bool | None = None
-    """Whether a standby is waiting. This is not on the tape, so it is None until a reader of the store sets it."""
+    standby: StandbyState | None = None
+    """The state of the standby. This is not on the tape, so it is None until a reader of the store sets it."""
     fleet: FleetLine = NO_FLEET
     traffic: TrafficLine | None = None
     similarities: dict[str, SimilarityLine] = field(default_factory=dict)
@@ -140,9 +145,9 @@ class RunView:
     def checkpoint_age_s(self) -> float | None:
         """Age of the newest checkpoint; None without one, or if the run has no syncer."""
         checkpoint = self.lifecycle.checkpoint
-        if checkpoint is None or self.last_ns is None or not self.phase.has_syncer:
+        if checkpoint is None or not self.phase.has_syncer:
             return None
-        return (self.last_ns - checkpoint.now_ns) / 1e9 + self.silent_s
+        return self.age_s(checkpoint.now_ns)
 
     @property
     def total_slots(self) -> int | None:
@@ -177,6 +182,14 @@ class RunView:
             return f"{percent}% of {format_quantity(self.config.tokens, 'count')} tokens"
         return f"{percent}% of {self.config.length}"
 
+    def age_s(self, at_ns: int) -> float:
+        """Return the time since a moment on the syncer's clock."""
+        return 0.0 if self.last_ns is None else (self.last_ns - at_ns) / 1e9 + self.silent_s
+
+    def newest_sessions(self) -> dict[str, SessionView]:
+        """Return the newest session of each learner, sorted by name."""
+        return {key.name: self.sessions[key] for key in sorted(self.sessions)}
+
     def ready_names(self) -> list[str]:
         return sorted(key.name for key, session in self.sessions.items() if session.is_ready)
 
@@ -201,6 +214,7 @@ class RunView:
             self.config = with_changes(self.config, line.changes)
         if line.progress is not None:
             self.progress.share = line.progress
+            self.alerts.clear_harms()
 
     def _on_start(self, line: StartLine) -> None:
         self.lifecycle.start_ns = line.now_ns
@@ -211,13 +225,14 @@ class RunView:
 
     def _on_resumed(self, line: ResumedLine) -> None:
         self.lifecycle.syncer_restarts += 1
-        self.alerts.problems = ()
+        self.alerts.on_resumed(line.now_ns)
 
     def _on_reopened(self, line: ReopenedLine) -> None:
         self.lifecycle.on_reopened(line)
         self.progress.on_reopened(line)
         self.merges.on_reopened(line)
         self.evaluations.on_reopened(line)
+        self.alerts.clear_harms()
 
     def _on_fleet(self, line: FleetLine) -> None:
         self.fleet = line
@@ -226,7 +241,7 @@ class RunView:
         self.traffic = line
 
     def _on_problems(self, line: ProblemsLine) -> None:
-        self.alerts.problems = line.problems
+        self.alerts.on_problems(line.now_ns, line.problems)
 
     def _on_notice(self, line: NoticeLine) -> None:
         self.alerts.on_notice(line)
@@ -248,8 +263,21 @@ class RunView:
         state = ObservedState(line.state)
         if state is ObservedState.READY and session.state is ObservedState.JOINING:
             session.ready_since_slot = self.progress.closed_slot
+            is_fleet_complete = len(self.ready_names()) + 1 >= self.expected_learners
+            self.alerts.on_first_report(line.session.name, is_fleet_complete=is_fleet_complete)
         session.state = state
         self.history.on_member(line)
+
+    def _on_planned_end(self, line: PlannedEndLine) -> None:
+        if line.session in self.sessions:
+            self.sessions[line.session].is_end_confirmed = True
+
+    def _on_rows(self, line: DataLine) -> None:
+        self._session(line.session).add_source(f"rows {line.source}")
+
+    def _on_files(self, line: FilesLine) -> None:
+        for source in {piece.source for lease in line.leases for piece in lease}:
+            self._session(line.session).add_source(f"files {source}")
 
     def _on_report(self, line: ReportLine) -> None:
         session = self._session(line.session)
@@ -280,7 +308,11 @@ class RunView:
         session.loss_sum = line.loss_sum
 
     def _on_similarity(self, line: SimilarityLine) -> None:
-        self.similarities[line.session.name] = line
+        name = line.session.name
+        previous = self.similarities.get(name)
+        if previous is not None and previous.fault and not line.fault:
+            self.alerts.add_earlier(f"fault of {name}", f"the work of {name} differed from that of the other sites")
+        self.similarities[name] = line
 
     def _on_outcome(self, line: OutcomeLine) -> None:
         self.history.on_outcome(line)
@@ -308,7 +340,9 @@ class RunView:
         self.history.on_slot(line)
         self.merges.on_slot(line, self.history.slots[line.slot], is_regular=is_regular)
         for contribution in line.merged:
-            self._session(contribution.id.session).outcomes.add_merged(line.slot, line.fragment, contribution.c_tokens)
+            outcomes = self._session(contribution.id.session).outcomes
+            outcomes.add_merged(line.slot, line.fragment, contribution.c_tokens)
+            outcomes.empty_in_a_row = 0 if contribution.norm else outcomes.empty_in_a_row + 1
         was_counted = self.participation.on_slot(line, is_regular=is_regular)
         if self.live and was_counted and self.participation.settled_slots % LIVE_SLOTS == 0:
             self._forget_old_entries()
@@ -347,6 +381,10 @@ HANDLERS: dict[type, Callable[[RunView, Any], None]] = {
     ShardLine: lambda view, line: view.alerts.on_shard(line),
     GrantLine: RunView._on_grant,
     MemberLine: RunView._on_member,
+    RefusalLine: lambda view, line: view.alerts.on_refusal(line),
+    PlannedEndLine: RunView._on_planned_end,
+    DataLine: RunView._on_rows,
+    FilesLine: RunView._on_files,
     ReportLine: RunView._on_report,
     SessionEndLine: RunView._on_session_end,
     SimilarityLine: RunView._on_similarity,

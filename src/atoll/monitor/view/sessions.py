@@ -13,6 +13,7 @@ NEWEST_REPORT_WEIGHT = 0.3
 PAUSE_STEPS_MAX = 4
 """A step counts as training time for at most this many times the mean step time, or for the liveness timeout if that
 is longer. The rest is a pause."""
+SOURCES_MAX = 1024
 
 
 @dataclass(slots=True)
@@ -61,6 +62,9 @@ class SessionOutcomes:
     """Newest slot that merged a contribution. Slots count from 1."""
     last_outcome: str | None = None
     """Outcome of the newest contribution: "merged", or the reason why it was not."""
+    empty_in_a_row: int = 0
+    """Number of the newest merged contributions that changed no parameter."""
+    last_refused_slot: int = 0
     was_last_refused: bool = False
     refused_count: int = 0
     refused_tokens: int = 0
@@ -84,6 +88,7 @@ class SessionOutcomes:
         self.was_last_refused = line.outcome == OutcomeKind.REFUSED
         if self.was_last_refused:
             self.refused_count += 1
+            self.last_refused_slot = line.slot
             self.refused_tokens += line.c_tokens
             self.last_refusal = line.reason
         elif line.reason.code not in (ReasonCode.RUN_ENDING, ReasonCode.LOCKED_OUT):
@@ -112,6 +117,14 @@ class SessionView:
     tokens: int = 0
     loss_sum: float = 0.0
     end: SessionEndLine | None = None
+    is_end_confirmed: bool = False
+    """Whether its end was intended, although the reason alone does not show that."""
+    sources: set[str] = field(default_factory=set)
+    """The sources of shared data from which it has had a lease."""
+
+    def add_source(self, source: str) -> None:
+        if len(self.sources) < SOURCES_MAX:
+            self.sources.add(source)
 
     @property
     def is_ready(self) -> bool:

@@ -17,6 +17,7 @@ import socket
 import threading
 import time
 from collections.abc import Iterator
+from enum import Enum
 from pathlib import Path
 
 import msgspec
@@ -147,10 +148,30 @@ def announce_standby(run: Location, *, is_waiting: bool) -> None:
         (run / TERMS_FOLDER / STANDBY_FILE).unlink(missing_ok=True)
 
 
+def announce_takeover(run: Location) -> None:
+    """Empty the heartbeat file, so that the status misses the standby until another one waits. Raises OSError."""
+    write_atomic(run / TERMS_FOLDER / STANDBY_FILE, b"")
+
+
+class StandbyState(Enum):
+    """The state of a run's standby."""
+
+    NONE = "none"
+    WAITING = "waiting"
+    LOST = "lost"
+    """The last standby has died or taken over, so its heartbeat has stopped."""
+
+
+def read_standby(run: Location) -> StandbyState:
+    """Return the state of the run's standby. Raises OSError."""
+    try:
+        stat = (run / TERMS_FOLDER / STANDBY_FILE).stat()
+    except (FileNotFoundError, NotADirectoryError):
+        return StandbyState.NONE
+    is_recent = time.time() - stat.st_mtime < 3 * STANDBY_BEAT_S
+    return StandbyState.WAITING if is_recent and stat.st_size else StandbyState.LOST
+
+
 def has_standby(run: Location) -> bool:
     """Return whether a standby is waiting. Raises OSError."""
-    try:
-        age_s = time.time() - (run / TERMS_FOLDER / STANDBY_FILE).stat().st_mtime
-    except (FileNotFoundError, NotADirectoryError):
-        return False
-    return age_s < 3 * STANDBY_BEAT_S
+    return read_standby(run) is StandbyState.WAITING

@@ -32,6 +32,8 @@ VERSION_HISTORY = 64
 """Number of recent versions per fragment whose hashes are kept, so that a recovery can verify a learner's copy."""
 NORM_HISTORY = 64
 """Number of recent norms per fragment that are kept."""
+HARM = "harm"
+"""Topic of notices about events that have made the model worse."""
 NO_LAST_SLOT = -1
 """The value of `RunState.last` until the run's last slot is known."""
 
@@ -257,6 +259,8 @@ class RunState:
     rollbacks: int = 0
     """Number of rollbacks by an operator."""
     adoption: Adoption | None = None
+    problems: tuple[Problem, ...] = ()
+    """The problems that the next syncer inherits."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -756,7 +760,7 @@ class NoticeLine:
     now_ns: int
     text: str
     about: str = ""
-    """Topic for programs that react to it: WASTED, LOCAL_STATE or empty."""
+    """Topic for programs that react to it: WASTED, HARM, LOCAL_STATE or empty."""
     learners: tuple[str, ...] = ()
     """The learners whose restart may solve the problem."""
 
@@ -767,6 +771,26 @@ class ProblemsLine:
 
     now_ns: int
     problems: tuple[Problem, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class RefusalLine:
+    """A site with a ticket of this run was not allowed to join."""
+
+    now_ns: int
+    site: str
+    name: str
+    """The name of its learner; empty if that is unknown, or if the learner must return under another name."""
+    text: str
+    """The reason and its remedy."""
+
+
+@dataclass(frozen=True, slots=True)
+class PlannedEndLine:
+    """The end of a session was intended: its launcher has confirmed the stop, or its ticket was revoked."""
+
+    now_ns: int
+    session: SessionId
 
 
 Record = (
@@ -804,4 +828,6 @@ Record = (
     | ClockJumpLine
     | NoticeLine
     | ProblemsLine
+    | RefusalLine
+    | PlannedEndLine
 )

@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 
 from atoll.common.limits import COUNT_MAX
 from atoll.protocol.messages import SessionId
+from atoll.protocol.problems import INHERITED_KINDS
 from atoll.protocol.reasons import NO_REASON, Reason
 from atoll.storage.tape.committed import Committed
 from atoll.storage.tape.data_ledger import DataLedger
@@ -28,6 +29,7 @@ from atoll.storage.tape.records import (
     MemberLine,
     OutcomeLine,
     PhaseLine,
+    ProblemsLine,
     QuorumLine,
     Record,
     RecoveredLine,
@@ -276,6 +278,7 @@ class RunSnapshot:
         self._changes = dict(state.changes)
         self._traffic = state.traffic
         self._fleet = state.fleet
+        self._problems = state.problems
         self._rollbacks = state.rollbacks
         self._adoption = state.adoption
 
@@ -290,6 +293,8 @@ class RunSnapshot:
                 self._reset(INITIAL if record.standing is None else record.standing)
             case FleetLine():
                 self._fleet = record
+            case ProblemsLine():
+                self._problems = tuple(problem for problem in record.problems if problem.kind in INHERITED_KINDS)
             case TrafficLine():
                 self._traffic = record
             case SlotLine():
@@ -319,6 +324,7 @@ class RunSnapshot:
             changes=tuple(sorted(self._changes.items())),
             data=self._data.state(),
             fleet=self._fleet,
+            problems=self._problems,
             progress=timeline.progress,
             ended_tokens=timeline.ended_tokens,
             traffic=self._traffic,

@@ -10,7 +10,7 @@ from atoll.protocol.messages import RowsRead, SessionId, SyncerMessage
 from atoll.protocol.problems import Problem
 from atoll.storage.tape.committed import Committed
 from atoll.storage.tape.data_ledger import DataLedger
-from atoll.storage.tape.records import NO_FLEET, DataReadLine, NoticeLine, Record, TrafficLine
+from atoll.storage.tape.records import HARM, NO_FLEET, DataReadLine, NoticeLine, Record, TrafficLine
 from atoll.syncer.machine.events import Commit, Notice, Send, SyncerAction, Write
 from atoll.tensors.layout import Layout
 
@@ -105,10 +105,14 @@ class Context:
         self.act(Notice(text))
         self.write(NoticeLine(self.now_ns, text, about, learners))
 
+    def report_harm(self, text: str) -> None:
+        """Show a notice about an event that has made the model worse. It stays in the status and in the summary."""
+        self.notice(text, HARM)
+
     def set_problem(self, key: str, problem: Problem | None) -> None:
         """Show a problem in the status and at every site, until None is set for the same key.
 
-        Each change costs a line on the tape. A restarted syncer begins without problems.
+        Each change costs a line on the tape. A restarted syncer keeps only those of INHERITED_KINDS.
         """
         if problem is None:
             self.problems.pop(key, None)

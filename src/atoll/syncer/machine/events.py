@@ -203,11 +203,20 @@ class TicketsChecked:
 
 
 @dataclass(frozen=True, slots=True)
+class ShardSilence:
+    """A connected shard has stopped sending its pulses, or sends them again."""
+
+    shard: int
+    is_silent: bool
+
+
+@dataclass(frozen=True, slots=True)
 class SiteLockedOut:
     """The ticket of a site was revoked or has expired. Its learners are refused with `message`."""
 
     site: str
     message: str
+    is_revoked: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -262,6 +271,7 @@ SyncerEvent = (
     | FromShard
     | ShardLost
     | ShardBack
+    | ShardSilence
     | Wake
     | SiteLockedOut
     | TicketsChecked

@@ -57,6 +57,7 @@ from atoll.syncer.machine.events import (
     ShardAnswer,
     ShardBack,
     ShardLost,
+    ShardSilence,
     SiteLockedOut,
     Started,
     StopConfirmed,
@@ -236,6 +237,7 @@ class Syncer:
             self._checkpoints.advance()
         if not self.ended:
             self._rank_waits.advance()
+            self._messages.skips.advance()
             self.shards.report_offline()
             self._problems.publish_changes()
         self._set_timer()
@@ -294,6 +296,8 @@ class Syncer:
         self._ctx.data = DataLedger(run_state.data)
         self._ctx.rollbacks = run_state.rollbacks
         self._ctx.fleet = run_state.fleet
+        for problem in run_state.problems:
+            self._ctx.set_problem(problem.kind, problem)
         self.roster.ended_tokens = run_state.ended_tokens
         if run_state.traffic is not None:
             self._ctx.traffic = run_state.traffic
@@ -487,12 +491,14 @@ class Syncer:
         """The part that receives whole fragments from learners."""
         return self._seeding if self._recovery is None else self._recovery
 
-    def _on_shard_event(self, event: ShardAnswer | FromShard | ShardLost | ShardBack) -> None:
+    def _on_shard_event(self, event: ShardAnswer | FromShard | ShardLost | ShardBack | ShardSilence) -> None:
         match event:
             case FromShard():
                 self._on_shard_answer(event.event, event.shard)
             case ShardLost():
                 self._on_shard_lost(event)
+            case ShardSilence():
+                self.shards.record_silence(event.shard, is_silent=event.is_silent)
             case ShardBack():
                 self._on_shard_back(event)
             case _:

@@ -24,6 +24,7 @@ from atoll.storage.directory.terms import (
     TERMS_FOLDER,
     Term,
     announce_standby,
+    announce_takeover,
     newest_term,
     take_term,
 )
@@ -132,6 +133,8 @@ class RoleWatch:
         self._sign_at_tape_read: Sign | None = None
         self._has_checked_races = False
         self._is_announced = False
+        self._has_seen_leader = False
+        """Whether it has stood by for a live syncer. One that was merely restarted was never the run's standby."""
 
     @property
     def term(self) -> Term:
@@ -156,13 +159,21 @@ class RoleWatch:
             if time.monotonic() >= announce_at_s:
                 announce_at_s = time.monotonic() + STANDBY_BEAT_S
                 self._announce(is_waiting=True)
+            previous_sign = self._terms.standby.sign
             self._terms.sleep()
             self.poll()
+            is_same_leader = before == (Role.STAND_BY, self.term) and not self.term.released
+            if is_same_leader and self._terms.standby.sign != previous_sign:
+                self._has_seen_leader = True
 
     def withdraw(self) -> None:
         """Record that this syncer no longer stands by, because it leads or exits."""
         if self._is_announced:
             self._announce(is_waiting=False)
+        if self._has_seen_leader and self._role is Role.LEAD:
+            with contextlib.suppress(OSError):
+                announce_takeover(self._run)
+        self._has_seen_leader = False
 
     def _announce(self, *, is_waiting: bool) -> None:
         self._is_announced = is_waiting

@@ -90,6 +90,8 @@ class AccessControl(grpc.aio.ServerInterceptor):  # type: ignore[misc]
         self._on_stranger = on_stranger
         self._on_unknown = on_unknown
         self.relay = Relay()
+        self.on_expired: Callable[[str, str], None] = lambda site, text: None
+        """Called with the site and the reason when it tries to join with an expired ticket."""
         self.tickets: dict[str, SiteTicket] = {}
         self._calls: dict[OpenCall, tuple[str, str]] = {}
         """Token and method of each call of a site."""
@@ -116,6 +118,8 @@ class AccessControl(grpc.aio.ServerInterceptor):  # type: ignore[misc]
         if self._ticket_of(token) is None and self._on_unknown is not None:
             await self._on_unknown(site)
         if fault := self._fault(token, method):
+            if method in ("Session", "Watch") and self._is_expired_for_training(token):
+                self.on_expired(site, fault)
             return self._make_refusing_handler(method, grpc.StatusCode.PERMISSION_DENIED, fault)
         return grpc.stream_stream_rpc_method_handler(self._make_revocable(handler, token, method))
 
@@ -124,6 +128,10 @@ class AccessControl(grpc.aio.ServerInterceptor):  # type: ignore[misc]
         if ticket is not None and hmac.compare_digest(digest_of(token).encode(), ticket.digest.encode()):
             return ticket
         return None
+
+    def _is_expired_for_training(self, token: str) -> bool:
+        ticket = self._ticket_of(token)
+        return ticket is not None and ticket.state == TicketState.EXPIRED and not ticket.read_only
 
     def _fault(self, token: str, method: str) -> str | None:
         """Return why a site's token does not allow this method, or None if it does."""

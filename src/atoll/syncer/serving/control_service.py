@@ -13,8 +13,9 @@ from atoll.protocol import codec
 from atoll.protocol.channel import CONTROL
 from atoll.protocol.messages import Announce, Hello, LearnerMessage, RefusalKind, Refuse, protocol_fault
 from atoll.protocol.validation import WireError
-from atoll.syncer.serving.access import caller_address, name_fault
+from atoll.syncer.serving.access import caller_address, caller_site, name_fault
 from atoll.syncer.serving.outbox import Outbox
+from atoll.syncer.serving.refusal_log import RefusalLog
 from atoll.syncer.serving.tape_quota import TapeQuota
 
 HELLO_WAIT_S = 20.0
@@ -63,6 +64,7 @@ class ControlService:
     Args:
         streams_max: The number of streams beyond which new ones are refused.
         quota: Slows down sites that make the tape grow too fast.
+        refusals: Records the sites that may not join.
         on_open: Awaited with each new stream, before its messages are read.
         on_message: Called with the stream's number and each message.
         on_close: Called with the stream's number when it has ended.
@@ -74,6 +76,7 @@ class ControlService:
         self,
         streams_max: int,
         quota: TapeQuota,
+        refusals: RefusalLog,
         *,
         on_open: Callable[[ControlStream], Awaitable[None]],
         on_message: Callable[[int, LearnerMessage], None],
@@ -88,6 +91,7 @@ class ControlService:
         self._on_close = on_close
         self._fragments = fragments
         self._on_fault = on_fault
+        self.refusals = refusals
         self._next_number = 1
         self._open_calls = 0
         self.streams: dict[int, ControlStream] = {}
@@ -124,9 +128,11 @@ class ControlService:
             await self._refuse(context, RefusalKind.PROTOCOL, f"no Hello arrived within {HELLO_WAIT_S:.0f} s")
             return
         except WireError as error:
+            self.refusals.report(caller_site.get(), str(error))
             await self._refuse(context, RefusalKind.PROTOCOL, str(error))
             return
         if fault := name_fault(hello.name):
+            self.refusals.report(caller_site.get(), fault)
             await self._refuse(context, RefusalKind.TICKET, f"ticket: {fault}")
             return
         await self._quota.wait()

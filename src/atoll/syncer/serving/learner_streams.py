@@ -5,11 +5,15 @@ from __future__ import annotations
 from dataclasses import replace
 
 from atoll.protocol.messages import Advice, RefusalKind, Refuse, SessionId, ShardsAt, SyncerMessage, Welcome
+from atoll.protocol.sites import site_of_name
 from atoll.protocol.validation import one_line
 from atoll.syncer.serving.control_service import ControlService, ControlStream
 from atoll.syncer.serving.remote_shards import RemoteShards
 from atoll.syncer.serving.throttled_log import ThrottledLog
 from atoll.syncer.shard.host import ShardHost
+
+ENDS_OF_SESSIONS = (RefusalKind.FINISHED, RefusalKind.REPLACED, RefusalKind.DATA)
+"""Refusals that follow from the end of a session or of the run, which is already on the tape."""
 
 
 class LearnerStreams:
@@ -19,6 +23,7 @@ class LearnerStreams:
         self.control = control
         self._shards = shards
         self._log = log
+        self._refusals = control.refusals
         self._sessions: dict[int, SessionId] = {}
         """The session of each stream that has been welcomed."""
 
@@ -30,6 +35,7 @@ class LearnerStreams:
         if isinstance(message, Welcome):
             session = SessionId(stream.hello.name, message.generation)
             self._sessions[number] = session
+            self._refusals.forget(site_of_name(session.name), session.name)
             self._shards.session_opened(session, stream.hello.site, stream.hello.bytes_s)
             stream.send(replace(message, holder=holder))
             self._send_shard_addresses(stream)
@@ -44,6 +50,10 @@ class LearnerStreams:
             return
         name = stream.hello.name
         self._log.write(stream.peer, f"learner {name} was refused: {refusal.message}", name)
+        if refusal.kind is RefusalKind.NAME:
+            self._refusals.record(site_of_name(name), refusal.message)
+        elif refusal.kind not in ENDS_OF_SESSIONS:
+            self._refusals.record(site_of_name(name), refusal.message, name)
 
     def advise_everyone(self, advice: Advice) -> None:
         """Send a message for the user to all learners at once, without waiting for the tape."""

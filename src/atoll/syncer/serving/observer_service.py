@@ -111,6 +111,8 @@ class Observers:
         """Receives the model of the next checkpoint, or None at the end."""
         self.shards: Callable[[], tuple[str, ...]] = tuple
         """Returns the addresses of several shards (protocol.messages.ShardsAt), which then serve Fetch themselves."""
+        self.on_refusal: Callable[[str, str], None] = lambda site, text: None
+        """Called with the site and the reason when a launcher has another version of Atoll."""
         self.machines = 1
         self.refusal: Refuse | None = None
         """Why no model is served, in a reception."""
@@ -232,6 +234,7 @@ class Observers:
         async with reporting_faults(context):
             query = WATCH_QUERY.read(data)
         if fault := protocol_fault(query.protocol):
+            self.on_refusal(caller_site.get(), fault)
             await context.abort(grpc.StatusCode.FAILED_PRECONDITION, fault)
         if query.run_id not in ("", self._run_id):
             await context.abort(grpc.StatusCode.FAILED_PRECONDITION, "it serves another run; ask for that run's ticket")

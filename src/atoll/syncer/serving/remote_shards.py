@@ -23,18 +23,29 @@ from atoll.protocol.messages import SessionId
 from atoll.protocol.validation import WireError
 from atoll.storage.directory.run_directory import RunDir
 from atoll.storage.directory.site_tickets import SiteTicket
-from atoll.syncer.machine.events import BulkProgress, FromShard, RunOver, ShardAction, ShardBack, ShardLost, SyncerEvent
+from atoll.syncer.machine.events import (
+    BulkProgress,
+    FromShard,
+    RunOver,
+    ShardAction,
+    ShardBack,
+    ShardLost,
+    ShardSilence,
+    SyncerEvent,
+)
 from atoll.syncer.machine.model.shards import JoinHashes, only_hash
 from atoll.syncer.persistence.bootstrap import Opened
 from atoll.syncer.serving.outbox import Outbox
 from atoll.syncer.serving.throttled_log import INTERVAL_S
 from atoll.syncer.shard.stream_messages import (
     FROM_SHARD,
+    PULSE_S,
     SessionClosed,
     SessionOpened,
     SessionOver,
     ShardHello,
     ShardNotice,
+    ShardPulse,
     ShardRefused,
     ShardWelcome,
     SiteTickets,
@@ -46,6 +57,7 @@ from atoll.tensors.layout import Layout
 from atoll.tensors.shard_parts import parts_of
 
 HELLO_WAIT_S = 20.0
+MISSED_PULSES_MAX = 8
 
 
 class _ShardStream(Outbox):
@@ -54,6 +66,7 @@ class _ShardStream(Outbox):
     def __init__(self, address: str) -> None:
         super().__init__()
         self.address = address
+        self.missed_pulses = 0
 
 
 def joined_by(layout: Layout, shards: int) -> JoinHashes:
@@ -229,6 +242,7 @@ class RemoteShards:
     async def _serve(self, shard: int, stream: _ShardStream, context: Any) -> None:
         self._shard_streams[shard] = stream
         reader = asyncio.ensure_future(self._read(shard, stream, context))
+        watcher = asyncio.ensure_future(self._watch_pulses(shard, stream))
         try:
             self._send_welcome(stream)
             self._dispatch(ShardBack(shard))
@@ -236,9 +250,21 @@ class RemoteShards:
             await stream.deliver(context)
         finally:
             reader.cancel()
+            watcher.cancel()
             del self._shard_streams[shard]
             self._dispatch(ShardLost(shard))
             self._moved()
+
+    async def _watch_pulses(self, shard: int, stream: _ShardStream) -> None:
+        """Report when a shard falls silent or responds again. Counting pulses ignores a stall of this process."""
+        was_silent = False
+        while True:
+            await asyncio.sleep(PULSE_S)
+            is_silent = stream.missed_pulses >= MISSED_PULSES_MAX
+            stream.missed_pulses += 1
+            if is_silent != was_silent:
+                self._dispatch(ShardSilence(shard, is_silent))
+            was_silent = is_silent
 
     async def _read(self, shard: int, stream: _ShardStream, context: Any) -> None:
         try:
@@ -246,6 +272,7 @@ class RemoteShards:
                 data = await context.read()
                 if data is grpc.aio.EOF:
                     break
+                stream.missed_pulses = 0
                 for kind, body in codec.unseal(data):
                     self._receive(shard, FROM_SHARD.read(kind, body))
         except WireError as error:
@@ -259,7 +286,7 @@ class RemoteShards:
             self._show_notice(shard, message.text)
         elif isinstance(message, BulkProgress):
             self._dispatch(message)
-        elif not isinstance(message, ShardHello):
+        elif not isinstance(message, ShardHello | ShardPulse):
             self._dispatch(FromShard(shard, message))
 
     def _show_notice(self, shard: int, text: str) -> None:

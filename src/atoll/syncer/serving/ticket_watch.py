@@ -84,6 +84,9 @@ class TicketWatch:
             if self._tickets is known:  # If not, a lookup has read something newer meanwhile.
                 self._apply({ticket.site: ticket for ticket in found})
 
+    def is_revoked(self, site: str) -> bool:
+        return site in self._tickets and self._tickets[site].state == TicketState.REVOKED
+
     async def look_up(self, site: str) -> None:
         """Read one site's ticket now, because it may have been added since the last poll."""
         self._lookups += 1

@@ -94,7 +94,13 @@ class ShardNotice:
     text: str
 
 
-FROM_SHARD = Kinds(ShardHello, ShardNotice, BulkProgress, *get_args(ShardAnswer))
+@dataclass(frozen=True, slots=True)
+class ShardPulse:
+    """A sign of life, which a shard sends every PULSE_S."""
+
+
+PULSE_S = 1.0
+FROM_SHARD = Kinds(ShardHello, ShardNotice, ShardPulse, BulkProgress, *get_args(ShardAnswer))
 TO_SHARD = Kinds(
     ShardWelcome, ShardRefused, SessionOpened, SessionClosed, SessionOver, SiteTickets, RunOver, *get_args(ShardAction)
 )

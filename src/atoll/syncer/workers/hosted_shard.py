@@ -28,12 +28,14 @@ from atoll.syncer.serving.outbox import Outbox
 from atoll.syncer.serving.throttled_log import ThrottledLog
 from atoll.syncer.shard.host import ShardHost
 from atoll.syncer.shard.stream_messages import (
+    PULSE_S,
     TO_SHARD,
     SessionClosed,
     SessionOpened,
     SessionOver,
     ShardHello,
     ShardNotice,
+    ShardPulse,
     ShardRefused,
     ShardWelcome,
     SiteTickets,
@@ -115,11 +117,18 @@ class HostedShard:
         async with await syncer.channel(wire_channel.CONTROL_OPTIONS) as channel:
             call = channel.stream_stream(SHARD_CALL)(metadata=syncer.metadata)
             writer = asyncio.create_task(self._write(call))
+            pulses = asyncio.create_task(self._send_pulses())
             with contextlib.suppress(grpc.aio.AioRpcError, asyncio.InvalidStateError):
                 await self._read(call)
             writer.cancel()
+            pulses.cancel()
             if not self._is_run_over:
                 raise syncer.failure(await call.code(), await call.details())
+
+    async def _send_pulses(self) -> None:
+        while True:
+            await asyncio.sleep(PULSE_S)
+            self._outbox.send(ShardPulse())
 
     async def _write(self, call: Any) -> None:
         with contextlib.suppress(grpc.aio.AioRpcError, asyncio.InvalidStateError):  # The reader reports the failure.

@@ -15,7 +15,7 @@ from atoll.learner.api import SEED_MAX
 from atoll.learner.data.file_stream import LeasedStream, can_lease
 from atoll.learner.data.leases import Leases
 from atoll.learner.data.streams import RepeatedStream, batch_count, no_batches
-from atoll.learner.notes import note
+from atoll.learner.notes import note_waste
 from atoll.learner.pytorch.data.fingerprint import data_fingerprint
 from atoll.learner.pytorch.data.replay import Replay, rotated
 from atoll.learner.pytorch.data.samplers import counts_own_rank_only, reorder, rows_of, share
@@ -121,7 +121,7 @@ class Streams:
             leases = None  # Batch numbers mean nothing in a random order.
         stream = RepeatedStream(request.loader, self._seeds.draw(), leases, by_epoch=request.by_epoch)
         if is_shared and not stream.divides and not isinstance(request.loader, Iterator):
-            note(UNDIVIDED)
+            note_waste(UNDIVIDED)
         return stream
 
     def _lease_files(self, request: LoopRequest) -> LeasedStream | None:

@@ -14,7 +14,7 @@ from typing import Any
 
 from torch import Tensor
 
-from atoll.learner.notes import note
+from atoll.learner.notes import note, note_waste
 from atoll.learner.pytorch.optim.optimizers import with_hooks
 
 _log = logging.getLogger("atoll")
@@ -70,7 +70,9 @@ class UndoneState:
         name = type(optimizer).__name__
         states = [state for state in optimizer.state.values() if state]
         if not all(map(_can_reset, states)):
-            note(f"Atoll cannot reset the state of {name} after the rollback; restart this site without its checkpoint")
+            note_waste(
+                f"Atoll cannot reset the state of {name} after the rollback; restart this site without its checkpoint"
+            )
         elif states:
             _report_reset(name, has_count=has_count)
             _reset(optimizer, states)

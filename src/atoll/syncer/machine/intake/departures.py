@@ -6,6 +6,7 @@ from atoll.protocol.messages import Leave, RefusalKind, Refuse, Replaced
 from atoll.protocol.problems import Problem
 from atoll.protocol.reasons import Reason, ReasonCode
 from atoll.protocol.sites import site_of_name
+from atoll.storage.tape.records import PlannedEndLine
 from atoll.storage.tape.states import MemberState, Phase
 from atoll.syncer.machine.context import Context
 from atoll.syncer.machine.events import CloseStream, SiteLockedOut
@@ -70,6 +71,8 @@ class Departures:
                 self._incoming.drop(member, reason)
                 if member.state is not MemberState.ENDED or member.uploading:
                     self.end_session(member, reason, Refuse(RefusalKind.TICKET, f"ticket: {event.message}"))
+                if event.is_revoked:
+                    self._ctx.write(PlannedEndLine(self._ctx.now_ns, member.session))
 
     def leave(self, member: Member, message: Leave) -> None:
         """End the session of a learner that leaves. Its agent may stay connected to upload the last work."""

@@ -15,8 +15,10 @@ from atoll.syncer.machine.learners.data import SharedData
 from atoll.syncer.machine.learners.differences import Differences
 from atoll.syncer.machine.learners.files import FileLeases
 from atoll.syncer.machine.learners.fleet import Fleet
+from atoll.syncer.machine.learners.fleet_batch import FleetBatch
 from atoll.syncer.machine.learners.members import Member, Roster
 from atoll.syncer.machine.learners.notices import LearnerNotices
+from atoll.syncer.machine.learners.skipped_steps import SkippedSteps
 from atoll.syncer.machine.learners.translations import TranslationNotices
 from atoll.syncer.machine.model.fragments import CommittedFragments
 from atoll.syncer.machine.slots.engine import SlotEngine
@@ -54,7 +56,9 @@ class TrainingMessages:
         self._files = FileLeases(ctx, roster)
         self._notices = LearnerNotices(ctx, roster)
         self._differences = Differences(ctx, roster)
-        self._translations = TranslationNotices(ctx, roster)
+        self._translations = TranslationNotices(ctx)
+        self._fleet_batch = FleetBatch(ctx, roster)
+        self.skips = SkippedSteps(ctx)
 
     def handle(self, member: Member, message: TrainingMessage) -> None:
         """Process one message."""
@@ -90,6 +94,8 @@ class TrainingMessages:
             self._write_report(member, report)
             self._compare_setup(member, report)
             self._update_translation(member)
+            if report.skipped_steps:
+                self.skips.report(member)
         return None
 
     def _count_steps(self, member: Member, report: Report) -> None:
@@ -107,6 +113,7 @@ class TrainingMessages:
     def _update_translation(self, member: Member) -> None:
         """Send a learner its new factors at once. With a small batch, the next slot may be many of its steps away."""
         has_changed = self._translations.announce(member)
+        self._fleet_batch.review(self._slots.reached, has_changed=has_changed)
         if has_changed and member.pace.reported_steps:
             self._slots.send_pace(member)
 

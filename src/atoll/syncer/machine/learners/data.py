@@ -65,7 +65,7 @@ def report_unread(ctx: Context) -> None:
         return
     unread_share = ctx.data.unread_below(source, end) / end
     if unread_share > UNREAD_SHARE_MAX:
-        ctx.notice(f"up to {unread_share:.0%} of the data was skipped, because learners were slow or offline")
+        ctx.report_harm(f"up to {unread_share:.0%} of the data was skipped, because learners were slow or offline")
 
 
 class SharedData:
@@ -190,6 +190,7 @@ class SharedData:
             return None
         ours = f"learner {member.session.name}"
         theirs = f"learner {other.session.name}"
+        names = (member.session.name, other.session.name)
         other_request = other.data.rows_request
         if other_request is None:  # The other learner's request went to an earlier syncer.
             source = self.ledger.sources[self.ledger.held[other.session].source]
@@ -198,19 +199,22 @@ class SharedData:
         if not _is_similar_length(message.dataset_rows, other_request.dataset_rows):
             return f"{lengths}; {SAME_DATA}" if member.is_founder and not other_request.loader else None
         if other_request.dataset_rows != message.dataset_rows:
-            self._ctx.notice(f"{lengths}, {INDEPENDENT}; prepare the same files with the same num_proc everywhere")
+            text = f"{lengths}, {INDEPENDENT}; prepare the same files with the same num_proc everywhere"
+            self._ctx.notice(text, WASTED, names)
         elif difference := _difference(message.fingerprint, other_request.fingerprint):
             fault = f"{ours} has other data than {theirs} in {difference}; {SAME_DATA}"
             integers_differ = _difference(_without_floats(message.fingerprint), other_request.fingerprint) is not None
             if message.strict and member.is_founder and integers_differ:
                 return fault
-            self._ctx.notice(fault, WASTED, (member.session.name, other.session.name))
+            self._ctx.notice(fault, WASTED, names)
             for learner in (member, other):  # Either may have the wrong data.
                 self._ctx.send(learner.stream, Advice(fault))
         elif other_request.order != message.order:
             self._ctx.notice(
                 f"{ours} and {theirs} order their data differently, {INDEPENDENT}; give all the same batch size, "
-                "accumulation, number of GPUs and seed"
+                "accumulation, number of GPUs and seed",
+                WASTED,
+                names,
             )
         return None
 

@@ -8,14 +8,20 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Hashable
 
+from atoll.protocol.problems import Problem, ProblemKind
 from atoll.syncer.machine.context import Context
 from atoll.syncer.machine.learners.members import Member, Roster
 
 WINDOW_ROUNDS = 2
 DATA_WINDOWS = 10
-"""Windows in a row in which the data may differ without a notice."""
+"""Windows in a row in which the data may differ without being a problem."""
 LR_FACTOR = 1.2
 """Learning rates differ if one learner's lowest rate in a window exceeds another's highest rate by this factor."""
+DATA_REMEDY = "give all sites the same sources, files and weights, and restart those that you change"
+LR_REMEDY = (
+    "give all scripts the run's original rate (a resumed checkpoint overrides the script's), and lower it everywhere "
+    "with `atoll set RUN lr-scale=X`"
+)
 
 
 class Differences:
@@ -24,7 +30,7 @@ class Differences:
     def __init__(self, ctx: Context, roster: Roster) -> None:
         self._ctx = ctx
         self._roster = roster
-        self._window = 0
+        self._window: int | None = None
         self._data_windows = 0
         """Number of windows in a row in which the data has differed."""
         self._lr_windows = 0
@@ -37,6 +43,8 @@ class Differences:
     def record_report(self, member: Member, lr: float, newest_slot: int) -> None:
         """Record a learner's learning rate. If a new window has begun, first evaluate the one that has ended."""
         window = newest_slot // (WINDOW_ROUNDS * self._ctx.config.fragments)
+        if self._window is None:  # A new syncer has nothing to compare yet.
+            self._window = window
         if window != self._window:
             self._compare_data()
             self._compare_lrs()
@@ -53,12 +61,14 @@ class Differences:
             if member.data.identity is not None:
                 groups[member.data.identity].append(member.session.name)
         self._data_windows = self._data_windows + 1 if len(groups) > 1 else 0
-        if self._data_windows == DATA_WINDOWS:
+        are_all_known = all(member.data.identity is not None for member in self._roster.ready())
+        if len(groups) == 1 and are_all_known:
+            self._ctx.set_problem(ProblemKind.OTHER_DATA, None)
+        elif self._data_windows == DATA_WINDOWS:
             few, *_, most = sorted(groups.values(), key=len)
-            self._ctx.notice(
-                f"learner {few[0]} has read other data than learner {most[0]} for {DATA_WINDOWS * WINDOW_ROUNDS} "
-                "rounds; give all sites the same sources, files and weights, and restart those that you change"
-            )
+            rounds = DATA_WINDOWS * WINDOW_ROUNDS
+            cause = f"learner {few[0]} has read other data than learner {most[0]} for {rounds} rounds"
+            self._ctx.set_problem(ProblemKind.OTHER_DATA, Problem(cause, DATA_REMEDY, kind=ProblemKind.OTHER_DATA))
 
     def _compare_lrs(self) -> None:
         """Warn if one learner's lowest rate in a window keeps exceeding another's highest.
@@ -81,10 +91,12 @@ class Differences:
         if is_catching_up:  # Many scripts warm up again when they restart.
             return
         self._lr_windows = self._lr_windows + 1 if ratio > LR_FACTOR else 0
-        if self._lr_windows == 2:  # In a single window, a learner that joins may have reported only once.
-            self._ctx.notice(
+        has_enough_reports = len(lowest) > 1 or len(ready) == 1
+        if ratio <= LR_FACTOR and has_enough_reports:
+            self._ctx.set_problem(ProblemKind.LEARNING_RATE, None)
+        elif self._lr_windows == 2:  # In a single window, a learner that joins may have reported only once.
+            cause = (
                 f"learner {high_learner} has a learning rate of {lowest[high_learner]:.3g}, "
-                f"but learner {low_learner} has {low_lr:.3g}; "
-                "give all scripts the run's original rate (a resumed checkpoint overrides the script's), and lower it "
-                "everywhere with `atoll set RUN lr-scale=X`"
+                f"but learner {low_learner} has {low_lr:.3g}"
             )
+            self._ctx.set_problem(ProblemKind.LEARNING_RATE, Problem(cause, LR_REMEDY, kind=ProblemKind.LEARNING_RATE))

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Sequence
+from dataclasses import replace
 
 from atoll.protocol.file_messages import FilesRequest, LeaseRequest, Piece, UnreadableFile
-from atoll.protocol.problems import Problem
+from atoll.protocol.problems import Problem, ProblemKind
 from atoll.syncer.machine.context import Context
 from atoll.syncer.machine.learners.file_offers import OwnFiles, unread_files
 from atoll.syncer.machine.learners.file_problems import (
@@ -116,5 +117,5 @@ class FileWatch:
         for key in self._keys - problems.keys():
             self._ctx.set_problem(key, None)
         for key, problem in problems.items():
-            self._ctx.set_problem(key, problem)
+            self._ctx.set_problem(key, None if problem is None else replace(problem, kind=ProblemKind.FILES))
         self._keys = set(problems)

@@ -23,7 +23,7 @@ from atoll.protocol.config import LAST_UPLOAD_NS, LEARNERS_MAX, SECOND_NS, RunCo
 from atoll.protocol.messages import NO_LINK, Counters, LinkSpeed, Outcome, SessionId, Timings
 from atoll.protocol.notice_rules import LOST_SHARE_MIN
 from atoll.protocol.reasons import HANDOVERS, Reason, ReasonCode
-from atoll.storage.tape.records import KnownSession, MemberLine, MergedWork, SessionEndLine
+from atoll.storage.tape.records import KnownSession, MemberLine, MergedWork, PlannedEndLine, SessionEndLine
 from atoll.storage.tape.states import MemberState
 from atoll.syncer.machine.context import Context
 from atoll.syncer.machine.learners.contributions import Contribution
@@ -185,10 +185,14 @@ class Member:
         return self.batch_tokens / max(1.0, mean_step_ns.get())
 
     @property
+    def unmerged_tokens(self) -> float:
+        """Tokens without an outcome, averaged over fragments."""
+        return fmean(map(self.account.unsettled, range(len(self.account.merged))))
+
+    @property
     def unmerged_ns(self) -> float:
-        """Time that it took to train its unmerged work, averaged over fragments; 0 before its steps are timed."""
-        tokens = fmean(map(self.account.unsettled, range(len(self.account.merged))))
-        return tokens / self.tokens_per_ns if self.tokens_per_ns else 0.0
+        """Time that it took to train its unmerged work; 0 before its steps are timed."""
+        return self.unmerged_tokens / self.tokens_per_ns if self.tokens_per_ns else 0.0
 
 
 class Roster:
@@ -299,6 +303,7 @@ class Roster:
         is_newest = self.newest_generation(session.name) == session.generation
         if is_newest and self._ended.get(session.name) is ReasonCode.STOPPING:
             self._ended[session.name] = ReasonCode.LEFT
+            self._ctx.write(PlannedEndLine(self._ctx.now_ns, session))
 
     def longest_away(self) -> Member:
         """Return the disconnected member with the oldest sign of life."""

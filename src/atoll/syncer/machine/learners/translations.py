@@ -7,12 +7,12 @@ from __future__ import annotations
 
 from math import isclose
 
-from atoll.method.translation import BATCH_RATIO_MAX, FAR_FACTOR, Translation, batch_ratio_of
+from atoll.method.translation import BATCH_RATIO_MAX, Translation, batch_ratio_of
 from atoll.protocol.config import RunConfig
 from atoll.protocol.declared_recipe import describe_recipe
 from atoll.protocol.messages import Advice
 from atoll.syncer.machine.context import Context
-from atoll.syncer.machine.learners.members import Member, Roster
+from atoll.syncer.machine.learners.members import Member
 
 RATIO_TOLERANCE = 0.15
 """Smaller relative changes of k are not announced, because padding causes them. They move the learning rate by 5%."""
@@ -23,13 +23,13 @@ def batch_ratio_for(ctx: Context, member: Member) -> float:
     config = ctx.live_config
     if not config.tuned_batch_tokens:
         return 1.0
-    own_tokens = _own_batch_tokens(config, member)
+    own_tokens = own_batch_tokens(config, member)
     if own_tokens is None:  # Until the learner's first report, the run's batch is the best guess.
         own_tokens = ctx.batch_tokens
     return batch_ratio_of(config.tuned_batch_tokens, own_tokens)
 
 
-def _own_batch_tokens(config: RunConfig, member: Member) -> float | None:
+def own_batch_tokens(config: RunConfig, member: Member) -> float | None:
     """Return the batch that a learner has declared, or else the operator's, or else the mean of its reports."""
     if member.setup.recipe is not None:
         return member.setup.recipe.own_batch_tokens
@@ -41,16 +41,14 @@ def _own_batch_tokens(config: RunConfig, member: Member) -> float | None:
 class TranslationNotices:
     """Sends each learner one line with the recipe, its batch and its factors. The console shows each k once."""
 
-    def __init__(self, ctx: Context, roster: Roster) -> None:
-        self._roster = roster
-        self._has_warned_of_fleet = False
+    def __init__(self, ctx: Context) -> None:
         self._ctx = ctx
         self._shown_ratios: list[float] = []
 
     def announce(self, member: Member) -> bool:
         """Announce a learner's translation if it is new or has changed, and return whether it was."""
         config = self._ctx.live_config
-        own_tokens = _own_batch_tokens(config, member)
+        own_tokens = own_batch_tokens(config, member)
         if not config.tuned_batch_tokens or own_tokens is None:
             return False
         ratio = batch_ratio_for(self._ctx, member)
@@ -62,25 +60,7 @@ class TranslationNotices:
         if not any(_is_similar(ratio, shown) for shown in self._shown_ratios):
             self._shown_ratios.append(ratio)
             self._ctx.notice(text)
-        self._warn_of_large_fleet(member)
         return True
-
-    def _warn_of_large_fleet(self, newcomer: Member) -> None:
-        """Warn once if unexpected learners have made the fleet's batch far larger than the recipe's."""
-        config = self._ctx.live_config
-        ready = self._roster.ready()
-        total_tokens = sum(_own_batch_tokens(config, member) or 0 for member in ready)
-        ratio = total_tokens / config.tuned_batch_tokens
-        if self._has_warned_of_fleet or len(ready) <= config.learners or ratio <= FAR_FACTOR:
-            return
-        self._has_warned_of_fleet = True
-        text = (
-            f"{len(ready)} learners have joined instead of {config.learners}, and their batches add up to {ratio:.2g} "
-            "times the recipe's, which usually raises the loss; if the run has just begun, start a new one that counts "
-            "all sites in --expected-learners"
-        )
-        self._ctx.notice(text)
-        self._ctx.send(newcomer.stream, Advice(text))
 
 
 def _is_similar(ratio: float, other: float) -> bool:

@@ -13,7 +13,7 @@ from dataclasses import replace
 
 from atoll.protocol.initial_weights import WeightsOrigin
 from atoll.protocol.messages import SeedProgress, SeedRequest, SessionId, Version
-from atoll.protocol.problems import Problem
+from atoll.protocol.problems import Problem, ProblemKind
 from atoll.storage.tape.records import FragmentVersion
 from atoll.syncer.machine.context import Context
 from atoll.syncer.machine.events import DropValues, ExpectValues, ValuesArrived
@@ -116,7 +116,8 @@ class Seeding:
                 f"{member.setup.weights.checkpoint} of learner {member.session.name} is not used"
             )
             remedy = "to continue from that checkpoint, start a new run, and let that learner join first"
-            self._ctx.set_problem("unused checkpoint", Problem(cause, remedy))
+            problem = Problem(cause, remedy, kind=ProblemKind.UNUSED_CHECKPOINT)
+            self._ctx.set_problem(problem.kind, problem)
 
     def _record_origin(self, seeder: Member | None) -> None:
         """Record on the tape whether version 0 consists of a learner's random weights."""

@@ -11,7 +11,7 @@ from collections.abc import Callable, Mapping, Sequence
 from math import hypot
 
 from atoll.protocol.config import SECOND_NS
-from atoll.protocol.problems import Problem
+from atoll.protocol.problems import Problem, ProblemKind
 from atoll.storage.tape.records import ShardLine
 from atoll.syncer.machine.context import Context
 from atoll.syncer.machine.events import MergeDone
@@ -25,6 +25,7 @@ REMEDY = (
     "merging pauses while learners keep training; Atoll restarts its workers, but on another machine, repeat "
     "`atoll shard`"
 )
+SILENCE_REMEDY = "Atoll restarts a worker that hangs; if this lasts, check the load, memory and network of its machine"
 
 JoinHashes = Callable[[int, Sequence[str]], str]
 """Function (fragment, hashes of its parts by shard) -> hash of the whole."""
@@ -44,6 +45,7 @@ class Shards:
         self.count = count
         self.join = join
         self.away: set[int] = set()
+        self._silent: set[int] = set()
         self._since_ns = 0
         self._report_from_ns = 0
 
@@ -65,6 +67,7 @@ class Shards:
             self._since_ns = self._ctx.now_ns
             self._report_from_ns = self._ctx.now_ns
         self.away.add(shard)
+        self.record_silence(shard, is_silent=False)
         self._ctx.write(ShardLine(self._ctx.now_ns, shard, False))
 
     def mark_online(self, shard: int) -> None:
@@ -75,6 +78,18 @@ class Shards:
             self._ctx.set_problem("shards", None)
             self._ctx.notice(f"all shards are back after {(self._ctx.now_ns - self._since_ns) / 1e9:.1f} s")
 
+    def record_silence(self, shard: int, *, is_silent: bool) -> None:
+        """Report frozen shards as one problem. Otherwise their late uploads would look like the fault of the sites."""
+        if is_silent:
+            self._silent.add(shard)
+        else:
+            self._silent.discard(shard)
+        problem = None
+        if self._silent:
+            cause = f"shard {min(self._silent)} does not respond"
+            problem = Problem(cause, SILENCE_REMEDY, is_blocking=True, kind=ProblemKind.SHARD)
+        self._ctx.set_problem("silent shards", problem)
+
     def report_offline(self) -> None:
         """Report all offline shards as one problem."""
         if not self.away or self._ctx.now_ns < self._report_from_ns:
@@ -83,7 +98,7 @@ class Shards:
         cause = f"shard {min(self.away)} is offline"
         if len(self.away) > 1:
             cause = f"shard {min(self.away)} and {len(self.away) - 1} more are offline"
-        self._ctx.set_problem("shards", Problem(cause, REMEDY, is_blocking=True))
+        self._ctx.set_problem("shards", Problem(cause, REMEDY, is_blocking=True, kind=ProblemKind.SHARD))
 
 
 def complete_contribution(contribution: Contribution, join: JoinHashes) -> None:

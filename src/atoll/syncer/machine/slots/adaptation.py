@@ -7,7 +7,7 @@ from math import ceil, hypot
 
 from atoll.method.inner_lr import length_factor, lr_factor
 from atoll.protocol.messages import Advice
-from atoll.storage.tape.records import TrafficLine
+from atoll.storage.tape.records import HARM, TrafficLine
 from atoll.syncer.machine.context import Context
 from atoll.syncer.machine.learners.members import Roster
 
@@ -78,7 +78,8 @@ class Adaptation:
             cause = f", and {traffic.stretch_reason}" if traffic.stretch_reason else ""
             self._announce(
                 f"expect a worse model than from one machine: this run is short for {len(speeds)} learners{cause}; "
-                f"train for about {epochs:g} epochs to close the gap (atoll set RUN epochs={epochs:g})"
+                f"train for about {epochs:g} epochs to close the gap (atoll set RUN epochs={epochs:g})",
+                HARM,
             )
 
     def _describe_changes(self, learners: int, run_steps: float, interval: int) -> str:
@@ -96,7 +97,7 @@ class Adaptation:
             "(--keep-recipe turns this off)"
         )
 
-    def _announce(self, text: str) -> None:
-        self._ctx.notice(text)
+    def _announce(self, text: str, about: str = "") -> None:
+        self._ctx.notice(text, about)
         for member in self._roster.present():
             self._ctx.send(member.stream, Advice(text))

@@ -13,6 +13,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 
 from atoll.method.token_units import stride_of
+from atoll.method.weighting import FRESH_ROUNDS
 from atoll.protocol.config import EPOCH_DECIMALS, EPOCHS_MAX, Length, RunConfig
 from atoll.protocol.messages import Progress
 from atoll.syncer.machine.context import Context
@@ -50,6 +51,10 @@ class RunProgress:
         """The share of a token budget that the newest slot has added."""
         self._recipe_progress_per_ns = 0.0
         """The speed at which the fleet spends the token budget of a recipe; 0 in other runs."""
+        self._backlog_steps = 0
+        """Steps of the run during recent outages, or in the round before. Their merges take a few rounds."""
+        self._backlog_until_steps = 0
+        """Time on the run's clock from which that work is overdue like any other."""
         self._first_slot_ns = 0
         self._electing = False
         """Whether some initial learners have yet to report, so that the run's batch may still change."""
@@ -185,6 +190,7 @@ class RunProgress:
             # The votes are sorted, so this is the highest clock that `needed` learners have reached.
             quorum_clock = votes[-needed]
             slots = min((quorum_clock - self.steps) // config.slot_steps, self._slots_left)
+        self._track_backlog(slots)
         self.steps += slots * config.slot_steps
         for member in self._roster:
             if not member.ready:  # Others have covered this time, so the steps that it took offline must not count.
@@ -200,6 +206,16 @@ class RunProgress:
             self._spend_budget(step_ns)
         return slots
 
+    def _track_backlog(self, slots: int) -> None:
+        """Record an outage if the clock is about to advance by more than a round, and forget an old one."""
+        if self.steps >= self._backlog_until_steps:
+            self._backlog_steps = 0
+        new_steps = slots * self._config.slot_steps
+        round_steps = self._ctx.traffic.stretch * self._config.interval
+        if new_steps > round_steps:
+            self._backlog_steps += new_steps + round_steps
+            self._backlog_until_steps = self.steps + new_steps + FRESH_ROUNDS * round_steps
+
     def report_outage(self, steps: int, done_before: float) -> None:
         """Log how far to extend the run to make up for steps without merges.
 
@@ -214,7 +230,7 @@ class RunProgress:
             extended_length = sum(length) * (1 + lost_share)  # Only one field of a length is not 0.
             rounded_length = round(extended_length, 2) if length.epochs else round(extended_length)
             remedy += f" with `atoll set RUN {length.unit}={rounded_length}`"
-        self._ctx.notice(
+        self._ctx.report_harm(
             f"the learners made {steps:,} steps without merges. These count toward the run's length, but improve the "
             f"model much less than merged steps; to make up for them, {remedy}"
         )
@@ -247,8 +263,14 @@ class RunProgress:
         usual_max_ns = UNMERGED_ROUNDS * self._config.interval * step_ns
         # The smallest lag always counts in full. Otherwise a run whose uploads are all late would never end.
         lag_max_ns = max(usual_max_ns, min(lags_ns, default=0.0))
-        speeds = map(self._roster.throughput, timed)
-        return sum(speed * min(lag_ns, lag_max_ns) for speed, lag_ns in zip(speeds, lags_ns, strict=True))
+        total_tokens = 0.0
+        for member in self._roster.ready():
+            # Nobody could upload during an outage, so that work is not overdue. It is measured in steps, because the
+            # step times of a restarted syncer are unreliable.
+            backlog_tokens = self._backlog_steps * member.position.stride * member.batch_tokens
+            tokens_max = member.tokens_per_ns * lag_max_ns + backlog_tokens
+            total_tokens += self._roster.token_worth(member) * min(member.unmerged_tokens, tokens_max)
+        return total_tokens
 
     def message(self, member: Member, done: float) -> Progress:
         """Return the message that gives a learner the run's progress, and how much each of its steps adds to it.
