@@ -19,6 +19,7 @@ class ProblemKind(StrEnum):
 
     OTHER = "other"
     SHARD = "shard"
+    TICKET = "ticket"
     FILES = "files"
     SKIPPED_STEPS = "skipped steps"
     BATCH = "batch"

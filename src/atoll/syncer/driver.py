@@ -145,7 +145,6 @@ class SyncerServer:
         self._observers = self._make_observers()
         self._control = self._make_control_service()
         self._access_control.on_expired = self._control.refusals.record
-        self._observers.on_refusal = self._control.refusals.report
         self._workers: LocalWorkers | None = None
 
     def _make_observers(self) -> Observers:
@@ -255,7 +254,7 @@ class SyncerServer:
         server.add_generic_rpc_handlers(
             (
                 self._control.handlers(),
-                self._observers.control_handlers(),
+                self._observers.control_handlers(self._control.refusals.report),
                 reports.handlers(),
                 stop_handlers(self._runner.dispatch),
                 *shard_handlers,

@@ -77,6 +77,20 @@ def test_dead_syncer_of_this_machine__is_replaced_at_once(run, clock) -> None:
     assert (stand_by(run), takeover.wait_for_last_syncer(run.path, print), clock.now_s) == (1, 1, 0)
 
 
+@pytest.mark.parametrize(("alive_s", "state"), [(5, terms.StandbyState.LOST), (0, terms.StandbyState.NONE)])
+def test_the_standby__is_missed_after_a_takeover__but_not_after_a_restart(run, clock, alive_s: int, state) -> None:
+    def beat() -> None:
+        if clock.now_s <= alive_s:
+            terms.os.utime(run.path / "terms/0000000001", (clock.now_s, clock.now_s))
+
+    clock.on_sleep = beat
+    watch = takeover.RoleWatch(run.path, print)
+    while watch.poll() is not Role.LEAD:
+        watch.wait_for_change()
+    watch.withdraw()
+    assert terms.read_standby(run.path) is state
+
+
 def test_idle_syncer__keeps_its_run(run, clock) -> None:
     clock.on_sleep = lambda: terms.os.utime(run.path / "terms/0000000001", (clock.now_s + 1, clock.now_s + 1))
     with pytest.raises(RunError, match="is alive: its syncer is on"):

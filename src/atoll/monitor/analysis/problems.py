@@ -24,7 +24,7 @@ def find_published_problems(view: RunView) -> Iterator[Finding]:
     """Report the syncer's other problems. Their remedies are for a run that trains, so they end with it."""
     is_over = view.phase is ObservedPhase.OVER
     for problem in view.alerts.problems:
-        if problem.is_blocking:
+        if problem.is_blocking or (is_over and problem.kind is ProblemKind.TICKET):
             continue
         severity = Severity.CRITICAL if problem.kind is ProblemKind.SKIPPED_STEPS else Severity.WARNING
         yield Finding(problem.kind, problem.cause if is_over else str(problem), severity)

@@ -163,7 +163,8 @@ class RoleWatch:
             self._terms.sleep()
             self.poll()
             is_same_leader = before == (Role.STAND_BY, self.term) and not self.term.released
-            if is_same_leader and self._terms.standby.sign != previous_sign:
+            has_new_heartbeat = self._terms.standby.has_seen_heartbeat and self._terms.standby.sign != previous_sign
+            if is_same_leader and has_new_heartbeat:
                 self._has_seen_leader = True
 
     def withdraw(self) -> None:

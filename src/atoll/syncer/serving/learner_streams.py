@@ -12,8 +12,8 @@ from atoll.syncer.serving.remote_shards import RemoteShards
 from atoll.syncer.serving.throttled_log import ThrottledLog
 from atoll.syncer.shard.host import ShardHost
 
-ENDS_OF_SESSIONS = (RefusalKind.FINISHED, RefusalKind.REPLACED, RefusalKind.DATA)
-"""Refusals that follow from the end of a session or of the run, which is already on the tape."""
+UNRECORDED_KINDS = (RefusalKind.FINISHED, RefusalKind.PAUSED, RefusalKind.REPLACED, RefusalKind.DATA)
+"""Refusals that only follow from the state of a session or of the run, which the status shows anyway."""
 
 
 class LearnerStreams:
@@ -52,7 +52,7 @@ class LearnerStreams:
         self._log.write(stream.peer, f"learner {name} was refused: {refusal.message}", name)
         if refusal.kind is RefusalKind.NAME:
             self._refusals.record(site_of_name(name), refusal.message)
-        elif refusal.kind not in ENDS_OF_SESSIONS:
+        elif refusal.kind not in UNRECORDED_KINDS:
             self._refusals.record(site_of_name(name), refusal.message, name)
 
     def advise_everyone(self, advice: Advice) -> None:

@@ -16,6 +16,7 @@ import time
 from collections import defaultdict
 from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import asynccontextmanager, suppress
+from functools import partial
 from typing import Any, NamedTuple
 
 import grpc
@@ -65,6 +66,9 @@ FREE_NS = 5_000_000
 YIELD_TIMES = 9
 """Pause after a chunk, as a multiple of the time to send it, while learners need the link."""
 
+OnRefusal = Callable[[str, str], None]
+"""Called with the site and the reason when a launcher has another version of Atoll."""
+
 
 class RunPosition(NamedTuple):
     """How far a run has come, and how fast it moves. The defaults describe one that has not begun."""
@@ -111,16 +115,14 @@ class Observers:
         """Receives the model of the next checkpoint, or None at the end."""
         self.shards: Callable[[], tuple[str, ...]] = tuple
         """Returns the addresses of several shards (protocol.messages.ShardsAt), which then serve Fetch themselves."""
-        self.on_refusal: Callable[[str, str], None] = lambda site, text: None
-        """Called with the site and the reason when a launcher has another version of Atoll."""
         self.machines = 1
         self.refusal: Refuse | None = None
         """Why no model is served, in a reception."""
 
-    def control_handlers(self) -> grpc.GenericRpcHandler:
+    def control_handlers(self, on_refusal: OnRefusal | None = None) -> grpc.GenericRpcHandler:
         """Return the handlers of Observe and Watch. Follow is Watch for callers that will not join."""
         observe = grpc.unary_unary_rpc_method_handler(self.observe)
-        watch = grpc.unary_stream_rpc_method_handler(self.watch)
+        watch = grpc.unary_stream_rpc_method_handler(partial(self.watch, on_refusal=on_refusal))
         return grpc.method_handlers_generic_handler(CONTROL, {"Observe": observe, "Watch": watch, "Follow": watch})
 
     def bulk_handlers(self) -> grpc.GenericRpcHandler:
@@ -229,12 +231,13 @@ class Observers:
             machines=self.machines,
         )
 
-    async def watch(self, data: bytes, context: Any) -> None:
+    async def watch(self, data: bytes, context: Any, on_refusal: OnRefusal | None = None) -> None:
         """Send whether the run is over and how sites divide the batch, until this syncer exits."""
         async with reporting_faults(context):
             query = WATCH_QUERY.read(data)
         if fault := protocol_fault(query.protocol):
-            self.on_refusal(caller_site.get(), fault)
+            if on_refusal is not None:
+                on_refusal(caller_site.get(), fault)
             await context.abort(grpc.StatusCode.FAILED_PRECONDITION, fault)
         if query.run_id not in ("", self._run_id):
             await context.abort(grpc.StatusCode.FAILED_PRECONDITION, "it serves another run; ask for that run's ticket")

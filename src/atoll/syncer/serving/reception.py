@@ -29,6 +29,7 @@ from atoll.syncer.serving.access import AccessControl
 from atoll.syncer.serving.control_service import ControlService, ControlStream
 from atoll.syncer.serving.observer_service import Observers, RunPosition
 from atoll.syncer.serving.ports import RoutedPorts
+from atoll.syncer.serving.refusal_log import RefusalLog
 from atoll.syncer.serving.report_service import Reports
 from atoll.syncer.serving.tape_quota import TapeQuota
 from atoll.syncer.serving.throttled_log import ThrottledLog
@@ -110,6 +111,7 @@ class Reception:
         control = ControlService(
             STREAMS_MAX,
             TapeQuota(lambda: 0, _ignore),
+            RefusalLog(_ignore, lambda: 0, ThrottledLog(_ignore)),
             on_open=self._refuse,
             on_message=_ignore,
             on_close=_ignore,

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 
 from atoll.common.bucket import Location
-from atoll.protocol.problems import Problem
+from atoll.protocol.problems import Problem, ProblemKind
 from atoll.storage.directory.site_tickets import SiteTicket, TicketState, read_site_ticket, read_site_tickets
 from atoll.syncer.open_files import DescriptorReserve
 from atoll.syncer.serving.access import invalid_text
@@ -34,7 +34,8 @@ def expiry_problem(tickets: Iterable[SiteTicket], now_s: float) -> Problem | Non
     if others:
         names = ", ".join(ticket.site for ticket in others[:NAMED_SITES_MAX])
         cause += f", and {len(others)} more soon after ({names})"
-    return Problem(cause, f"the run's owner can extend it with `atoll ticket add RUN {first.site} --expires 7d`")
+    remedy = f"the run's owner can extend it with `atoll ticket add RUN {first.site} --expires 7d`"
+    return Problem(cause, remedy, kind=ProblemKind.TICKET)
 
 
 def _expires_soon(ticket: SiteTicket, now_s: float) -> bool:
