@@ -17,7 +17,7 @@ from atoll.errors import ConfigError
 from atoll.launcher.evaluation import StoreEvaluation, evaluate_checkpoint
 from atoll.launcher.evaluator import Evaluator, TimeLimit
 from atoll.launcher.handles.stored_run import StoredRun
-from atoll.monitor.analysis.headline import headline
+from atoll.monitor.analysis.status import status
 from atoll.monitor.view.run_view import RunView
 from atoll.protocol.bulk_messages import Evaluated
 from atoll.protocol.codec import encode
@@ -58,7 +58,7 @@ def evaluate(store: Path, evaluator: Evaluator, script: str, *, index: int = -1,
 def headline_of(store: Path) -> str:
     view = RunView()
     view.evaluations.read(EvalLog(store))
-    return headline(view, [])[1]
+    return status(view).headline
 
 
 @pytest.mark.parametrize(
