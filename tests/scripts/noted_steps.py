@@ -7,7 +7,6 @@ import os
 import time
 from datetime import timedelta
 
-import no_compiler  # noqa: F401
 import torch
 
 import atoll
@@ -21,6 +20,8 @@ model = torch.nn.Sequential(torch.nn.Linear(8, 8), torch.nn.Linear(8, 8))
 if "RANK" in os.environ:
     torch.distributed.init_process_group("gloo", timeout=timedelta(seconds=timeout_s))
     model = torch.nn.parallel.DistributedDataParallel(model)
+else:
+    import no_compiler  # noqa: F401 (DDP needs the real one)
 optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
 
 learner = atoll.join(model, optimizer, timeout_s=timeout_s, options=atoll.JoinOptions(offline_timeout_s=timeout_s))

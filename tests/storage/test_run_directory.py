@@ -131,7 +131,7 @@ def test_model__exported__starts_another_run(tmp_path) -> None:
 
 
 def test_two_machines_create_one_run__only_one_gets_a_term(tmp_path) -> None:
-    run = open_rundir(tmp_path, "r")
+    run = run_directory.open_rundir(tmp_path, "r")
     run.take_term(after=0)
     run.tape.mkdir()
     (run.tape / "0000000001-0000.jsonl").touch()

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 
 from atoll.common.bucket import Location
-from atoll.protocol.problems import Problem
+from atoll.protocol.problems import Problem, ProblemKind
 from atoll.storage.directory.site_tickets import SiteTicket, TicketState, read_site_ticket, read_site_tickets
 from atoll.syncer.open_files import DescriptorReserve
 from atoll.syncer.serving.access import invalid_text
@@ -34,7 +34,8 @@ def expiry_problem(tickets: Iterable[SiteTicket], now_s: float) -> Problem | Non
     if others:
         names = ", ".join(ticket.site for ticket in others[:NAMED_SITES_MAX])
         cause += f", and {len(others)} more soon after ({names})"
-    return Problem(cause, f"the run's owner can extend it with `atoll ticket add RUN {first.site} --expires 7d`")
+    remedy = f"the run's owner can extend it with `atoll ticket add RUN {first.site} --expires 7d`"
+    return Problem(cause, remedy, kind=ProblemKind.TICKET)
 
 
 def _expires_soon(ticket: SiteTicket, now_s: float) -> bool:
@@ -83,6 +84,9 @@ class TicketWatch:
                 on_error(error if known else None)
             if self._tickets is known:  # If not, a lookup has read something newer meanwhile.
                 self._apply({ticket.site: ticket for ticket in found})
+
+    def is_revoked(self, site: str) -> bool:
+        return site in self._tickets and self._tickets[site].state == TicketState.REVOKED
 
     async def look_up(self, site: str) -> None:
         """Read one site's ticket now, because it may have been added since the last poll."""
