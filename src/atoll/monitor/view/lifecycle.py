@@ -26,6 +26,8 @@ class LifecycleView:
     tape_phase: ObservedPhase = ObservedPhase.WAITING
     suspension: ObservedPhase | None = None
     """PAUSED or INTERRUPTED while no process writes the tape."""
+    awaits_resume: bool = False
+    """Whether `atoll pause` holds the suspended run."""
     was_stopped: bool = False
     """Whether the run was stopped before its last slot."""
     has_model: bool = False
@@ -44,7 +46,8 @@ class LifecycleView:
     def suspend(self, *, is_tape_closed: bool) -> None:
         """Mark the run as paused or interrupted, unless it is over."""
         if self.tape_phase is not ObservedPhase.OVER:
-            self.suspension = ObservedPhase.PAUSED if is_tape_closed else ObservedPhase.INTERRUPTED
+            is_paused = is_tape_closed or self.awaits_resume
+            self.suspension = ObservedPhase.PAUSED if is_paused else ObservedPhase.INTERRUPTED
 
     def resume(self) -> None:
         """Undo `suspend`, because a syncer has continued the run."""
