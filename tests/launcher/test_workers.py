@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import shutil
+import socket
 import subprocess
 from collections import Counter
 from collections.abc import Iterator
@@ -112,7 +113,9 @@ def test_two_sites__behind_nginx__survive_a_worker_and_the_machine(start, start_
     wait_for_merges(run, 6, syncer)
     for process in (psutil.Process(syncer.pid), *workers_of(syncer.pid)):
         process.kill()
-    wait_for_merges(run, 6, standby)
+    syncer.wait()
+    with socket.create_server(("127.0.0.1", port + 1)):  # The lost machine never answers, instead of refusing.
+        wait_for_merges(run, 6, standby)
     assert len(workers_of(standby.pid)) == 2
     assert main(["stop", str(run)]) == 0
 

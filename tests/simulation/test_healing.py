@@ -1,4 +1,4 @@
-"""Once faults end, merging resumes without an operator (R60). Every random plan checks this too."""
+"""Once faults end, merging resumes without an operator (R51). Every random plan checks this too."""
 
 from __future__ import annotations
 
@@ -32,5 +32,5 @@ def test_after_all_machines_are_lost_for_good__a_new_learner_is_merged() -> None
 def test_slots_that_close_without_merging__break_the_law(monkeypatch: pytest.MonkeyPatch) -> None:
     world = world_with()
     monkeypatch.setattr(world, "merge_is_finite", lambda: world.clock.now_ns < 20 * S)
-    with pytest.raises(AssertionError, match="R60"):
+    with pytest.raises(AssertionError, match="R51"):
         world.run_plan()

@@ -21,8 +21,8 @@ from atoll.tensors.layout import fragments_of, make_layout
 from atoll.tensors.shard_parts import hash_of_cut
 from atoll.testing.ports import free_port
 from benchmarks.speed.rehearsal.jobs import MODELS, tensors_of
-from tests.stored_runs.record import READ_LOG, SCRIPT, SITES
 from tests.support.real_runs import lines_of, nothing_counts_twice
+from tests.support.record_runs import READ_LOG, SCRIPT, SITES
 
 VERSIONS = sorted(Path(__file__).parent.glob("[0-9]*"))
 each_version = pytest.mark.parametrize("version", VERSIONS, ids=lambda path: path.name)

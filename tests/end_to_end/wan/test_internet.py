@@ -142,3 +142,20 @@ def test_queue_of_two_seconds__costs_no_work(tmp_path: Path, filled_by: str) -> 
         train(run, hub, far, {}, *((4e6, 0.1) if filled_by == "atoll" else (2e5, 0.5)))
         wait_for_far_merges(run)
         no_work_is_lost(run)
+
+
+@pytest.mark.parametrize("shards", [1, 2])
+def test_standby__takes_over_from_a_machine_that_drops_all_packets(tmp_path: Path, shards: int) -> None:
+    with network([]) as (hub, _):
+        options = (*ENDLESS, "--set", f"shards={shards}", "--address", "127.0.0.2,127.0.0.3")
+        run = WanRun(hub, tmp_path, *options, "--listen", "127.0.0.2:7700")
+        run.start(hub, "standby", "-m", "atoll", "syncer", "--run", run.path, *options, "--listen", "127.0.0.3:7700")
+        run.start(hub, "far", STAND_IN, 1e6, 0.1)
+        wait_for_far_merges(run)
+        drop(hub, "ip saddr 127.0.0.2")
+        run.processes.pop("syncer").kill()
+        wait_for_far_merges(run)
+        ask_to_stop(run.path)
+        run.summary()
+        [end] = lines(run, SessionEndLine)
+        assert not any(end.lost)

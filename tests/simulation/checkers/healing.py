@@ -1,4 +1,4 @@
-"""Once faults end, merging resumes without an operator (R60)."""
+"""Once faults end, merging resumes without an operator (R51)."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ class Healing:
         since_ns = max(self._merged_ns, self.spoiled_ns, world.plan.heal_at_ns, *world.disturbed.values())
         waited_ns = world.clock.now_ns - since_ns
         assert waited_ns <= RESTART_NS or waited_ns <= self._limit_ns() or world.has_lost_model(), (
-            f"nothing was merged for {waited_ns / S:.0f} s after the last fault (R60): {world.why_pending()}"
+            f"nothing was merged for {waited_ns / S:.0f} s after the last fault (R51): {world.why_pending()}"
         )
 
     def _limit_ns(self) -> float:

@@ -144,7 +144,8 @@ def _has_standby(view: RunView) -> bool | None:
 
 def _warnings(view: RunView, found: list[Finding]) -> list[str]:
     texts = [finding.text for finding in found]
-    return [HOW_TO_CONTINUE[view.phase], *texts] if view.phase.is_suspended else texts
+    needs_syncer = view.phase.is_suspended and not (view.lifecycle.awaits_resume and _has_standby(view))
+    return [HOW_TO_CONTINUE[view.phase], *texts] if needs_syncer else texts
 
 
 def _merged_share(view: RunView) -> float | None:

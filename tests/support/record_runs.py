@@ -1,4 +1,4 @@
-"""Records a paused and a killed run with the installed Atoll: `python -m tests.stored_runs.record FOLDER`.
+"""Records a paused and a killed run with the installed Atoll: `python -m tests.support.record_runs FOLDER`.
 
 Run it once for each release, and never edit its results.
 """
