@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from atoll.common import script_events
 from atoll.common.script_events import Ended, Ending, EventReader, Joining, WorkMerged, append_event
 from atoll.launcher.child import Child
-from atoll.launcher.crash_log import has_traceback
+from atoll.launcher.crash_log import ending_of_crash, has_traceback
 from atoll.launcher.restart_policy import RETRY_S, Action, ScriptExit, decide
 from atoll.launcher.script import LastOutput, Script
 from atoll.learner.endings import ending_of_error
@@ -177,3 +177,18 @@ def test_only_a_traceback_between_the_last_step_and_the_end__counts_as_a_swallow
     assert (output.start_bytes, output.stop_bytes) == (10, 40)
     assert has_traceback(["Traceback (most recent call last):"])
     assert not has_traceback(["Exception ignored in: <function __del__>", "Traceback (most recent call last):"])
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "TimeoutError: timed out",
+        "socket.gaierror: [Errno -3] Temporary failure in name resolution",
+        "requests.exceptions.ReadTimeout: read timed out",
+        "FileNotFoundError: https://example.org/index.json",
+        "OSError: We couldn't connect to 'https://example.org'",
+        "ConnectionResetError: [Errno 104] Connection reset by peer",
+    ],
+)
+def test_outage_before_the_join__counts_as_unreachable_data(line: str) -> None:
+    assert ending_of_crash([line]) is Ending.DATA_UNREACHABLE

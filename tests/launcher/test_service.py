@@ -181,6 +181,7 @@ def test_stop__of_a_paused_run__ends_its_waiting_sites(fleet: Fleet, has_syncer:
         expect(syncer, "its sites wait")
         syncer.terminate()
         syncer.wait()
+        fleet.command("resume")
     fleet.command("stop")
     assert (site.wait(), syncer.wait()) == (0, 0 if has_syncer else 143)
 

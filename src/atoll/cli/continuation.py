@@ -20,7 +20,7 @@ from atoll.protocol.config import Method, RunConfig
 from atoll.protocol.ticket import is_over as is_ticket_over
 from atoll.storage.checkpoints.merged_model import MergedReader
 from atoll.storage.directory.operator_requests import is_paused
-from atoll.storage.directory.terms import has_standby, newest_term
+from atoll.storage.directory.terms import has_waiting_syncer, newest_term
 from atoll.syncer.machine.slots.tuning import TUNABLE
 from atoll.syncer.persistence.takeover import ended_term
 from atoll.syncer.serving.credentials import expire_ticket
@@ -48,7 +48,7 @@ def how_to_continue(run: Location) -> str:
     """Return what a run that is not over needs, after a syncer or a command has released its term."""
     if is_paused(run):
         return f"the run is paused; to continue it: atoll resume {run}"
-    if has_standby(run) or ended_term(run) is None:
+    if has_waiting_syncer(run) or ended_term(run) is None:
         return f"the run continues with another syncer; to pause it: atoll pause {run}"
     return f"the run is paused; the same command that started it continues it, with --run {run}"
 
@@ -62,7 +62,7 @@ def warn_of_ignored_options(options: RunOptions, run: Location) -> None:
     if length.amount and config.with_length(length).length != config.length:
         warn(
             f"--{length.unit} {getattr(options, length.unit)} is ignored, because the run lasts {config.length}; "
-            f"to extend it: atoll set {run} {config.length.unit}=TOTAL"
+            f"only `atoll set {run} {config.length.unit}=TOTAL` changes that"
         )
     for typed, name, stored in _differing_options(options, config):
         remedy = f"use `atoll set {run}`" if name in TUNABLE else "start a new run"

@@ -275,7 +275,7 @@ class Exporter:
         if self._overtaken_reads >= OVERTAKEN_READS_MAX:
             raise RunError(
                 f"the model of {self._feed.name} changed during each of {OVERTAKEN_READS_MAX} reads; use a machine "
-                "nearer to the run, or pause the run"
+                "nearer to the run, or pause the run and export from its store"
             )
 
     def _recover_without_model(self, error: NothingMergedError | OvertakenError) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from dataclasses import dataclass
 
 from atoll.cli.arguments import command
@@ -10,6 +11,7 @@ from atoll.common.bucket import Location
 from atoll.common.options import argument
 from atoll.launcher.handles.control import pause_run
 from atoll.launcher.handles.stored_run import StoredRun
+from atoll.storage.directory.site_tickets import TicketState, read_site_tickets
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -28,5 +30,18 @@ def main(options: Pause) -> int:
     run = StoredRun(options.run)
     run.check_not_over()
     pause_run(run, warn)
+    _warn_of_first_expiry(options.run)
     print(f"the run in {options.run} is paused; to continue it: atoll resume {options.run}")
     return 0
+
+
+def _warn_of_first_expiry(run: Location) -> None:
+    """Name the ticket that expires first. Only a leader announces that, and a pause may last for days."""
+    tickets = read_site_tickets(run, time.time())
+    expiring = [ticket for ticket in tickets if ticket.state == TicketState.VALID and ticket.expires_s]
+    if expiring:
+        first = min(expiring, key=lambda ticket: ticket.expires_s)
+        warn(
+            f"the ticket of site {first.site} expires at {first.expiry_text}, even in a pause; to extend it: "
+            f"atoll ticket add {run} {first.site} --expires 30d"
+        )

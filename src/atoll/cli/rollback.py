@@ -19,7 +19,7 @@ from atoll.storage.checkpoints.reader import read_best
 from atoll.storage.checkpoints.rollback import IdleRun
 from atoll.storage.directory.operator_requests import begin_pause
 from atoll.storage.directory.run_directory import TAPE_FOLDER
-from atoll.storage.directory.terms import has_standby
+from atoll.storage.directory.terms import has_waiting_syncer
 from atoll.storage.logs.evaluations import EvalLine, read_evals
 from atoll.storage.tape.files import load_past
 from atoll.storage.tape.records import Checkpoint, CheckpointKind
@@ -146,7 +146,7 @@ def roll_back(options: Rollback, opened: Opened, target: Checkpoint) -> float:
     if not TermWatch(run).poll() and is_running(run):
         raise RunError(f"the run in {run} is in progress; pause it first: atoll pause {run}")
     try:
-        if has_standby(run):  # It would continue the run before its owner has checked the result.
+        if has_waiting_syncer(run):  # It would continue the run before its owner has checked the result.
             begin_pause(run)
         idle = IdleRun(run, opened.config, opened.layout)
         progress = idle.roll_back(target, skip_data=options.skip_data, lr_scale=options.lr_scale)

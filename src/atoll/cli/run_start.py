@@ -36,7 +36,7 @@ from atoll.storage.directory.run_directory import (
     owner_of,
     remove_run,
 )
-from atoll.storage.directory.terms import has_standby
+from atoll.storage.directory.terms import has_waiting_syncer
 from atoll.storage.logs.evaluations import EvalLog
 from atoll.storage.models.final_model import final_model_of
 from atoll.storage.models.initial_model import check_model_file
@@ -181,7 +181,7 @@ def _prepare(options: Run, run_dir: Location, run_id: str, console: Console) -> 
         host=host,
         port=port,
         ticket=ticket,
-        has_other_syncer=has_standby(run_dir) or ended_term(run_dir) is None,
+        has_other_syncer=has_waiting_syncer(run_dir) or ended_term(run_dir) is None,
         replayed_lines=replayed_lines,
     )
 

@@ -63,9 +63,9 @@ def change_settings(run: StoredRun, changes: dict[str, int | float]) -> None:
     apply_changes(config, changes)  # This only validates the changes, before anything is stored.
     location = run.location
     # A syncer that is pausing or exiting no longer answers.
-    is_over = run.is_over()
-    run.wait_while(lambda: (is_over or is_paused(location)) and run.has_syncer(), warn)
+    run.wait_while(lambda: (is_paused(location) or run.is_over()) and run.has_syncer(), warn)
     has_syncer = run.has_syncer()
+    was_over = run.is_over()
     answer = request_changes(run, changes) if has_syncer else _change_idle_run(location, changes)
     if answer.refused:
         raise ConfigError(answer.refused)
@@ -74,6 +74,8 @@ def change_settings(run: StoredRun, changes: dict[str, int | float]) -> None:
     if answer.progress is not None:
         print(RESCALED.format(answer.progress))
     if not has_syncer and not run.is_over():
+        if was_over:
+            print("its old tickets have expired, so other sites need new ones")
         print(how_to_continue(location))
 
 

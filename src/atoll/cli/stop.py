@@ -14,7 +14,7 @@ from atoll.launcher.handles.stored_run import StoredRun
 from atoll.launcher.process_registry import read_listening
 from atoll.protocol.ticket import is_over as is_ticket_over
 from atoll.storage.directory.operator_requests import is_paused, pending_request
-from atoll.storage.directory.terms import has_standby
+from atoll.storage.directory.terms import has_waiting_syncer
 from atoll.storage.models.final_model import final_model_of
 
 EXIT_FAILED = 1
@@ -36,7 +36,7 @@ def main(options: Stop) -> int:
     """Return 0 if the run is over, 1 if it ended without a model."""
     run = StoredRun(options.run)
     run.check_not_over()
-    if run.is_active() or has_standby(options.run):
+    if run.is_active() or has_waiting_syncer(options.run):
         request_stop(run, warn)
         print(f"stopping the run in {options.run}; learners upload their remaining work", flush=True)
         run.wait_while(lambda: _is_stopping(run), warn)
@@ -44,16 +44,16 @@ def main(options: Stop) -> int:
             return report_end(run)
     listening = read_listening(options.run)
     if listening is not None and listening.machines > 1:
-        raise RunError(f"the run in {options.run} is paused and needs several machines; continue it, then stop it")
+        raise RunError(f"the run in {options.run} needs several machines; start its syncer and shards, then stop it")
     finish_without_syncer(run, warn)
     return report_end(run)
 
 
 def _is_stopping(run: StoredRun) -> bool:
     """Return whether a syncer is ending the run, or a standby is about to."""
-    if is_paused(run.location):  # Another command has paused it meanwhile.
-        return False
-    may_take_over = has_standby(run.location)  # This comes first, because a standby withdraws once it leads.
+    if is_paused(run.location) and not run.is_over():
+        raise RunError(f"another command has paused the run in {run.location}; repeat this one to stop it")
+    may_take_over = has_waiting_syncer(run.location)  # This comes first, because a standby withdraws once it leads.
     if run.is_active():
         return True
     return may_take_over and not is_ticket_over(run.location)

@@ -89,8 +89,10 @@ class SyncerService:
             while self._exit_status is None:
                 with exiting_on_signals():  # A leader replaces these handlers, and does not restore them.
                     self._try_next_role()
-        finally:
+        except SystemExit:  # After an error, the heartbeat stays, so that the status reports a lost standby.
             self._watch.withdraw()
+            raise
+        self._watch.withdraw()
         return self._exit_status
 
     def _create_run(self) -> None:
@@ -106,6 +108,7 @@ class SyncerService:
             self._run_id = owner
 
     def _try_next_role(self) -> None:
+        gc.collect()  # Reference cycles may still hold the model of an earlier term.
         try:
             self._take(self._watch.poll())
         except (AtollError, OSError) as error:
@@ -148,9 +151,9 @@ class SyncerService:
         finally:
             self._set_ready(False)
             unregister_syncer(self._run)
-        gc.collect()  # Reference cycles still hold the model, and the next term needs that memory.
-        must_answer = self._options.service or time.monotonic() < self._answer_until_s
-        if is_over and (self._exit_status is not None or not must_answer):
+        was_signaled = self._exit_status is not None
+        has_sites_to_answer = self._options.service or time.monotonic() < self._answer_until_s
+        if is_over and (was_signaled or not has_sites_to_answer):
             self._exit_status = 0
 
     def _on_ready(self) -> None:
@@ -167,7 +170,7 @@ class SyncerService:
 
     def _stand_by(self) -> None:
         term = self._watch.term
-        if not term.released:  # Otherwise the store has failed, which the watch reports.
+        if self._watch.has_leader():  # Otherwise a command holds the term, or the store has failed.
             self._check_standby()
             self._announce(f"standing by: syncer {term.number} on {term.host} holds the run")
         self._watch.wait_for_change()

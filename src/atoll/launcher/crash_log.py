@@ -12,7 +12,7 @@ from atoll.common.script_events import Ending
 TAIL_BYTES = 262_144
 """Size of the end of a log that is read. It holds the tracebacks of eight ranks."""
 ERROR_LENGTH_MAX = 2000
-EXCEPTION = re.compile(r"(?:\[rank\d+\]: )?(?P<line>(?P<type>[\w.]*(?:Error|Exception)): .+)")
+EXCEPTION = re.compile(r"(?:\[rank\d+\]: )?(?P<line>(?P<type>[\w.]*(?:Error|Exception|gaierror|Timeout)): .+)")
 """The last line of a traceback."""
 MISTAKES = {
     "atoll.errors.ConfigError", "SyntaxError", "IndentationError", "NameError", "AttributeError", "TypeError",
@@ -21,10 +21,13 @@ MISTAKES = {
 """Exceptions that a restart would only repeat."""
 OUTAGE = re.compile(
     r"atoll\.errors\.DataUnreachableError|Connection\w*Error|OSError: (\[Errno (5|101|107|113|116)\]|.*AWS Error)"
+    r"|(fsspec\.\w+\.FS)?TimeoutError|socket\.gaierror|FileNotFoundError: .*://|OSError: We couldn't connect"
     r"|(aiohttp|azure|botocore|gcsfs|google\.api_core|httpx?|huggingface_hub|requests|urllib3?)\."
 )
 """Errors of a data server or a network disk. Most scripts open their data before they join, and so cannot report."""
-ECHO = re.compile(r"subprocess\.CalledProcessError|atoll\.errors\.RankError|Connection (closed|reset) by peer")
+ECHO = re.compile(
+    r"subprocess\.CalledProcessError|atoll\.errors\.RankError|(?<!\[Errno 104\] )Connection (closed|reset) by peer"
+)
 """Errors that only repeat the failure of a child process or of another rank, without its cause."""
 KILLED_RANK = re.compile(r"traceback : Signal \d+ \((\w+)\)")
 """The line in which torchrun reports a rank that a signal has ended."""

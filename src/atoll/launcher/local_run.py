@@ -27,6 +27,7 @@ from atoll.launcher.child import EXIT_SIGNAL, Child, modified_ns
 from atoll.launcher.idle.lender import Lender
 from atoll.launcher.orphans import Orphans, has_uploaders
 from atoll.launcher.process_registry import LAUNCHER, LISTENING_FILE, register
+from atoll.launcher.restart_policy import RETRY_S
 from atoll.launcher.script import Script
 from atoll.launcher.script_supervisor import ScriptSupervisor
 from atoll.launcher.signals import SignalRecorder
@@ -46,7 +47,7 @@ EXPLAIN_WAIT_AFTER_S = 30.0
 EXIT_OVER = 0
 EXIT_FAILED = 1
 EXIT_BAD_INPUT = 2
-OTHER_SITES_WAIT_S = 2 * 3600.0
+OTHER_SITES_WAIT_S = RETRY_S
 """Time for which the syncer of a failed site waits for other sites. They retry a fault for just as long."""
 
 

@@ -13,6 +13,7 @@ import gc
 import os
 import sys
 import time
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -33,6 +34,7 @@ from atoll.protocol.messages import Advice, Refuse
 from atoll.protocol.reasons import ReasonCode
 from atoll.protocol.ticket import Access
 from atoll.storage.checkpoints.reopening import reopening_lines
+from atoll.storage.directory import terms
 from atoll.storage.directory.run_directory import gone_text
 from atoll.storage.directory.site_tickets import SiteTicket
 from atoll.storage.tape.records import Checkpoint, NoticeLine, PhaseLine, Record, SessionEndLine
@@ -199,6 +201,8 @@ class SyncerServer:
         self.lifetime.spawn(self._tape_writer.follow())
         self.lifetime.spawn(self.held.send_heartbeats(self._on_cut_off))
         self.lifetime.spawn(self._poll())
+        if self._options.websocket:
+            self.lifetime.spawn(self._look_for_standby())
         if self._bootstrap.resumed is not None:
             await self._fit_ports_to(self._bootstrap.resumed)
             self._resume(self._bootstrap.resumed)
@@ -219,6 +223,8 @@ class SyncerServer:
         try:
             if status is not None and status is not Interlude.ROLLED_BACK:
                 self.held.fence()
+                if status is Interlude.PAUSED:  # `atoll resume` may come before this process has opened its reception.
+                    terms.announce_reception(self._options.run_dir, is_open=True)
                 self.held.release()
         except OSError as error:
             self._show(f"the end of this syncer cannot be recorded: {reason_of(error)}")
@@ -345,6 +351,14 @@ class SyncerServer:
             if shortage is not None:  # gRPC itself waits for a descriptor silently.
                 self._throttled_log.write("descriptors:", f"new connections wait: {reason_of(shortage)}")
             await requests.poll()
+
+    async def _look_for_standby(self) -> None:
+        """Wait until the store shows a standby. Behind a web server, it has no address of its own in the tickets."""
+        while not self._options.has_standby:
+            await asyncio.sleep(terms.STANDBY_BEAT_S)
+            with suppress(OSError):
+                has_standby = await asyncio.to_thread(terms.has_standby, self._options.run_dir)
+                self._options = replace(self._options, has_standby=has_standby)
 
     def _newest_slot(self) -> int:
         """Return the slot of the newest stored merge, or -1 before version 0."""

@@ -209,3 +209,27 @@ def test_pause__fences_a_standby_that_has_just_decided_to_lead(run, clock) -> No
     assert takeover.fence_last_syncer(run.path)
     with pytest.raises(FencedError):
         terms.take_term(run.path, last_term + 1)
+
+
+@pytest.mark.parametrize("had_standby", [False, True])
+def test_pause_with_a_long_rollback__neither_invents_nor_hides_a_lost_standby(run, clock, had_standby: bool) -> None:
+    if had_standby:
+        terms.announce_takeover(run.path)
+    before = terms.read_standby(run.path)
+    terms.release(run.path, terms.Term(1))
+    begin_pause(run.path)
+    watch = takeover.RoleWatch(run.path, print)
+    assert watch.poll() is Role.PAUSED
+    rollback = terms.take_term(run.path, 2, is_command=True)
+
+    def roll_back_and_resume() -> None:
+        terms.os.utime(run.path / "terms/0000000002", (clock.now_s, clock.now_s))
+        if clock.now_s == 30:
+            terms.release(run.path, rollback)
+            end_pause(run.path)
+
+    clock.on_sleep = roll_back_and_resume
+    watch.wait_for_change()
+    assert (watch.poll(), terms.has_waiting_syncer(run.path)) == (Role.LEAD, True)
+    watch.withdraw()
+    assert terms.read_standby(run.path) is before

@@ -20,7 +20,7 @@ from atoll.storage.directory.operator_requests import (
     remove_request,
 )
 from atoll.storage.directory.run_directory import layout_file
-from atoll.storage.directory.terms import has_standby
+from atoll.storage.directory.terms import has_waiting_syncer, newest_number
 from atoll.storage.tape.files import TapeReader, is_closed, is_written
 from atoll.storage.tape.records import SettingsLine
 from atoll.syncer.persistence.takeover import fence_last_syncer
@@ -43,8 +43,14 @@ def pause_run(run: StoredRun, warn: Warn) -> None:
 
 def resume_run(run: StoredRun, warn: Warn) -> bool:
     """End a pause, and wait until a waiting syncer leads the run. Return False if the run has no syncer."""
-    end_pause(run.location)
-    run.wait_while(lambda: has_standby(run.location) and is_closed(run.tape) and not is_paused(run.location), warn)
+    location = run.location
+    paused_term = newest_number(location)
+    end_pause(location)
+
+    def is_leader_due() -> bool:
+        return has_waiting_syncer(location) and is_closed(run.tape) and newest_number(location) == paused_term
+
+    run.wait_while(is_leader_due, warn)
     return run.has_syncer()
 
 
@@ -61,9 +67,11 @@ def request_stop(run: StoredRun, warn: Warn) -> None:
 def finish_without_syncer(run: StoredRun, warn: Warn) -> None:
     """Start a syncer once more, which writes the final model and exits."""
     location = run.location
-    has_waiting_sites = is_paused(location)
+    has_waiting_sites = run.has_waiting_sites()
     options = ["--run", str(location), "--quiet"]
-    if not has_waiting_sites:
+    if has_waiting_sites:
+        begin_pause(location)
+    else:
         options += ["--listen", "127.0.0.1:0"]
         request_stop(run, warn)
     command = atoll_command("syncer", *options)
@@ -71,7 +79,7 @@ def finish_without_syncer(run: StoredRun, warn: Warn) -> None:
         lambda: subprocess.run(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, check=False)
     )
     if has_waiting_sites:  # Only a syncer that has seen the pause stays until they have reconnected.
-        run.wait_while(lambda: not syncer.done() and not has_standby(location), warn)
+        run.wait_while(lambda: not syncer.done() and not has_waiting_syncer(location), warn)
         if not syncer.done():
             request_stop(run, warn)
     run.wait_while(lambda: not syncer.done(), warn)

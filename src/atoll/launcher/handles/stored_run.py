@@ -14,15 +14,16 @@ from atoll.launcher.handles.following import ModelRequest, Reading, RunActivity
 from atoll.launcher.process_registry import living_pids
 from atoll.monitor.analysis.status import RunStatus, status
 from atoll.monitor.view.reader import fold_run
-from atoll.monitor.view.states import ObservedPhase
 from atoll.protocol.config import RunConfig, with_changes
+from atoll.protocol.reasons import ReasonCode
 from atoll.storage.checkpoints.merged_model import MergedReader
+from atoll.storage.directory.operator_requests import is_paused
 from atoll.storage.directory.run_directory import TAPE_FOLDER, read_settings
 from atoll.storage.models.final_model import final_model_of
 from atoll.storage.tape.files import load_past
 from atoll.storage.tape.records import Checkpoint
 from atoll.syncer.persistence.bootstrap import resumed_run
-from atoll.syncer.persistence.takeover import is_running
+from atoll.syncer.persistence.takeover import is_run_over, is_running
 
 POLL_S = 0.1
 MODEL_POLL_S = 0.5
@@ -45,8 +46,7 @@ class StoredRun:
         return StoredModels(self.location)
 
     def is_over(self) -> bool:
-        """Return whether the run has ended, so that only a greater length can continue it."""
-        return load_past(self.tape, COUNT_MAX).snapshot.run_state().phase == ObservedPhase.OVER
+        return is_run_over(self.location)
 
     def config(self) -> RunConfig | None:
         """Return the present settings, with the changes of `atoll set`; None until a learner has joined."""
@@ -55,6 +55,11 @@ class StoredRun:
         if opened is None or not past.lines:
             return None
         return with_changes(opened.config, past.snapshot.run_state().changes)
+
+    def has_waiting_sites(self) -> bool:
+        """Return whether sites may be waiting in a pause. Even after `atoll resume`, only a syncer releases them."""
+        sessions = load_past(self.tape, COUNT_MAX).snapshot.run_state().sessions
+        return is_paused(self.location) or any(session.reason.code is ReasonCode.PAUSED for session in sessions)
 
     def has_syncer(self) -> bool:
         """Return whether a syncer on any machine serves the run, or is about to."""

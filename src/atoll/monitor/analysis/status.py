@@ -81,7 +81,7 @@ class RunStatus:
     shards: list[ShardStatus]
     """Empty if the syncer itself stores the model."""
     standby: bool | None
-    """Whether a standby is waiting; None if that is unknown, or the run is over."""
+    """Whether a standby is waiting; None if that is unknown, or the run is paused or over."""
     warnings: list[str]
 
 
@@ -137,14 +137,14 @@ def remaining_s(view: RunView) -> float | None:
 
 
 def _has_standby(view: RunView) -> bool | None:
-    if view.standby is None or view.phase is ObservedPhase.OVER:
+    if view.standby is None or view.phase in (ObservedPhase.OVER, ObservedPhase.PAUSED):
         return None
     return view.standby is StandbyState.WAITING
 
 
 def _warnings(view: RunView, found: list[Finding]) -> list[str]:
     texts = [finding.text for finding in found]
-    needs_syncer = view.phase.is_suspended and not (view.lifecycle.awaits_resume and _has_standby(view))
+    needs_syncer = view.phase.is_suspended and not view.lifecycle.awaits_resume
     return [HOW_TO_CONTINUE[view.phase], *texts] if needs_syncer else texts
 
 

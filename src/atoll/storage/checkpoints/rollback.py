@@ -5,6 +5,7 @@ Both write a tape file in a term of their own. The caller must have checked that
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterator, Mapping
 from contextlib import closing, contextmanager
 from dataclasses import replace
@@ -18,6 +19,7 @@ from atoll.protocol.ticket import TICKET_FILE, is_over
 from atoll.storage.checkpoints.reader import CheckpointReader, copy_checkpoint
 from atoll.storage.checkpoints.reopening import reopening_lines
 from atoll.storage.directory.run_directory import EXPIRED_TICKET_FILE, KEY_FILE, open_rundir
+from atoll.storage.directory.site_tickets import TicketState, read_site_tickets, write_site_ticket
 from atoll.storage.directory.terms import Term, check_term, newest_number
 from atoll.storage.tape.data_ledger import DataLedger
 from atoll.storage.tape.files import Tape, load_past
@@ -149,7 +151,9 @@ class IdleRun:
         """Commit the lines in a new tape file. If they reopen a finished run, remove its old credentials first."""
         run = self._dir.path
         if is_over(run) and any(isinstance(line, ReopenedLine) for line in lines):
-            # The token was erased at the run's end. Without these files, the next syncer creates new credentials.
+            # All tickets have expired with the run. Without these files, the next syncer creates new credentials.
+            for ticket in read_site_tickets(run, time.time()):
+                write_site_ticket(run, replace(ticket, state=TicketState.REVOKED))
             (run / KEY_FILE).unlink(missing_ok=True)
             (run / EXPIRED_TICKET_FILE).unlink(missing_ok=True)
             (run / TICKET_FILE).unlink()

@@ -129,11 +129,12 @@ class RunDir:
             if stored.cut is None:
                 self.write_layout(layout, shards)
 
-    def take_term(self, after: int | None = None) -> Term:
+    def take_term(self, after: int | None = None, *, is_command: bool = False) -> Term:
         """Take the next term.
 
         Args:
             after: The term to succeed; by default, the newest.
+            is_command: Whether the holder only changes the run, and does not serve it.
 
         Raises:
             FencedError: Another process was faster.
@@ -144,12 +145,12 @@ class RunDir:
         prefixes = [path.name[:10] for path in self.tape.glob("*.jsonl")]
         if after == 0 and newest_number(self.path) == 0:
             after = max((int(prefix) for prefix in prefixes if prefix.isdigit()), default=0)
-        return take_term(self.path, after + 1)
+        return take_term(self.path, after + 1, is_command=is_command)
 
     @contextlib.contextmanager
     def holding_term(self, after: int) -> Iterator[Term]:
         """Hold the term after this one during a change to the run, so that no syncer starts. Raises FencedError."""
-        term = self.take_term(after)
+        term = self.take_term(after, is_command=True)
         try:
             with beating(self.path, term):
                 yield term

@@ -32,6 +32,7 @@ FILE_BYTES_MAX = 4096
 BEAT_S = 2.5
 """Time between two heartbeats of a term's holder."""
 STANDBY_FILE = "standby"
+RECEPTION_FILE = "reception"
 STANDBY_BEAT_S = 10.0
 """Time between two heartbeats of a standby. A standby counts as gone after three missed heartbeats."""
 
@@ -45,6 +46,8 @@ class Term(msgspec.Struct, frozen=True):
     host: str = ""
     released: bool = False
     """Whether the holder has given the run up in good order."""
+    is_command: bool = False
+    """Whether the holder is a command that changes the run, instead of a syncer."""
 
 
 def _file(run: Location, number: int) -> Location:
@@ -80,9 +83,9 @@ def newest_term(run: Location, known: int = 0) -> tuple[Term, float] | None:
     return msgspec.structs.replace(term, number=number), beat_s
 
 
-def take_term(run: Location, number: int, *, released: bool = False) -> Term:
+def take_term(run: Location, number: int, *, released: bool = False, is_command: bool = False) -> Term:
     """Take this term. A `released` one only fences the last holder. Raises FencedError if another was faster."""
-    term = Term(number, secrets.token_hex(8), socket.gethostname(), released)
+    term = Term(number, secrets.token_hex(8), socket.gethostname(), released, is_command)
     if not create_exclusively(_file(run, number), msgspec.json.encode(term)):
         raise FencedError(f"another syncer has just taken over the run in {run}")
     return term
@@ -168,10 +171,29 @@ def read_standby(run: Location) -> StandbyState:
         stat = (run / TERMS_FOLDER / STANDBY_FILE).stat()
     except (FileNotFoundError, NotADirectoryError):
         return StandbyState.NONE
-    is_recent = time.time() - stat.st_mtime < 3 * STANDBY_BEAT_S
-    return StandbyState.WAITING if is_recent and stat.st_size else StandbyState.LOST
+    return StandbyState.WAITING if _is_recent(stat.st_mtime) and stat.st_size else StandbyState.LOST
 
 
 def has_standby(run: Location) -> bool:
     """Return whether a standby is waiting. Raises OSError."""
     return read_standby(run) is StandbyState.WAITING
+
+
+def announce_reception(run: Location, *, is_open: bool) -> None:
+    """Write or remove the heartbeat of the syncers that wait in a paused or finished run. Raises OSError."""
+    if is_open:
+        write_atomic(run / TERMS_FOLDER / RECEPTION_FILE, b"open\n")
+    else:
+        (run / TERMS_FOLDER / RECEPTION_FILE).unlink(missing_ok=True)
+
+
+def has_waiting_syncer(run: Location) -> bool:
+    """Return whether some syncer will lead the run as soon as it may. Raises OSError."""
+    with contextlib.suppress(FileNotFoundError, NotADirectoryError):
+        if _is_recent((run / TERMS_FOLDER / RECEPTION_FILE).stat().st_mtime):
+            return True
+    return has_standby(run)
+
+
+def _is_recent(heartbeat_s: float) -> bool:
+    return time.time() - heartbeat_s < 3 * STANDBY_BEAT_S

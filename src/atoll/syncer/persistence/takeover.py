@@ -23,6 +23,7 @@ from atoll.storage.directory.terms import (
     STANDBY_BEAT_S,
     TERMS_FOLDER,
     Term,
+    announce_reception,
     announce_standby,
     announce_takeover,
     newest_term,
@@ -84,6 +85,14 @@ def ended_term(run: Location) -> Term | None:
     return watch.term
 
 
+def is_run_over(run: Location) -> bool:
+    """Return whether the run has ended, so that only a greater length or a rollback can continue it."""
+    past = load_past(run / TAPE_FOLDER, COUNT_MAX)
+    if not past.lines:  # `atoll stop` may have come before the first learner.
+        return is_ticket_over(run)
+    return past.snapshot.run_state().phase == Phase.OVER
+
+
 def is_running(run: Location) -> bool:
     """Return whether a syncer serves the run, or is about to."""
     return is_written(run / TAPE_FOLDER) or ended_term(run) is None
@@ -119,7 +128,7 @@ def wait_for_last_syncer(run: Location, warn: Callable[[str], None]) -> int:
 
 
 class RoleWatch:
-    """Polls the store for the role of a syncer that does not lead. Meanwhile, the run's status shows it as a standby.
+    """Polls the store for the role of a syncer that does not lead.
 
     Its methods raise RunError for a store on which two syncers could take the same term.
     """
@@ -132,7 +141,8 @@ class RoleWatch:
         self._is_over = False
         self._sign_at_tape_read: Sign | None = None
         self._has_checked_races = False
-        self._is_announced = False
+        self._was_standby = False
+        self._had_reception = False
         self._has_seen_leader = False
         """Whether it has stood by for a live syncer. One that was merely restarted was never the run's standby."""
 
@@ -152,34 +162,50 @@ class RoleWatch:
         return self._role
 
     def wait_for_change(self) -> None:
-        """Poll until the role or the term differs from that of the last poll."""
+        """Poll until the role or the term differs from that of the last poll, and write heartbeats meanwhile."""
         before = (self._role, self.term)
         announce_at_s = 0.0
-        while (self._role, self.term) == before:
+        while (self._role, self.term) == before or self._is_command_running():
             if time.monotonic() >= announce_at_s:
                 announce_at_s = time.monotonic() + STANDBY_BEAT_S
-                self._announce(is_waiting=True)
+                self._announce()
             previous_sign = self._terms.standby.sign
             self._terms.sleep()
             self.poll()
-            is_same_leader = before == (Role.STAND_BY, self.term) and not self.term.released
+            is_same_leader = before == (Role.STAND_BY, self.term) and self.has_leader()
             has_new_heartbeat = self._terms.standby.has_seen_heartbeat and self._terms.standby.sign != previous_sign
             if is_same_leader and has_new_heartbeat:
                 self._has_seen_leader = True
 
     def withdraw(self) -> None:
-        """Record that this syncer no longer stands by, because it leads or exits."""
-        if self._is_announced:
-            self._announce(is_waiting=False)
-        if self._has_seen_leader and self._role is Role.LEAD:
-            with contextlib.suppress(OSError):
+        """Record that this syncer no longer waits, because it leads or exits on purpose."""
+        with contextlib.suppress(OSError):
+            if self._had_reception:
+                announce_reception(self._run, is_open=False)
+            if self._has_seen_leader and self._role is Role.LEAD:
                 announce_takeover(self._run)
+            elif self._was_standby:
+                announce_standby(self._run, is_waiting=False)
+        self._had_reception = False
+        self._was_standby = False
         self._has_seen_leader = False
 
-    def _announce(self, *, is_waiting: bool) -> None:
-        self._is_announced = is_waiting
+    def _announce(self) -> None:
         with contextlib.suppress(OSError):
-            announce_standby(self._run, is_waiting=is_waiting)
+            if self.has_leader():
+                self._was_standby = True
+                announce_standby(self._run, is_waiting=True)
+            else:
+                self._had_reception = True
+                self._has_seen_leader = False  # Leading after a pause is no takeover.
+                announce_reception(self._run, is_open=True)
+
+    def has_leader(self) -> bool:
+        """Return whether another syncer held the run at the last poll."""
+        return self._role is Role.STAND_BY and not self.term.released and not self.term.is_command
+
+    def _is_command_running(self) -> bool:
+        return self._role is Role.STAND_BY and not self.term.released and self.term.is_command
 
     def _read_role(self) -> Role:
         if not self._terms.poll():
@@ -187,21 +213,15 @@ class RoleWatch:
             return Role.STAND_BY
         sign = self._terms.standby.sign
         if sign != self._sign_at_tape_read:
-            self._is_over = self._read_is_over()
+            (self._run / SETTINGS_FILE).stat()  # A disk that is not mounted must not look like a run without a tape.
+            self._is_over = is_run_over(self._run)
             self._sign_at_tape_read = sign
             return self._read_role()  # The syncer may have recovered during that slow read.
         # This is read after the term. `atoll pause` takes a term after it, so a pause that we miss fences us.
         return role_without_leader(is_over=self._is_over, is_paused=is_paused(self._run))
 
-    def _read_is_over(self) -> bool:
-        (self._run / SETTINGS_FILE).stat()  # A disk that is not mounted must not look like a run without a tape.
-        past = load_past(self._run / TAPE_FOLDER, COUNT_MAX)
-        if not past.lines:  # `atoll stop` may have come before the first learner.
-            return is_ticket_over(self._run)
-        return past.snapshot.run_state().phase == Phase.OVER
-
     def _check_races_once(self) -> None:
-        has_rival = self._terms.standby.has_seen_heartbeat
+        has_rival = self._terms.standby.has_seen_heartbeat and not self.term.is_command
         if has_rival and not self._has_checked_races and isinstance(self._run, BucketPath):
             check_races(self._run)
             self._has_checked_races = True
