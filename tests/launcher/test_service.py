@@ -15,12 +15,13 @@ from atoll.launcher.handles.stored_run import StoredRun
 from atoll.launcher.process_registry import read_listening
 from atoll.monitor.remote.remote_status import RemoteStatus
 from atoll.storage.directory.terms import newest_number
+from atoll.storage.tape.records import SessionEndLine
 from atoll.testing.lab import TORCHRUN
 from atoll.testing.ports import free_port
 from atoll.testing.waiting import wait_for
 from tests.support.launched_runs import FAST, merges, sessions
 from tests.support.paths import SCRIPTS
-from tests.support.real_runs import nothing_counts_twice
+from tests.support.real_runs import lines_of, nothing_counts_twice
 
 SCRIPT = str(SCRIPTS / "noted_steps.py")
 ENDLESS = ("--run", "run", "--steps", "100000", *FAST)
@@ -184,6 +185,20 @@ def test_stop__of_a_paused_run__ends_its_waiting_sites(fleet: Fleet, has_syncer:
         fleet.command("resume")
     fleet.command("stop")
     assert (site.wait(), syncer.wait()) == (0, 0 if has_syncer else 143)
+    [end] = lines_of(fleet.run, SessionEndLine)
+    assert not any(end.lost)
+
+
+@pytest.mark.slow
+def test_stop__after_a_rollback__keeps_the_chosen_model(fleet: Fleet) -> None:
+    fleet.syncer(fleet.ports[0])
+    site = fleet.site("a")
+    fleet.wait_for_merge("a")
+    fleet.command("pause")
+    fleet.command("rollback", "--to", str(checkpoints_of(fleet.run)[0].slot))
+    merges_before = merges(fleet.run)
+    fleet.command("stop")
+    assert (site.wait(), merges(fleet.run)) == (0, merges_before)
 
 
 @pytest.mark.slow

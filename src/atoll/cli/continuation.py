@@ -25,6 +25,8 @@ from atoll.syncer.machine.slots.tuning import TUNABLE
 from atoll.syncer.persistence.takeover import ended_term
 from atoll.syncer.serving.credentials import expire_ticket
 
+TICKETS_EXPIRED = "its tickets expired at its end; once it runs again, give each site a new one (`atoll ticket add`)"
+
 
 def report_over(run: Location, show: Callable[[str], None]) -> None:
     """Show that a run is over. If its syncer was killed at the very end, first write the model and the summary."""

@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 from operator import attrgetter
 
 from atoll.cli.arguments import command
-from atoll.cli.continuation import how_to_continue
+from atoll.cli.continuation import TICKETS_EXPIRED, how_to_continue
 from atoll.cli.run_end import refresh_summary
 from atoll.cli.tables import table
 from atoll.common.bucket import Location
@@ -24,7 +24,7 @@ from atoll.storage.logs.evaluations import EvalLine, read_evals
 from atoll.storage.tape.files import load_past
 from atoll.storage.tape.records import Checkpoint, CheckpointKind
 from atoll.syncer.persistence.bootstrap import Opened, resumed_run
-from atoll.syncer.persistence.takeover import TermWatch, is_running
+from atoll.syncer.persistence.takeover import TermWatch, is_run_over, is_running
 from atoll.tensors.hashing import whole_hash
 
 
@@ -63,8 +63,11 @@ def main(options: Rollback) -> int:
         print(f"to go back, pause the run and use: atoll rollback {run} --to NAME")
         return 0
     target = choose(checkpoints, options.to)
+    was_over = is_run_over(run)
     progress = roll_back(options, opened, target)
     report(options, target, progress)
+    if was_over:
+        print(TICKETS_EXPIRED)
     return 0
 
 

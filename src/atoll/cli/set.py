@@ -7,7 +7,7 @@ from dataclasses import dataclass, fields
 
 from atoll.cli.arguments import command
 from atoll.cli.console import warn
-from atoll.cli.continuation import how_to_continue
+from atoll.cli.continuation import TICKETS_EXPIRED, how_to_continue
 from atoll.cli.run_end import refresh_summary
 from atoll.cli.settings import Setting, parse_settings, respell, spelling_of
 from atoll.common.bucket import Location
@@ -75,7 +75,7 @@ def change_settings(run: StoredRun, changes: dict[str, int | float]) -> None:
         print(RESCALED.format(answer.progress))
     if not has_syncer and not run.is_over():
         if was_over:
-            print("its old tickets have expired, so other sites need new ones")
+            print(TICKETS_EXPIRED)
         print(how_to_continue(location))
 
 

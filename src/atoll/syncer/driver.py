@@ -198,14 +198,17 @@ class SyncerServer:
 
     async def _start(self) -> None:
         """Start the background tasks, resume the run if it has begun before, and accept calls."""
+        run = self._options.run_dir
+        requests = RequestFile(run, self._pauses, self._runner, self._tape_writer, self.lifetime, self._notice)
         self.lifetime.spawn(self._tape_writer.follow())
         self.lifetime.spawn(self.held.send_heartbeats(self._on_cut_off))
-        self.lifetime.spawn(self._poll())
         if self._options.websocket:
             self.lifetime.spawn(self._look_for_standby())
         if self._bootstrap.resumed is not None:
             await self._fit_ports_to(self._bootstrap.resumed)
             self._resume(self._bootstrap.resumed)
+            await requests.stop_if_requested()
+        self.lifetime.spawn(self._poll(requests))
         self._tickets.load()
         await self.ports.start()
         report = partial(self._log_once.report, "the sites' tickets cannot be read")
@@ -334,10 +337,9 @@ class SyncerServer:
         if self._options.has_standby:
             self._streams.close_all()
 
-    async def _poll(self) -> None:
+    async def _poll(self, requests: RequestFile) -> None:
         """Watch the run's directory, the tickets' expiry, the free file descriptors and operators' requests."""
         run = self._options.run_dir
-        requests = RequestFile(run, self._pauses, self._runner, self._tape_writer, self.lifetime, self._notice)
         was_gone = False
         while True:
             await asyncio.sleep(POLL_S)

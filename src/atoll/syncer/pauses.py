@@ -91,11 +91,21 @@ class RequestFile:
             return
         if self._runner.machine is not None:
             self._apply(request)
-            await self._tape_writer.all_stored()
-            await self._remove_request()
+            await self._remove_once_stored()
         elif request.stop:
             await self._remove_request()
             self._lifetime.finish(0)
+
+    async def stop_if_requested(self) -> None:
+        """Begin a pending stop before learners connect, so that those of a paused run do not train on."""
+        request = await asyncio.to_thread(operator_requests.pending_request, self._run_dir)
+        if request is not None and request.stop:
+            self._apply(request)
+            self._lifetime.spawn(self._remove_once_stored())
+
+    async def _remove_once_stored(self) -> None:
+        await self._tape_writer.all_stored()
+        await self._remove_request()
 
     def _apply(self, request: operator_requests.OperatorRequest) -> None:
         if request.note:
