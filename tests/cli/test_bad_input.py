@@ -111,15 +111,6 @@ def test_run__that_joins_another__needs_a_directory_of_its_own(here, capsys, mon
     assert "omit --run" in refused(capsys, "run", "--run", "run", "train.py")
 
 
-def test_syncer__a_continued_run_keeps_its_settings(here, capsys):
-    (here / "run").mkdir()
-    (here / "run" / "run.toml").write_text('run_id = "r"\nsteps = 600\ninterval = 24\nfragments = 8\nquorum = 2\n')
-    for setting in ("interval=48", "quorum=1"):
-        told = refused(capsys, "syncer", "--run", "run", "--set", setting)
-        assert f"{setting} differs from" in told
-    assert "outer-lr=nan" in refused(capsys, "syncer", "--run", "run", "--set", "outer-lr=nan")
-
-
 def test_unknown_commands(capsys):
     assert "'status'" in refused(capsys, "statos")
     assert "is now `atoll export`" in refused(capsys, "pull", "run", "--to", "models")

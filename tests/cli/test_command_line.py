@@ -15,6 +15,7 @@ from atoll.cli import run, syncer
 from atoll.cli.arguments import parse
 from atoll.cli.console import Console
 from atoll.cli.main import COMMANDS, main
+from atoll.cli.syncer_term import SyncerCommand, TermCallbacks, syncer_options_of
 from atoll.common.options import is_setting
 from atoll.learner.options import JoinOptions
 
@@ -82,5 +83,6 @@ def test_run__its_options_end_where_the_script_begins(ours: str, script: str) ->
 @pytest.mark.parametrize(("size", "size_bytes"), [("8GB", 8 * 10**9), ("8GiB", 2**33), ("8G", 2**33)])
 def test_a_size__means_the_same_for_syncer_and_learner(tmp_path: Path, size: str, size_bytes: int) -> None:
     words = ["--run", str(tmp_path), "--listen", "127.0.0.1:0", "--memory", size]
-    options = syncer.syncer_options_of(parse(syncer.SyncerCommand, "syncer", words), Console(), None, print)
+    command = parse(SyncerCommand, "syncer", words)
+    options = syncer_options_of(command, "r", Console(), None, TermCallbacks(print, print))
     assert options.memory_bytes == JoinOptions(gpu_buffer_limit=size).gpu_buffer_bytes == size_bytes

@@ -28,8 +28,7 @@ def test_syncer__paused_by_a_signal__resumed__and_stopped_for_good(start: Start,
     syncer.popen.send_signal(number)
     assert syncer.wait() == 128 + number
     before = model.read_bytes()
-    cause = "(SIGTERM)" if number == signal.SIGTERM else "(SIGINT)"
-    assert any(cause in line["text"] for line in tape_lines(run, "noticeline"))
+    assert any("asked to exit" in line["text"] for line in tape_lines(run, "noticeline"))
     assert not MergedReader(run).has_ended
     merged = len(merged_slots(run))
 

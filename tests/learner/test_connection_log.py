@@ -33,7 +33,7 @@ def told(caplog: pytest.LogCaptureFixture, items: list[Any], *, joined: bool = T
 @pytest.mark.parametrize(("items", "words"), [
     ([GONE, GONE, GONE, BACK], [AWAY, IS_BACK]),
     ([GONE, OTHER_RUN, OTHER_RUN, GONE, BACK], [AWAY, REFUSED, AWAY, IS_BACK]),
-    ([MessageReceived(Advice("", AdviceKind.PAUSED), 0), GONE, GONE, BACK, GONE], ["is paused", IS_BACK, AWAY]),
+    ([MessageReceived(Advice("", AdviceKind.PAUSED), 0), GONE, GONE, BACK, GONE], ["is paused", "continues", AWAY]),
     ([NO_AGENT, BACK], [REACHED]),
     ([NO_AGENT, GONE, GONE, BACK], [AWAY, IS_BACK]),
     ([GONE, NO_AGENT, GONE, BACK], [AWAY, AWAY, IS_BACK]),

@@ -60,7 +60,7 @@ def test_length__that_is_shorter_of_another_unit_or_too_late__is_refused() -> No
     world.syncer.feed(SettingsRequested("late", (("steps", 96),)))
     world.run()
     shorter, unit, late = (line.refused for line in world.records(SettingsLine))
-    assert ("atoll stop" in shorter, "in steps" in unit, "atoll run --run" in late) == (True, True, True)
+    assert ("atoll stop" in shorter, "in steps" in unit, "repeat this command" in late) == (True, True, True)
     assert len(world.records(QuorumLine)) == 8
 
 

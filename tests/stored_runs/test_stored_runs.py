@@ -62,11 +62,12 @@ def test_paused_run__finishes_with_its_sites(version: Path, start_atoll, start_p
     shutil.copytree(version / "paused", tmp_path, dirs_exist_ok=True)
     address = f"127.0.0.1:{free_port()}"
     tickets = add_credentials(tmp_path / "run", address)
-    syncer = start_atoll("syncer", "--run", "run", "--listen", address)
+    syncer = start_atoll("syncer", "--run", "run", "--listen", address, "--service")  # One site may start late.
     sites = [start_python(SCRIPT, "files", "new.txt", ATOLL_JOIN=tickets[site], ATOLL_NAME="a") for site in SITES]
-    for process in (*sites, syncer):
+    for process in sites:
         output, _ = process.communicate()
         assert process.returncode == 0, output
+    assert any("is over; its model" in line for line in syncer.stdout)
     assert check_finished(tmp_path)["tokens"]["merged"] == pytest.approx(3200, rel=0.1)
     _, old_batches = read_steps(tmp_path / READ_LOG)
     _, new_batches = read_steps(tmp_path / "new.txt")

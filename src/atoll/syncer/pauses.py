@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import signal
 from collections.abc import Callable
 from contextlib import suppress
 
@@ -59,7 +58,7 @@ class Pauses:
             os._exit(SIGNAL_STATUS + number)
         self.exit_status = SIGNAL_STATUS + number
         self._report_signal(self.exit_status)
-        self._begin_pause(signal.Signals(number).name)
+        self._begin_pause("this syncer was asked to exit")
 
 
 class RequestFile:

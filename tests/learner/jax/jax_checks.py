@@ -155,7 +155,7 @@ def check_run(file: Path) -> None:
     assert main(["set", str(file.parent.parent), "lr-scale=0.5"]) == 0
     with (
         mock.patch.object(weight_decay, "encode", wraps=weight_decay.encode) as announced,
-        mock.patch("atoll.learner.jax.api.note") as noted,
+        mock.patch("atoll.learner.jax.api.note_waste") as noted,
     ):
         while learner.running:
             params, loss = step(params, loss)

@@ -53,7 +53,7 @@ class Connection(NamedTuple):
     layout: Layout
 
 
-def connect(setup: Setup, deadline_s: float, timers: Timers, check_ranks: CheckRanks) -> Connection:
+def connect(setup: Setup, deadline_s: float, timers: Timers, check_ranks: CheckRanks = no_other_ranks) -> Connection:
     """Join the run as `setup` says, until `deadline_s` by time.monotonic(). Raises JoinError with the remedy."""
     client = AgentClient(setup)
     try:
