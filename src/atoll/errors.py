@@ -51,6 +51,10 @@ class SyncerGoneError(JoinError):
     """No syncer answers at the address, or one of its shards does not."""
 
 
+class NotServedError(SyncerGoneError):
+    """A syncer answers, but serves no model, because the run is paused or over."""
+
+
 class RefusedError(JoinError):
     """The run will never accept this learner: its model or its version differs, or its ticket is no longer valid."""
 

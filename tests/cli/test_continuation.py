@@ -9,6 +9,7 @@ from atoll.cli.continuation import warn_of_ignored_options
 from atoll.cli.main import main
 from atoll.launcher.handles.stored_run import StoredRun
 from atoll.launcher.options import RunOptions
+from atoll.storage.directory.operator_requests import ask_to_change, pending_request
 from tests.support.paths import ROOT
 
 
@@ -43,10 +44,12 @@ def test_first_command__gets_no_warning(run: Path, capsys) -> None:
 
 
 def test_set__changes_a_paused_run__and_leaves_it_paused(run: Path, capsys) -> None:
+    ask_to_change(run, {"outer_lr": 0.5})
     assert main(["pause", str(run)]) == 0
     assert main(["set", str(run), "tokens=48000", "outer-lr=0.25"]) == 0
     assert "atoll resume" in capsys.readouterr().out.splitlines()[-1]
     assert main(["set", str(run), "tokens=24000"]) == 2
+    assert pending_request(run) is None, "an unanswered request must not override a newer change"
     config = StoredRun(run).config()
     assert (config.tokens, config.outer_lr) == (48_000, 0.25)
     assert main(["resume", str(run)]) == 0

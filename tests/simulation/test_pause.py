@@ -4,6 +4,9 @@ from __future__ import annotations
 
 import pytest
 
+from atoll.learner.machine.offline import OfflineProgress
+from atoll.protocol.config import RunConfig
+from atoll.protocol.messages import RefusalKind
 from atoll.storage.tape.records import SessionEndLine
 from simulator.specs import LearnerSpec, S
 from tests.simulation.faults import FaultWorld
@@ -55,3 +58,22 @@ def test_sigterm__ends_a_waiting_learner() -> None:
     world = paused_world(Fault(kind="terminate", learner="a", at_ns=50 * S))
     assert [learner.session.name for learner in world.sessions if learner.machine.over] == ["a"]
     world.run_plan()
+
+
+def test_learners__wait_until_the_next_syncer_has_loaded_the_model() -> None:
+    world = paused_world(Fault(kind="disk slow", at_ns=190 * S, for_ns=40 * S, factor=300))
+    steps = [learner.machine.ledger.steps for learner in world.sessions]
+    world.run_until(lambda: world.syncer.alive and len(world.syncer.core.fragments.lost) < 4, limit_s=100)
+    assert [learner.machine.ledger.steps for learner in world.sessions] == steps
+    world.run_plan()
+
+
+def test_waiting_learner__gives_up_only_if_it_is_refused() -> None:
+    week_ns = 7 * 86_400 * S
+    offline = OfflineProgress(RunConfig(run_id="r", steps=8, fragments=1, interval=8))
+    offline.pause()
+    offline.disconnect(0)
+    assert offline.reason_to_give_up(week_ns) is None
+    offline.record_refusal(RefusalKind.TOKEN, week_ns)
+    assert offline.reason_to_give_up(week_ns + S) is None
+    assert offline.reason_to_give_up(2 * week_ns) is not None

@@ -289,7 +289,7 @@ class Exporter:
         self._wait_s = min(self._every_s, NO_MODEL_RETRY_S)
 
     def _recover_from_lost_syncer(self, error: SyncerGoneError) -> None:
-        has_never_answered = self._run_id is None  # The address is then probably wrong.
+        has_never_answered = self._feed.run_id is None  # The address is then probably wrong.
         if has_never_answered or self._every_s is None:
             raise error
         if self._feed.activity is RunActivity.OVER:

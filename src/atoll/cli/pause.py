@@ -12,6 +12,7 @@ from atoll.common.options import argument
 from atoll.launcher.handles.control import pause_run
 from atoll.launcher.handles.stored_run import StoredRun
 from atoll.storage.directory.site_tickets import TicketState, read_site_tickets
+from atoll.storage.directory.terms import has_waiting_syncer
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -30,6 +31,8 @@ def main(options: Pause) -> int:
     run = StoredRun(options.run)
     run.check_not_over()
     pause_run(run, warn)
+    if not has_waiting_syncer(options.run):
+        warn("the run has no syncer, so sites that are still training miss the pause; start one to make them wait")
     _warn_of_first_expiry(options.run)
     print(f"the run in {options.run} is paused; to continue it: atoll resume {options.run}")
     return 0

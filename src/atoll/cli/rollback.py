@@ -146,7 +146,10 @@ def _evaluation_of(checkpoint: Checkpoint, results_by_slot: Sequence[EvalLine]) 
 def roll_back(options: Rollback, opened: Opened, target: Checkpoint) -> float:
     """Roll the run back and return its progress. Raises RunError if it is running or its disk fails."""
     run = options.run
-    if not TermWatch(run).poll() and is_running(run):
+    watch = TermWatch(run)
+    while not watch.poll() and watch.term.is_command:
+        watch.sleep()
+    if not watch.poll() and is_running(run):
         raise RunError(f"the run in {run} is in progress; pause it first: atoll pause {run}")
     try:
         if has_waiting_syncer(run):  # It would continue the run before its owner has checked the result.

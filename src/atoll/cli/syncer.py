@@ -33,6 +33,7 @@ from atoll.monitor.view.run_view import RunView
 from atoll.protocol.channel import format_address, is_loopback, parse_address
 from atoll.protocol.config import LEARNERS_MAX, check_between
 from atoll.protocol.messages import RUN_OVER, RUN_PAUSED, Refuse
+from atoll.storage.directory.operator_requests import is_paused
 from atoll.storage.directory.run_directory import TAPE_FOLDER, owner_of
 from atoll.storage.tape.files import load_past
 from atoll.syncer.machine.recovery.standby import Role
@@ -228,6 +229,8 @@ class SyncerService:
 
     def _read_status(self) -> bytes:
         view = RunView()
+        view.lifecycle.awaits_resume = is_paused(self._run)
+        view.lifecycle.suspend(is_tape_closed=True)
         with suppress(RunError):  # No learner has joined yet.
             view = fold_run(self._run)
         return public_status(view)

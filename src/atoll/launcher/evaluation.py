@@ -267,7 +267,7 @@ class RemoteEvaluation:
         """Send the results so far, and then ask for the next model that was not evaluated yet."""
         self._send_results()
         is_first = self._last_versions is None
-        if not is_first:
+        if not is_first and self._feed.activity is RunActivity.RUNNING:
             print("waiting for a later checkpoint; `atoll status` shows whether the run makes progress", flush=True)
         wait_s = max(0.0, self._due_s - time.monotonic())
         return ModelRequest(wait_s=wait_s, at_checkpoint=not is_first, is_current=self._should_skip)

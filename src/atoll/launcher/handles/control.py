@@ -102,6 +102,6 @@ def request_changes(run: StoredRun, changes: dict[str, int | float]) -> Settings
         time.sleep(poll_s(run.location, POLL_S))
     remove_request(run.location)
     raise RunError(
-        f"the syncer of run {run.location} did not respond in {RESPONSE_TIMEOUT_S:.0f} s; nothing changed; is it "
-        "suspended?"
+        f"the syncer of run {run.location} did not respond in {RESPONSE_TIMEOUT_S:.0f} s; nothing changed; repeat "
+        "the command, unless it is suspended"
     )

@@ -328,9 +328,7 @@ class LearnerMachine:
             case Captured():
                 self._on_captured(event)
             case StreamLost():
-                self._anchor_requests.clear()
-                self._offline.disconnect(self._now_ns)
-                self._offline.is_paused |= event.refusal is RefusalKind.PAUSED
+                self._on_stream_lost(event)
             case AgentRestarted():
                 self._send_again()
             case Interrupted():
@@ -345,6 +343,12 @@ class LearnerMachine:
                 self._on_shutdown_requested(event)
             case _:
                 assert_never(event)
+
+    def _on_stream_lost(self, event: StreamLost) -> None:
+        self._anchor_requests.clear()
+        self._offline.disconnect(self._now_ns)
+        if event.refusal is not None:
+            self._offline.record_refusal(event.refusal, self._now_ns)
 
     def _on_shutdown_requested(self, request: ShutdownRequested) -> None:
         self._shutdown.request = request
@@ -374,7 +378,7 @@ class LearnerMachine:
             case Finishing() | FinalRound() | Finished():
                 self._final_round.receive(message)
             case Advice(kind=AdviceKind.PAUSED):
-                self._offline.is_paused = True
+                self._offline.pause()
             case Advice() | Problems() | SeedProgress():
                 pass  # The driver logs these.
             case ShardsAt() | AnchorQuery() | Admitted() | RowsGranted() | FilesGranted():
@@ -398,6 +402,7 @@ class LearnerMachine:
         self._forecast.receive_pace(message, received_ns)
 
     def _on_update_ready(self, message: UpdateReady) -> None:
+        self._offline.record_served_model()
         self._anchor_requests.cancel(message.fragment)
         fragment = self.fragments[message.fragment]
         fragment.note_announced(message)
@@ -567,7 +572,7 @@ class LearnerMachine:
         elif self._may_finish():
             self._enter_finish()
             self._advance_final_round()
-        elif self._lacks_data:
+        elif self._lacks_data or self._offline.is_paused:
             self._give_up_if_overdue()
 
     def _start_training_if_loaded(self) -> None:

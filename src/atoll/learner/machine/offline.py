@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+from enum import Enum, auto
 from math import nextafter
 
 from atoll.protocol.config import EPOCH_DECIMALS, SYNCER_WAIT_NS, Length, RunConfig
-from atoll.protocol.messages import NO_PROGRESS, Progress
+from atoll.protocol.messages import NO_PROGRESS, Progress, RefusalKind
 
 MAY_HAVE_FINISHED = "this learner has reached the end of the run, which may have finished without it"
 DECIMALS = 14
@@ -15,6 +16,15 @@ RETURN_TIMEOUTS = 12
 
 Learners wait at least that long, because the new syncer fetches the model from them.
 """
+
+
+class Pause(Enum):
+    """The stages of `atoll pause` at a learner (R50)."""
+
+    NONE = auto()
+    HELD = auto()
+    ENDING = auto()
+    """A syncer leads again, but has not served its model yet. Loading a large one takes minutes."""
 
 
 class OfflineProgress:
@@ -36,8 +46,13 @@ class OfflineProgress:
         self.passes = 0.0
         """This session's own passes over the data."""
         self.has_private_data = False
-        self.is_paused = False
-        """Whether `atoll pause` holds the run. Only a Welcome ends that, so no syncer is overdue meanwhile (R50)."""
+        self._pause = Pause.NONE
+        self._refused_at_ns: int | None = None
+
+    @property
+    def is_paused(self) -> bool:
+        """Whether the learner must wait for the end of a pause. No syncer is overdue meanwhile."""
+        return self._pause is not Pause.NONE
 
     @property
     def connected(self) -> bool:
@@ -74,9 +89,27 @@ class OfflineProgress:
         if self._lost_at_ns is None:
             self._lost_at_ns = now_ns
 
+    def record_refusal(self, kind: RefusalKind, now_ns: int) -> None:
+        """Record that a syncer answers, but does not admit this learner."""
+        if kind is RefusalKind.PAUSED:
+            self.pause()
+        elif self._refused_at_ns is None:
+            self._refused_at_ns = now_ns
+
+    def pause(self) -> None:
+        self._pause = Pause.HELD
+        self._refused_at_ns = None
+
+    def record_served_model(self) -> None:
+        """End a pause that waits only for the syncer's model."""
+        if self._pause is Pause.ENDING:
+            self._pause = Pause.NONE
+
     def reconnect(self) -> None:
         """Record that the syncer is back."""
-        self.is_paused = False
+        if self.is_paused:
+            self._pause = Pause.ENDING
+        self._refused_at_ns = None
         self._lost_at_ns = None
         self._at_end_since_ns = None
 
@@ -121,7 +154,8 @@ class OfflineProgress:
         return self._is_offline_for(RETURN_TIMEOUTS * self._config.liveness_timeout_ns, now_ns)
 
     def _is_offline_for(self, span_ns: int, now_ns: int) -> bool:
-        return not self.is_paused and self._lost_at_ns is not None and now_ns >= self._lost_at_ns + span_ns
+        since_ns = self._refused_at_ns if self.is_paused else self._lost_at_ns  # No resume reaches a refused learner.
+        return since_ns is not None and now_ns >= since_ns + span_ns
 
     def reason_to_give_up(self, now_ns: int) -> str | None:
         """Return why the learner should stop waiting for the syncer; None if it should go on.

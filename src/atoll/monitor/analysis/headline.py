@@ -70,7 +70,7 @@ def _way_out(view: RunView) -> str | None:
     """Return what the user can do if the run waits for a syncer or for learners; None if it does not wait."""
     if view.phase.is_suspended:
         if view.lifecycle.awaits_resume:
-            return "Its sites wait until `atoll resume RUN`."
+            return "To continue it, use `atoll resume RUN`."
         return "To continue the run, repeat its command with --run RUN."
     if view.phase is ObservedPhase.WAITING and not view.lifecycle.has_model and not _joining_names(view):
         return "Start a learner with the run's ticket."

@@ -22,7 +22,7 @@ import msgspec
 import numpy as np
 
 from atoll.common.open_files_limit import raise_limit
-from atoll.errors import AtollError, JoinError, NothingMergedError, OvertakenError, SyncerGoneError
+from atoll.errors import AtollError, JoinError, NothingMergedError, NotServedError, OvertakenError, SyncerGoneError
 from atoll.network.endpoint import Endpoint
 from atoll.network.route import Hop, HopError
 from atoll.protocol import channel as wire_channel
@@ -186,9 +186,9 @@ class NetworkReader:
 
     def _observe(self) -> Observed:
         observed = OBSERVED.read(self._call_syncer("Observe", ObserveQuery(PROTOCOL_VERSION)))
-        if observed.refusal is not None:
-            raise SyncerGoneError(f"no model is served at {self._address}: {observed.refusal.message}")
         self.run_id = observed.run_id
+        if observed.refusal is not None:
+            raise NotServedError(f"no model is served at {self._address}: {observed.refusal.message}")
         self._restored = observed.restored
         return observed
 

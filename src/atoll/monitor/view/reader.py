@@ -103,6 +103,8 @@ def fold_run(run_dir: Location) -> RunView:
 
 def not_begun_error(run_dir: Location) -> RunError:
     """Return the error for a run whose tape has no lines."""
+    if is_paused(run_dir):
+        return RunError(f"run {run_dir} was paused before a learner joined; to let it begin: atoll resume {run_dir}")
     if is_written(run_dir / TAPE_FOLDER):
         return RunError(f"run {run_dir} has not begun, because no learner has joined yet; start one with its ticket")
     return RunError(

@@ -18,6 +18,7 @@ from atoll.protocol.reasons import ReasonCode
 from atoll.protocol.ticket import TICKET_FILE, is_over
 from atoll.storage.checkpoints.reader import CheckpointReader, copy_checkpoint
 from atoll.storage.checkpoints.reopening import reopening_lines
+from atoll.storage.directory.operator_requests import remove_request
 from atoll.storage.directory.run_directory import EXPIRED_TICKET_FILE, KEY_FILE, open_rundir
 from atoll.storage.directory.site_tickets import TicketState, read_site_tickets, write_site_ticket
 from atoll.storage.directory.terms import Term, check_term, newest_number
@@ -142,6 +143,7 @@ class IdleRun:
         """Hold the next term, and read the tape again, because an old syncer may have committed lines until now."""
         with self._dir.holding_term(self._last_term) as term:
             self._past = load_past(self._dir.tape, self._config.norm_steps_max)
+            remove_request(self._dir.path)  # Its syncer is gone, and it must not override this newer change.
             yield term
 
     def _reopening_lines(self, target: Checkpoint, term: Term, code: ReasonCode) -> list[Record]:

@@ -87,6 +87,8 @@ def take_term(run: Location, number: int, *, released: bool = False, is_command:
     """Take this term. A `released` one only fences the last holder. Raises FencedError if another was faster."""
     term = Term(number, secrets.token_hex(8), socket.gethostname(), released, is_command)
     if not create_exclusively(_file(run, number), msgspec.json.encode(term)):
+        if is_command:
+            raise FencedError(f"another command or a syncer has just taken the run in {run}; repeat this command")
         raise FencedError(f"another syncer has just taken over the run in {run}")
     return term
 
