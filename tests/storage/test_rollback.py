@@ -5,6 +5,8 @@ from __future__ import annotations
 import itertools
 import os
 import shutil
+import subprocess
+import sys
 from contextlib import closing
 
 import pytest
@@ -27,6 +29,19 @@ from atoll.storage.tape.files import Tape, load_past
 from atoll.storage.tape.records import PhaseLine
 from tests.support.checkpointed_run import Run
 from tests.support.fake_run import spoil
+
+CRASHING_ROLLBACK = """
+import itertools, os, sys
+import atoll.cli.main, atoll.cli.rollback
+run, crash_at = sys.argv[1:]
+atoll.cli.rollback.refresh_summary = lambda run: None
+os.fsync = lambda fd: None
+calls = itertools.count()
+for name in ("write", "link", "rename", "replace", "fdatasync"):
+    real = getattr(os, name)
+    setattr(os, name, lambda *args, real=real: os._exit(9) if next(calls) == int(crash_at) else real(*args))
+sys.exit(atoll.cli.main.main(["rollback", run, "--to", "6"]))
+"""
 
 
 @pytest.fixture
@@ -75,24 +90,14 @@ def test_rollback__crashed_at_any_write__is_complete_or_void__and_can_be_repeate
     monkeypatch.setattr(os, "fsync", lambda fd: None)
     for crash_at in itertools.count():
         run.path = shutil.copytree(original, tmp_path / f"copy{crash_at}")
-        child = os.fork()
-        if not child:
-            die_at_call(crash_at)
-            os._exit(rollback(run, "--to", "6"))
-        code = os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
+        # Forking could hang, because earlier tests may have left threads of gRPC in this process.
+        code = subprocess.call([sys.executable, "-c", CRASHING_ROLLBACK, str(run.path), str(crash_at)])
         outcomes.add((*run.slots(), run.state().progress))
         assert (rollback(run, "--to", "6"), run.slots()) == (0, [6, 4, 5])
         assert (rollback(run, "--to", "undo"), run.slots()) == (0, [15, 13, 14])
         if code != 9:
             break
     assert (code, outcomes) == (0, {(15, 13, 14, 0.5), (6, 4, 5, 0.2)})
-
-
-def die_at_call(number: int) -> None:
-    calls = itertools.count()
-    for name in ("write", "link", "rename", "replace", "fdatasync"):
-        real = getattr(os, name)
-        setattr(os, name, lambda *args, real=real: os._exit(9) if next(calls) == number else real(*args))
 
 
 @pytest.mark.parametrize("how", ["damaged", "gone"])
