@@ -11,7 +11,6 @@ from torch import nn
 import atoll
 from atoll.errors import ConfigError, RefusedError, RunError
 from atoll.learner.process.connection import Connection, connect
-from atoll.learner.step_timers import Timers
 from atoll.protocol.agent_pipe import Setup
 from atoll.protocol.declared_recipe import DeclaredRecipe
 from tests.support.joining import SETTINGS, serving, small_model
@@ -55,8 +54,8 @@ def test_join__two_models_that_share_only_what_is_frozen__are_two_learners(start
 def test_join__connected_at_the_last_moment__still_waits_for_the_parameters(
     start: Start, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def connect_late(setup: Setup, deadline_s: float, timers: Timers) -> Connection:
-        connection = connect(setup, deadline_s, timers)
+    def connect_late(setup: Setup, deadline_s: float, *others: object) -> Connection:
+        connection = connect(setup, deadline_s, *others)
         time.sleep(max(0, deadline_s - time.monotonic()))
         return connection
 

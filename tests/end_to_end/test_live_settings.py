@@ -32,8 +32,9 @@ def test_set__a_live_run__outlives_its_syncer__and_its_merges_are_audited(start,
     [line] = lines_of(run, records.SettingsLine)
     assert {each.slot < line.slot for each in merged_slots(run)} == {True, False}
     audit(run)
-    assert main(["set", str(run), "outer-lr=0.5"]) == 2
-    assert "has no running syncer" in capsys.readouterr().err
+    assert main(["set", str(run), "outer-lr=0.5"]) == 0
+    assert lines_of(run, records.SettingsLine)[-1].changes == (("outer_lr", 0.5),)
+    audit(run)
 
 
 def test_request__that_nobody_can_read__is_removed(tmp_path) -> None:
