@@ -91,7 +91,10 @@ def test_a_site_whose_gradients_overflow__counts_no_steps__is_named__and_ends(st
             train(1, overflows=True)
 
 
-def test_a_site_that_skips_its_steps__still_obeys_sigterm(start: Start) -> None:
+def test_a_site_that_skips_its_steps__still_obeys_sigterm(start: Start, request: pytest.FixtureRequest) -> None:
+    # An earlier test's learner may have left its handler, which would kill this process eight seconds later.
+    previous_handler = signal.signal(signal.SIGTERM, lambda number, frame: None)
+    request.addfinalizer(lambda: signal.signal(signal.SIGTERM, previous_handler))
     with atoll.join(*small_model(), address=serving(start), name="b", timeout_s=60.0) as learner:
         learner.step(100, 1.0)
         os.kill(os.getpid(), signal.SIGTERM)
