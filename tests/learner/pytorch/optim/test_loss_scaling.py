@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import signal
+import subprocess
 from pathlib import Path
 
 import pytest
@@ -19,8 +20,11 @@ from atoll.learner.pytorch.optim.loss_scaling import ScalerSkips
 from atoll.monitor.analysis.diagnostics import summary_findings
 from atoll.monitor.analysis.status import status
 from atoll.monitor.view.reader import fold_run
+from atoll.testing.lab import TORCHRUN
 from atoll.testing.waiting import wait_for
 from tests.support.joining import serving, small_model
+from tests.support.marks import needs_deepspeed
+from tests.support.paths import ROOT
 from tests.support.processes.child import Start
 
 OVERFLOWS = [True, False, True, True, False, False]
@@ -64,6 +68,13 @@ def test_skips_on_an_accelerator__are_read_one_step_late__and_count_once(script_
     skips = ScalerSkips([training.optimizer], lambda value: DeviceScalar(lambda: False, value.item))
     expected = OVERFLOWS if script_reports else [False, *OVERFLOWS[:-1]]
     assert detect(training, skips, script_reports=script_reports) == expected
+
+
+@pytest.mark.slow
+@needs_deepspeed
+def test_skips_of_deepspeed__are_detected__once_per_step() -> None:
+    command = [*TORCHRUN, "--nproc-per-node=1", "-m", "tests.scripts.deepspeed_overflows"]
+    assert str([False, False, False, True, False, False]) in subprocess.check_output(command, cwd=ROOT, text=True)
 
 
 def test_a_site_whose_gradients_overflow__counts_no_steps__is_named__and_ends(start: Start, tmp_path: Path) -> None:

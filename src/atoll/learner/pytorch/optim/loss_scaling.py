@@ -1,4 +1,4 @@
-"""Detects the optimizer steps that a `GradScaler` skips.
+"""Detects the optimizer steps that a `GradScaler` or DeepSpeed skips.
 
 A script cannot report them reliably: a scale that has reached 0 no longer falls, trainers hide their scaler, and a
 fused optimizer is called even for a step that it skips.
@@ -15,6 +15,7 @@ import torch
 
 from atoll.learner.backend import DeviceScalar
 from atoll.learner.pytorch.optim.optimizers import unwrapped
+from atoll.learner.pytorch.parallel.zero import is_deepspeed
 
 _watchers: weakref.WeakSet[ScalerSkips] = weakref.WeakSet()
 
@@ -34,8 +35,25 @@ class ScalerSkips:
         """The previous step's numbers, if they were on an accelerator."""
         for optimizer in self._optimizers:
             optimizer.register_step_post_hook(self._after_step)
+        for optimizer in filter(is_deepspeed, optimizers):
+            self._watch_deepspeed(optimizer)
         _watchers.add(self)
         _watch_scalers()
+
+    def _watch_deepspeed(self, optimizer: Any) -> None:
+        """Wrap `step`, because `overflow` stays set while the next step's gradients accumulate."""
+        while is_deepspeed(optimizer.optimizer):
+            optimizer = optimizer.optimizer
+        original_step = optimizer.step
+
+        @functools.wraps(original_step)
+        def step(*args: Any, **kwargs: Any) -> Any:
+            result = original_step(*args, **kwargs)
+            self._was_scaled = True
+            self._overflows.append(float(getattr(optimizer, "overflow", False)))
+            return result
+
+        optimizer.step = step
 
     def before_scaled_step(self, optimizer: Any) -> None:
         if unwrapped(optimizer) in self._optimizers:
