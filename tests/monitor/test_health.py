@@ -160,6 +160,13 @@ def test_a_stuck_syncer__is_noticed_by_time__and_its_outage_stays_until_the_run_
     assert ["steps without merges" in finding.text for finding in summary_findings(view, "run")] == [True]
 
 
+def test_time_left__follows_the_pace_since_an_extension() -> None:
+    world = make_world(equal(2, step_ns=S), steps=300)
+    view_at(world, 100)
+    world.syncer.feed(SettingsRequested("extend", (("steps", 400),)))
+    assert status(view_at(world, 120)).left_s == pytest.approx(280, rel=0.1)
+
+
 def test_a_frozen_shard__is_not_blamed_on_the_sites(tmp_path: Path) -> None:
     world = make_world(equal(2), shards=2, steps=1000)
     view_at(world, 5)

@@ -10,6 +10,7 @@ from atoll.monitor.analysis.headline import Health, headline
 from atoll.monitor.analysis.learner_status import LearnerStatus, learner_status
 from atoll.monitor.analysis.recent import newest_rows, window
 from atoll.monitor.analysis.summary import ratio, report_span_s, seconds_between
+from atoll.monitor.view.history import SlotRow
 from atoll.monitor.view.run_view import RunView
 from atoll.monitor.view.states import ObservedPhase, ObservedState
 from atoll.storage.directory.terms import StandbyState
@@ -128,12 +129,23 @@ def status(view: RunView) -> RunStatus:
 
 def remaining_s(view: RunView) -> float | None:
     """Estimate the remaining time from the pace of the newest slots."""
-    rows = [row for row in window(view).rows if row.closed_ns]
+    rows = _rows_at_current_pace(view)
     if view.phase is not ObservedPhase.RUNNING or not rows or rows[-1].progress <= rows[0].progress:
         return None
     recent_progress = rows[-1].progress - rows[0].progress
     recent_s = seconds_between(rows[0].closed_ns, rows[-1].closed_ns)
     return (1 - view.progress.share) / recent_progress * recent_s
+
+
+def _rows_at_current_pace(view: RunView) -> list[SlotRow]:
+    """Return the newest slots since the last pause or wait, and since an extension has lowered the progress."""
+    rows: list[SlotRow] = []
+    for row in window(view).rows:
+        if rows and row.progress < rows[-1].progress:
+            rows.clear()
+        if row.closed_ns > view.alerts.unblocked_ns:
+            rows.append(row)
+    return rows
 
 
 def _has_standby(view: RunView) -> bool | None:
