@@ -25,6 +25,7 @@ def run(tmp_path: Path) -> Path:
         (RunOptions(tokens="3"), "--tokens 3"),
         (RunOptions(tokens="2B"), "--tokens 2B"),
         (RunOptions(outer_lr=0.25), "--set outer-lr=0.25"),
+        (RunOptions(outer_lr=float("nan")), "--set outer-lr=nan"),
         (RunOptions(interval=48), "--set interval=48"),
         (RunOptions(quorum=1), "--set quorum=1"),
         (RunOptions(expected_learners=9), "--expected-learners 9"),

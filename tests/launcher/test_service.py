@@ -243,3 +243,15 @@ def test_finished_service__is_changed__extended__and_rolled_back(fleet: Fleet, c
     fleet.command("rollback", "--to", str(checkpoints_of(fleet.run)[0].slot))
     assert "atoll resume" in capsys.readouterr().out
     expect(syncer, "the run is paused")
+
+
+@pytest.mark.slow
+def test_paused_run__is_answered__once_the_previous_syncer_frees_the_port(fleet: Fleet) -> None:
+    previous = fleet.syncer(fleet.ports[0])
+    fleet.site("a")
+    fleet.wait_for_merge("a")
+    fleet.command("pause")
+    expect(fleet.site("b"), WAITS)
+    expect(fleet.syncer(fleet.ports[0]), "cannot answer sites yet")
+    previous.kill()
+    expect(fleet.site("c"), WAITS)

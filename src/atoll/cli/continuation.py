@@ -21,6 +21,7 @@ from atoll.protocol.ticket import is_over as is_ticket_over
 from atoll.storage.checkpoints.merged_model import MergedReader
 from atoll.storage.directory.operator_requests import is_paused
 from atoll.storage.directory.terms import has_waiting_syncer, newest_term
+from atoll.storage.models.final_model import final_model_of
 from atoll.syncer.machine.slots.tuning import TUNABLE
 from atoll.syncer.persistence.takeover import ended_term
 from atoll.syncer.serving.credentials import expire_ticket
@@ -43,7 +44,8 @@ def report_over(run: Location, show: Callable[[str], None]) -> None:
         show(f"the run in {run} was stopped before a learner joined; start a new one with another --run")
         return
     remedy = f"to train for longer: atoll set {run} {config.length.unit}=TOTAL"
-    show(f"the run in {run} is over; its model is in {run / 'model'}; {remedy}")
+    result = "it has no model" if final_model_of(run) is None else f"its model is in {run / 'model'}"
+    show(f"the run in {run} is over; {result}; {remedy}")
 
 
 def how_to_continue(run: Location) -> str:

@@ -127,7 +127,7 @@ class SyncerService:
             case Role.PAUSED:
                 self._was_paused = True
                 self._announce(f"the run is paused, and its sites wait; to continue it: atoll resume {self._run}")
-                self._answer_sites(RUN_PAUSED, self._watch.wait_for_change)
+                self._answer_sites(RUN_PAUSED)
             case Role.OVER:
                 report_over(self._run, self._console.announce)
                 self._after_the_end()
@@ -188,23 +188,37 @@ class SyncerService:
 
     def _after_the_end(self) -> None:
         if self._options.service:
-            self._answer_sites(RUN_OVER, self._watch.wait_for_change)
+            self._answer_sites(RUN_OVER)
             return
         left_s = self._answer_until_s - time.monotonic()
         if left_s > 0:
-            self._answer_sites(RUN_OVER, lambda: time.sleep(left_s))
+            with ExitStack() as stack:
+                self._try_reception(RUN_OVER, stack, warn)
+                time.sleep(left_s)
         self._exit_status = 0
 
-    def _answer_sites(self, answer: Refuse, wait: Callable[[], None]) -> None:
-        """Refuse every site with this answer during `wait`."""
+    def _answer_sites(self, answer: Refuse) -> None:
+        """Refuse every site with this answer, until the role changes."""
         with ExitStack() as stack:
-            try:
-                self._open_reception(answer, stack)
-            except RunError as error:  # Another syncer on this machine may be answering at the port.
-                if is_unreachable(error):
-                    raise
-                warn(f"this syncer cannot answer sites: {error}")
-            wait()
+            is_open = self._try_reception(answer, stack, warn)
+
+            def retry() -> None:
+                nonlocal is_open
+                if not is_open:
+                    is_open = self._try_reception(answer, stack, report=lambda text: None)
+
+            self._watch.wait_for_change(on_heartbeat=retry)
+
+    def _try_reception(self, answer: Refuse, stack: ExitStack, report: Callable[[str], None]) -> bool:
+        """Open a reception, and return whether that worked. Another syncer on this machine may still hold the port."""
+        try:
+            self._open_reception(answer, stack)
+        except RunError as error:
+            if is_unreachable(error):
+                raise
+            report(f"this syncer cannot answer sites yet: {error}")
+            return False
+        return True
 
     def _open_reception(self, answer: Refuse, stack: ExitStack) -> None:
         assert self._run_id is not None

@@ -161,7 +161,7 @@ class RoleWatch:
             self._log.report("the run cannot be read", error)
         return self._role
 
-    def wait_for_change(self) -> None:
+    def wait_for_change(self, on_heartbeat: Callable[[], None] = lambda: None) -> None:
         """Poll until the role or the term differs from that of the last poll, and write heartbeats meanwhile."""
         before = (self._role, self.term)
         announce_at_s = 0.0
@@ -169,6 +169,7 @@ class RoleWatch:
             if time.monotonic() >= announce_at_s:
                 announce_at_s = time.monotonic() + STANDBY_BEAT_S
                 self._announce()
+                on_heartbeat()
             previous_sign = self._terms.standby.sign
             self._terms.sleep()
             self.poll()
