@@ -109,6 +109,10 @@ class Environment:
         """Return the share of the time in which a shard's transfer thread is busy."""
         return 0.0
 
+    def transfer_cpu_load(self) -> float:
+        """That share without the waits for a core."""
+        return 0.0
+
     def bands_ns(self, band_rows: int) -> int:
         """Time that orthogonalization adds to a merge."""
         return 0

@@ -327,6 +327,7 @@ class SimShard:
             coded_bytes=self.part_bytes(coded_bytes),
             bands_ns=world.bands_ns(action.band_rows),
             transfer_load=world.transfer_load(),
+            transfer_cpu_load=world.transfer_cpu_load(),
         )
         self._later(self._merge_times.enqueue(done.bands_ns), lambda: self._answer(done))
 

@@ -13,7 +13,7 @@ import tempfile
 import tomllib
 from base64 import b64decode
 from collections import defaultdict
-from itertools import pairwise, product
+from itertools import pairwise
 from pathlib import Path
 from statistics import median_high
 from struct import iter_unpack
@@ -190,11 +190,9 @@ def bands(layout, matrices, most):
     start = 0
     for (_, size, _), shape in zip(layout, matrices):
         for x in torch.arange(start, start + size).view(shape).permute(0, 2, 4, 1, 3).flatten(0, 2) if shape else ():
-            short, long = (x := x if len(x) <= len(x.T) else x.T).shape
-            for rows, columns in product(
-                even(short, most), even(long, max(2**24 // min(short, most), 16 * min(short, most)))
-            ):
-                yield x[rows, columns]
+            wide = x if len(x) <= len(x.T) else x.T
+            for rows in even(len(wide), most):
+                yield wide[rows]
         start += size
 
 
@@ -214,9 +212,10 @@ def orthogonalized(band, weights, before, power, gate=True):
     cosine = torch.nan_to_num((band.double() * before).sum() / band.double().norm() / before.double().norm())
     power *= 1 - float(((cosine - 0.5) / (0.8 - 0.5)).clamp(0, 1)) * bool(before.norm() > TINY)
     u, s, v = torch.linalg.svd(band.double(), full_matrices=False)
-    r = (s / s[0]).clamp(min=1e-15)
-    flat = s * (1 + (r**-power - 1) * r**4 / (r**4 + 0.01**4))
-    mixed = (u * flat * (s.norm() / flat.norm())) @ v * ((band != 0) | (before != 0))
+    eigenvalues = s**2 / (s**2).norm()
+    root_gain = 50 ** (power / 2)
+    flat = s * (eigenvalues + 0.007 * root_gain) / (eigenvalues + 0.007 / root_gain)
+    mixed = (u * flat) @ v * ((band != 0) | (before != 0))
     return mixed * (s.norm() / mixed.norm())
 
 
@@ -242,7 +241,7 @@ def check_orthogonalized(run, line, plain, theta, momentum):
         error = (clipped(exact, ours) - theirs).norm() / max(float(ours.double().norm()), TINY)
         if error <= TOLERANCE:
             plain[at] = theirs
-        else:  # the syncer leaves a band as it is if its decomposition fails
+        else:  # the syncer leaves a band as it is if its factorization fails
             off = f"slot {line['slot']}: the band at {int(at[0, 0])} is off by {error:.2g} of its norm"
             must(torch.equal(ours, theirs), off)
             run.skipped_bands += 1

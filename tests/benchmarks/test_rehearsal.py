@@ -75,6 +75,14 @@ def test_eight_sites__keep_their_interval__on_the_documented_machines(job: Job) 
     assert fleet.memory_bytes() < job.memory_gb * 1e9
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(("job", "width"), [(Job("1B", 2, 8, 1, 32, 64), 2048), (Job("8B", 2, 8, 1, 192, 256), 4096)])
+def test_steps_of_two_seconds__allow_whole_matrices(job: Job, width: int) -> None:
+    fleet = Fleet(job._replace(bits=4), frozen_costs())
+    fleet.settle()
+    assert (fleet.traffic.stretch, fleet.traffic.band_rows) == (1, width)
+
+
 @pytest.fixture(scope="module")
 def small_and_advised() -> tuple[Fleet, Fleet]:
     """Rehearse a job on too few cores, and then on as many as its syncer asks for."""
@@ -96,7 +104,6 @@ def test_a_small_machine__lengthens_the_interval__and_asks_for_cores_that_help(s
 
 
 @pytest.mark.slow
-@pytest.mark.xfail(strict=True, reason="with steps of 1 s, this job stays at an interval of 48 even on 128 cores")
 def test_the_advised_cores__restore_the_interval(small_and_advised) -> None:
     _, advised = small_and_advised
     assert advised.traffic.stretch == 1

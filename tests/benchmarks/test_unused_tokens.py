@@ -7,6 +7,7 @@ import pytest
 import torch
 from torch import Tensor, nn
 
+from atoll.method.orthogonalize import _rescale
 from benchmarks.speedup.pretraining_task import CONTEXT, LlamaBlock
 from benchmarks.speedup.tasks import Batch, Task
 from benchmarks.speedup.trial import Machine, Trial, decoupled
@@ -68,7 +69,7 @@ def test_unused_tokens__cause_no_spike(vocabulary: int, is_tied: bool, monkeypat
     monkeypatch.setattr("benchmarks.speedup.trial.CURVE_POINTS", 2 * STEPS)
     task = Chains(vocabulary, is_tied=is_tied)
     clipped = largest_rise(task)
-    monkeypatch.setattr("atoll.syncer.shard.merger.clip_columns", lambda band, norm_max: None)
+    monkeypatch.setattr("atoll.method.orthogonalize._rescale", lambda scale, _, block: _rescale(scale, np.inf, block))
     unclipped = largest_rise(task)
     print(f"the loss rises by up to {clipped:.1f} in one step, and by {unclipped:.1f} without clipping")
     assert clipped < min(2, unclipped)

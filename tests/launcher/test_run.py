@@ -245,7 +245,7 @@ def test_a_loop_over_epochs__ends_with_the_run__and_what_fails_after_it_is_said(
 @pytest.mark.parametrize("shards", ["1", "2"])
 def test_too_little_memory__ends_the_run_with_the_remedy(start_atoll, tmp_path: Path, shards: str) -> None:
     (tmp_path / "site").mkdir()
-    (tmp_path / "site/sitecustomize.py").write_text("import atoll.syncer.memory_budget as m; m.SYNCER_BYTES = 2**40")
+    (tmp_path / "site/sitecustomize.py").write_text("import atoll.syncer.memory_budget as m; m.STATE_BYTES = 2**40")
     path = os.pathsep.join([str(tmp_path / "site"), *filter(None, sys.path)])
     process = start_atoll(
         "run", "--learners=1", "--steps=100", "--set", f"shards={shards}", *FAST, str(SCRIPT), PYTHONPATH=path

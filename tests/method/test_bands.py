@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from atoll.errors import LayoutError
-from atoll.method.bands import BAND_VALUES_MAX, bands_of, matrices_of
+from atoll.method.bands import bands_of, matrices_of
 from atoll.tensors.layout import BUFFER, Fragment, TensorSpec, make_layout
 from tests.support.audit_tool import AUDIT
 
@@ -59,8 +59,8 @@ def test_embeddings__are_matrices__and_buffers_are_not() -> None:
         ((4096, 4096), 4, (1024, 4096)),
         ((4096, 14336), 4, (1024, 14336)),
         ((14336, 4096), 4, (1024, 14336)),
-        ((28672, 8192), 16, (1024, 14336)),
-        ((128256, 4096), 32, (1024, 16032)),
+        ((28672, 8192), 8, (1024, 28672)),
+        ((128256, 4096), 4, (1024, 128256)),
         ((128, 768, 2048), 128, (768, 2048)),
         ((16, 4096), 1, (16, 4096)),
     ],
@@ -71,7 +71,6 @@ def test_bands_of_real_models(shape: tuple[int, ...], count: int, band: tuple[in
     without_values = np.broadcast_to(0, tensor.size)
     assert [each.of(without_values).shape for each in bands] == [band] * count
     assert {each.size for each in bands} == {tensor.size // count}
-    assert bands[0].size <= BAND_VALUES_MAX
 
 
 def test_a_tall_matrix__has_bands_of_columns() -> None:

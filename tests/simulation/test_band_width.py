@@ -47,7 +47,7 @@ class Merging(World):
         return any(line.stretch > 1 for line in self.records(TrafficLine))
 
 
-@pytest.mark.parametrize(("widest_s", "widths"), [(1, [128, 1024]), (2, [128, 512]), (7, [128]), (14, [128, 64])])
+@pytest.mark.parametrize(("widest_s", "widths"), [(1, [128, 1024]), (2, [128, 512]), (5, [128]), (6.3, [128, 64])])
 def test_the_widest_bands_that_fit__are_chosen(widest_s: float, widths: list[int]) -> None:
     world = Merging(widest_s)
     assert world.widths() == widths
@@ -64,19 +64,19 @@ def test_the_cores_that_it_asks_for__are_enough() -> None:
 
 
 def test_if_one_band_takes_too_long__it_does_not_try__and_asks_for_no_cores() -> None:
-    world = Merging(12, cores=64)
+    world = Merging(36, cores=64)
     assert world.widths() == [128, 512]
     assert "more cores would not be enough" in notices(world)
 
 
 def test_only_when_the_narrowest_bands_are_too_slow__the_interval_grows() -> None:
-    world = Merging(25)
+    world = Merging(10)
     assert max(world.widths()) == 128
     assert world.is_stretched()
 
 
 def test_a_syncer_that_lengthens_the_interval__says_so_in_the_headline__until_it_recovers() -> None:
-    world = Merging(25, steps=2400)
+    world = Merging(10, steps=2400)
     world.run_until(lambda: world.clock.now_ns > 30 * S, limit_s=60)
     problem = r"Problem: the syncer is so slow that it merges every 48 steps instead of 24; it needs about \d+ cores"
     assert re.search(problem, status(fold(tape_of(world))).headline)
@@ -98,26 +98,23 @@ def test_slow_transfers__are_blamed_on_the_syncer__only_if_it_is_busy(
     assert "the syncer is so slow" not in notices(world) if remedy is None else remedy in notices(world)
 
 
-@pytest.mark.parametrize(("step_s", "memory", "rows"), [(0.1, 0, 1024), (2, 0, 2048), (12, 0, 4096), (12, 8, 2048)])
-def test_whole_matrices__need_time_and_memory__even_if_narrow_bands_take_none(
-    step_s: float, memory: int, rows: int
-) -> None:
-    rare_heartbeats = {"heartbeat_interval_ns": 20 * S, "liveness_timeout_ns": 60 * S}
-    assert Merging(0, cores=2, step_s=step_s, memory=memory, steps=96, **rare_heartbeats).widths() == [128, rows]
+def test_if_a_transfer_thread_is_the_limit__more_cores_alone_are_not_advised() -> None:
+    kind = type("Loaded", (World,), {"transfer_load": lambda self: 0.7, "transfer_cpu_load": lambda self: 0.4})
+    world = kind(seed=1, learners=[LearnerSpec(name="a", up_bytes_per_s=200_000)], steps=480, stretch_max=16, bits=16)
+    world.run()
+    assert "--set shards=" in notices(world)
+    assert "cores instead of" not in notices(world)
+
+
+@pytest.mark.parametrize(("step_s", "rows"), [(0.1, 1024), (1, 2048), (2, 4096)])
+def test_whole_matrices__need_time__even_if_narrow_bands_take_none(step_s: float, rows: int) -> None:
+    assert Merging(0, cores=2, step_s=step_s, steps=96).widths() == [128, rows]
 
 
 def test_a_new_syncer__continues_with_the_stored_width() -> None:
-    world = Merging(2, shards=2)
+    world = Merging(1.8, shards=2)
     world.at(20 * S, lambda: world.syncer.die(500 * MS))
     assert len(world.widths()) == 2
-
-
-def test_a_new_syncer_with_less_memory__never_uses_the_widest_bands_of_the_last() -> None:
-    world = Merging(0, cores=2, step_s=12, steps=168, heartbeat_interval_ns=20 * S, liveness_timeout_ns=60 * S)
-    world.run_until(lambda: world.clock.now_ns > 900 * S, limit_s=1000)
-    world.syncer.memory_bytes = 2**30
-    world.syncer.die(S)
-    assert world.widths() == [128, 4096, 1024, 2048]
 
 
 def test_a_syncer_that_slows_down__narrows_the_bands__until_it_recovers() -> None:

@@ -21,6 +21,13 @@ def test_short_search() -> None:
             raise
 
 
+@pytest.mark.parametrize("seeds", [range(4), pytest.param(range(4, 150), marks=pytest.mark.slow)], ids=str)
+def test_search__with_merges_that_queue_like_a_large_models(seeds: range, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("atoll.syncer.machine.slots.merging.UNCOMMITTED_VALUES_MIN", 0)
+    for seed in seeds:
+        run_plan(draw(seed))
+
+
 def test_saved_plans__load_unchanged(tmp_path: Path) -> None:
     for plan in map(draw, range(999_950, 1_000_050)):
         plan.save(tmp_path / "plan.json")

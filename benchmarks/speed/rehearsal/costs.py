@@ -29,7 +29,7 @@ from threadpoolctl import threadpool_limits
 from websockets.sync.client import connect
 
 from atoll.common.allocator import tune_allocator
-from atoll.method.bands import AMPLE_ROWS, estimate_band_cost
+from atoll.method.bands import estimate_band_cost
 from atoll.network.tunnel import FRAME_BYTES, in_background
 from atoll.protocol.channel import LOOPBACK, MIB, websocket_port
 from atoll.storage.checkpoints.files import Tensors, write_tensors
@@ -45,6 +45,7 @@ from benchmarks.speed import agent, merge
 
 FILE = Path(__file__).with_name("costs.json")
 REPEATS = 3
+WIDTH = 2048
 RELAYED_FRAMES = 2048
 FRAMES_IN_FLIGHT = 8
 """So few fit into the sockets' buffers, and sending never blocks."""
@@ -109,10 +110,10 @@ def _cpu_ns(work: Callable[[], object]) -> float:
 
 
 def _merge_ns(rule: str, contributions: int) -> float:
-    """Return the CPU time per parameter of merging a layer of width 2,048."""
-    bench = merge.Bench(merge.layer(2048), 1, rule)
+    """Return the CPU time per parameter of merging a layer, with whole matrices."""
+    bench = merge.Bench(merge.layer(WIDTH), 1, rule)
     sent = bench.check([bench.payload(seed) for seed in range(contributions)])
-    return _cpu_ns(partial(bench.merge, sent, AMPLE_ROWS)) / bench.values
+    return _cpu_ns(partial(bench.merge, sent, WIDTH)) / bench.values
 
 
 def _transfer_costs(bits: int, averaging_ns: float) -> TransferCosts:
@@ -195,7 +196,7 @@ def measure_costs() -> Costs:
     averaging_ns = _merge_ns("average", 1)
     one_ns = _merge_ns("rda", 1)
     contribution_ns = (_merge_ns("rda", 8) - one_ns) / 7
-    layer = make_layout(merge.layer(2048), 1)
+    layer = make_layout(merge.layer(WIDTH), 1)
     bands_ns = (_merge_ns("orthogonalize", 1) - one_ns) * layer.size
     return Costs(
         plain=_transfer_costs(PLAIN, averaging_ns),
@@ -204,7 +205,7 @@ def measure_costs() -> Costs:
         websocket_ns=round(median(_relay_ns(Framing.WEBSOCKET) for _ in range(REPEATS)), 2),
         merge_ns=round(one_ns - contribution_ns, 1),
         contribution_ns=round(contribution_ns, 2),
-        work_ns=round(bands_ns / estimate_band_cost(layer, AMPLE_ROWS).per_merge, 2),
+        work_ns=round(bands_ns / estimate_band_cost(layer, WIDTH).per_merge, 2),
         file_ns=round(_file_ns(), 2),
         start_ns=round(_start_ns(), -7),
         measured_on="commit {commit}, {cores} cores of {processor}".format_map(circumstances()),

@@ -9,9 +9,10 @@ from statistics import fmean
 from atoll.protocol.config import INTERVAL, STRETCH_MAX
 from atoll.storage.tape.records import SlotLine, TrafficLine
 from atoll.syncer.machine.lifecycle.checkpoints import STATE_BYTES
-from atoll.syncer.memory_budget import FREE_MEMORY_DIVISOR
+from atoll.syncer.memory_budget import memory_for_contributions, needed_memory_bytes
 from benchmarks.speed.rehearsal.costs import Costs
-from benchmarks.speed.rehearsal.load import Job, Load, peak_memory_bytes
+from benchmarks.speed.rehearsal.load import Job, Load
+from benchmarks.speed.rehearsal.site import CONFIG
 from simulator.specs import MS, LearnerSpec, S
 from simulator.world import World
 
@@ -37,7 +38,7 @@ class Fleet(World):
         self._spec = LearnerSpec(
             name="", step_ns=int(job.step_s * S), latency_ns=LATENCY_NS, up_bytes_per_s=rate, down_bytes_per_s=rate
         )
-        memory_bytes = job.machines * job.memory_gb * 10**9 // FREE_MEMORY_DIVISOR
+        memory_bytes = memory_for_contributions(None, replace(CONFIG, learners=job.sites), layout)
         super().__init__(
             seed=0,
             learners=[replace(self._spec, name=f"site{number}") for number in range(job.sites)],
@@ -68,6 +69,9 @@ class Fleet(World):
         # A real thread's load includes its wait for a core.
         return max(self.load.worker_ns, self.load.cores_ns) / self.round_ns
 
+    def transfer_cpu_load(self) -> float:
+        return self.load.worker_ns / self.round_ns
+
     def settle(self) -> None:
         """Run until the syncer has chosen its interval and its bands."""
         self._takes_s(lambda: self._merges >= SETTLE_ROUNDS * self.config.fragments)
@@ -80,7 +84,7 @@ class Fleet(World):
     def memory_bytes(self) -> float:
         """Return the peak memory of one machine."""
         placement = self.load.placements[0]
-        return peak_memory_bytes(self.config, self.layout, placement, self.job.bits, self.traffic.band_rows)
+        return needed_memory_bytes(self.config, self.layout, placement, None)
 
     def replace_site(self) -> float:
         """Replace a site, and return the seconds until the new one has trained a step."""

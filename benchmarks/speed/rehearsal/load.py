@@ -9,12 +9,11 @@ from typing import NamedTuple
 import numpy as np
 
 from atoll.agent.transfer.client import shards_by_process
-from atoll.method.bands import estimate_band_cost, estimate_band_memory_bytes
-from atoll.protocol.config import INTERVAL, SECOND_NS, RunConfig
+from atoll.method.bands import estimate_band_cost
+from atoll.protocol.config import INTERVAL, SECOND_NS
 from atoll.syncer.machine.lifecycle.checkpoints import STATE_BYTES, WAIT_MAX_NS, wait_ns
-from atoll.syncer.memory_budget import needed_memory_bytes
 from atoll.syncer.workers.placement import Placement, shard_count
-from atoll.tensors.bits import CHAIN_MAX, PLAIN, wire_bytes
+from atoll.tensors.bits import PLAIN, wire_bytes
 from atoll.tensors.layout import Layout, fragments_of, make_layout
 from atoll.tensors.shard_parts import parts_of
 from benchmarks.speed.rehearsal.costs import Costs
@@ -25,8 +24,6 @@ LINK_BYTES_PER_S = 100e9 / 8
 """The link of each of the syncer's machines, and of each site's first node."""
 TRANSFER_SHARE_MAX = 0.5
 """Share of the cores that transfers get while they compete with a merge."""
-VERSION_BYTES = 10
-"""Bytes per value of the new version that a merge builds beside the old one."""
 
 
 class Job(NamedTuple):
@@ -43,10 +40,10 @@ class Job(NamedTuple):
 
 
 @cache
-def default_layout(model: str, machines: int = 1) -> tuple[Layout, int]:
+def default_layout(model: str, machines: int = 1, sites: int = 1) -> tuple[Layout, int]:
     """Return the layout and the number of shards that a syncer chooses by itself."""
     tensors = tensors_of(MODELS[model])
-    shards = shard_count(sum(tensor.size for tensor in tensors), machines)
+    shards = shard_count(sum(tensor.size for tensor in tensors), machines, sites)
     return make_layout(tensors, fragments_of(tensors, INTERVAL, shards)), shards
 
 
@@ -55,23 +52,13 @@ def model_bytes(layout: Layout, bits: int) -> int:
     return sum(wire_bytes(fragment, "bf16", bits) for fragment in layout.fragments)
 
 
-def peak_memory_bytes(config: RunConfig, layout: Layout, placement: Placement, bits: int, band_rows: int) -> float:
-    """Return one machine's memory during a merge. A slow checkpoint uses more, but only if more is free."""
-    merge_bytes = VERSION_BYTES * max(layout.fragment_sizes)
-    threads = placement.run_shards * placement.threads_per_shard
-    band_bytes = estimate_band_memory_bytes(layout, band_rows, threads)
-    chain_bytes = 0 if bits == PLAIN else min(CHAIN_MAX * model_bytes(layout, bits), model_bytes(layout, PLAIN))
-    shared_bytes = merge_bytes + band_bytes + chain_bytes
-    return needed_memory_bytes(config, layout, placement) + shared_bytes / placement.machines
-
-
 class Load:
     """Computes how long a job's transfers and merges take. All processes of a machine share its cores and its link."""
 
     def __init__(self, job: Job, costs: Costs) -> None:
         self._job = job
         self._costs = costs
-        self.layout, self.shards = default_layout(job.model, job.machines)
+        self.layout, self.shards = default_layout(job.model, job.machines, job.sites)
         self.placements = [Placement(self.shards, job.cores, job.machines, number) for number in range(job.machines)]
         self.wire_bytes = model_bytes(self.layout, job.bits)
         self._sizes = np.array([[part.size for part in row] for row in parts_of(self.layout, self.shards)])
@@ -148,8 +135,7 @@ class Load:
 
     def bands_ns(self, band_rows: int, round_ns: float) -> float:
         """Return the duration of one merge's orthogonalization."""
-        cost = self._band_cost(band_rows)
-        return self._costs.work_ns * max(cost.per_merge / self._speedup(round_ns), cost.longest_band)
+        return self._costs.work_ns * self._band_cost(band_rows).span(self._speedup(round_ns))
 
     def busy_cores(self, band_rows: int, round_ns: float) -> float:
         """Return the mean number of busy cores on each machine."""

@@ -184,7 +184,7 @@ class SyncerService:
         opened = resumed_run(self._run)
         if opened is not None:
             placement = Placement(opened.config.shards, self._options.cores, machines_of(self._options, self._run))
-            check_memory(opened.config, opened.layout, placement)
+            check_memory(opened.config, opened.layout, placement, self._options.memory_bytes)
 
     def _after_the_end(self) -> None:
         if self._options.service:

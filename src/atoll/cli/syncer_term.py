@@ -148,7 +148,7 @@ def syncer_options_of(
         websocket=bool(urls_in(address)),
         init=options.init,
         keep_contributions=options.keep_contributions or keeps_contributions(options.run),
-        memory_bytes=None if options.memory is None else int(quantity(options.memory, "size", "memory")),
+        memory_bytes=options.memory_bytes,
         cores=options.cores,
         machines=machines_of(options, options.run),
         bytes_s=None if options.rate_limit is None else quantity(options.rate_limit, "rate", "rate_limit"),

@@ -7,6 +7,7 @@ import os
 import time
 from collections.abc import Iterator
 from pathlib import Path
+from typing import NamedTuple
 
 from atoll.common.control_groups import CGROUPS, PROC, groups_of, lines_of
 
@@ -54,21 +55,32 @@ class Starvation:
         return now_ns < self._starved_until_ns
 
 
+class Load(NamedTuple):
+    """The shares of the time in which a thread has work, from 0 to 1."""
+
+    busy: float = 0.0
+    """It runs, or waits for a core."""
+    running: float = 0.0
+
+
 class ThreadLoad:
-    """Measures the share of the time in which one thread runs or waits for a core. Use it only in that thread."""
+    """Measures the load of one thread. Use it only in that thread."""
 
     def __init__(self) -> None:
-        self._sampled_ns = time.monotonic_ns()
-        self._busy_ns = time.thread_time_ns() + _total_wait_ns()
+        self._restart()
 
-    def sample(self) -> float:
-        """Return the load since the previous call, from 0 to 1."""
-        now_ns = time.monotonic_ns()
-        busy_ns = time.thread_time_ns() + _total_wait_ns()
-        load = (busy_ns - self._busy_ns) / max(1, now_ns - self._sampled_ns)
-        self._sampled_ns = now_ns
-        self._busy_ns = busy_ns
-        return min(max(0.0, load), 1.0)
+    def _restart(self) -> None:
+        self._sampled_ns = time.monotonic_ns()
+        self._running_ns = time.thread_time_ns()
+        self._waiting_ns = _total_wait_ns()
+
+    def sample(self) -> Load:
+        """Return the load since the previous call."""
+        elapsed_ns = max(1, time.monotonic_ns() - self._sampled_ns)
+        running = (time.thread_time_ns() - self._running_ns) / elapsed_ns
+        waiting = max(0, _total_wait_ns() - self._waiting_ns) / elapsed_ns
+        self._restart()
+        return Load(busy=min(running + waiting, 1.0), running=min(running, 1.0))
 
 
 def _total_wait_ns() -> int:

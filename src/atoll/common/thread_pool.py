@@ -33,7 +33,7 @@ class ThreadPool:
     def __init__(self, threads: int) -> None:
         self.threads = threads
         self.started_items = 0
-        """Number of items that `map` has started. It stands still while the pool is idle or hangs."""
+        """Number of items that have been started. It stands still while the pool is idle or hangs."""
         self._running_max = threads + 1
         self._threads = ThreadPoolExecutor(threads, thread_name_prefix="atoll-range")
 
@@ -59,6 +59,21 @@ class ThreadPool:
             running.add(future)
         wait(running)
         return [future.result() for future in futures]
+
+    def share(self, work: Callable[[Item], Result], items: Sequence[Item]) -> list[Result]:
+        """Like `map`, but for use within one of its items. The caller does all the work that no idle thread takes."""
+        if len(items) == 1:
+            return [work(items[0])]
+        futures = [self._threads.submit(work, item) for item in items]
+        own_results = {}
+        try:
+            for index, future in enumerate(futures):
+                self.started_items += 1
+                if future.cancel():
+                    own_results[index] = work(items[index])
+        finally:
+            wait([future for future in futures if not future.cancel()])
+        return [own_results[index] if index in own_results else future.result() for index, future in enumerate(futures)]
 
     def begin(self, work: Callable[[], Result]) -> asyncio.Future[Result]:
         """Start `work` in the pool. Call this from the event loop."""

@@ -58,7 +58,7 @@ class RunOptions(Method):
     keep_contributions: bool = advanced("Keep every merged contribution, for `make audit`.", False)
     memory: str | None = advanced(
         "Memory limit for contributions in the syncer, such as 8GiB. Uploads beyond it wait, except those for the "
-        "next merge. Default: a quarter of the free memory."
+        "next merge. Default: a third of a round of all expected learners, plus one model."
     )
     syncer_machines: int | None = advanced(
         "Number of machines that store and merge the model, if one is too small. Run `atoll shard` on each of the "
@@ -87,6 +87,10 @@ class RunOptions(Method):
     @property
     def hang_timeout_s(self) -> float:
         return interval_s("hang_timeout", self.hang_timeout)
+
+    @property
+    def memory_bytes(self) -> int | None:
+        return None if self.memory is None else int(quantity(self.memory, "size", "memory"))
 
     def recipe_settings(self) -> dict[str, int]:
         """Return the fields of RunConfig that say how the recipe may change. Raises ConfigError."""

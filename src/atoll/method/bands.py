@@ -15,28 +15,25 @@ from typing import NamedTuple
 
 import numpy as np
 
+from atoll.method.cholesky import JOB_ROWS
+from atoll.method.orthogonalize import GRAM_TILE_ROWS, block_length
 from atoll.tensors.layout import PARAMETER, PYTORCH, Fragment, Layout, TensorSpec
 
 BAND_ROWS = (64, 128, 256, 512, 1024, 2048, 4096, 8192)
 """The widths from which a syncer chooses."""
 FIRST_ROWS = 128
 """Band width at the start of a run. At this width, orthogonalization takes about half of a merge's time."""
-AMPLE_ROWS = 1024
-"""Wider bands are a bonus for a syncer with time and memory to spare. The synchronous modes stop at this width."""
-BAND_VALUES_MAX = 2**24
-"""Longer bands are cut, so that one embedding does not keep all other cores waiting."""
-UNCUT_ASPECT = 16
-"""A band may always be this many times as long as it is wide, because each cut costs another decomposition."""
+UNTIMED_ROWS_MAX = 1024
+"""The widest bands that are safe without timing their work. The synchronous modes stop at this width."""
 SHARE_ENOUGH = 1 / 4
 """The syncer warns if a band has less than this share of its matrix's rows, such as fewer than 1,024 of 4,096."""
 
-# Measured costs of orthogonalization. Only their ratios matter. A band [rows, length] takes
-#     rows * length * (PASS_NS + PRODUCT_NS * rows) + DECOMPOSITION_NS * rows^3
-PASS_NS = 6.0
-PRODUCT_NS = 0.07
-DECOMPOSITION_NS = 0.5
-DECOMPOSITION_BYTES = 50
-"""Peak memory of a decomposition, per element of its [rows, rows] matrix."""
+# Measured costs of orthogonalization. Only their ratios matter.
+PASSES_NS = 12.0
+"""Per value, for the gates, the norms and the copies."""
+MULTIPLY_ADD_NS = 0.04
+DIAGONAL_NS = 16_000.0
+"""Per row, for the factorization's diagonal tiles."""
 
 
 class Matrices(NamedTuple):
@@ -118,12 +115,8 @@ def _long_side(matrices: Matrices) -> int:
     return max(matrices.rows, matrices.columns)
 
 
-def _band_counts(matrices: Matrices, band_rows: int) -> tuple[int, int]:
-    """Return the number of bands along the shorter side, and along the longer one."""
-    short = _short_side(matrices)
-    rows = min(short, band_rows)
-    length_max = max(BAND_VALUES_MAX // rows, UNCUT_ASPECT * rows)
-    return ceil(short / band_rows), ceil(_long_side(matrices) / length_max)
+def _band_count(matrices: Matrices, band_rows: int) -> int:
+    return ceil(_short_side(matrices) / band_rows)
 
 
 def _split_evenly(size: int, count: int) -> list[slice]:
@@ -136,10 +129,10 @@ def bands_of(fragment: Fragment, band_rows: int) -> Iterator[Band]:
         matrices = matrices_of(tensor)
         if matrices is None:
             continue
-        short_count, long_count = _band_counts(matrices, band_rows)
+        count = _band_count(matrices, band_rows)
         is_wide = matrices.rows <= matrices.columns
-        row_slices = _split_evenly(matrices.rows, short_count if is_wide else long_count)
-        column_slices = _split_evenly(matrices.columns, long_count if is_wide else short_count)
+        row_slices = _split_evenly(matrices.rows, count if is_wide else 1)
+        column_slices = _split_evenly(matrices.columns, 1 if is_wide else count)
         for selection in product(
             range(matrices.outer), row_slices, range(matrices.between), column_slices, range(matrices.inner)
         ):
@@ -160,42 +153,46 @@ class BandCost(NamedTuple):
     """Estimated CPU time of orthogonalization. It only serves to compare band widths."""
 
     per_merge: float
-    longest_band: float
+    critical_path: float
+    """The longest chain of jobs that depend on each other. No number of threads is faster."""
 
-    def span(self, threads: int) -> float:
-        """Return the wall time of a merge. Threads cannot share a band, so the longest band is a lower bound."""
-        return max(self.per_merge / threads, self.longest_band)
+    def span(self, threads: float) -> float:
+        """Return the wall time of a merge, by Brent's bound."""
+        return self.critical_path + max(0.0, self.per_merge - self.critical_path) / threads
 
 
 def estimate_band_cost(layout: Layout, band_rows: int) -> BandCost:
     """Estimate the cost of orthogonalizing a model in bands of this width."""
-    total = 0.0
-    longest = 0.0
+    total_ns = 0.0
+    critical_path_ns = 0.0
     for matrices in _all_matrices(layout):
-        short_count, long_count = _band_counts(matrices, band_rows)
-        rows = _short_side(matrices) / short_count
-        length = _long_side(matrices) / long_count
-        per_value = PASS_NS + PRODUCT_NS * rows + DECOMPOSITION_NS * rows * rows / length
-        total += prod(matrices) * per_value
-        longest = max(longest, rows * length * per_value)
-    return BandCost(total / len(layout.fragments), longest)
+        rows = ceil(_short_side(matrices) / _band_count(matrices, band_rows))
+        length = _long_side(matrices)
+        bands = prod(matrices) / (rows * length)
+        total_ns += bands * _band_ns(rows, length)
+        critical_path_ns = max(critical_path_ns, _critical_path_ns(rows, length))
+    return BandCost(total_ns / len(layout.fragments), critical_path_ns)
 
 
-def estimate_band_memory_bytes(layout: Layout, band_rows: int, threads: int) -> float:
-    """Estimate the working memory of a merge in which this many threads decompose bands at the same time."""
-    total_bytes = 0.0
-    largest_bytes = 0.0
-    for matrices in _all_matrices(layout):
-        short_count, long_count = _band_counts(matrices, band_rows)
-        band_bytes = DECOMPOSITION_BYTES * (_short_side(matrices) / short_count) ** 2
-        stacked = matrices.outer * matrices.between * matrices.inner
-        total_bytes += stacked * short_count * long_count * band_bytes
-        largest_bytes = max(largest_bytes, band_bytes)
-    per_merge_bytes = max(total_bytes / len(layout.fragments), largest_bytes)
-    return min(per_merge_bytes, threads * largest_bytes)
+def _band_ns(rows: int, length: int) -> float:
+    gram = rows**2 * length / 2
+    factorization = rows**3 / 6
+    return MULTIPLY_ADD_NS * (gram + factorization) + DIAGONAL_NS * rows + _solve_ns(rows, length)
+
+
+def _critical_path_ns(rows: int, length: int) -> float:
+    """Return the time of one tile of the Gram matrix, one job per step of the factorization, and one block."""
+    gram = min(rows**2 / 2, GRAM_TILE_ROWS**2) * length
+    factorization = rows**2 * min(rows / 6, JOB_ROWS / 2)
+    block_ns = _solve_ns(rows, min(length, block_length(rows)))
+    return MULTIPLY_ADD_NS * (gram + factorization) + DIAGONAL_NS * rows + block_ns
+
+
+def _solve_ns(rows: int, columns: int) -> float:
+    return rows * columns * (PASSES_NS + MULTIPLY_ADD_NS * rows)
 
 
 def rows_enough(layout: Layout) -> float:
     """Return the width below which this model's bands count as too narrow."""
     widest = max((_short_side(matrices) for matrices in _all_matrices(layout)), default=0)
-    return min(SHARE_ENOUGH * widest, AMPLE_ROWS)
+    return SHARE_ENOUGH * widest

@@ -184,6 +184,8 @@ class Observed:
     """Number of machines that host the shards."""
     refusal: Refuse | None = None
     """Set instead of the model while the run is paused or over."""
+    memory_bytes: int | None = None
+    """The syncer's setting for the memory of contributions, which all its machines share."""
 
 
 @dataclass(frozen=True, slots=True)

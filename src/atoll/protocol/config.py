@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 from atoll.common.limits import COUNT_MAX, FRAGMENTS_MAX, NAME_PATTERN, NAME_RULE
 from atoll.common.options import setting
 from atoll.errors import ConfigError
-from atoll.method.bands import AMPLE_ROWS, BAND_ROWS, FIRST_ROWS
+from atoll.method.bands import BAND_ROWS, FIRST_ROWS, UNTIMED_ROWS_MAX
 from atoll.method.outer_step import AUTO_RATE
 from atoll.method.rules import MERGE_RULES
 from atoll.tensors.bits import BITS, PLAIN, UPDATE_BITS_MIN
@@ -459,7 +459,7 @@ class RunConfig(Method):
     @property
     def first_band_rows(self) -> int:
         """Width of the bands until merges have been timed. The synchronous modes never change it."""
-        return min(self.band_rows, AMPLE_ROWS if self.locked else FIRST_ROWS)
+        return min(self.band_rows, UNTIMED_ROWS_MAX if self.locked else FIRST_ROWS)
 
     @property
     def inboxes(self) -> int:

@@ -160,6 +160,7 @@ class SyncerServer:
         observers.recipe_options = lambda: recipe_options_of(self._bootstrap.config)
         observers.restored = self._restored_model
         observers.machines = self._options.machines
+        observers.memory_bytes = self._options.memory_bytes
         return observers
 
     def _position(self) -> RunPosition:
@@ -507,7 +508,7 @@ class SyncerServer:
         self._export = ModelExport(self._options.run_dir, opened, self.held, self._show)
         config = opened.config
         layout = opened.layout
-        memory_bytes = memory_for_contributions(self._options.memory_bytes, config, layout, self._options.machines)
+        memory_bytes = memory_for_contributions(self._options.memory_bytes, config, layout)
         machine = Syncer(
             config,
             layout,

@@ -1,4 +1,8 @@
-"""Checks before a run begins that it has enough memory and disk space."""
+"""Checks before a run begins that it has enough memory and disk space.
+
+The memory that the check asks for is an upper bound (R27). Only a checkpoint that is slower than the merges takes more,
+and only of what is free then (shard/checkpointer.py).
+"""
 
 from __future__ import annotations
 
@@ -9,37 +13,43 @@ from pathlib import Path
 import psutil
 
 from atoll.common.bucket import Location, local_folder
-from atoll.common.memory_limits import free_memory, gib
+from atoll.common.memory_limits import GIB, free_memory, gib
 from atoll.errors import ConfigError, RunError
 from atoll.protocol.config import SHARDS_MAX, RunConfig
 from atoll.syncer.machine.learners.admission import memory_bytes_min
+from atoll.syncer.machine.slots.merging import merges_at_once
 from atoll.syncer.shard.buffers import drop_spares
+from atoll.syncer.shard.checkpointer import STATE_BYTES
 from atoll.syncer.workers.placement import Placement
+from atoll.tensors.bits import PLAIN
 from atoll.tensors.layout import Layout
 
-SYNCER_BYTES = 13
-"""Memory of a syncer per value: parameters and momentum in fp32, the update in bf16, and working space."""
-WORKER_BYTES = 150_000_000
-"""Memory of a worker process besides its values: Python, gRPC and their buffers."""
+SYNCER_BYTES = 17
+"""Typical memory per value, for an estimate before the model is known."""
+WORKING_BYTES = 6
+"""Working memory per value of a merge: Gram matrices, blocks, quantized codes, and an old update's last downloads."""
+PROCESS_BYTES = 150_000_000
+"""Memory of a process besides its values: Python, gRPC and their buffers."""
 CHECKPOINTS_BYTES = 20
 """Disk bytes per value for two checkpoints. Any older ones are removed when the disk is full."""
 MODEL_BYTES = 4
 """Bytes per value of the final model."""
-FREE_MEMORY_DIVISOR = 4
-"""By default, contributions may use the free memory divided by this number."""
+QUEUED_ROUNDS = 1 / 3
+"""Share of a round for which all learners' contributions fit into the default memory."""
+CONTRIBUTIONS_BYTES_MIN = 2 * GIB
 
 
-def memory_for_contributions(memory_bytes: int | None, config: RunConfig, layout: Layout, machines: int = 1) -> int:
+def memory_for_contributions(memory_bytes: int | None, config: RunConfig, layout: Layout) -> int:
     """Return the memory in bytes that contributions may use on all machines together.
 
-    `memory_bytes` is the user's setting. Without one, it is a quarter of the free memory, or the required minimum.
-    Raises ConfigError if the setting is below that minimum.
+    `memory_bytes` is the user's setting. The default has room for a queue, and for a learner that leaves, which uploads
+    all its fragments at once. Raises ConfigError if the setting is too low for one slot.
     """
     sizes = layout.payload_sizes(config.payload)
     least_bytes = memory_bytes_min(config.learners, sizes)
     if memory_bytes is None:
-        memory = free_memory()
-        return max(least_bytes, 0 if memory is None else machines * memory.free_bytes // FREE_MEMORY_DIVISOR)
+        models = QUEUED_ROUNDS * config.learners + 1
+        return max(least_bytes, int(models * sum(sizes)), CONTRIBUTIONS_BYTES_MIN)
     if memory_bytes < least_bytes:
         raise ConfigError(
             f"memory={gib(memory_bytes)} is too little: {config.learners} learners that send {gib(max(sizes))} each "
@@ -48,30 +58,45 @@ def memory_for_contributions(memory_bytes: int | None, config: RunConfig, layout
     return memory_bytes
 
 
-def needed_memory_bytes(config: RunConfig, layout: Layout, placement: Placement) -> int:
-    """Return the memory that a machine needs for its workers, its values, and the contributions to one slot."""
-    model_bytes = SYNCER_BYTES * sum(fragment.size for fragment in layout.fragments)
-    contribution_bytes = memory_bytes_min(config.learners, layout.payload_sizes(config.payload))
+def needed_memory_bytes(config: RunConfig, layout: Layout, placement: Placement, memory_bytes: int | None) -> int:
+    """Return the peak memory of one machine with the expected learners, given the user's setting for contributions."""
+    payload_sizes = layout.payload_sizes(config.payload)
+    payload_bytes = sum(payload_sizes)
+    fragment_values = max(layout.fragment_sizes)
+    committed_bytes = STATE_BYTES * layout.size + payload_bytes
+    # A fragment's chain of quantized differences is always smaller than its payload.
+    chain_bytes = 0 if config.bits == PLAIN else payload_bytes
+    version_bytes = STATE_BYTES * fragment_values + max(payload_sizes)
+    merge_bytes = merges_at_once(layout) * version_bytes + WORKING_BYTES * fragment_values
+    # A learner has at most one contribution to each fragment.
+    contribution_bytes = min(memory_for_contributions(memory_bytes, config, layout), config.learners * payload_bytes)
+    run_bytes = committed_bytes + chain_bytes + merge_bytes + contribution_bytes
     share = len(placement.shards) / placement.run_shards
-    return int(share * (model_bytes + contribution_bytes)) + WORKER_BYTES * len(placement.workers)
+    return int(share * run_bytes) + PROCESS_BYTES * (1 + len(placement.workers))
 
 
-def check_memory(config: RunConfig, layout: Layout, placement: Placement) -> None:
-    """Raise RunError if this machine has too little memory for its share of the run."""
+def check_memory(config: RunConfig, layout: Layout, placement: Placement, memory_bytes: int | None) -> None:
+    """Raise RunError if this machine has too little memory for its share, or ConfigError if the setting is too low."""
+    needed_bytes = needed_memory_bytes(config, layout, placement, memory_bytes)
     # Unmap the buffers that wait for reuse. They would count twice below, as free and as resident memory.
     drop_spares()
     memory = free_memory()
     if memory is None:
         return
-    needed_bytes = needed_memory_bytes(config, layout, placement)
     # A standby that has served the run before may not have released the old values yet.
     available_bytes = memory.free_bytes + psutil.Process().memory_info().rss
-    if available_bytes < needed_bytes:
+    if available_bytes >= needed_bytes:
+        return
+    least_gib = ceil(memory_bytes_min(config.learners, layout.payload_sizes(config.payload)) / GIB)
+    if needed_memory_bytes(config, layout, placement, least_gib * GIB) <= available_bytes:
+        remedy = f"let fewer uploads queue with `--memory {least_gib}GiB`"
+    else:
         machines = min(SHARDS_MAX, ceil(placement.machines * needed_bytes / available_bytes))
-        raise RunError(
-            f"the syncer needs {gib(needed_bytes)} of memory on this machine, but {memory.where} leaves only "
-            f"{gib(available_bytes)}; give it more, or use more such machines with `--syncer-machines {machines}`"
-        )
+        remedy = f"use more such machines with `--syncer-machines {machines}`"
+    raise RunError(
+        f"the syncer needs {gib(needed_bytes)} of memory on this machine, but {memory.where} leaves only "
+        f"{gib(available_bytes)}; give it more, or {remedy}"
+    )
 
 
 def check_disk(run: Location, layout: Layout) -> None:

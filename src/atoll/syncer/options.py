@@ -75,7 +75,7 @@ class SyncerOptions:
     init: Path | None = None
     """Safetensors file with version 0. Without it, the first learner uploads version 0."""
     memory_bytes: int | None = None
-    """Memory for contributions in bytes; None for a quarter of the free memory."""
+    """Memory for contributions in bytes; None for the default (memory_budget.py)."""
     cores: int = field(default_factory=usable_cores)
     """Cores that the syncer and its workers use."""
     machines: int = 1

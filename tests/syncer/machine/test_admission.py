@@ -100,6 +100,18 @@ def commit(bench: Bench, slot: int) -> None:
     bench.commit_done(slot)
 
 
+@pytest.mark.parametrize("is_large", [False, True])
+def test_a_large_models_merge__waits_for_the_previous_commit(is_large: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    if is_large:
+        monkeypatch.setattr("atoll.syncer.machine.slots.merging.UNCOMMITTED_VALUES_MIN", 0)
+    bench = bench_of(2, 4, overlap=1)
+    two_slots(bench)
+    bench.feed(MergeDone(1, True, "u", SIZE, 1.0))
+    assert bench.core.slots.live[2].state == ("waiting" if is_large else "merging")
+    bench.commit_done(1)
+    assert bench.core.slots.live[2].state == "merging"
+
+
 def test_held_time_is_no_ones_fault() -> None:
     bench = bench_of(2, 3, overlap=1)
     two_slots(bench)

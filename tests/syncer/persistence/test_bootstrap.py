@@ -63,11 +63,13 @@ def test_a_run_without_its_layout__is_not_begun_again(tmp_path: Path) -> None:
 EIGHT_BILLION = tuple(TensorSpec(f"t{i}", (50_000, 4000), "float32") for i in range(40))
 
 
-def first_join(run: Path, monkeypatch: pytest.MonkeyPatch, free_gib: int, machines: int = 1) -> Opened | Refuse:
+def first_join(
+    run: Path, monkeypatch: pytest.MonkeyPatch, free_gib: int, machines: int = 1, **options
+) -> Opened | Refuse:
     monkeypatch.setattr(memory_budget, "free_memory", lambda: FreeSpace(free_gib * GIB, "the test"))
     monkeypatch.setattr("atoll.syncer.persistence.bootstrap.check_disk", lambda *_: None)
     bootstrap = Bootstrap(
-        SyncerOptions(run_dir=run, settings={"steps": 240, "interval": 24}, cores=4, machines=machines)
+        SyncerOptions(run_dir=run, settings={"steps": 240, "interval": 24}, cores=4, machines=machines, **options)
     )
     bootstrap.open_directory()
     return bootstrap.open_run(Hello(PROTOCOL_VERSION, "", "a", 0, fingerprint(EIGHT_BILLION), EIGHT_BILLION))
@@ -75,15 +77,20 @@ def first_join(run: Path, monkeypatch: pytest.MonkeyPatch, free_gib: int, machin
 
 def test_too_little_memory__is_refused__and_the_advised_machines_fit(tmp_path: Path, monkeypatch) -> None:
     for machines in (1, 2):
-        refusal = first_join(tmp_path / str(machines), monkeypatch, 36, machines)
+        refusal = first_join(tmp_path / str(machines), monkeypatch, 48, machines)
         assert re.search(r"the syncer needs .* GiB .* `--syncer-machines 3`", str(refusal))
-    assert first_join(tmp_path / "3", monkeypatch, 36, machines=3).config.shards == 33
+    assert first_join(tmp_path / "3", monkeypatch, 48, machines=3).config.shards == 33
+
+
+def test_a_little_too_little_memory__is_enough_with_the_advised_option(tmp_path: Path, monkeypatch) -> None:
+    [size_gib] = re.findall(r"`--memory (\d+)GiB`", str(first_join(tmp_path / "1", monkeypatch, 121)))
+    assert isinstance(first_join(tmp_path / "2", monkeypatch, 121, memory_bytes=int(size_gib) * GIB), Opened)
 
 
 def test_spare_pages__are_unmapped_by_the_memory_check(tmp_path: Path, monkeypatch) -> None:
     buffers.allocate(buffers.OWN_PAGES_BYTES)
     spare = weakref.ref(buffers._spares[-1])
-    first_join(tmp_path / "run", monkeypatch, 128)
+    first_join(tmp_path / "run", monkeypatch, 192)
     assert spare() is None
 
 
@@ -92,10 +99,10 @@ def test_too_little_memory__to_continue_a_run__takes_no_term(
     standby: bool, tmp_path: Path, monkeypatch, capsys
 ) -> None:
     run = tmp_path / "run"
-    assert isinstance(first_join(run, monkeypatch, 128), Opened)
+    assert isinstance(first_join(run, monkeypatch, 192), Opened)
     monkeypatch.setattr(memory_budget, "free_memory", lambda: FreeSpace(36 * GIB, "the test"))
     if not standby:
         release(run, Term(1))
     assert main(["syncer", "--run", str(run), "--listen", "127.0.0.1:0"]) == 2
-    assert "the syncer needs 10" in capsys.readouterr().err
+    assert "the syncer needs 12" in capsys.readouterr().err
     assert newest_number(run) == 1

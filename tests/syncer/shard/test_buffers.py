@@ -52,8 +52,9 @@ def test_threads__never_share_pages() -> None:
 
 
 def test_refused_memory__is_requested_again_without_the_spares() -> None:
-    allocate(SIZE_BYTES)
-    spare = weakref.ref(buffers._spares[0])
+    in_use = [allocate(SIZE_BYTES) for _ in range(3)]
+    in_use.clear()
+    spare = weakref.ref(buffers._spares[-1])
     pages = mmap.mmap(-1, 2 * SIZE_BYTES)
 
     def map_if_there_is_room(*_: object, **__: object) -> mmap.mmap:
@@ -63,3 +64,9 @@ def test_refused_memory__is_requested_again_without_the_spares() -> None:
 
     with mock.patch("mmap.mmap", map_if_there_is_room):
         assert len(allocate(2 * SIZE_BYTES)) == 2 * SIZE_BYTES
+
+
+def test_spares__never_raise_the_peak() -> None:
+    for factor in (5, 1, 2, 3, 4):
+        allocate(factor * SIZE_BYTES)
+        assert sum(map(len, buffers._spares)) <= 5 * SIZE_BYTES

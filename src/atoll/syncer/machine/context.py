@@ -18,12 +18,10 @@ from atoll.tensors.layout import Layout
 class Context:
     """Shared state of the machine. Each event starts with `begin`, and ends with `take_actions`."""
 
-    def __init__(self, config: RunConfig, layout: Layout, cores: int = 1, memory_bytes: int | None = None) -> None:
+    def __init__(self, config: RunConfig, layout: Layout, cores: int = 1) -> None:
         self.config = config
         self.cores = cores
         """The cores of all machines that host shards."""
-        self.memory_bytes = memory_bytes
-        """Their memory for contributions, or None if it is unlimited."""
         self.live_config = config
         """The current settings: `config` plus the changes from `atoll set`.
 

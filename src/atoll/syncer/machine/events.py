@@ -125,6 +125,8 @@ class MergeDone:
     """Wall time of the orthogonalization."""
     transfer_load: float = field(default=0.0, compare=False)
     """Share of the time since the previous merge in which the shard's transfer thread was busy."""
+    transfer_cpu_load: float = field(default=0.0, compare=False)
+    """The same without the waits for a core. More cores cannot lower it."""
 
 
 @dataclass(frozen=True, slots=True)

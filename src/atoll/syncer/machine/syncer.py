@@ -8,11 +8,9 @@ sessions, and has the loop that advances every part until nothing changes.
 
 from __future__ import annotations
 
-from dataclasses import replace
 from typing import assert_never
 
 from atoll.common.state_machine import Wake
-from atoll.method.bands import AMPLE_ROWS
 from atoll.protocol.config import LEARNERS_MAX, RunConfig
 from atoll.protocol.messages import (
     Anchors,
@@ -118,7 +116,7 @@ class Syncer:
         join: JoinHashes = only_hash,
     ) -> None:
         assert len(layout.fragments) == config.fragments
-        ctx = Context(config, layout, cores, memory_bytes)
+        ctx = Context(config, layout, cores)
         roster = Roster(ctx)
         fleet = Fleet(ctx, roster)
         self._ctx = ctx
@@ -303,9 +301,6 @@ class Syncer:
             self._ctx.traffic = run_state.traffic
         reached = run_state.reached if run_state.last < 0 else min(run_state.reached, run_state.last)
         self._ctx.write(ResumedLine(self._ctx.now_ns, self.roster.term, reached))
-        if self.traffic.band_rows > AMPLE_ROWS:  # This machine may have less time or memory than the last one.
-            self._ctx.traffic = replace(self.traffic, now_ns=self._ctx.now_ns, slot=reached + 1, band_rows=AMPLE_ROWS)
-            self._ctx.write(self.traffic)
         committed = self._ctx.committed
         if committed.model():
             self.fragments.restore(run_state, reached)

@@ -37,7 +37,7 @@ from atoll.storage.tape.files import Past, is_closed, load_past, outage_ns
 from atoll.storage.tape.records import RunLine
 from atoll.storage.tape.states import Phase
 from atoll.syncer.machine.intake.handshake import wrong_syncer
-from atoll.syncer.memory_budget import check_disk, check_memory, memory_for_contributions
+from atoll.syncer.memory_budget import check_disk, check_memory
 from atoll.syncer.options import SyncerOptions
 from atoll.syncer.workers.placement import shard_count
 from atoll.tensors.layout import Layout, balance_warning, check_tensors, fragments_of, make_layout
@@ -98,8 +98,8 @@ class Bootstrap:
             options.placement_for(self.config)  # This raises ConfigError for too many machines.
         # Check before the term is taken, so that a syncer that cannot serve the run does not fence off one that can.
         if self.resumed is not None:
-            check_memory(self.resumed.config, self.resumed.layout, options.placement_for(self.resumed.config))
-            memory_for_contributions(options.memory_bytes, self.resumed.config, self.resumed.layout)
+            placement = options.placement_for(self.resumed.config)
+            check_memory(self.resumed.config, self.resumed.layout, placement, options.memory_bytes)
 
     @property
     def config(self) -> RunConfig:
@@ -181,12 +181,12 @@ class Bootstrap:
         )
         if "shards" not in options.settings:
             values = sum(tensor.size for tensor in hello.tensors)
-            config = replace(config, shards=shard_count(values, options.machines))
+            config = replace(config, shards=shard_count(values, options.machines, config.learners))
         if "fragments" not in options.settings:
             config = replace(config, fragments=fragments_of(hello.tensors, config.interval, config.shards))
         config = config.with_length(length)
         layout = make_layout(hello.tensors, config.fragments, hello.extra)
-        check_memory(config, layout, options.placement_for(config))
+        check_memory(config, layout, options.placement_for(config), options.memory_bytes)
         check_disk(options.run_dir, layout)
         check_layout_fits(layout, config.shards)  # This comes last, because it takes minutes for an absurd model.
         if "downloads_max" not in options.settings:
@@ -194,7 +194,6 @@ class Bootstrap:
         if options.init is not None:
             layout = with_constants_of(options.init, layout)
             check_fits(options.init, layout)
-        memory_for_contributions(options.memory_bytes, config, layout)
         return config, layout
 
     def _warnings(self, config: RunConfig, layout: Layout, asked: Length) -> tuple[str, ...]:

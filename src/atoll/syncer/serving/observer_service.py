@@ -116,6 +116,7 @@ class Observers:
         self.shards: Callable[[], tuple[str, ...]] = tuple
         """Returns the addresses of several shards (protocol.messages.ShardsAt), which then serve Fetch themselves."""
         self.machines = 1
+        self.memory_bytes: int | None = None
         self.refusal: Refuse | None = None
         """Why no model is served, in a reception."""
 
@@ -229,6 +230,7 @@ class Observers:
             length=position.length,
             restored=self.restored(),
             machines=self.machines,
+            memory_bytes=self.memory_bytes,
         )
 
     async def watch(self, data: bytes, context: Any, on_refusal: OnRefusal | None = None) -> None:

@@ -1,7 +1,7 @@
 """Memory for uploads and versions.
 
 The system zeroes each new page, which took a fifth of a syncer's CPU time at 1B parameters. So the pages of a freed
-buffer are reused. Meanwhile the system may take them back (MADV_FREE), so they do not count toward the memory budget.
+buffer are reused. Such spares never raise the peak memory, and the system may take them back (MADV_FREE).
 """
 
 from __future__ import annotations
@@ -30,6 +30,7 @@ def allocate(size_bytes: int) -> np.ndarray:
     rounded_bytes = _round_up(size_bytes)
     pages = _take_spare(rounded_bytes)
     if pages is None:
+        _make_room(rounded_bytes)
         pages = _map(rounded_bytes)
     buffer = np.frombuffer(pages, dtype=np.uint8, count=size_bytes)
     # Every view keeps `buffer` alive. At exit it may still be in use, by a thread that writes a checkpoint.
@@ -55,6 +56,14 @@ def _take_spare(size_bytes: int) -> mmap.mmap | None:
                 _spares.remove(pages)
                 return pages
     return None
+
+
+def _make_room(size_bytes: int) -> None:
+    """Unmap the oldest spares, until they make up for a new buffer or none is left."""
+    freed_bytes = 0
+    with contextlib.suppress(IndexError):
+        while freed_bytes < size_bytes:
+            freed_bytes += len(_spares.popleft())
 
 
 def _map(size_bytes: int) -> mmap.mmap:

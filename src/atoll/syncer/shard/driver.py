@@ -296,7 +296,8 @@ class ShardDriver:
                 return
             assert not isinstance(result, OSError)
             done, new_values = result
-            done = replace(done, transfer_load=self._transfer_load.sample())
+            load = self._transfer_load.sample()
+            done = replace(done, transfer_load=load.busy, transfer_cpu_load=load.running)
             if new_values is not None:
                 self._uncommitted[action.fragment] = new_values
             # The answer waits for the audit files, so that no committed merge lacks them after a crash.

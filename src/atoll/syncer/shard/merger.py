@@ -26,7 +26,7 @@ import numpy as np
 from atoll.common.thread_pool import ThreadPool
 from atoll.method import weight_decay
 from atoll.method.bands import FIRST_ROWS, Band, bands_of
-from atoll.method.orthogonalize import clip_columns, max_column_norm, orthogonalize, strength
+from atoll.method.orthogonalize import BandValues, orthogonalize
 from atoll.method.rules import MERGE_RULES, MergeRule
 from atoll.method.weighting import normalized
 from atoll.protocol.config import RunConfig
@@ -401,12 +401,8 @@ class Merger:
                 values = _gather_band(view)
                 momentum = _gather_band(band.of(job.base.momentum))
                 theta = band.of(job.base.theta) if config.update_ratio_gate else None
-                share = strength(values, momentum, theta)
-                if share:
-                    column_max = max_column_norm(values)
-                    orthogonalize(values, momentum, share * config.spectral_power)
-                    clip_columns(values, column_max)
-                    view[:] = values  # numpy skips this if they are the same.
+                orthogonalize(BandValues(values, momentum, theta), config.spectral_power, self._pool.share)
+                view[:] = values  # numpy skips this if they are the same.
 
         self._pool.map(sum_range, [index for index, span in enumerate(grid.ranges) if span.trained])
         if not config.spectral_power:
@@ -420,8 +416,11 @@ class Merger:
 def _gather_band(band: np.ndarray) -> np.ndarray:
     """Return a band in a form that is quick to compute on.
 
-    A few columns of a wide tensor are scattered in memory and would miss the cache, so they are copied.
+    A few columns of a wide tensor are scattered in memory and would miss the cache, so they are copied. So are
+    matrices that are stacked along the last axis, which BLAS cannot read.
     """
+    if band.itemsize not in band.strides:
+        return band.copy()
     is_scattered = band.strides[1] > band.itemsize and len(band) <= FIRST_ROWS
     return band.copy("K") if is_scattered and band.size <= 2 * RANGE_VALUES else band
 

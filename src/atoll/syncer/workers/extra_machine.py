@@ -176,7 +176,8 @@ class _ExtraMachine:
         placement = Placement(config.shards, options.cores, observed.machines, options.number)
         if any(observed.shards[shard] for shard in placement.shards):
             raise SyncerGoneError(f"machine {options.number} is already connected; each needs a --number of its own")
-        check_memory(config, make_layout(observed.tensors, config.fragments, observed.extra), placement)
+        layout = make_layout(observed.tensors, config.fragments, observed.extra)
+        check_memory(config, layout, placement, observed.memory_bytes)
         if self._run_id != observed.run_id:  # Later, an outage of the store must not end this command.
             open_rundir(options.run_dir, observed.run_id)
             self._run_id = observed.run_id

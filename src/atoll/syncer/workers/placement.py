@@ -16,13 +16,18 @@ from atoll.errors import ConfigError
 SHARDS_FROM_VALUES = {0: 1, 0.8e9: 8, 2e9: 16, 4e9: 32, 16e9: 64, 48e9: 128}
 """The number of shards from each model size on. One thread moves all bytes of a shard, and should keep up with eight
 sites. The number grows more slowly than the model, because a larger model also has longer steps."""
+SHARDS_PER_LEARNER = 2
+SHARDS_FOR_LEARNERS_MAX = 32
+"""Many sites bring a sharded model up to this number. A fragment has too few tensors for more."""
 THREADS_PER_CORE = 2
 """Shards get unequal parts of each fragment. With spare threads, a large part can use the cores of a small one."""
 
 
-def shard_count(values: int, machines: int) -> int:
+def shard_count(values: int, machines: int, learners: int = 1) -> int:
     """Return the number of shards for a model with this many values, so that all machines host equally many."""
     shards = max(shards for least_values, shards in SHARDS_FROM_VALUES.items() if values >= least_values)
+    if shards > 1:
+        shards = max(shards, min(SHARDS_PER_LEARNER * learners, SHARDS_FOR_LEARNERS_MAX))
     return machines * ceil(shards / machines)
 
 

@@ -132,4 +132,5 @@ def combine_merges(fragment: int, answers: Mapping[int, MergeDone], join: JoinHa
         coded_bytes=sum(part.coded_bytes for part in parts),
         bands_ns=max(part.bands_ns for part in parts),
         transfer_load=max(part.transfer_load for part in parts),
+        transfer_cpu_load=max(part.transfer_cpu_load for part in parts),
     )

@@ -16,17 +16,11 @@ from typing import NamedTuple
 
 from atoll.common.limits import CORES_MAX
 from atoll.common.state_machine import YOUNG
-from atoll.method.bands import (
-    AMPLE_ROWS,
-    BAND_ROWS,
-    FIRST_ROWS,
-    estimate_band_cost,
-    estimate_band_memory_bytes,
-    rows_enough,
-)
+from atoll.method.bands import BAND_ROWS, FIRST_ROWS, UNTIMED_ROWS_MAX, estimate_band_cost, rows_enough
 from atoll.method.rules import MERGE_RULES
 from atoll.syncer.machine.context import Context
 from atoll.syncer.machine.slots.hysteresis import CALM_ROUNDS, SPARE, Hysteresis
+from atoll.syncer.machine.slots.merging import merges_at_once
 from atoll.syncer.machine.slots.slot import Slot
 
 MERGE_SPARE = 1.5
@@ -34,8 +28,6 @@ MERGE_SPARE = 1.5
 WORK_NS_MIN = 0.25
 """Least time per unit of estimated work that is assumed for very wide bands. A merge may skip most of its bands, as in
 a fine-tuning. Its time would then suggest widths that take minutes once the bands are no longer skipped."""
-BAND_MEMORY_SHARE = 0.5
-"""Working memory that very wide bands may use, relative to the memory for contributions."""
 
 
 class _Timing(NamedTuple):
@@ -58,7 +50,7 @@ class BandWidth:
         enough_rows = rows_enough(ctx.layout)
         # Only wide models may go below the starting width. In a narrow model, that would hardly save any time.
         offered = (rows for rows in BAND_ROWS if rows >= FIRST_ROWS or enough_rows > FIRST_ROWS)
-        widths = sorted({min(rows, config.band_rows) for rows in offered if self._has_memory_for(rows)})
+        widths = sorted({min(rows, config.band_rows) for rows in offered})
         self._work = {rows: estimate_band_cost(ctx.layout, rows) for rows in widths}
         wider = [wide for narrow, wide in pairwise(widths) if self._work[wide] != self._work[narrow]]
         self._widths = [widths[0], *wider]
@@ -70,12 +62,8 @@ class BandWidth:
         self._narrower = Hysteresis(config.fragments)
         self._timings: deque[_Timing] = deque(maxlen=max(YOUNG, config.fragments))
         self._merged_ns = 0
-
-    def _has_memory_for(self, band_rows: int) -> bool:
-        ctx = self._ctx
-        if band_rows <= AMPLE_ROWS or ctx.memory_bytes is None:
-            return True
-        return estimate_band_memory_bytes(ctx.layout, band_rows, ctx.cores) <= BAND_MEMORY_SHARE * ctx.memory_bytes
+        self._commit_waits = config.fragments / merges_at_once(ctx.layout)
+        """How often per round a merge may have to wait for a commit."""
 
     def record_commit(self, slot: Slot) -> None:
         """Record the times of a merge whose line is stored now. Merges run one at a time."""
@@ -102,11 +90,11 @@ class BandWidth:
             cores = self._ctx.cores
         usual = self._median_timing()
         ns_per_work = usual.bands_ns_per_work
-        if band_rows > AMPLE_ROWS:
+        if band_rows > UNTIMED_ROWS_MAX:
             ns_per_work = max(ns_per_work, WORK_NS_MIN)
         bands_ns = ns_per_work * self._work[band_rows].span(cores)
         merge_ns = bands_ns + usual.rest_ns * self._ctx.cores / cores
-        return MERGE_SPARE * (self._config.fragments * merge_ns + usual.commit_ns)
+        return MERGE_SPARE * (self._config.fragments * merge_ns + self._commit_waits * usual.commit_ns)
 
     def _median_timing(self) -> _Timing:
         """Return the median of each time. Unlike means, medians ignore an outage of the store."""

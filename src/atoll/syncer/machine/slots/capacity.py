@@ -13,10 +13,13 @@ from atoll.common.state_machine import YOUNG
 from atoll.protocol.config import SECOND_NS, SHARDS_MAX
 from atoll.protocol.problems import Problem
 from atoll.syncer.machine.context import Context
+from atoll.syncer.machine.events import MergeDone
 from atoll.syncer.machine.slots.band_width import BandWidth
 
 BUSY_LOAD = 0.4
 """Load of a shard's transfer thread from which it limits the transfers. To learners, that looks like a slow link."""
+SERIAL_LOAD_MAX = 0.5
+"""Load up to which that thread keeps up, if it has a core of its own."""
 CORES_PER_SHARD = 4
 """Cores beyond this number do not speed up a shard's transfers."""
 ROUND_MIN_NS = 2 * SECOND_NS
@@ -30,12 +33,12 @@ class Capacity:
     def __init__(self, ctx: Context, bands: BandWidth) -> None:
         self._ctx = ctx
         self._bands = bands
-        self._transfer_loads: deque[float] = deque(maxlen=max(YOUNG, ctx.config.fragments))
+        self._merges: deque[MergeDone] = deque(maxlen=max(YOUNG, ctx.config.fragments))
         self._reported: tuple[int, int] | None = None
         """The stretch and the band width that the current problem describes."""
 
-    def record_transfer_load(self, load: float) -> None:
-        self._transfer_loads.append(load)
+    def record_merge(self, merge: MergeDone) -> None:
+        self._merges.append(merge)
 
     def review(self, round_ns: float) -> None:
         """Report or withdraw the problem, given the duration of a round without any stretch."""
@@ -55,7 +58,7 @@ class Capacity:
         usual_round_ns = config.usual_stretch * round_ns
         if stretch <= config.usual_stretch or usual_round_ns < ROUND_MIN_NS:
             return None
-        if self._transfer_loads and median(self._transfer_loads) >= BUSY_LOAD:
+        if self._merges and median(merge.transfer_load for merge in self._merges) >= BUSY_LOAD:
             remedy = self._transfer_remedy(ceil(stretch / config.usual_stretch))
         elif self._bands.shortest_round_ns() > (stretch - 1) * round_ns:
             remedy = self._cores_remedy(self._bands.cores_needed(usual_round_ns))
@@ -65,13 +68,16 @@ class Capacity:
         return Problem(f"the syncer is so slow that it merges every {intervals}", remedy)
 
     def _transfer_remedy(self, speedup: int) -> str:
+        """Advise more cores only if they can bring the whole speedup. One thread moves all bytes of a shard."""
         shards = self._ctx.config.shards
         cores = self._ctx.cores
+        shards_per_thread = ceil(shards / cores)
+        serial_load = speedup * median(merge.transfer_cpu_load for merge in self._merges) / shards_per_thread
         useful_cores = CORES_PER_SHARD * shards
         can_use_twice_the_cores = 2 * cores <= useful_cores
-        if can_use_twice_the_cores:
+        if can_use_twice_the_cores and serial_load <= SERIAL_LOAD_MAX:
             return self._cores_remedy(min(speedup * cores, useful_cores))
-        more_shards = min(speedup * shards, SHARDS_MAX)
+        more_shards = min(max(2, ceil(serial_load / BUSY_LOAD)) * shards, SHARDS_MAX)
         more_cores = max(cores, CORES_PER_SHARD * more_shards)
         return f"it needs faster cores, or a new run with `--set shards={more_shards}` on {more_cores:,} cores"
 

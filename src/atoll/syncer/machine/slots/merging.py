@@ -26,6 +26,20 @@ from atoll.syncer.machine.model.shards import Shards, combine_merges
 from atoll.syncer.machine.slots.slot import MergePlan, Slot, SlotCause, SlotState, slot_line
 from atoll.syncer.machine.weights.backlog import Backlog
 from atoll.syncer.machine.weights.screening import Screening
+from atoll.tensors.layout import Layout
+
+UNCOMMITTED_SHARE = 1 / 6
+"""Share of the fragments that may have a new version beside the committed one."""
+UNCOMMITTED_VALUES_MIN = 2**25
+"""So many values take little memory. A small model thus merges all fragments without waiting for its store."""
+
+
+def merges_at_once(layout: Layout) -> int:
+    """Return how many merges may be running or waiting for their commit. Each holds a new version in memory (R27)."""
+    fragments = len(layout.fragments)
+    by_share = int(UNCOMMITTED_SHARE * fragments)
+    by_values = UNCOMMITTED_VALUES_MIN // max(layout.fragment_sizes)
+    return min(fragments, max(1, by_share, by_values))
 
 
 class Merging:
@@ -49,6 +63,7 @@ class Merging:
         self._outcomes = outcomes
         self._shards = shards
         self._screening = screening
+        self._merges_max = merges_at_once(ctx.layout)
         self.backlog = Backlog(ctx, roster)
         self.frozen = False
         """Whether new merges are blocked, so that the checkpoint of a pause contains the last merge."""
@@ -56,10 +71,13 @@ class Merging:
     @property
     def busy(self) -> bool:
         """Whether a merge has begun and is not settled."""
-        return any(slot.state in (SlotState.MERGING, SlotState.COMMITTING) for slot in self._live.values())
+        return self._count_merges() > 0
+
+    def _count_merges(self) -> int:
+        return sum(slot.state in (SlotState.MERGING, SlotState.COMMITTING) for slot in self._live.values())
 
     def try_merge(self, slot: Slot) -> bool:
-        """Start the merge of a collected slot when all earlier slots of its fragment are settled."""
+        """Start the merge of a collected slot once its fragment's earlier slots are settled, and there is memory."""
         has_earlier_slot = any(
             other.fragment == slot.fragment and other.number < slot.number for other in self._live.values()
         )
@@ -67,6 +85,7 @@ class Merging:
             slot.state is not SlotState.WAITING
             or has_earlier_slot
             or self.frozen
+            or self._count_merges() >= self._merges_max
             or not self._fragments.is_served(slot.fragment)
         ):
             return False

@@ -51,7 +51,7 @@ class TrafficControl:
         """Record the measurements of a merge whose line is stored now."""
         assert slot.merge is not None
         self.bands.record_commit(slot)
-        self._capacity.record_transfer_load(slot.merge.transfer_load)
+        self._capacity.record_merge(slot.merge)
 
     def review(self, slot: int, step_ns: float) -> None:
         """Decide the stretch, bits and bands from `slot` on, given the duration of one step of the run."""
