@@ -34,6 +34,7 @@ from atoll.syncer.machine.events import (
     SyncerEvent,
     Write,
 )
+from atoll.syncer.machine.intake.handshake import wrong_syncer
 from atoll.syncer.machine.syncer import Syncer
 from simulator.clock import Timer
 from simulator.disk import Disk
@@ -375,7 +376,7 @@ class SimSyncer:
             self.feed(StreamOpened(stream, hello))
         else:
             if self.is_paused:
-                agent.receive(stream, RUN_PAUSED)
+                agent.receive(stream, wrong_syncer(hello, self._world.config.run_id) or RUN_PAUSED)
             agent.syncer_died(stream)
 
     def stream_closed(self, stream: int) -> None:

@@ -84,6 +84,9 @@ class Stranger:
         if self.kind == "replaced" and message.kind in ("finished", "settings"):
             self.answer = message.kind  # a restarted syncer may also be finished, or full
             return
+        if self.kind in ("layout", "replaced") and message.kind == "paused" and self._world.syncer.is_paused:
+            self.answer = message.kind  # a reception knows neither the model nor the sessions (R50)
+            return
         assert message.kind == self.kind, f"refused for {message.kind}, and it was {self.kind}"
         self.answer = message.kind
 

@@ -61,3 +61,8 @@ def test_wait_for_the_start__does_not_count_as_a_slow_first_step() -> None:
 
 def test_syncer_that_pauses_after_a_standby_has_deposed_it__leaves_the_run_to_that_standby() -> None:
     run_plan(draw(1_798_605_937))
+
+
+@pytest.mark.parametrize("seed", [1_798_945_100, 1_798_945_272])
+def test_stranger_during_a_pause__is_refused_or_made_to_wait(seed: int) -> None:
+    run_plan(draw(seed))
