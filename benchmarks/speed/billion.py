@@ -58,8 +58,7 @@ class Drill:
             for name, process in self._processes.items():
                 if process.poll():
                     sys.exit(f"a process failed before {event}; see its output above")
-                with contextlib.suppress(psutil.Error):
-                    self.usage.sample(name, process)
+                self.usage.sample(name, process)
             if psutil.virtual_memory().available < FREE_BYTES_MIN:
                 sys.exit(f"the memory ran out before {event}; the peak bytes were {dict(self.usage.memory_bytes)}")
             if time.monotonic() > began_s + WAIT_MAX_S:
@@ -123,7 +122,9 @@ def main() -> None:
             train(drill, args.width, args.step_s, syncer_options)
         prediction = Prediction(drill.run, frozen_costs())
         table = printed(rows(drill.usage, prediction))
-        write("billion", circumstances() | {"waits_s": drill.waits_s, "processes": table}, quiet=True)
+        print(f"\nTogether, they took up to {drill.usage.total_bytes / 1e9:.1f} GB.")
+        figures = {"waits_s": drill.waits_s, "processes": table, "total_bytes": drill.usage.total_bytes}
+        write("billion", circumstances() | figures, quiet=True)
         if not has_the_sites_weights(folder):
             sys.exit("the run's model differs from the site's weights")
     if drill.usage.memory_bytes["syncer"] > prediction.memory_bytes("syncer"):

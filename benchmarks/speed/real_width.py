@@ -10,7 +10,6 @@ One site is killed after two of five rounds, and replaced by one with an empty d
 from __future__ import annotations
 
 import argparse
-import contextlib
 import os
 import subprocess
 import sys
@@ -94,8 +93,7 @@ def train(folder: Path, shards: int) -> Usage:
         site("b")
         while any(each.poll() is None for each in running.values()):
             for name, process in running.items():
-                with contextlib.suppress(psutil.Error):
-                    usage.sample(name, process)
+                usage.sample(name, process)
             if "c" not in running and len(merges_of(folder / "run")) >= KILL_AFTER_ROUNDS * INTERVAL:
                 kill(running.pop("b"))
                 site("c")

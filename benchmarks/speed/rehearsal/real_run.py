@@ -32,12 +32,15 @@ class Usage:
 
     def __init__(self) -> None:
         self.memory_bytes = Counter[str]()
+        self.total_bytes = 0
+        """The peak of all processes together."""
+        self._current_bytes = Counter[str]()
         self._cpu_s_by_pid: dict[str, dict[int, float]] = defaultdict(dict)
 
     def sample(self, name: str, root: psutil.Process) -> None:
         """Add the processes below `root`. Shared memory counts once, in equal parts for the processes that map it."""
         memory_bytes = Counter[str]()
-        for process in [root, *root.children(recursive=True)]:
+        for process in _family(root):
             with contextlib.suppress(psutil.Error):
                 role = _role(" ".join(process.cmdline()))
                 if role:
@@ -45,6 +48,8 @@ class Usage:
                     memory_bytes[key] += process.memory_full_info().pss
                     self._cpu_s_by_pid[key][process.pid] = sum(process.cpu_times()[:2])
         self.memory_bytes |= memory_bytes
+        self._current_bytes[name] = memory_bytes.total()
+        self.total_bytes = max(self.total_bytes, self._current_bytes.total())
 
     def cpu_s(self, key: str) -> float:
         return sum(self._cpu_s_by_pid[key].values())
@@ -64,9 +69,16 @@ def _role(command: str) -> str:
     return next((role for part, role in roles.items() if part in command), "")
 
 
+def _family(root: psutil.Process) -> list[psutil.Process]:
+    try:
+        return [root, *root.children(recursive=True)]
+    except psutil.NoSuchProcess:
+        return []
+
+
 def kill(root: psutil.Popen) -> None:
-    with contextlib.suppress(psutil.Error):
-        for process in [root, *root.children(recursive=True)]:
+    for process in _family(root):
+        with contextlib.suppress(psutil.NoSuchProcess):
             process.kill()
     root.wait()
 
@@ -101,6 +113,9 @@ class Prediction:
         for name in self._online:  # The last updates are in fp32, and so twice as large.
             self._add_transfer(name, layout.size, PLAIN)
         self.cpu_ns["syncer"] += costs.file_ns * MODEL_BYTES * layout.size
+        if self._placement.workers:  # To write the model, the syncer downloads it from its workers, in fp32.
+            self.cpu_ns["syncer"] += layout.size * (costs.plain.agent_ns + costs.plain.shard_ns)
+            self.cpu_ns["syncer"] += layout.size * MODEL_BYTES * costs.relay_ns
 
     def _add(self, line: Record | None) -> None:
         match line:

@@ -28,11 +28,13 @@ def no_spares() -> None:
     buffers.drop_spares()
 
 
-def test_freed_pages__serve_a_buffer_of_nearly_the_same_size() -> None:
+@pytest.mark.parametrize("size_bytes", [SIZE_BYTES // 2, SIZE_BYTES - 100, 3 * SIZE_BYTES])
+def test_freed_pages__serve_a_buffer_of_any_size(size_bytes: int) -> None:
     allocate(SIZE_BYTES).fill(7)
     with mock.patch("mmap.mmap", side_effect=AssertionError):
-        assert len(allocate(SIZE_BYTES - 100)) == SIZE_BYTES - 100
-    assert not allocate(SIZE_BYTES + 1).any()
+        buffer = allocate(size_bytes)
+    buffer.fill(1)
+    assert buffer.sum() == size_bytes
 
 
 @pytest.mark.parametrize("name", VIEWS)
@@ -44,7 +46,7 @@ def test_view__keeps_the_pages_of_its_buffer(name: str) -> None:
 
 def test_threads__never_share_pages() -> None:
     def keeps(value: int) -> bool:
-        (buffer := allocate(SIZE_BYTES)).fill(value)
+        (buffer := allocate(SIZE_BYTES + value % 3 * SIZE_BYTES)).fill(value)
         return bool((buffer == value).all())
 
     with ThreadPoolExecutor(8) as pool:
@@ -55,6 +57,7 @@ def test_refused_memory__is_requested_again_without_the_spares() -> None:
     in_use = [allocate(SIZE_BYTES) for _ in range(3)]
     in_use.clear()
     spare = weakref.ref(buffers._spares[-1])
+    prevents_resizing = memoryview(buffers._spares[0])
     pages = mmap.mmap(-1, 2 * SIZE_BYTES)
 
     def map_if_there_is_room(*_: object, **__: object) -> mmap.mmap:
@@ -64,9 +67,12 @@ def test_refused_memory__is_requested_again_without_the_spares() -> None:
 
     with mock.patch("mmap.mmap", map_if_there_is_room):
         assert len(allocate(2 * SIZE_BYTES)) == 2 * SIZE_BYTES
+    prevents_resizing.release()
 
 
 def test_spares__never_raise_the_peak() -> None:
-    for factor in (5, 1, 2, 3, 4):
+    in_use = [allocate(SIZE_BYTES) for _ in range(5)]
+    in_use.clear()
+    for factor in (2, 1, 3, 5, 4):
         allocate(factor * SIZE_BYTES)
         assert sum(map(len, buffers._spares)) <= 5 * SIZE_BYTES

@@ -28,10 +28,8 @@ def allocate(size_bytes: int) -> np.ndarray:
     if size_bytes < OWN_PAGES_BYTES:
         return np.empty(size_bytes, dtype=np.uint8)
     rounded_bytes = _round_up(size_bytes)
-    pages = _take_spare(rounded_bytes)
-    if pages is None:
-        _make_room(rounded_bytes)
-        pages = _map(rounded_bytes)
+    spare = _take_nearest_spare(rounded_bytes)
+    pages = _map(rounded_bytes) if spare is None else _resize(spare, rounded_bytes)
     buffer = np.frombuffer(pages, dtype=np.uint8, count=size_bytes)
     # Every view keeps `buffer` alive. At exit it may still be in use, by a thread that writes a checkpoint.
     weakref.finalize(buffer, _release, pages).atexit = False
@@ -49,17 +47,28 @@ def _round_up(size_bytes: int) -> int:
     return units * unit_bytes
 
 
-def _take_spare(size_bytes: int) -> mmap.mmap | None:
-    for pages in _spares.copy():
-        if len(pages) == size_bytes:
-            with contextlib.suppress(ValueError):  # Another thread took it first.
-                _spares.remove(pages)
-                return pages
+def _take_nearest_spare(size_bytes: int) -> mmap.mmap | None:
+    for pages in sorted(_spares.copy(), key=lambda pages: abs(len(pages) - size_bytes)):
+        with contextlib.suppress(ValueError):  # Another thread took it first.
+            _spares.remove(pages)
+            return pages
     return None
 
 
+def _resize(pages: mmap.mmap, size_bytes: int) -> mmap.mmap:
+    """Fit a spare to a new buffer. A shard's parts differ in size, so it would otherwise rarely reuse one."""
+    if len(pages) == size_bytes:
+        return pages
+    _make_room(size_bytes - len(pages))
+    try:
+        pages.resize(size_bytes)
+    except (OSError, SystemError, BufferError):  # macOS cannot resize, and the last array may still be dying.
+        return _map(size_bytes)
+    return pages
+
+
 def _make_room(size_bytes: int) -> None:
-    """Unmap the oldest spares, until they make up for a new buffer or none is left."""
+    """Unmap the oldest spares, until they make up for this many new bytes, or none is left."""
     freed_bytes = 0
     with contextlib.suppress(IndexError):
         while freed_bytes < size_bytes:
