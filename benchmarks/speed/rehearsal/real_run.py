@@ -16,8 +16,9 @@ from atoll.protocol.config import RunConfig
 from atoll.protocol.shared_memory import plan_of
 from atoll.storage.directory.run_directory import read_layout, read_settings
 from atoll.storage.tape.files import read_tape
-from atoll.storage.tape.records import CheckpointLine, GrantLine, Record, SeedLine, SlotLine, TrafficLine
+from atoll.storage.tape.records import CheckpointLine, GrantLine, Record, RecoveredLine, SeedLine, SlotLine, TrafficLine
 from atoll.syncer.memory_budget import MODEL_BYTES, needed_memory_bytes
+from atoll.syncer.shard.checkpointer import STATE_BYTES
 from atoll.syncer.workers.placement import Placement
 from atoll.tensors.bits import PLAIN
 from benchmarks.speed.rehearsal.costs import Costs
@@ -128,6 +129,8 @@ class Prediction:
                 self._bits = line.bits
             case SeedLine() | CheckpointLine() if line.checkpoint is not None:
                 self.cpu_ns["syncer"] += self._costs.file_ns * line.checkpoint.size_bytes
+            case RecoveredLine():
+                self._add_recovery(line)
             case SlotLine() if line.merged:
                 self._add_merge(line)
 
@@ -140,6 +143,12 @@ class Prediction:
             self._add_transfer(work.id.session.name, values, self._bits)
         self.cpu_ns["syncer"] += values * (costs.merge_ns + len(line.merged) * costs.contribution_ns)
         self.cpu_ns["syncer"] += costs.work_ns * estimate_band_cost(self._layout, line.band_rows).per_merge
+
+    def _add_recovery(self, line: RecoveredLine) -> None:
+        values = self._layout.fragment_sizes[line.fragment]
+        self.cpu_ns["syncer"] += self._costs.file_ns * STATE_BYTES * values
+        if line.learner:
+            self._add_transfer(line.learner, values, PLAIN)
 
     def _add_transfer(self, name: str, values: int, bits: int) -> None:
         """Add a transfer in one direction."""

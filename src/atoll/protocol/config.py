@@ -275,7 +275,7 @@ class RunConfig(Method):
     update_ratio_gate: int = 1
     """Switch (0 or 1) to orthogonalize a band less if it barely moves its weights. That suits fine-tuning."""
     spectral_power: float = 1.0
-    """Largest power p of orthogonalization, which replaces each singular value s with s ** (1 - p). 0 turns it off."""
+    """Strength p of orthogonalization: weak directions grow up to 50 ** p times against strong ones. 0 turns it off."""
     exclusion: int = 1
     """Switch (0 or 1) to stop merging a learner that keeps disagreeing with the others, instead of only warning."""
     stretch_max: int = 1
