@@ -214,7 +214,8 @@ def orthogonalized(band, weights, before, power, gate=True):
     u, s, v = torch.linalg.svd(band.double(), full_matrices=False)
     eigenvalues = s**2 / (s**2).norm()
     root_gain = 50 ** (power / 2)
-    flat = s * (eigenvalues + 0.007 * root_gain) / (eigenvalues + 0.007 / root_gain)
+    center = 0.007 * max(1, 64 / len(s))
+    flat = s * (eigenvalues + center * root_gain) / (eigenvalues + center / root_gain)
     mixed = (u * flat) @ v * ((band != 0) | (before != 0))
     return mixed * (s.norm() / mixed.norm())
 

@@ -21,6 +21,12 @@ POWER = 1.0
 SIDES = st.integers(2, 70)
 
 
+@pytest.fixture(scope="module", autouse=True)
+def one_blas_thread_as_in_the_syncer():
+    with threadpool_limits(1, "blas"):
+        yield
+
+
 def matrix(rows: int, columns: int, singular_values: np.ndarray, seed: int = 0) -> np.ndarray:
     chance = np.random.default_rng(seed)
     rank = len(singular_values)
@@ -45,12 +51,17 @@ def audit_error(values: np.ndarray, power: float = POWER, momentum=None, weights
 
 @pytest.mark.parametrize("power", [0, 0.5, 1])
 def test_the_weakest_directions__grow_by_the_gain__and_the_norm_stays(power: float) -> None:
-    values = np.diag(np.float32([1, 0.1, 1e-4]))
+    values = np.diag(np.float32([1, 0.1, *[1e-4] * 62]))
     found = orthogonalized(values, power)
-    strong, middle, weak = np.diag(found) / np.diag(values)
+    strong, middle, *_, weak = np.diag(found) / np.diag(values)
     assert strong <= middle <= weak
     assert weak / strong == pytest.approx(GAIN_MAX**power, rel=0.1)
     assert np.linalg.norm(found) == pytest.approx(np.linalg.norm(values))
+
+
+def test_an_adapter_of_eight_rows__is_evened_out_too() -> None:
+    found = np.diag(orthogonalized(np.diag(np.geomspace(1, 0.1, 8, dtype=np.float32))))
+    assert found.max() / found.min() < 2
 
 
 @given(SIDES, SIDES, st.floats(0, 6), st.floats(0, 1), st.integers(-12, 12), st.integers(0, 2**32))
@@ -69,11 +80,22 @@ def test_a_band_of_many_tiles__is_within_the_audit_tolerance(rows: int, decay: f
     assert audit_error(matrix(rows, rows + 100, np.arange(1.0, rows + 1) ** -decay)) < 1
 
 
+def test_the_signs_of_a_gradient_of_rank_one__are_within_the_audit_tolerance() -> None:
+    assert audit_error(np.sign(matrix(192, 768, np.ones(1))) / 1000) < 1
+
+
+@pytest.mark.parametrize("value", [1e30, np.nan])
+@pytest.mark.parametrize("name", ["momentum", "weights"])
+def test_a_gate_that_cannot_be_computed__stays_closed(name: str, value: float) -> None:
+    values = matrix(4, 6, np.array([4.0, 1.0]))
+    assert np.array_equal(orthogonalized(values, **{name: np.full_like(values, value)}), values)
+
+
 @pytest.mark.parametrize("threads", [1, 2, 7])
 def test_threads__change_no_bit(threads: int) -> None:
     values = matrix(700, 1300, np.logspace(0, -3, 50))
     bands = [BandValues(values.copy(), np.zeros_like(values)) for _ in range(3)]
-    with threadpool_limits(1, "blas"), closing(ThreadPool(threads)) as pool:
+    with closing(ThreadPool(threads)) as pool:
         pool.map(lambda band: orthogonalize(band, POWER, pool.share), bands)
         assert {band.delta.tobytes() for band in bands} == {orthogonalized(values).tobytes()}
 

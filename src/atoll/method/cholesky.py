@@ -1,7 +1,7 @@
 """Solves a positive definite system in fp32, tile by tile.
 
 NumPy's `linalg` computes in fp64 and cannot reuse a factorization, and SciPy's wrappers hold the GIL. So LAPACK only
-inverts the small tiles on the diagonal. All other work is `matmul`, which runs in fp32 and releases the GIL.
+inverts the small tiles on the diagonal. Nearly all other work is `matmul`, which runs in fp32 and releases the GIL.
 """
 
 from __future__ import annotations
@@ -45,9 +45,10 @@ class Cholesky:
         self._factors = matrix
         """Holds -L below the diagonal tiles, D^-1 in them, and D L^T above them."""
         for tile in self._tiles:
-            matrix[tile, tile] = _inverse(self._schur_complement(tile, tile))
+            inverse = _inverse(self._schur_complement(tile, tile))
+            matrix[tile, tile] = inverse
             rows_below = tiles(len(matrix), JOB_ROWS, start=tile.stop)
-            map_jobs(partial(self._eliminate, tile), rows_below)
+            map_jobs(partial(self._eliminate, tile, inverse), rows_below)
 
     def _schur_complement(self, rows: slice, columns: slice) -> np.ndarray:
         """Return what is left of a part of A, once all earlier columns are eliminated."""
@@ -56,10 +57,11 @@ class Cholesky:
         complement += self._factors[rows, columns]
         return complement
 
-    def _eliminate(self, tile: slice, rows: slice) -> None:
+    def _eliminate(self, tile: slice, inverse: np.ndarray, rows: slice) -> None:
+        """Compute some rows of L below a tile. Its inverse is in fp64, because later tiles would amplify errors."""
         complement = self._schur_complement(rows, tile)
         self._factors[tile, rows] = complement.T
-        self._factors[rows, tile] = complement @ -self._factors[tile, tile]
+        self._factors[rows, tile] = complement @ -inverse
 
     def solve(self, columns: np.ndarray) -> None:
         """Replace fp32 columns [rows, any] with A^-1 @ columns. Several threads may call this at once."""

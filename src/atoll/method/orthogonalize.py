@@ -24,6 +24,8 @@ GAIN_MAX = 50.0
 """Factor by which the weakest directions grow relative to the strongest, at full power. It equals zero / pole."""
 CENTER = 0.007
 """Geometric mean of the zero and the pole. A direction with this eigenvalue of G grows by the root of the gain."""
+CENTER_ROWS_MIN = 64
+"""A band with fewer rows, such as a LoRA adapter, has larger eigenvalues of G. Its center rises in proportion."""
 UPDATE_RATIO_FROM = 0.003
 UPDATE_RATIO_TO = 0.02
 """Range of |delta| / |weights| over which orthogonalization fades in, if `update_ratio_gate` is set."""
@@ -35,6 +37,7 @@ MOMENTUM_MIN = 1e-12
 NORM_MIN = 1e-15
 NORM_MAX = 1e15
 """Range of a band's norm in which its squares are safe in fp32."""
+# The sizes of the jobs that threads share. They affect the rounding.
 GRAM_TILE_ROWS = 512
 BLOCK_VALUES = 2**18
 BLOCK_LENGTH_MIN = 512
@@ -76,7 +79,7 @@ def orthogonalize(band: BandValues, power: float, map_jobs: MapJobs = map_serial
     """Orthogonalize a band's delta in place. It stays as it is if the gates are closed, or the factorization fails.
 
     Args:
-        band: The band, preferably with rows <= length, which takes the least time and memory.
+        band: The band, with rows <= length.
         power: The strength of the rule before its gates, from 0 to 1.
         map_jobs: Spreads the work over threads.
     """
@@ -84,13 +87,14 @@ def orthogonalize(band: BandValues, power: float, map_jobs: MapJobs = map_serial
     block_sums, column_maxima = zip(*map_jobs(_measure, blocks), strict=True)
     sums = _Sums(*map(sum, zip(*block_sums, strict=True)))
     norm = sqrt(sums.delta_squared)
-    if not NORM_MIN < norm < NORM_MAX:
+    if not NORM_MIN < norm < NORM_MAX or not np.isfinite(sums).all():
         return
     gain = GAIN_MAX ** (power * _gate(sums))
     if gain == 1:
         return
-    pole = CENTER / sqrt(gain)
-    zero = CENTER * sqrt(gain)
+    center = CENTER * max(1, CENTER_ROWS_MIN / len(band.delta))
+    pole = center / sqrt(gain)
+    zero = center * sqrt(gain)
     try:
         gram = _normalized_gram(band.delta, norm, map_jobs)
         gram[np.diag_indices_from(gram)] += pole
@@ -125,7 +129,7 @@ def _gate(sums: _Sums) -> float:
     norm = sqrt(sums.delta_squared)
     momentum_norm = sqrt(sums.momentum_squared)
     update_ratio = norm / sqrt(sums.weights_squared) if sums.weights_squared else np.inf
-    cosine = sums.delta_dot_momentum / norm / momentum_norm if MOMENTUM_MIN < momentum_norm < np.inf else 0.0
+    cosine = sums.delta_dot_momentum / norm / momentum_norm if momentum_norm > MOMENTUM_MIN else 0.0
     ratio_gate = np.interp(update_ratio, (UPDATE_RATIO_FROM, UPDATE_RATIO_TO), (0, 1))
     cosine_gate = np.interp(cosine, (COSINE_FROM, COSINE_TO), (1, 0))
     return float(ratio_gate * cosine_gate)

@@ -117,7 +117,8 @@ def test_orthogonalized_merges__match_the_audit__whatever_the_threads() -> None:
         plain = expected[at]
         theta = bench.theta[at]
         assert (ours - plain).norm() > 0.05 * plain.norm()
-        assert (ours - AUDIT["orthogonalized"](plain, theta, torch.zeros(1), 1.0)).norm() < 1e-5 * plain.norm()
+        audited = AUDIT["clipped"](AUDIT["orthogonalized"](plain, theta, torch.zeros(1), 1.0), plain)
+        assert (ours - audited).norm() < 1e-5 * plain.norm()
         expected[at] = ours
     assert torch.equal(found[0], expected), "everything else has the same bits"
 
