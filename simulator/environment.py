@@ -110,7 +110,7 @@ class Environment:
         return 0.0
 
     def transfer_cpu_load(self) -> float:
-        """That share without the waits for a core."""
+        """Return the share of the time in which a shard's transfer thread runs on a core."""
         return 0.0
 
     def bands_ns(self, band_rows: int) -> int:

@@ -117,6 +117,16 @@ def test_a_new_syncer__continues_with_the_stored_width() -> None:
     assert len(world.widths()) == 2
 
 
+def test_a_slower_syncer__gives_up_whole_matrices__after_its_first_merges() -> None:
+    world = Merging(0, cores=2, step_s=2, steps=144)
+    world.run_until(lambda: world.clock.now_ns > 150 * S, limit_s=200)
+    merges_before = len(world.records(SlotLine))
+    world.widest_s = 40
+    world.syncer.die(S)
+    assert world.widths() == [128, 4096, 1024]
+    assert sum(line.band_rows == 4096 for line in world.records(SlotLine)[merges_before:]) < 8
+
+
 def test_a_syncer_that_slows_down__narrows_the_bands__until_it_recovers() -> None:
     world = Merging(1, steps=720)
     world.at(15 * S, lambda: setattr(world, "widest_s", 2))

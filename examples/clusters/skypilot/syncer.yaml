@@ -3,7 +3,7 @@
 # ADDRESS is a name that you point at the machine (`sky status --ip syncer`), so that tickets outlive it.
 resources:
   cpus: 4+
-  memory: 16+        # 17 bytes per parameter, and more with many learners
+  memory: 16+        # 19 bytes per parameter with four learners
   ports: 7700
 
 workdir: .           # your clone of Atoll

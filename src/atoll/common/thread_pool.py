@@ -6,6 +6,7 @@ import asyncio
 import threading
 from collections.abc import Callable, Sequence
 from concurrent.futures import FIRST_COMPLETED, Future, ThreadPoolExecutor, wait
+from functools import partial
 from typing import TypeVar
 
 Item = TypeVar("Item")
@@ -64,15 +65,17 @@ class ThreadPool:
         """Like `map`, but for use within one of its items. The caller does all the work that no idle thread takes."""
         if len(items) == 1:
             return [work(items[0])]
-        futures = [self._threads.submit(work, item) for item in items]
+        jobs = [partial(work, item) for item in items]
+        futures = [self._threads.submit(lambda index: jobs[index](), index) for index in range(len(jobs))]
         own_results = {}
         try:
             for index, future in enumerate(futures):
                 self.started_items += 1
                 if future.cancel():
-                    own_results[index] = work(items[index])
+                    own_results[index] = jobs[index]()
         finally:
             wait([future for future in futures if not future.cancel()])
+            jobs.clear()  # Cancelled futures stay in the queue for a while, and must not keep large arrays alive.
         return [own_results[index] if index in own_results else future.result() for index, future in enumerate(futures)]
 
     def begin(self, work: Callable[[], Result]) -> asyncio.Future[Result]:

@@ -58,7 +58,7 @@ class RunOptions(Method):
     keep_contributions: bool = advanced("Keep every merged contribution, for `make audit`.", False)
     memory: str | None = advanced(
         "Memory limit for contributions in the syncer, such as 8GiB. Uploads beyond it wait, except those for the "
-        "next merge. Default: a third of a round of all expected learners, plus one model."
+        "next merge. Default: (expected learners / 3 + 1) times the model in bf16, and at least 4GiB."
     )
     syncer_machines: int | None = advanced(
         "Number of machines that store and merge the model, if one is too small. Run `atoll shard` on each of the "

@@ -1,7 +1,7 @@
 """Checks before a run begins that it has enough memory and disk space.
 
-The memory that the check asks for is an upper bound (R27). Only a checkpoint that is slower than the merges takes more,
-and only of what is free then (shard/checkpointer.py).
+With the expected learners, the memory that the check asks for is an upper bound (R27). Only a checkpoint that is slower
+than the merges takes more, and only of what is free then (shard/checkpointer.py).
 """
 
 from __future__ import annotations
@@ -24,8 +24,8 @@ from atoll.syncer.workers.placement import Placement
 from atoll.tensors.bits import PLAIN
 from atoll.tensors.layout import Layout
 
-SYNCER_BYTES = 17
-"""Typical memory per value, for an estimate before the model is known."""
+SYNCER_BYTES = 19
+"""Memory per value with four learners, for an estimate before the model is known."""
 WORKING_BYTES = 6
 """Working memory per value of a merge: Gram matrices, blocks, quantized codes, and an old update's last downloads."""
 PROCESS_BYTES = 150_000_000
@@ -36,7 +36,7 @@ MODEL_BYTES = 4
 """Bytes per value of the final model."""
 QUEUED_ROUNDS = 1 / 3
 """Share of a round for which all learners' contributions fit into the default memory."""
-CONTRIBUTIONS_BYTES_MIN = 2 * GIB
+CONTRIBUTIONS_BYTES_MIN = 4 * GIB
 
 
 def memory_for_contributions(memory_bytes: int | None, config: RunConfig, layout: Layout) -> int:
@@ -72,7 +72,11 @@ def needed_memory_bytes(config: RunConfig, layout: Layout, placement: Placement,
     contribution_bytes = min(memory_for_contributions(memory_bytes, config, layout), config.learners * payload_bytes)
     run_bytes = committed_bytes + chain_bytes + merge_bytes + contribution_bytes
     share = len(placement.shards) / placement.run_shards
-    return int(share * run_bytes) + PROCESS_BYTES * (1 + len(placement.workers))
+    return int(share * run_bytes) + _process_bytes(placement)
+
+
+def _process_bytes(placement: Placement) -> int:
+    return PROCESS_BYTES * (1 + len(placement.workers))
 
 
 def check_memory(config: RunConfig, layout: Layout, placement: Placement, memory_bytes: int | None) -> None:
@@ -91,7 +95,9 @@ def check_memory(config: RunConfig, layout: Layout, placement: Placement, memory
     if needed_memory_bytes(config, layout, placement, least_gib * GIB) <= available_bytes:
         remedy = f"let fewer uploads queue with `--memory {least_gib}GiB`"
     else:
-        machines = min(SHARDS_MAX, ceil(placement.machines * needed_bytes / available_bytes))
+        process_bytes = _process_bytes(placement)  # Each further machine needs these too.
+        factor = (needed_bytes - process_bytes) / max(available_bytes - process_bytes, available_bytes / 2)
+        machines = min(SHARDS_MAX, max(placement.machines + 1, ceil(placement.machines * factor)))
         remedy = f"use more such machines with `--syncer-machines {machines}`"
     raise RunError(
         f"the syncer needs {gib(needed_bytes)} of memory on this machine, but {memory.where} leaves only "

@@ -72,6 +72,16 @@ def test_a_lower_slot_takes_the_room_of_a_higher_one__whose_bytes_are_asked_for_
     assert state_of(bench, "l0", high[1]) == "held", "what was dropped has not arrived"
 
 
+def test_the_work_of_a_learner_that_has_left__keeps_its_room() -> None:
+    bench = bench_of(2, 2)
+    bench.arrive("l0", bench.announce("l0", 1, 3, steps=3))
+    [orphan] = bench.core.roster.by_name("l0").open.values()
+    bench.core.roster.end(bench.core.roster.by_name("l0"), Reason(ReasonCode.YIELDED))
+    messages = [bench.announce("l1", slot, slot, steps=3) for slot in (1, 2)]
+    assert orphan.complete
+    assert [state_of(bench, "l1", message) for message in messages] == ["announced", "held"]
+
+
 def test_more_learners_than_there_is_room_for__exceed_it_only_for_the_lowest_slot() -> None:
     bench = bench_of(4, 2)
     messages = [bench.announce(f"l{index}", 1, 1, steps=2) for index in range(4)]

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 from pathlib import Path
-from unittest.mock import Mock
+from unittest.mock import MagicMock, Mock
 
 import pytest
 
@@ -44,6 +45,18 @@ def test_a_long_merge__ends_the_process__only_without_progress(monkeypatch, chec
     with thread.merging():
         thread._watch()
     assert merge_thread.os._exit.called == exits
+
+
+def test_a_merge_without_working_memory__ends_with_an_error_that_is_retried() -> None:
+    async def result() -> object:
+        answer = asyncio.Future[object]()
+        thread = merge_thread.MergeThread(MagicMock(), answer.set_exception, ThreadPool(1))
+        thread.try_run(Mock(side_effect=MemoryError), answer.set_result)
+        await answer
+        thread.close()
+        return answer.result()
+
+    assert isinstance(asyncio.run(result()), OSError)
 
 
 @pytest.mark.slow

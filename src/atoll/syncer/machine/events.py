@@ -126,7 +126,7 @@ class MergeDone:
     transfer_load: float = field(default=0.0, compare=False)
     """Share of the time since the previous merge in which the shard's transfer thread was busy."""
     transfer_cpu_load: float = field(default=0.0, compare=False)
-    """The same without the waits for a core. More cores cannot lower it."""
+    """Share of that time in which the thread ran on a core. More cores cannot lower it."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,7 +1,7 @@
 """Memory for uploads and versions.
 
 The system zeroes each new page, which took a fifth of a syncer's CPU time at 1B parameters. So the pages of a freed
-buffer are reused. Such spares never raise the peak memory, and the system may take them back (MADV_FREE).
+buffer are reused. Such spares never raise the peak of a process's buffers, and the system may take them back.
 """
 
 from __future__ import annotations

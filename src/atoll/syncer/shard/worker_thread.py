@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import errno
+import os
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from typing import TypeVar
@@ -35,6 +37,8 @@ class WorkerThread:
                     return work()
             except OSError as error:
                 return error
+            except MemoryError:
+                return OSError(errno.ENOMEM, os.strerror(errno.ENOMEM))
 
         self.run(guarded, then)
 

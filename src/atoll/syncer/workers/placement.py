@@ -18,7 +18,7 @@ SHARDS_FROM_VALUES = {0: 1, 0.8e9: 8, 2e9: 16, 4e9: 32, 16e9: 64, 48e9: 128}
 sites. The number grows more slowly than the model, because a larger model also has longer steps."""
 SHARDS_PER_LEARNER = 2
 SHARDS_FOR_LEARNERS_MAX = 32
-"""Many sites bring a sharded model up to this number. A fragment has too few tensors for more."""
+"""Many expected learners raise the default of a sharded model up to this number."""
 THREADS_PER_CORE = 2
 """Shards get unequal parts of each fragment. With spare threads, a large part can use the cores of a small one."""
 

@@ -61,13 +61,17 @@ class Admission:
             self._open.values(), key=lambda contribution: (not contribution.merging, contribution.announce.slot)
         )
         lowest_slot = ordered[0].announce.slot
+
+        def is_indispensable(contribution: Contribution) -> bool:
+            return contribution.merging or contribution.announce.slot == lowest_slot
+
+        ordered.sort(key=lambda contribution: (not is_indispensable(contribution), not self._is_orphan(contribution)))
         total_bytes = 0
         changed = False
         admitted = list[Contribution]()
         for contribution in ordered:
             total_bytes += contribution.announce.size_bytes
-            is_indispensable = contribution.merging or contribution.announce.slot == lowest_slot
-            fits = is_indispensable or total_bytes <= self._memory_bytes
+            fits = is_indispensable(contribution) or total_bytes <= self._memory_bytes
             if fits and contribution.state is ContributionState.HELD:
                 admitted.append(contribution)
             elif not fits and contribution.state is not ContributionState.HELD:
@@ -76,6 +80,11 @@ class Admission:
         for contribution in admitted:  # Holding the others has freed the memory for these.
             self._admit(contribution)
         return changed or bool(admitted)
+
+    def _is_orphan(self, contribution: Contribution) -> bool:
+        """Return whether a contribution has arrived, and nobody could send it again."""
+        member = self._roster.by_session(contribution.session)
+        return contribution.complete and (member is None or not member.reachable)
 
     def _hold(self, contribution: Contribution) -> None:
         contribution.move(ContributionCause.NO_MEMORY)

@@ -60,7 +60,8 @@ class BandWidth:
         self.is_settled = False
         """Whether the current width is the result of measurements, and is not about to change."""
         self._narrower = Hysteresis(config.fragments)
-        self._timings: deque[_Timing] = deque(maxlen=max(YOUNG, config.fragments))
+        self._timings_max = max(YOUNG, config.fragments)
+        self._timings: deque[_Timing] = deque(maxlen=self._timings_max)
         self._merged_ns = 0
         self._commit_waits = config.fragments / merges_at_once(ctx.layout)
         """How often per round a merge may have to wait for a commit."""
@@ -114,7 +115,10 @@ class BandWidth:
             return rows
         needed = self._widest_fitting(round_ns)
         ample = self._widest_fitting(round_ns / SPARE)
-        rows = -self._narrower.next(-rows, -needed, -ample)  # Hysteresis expects higher values to mean less load.
+        # After a takeover, very wide bands may be the choice of a much faster machine.
+        at_once = rows > UNTIMED_ROWS_MAX and len(self._timings) < self._timings_max
+        # Hysteresis expects higher values to mean less load.
+        rows = -self._narrower.next(-rows, -needed, -ample, at_once=at_once)
         self.is_settled = ample <= rows <= needed and slot > CALM_ROUNDS * self._config.fragments
         return rows
 

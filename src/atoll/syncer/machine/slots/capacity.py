@@ -77,6 +77,8 @@ class Capacity:
         can_use_twice_the_cores = 2 * cores <= useful_cores
         if can_use_twice_the_cores and serial_load <= SERIAL_LOAD_MAX:
             return self._cores_remedy(min(speedup * cores, useful_cores))
+        if shards == SHARDS_MAX:
+            return NO_CORES_REMEDY
         more_shards = min(max(2, ceil(serial_load / BUSY_LOAD)) * shards, SHARDS_MAX)
         more_cores = max(cores, CORES_PER_SHARD * more_shards)
         return f"it needs faster cores, or a new run with `--set shards={more_shards}` on {more_cores:,} cores"

@@ -102,11 +102,12 @@ class Collecting:
 
     def _deadlines(self, slot: Slot, *, final: bool) -> _Deadlines:
         """Return a slot's deadlines. Time that its uploads spent waiting for memory or a shard does not count."""
+        deferred_ns = max((contribution.deferred_ns for contribution in slot.participants), default=0)
         if final:
             assert self.final_deadline_ns is not None
-            return _Deadlines(self.final_deadline_ns, self.final_deadline_ns)
+            deadline_ns = self.final_deadline_ns + deferred_ns
+            return _Deadlines(deadline_ns, deadline_ns)
         step_ns = self._timing.step_ns()
-        deferred_ns = max((contribution.deferred_ns for contribution in slot.participants), default=0)
         start_ns = slot.times.closed_ns + deferred_ns
         limit_ns = max(self._config.interval * step_ns // 2, 1)
         has_complete_upload = any(contribution.complete for contribution in slot.participants)

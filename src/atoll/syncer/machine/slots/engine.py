@@ -22,7 +22,7 @@ from atoll.protocol.reasons import HANDOVERS, Reason, ReasonCode
 from atoll.storage.tape.records import QuorumLine, RunState
 from atoll.storage.tape.states import MemberState, Phase
 from atoll.syncer.machine.context import Context
-from atoll.syncer.machine.learners.contributions import Contribution
+from atoll.syncer.machine.learners.contributions import Contribution, ContributionState
 from atoll.syncer.machine.learners.members import Member, Roster
 from atoll.syncer.machine.learners.outcomes import Outcomes
 from atoll.syncer.machine.model.fragments import CommittedFragments
@@ -46,6 +46,13 @@ WITHOUT_QUORUM_ROUNDS = 8
 def _has_announced(member: Member, number: int) -> bool:
     """Return whether a learner has an open contribution to slot `number` or a later slot."""
     return any(contribution.announce.slot >= number for contribution in member.open.values())
+
+
+def _waits_for_memory_of(number: int, members: Iterable[Member]) -> bool:
+    """Return whether all uploads to slot `number` are complete, while later ones are held."""
+    incomplete = [each for member in members for each in member.open.values() if not each.complete]
+    is_slot_complete = all(contribution.announce.slot != number for contribution in incomplete)
+    return is_slot_complete and any(contribution.state is ContributionState.HELD for contribution in incomplete)
 
 
 class _SoleContributorWatch:
@@ -230,19 +237,20 @@ class SlotEngine:
     def merge_handed_over(self) -> bool:
         """If nobody trains, open and close the next slot for the last work of learners that have exited.
 
-        While an agent is still uploading, a slot closes only if that agent needs its outcome to go on. Closing more
-        would make its remaining uploads late. Returns whether a slot closed.
+        While an agent is still uploading, a slot closes only if that agent needs its outcome or its memory to go on.
+        Closing more would make its remaining uploads late. Returns whether a slot closed.
         """
         if self._config.locked or self._roster.ready():
             return False
         left = [member for member in self._roster.with_settling() if member.end.reason.code in HANDOVERS]
         is_uploading = any(member.reachable for member in left)
+        needs_memory = _waits_for_memory_of(self.reached + 1, left)
         contributions = []
         for member in left:
             for contribution in member.open.values():
                 # An agent with later steps to upload for this fragment must first receive this outcome.
                 blocks_upload = member.uploading and contribution.announce.own_step < member.account.received.steps
-                if blocks_upload or not is_uploading:
+                if blocks_upload or needs_memory or not is_uploading:
                     contributions.append(contribution)
         return self._close_next_for(contributions)
 

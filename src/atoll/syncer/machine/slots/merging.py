@@ -30,8 +30,8 @@ from atoll.tensors.layout import Layout
 
 UNCOMMITTED_SHARE = 1 / 6
 """Share of the fragments that may have a new version beside the committed one."""
-UNCOMMITTED_VALUES_MIN = 2**25
-"""So many values take little memory. A small model thus merges all fragments without waiting for its store."""
+UNCOMMITTED_VALUES_MIN = 2**27
+"""Number of uncommitted values that is always allowed, so that a small model never waits for its store."""
 
 
 def merges_at_once(layout: Layout) -> int:
@@ -77,7 +77,7 @@ class Merging:
         return sum(slot.state in (SlotState.MERGING, SlotState.COMMITTING) for slot in self._live.values())
 
     def try_merge(self, slot: Slot) -> bool:
-        """Start the merge of a collected slot once its fragment's earlier slots are settled, and there is memory."""
+        """Start the merge of a collected slot, unless an earlier slot of its fragment or `merges_at_once` blocks it."""
         has_earlier_slot = any(
             other.fragment == slot.fragment and other.number < slot.number for other in self._live.values()
         )
