@@ -81,7 +81,7 @@ def test_a_band_of_many_tiles__is_within_the_audit_tolerance(rows: int, decay: f
 
 
 def test_the_signs_of_a_gradient_of_rank_one__are_within_the_audit_tolerance() -> None:
-    assert audit_error(np.sign(matrix(192, 768, np.ones(1))) / 1000) < 1
+    assert audit_error(np.sign(matrix(384, 1536, np.ones(1))) / 1000) < 1
 
 
 @pytest.mark.parametrize("value", [1e30, np.nan])

@@ -12,7 +12,7 @@ from typing import Any, TypeAlias
 
 import numpy as np
 
-TILE_ROWS = 128
+TILE_ROWS = 256
 JOB_ROWS = 512
 """Rows below a diagonal tile that a thread eliminates at once."""
 
