@@ -66,3 +66,7 @@ def test_syncer_that_pauses_after_a_standby_has_deposed_it__leaves_the_run_to_th
 @pytest.mark.parametrize("seed", [1_798_945_100, 1_798_945_272])
 def test_stranger_during_a_pause__is_refused_or_made_to_wait(seed: int) -> None:
     run_plan(draw(seed))
+
+
+def test_backlog_that_expires_near_the_end__opens_no_slot_early() -> None:
+    run_plan(draw(1_798_949_015))

@@ -204,12 +204,13 @@ class RunProgress:
             self.done = 1.0 if self.all_epochs_read else self.epochs / config.epochs
         else:
             self._spend_budget(step_ns)
+        # A backlog expires between slots, so that `is_complete` and the slot that it opens count the same tokens.
+        if self.steps >= self._backlog_until_steps:
+            self._backlog_steps = 0
         return slots
 
     def _track_backlog(self, slots: int) -> None:
-        """Record an outage if the clock is about to advance by more than a round, and forget an old one."""
-        if self.steps >= self._backlog_until_steps:
-            self._backlog_steps = 0
+        """Record an outage if the clock is about to advance by more than a round."""
         new_steps = slots * self._config.slot_steps
         round_steps = self._ctx.traffic.stretch * self._config.interval
         if new_steps > round_steps:
