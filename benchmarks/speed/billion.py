@@ -4,7 +4,7 @@
     python -m benchmarks.speed.billion --width 256 --step-s 0.2 --set shards=2
 
 One site trains until the first timed checkpoint. Then a worker is killed, and once merging has resumed, the run is
-stopped. Its model must equal the site's weights. This takes about 15 minutes, 22 GB of memory and 25 GB of disk.
+stopped. Its model must equal the site's weights. This takes about 15 minutes, 20 GB of memory and 25 GB of disk.
 Unknown options go to `atoll syncer`.
 """
 

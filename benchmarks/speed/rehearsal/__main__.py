@@ -16,7 +16,7 @@ from itertools import product
 
 from atoll.tensors.bits import PLAIN
 from benchmarks.common import circumstances, write
-from benchmarks.speed.rehearsal.costs import Costs, frozen_costs
+from benchmarks.speed.rehearsal.costs import Costs, calibrated_costs
 from benchmarks.speed.rehearsal.fleet import Fleet
 from benchmarks.speed.rehearsal.jobs import MODELS, SPLITS, holdings_of
 from benchmarks.speed.rehearsal.load import Job, default_layout
@@ -108,7 +108,7 @@ def main() -> None:
     except ValueError as error:
         parser.error(f"--job: {error}")
     variants = (job._replace(bits=bits, websocket=args.websocket) for job, bits in product(jobs, args.bits))
-    costs = frozen_costs().scaled(args.slowdown)
+    costs = calibrated_costs().scaled(args.slowdown)
     rows = printed(site_rows() if args.sites else (job_row(job, costs) for job in variants))
     write("rehearsal", circumstances() | {"rows": rows}, quiet=True)
 

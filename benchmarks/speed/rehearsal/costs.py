@@ -44,6 +44,8 @@ from benchmarks.common import circumstances
 from benchmarks.speed import agent, merge
 
 FILE = Path(__file__).with_name("costs.json")
+REAL_RUN_FACTOR = 1.5
+"""The syncer's CPU time in `benchmarks.speed.billion`, divided by what the frozen costs predict."""
 REPEATS = 3
 WIDTH = 2048
 RELAYED_FRAMES = 2048
@@ -103,6 +105,12 @@ class Costs:
 
 def frozen_costs() -> Costs:
     return msgspec.json.decode(FILE.read_bytes(), type=Costs)
+
+
+def calibrated_costs() -> Costs:
+    """Return the costs in a real run on busy cores. `work_ns` was measured on such cores, so it stays."""
+    costs = frozen_costs()
+    return replace(costs.scaled(REAL_RUN_FACTOR), work_ns=costs.work_ns)
 
 
 def _cpu_ns(work: Callable[[], object]) -> float:

@@ -50,7 +50,8 @@ def _has_announced(member: Member, number: int) -> bool:
 
 def _waits_for_memory_of(number: int, members: Iterable[Member]) -> bool:
     """Return whether all uploads to slot `number` are complete, while later ones are held."""
-    incomplete = [each for member in members for each in member.open.values() if not each.complete]
+    offered = (contribution for member in members for contribution in member.open.values())
+    incomplete = [contribution for contribution in offered if not contribution.complete]
     is_slot_complete = all(contribution.announce.slot != number for contribution in incomplete)
     return is_slot_complete and any(contribution.state is ContributionState.HELD for contribution in incomplete)
 
