@@ -12,7 +12,7 @@ from atoll.protocol.messages import LinkSpeed
 from atoll.storage.tape.records import ProblemsLine
 from atoll.tensors.layout import fragments_of, make_layout
 from atoll.tensors.shard_parts import parts_of, shares_of
-from benchmarks.speed.rehearsal.costs import frozen_costs
+from benchmarks.speed.rehearsal.costs import calibrated_costs, frozen_costs
 from benchmarks.speed.rehearsal.fleet import Fleet
 from benchmarks.speed.rehearsal.jobs import MODELS, holdings_of, tensors_of
 from benchmarks.speed.rehearsal.load import Job
@@ -78,7 +78,7 @@ def test_eight_sites__keep_their_interval__on_the_documented_machines(job: Job) 
 @pytest.mark.slow
 @pytest.mark.parametrize(("job", "width"), [(Job("1B", 2, 8, 1, 32, 64), 2048), (Job("8B", 2, 8, 1, 192, 256), 4096)])
 def test_steps_of_two_seconds__allow_whole_matrices(job: Job, width: int) -> None:
-    fleet = Fleet(job._replace(bits=4), frozen_costs())
+    fleet = Fleet(job._replace(bits=4), calibrated_costs())
     fleet.settle()
     assert (fleet.traffic.stretch, fleet.traffic.band_rows) == (1, width)
 
