@@ -81,6 +81,8 @@ def test_steps_of_two_seconds__allow_whole_matrices(job: Job, width: int) -> Non
     fleet = Fleet(job._replace(bits=4), calibrated_costs())
     fleet.settle()
     assert (fleet.traffic.stretch, fleet.traffic.band_rows) == (1, width)
+    assert fleet.participation() > 0.95
+    assert fleet.memory_bytes() < job.memory_gb * 1e9
 
 
 @pytest.fixture(scope="module")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import closing
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -13,7 +14,7 @@ from threadpoolctl import threadpool_limits
 
 from atoll.common.thread_pool import ThreadPool
 from atoll.method.cholesky import Cholesky
-from atoll.method.orthogonalize import GAIN_MAX, BandValues, orthogonalize
+from atoll.method.orthogonalize import GAIN_MAX, BandValues, _rescale, orthogonalize
 from atoll.tensors.kernels_numpy import to_fp32, to_payload
 from tests.support.audit_tool import AUDIT
 
@@ -38,6 +39,11 @@ def orthogonalized(values: np.ndarray, power: float = POWER, momentum=None, weig
     result = values.copy()
     orthogonalize(BandValues(result, np.zeros_like(values) if momentum is None else momentum, weights), power)
     return result
+
+
+def unclipped(values: np.ndarray, power: float = POWER) -> np.ndarray:
+    with mock.patch("atoll.method.orthogonalize._rescale", lambda scale, _, block: _rescale(scale, np.inf, block)):
+        return orthogonalized(values, power)
 
 
 def audit_error(values: np.ndarray, power: float = POWER, momentum=None, weights=None) -> float:
@@ -65,12 +71,12 @@ def test_an_adapter_of_eight_rows__is_evened_out_too() -> None:
 
 
 @given(SIDES, SIDES, st.floats(0, 6), st.floats(0, 1), st.integers(-12, 12), st.integers(0, 2**32))
-def test_any_spectrum__grows_no_longer__and_is_within_the_audit_tolerance(
+def test_any_spectrum__keeps_its_norm__and_is_within_the_audit_tolerance(
     side: int, other_side: int, decades: float, power: float, exponent: int, seed: int
 ) -> None:
     rows, columns = sorted((side, other_side))
     values = matrix(rows, columns, np.logspace(exponent, exponent - decades, rows), seed)
-    assert np.linalg.norm(orthogonalized(values, power)) < 1.001 * np.linalg.norm(values)
+    assert np.linalg.norm(unclipped(values, power)) / np.linalg.norm(values) == pytest.approx(1, rel=1e-3)
     assert audit_error(values, power) < 1
 
 
@@ -160,7 +166,7 @@ def test_a_band_that_continues_the_momentum__is_orthogonalized_less(cosine: floa
     sideways = np.float32([[0, 5], [0, 0]])
     momentum = cosine * band + (1 - cosine**2) ** 0.5 * sideways
     assert orthogonalized(band, momentum=momentum) == pytest.approx(orthogonalized(band, power))
-    assert audit_error(band, momentum=momentum) < 1
+    assert audit_error(band, momentum=momentum) < 0.001
 
 
 @pytest.mark.parametrize(("share", "power"), [(1e-5, 0.0), (0.003, 0.0), (0.0115, 0.5), (0.02, 1.0), (np.inf, 1.0)])
@@ -170,7 +176,13 @@ def test_a_band_that_barely_moves_its_weights__is_orthogonalized_less__also_in_t
     band = np.float32([[4, 0], [0, 3]])
     weights = np.float32([[0, 5 / share], [0, 0]])
     assert orthogonalized(band, weights=weights) == pytest.approx(orthogonalized(band, power))
-    assert audit_error(band, weights=weights) < 1
+    assert audit_error(band, weights=weights) < 0.001
+
+
+def test_without_the_gate__a_band_that_barely_moves__is_fully_orthogonalized__also_in_the_audit() -> None:
+    band = np.float32([[4, 0], [0, 3]])
+    audited = AUDIT["orthogonalized"](*map(torch.tensor, (band, 1e9, 0.0)), 1.0, gate=False)
+    assert audited.numpy() == pytest.approx(orthogonalized(band))
 
 
 @pytest.mark.parametrize("view", [lambda x: x[0], lambda x: x[:, 0], lambda x: x[..., 0], lambda x: x[:, 1].T])
@@ -191,6 +203,7 @@ def test_a_weight_that_nobody_moved__stays__as_in_the_audit(rows: int, more_colu
     mask = np.random.default_rng(0).random((rows, columns)) < share
     values = matrix(rows, columns, np.array([1.0, 0.1])) * mask
     assert not orthogonalized(values)[~mask].any()
+    assert np.linalg.norm(unclipped(values)) == pytest.approx(np.linalg.norm(values), rel=1e-3)
     assert not mask.any() or audit_error(values) < 1
 
 
@@ -209,6 +222,7 @@ def test_no_token__moves_further_than_the_fastest_one_did__and_pruned_weights_st
     values[:, :used] = draw.uniform(-1, 1, (width, used))
     values[draw.random(values.shape) < pruned_share] = 0
     found = orthogonalized(values)
-    assert np.linalg.norm(found, axis=0).max() < 1.0001 * np.linalg.norm(values, axis=0).max()
+    expected_norms = np.minimum(np.linalg.norm(unclipped(values), axis=0), np.linalg.norm(values, axis=0).max())
+    assert np.linalg.norm(found, axis=0) == pytest.approx(expected_norms, rel=1e-4)
     assert not found[values == 0].any()
     assert audit_error(values) < 1
