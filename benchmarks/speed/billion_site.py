@@ -66,7 +66,7 @@ def main(width: int, step_s: float) -> None:
         for weight in weights[step % GRADIENT_EVERY :: GRADIENT_EVERY]:
             weight.grad = window_of(noise, weight)
         optimizer.step()
-        time.sleep(max(0, due_s - time.monotonic()))
+        time.sleep(max(0, due_s - time.monotonic()))  # A real site would wait for its GPUs.
         if not learner.step(tokens=4096, loss=3 + 1 / (1 + step)):
             break
     digests = [digest_of(name, weight) for name, weight in model.named_parameters()]

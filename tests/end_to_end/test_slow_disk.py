@@ -7,7 +7,8 @@ import errno
 import pytest
 from safetensors import safe_open
 
-from atoll.syncer.shard.checkpointer import HELD_BYTES_MIN, STATE_BYTES
+from atoll.syncer.machine.lifecycle.checkpoints import STATE_BYTES
+from atoll.syncer.shard.checkpointer import HELD_BYTES_MIN
 from atoll.testing.waiting import wait_for
 from tests.support.real_runs import FAST, counts_add_up, merged_slots, nothing_counts_twice
 from tests.support.tapes import tape_lines

@@ -17,8 +17,8 @@ from atoll.protocol.shared_memory import plan_of
 from atoll.storage.directory.run_directory import read_layout, read_settings
 from atoll.storage.tape.files import read_tape
 from atoll.storage.tape.records import CheckpointLine, GrantLine, Record, RecoveredLine, SeedLine, SlotLine, TrafficLine
+from atoll.syncer.machine.lifecycle.checkpoints import STATE_BYTES
 from atoll.syncer.memory_budget import MODEL_BYTES, needed_memory_bytes
-from atoll.syncer.shard.checkpointer import STATE_BYTES
 from atoll.syncer.workers.placement import Placement
 from atoll.tensors.bits import PLAIN
 from benchmarks.speed.rehearsal.costs import Costs

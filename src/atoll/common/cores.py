@@ -58,9 +58,9 @@ class Starvation:
 class Load(NamedTuple):
     """The shares of the time in which a thread has work, from 0 to 1."""
 
-    busy: float = 0.0
+    busy: float
     """It runs, or waits for a core."""
-    running: float = 0.0
+    running: float
 
 
 class ThreadLoad:

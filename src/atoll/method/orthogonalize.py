@@ -85,7 +85,7 @@ def orthogonalize(band: BandValues, power: float, map_jobs: MapJobs = map_serial
     """
     blocks = band.blocks()
     block_sums, column_maxima = zip(*map_jobs(_measure, blocks), strict=True)
-    sums = _Sums(*map(sum, zip(*block_sums, strict=True)))
+    sums = _Sums(*(sum(terms) for terms in zip(*block_sums, strict=True)))
     norm = sqrt(sums.delta_squared)
     if not NORM_MIN < norm < NORM_MAX or not np.isfinite(sums).all():
         return

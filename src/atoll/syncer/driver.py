@@ -77,7 +77,7 @@ from atoll.syncer.serving.access import AccessControl
 from atoll.syncer.serving.control_service import ControlService, ControlStream
 from atoll.syncer.serving.credentials import environment_credentials
 from atoll.syncer.serving.learner_streams import LearnerStreams
-from atoll.syncer.serving.observer_service import Observers, RunPosition
+from atoll.syncer.serving.observer_service import Hosting, Observers, RunPosition
 from atoll.syncer.serving.ports import DirectPorts, RoutedPorts
 from atoll.syncer.serving.refusal_log import RefusalLog
 from atoll.syncer.serving.remote_shards import RemoteShards, joined_by
@@ -159,8 +159,7 @@ class SyncerServer:
         observers.position = self._position
         observers.recipe_options = lambda: recipe_options_of(self._bootstrap.config)
         observers.restored = self._restored_model
-        observers.machines = self._options.machines
-        observers.memory_bytes = self._options.memory_bytes
+        observers.hosting = Hosting(self._options.machines, self._options.memory_bytes)
         return observers
 
     def _position(self) -> RunPosition:

@@ -17,9 +17,9 @@ from atoll.common.memory_limits import GIB, free_memory, gib
 from atoll.errors import ConfigError, RunError
 from atoll.protocol.config import SHARDS_MAX, RunConfig
 from atoll.syncer.machine.learners.admission import memory_bytes_min
+from atoll.syncer.machine.lifecycle.checkpoints import STATE_BYTES
 from atoll.syncer.machine.slots.merging import merges_at_once
 from atoll.syncer.shard.buffers import drop_spares
-from atoll.syncer.shard.checkpointer import STATE_BYTES
 from atoll.syncer.workers.placement import Placement
 from atoll.tensors.bits import PLAIN
 from atoll.tensors.layout import Layout
@@ -95,14 +95,21 @@ def check_memory(config: RunConfig, layout: Layout, placement: Placement, memory
     if needed_memory_bytes(config, layout, placement, least_gib * GIB) <= available_bytes:
         remedy = f"let fewer uploads queue with `--memory {least_gib}GiB`"
     else:
-        process_bytes = _process_bytes(placement)  # Each further machine needs these too.
-        factor = (needed_bytes - process_bytes) / max(available_bytes - process_bytes, available_bytes / 2)
-        machines = min(SHARDS_MAX, max(placement.machines + 1, ceil(placement.machines * factor)))
+        machines = _machines_needed(placement, needed_bytes, available_bytes)
         remedy = f"use more such machines with `--syncer-machines {machines}`"
     raise RunError(
         f"the syncer needs {gib(needed_bytes)} of memory on this machine, but {memory.where} leaves only "
         f"{gib(available_bytes)}; give it more, or {remedy}"
     )
+
+
+def _machines_needed(placement: Placement, needed_bytes: int, available_bytes: int) -> int:
+    """Estimate how many machines like this one the run needs. They divide its values, but not their processes."""
+    process_bytes = _process_bytes(placement)
+    # With many machines, each has fewer workers, so these never take most of its memory.
+    room_bytes = max(available_bytes - process_bytes, available_bytes / 2)
+    machines = ceil(placement.machines * (needed_bytes - process_bytes) / room_bytes)
+    return min(max(machines, placement.machines + 1), SHARDS_MAX)
 
 
 def check_disk(run: Location, layout: Layout) -> None:

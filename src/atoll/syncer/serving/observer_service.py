@@ -78,6 +78,13 @@ class RunPosition(NamedTuple):
     slot_interval_ns: int = 0
 
 
+class Hosting(NamedTuple):
+    """The syncer's options that its other machines need."""
+
+    machines: int = 1
+    memory_bytes: int | None = None
+
+
 class Observers:
     """Handles Observe, Fetch and Watch.
 
@@ -115,8 +122,7 @@ class Observers:
         """Receives the model of the next checkpoint, or None at the end."""
         self.shards: Callable[[], tuple[str, ...]] = tuple
         """Returns the addresses of several shards (protocol.messages.ShardsAt), which then serve Fetch themselves."""
-        self.machines = 1
-        self.memory_bytes: int | None = None
+        self.hosting = Hosting()
         self.refusal: Refuse | None = None
         """Why no model is served, in a reception."""
 
@@ -210,7 +216,7 @@ class Observers:
     def _observed(self) -> Observed:
         opened = self._opened()
         if opened is None:
-            return Observed(self._run_id, machines=self.machines, refusal=self.refusal)
+            return Observed(self._run_id, machines=self.hosting.machines, refusal=self.refusal)
         layout = opened.layout
         payload = opened.config.payload
         fragments = len(layout.fragments)
@@ -229,8 +235,8 @@ class Observers:
             progress=position.progress,
             length=position.length,
             restored=self.restored(),
-            machines=self.machines,
-            memory_bytes=self.memory_bytes,
+            machines=self.hosting.machines,
+            memory_bytes=self.hosting.memory_bytes,
         )
 
     async def watch(self, data: bytes, context: Any, on_refusal: OnRefusal | None = None) -> None:

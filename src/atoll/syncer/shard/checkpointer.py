@@ -19,6 +19,7 @@ from atoll.protocol.validation import one_line
 from atoll.storage.checkpoints.files import Tensors, file_of, prune, read_tensors, remove_files, write_tensors
 from atoll.storage.directory.run_directory import CHECKPOINTS_FOLDER
 from atoll.syncer.machine.events import CheckpointFiles, Load, Loaded, Prune, Save, Saved, SaveFailed
+from atoll.syncer.machine.lifecycle.checkpoints import STATE_BYTES
 from atoll.syncer.open_files import reason_of
 from atoll.syncer.shard.buffers import allocate
 from atoll.syncer.shard.merger import Merger
@@ -31,8 +32,6 @@ HELD_SHARE = 1 / 2
 SPARE_BYTES = 16 * 1024 * 1024
 """Disk space that a checkpoint leaves for the tape."""
 LOADS_AT_ONCE = 4
-STATE_BYTES = 8
-"""Bytes per value of the parameters and the momentum."""
 
 
 def _size_bytes(tensors: Tensors) -> int:
