@@ -39,7 +39,7 @@ OLDEST_TORCH = $(shell sed -n 's/^torch = \["torch>=\(.*\)"\]/\1/p' pyproject.to
 # `make test` runs these paths, and `make check` runs all others.
 CORE := $(addprefix tests/,common agent cli method monitor network protocol storage syncer tensors \
 	learner/machine learner/pytorch/checks learner/pytorch/optim learner/data/test_shared_rows.py \
-	learner/ranks/test_union.py integrations/test_config_recipe.py integrations/test_job.py \
+	learner/ranks/test_union.py learner/test_recipe_share.py integrations/test_job.py \
 	launcher/test_restart_policy.py launcher/test_nodes.py simulation/test_fuzz.py end_to_end/test_restart.py \
 	test_architecture.py)
 

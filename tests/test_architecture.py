@@ -32,8 +32,9 @@ ALLOWED = {
     "syncer": {"network", "storage", *BASE},
     "monitor": {"network", "storage", *BASE},
     "launcher": {"syncer", "monitor", "storage", *BASE},
-    "integrations": {"learner", "protocol", "method", "common"},
-    "cli": {"integrations", "launcher", "learner", "syncer", "monitor", "network", "storage", *BASE},
+    "plugin": {"learner", "protocol", "method", "common"},
+    "integrations": {"plugin", "learner", "protocol", "method", "common"},
+    "cli": {"plugin", "launcher", "learner", "syncer", "monitor", "network", "storage", *BASE},
     "testing": {"cli", "learner", "storage", "protocol"},
 }
 """Besides, every folder may import `atoll.errors`."""
@@ -86,7 +87,7 @@ def test_imports_follow_the_table() -> None:
         allowed = (
             {f"atoll.{each}" for each in ALLOWED.get(folder, ALLOWED) | {folder, "errors"}} if inside else {"atoll"}
         )
-        allowed |= {"atoll.jax", "atoll.plugin"} if folder == "integrations" else set()  # they use the public API
+        allowed |= {"atoll.jax"} if folder in ("plugin", "integrations") else set()  # they use the public API
         for name in imports(path):
             assert name.split(".")[0] not in ("tests", "benchmarks", "simulator"), f"{path} imports {name}"
             ours = name.startswith("atoll.") and file_of(name) is not None
@@ -135,8 +136,8 @@ def test_nothing_is_unpickled() -> None:
 
 @pytest.mark.parametrize(("package", "folder"), [("torch", "pytorch"), ("jax", "jax")])
 def test_a_framework_stays_in_its_folder(package: str, folder: str) -> None:
-    gates = {"__init__.py", "jax.py", "plugin.py", "cli/pretrained.py"}  # these import it only on demand
-    adapters = (f"learner/{folder}/", "integrations/", "testing/")
+    gates = {"__init__.py", "jax.py", "cli/pretrained.py"}  # these import it only on demand
+    adapters = (f"learner/{folder}/", "plugin/", "integrations/", "testing/")
     for path in modules():
         file = path.relative_to(SOURCE).as_posix()
         uses = [name for name in imports(path) if package in name.split(".") or f"learner.{folder}" in name]
@@ -160,6 +161,14 @@ def test_no_other_module__imports_or_lists_a_program(program: str) -> None:
         docstrings = {node.value for node in nodes if isinstance(node, ast.Expr)}
         constants = [str(node.value) for node in nodes if isinstance(node, ast.Constant) and node not in docstrings]
         assert not [text for text in (*constants, *imports(path)) if program in text.lower()], file
+
+
+def test_each_program__has_a_folder__and_imports_no_other() -> None:
+    root = SOURCE / "integrations"
+    assert [path.name for path in root.glob("*.py")] == ["__init__.py"]
+    for path in root.glob("*/**/*.py"):
+        own = f"atoll.integrations.{path.relative_to(root).parts[0]}"
+        assert all(name.startswith(own) for name in imports(path) if name.startswith("atoll.integrations")), path
 
 
 def test_the_example_of_an_integration__imports_only_public_names() -> None:

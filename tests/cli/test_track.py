@@ -16,7 +16,7 @@ import pytest
 
 from atoll.cli.main import main
 from atoll.cli.track import follow
-from atoll.integrations.trackers import TensorBoardTracker
+from atoll.monitor.display.trackers import TensorBoardTracker
 from atoll.monitor.view.reader import TapeFollower, fold_run
 from atoll.storage.logs.evaluations import EvalLine, append_eval
 from atoll.storage.tape.records import MetricsLine, Record, ReportLine

@@ -14,8 +14,8 @@ import torch
 
 from atoll.common.script_state import ATTACH
 from atoll.errors import ConfigError
-from atoll.integrations.trainers import has_failed
 from atoll.plugin import SiteBatch, TorchJob, random_weights, settings_named, wrap
+from atoll.plugin.trainers import has_failed
 from atoll.protocol.model_settings import with_settings
 from atoll.testing.waiting import wait_for
 from tests.support.tapes import tape_lines
@@ -23,8 +23,8 @@ from tests.support.tapes import tape_lines
 
 @pytest.fixture(autouse=True)
 def fresh_process(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("atoll.integrations.attach._trained_in", set())
-    monkeypatch.setattr("atoll.integrations.job.Job.has_begun", False)
+    monkeypatch.setattr("atoll.plugin.attach._trained_in", set())
+    monkeypatch.setattr("atoll.plugin.job.Job.has_begun", False)
     monkeypatch.delenv(ATTACH, raising=False)
 
 

@@ -9,11 +9,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from atoll.integrations.program import Program, vocabulary_of
 from atoll.integrations.torchtitan.settings import settings_of
 from atoll.learner.data.file_stream import is_fair
 from atoll.learner.data.sources import in_turns
 from atoll.learner.options import JoinOptions
+from atoll.plugin.program import Program, vocabulary_of
 
 
 @pytest.mark.parametrize(

@@ -12,9 +12,9 @@ import torch
 from torch import nn
 
 from atoll.common.script_state import own_folder
-from atoll.integrations.reference_model import ReferenceModel
-from atoll.integrations.trainers import batch_size, learner_name, thaws_layers
+from atoll.integrations.transformers.reference_model import ReferenceModel
 from atoll.learner.process.default_name import hold_default_name, release_name
+from atoll.plugin.trainers import batch_size, learner_name, thaws_layers
 
 IDS = torch.ones(3, 5, dtype=torch.int64)
 IMAGES = torch.rand(3, 2, 4, 4)

@@ -14,9 +14,9 @@ import pytest
 
 from atoll.cli.main import main
 from atoll.common import script_events, script_state
-from atoll.integrations.hook import sitecustomize
 from atoll.launcher.child import Child
 from atoll.launcher.environment import hooked_path
+from atoll.launcher.hook import sitecustomize
 from tests.support.paths import SCRIPTS
 
 RUN = ("run", "--run", "run", "--set", "interval=8", "--set", "fragments=2", "--listen", "127.0.0.1:0")
@@ -150,7 +150,7 @@ def test_an_integration__may_have_extras__use_its_modules_full_name__and_hide_an
 @pytest.mark.parametrize(("steps", "advice"), [(32, None), (33, "its integration must call job.join before it trains")])
 def test_a_job__may_make_a_few_steps_before_it_joins(steps: int, advice: str | None, tmp_path: Path) -> None:
     (tmp_path / "optax.py").write_text("def apply_updates(): pass")
-    code = "import optax; from atoll.integrations.job import Job; Job.has_begun = True\n"
+    code = "import optax; from atoll.plugin.job import Job; Job.has_begun = True\n"
     assert python(f"{code}for _ in range({steps}): optax.apply_updates()", tmp_path).returncode == 0
     assert script_events.EventReader(tmp_path / "l1.events").read().advice == advice
 

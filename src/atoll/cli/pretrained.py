@@ -17,7 +17,7 @@ from safetensors import SafetensorError
 from atoll.cli.console import warn
 from atoll.common.units import count
 from atoll.errors import ConfigError, LayoutError, require
-from atoll.integrations.converters import converter_for
+from atoll.plugin.converters import converter_for
 from atoll.protocol.model_settings import RECIPE, program_hint
 from atoll.storage.checkpoints.merged_model import MergedModel, write_merged
 

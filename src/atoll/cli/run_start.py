@@ -16,7 +16,6 @@ from atoll.cli.run_options import Run, runnable
 from atoll.common.bucket import BucketPath, Location, local_folder, poll_s
 from atoll.common.units import count
 from atoll.errors import ConfigError, RunError, is_installed
-from atoll.integrations.trackers import check_tracker
 from atoll.launcher.first_options import store_options, with_stored_options
 from atoll.launcher.handles.stored_run import StoredRun
 from atoll.launcher.local_run import EXIT_OVER, LocalRun, OtherSites
@@ -24,6 +23,7 @@ from atoll.launcher.preflight import check_run_dir, claim_run, where_to_listen
 from atoll.launcher.processes import Processes
 from atoll.launcher.tape_poller import TapePoller
 from atoll.monitor.analysis.diagnostics import evaluation_rise
+from atoll.monitor.display.trackers import check_tracker
 from atoll.monitor.view.run_view import RunView
 from atoll.monitor.view.states import ObservedPhase
 from atoll.protocol.channel import ADDRESSES_MAX, addresses_in, format_address

@@ -15,11 +15,11 @@ from atoll.common.bucket import Location, local_folder
 from atoll.common.options import argument, required
 from atoll.common.priority import yield_to_training
 from atoll.common.wait_notice import WaitNotice
-from atoll.integrations.trackers import TRACKERS, Tracker, check_tracker
 from atoll.launcher.handles.following import NO_MODEL_YET
 from atoll.launcher.process_registry import LAUNCHER, TRACKER, living_pids
 from atoll.monitor.analysis.learner_status import LearnerStatus
 from atoll.monitor.analysis.status import RunStatus, status
+from atoll.monitor.display.trackers import TRACKERS, Tracker, check_tracker
 from atoll.monitor.view.reader import TapeFollower, not_begun_error
 from atoll.monitor.view.run_view import RunView
 from atoll.storage.directory.operator_requests import is_paused

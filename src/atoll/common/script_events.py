@@ -80,7 +80,7 @@ class Ended(ScriptEvent, frozen=True):
 class TrainsAlone(ScriptEvent, frozen=True):
     """An optimizer has stepped, perhaps in a script that has not joined.
 
-    integrations/hook writes this line by hand, because it must not import Atoll.
+    launcher/hook writes this line by hand, because it must not import Atoll.
     """
 
     advice: str

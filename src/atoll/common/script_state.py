@@ -34,3 +34,8 @@ def own_folder(folder: str | os.PathLike[str], name: str) -> str:
     if name in Path(folder).parts[-2:]:
         return os.fspath(folder)
     return os.path.join(folder, name)
+
+
+def shares_data() -> bool:
+    """Return whether the run divides this learner's data, as it does without `--private-data`."""
+    return not os.environ.get(PRIVATE_DATA)

@@ -1,1 +1,1 @@
-"""Atoll in the training loops of other libraries."""
+"""One folder for each training program. They are built on `atoll.plugin`, and never import each other."""

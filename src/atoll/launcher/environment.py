@@ -18,7 +18,7 @@ from atoll.common.cores import usable_cores
 from atoll.common.script_state import OWN_GPUS, own_folder
 from atoll.common.units import count
 
-HOOK = str(Path(__file__).parent.parent / "integrations" / "hook")
+HOOK = str(Path(__file__).parent / "hook")
 OUTPUT_OPTIONS = ("--output_dir", "--output-dir")
 THREADS = "OMP_NUM_THREADS"
 CUDA = "CUDA_VISIBLE_DEVICES"

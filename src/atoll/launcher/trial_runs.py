@@ -1,4 +1,4 @@
-"""The short runs of `atoll doctor --train`. Their script is integrations/trial_script.py."""
+"""The short runs of `atoll doctor --train`. Their script is testing/trial_script.py."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ def trial_run(mode: str) -> str:
 def _command(mode: str, learners: int) -> list[str]:
     options = ["--run", "run", "--listen", "127.0.0.1:0", "--set", "interval=8", f"--learners={learners}"]
     torchrun = [] if mode in MODES else ["-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2"]
-    script = [sys.executable, *torchrun, "-m", "atoll.integrations.trial_script", mode, str(learners)]
+    script = [sys.executable, *torchrun, "-m", "atoll.testing.trial_script", mode, str(learners)]
     return atoll_command("run", *options, "--", *script)
 
 

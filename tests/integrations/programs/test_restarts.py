@@ -12,9 +12,9 @@ from torch.utils.data import DataLoader
 from atoll.errors import DivergedError, JoinError
 from atoll.integrations import transformers
 from atoll.integrations.lightning import AtollCallback
-from atoll.integrations.trainers import has_failed, mark_failure
 from atoll.launcher.environment import with_own_output
 from atoll.learner.initial_weights import take_declared_weights
+from atoll.plugin.trainers import has_failed, mark_failure
 from tests.scripts.tiny_gpt2 import trainer_of
 from tests.support.lightning_module import BATCH, DATA, IGNORE_TIPS, QUIET, Module
 from tests.support.paths import SCRIPTS

@@ -14,11 +14,11 @@ from maxtext.input_pipeline import grain_data_processing as loading
 from maxtext.input_pipeline import input_pipeline_utils, multihost_dataloading
 from maxtext.input_pipeline.synthetic_data_processing import PlaceHolderDataIterator
 
-from atoll.integrations.grain import RowFiles, SampleDataset
 from atoll.learner.api import running_learners
 from atoll.learner.data.file_stream import Inputs, leased_batches
 from atoll.learner.data.sources import Raw
 from atoll.plugin import FileSource, SampleChunk, Slice, chunks_of
+from atoll.plugin.grain import RowFiles, SampleDataset
 
 
 def _checksum(row: Any) -> int:

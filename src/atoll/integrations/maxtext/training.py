@@ -24,7 +24,6 @@ from atoll.integrations.maxtext import REQUIREMENT
 from atoll.integrations.maxtext.batch import divide_batch
 from atoll.integrations.maxtext.data import SharedBatches
 from atoll.integrations.maxtext.optimizer import Control, controlled_adamw
-from atoll.integrations.program import plain_value
 from atoll.plugin import (
     InitialWeights,
     JaxJob,
@@ -35,6 +34,7 @@ from atoll.plugin import (
     settings_named,
     wrap,
 )
+from atoll.plugin.program import plain_value
 
 SETTINGS = """
     decoder_block attention_type num_query_heads num_kv_heads head_dim mlp_activations mlp_activations_limit add_bos

@@ -18,8 +18,8 @@ from atoll.errors import ConfigError, DataError
 from atoll.integrations.torchtitan.batch import data_ranks, divide_batch
 from atoll.integrations.torchtitan.data import shared_loader
 from atoll.integrations.torchtitan.settings import settings_of
-from atoll.integrations.trainers import highest
 from atoll.plugin import InitialWeights, TorchJob, loaded_weights, missing_weights, random_weights, should_attach, wrap
+from atoll.plugin.trainers import highest
 
 
 def patch_trainer() -> None:

@@ -15,7 +15,6 @@ import torch.distributed as dist
 from torch import nn
 
 from atoll.errors import ConfigError
-from atoll.integrations.trainers import batch_size
 from atoll.learner.machine.events import ApplyMode, ApplyUpdate, Capture, CaptureSeed
 from atoll.learner.model_fragments import LocalBuffers, ModelFragments
 from atoll.learner.pytorch.backend import TorchBackend
@@ -28,6 +27,7 @@ from atoll.learner.pytorch.optim.optimizers import OptimizerSteps
 from atoll.learner.pytorch.parallel.collectives import collective_device
 from atoll.learner.ranks.blocks import Share
 from atoll.learner.step_values import StepValues
+from atoll.plugin.trainers import batch_size
 from atoll.tensors.layout import make_layout
 from tests.support.devices import stand_in
 from tests.support.devices.stand_in import late_accelerator, state

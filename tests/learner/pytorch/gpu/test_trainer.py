@@ -25,7 +25,7 @@ def train(case: str, folder: Path) -> int:
     from transformers import Trainer, TrainerCallback, TrainingArguments
 
     from atoll.integrations.transformers import AtollCallback
-    from atoll.integrations.trial_script import Counter
+    from atoll.testing.trial_script import Counter
 
     class Faults(TrainerCallback):
         def on_step_end(self, args, progress, control, **_):
@@ -82,7 +82,7 @@ BROKEN = "from atoll.learner import model_fragments as m; m.kernels.capture = la
     ids=["cpu", "stand-in", "plain loop", "broken copy"],
 )
 def test_doctor_train(start_atoll, tmp_path: Path, setup: str, problems: int) -> None:
-    modules = ["atoll.integrations.trial_script", "atoll.learner.pytorch.doctor"]
+    modules = ["atoll.testing.trial_script", "atoll.learner.pytorch.doctor"]
     (tmp_path / "sitecustomize.py").write_text(f"import sys\nif set(sys.orig_argv[:4]) & set({modules}):\n    {setup}")
     doctor = start_atoll("doctor", "--train", PYTHONPATH=os.pathsep.join([str(tmp_path), *sys.path]))
     print(out := doctor.communicate(timeout=800)[0])

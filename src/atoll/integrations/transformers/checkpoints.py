@@ -11,8 +11,8 @@ from pathlib import Path
 from safetensors import SafetensorError, safe_open
 from transformers.trainer_utils import get_last_checkpoint
 
-from atoll.integrations.trainers import RUN_MARK, check_checkpoint, has_failed
 from atoll.learner.initial_weights import declare_weights, missing_weights
+from atoll.plugin.trainers import RUN_MARK, check_checkpoint, has_failed
 
 _log = logging.getLogger("atoll")
 CHECKPOINTS = "checkpoint-[0-9]*"

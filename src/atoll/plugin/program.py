@@ -23,7 +23,6 @@ from types import ModuleType
 from typing import Any
 
 from atoll.common.script_events import Ending, report_end
-from atoll.common.script_state import PRIVATE_DATA
 from atoll.errors import ConfigError, JoinError
 from atoll.learner.endings import report_failed_join
 from atoll.learner.notes import note
@@ -163,11 +162,6 @@ def plain_value(setting: Any) -> Any:
     if hasattr(setting, "__name__"):
         return setting.__name__
     return getattr(setting, "value", setting)
-
-
-def shares_data() -> bool:
-    """Return whether the run divides this learner's data."""
-    return not os.environ.get(PRIVATE_DATA)
 
 
 def expected_run(given: Mapping[str, Any]) -> str:

@@ -1,4 +1,4 @@
-"""An Accelerate loop as a learner: `for epoch in run_epochs(accelerator, args)`.
+"""Lets an Accelerate loop follow the run.
 
 The script must call `run_epochs` itself, because a hook could not end the script's loop over epochs when the run ends.
 Importing this module wraps `Accelerator.load_state`, because scripts resume before that loop.
@@ -20,8 +20,12 @@ from torch import nn
 
 import atoll
 from atoll.errors import ConfigError
-from atoll.integrations.program import Program
-from atoll.integrations.trainers import (
+from atoll.learner.data.streams import batch_count
+from atoll.learner.pytorch.data.adapting import copy_with
+from atoll.learner.pytorch.data.replay import replace_iter
+from atoll.learner.pytorch.optim.undone_state import expect_rollbacks
+from atoll.plugin.program import Program
+from atoll.plugin.trainers import (
     batch_size,
     has_schedule,
     learner_name,
@@ -30,10 +34,6 @@ from atoll.integrations.trainers import (
     resumable,
     tokenizer_in,
 )
-from atoll.learner.data.streams import batch_count
-from atoll.learner.pytorch.data.adapting import copy_with
-from atoll.learner.pytorch.data.replay import replace_iter
-from atoll.learner.pytorch.optim.undone_state import expect_rollbacks
 
 
 def run_epochs(accelerator: Any, args: Any = None, *, loader: Any = None, **arguments: Any) -> Iterator[int]:

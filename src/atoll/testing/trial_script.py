@@ -1,4 +1,4 @@
-"""The training script of `atoll doctor --train`: `python -m atoll.integrations.trial_script MODE LEARNERS`.
+"""The training script of `atoll doctor --train`: `python -m atoll.testing.trial_script MODE LEARNERS`.
 
 It uses Hugging Face's Trainer if that is installed, and otherwise a plain loop. Each learner leaves its model and its
 figures in out/NAME.

@@ -18,7 +18,11 @@ from transformers import __version__ as transformers_version
 import atoll
 from atoll.common.script_state import own_folder
 from atoll.errors import ConfigError
-from atoll.integrations.attach import (
+from atoll.integrations.transformers.checkpoints import choose_checkpoint, run_of, set_aside_broken_checkpoints
+from atoll.integrations.transformers.reference_model import ReferenceModel
+from atoll.learner.data.streams import batch_count
+from atoll.learner.pytorch.optim.undone_state import expect_rollbacks
+from atoll.plugin.attach import (
     allow_another_training,
     calling_trainer,
     calls_join,
@@ -29,10 +33,8 @@ from atoll.integrations.attach import (
     separate_output_dir,
     should_attach,
 )
-from atoll.integrations.program import Program, expected_run, name_tracker_runs, own_name, wrap
-from atoll.integrations.reference_model import ReferenceModel
-from atoll.integrations.trainer_checkpoints import choose_checkpoint, run_of, set_aside_broken_checkpoints
-from atoll.integrations.trainers import (
+from atoll.plugin.program import Program, expected_run, name_tracker_runs, own_name, wrap
+from atoll.plugin.trainers import (
     ENDLESS,
     RUN_MARK,
     RunBatches,
@@ -46,8 +48,6 @@ from atoll.integrations.trainers import (
     one_writer,
     resumable,
 )
-from atoll.learner.data.streams import batch_count
-from atoll.learner.pytorch.optim.undone_state import expect_rollbacks
 from atoll.protocol.recipe import TINY_LR
 
 _log = logging.getLogger("atoll")

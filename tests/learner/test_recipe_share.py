@@ -13,8 +13,8 @@ from hypothesis import strategies as st
 
 from atoll.common.script_state import PRIVATE_DATA
 from atoll.errors import ConfigError, RefusedError, SyncerGoneError
-from atoll.integrations import config_recipe
-from atoll.integrations.config_recipe import ConfigRecipe, compute_share, fetch_share
+from atoll.learner import recipe_share
+from atoll.learner.recipe_share import ConfigRecipe, compute_share, fetch_share
 from atoll.method.batch_share import SiteBatch, nearest_batch
 from atoll.protocol.config import Length, RunConfig
 from atoll.protocol.declared_recipe import DeclaredRecipe, RecipeOptions, recipe_conflict, recipe_options_of
@@ -146,7 +146,7 @@ def test_all_ranks__get_the_answer_of_a_real_syncer(start_atoll, tmp_path: Path,
     assert fetch_share(RECIPE, 1, all_gather).recipe == DECLARED
 
     sent.clear()
-    monkeypatch.setattr(config_recipe, "QUERY_TIMEOUT_S", 0.2)
+    monkeypatch.setattr(recipe_share, "QUERY_TIMEOUT_S", 0.2)
     for rank in (0, 1):
         with pytest.raises(SyncerGoneError):
             fetch_share(RECIPE, rank, all_gather)

@@ -7,11 +7,11 @@ from abc import ABC, abstractmethod
 from collections.abc import Mapping
 from typing import Any, ClassVar
 
-from atoll.common.script_state import own_folder
+from atoll.common.script_state import own_folder, shares_data
 from atoll.errors import ConfigError
-from atoll.integrations.config_recipe import BatchShare, ConfigRecipe, fetch_share
-from atoll.integrations.program import Program, expected_run, name_tracker_runs, own_name, shares_data
+from atoll.learner.recipe_share import BatchShare, ConfigRecipe, fetch_share
 from atoll.method.batch_share import SiteBatch
+from atoll.plugin.program import Program, expected_run, name_tracker_runs, own_name
 from atoll.protocol.config import Length
 from atoll.protocol.model_settings import HINT, VALUE_LENGTH_MAX
 

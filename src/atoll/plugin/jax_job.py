@@ -9,9 +9,9 @@ from typing import Any
 import jax
 
 import atoll.jax
-from atoll.integrations.job import Job
 from atoll.learner.initial_weights import declare_weights
 from atoll.learner.jax.process_model import all_gather
+from atoll.plugin.job import Job
 from atoll.protocol.initial_weights import InitialWeights
 
 

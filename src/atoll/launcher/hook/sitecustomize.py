@@ -1,6 +1,6 @@
 """Runs at the start of every Python process of a learner, because `atoll run` puts this folder on PYTHONPATH.
 
-It attaches the installed integrations (atoll/plugin.py), refuses settings that cannot work, and leaves advice for the
+It attaches the installed integrations (atoll/plugin/), refuses settings that cannot work, and leaves advice for the
 launcher if an optimizer steps. All this happens when the command itself imports the library. Most of these processes
 never train, and their environment may lack Atoll, so this file imports only modules that Python has already loaded.
 """
@@ -218,7 +218,7 @@ class StepWatch:
     def record_step(self, advice):
         if unattached:
             fail(f"Atoll is not installed for {sys.executable}; install it there, beside your tool")
-        jobs = sys.modules.get("atoll.integrations.job")
+        jobs = sys.modules.get("atoll.plugin.job")
         if jobs is not None and jobs.Job.has_begun:
             self._job_steps += 1
             if self._job_steps <= JOB_STEPS_MAX:

@@ -11,8 +11,8 @@ import msgspec
 
 from atoll.common.limits import COUNT_MAX
 from atoll.common.python_process import python_command
+from atoll.common.script_state import shares_data
 from atoll.errors import ConfigError, RefusedError, SyncerGoneError
-from atoll.integrations.program import shares_data
 from atoll.learner.endings import report_failed_join
 from atoll.method.batch_share import SiteBatch, nearest_batch
 from atoll.method.token_units import UNITS_FACTOR

@@ -5,13 +5,13 @@ from __future__ import annotations
 import sys
 from typing import Any
 
-from atoll.integrations.attach import is_wanted
+from atoll.plugin.attach import is_wanted
 
 
 def lightning_callbacks() -> list[Any]:
     """Prepare a new Lightning Trainer of a learner. Returns no callback, because ours must come first in its list."""
-    if is_wanted() or "atoll.integrations.lightning" in sys.modules:
-        from atoll.integrations.lightning import attach
+    if is_wanted() or "atoll.integrations.lightning.callback" in sys.modules:
+        from atoll.integrations.lightning.callback import attach
 
         attach()
     return []

@@ -12,12 +12,12 @@ import torch
 
 import atoll
 from atoll.errors import ConfigError
-from atoll.integrations.attach import record_training_done
-from atoll.integrations.job import Job
-from atoll.integrations.trainers import all_gather, learner_name, mark_checkpoint_on_failure, resumable
 from atoll.learner.initial_weights import declare_weights
 from atoll.learner.pytorch.api import Learner
 from atoll.learner.pytorch.optim.undone_state import expect_rollbacks
+from atoll.plugin.attach import record_training_done
+from atoll.plugin.job import Job
+from atoll.plugin.trainers import all_gather, learner_name, mark_checkpoint_on_failure, resumable
 from atoll.protocol.initial_weights import InitialWeights
 
 

@@ -14,19 +14,19 @@ from __future__ import annotations
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
-from atoll.integrations.attach import should_attach
-from atoll.integrations.program import check_release, refuse, settings_named, wrap
 from atoll.learner.data.sources import FileSource, IndexedSource, SampleChunk, Slice, chunks_of
 from atoll.learner.initial_weights import loaded_weights, missing_weights, random_weights
 from atoll.learner.ranks.regions import Region
 from atoll.method.batch_share import SiteBatch
+from atoll.plugin.attach import should_attach
+from atoll.plugin.program import check_release, refuse, settings_named, wrap
 from atoll.protocol.initial_weights import InitialWeights
 
 if TYPE_CHECKING:
-    from atoll.integrations.jax_job import JaxJob
-    from atoll.integrations.source_mix import mixed_loader
-    from atoll.integrations.torch_job import TorchJob
     from atoll.learner.pytorch.parallel.declared import DeclaredShard, declare
+    from atoll.plugin.jax_job import JaxJob
+    from atoll.plugin.source_mix import mixed_loader
+    from atoll.plugin.torch_job import TorchJob
 
 __all__ = [
     "DeclaredShard",
@@ -52,9 +52,9 @@ __all__ = [
     "wrap",
 ]
 _LAZY_MODULES = {
-    "JaxJob": "atoll.integrations.jax_job",
-    "TorchJob": "atoll.integrations.torch_job",
-    "mixed_loader": "atoll.integrations.source_mix",
+    "JaxJob": "atoll.plugin.jax_job",
+    "TorchJob": "atoll.plugin.torch_job",
+    "mixed_loader": "atoll.plugin.source_mix",
     "DeclaredShard": "atoll.learner.pytorch.parallel.declared",
     "declare": "atoll.learner.pytorch.parallel.declared",
 }

@@ -8,15 +8,15 @@ from types import ModuleType
 from typing import Any
 
 from atoll.common.script_state import ATTACH
-from atoll.integrations.attach import early_stage, separate_output_dir
 from atoll.plugin import wrap
+from atoll.plugin.attach import early_stage, separate_output_dir
 
 
 def patch_trainer(module: ModuleType) -> None:
     """Let each new Trainer join the run when it begins to train."""
 
     def create(inner: Callable[..., None], trainer: Any, /, *args: Any, **kwargs: Any) -> None:
-        from atoll.integrations.transformers import attach
+        from atoll.integrations.transformers.callback import attach
 
         inner(trainer, *args, **kwargs)
         attach(trainer)

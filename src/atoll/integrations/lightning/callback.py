@@ -15,7 +15,13 @@ from typing import Any
 import atoll
 from atoll.common.script_state import own_folder
 from atoll.errors import ConfigError
-from atoll.integrations.attach import (
+from atoll.learner.data.streams import batch_count
+from atoll.learner.initial_weights import declare_weights, missing_weights
+from atoll.learner.notes import note
+from atoll.learner.process.default_name import process_name
+from atoll.learner.pytorch.data.samplers import reorder
+from atoll.learner.pytorch.optim.undone_state import expect_rollbacks
+from atoll.plugin.attach import (
     allow_another_training,
     calling_trainer,
     early_stage,
@@ -24,8 +30,8 @@ from atoll.integrations.attach import (
     record_training_done,
     should_attach,
 )
-from atoll.integrations.program import Program, expected_run, name_tracker_runs, own_name, wrap
-from atoll.integrations.trainers import (
+from atoll.plugin.program import Program, expected_run, name_tracker_runs, own_name, wrap
+from atoll.plugin.trainers import (
     ENDLESS,
     RUN_MARK,
     RunBatches,
@@ -40,12 +46,6 @@ from atoll.integrations.trainers import (
     thaws_layers,
     tokenizer_in,
 )
-from atoll.learner.data.streams import batch_count
-from atoll.learner.initial_weights import declare_weights, missing_weights
-from atoll.learner.notes import note
-from atoll.learner.process.default_name import process_name
-from atoll.learner.pytorch.data.samplers import reorder
-from atoll.learner.pytorch.optim.undone_state import expect_rollbacks
 
 ROUNDING = 1e-6
 PACKAGES = ("lightning.pytorch", "pytorch_lightning")

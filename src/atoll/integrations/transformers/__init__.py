@@ -1,0 +1,21 @@
+"""Hugging Face's Trainer as a learner.
+
+The callback is imported on first use, because `patches.py` is loaded while `transformers` is only half imported.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from atoll.integrations.transformers.callback import AtollCallback
+
+__all__ = ["AtollCallback"]
+
+
+def __getattr__(name: str) -> Any:
+    if name not in __all__:
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    from atoll.integrations.transformers.callback import AtollCallback
+
+    return AtollCallback
