@@ -51,8 +51,10 @@ check: dev
 	$(PYTEST) -m "not slow" $(addprefix --ignore=,$(CORE))
 
 # megatron-core wants Python 3.12, but runs on 3.11. MaxText does not, so its tests skip without PYTHON312.
+# litdata asks for torchvision, which the pinned PyTorch lacks, but needs it only for images.
 $(VENV)/.slow: $(VENV)/.dev $(wildcard tests/scripts/*/requirements.txt)
 	$(PIP) -e ".[torch,jax,dev,slow]"
+	$(PIP) --no-deps litdata
 	$(BIN)/pip install --quiet --disable-pip-version-check $(PIP_ARGS) --upgrade --no-deps --target $(VENV)/titan \
 		-r tests/scripts/titan/requirements.txt
 	$(BIN)/pip install --quiet --disable-pip-version-check $(PIP_ARGS) --upgrade --no-deps --target $(VENV)/megatron \

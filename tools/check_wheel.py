@@ -13,8 +13,9 @@ import numpy as np
 from safetensors.numpy import load_file
 
 from atoll.learner.api import BaseLearner
+from atoll.learner.arguments import JoinArguments
 from atoll.learner.backend import ModelBackend
-from atoll.learner.join import JoinArguments, join_run
+from atoll.learner.join import join_run
 from atoll.protocol.config import Length
 from atoll.tensors import kernels
 from atoll.tensors.layout import Fragment, TensorSpec

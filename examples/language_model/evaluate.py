@@ -1,15 +1,23 @@
 """Print the loss of a model on held-out text, in nats per byte: python evaluate.py model.safetensors"""
 
 import argparse
+from pathlib import Path
 
 import torch
 import torch.nn.functional as F
 
+from checkpoints import newest
 from data import LENGTH, existing_file, read_text, windows
 from model import load_model
 
+
+def model_file(name: str) -> Path:
+    """Return the newest checkpoint in a folder, or else the file of this name."""
+    return newest(Path(name)) or existing_file(name)
+
+
 parser = argparse.ArgumentParser(description="Print the loss of a model on held-out text, in nats per byte.")
-parser.add_argument("model", type=existing_file, help="model.safetensors")
+parser.add_argument("model", type=model_file, help="model.safetensors, or a folder of checkpoints")
 parser.add_argument("--data", type=existing_file, nargs="+", default=[], help="the files given to train.py")
 args = parser.parse_args()
 

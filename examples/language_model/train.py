@@ -51,7 +51,7 @@ if ranks > 1:
 
 learner = None
 name = "alone"
-if "ATOLL_JOIN" in os.environ:
+if os.environ.get("ATOLL_JOIN", "off") != "off":
     learner = atoll.join(model, optimizer, steps=args.steps)  # the model now holds the parameters of the run
     name = f"{learner.name} {learner.generation}"
 

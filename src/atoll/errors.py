@@ -128,7 +128,7 @@ class DivergedError(AtollError):
 
 
 class DataKindError(ConfigError):
-    """Raised by `step`: `shared` or `data_weight` of this learner does not fit the run, which goes on without it."""
+    """Raised by `step`: this learner repeats another's batches, or its `shared` or `data_weight` does not fit."""
 
 
 class OptimizerError(ConfigError):

@@ -7,7 +7,8 @@ from pathlib import Path
 import pytest
 
 from atoll.errors import LayoutError
-from atoll.learner.join import JoinArguments, prepare_join
+from atoll.learner.arguments import JoinArguments
+from atoll.learner.join import prepare_join
 from atoll.protocol import bulk_messages, channel, wire_limits
 from atoll.protocol.codec import encode
 from atoll.protocol.config import Length

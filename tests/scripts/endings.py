@@ -15,9 +15,10 @@ from pathlib import Path
 import numpy as np
 
 from atoll.learner.api import BaseLearner
+from atoll.learner.arguments import JoinArguments
 from atoll.learner.backend import ModelBackend
 from atoll.learner.data.file_stream import leased_batches
-from atoll.learner.join import JoinArguments, join_run
+from atoll.learner.join import join_run
 from atoll.tensors.layout import TensorSpec
 
 JOB_STEPS = 10

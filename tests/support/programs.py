@@ -5,12 +5,13 @@ from __future__ import annotations
 import sys
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 import pytest
 import torch
 from safetensors.torch import load_file
 
-from atoll.testing.lab import ConfigBatch, Lab, Launcher, Setup
+from atoll.testing.lab import ConfigBatch, Lab, Launcher, Setup, number_of
 from tests.support.paths import ROOT, SCRIPTS
 
 PREFIX = Path(sys.prefix)
@@ -20,7 +21,7 @@ MISSING = "`make slow` installs {}; MaxText needs PYTHON312"
 
 
 def _newest(folder: Path, pattern: str) -> Path:
-    return max(folder.glob(pattern), key=lambda path: path.stat().st_mtime_ns)
+    return max(folder.glob(pattern), key=number_of)
 
 
 def _titan_checkpoint(lab: Lab, folder: Path) -> dict[str, torch.Tensor]:
@@ -31,26 +32,39 @@ def _titan_checkpoint(lab: Lab, folder: Path) -> dict[str, torch.Tensor]:
 
 
 def _safetensors_checkpoint(_: Lab, folder: Path) -> dict[str, torch.Tensor]:
-    return load_file(_newest(folder, "*/model.safetensors"))
+    return load_file(_newest(folder, "checkpoint-*/model.safetensors"))
+
+
+def _accelerate_checkpoint(_: Lab, folder: Path) -> dict[str, torch.Tensor]:
+    return load_file(folder / "state/model.safetensors")
 
 
 def _lightning_checkpoint(_: Lab, folder: Path) -> dict[str, torch.Tensor]:
     return torch.load(folder / "last.ckpt")["state_dict"]
 
 
-LLAMA = sys.executable, SCRIPTS / "contract/llama.py"
+def _llama(kind: str, load_checkpoint: Any, checkpoint_files: str | None) -> Setup:
+    return Setup(
+        script=(sys.executable, SCRIPTS / "contract/llama.py", kind),
+        rope_setting="rope_theta",
+        config_batch=ConfigBatch.PER_DEVICE,
+        load_checkpoint=load_checkpoint,
+        checkpoint_files=checkpoint_files,
+    )
+
+
+LOOP = replace(_llama("loop", _safetensors_checkpoint, "*/model.safetensors"), config_batch=ConfigBatch.GLOBAL)
 PROGRAMS = {
-    "trainer": Setup(script=(*LLAMA, "trainer"), rope_setting="rope_theta", load_checkpoint=_safetensors_checkpoint),
-    "lightning": Setup(script=(*LLAMA, "lightning"), rope_setting="rope_theta", load_checkpoint=_lightning_checkpoint),
-    "accelerate": Setup(
-        script=(*LLAMA, "accelerate"), rope_setting="rope_theta", load_checkpoint=_safetensors_checkpoint
-    ),
+    "trainer": _llama("trainer", _safetensors_checkpoint, "checkpoint-*/model.safetensors"),
+    "lightning": _llama("lightning", _lightning_checkpoint, "epoch=*.ckpt"),
+    "accelerate": _llama("accelerate", _accelerate_checkpoint, None),
     "torchtitan": Setup(
         script=(EXAMPLE / "on_cpu.py", "--module", "contract", "--config", "recipe"),
         rope_setting="rope.theta",
         launcher=Launcher.TORCHRUN,
         config_batch=ConfigBatch.GLOBAL,
         load_checkpoint=_titan_checkpoint,
+        checkpoint_files="checkpoint/*/step-*/.metadata",
         python_path=(SCRIPTS / "titan", INSTALLED_IN["torchtitan"]),
     ),
     "megatron": Setup(
@@ -60,6 +74,7 @@ PROGRAMS = {
         config_batch=ConfigBatch.GLOBAL,
         split_arguments=("--tensor-model-parallel-size", "2"),
         prepares_data=True,
+        checkpoint_files="*/iter_*/.metadata",
         dtype="bfloat16",
         python_path=(INSTALLED_IN["megatron"],),
     ),
@@ -68,6 +83,7 @@ PROGRAMS = {
         rope_setting="rope_max_timescale",
         launcher=Launcher.JAX_HOSTS,
         config_batch=ConfigBatch.PER_DEVICE,
+        checkpoint_files="*/*/_CHECKPOINT_METADATA",
         prepares_data=True,
     ),
 }

@@ -17,8 +17,9 @@ from safetensors import SafetensorError
 from atoll.cli.console import warn
 from atoll.common.units import count
 from atoll.errors import ConfigError, LayoutError, require
-from atoll.plugin.converters import converter_for
-from atoll.protocol.model_settings import RECIPE, program_hint
+from atoll.plugin.converters import Converter, converter_for
+from atoll.plugin.program import tokenizer_settings
+from atoll.protocol.model_settings import RECIPE, export_conflict, program_hint
 from atoll.storage.checkpoints.merged_model import MergedModel, write_merged
 
 SKIPPED_FILES = ("*.safetensors", "*.bin", "*.pt", "*.pth", "*.h5", "*.msgpack", "*.onnx", "*.index.json", ".*")
@@ -29,6 +30,8 @@ REMEDY = (
     "export a FILE without --like, build the model as your script does, then call atoll.load(model, FILE) and "
     "model.save_pretrained(DIR)"
 )
+SAME_SETTINGS = "give a folder with the run's config and tokenizer, such as a learner's output folder"
+TOKENIZER_FILES = ("tokenizer.json", "tokenizer.model", "spiece.model", "vocab.json", "vocab.txt")
 ADAPTER_REMEDY = "for an adapter, give a folder with its adapter_config.json, such as a learner's output folder"
 
 
@@ -41,7 +44,7 @@ class Pretrained:
         require("torch", "atoll export --like")
         self._file_bytes_max = file_bytes_max
         if RECIPE.fullmatch(like) and not Path(like).is_dir():
-            self._save: Callable[[Path, Path, int], None] = converter_for(like).save
+            self._save: Callable[[Path, Path, int], None] = partial(_save_converted, converter_for(like))
             return
         require("transformers", "atoll export --like")
         template = folder_of(like)
@@ -62,6 +65,14 @@ class Pretrained:
             for weights in unfinished.rglob("*.safetensors"):
                 shutil.copymode(ordinary_file, weights)
             return unfinished.rename(folder)
+
+
+def _save_converted(converter: Converter, file: Path, folder: Path, file_bytes_max: int) -> None:
+    from atoll.learner.pytorch.load import reading
+
+    with reading(file) as weights:
+        converter.check(weights.metadata.get("settings", ""))
+    converter.save(file, folder, file_bytes_max)
 
 
 def _save_like(like: str, template: Path, file: Path, folder: Path, file_bytes_max: int) -> None:
@@ -102,11 +113,35 @@ def load_merged_model(file: Path, like: str, template: Path) -> Any:
             raise ConfigError(
                 f"like={like!r} is not the model that the run trained ({_first_clause(error)}); {remedy}"
             ) from error
+        difference = _other_setting(weights.metadata.get("settings", ""), trained, names, template)
+    if difference is not None:
+        raise ConfigError(f"like={like!r} is not the model that the run trained: {difference}; {SAME_SETTINGS}")
     if untrained and not hasattr(model, "peft_config"):  # an adapter's folder omits the base model anyway
         warn(
             f"the run did not train {count(len(untrained), 'tensor')} such as {untrained[0]!r}, which come from {like}"
         )
     return model
+
+
+def _other_setting(trained_settings: str, model: Any, names: Sequence[str], template: Path) -> str | None:
+    """Describe a setting of the model or its tokenizer for which the run would refuse a site."""
+    from atoll.learner.pytorch.checks.settings import settings_of
+
+    prefix, _ = _rank_prefixes(names, model)[0]
+    settings = {prefix + name: value for name, value in settings_of(model).items()}
+    return export_conflict(trained_settings, tokenizer_settings(_tokenizer_in(template)) | settings, "that model")
+
+
+def _tokenizer_in(template: Path) -> Any:
+    """Return the tokenizer that the export would copy; None if there is none."""
+    import transformers
+
+    if not any((template / name).exists() for name in TOKENIZER_FILES):
+        return None  # Without these files, transformers would build an empty tokenizer.
+    try:
+        return transformers.AutoTokenizer.from_pretrained(template, trust_remote_code=False)
+    except (ImportError, OSError, ValueError):
+        return None
 
 
 def _trained_part(model: Any, names: Sequence[str]) -> Any:

@@ -9,6 +9,7 @@ import time
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
+from typing import NoReturn
 
 from atoll.cli import arguments
 from atoll.cli.console import Console, warn
@@ -24,7 +25,7 @@ from atoll.launcher.nodes.site import site_of
 from atoll.launcher.options import HELP_DEFAULTS, RENAMED_OPTIONS, RunOptions
 from atoll.launcher.processes import Processes, syncer_arguments
 from atoll.learner.process.default_name import hold_default_name
-from atoll.protocol.ticket import JOIN, is_path, is_ticket, read_ticket, source_of
+from atoll.protocol.ticket import JOIN, OFF, is_off, is_path, is_ticket, read_ticket, source_of
 from atoll.storage.directory.run_directory import (
     check_version,
     owner_of,
@@ -43,6 +44,8 @@ def main(options: Run) -> int:
     options.check_values()
     learners = options.learner_count()
     command = runnable(list(options.script))
+    if is_off():
+        train_alone(options, command)
     check_nodes(command, learners)
     notice = sharing_notice(os.environ, learners)
     if notice is not None:
@@ -61,6 +64,13 @@ def check_ticket_variable(options: Run) -> None:
         raise ConfigError(f"{JOIN} is empty; set it to a run's ticket, or unset it to start a new run")
     if options.when_idle and JOIN not in os.environ:
         raise ConfigError(f"--when-idle lends this machine to a run elsewhere; set {JOIN} to that run's ticket")
+
+
+def train_alone(options: Run, command: Sequence[str]) -> NoReturn:
+    """Replace this process with the command. Raises ConfigError for an option that asks for a run."""
+    if options != Run(script=options.script):
+        raise ConfigError(f"{JOIN}={OFF} starts no run; omit the options of `atoll run`, or unset {JOIN}")
+    os.execvp(command[0], list(command))
 
 
 def check_nodes(command: Sequence[str], learners: int) -> None:

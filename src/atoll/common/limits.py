@@ -23,7 +23,8 @@ COUNT_MAX = 2**53
 FRAGMENTS_MAX = 100_000
 
 Count = Annotated[int, Meta(le=COUNT_MAX)]
-Word = Annotated[str, Meta(max_length=32)]
+WORD_LENGTH_MAX = 32
+Word = Annotated[str, Meta(max_length=WORD_LENGTH_MAX)]
 Name = Annotated[str, Meta(pattern=f"^{NAME_PATTERN}$")]
 """Name of a run."""
 LearnerName = Annotated[str, Meta(pattern=f"^{NAME_PATTERN}(@{SITE_PATTERN})?$")]

@@ -5,16 +5,20 @@ from __future__ import annotations
 import atexit
 import contextlib
 import functools
+import math
 import os
 import sys
 import zlib
 from collections.abc import Iterator
+from dataclasses import replace
 from types import TracebackType
 from typing import Any, Self
 
 from atoll.common.script_events import Ended, Ending, Trained, has_launcher, report_end, report_event
 from atoll.errors import AtollError, ConfigError, DivergedError, FinishedError, RunError, SyncerLostError
+from atoll.learner.arguments import NO_ARGUMENTS, JoinArguments
 from atoll.learner.backend import ModelBackend
+from atoll.learner.data.plain import check_no_early_reader
 from atoll.learner.driver import Driver, Rank
 from atoll.learner.endings import (
     SESSION_ERRORS,
@@ -33,10 +37,13 @@ from atoll.learner.step_values import StepValues
 from atoll.method.translation import Translation
 from atoll.method.weight_decay import NO_DECAY, StepDecay
 from atoll.protocol.agent_pipe import AgentCost
-from atoll.protocol.config import Length
+from atoll.protocol.config import NO_LENGTH, Length
+from atoll.protocol.messages import CHECKPOINT_STEP_MAX, Report
 from atoll.protocol.reasons import NO_REASON, Reason, ReasonCode
 
 SEED_MAX = 2**31
+ROUNDING = 1e-6
+"""Tolerance in steps, for a progress that is a whole number of them."""
 SWALLOWED_ERROR_TEXT = (
     "an exception ended the training loop, and the script caught it; to stop early on purpose, use `break`"
 )
@@ -57,12 +64,13 @@ class BaseLearner:
     Args:
         backend: The model.
         rank: The result of `join_run` for this backend.
+        arguments: The arguments with which it has joined.
     """
 
     _holds_model = True
     """Whether the backend can read the model between two steps."""
 
-    def __init__(self, backend: ModelBackend, rank: Rank) -> None:
+    def __init__(self, backend: ModelBackend, rank: Rank, arguments: JoinArguments = NO_ARGUMENTS) -> None:
         self.name = rank.status.session.name
         """Name of this learner in the run."""
         self.settings = rank.settings
@@ -74,6 +82,9 @@ class BaseLearner:
         self.agent_cost: AgentCost | None = None
         """CPU time of the agent process, once it has ended."""
         self._rank = rank
+        self._arguments = arguments
+        self._checkpoint_step = max(arguments.resumed_step, rank.status.checkpoint_step)
+        self._has_read_accumulation = False
         self._values = StepValues(backend.scalar)
         self._pid = os.getpid()
         self._policy = HyperparameterPolicy(rank.settings, lambda: rank.status)
@@ -92,7 +103,7 @@ class BaseLearner:
         """
         rank.data.seed = lambda: self.data_seed
         rank.data.epochs = lambda: self.length.epochs
-        rank.report_hooks += [self._values.add_to, with_notes]
+        rank.report_hooks += [self._values.add_to, with_notes, self._add_checkpoint_step]
         _learners.add(self)
         _close_all_at_exit()
 
@@ -105,6 +116,40 @@ class BaseLearner:
     def progress(self) -> float:
         """Progress of the run, from 0 to 1, for learning rate schedules. Falls after an extension or a rollback."""
         return self._rank.status.progress
+
+    @property
+    def recipe_step(self) -> int:
+        """Position of the run in the recipe's steps, from 0, for schedules. It follows `progress`.
+
+        A slow site skips some values, and a fast one repeats them. It reaches the recipe's length only at the end.
+
+        Raises:
+            ConfigError: The recipe's length in steps is unknown.
+        """
+        steps = self._recipe_steps()
+        position = int(self.progress * steps + ROUNDING)
+        return min(position, steps - 1) if self.running else position
+
+    @property
+    def checkpoint_step(self) -> int:
+        """Number for your checkpoints and logs. It grows by one with each step, and never decreases.
+
+        A site that restarts continues above all numbers of the run, also after a rollback. The run's end has the
+        highest number. Without restarts, it is this learner's step count until then.
+        """
+        return self._checkpoint_step
+
+    @property
+    def accumulation(self) -> int:
+        """Micro-batches in each optimizer step, with which this site has its share of the recipe's batch.
+
+        Raises:
+            ConfigError: `join` did not get `batch_tokens` and `micro_batch_tokens`.
+        """
+        if self._rank.accumulation is None:
+            raise ConfigError("learner.accumulation needs batch_tokens= and micro_batch_tokens= in join; pass both")
+        self._has_read_accumulation = True
+        return self._rank.accumulation
 
     @property
     def epoch(self) -> int:
@@ -155,9 +200,11 @@ class BaseLearner:
         self._check_running()
         is_first_step = self.steps == 0
         with self.record_errors():
-            self._values.add_batch(tokens, loss, metrics, first=is_first_step)
+            self._values.add_batch(self._tokens_or_default(tokens), loss, metrics, first=is_first_step)
             if is_first_step:
                 self._check_epochs()
+                self._check_accumulation()
+                check_no_early_reader(self._rank.data)
                 self._loop.find_training_function()
                 report_event(Trained())
                 self._rank.data.decide_privacy()
@@ -172,6 +219,7 @@ class BaseLearner:
         """
         self.accumulate(tokens, loss, metrics)
         rank = self._rank
+        self._checkpoint_step += 1
         with rank.interrupt:
             rank.timers.begin()
             try:
@@ -235,6 +283,41 @@ class BaseLearner:
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         self.close(error)
+
+    def _recipe_steps(self) -> int:
+        length = self._arguments.recipe_length
+        if length == NO_LENGTH:
+            length = self.length
+        steps_per_epoch = self._arguments.steps_per_epoch
+        step_epochs = 1 / steps_per_epoch if steps_per_epoch else 0.0
+        steps = length.in_steps(self.settings.tuned_batch_tokens, step_epochs)
+        if math.isinf(steps):
+            raise ConfigError(
+                f"learner.recipe_step cannot convert {length} into steps; pass steps=, batch_tokens= or "
+                "steps_per_epoch= to join"
+            )
+        return math.ceil(steps - ROUNDING)
+
+    def _tokens_or_default(self, tokens: Any) -> Any:
+        """Return the tokens that the script has passed to `step`, or else this rank's in a step of its recipe."""
+        if tokens is not None:
+            return tokens
+        batch = self._arguments.batch
+        if batch is None or self._arguments.options.batch_varies:
+            raise ConfigError("step() needs tokens=; only a script with a fixed batch_tokens= in join may omit them")
+        return batch.micro_tokens * (self._rank.accumulation or 1)
+
+    def _add_checkpoint_step(self, report: Report) -> Report:
+        return replace(report, checkpoint_step=min(self._checkpoint_step, CHECKPOINT_STEP_MAX))
+
+    def _check_accumulation(self) -> None:
+        """Refuse a script that has kept its own accumulation. It would train more tokens than the run counts."""
+        if self._rank.accumulation is None or self._has_read_accumulation:
+            return
+        raise ConfigError(
+            "the script has passed batch_tokens= to join, but has not read learner.accumulation; accumulate that many "
+            f"micro-batches per step (here: {self._rank.accumulation})"
+        )
 
     def _check_epochs(self) -> None:
         if self.length.epochs and not self._rank.data.counts_passes:
@@ -334,6 +417,8 @@ class BaseLearner:
         """Close the learner after its session has ended, and raise the error of a bad end."""
         error = None if end.ok else SESSION_ERRORS[end.kind](end.reason)
         ending = ending_of_session(end)
+        if ending is Ending.RUN_OVER:  # A faster site may have left higher numbers in a shared folder.
+            self._checkpoint_step = max(self._checkpoint_step, self._rank.status.checkpoint_step + 1)
         report_end(ending, error)
         self._release(end.reason or end.kind, NO_REASON)
         if end.kind is EndKind.TERMINATED:
@@ -348,6 +433,7 @@ class BaseLearner:
         """Free the learner's resources. `end_reason` is for later error messages, and `reason` is for the syncer."""
         self._detach()
         self._loop.close()
+        self._rank.data.retire()
         _learners.discard(self)
         self._error = None
         self._end_reason = end_reason

@@ -78,6 +78,8 @@ class BoundaryStatus(NamedTuple):
     """Whether any work of this session is merged."""
     lr_scale: float = 1.0
     rollbacks: int = 0
+    checkpoint_step: int = 0
+    """The highest checkpoint number that any learner of the run may have used."""
 
 
 class Rank(Protocol):
@@ -87,8 +89,9 @@ class Rank(Protocol):
     timers: Timers
     interrupt: DeferredInterrupt
     termination: Termination
-    executor: ActionExecutor
     report_hooks: list[Callable[[Report], Report]]
+    accumulation: int | None
+    """Micro-batches in each step; None if the script has not stated its batch."""
 
     @property
     def data(self) -> Leases:
@@ -129,6 +132,7 @@ class Driver:
         self.termination = Termination()
         self.data = LeasedData(self.settings.run_id, self.client)
         self.check_ranks: CheckRanks = no_other_ranks
+        self.accumulation: int | None = None
         self._connection = connection
         self._step_logs = logs
         self._user_log = LearnerLog(connection.setup.address, self.client)
@@ -176,6 +180,7 @@ class Driver:
             has_merged=self._user_log.has_merged,
             lr_scale=run.lr_scale,
             rollbacks=run.rollbacks,
+            checkpoint_step=run.checkpoint_step,
         )
 
     def start(self, timeout_s: float) -> None:
@@ -213,6 +218,7 @@ class Driver:
         self.data.record_step()  # A skipped step has read its rows too, and the other ranks count them.
         can_train = not self._machine.over and self._machine.waiting is None
         if tokens and not skipped and can_train:
+            tokens = self.counted_tokens(tokens)
             self._count_step(tokens, loss or 0.0, decay)
             if self.data.files.must_wait:
                 self._core.handle(DataChecked(must_wait=True))
@@ -225,6 +231,11 @@ class Driver:
             self.client.flush()
         end = self._machine.ended
         return None if end is None else self._save_last_work(end)
+
+    def counted_tokens(self, reported_tokens: int) -> int:
+        """Return the tokens of a step. A recipe also counts padding and masked tokens, which scripts may leave out."""
+        declared = self._connection.setup.recipe.declared
+        return reported_tokens if declared is None else declared.own_batch_tokens
 
     def hand_over(self) -> End:
         self._handle_messages_while(RECONNECT_WAIT_S, lambda: self._user_log.connection.is_offline)

@@ -9,32 +9,32 @@ import os
 import re
 import sys
 import time
-from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
+from collections.abc import Callable
 from pathlib import Path
 from typing import NamedTuple
 
 from atoll.common.limits import NAME_PATTERN
 from atoll.common.script_events import Joining, report_event, report_warning
-from atoll.common.script_state import ATTACH, DATA_WEIGHT, PRIVATE_DATA, lender_pid
+from atoll.common.script_state import ATTACH, DATA_WEIGHT, lender_pid, shares_data
 from atoll.common.stdio import open_standard_descriptors
 from atoll.common.units import format_quantity
 from atoll.errors import ConfigError, JoinError, check_assertions
 from atoll.learner.action_executor import ActionExecutor
 from atoll.learner.api import running_learners
+from atoll.learner.arguments import SCRIPT_OPTIMIZER, JoinArguments, OptimizerTraits
 from atoll.learner.backend import ModelBackend
 from atoll.learner.data.leases import DataChoice, data_choice_of
 from atoll.learner.driver import Driver
 from atoll.learner.initial_weights import take_declared_weights
 from atoll.learner.model_fragments import FastCopies, ModelFragments
 from atoll.learner.notes import forget_notes, note
-from atoll.learner.options import DEFAULTS, JoinOptions, check_waits
+from atoll.learner.options import JoinOptions, check_waits
 from atoll.learner.process.connection import CheckRanks, Connection, connect, no_other_ranks, run_over
 from atoll.learner.process.default_name import NAME_LENGTH_MAX, hold_default_name
 from atoll.learner.process.signals import load_shutdown_timeout_s
+from atoll.learner.recipe_share import LoopShare, share_of_loop
 from atoll.learner.step_timers import Timers
 from atoll.protocol.agent_pipe import Setup
-from atoll.protocol.config import NO_LENGTH, STEPS_MAX, Length
 from atoll.protocol.model_settings import with_settings
 from atoll.protocol.recipe import Recipe, unmet_requests
 from atoll.protocol.shared_memory import plan_of
@@ -63,30 +63,6 @@ RESOLUTION = {"bfloat16": 256, "float16": 2048}
 """A value in one of these formats changes by at least 1/N of itself, or not at all. This is N."""
 
 
-@dataclass(frozen=True)
-class JoinArguments:
-    """The arguments of `atoll.join` that all frameworks have."""
-
-    address: str | None = None
-    name: str | None = None
-    shared: bool = True
-    data_weight: float | None = None
-    timeout_s: float = 60.0
-    options: JoinOptions = DEFAULTS
-    length: Length = NO_LENGTH
-    steps_per_epoch: int | None = None
-    settings: Mapping[str, object] = field(default_factory=dict)
-    """Settings of the model that must be equal on all learners."""
-
-    def __post_init__(self) -> None:
-        if not isinstance(self.options, JoinOptions):
-            raise ConfigError(f"options={self.options!r:.60} must be atoll.JoinOptions(...)")
-        steps = self.steps_per_epoch
-        is_count = type(steps) is int and 0 <= steps <= STEPS_MAX
-        if steps is not None and not is_count:
-            raise ConfigError(f"steps_per_epoch={steps!r:.60} must be a whole number, such as len(loader)")
-
-
 class PreparedJoin(NamedTuple):
     """Everything that `join` decides before it connects."""
 
@@ -95,6 +71,7 @@ class PreparedJoin(NamedTuple):
     logs: SessionLogs
     options: JoinOptions
     data_choice: DataChoice
+    share: LoopShare
 
 
 def join_run(
@@ -145,8 +122,8 @@ def prepare_join(
     arguments: JoinArguments,
     *,
     leads: bool = True,
-    scales_lr: bool = False,
-    has_muon: bool = False,
+    optimizer: OptimizerTraits = SCRIPT_OPTIMIZER,
+    data_ranks: int = 1,
 ) -> PreparedJoin:
     """Check the arguments and the environment, and return everything that is needed to connect.
 
@@ -154,8 +131,8 @@ def prepare_join(
         tensors: The model's tensors. Only the first rank needs them.
         arguments: The script's arguments.
         leads: Whether this is the learner's first rank.
-        scales_lr: Whether Atoll can change the optimizer's learning rate.
-        has_muon: Whether Muon trains some of the parameters.
+        optimizer: What Atoll can change in the script's optimizers.
+        data_ranks: The learner's ranks that read different batches.
     """
     options = arguments.options
     source = source_of(arguments.address)
@@ -172,33 +149,39 @@ def prepare_join(
     step_log_folder = check_folder(options.step_log_dir or os.environ.get("ATOLL_STEP_LOGS"))
     name_wait_s = _name_wait_s(options)
     extra = with_settings(options.compatibility_tag, arguments.settings)
+    name = _choose_name(arguments.name, source, leads=leads)
+    share = LoopShare(arguments.length, options.recipe)
+    if arguments.batch is not None and leads:  # The other nodes may have no route to the syncer.
+        share = share_of_loop(arguments, source, data_ranks, is_private=not data_choice.shared)
     recipe = Recipe(
         accumulation=options.accumulation,
-        scales_lr=scales_lr and not options.keep_lr,
+        scales_lr=optimizer.scales_lr and not options.keep_lr,
         tiny_steps=options.tiny_steps,
         steps_per_epoch=arguments.steps_per_epoch or 0,
         private=not data_choice.shared,
-        declared=options.recipe,
-        has_muon=has_muon,
+        declared=share.recipe,
+        has_muon=optimizer.has_muon,
+        has_adam=optimizer.has_adam,
+        scales_decay=optimizer.scales_decay,
     )
     setup = Setup(
         address=access.address,
         run_id=options.run_id or access.run_id,
-        name=_choose_name(arguments.name, source, leads=leads),
+        name=name,
         fingerprint=fingerprint(tensors, extra),
         tensors=tensors,
         extra=extra,
         name_wait_ns=int(name_wait_s * 1e9),
         site=options.site,
         bytes_s=options.bytes_s,
-        length=arguments.length,
+        length=share.length,
         recipe=recipe,
         weights=take_declared_weights(),
         source=source if is_ticket(source) else "",
         lender_pid=lender_pid(),
     )
     logs = SessionLogs(step_log_folder, setup.name)
-    return PreparedJoin(setup, arguments.timeout_s + name_wait_s, logs, options, data_choice)
+    return PreparedJoin(setup, arguments.timeout_s + name_wait_s, logs, options, data_choice, share)
 
 
 def _name_wait_s(options: JoinOptions) -> float:
@@ -223,6 +206,7 @@ def start_driver(
         driver = Driver(connection, executor, timers, prepared.logs, offline_timeout_s)
         driver.check_ranks = check_ranks
         driver.data.choice = prepared.data_choice
+        driver.accumulation = prepared.share.accumulation
         driver.start(prepared.timeout_s)  # The timeout starts again: a link that connected slowly is slow here too.
     except BaseException:
         connection.client.abandon()
@@ -251,7 +235,7 @@ def check_framework(*objects: object) -> None:
 
 def _data_choice(arguments: JoinArguments) -> DataChoice:
     """Combine the script's arguments with the options of `atoll run`, which win."""
-    shared = False if os.environ.get(PRIVATE_DATA) else arguments.shared
+    shared = arguments.shared if shares_data() else False
     weight = os.environ.get(DATA_WEIGHT)
     try:
         return data_choice_of(shared, float(weight) if weight else arguments.data_weight)

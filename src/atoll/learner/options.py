@@ -61,6 +61,8 @@ class JoinOptions:
     """Let a new run exchange fp32, unless its `bits` are set. For learning rates near 1e-6, except in bf16."""
     recipe: DeclaredRecipe | None = None
     """The recipe of a program whose batch Atoll has divided. Integrations set this."""
+    batch_varies: bool = False
+    """`micro_batch_tokens` is only a mean, as with dynamic padding. The budget then counts the tokens of `step`."""
     one_learner_per_rank: bool = False
     """Make each rank of `torch.distributed` a learner by itself."""
 

@@ -1,7 +1,11 @@
-"""Turns the data-parallel config of a program into one site's share. protocol/declared_recipe.py has the steps."""
+"""Turns a data-parallel recipe into one site's share. protocol/declared_recipe.py has the steps.
+
+A program that needs its share to build the model calls `fetch_share`. For a loop, `join` calls `share_of_loop`.
+"""
 
 from __future__ import annotations
 
+import os
 import subprocess
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -13,11 +17,13 @@ from atoll.common.limits import COUNT_MAX
 from atoll.common.python_process import python_command
 from atoll.common.script_state import shares_data
 from atoll.errors import ConfigError, RefusedError, SyncerGoneError
+from atoll.learner.arguments import JoinArguments
 from atoll.learner.endings import report_failed_join
 from atoll.method.batch_share import SiteBatch, nearest_batch
 from atoll.method.token_units import UNITS_FACTOR
-from atoll.protocol.config import Length, check_between
+from atoll.protocol.config import NO_LENGTH, Length, check_between
 from atoll.protocol.declared_recipe import KEEP_BATCH, DeclaredRecipe, OptionsAnswer, RecipeOptions
+from atoll.protocol.ticket import source_of
 
 QUERY_MODULE = "atoll.monitor.remote.options_query"
 QUERY_TIMEOUT_S = 60.0
@@ -45,6 +51,42 @@ class BatchShare(NamedTuple):
     recipe: DeclaredRecipe
 
 
+class LoopShare(NamedTuple):
+    """The length and the recipe with which a learner joins, and the micro-batches in each of its steps."""
+
+    length: Length
+    recipe: DeclaredRecipe | None = None
+    accumulation: int | None = None
+    """None if the script has not stated its batch."""
+
+
+def share_of_loop(arguments: JoinArguments, source: str, data_ranks: int, *, is_private: bool) -> LoopShare:
+    """Return this site's share of the recipe that a loop has passed to `join`. Errors are as in `fetch_share`."""
+    assert arguments.batch is not None
+    length = arguments.length
+    options = KEEP_BATCH if is_private else _options_in(_query_syncer(source, arguments.timeout_s))
+    if options.divides and not options.batch_tokens and length == NO_LENGTH:
+        raise ConfigError("batch_tokens= needs the recipe's length; pass steps= or tokens= too")
+    divides_epochs_instead = length.epochs and not options.batch_tokens
+    if not options.divides or divides_epochs_instead:
+        return whole_recipe(arguments, data_ranks)
+    one_pass = arguments.batch.one_pass(data_ranks)
+    recipe = ConfigRecipe(site_batch=one_pass, batch_tokens=arguments.batch.tokens, length=length)
+    if not length.steps and not length.tokens:
+        return LoopShare(length, None, _divide_batch(recipe, options).accumulation)
+    batch, declared = compute_share(recipe, options)
+    budget = Length(tokens=declared.tokens)
+    return LoopShare(budget, None if arguments.options.batch_varies else declared, batch.accumulation)
+
+
+def whole_recipe(arguments: JoinArguments, data_ranks: int) -> LoopShare:
+    """Return the share of a loop that keeps its recipe's batch and steps."""
+    if arguments.batch is None:
+        return LoopShare(arguments.length)
+    batch = nearest_batch(arguments.batch.one_pass(data_ranks), arguments.batch.tokens)
+    return LoopShare(arguments.recipe_length, None, batch.accumulation)
+
+
 @report_failed_join()
 def fetch_share(recipe: ConfigRecipe, rank: int, all_gather: AllGather) -> BatchShare | None:
     """Return this site's share of a recipe, or None if its config must stay as it is. Call this on all ranks.
@@ -55,23 +97,30 @@ def fetch_share(recipe: ConfigRecipe, rank: int, all_gather: AllGather) -> Batch
     """
     if not shares_data():
         return None
-    options = _fetch_options(rank, all_gather)
+    options = fetch_options(rank, all_gather)
     return compute_share(recipe, options) if options.divides else None
 
 
 def compute_share(recipe: ConfigRecipe, options: RecipeOptions) -> BatchShare:
     """Return one site's share of a recipe. Raises ConfigError."""
+    batch = _divide_batch(recipe, options)
+    batch_tokens = _global_batch_tokens(recipe, options)
+    tokens = recipe.length.steps * batch_tokens if recipe.length.steps else recipe.length.tokens
+    check_between("the recipe's tokens", tokens, 1, COUNT_MAX)
+    return BatchShare(batch, DeclaredRecipe(tokens, batch_tokens, batch.tokens))
+
+
+def _divide_batch(recipe: ConfigRecipe, options: RecipeOptions) -> SiteBatch:
     batch_tokens = _global_batch_tokens(recipe, options)
     share_tokens = batch_tokens / options.learners
     batch = nearest_batch(recipe.site_batch, share_tokens)
     if batch.tokens > UNITS_FACTOR * share_tokens:
+        source = "--recipe-batch-tokens" if options.batch_tokens else "the recipe's batch"
         raise ConfigError(
             f"this site's smallest batch is {batch.tokens:,} tokens, but its share of the recipe's {batch_tokens:,} is "
-            f"only {share_tokens:,.0f}; check --expected-learners, and that --recipe-batch-tokens counts tokens"
+            f"only {share_tokens:,.0f}; check --expected-learners, and that {source} counts tokens"
         )
-    tokens = recipe.length.steps * batch_tokens if recipe.length.steps else recipe.length.tokens
-    check_between("the recipe's tokens", tokens, 1, COUNT_MAX)
-    return BatchShare(batch, DeclaredRecipe(tokens, batch_tokens, batch.tokens))
+    return batch
 
 
 def _global_batch_tokens(recipe: ConfigRecipe, options: RecipeOptions) -> int:
@@ -99,11 +148,19 @@ def _check_override(recipe: ConfigRecipe, options: RecipeOptions) -> None:
         )
 
 
-def _fetch_options(rank: int, all_gather: AllGather) -> RecipeOptions:
+@report_failed_join()
+def fetch_options(
+    rank: int, all_gather: AllGather, address: str | None = None, timeout_s: float | None = None
+) -> RecipeOptions:
     """Fetch the run's options on the first rank, because the other nodes may have no route to the syncer."""
-    own_json = _query_syncer() if rank == 0 else b""
+    source = source_of(address)
+    own_json = _query_syncer(source, QUERY_TIMEOUT_S if timeout_s is None else timeout_s) if rank == 0 else b""
     first_json, *_ = all_gather(own_json.ljust(ANSWER_BYTES))
-    answer = msgspec.json.decode(first_json, type=OptionsAnswer)
+    return _options_in(first_json)
+
+
+def _options_in(answer_json: bytes) -> RecipeOptions:
+    answer = msgspec.json.decode(answer_json, type=OptionsAnswer)
     if answer.refusal is not None:
         raise RefusedError(answer.refusal)
     if answer.outage is not None:
@@ -111,10 +168,10 @@ def _fetch_options(rank: int, all_gather: AllGather) -> RecipeOptions:
     return KEEP_BATCH if answer.options is None else answer.options  # `join` reports that the run is over.
 
 
-def _query_syncer() -> bytes:
+def _query_syncer(source: str, timeout_s: float) -> bytes:
     """Return an `OptionsAnswer` as JSON. This never raises, because the other ranks wait for the result."""
-    command = python_command(QUERY_MODULE, str(QUERY_TIMEOUT_S))
+    command = python_command(QUERY_MODULE, str(timeout_s))
     try:
-        return subprocess.check_output(command, stdin=subprocess.DEVNULL).splitlines()[-1]
+        return subprocess.check_output(command, input=os.fsencode(source)).splitlines()[-1]
     except (OSError, subprocess.CalledProcessError):
         return msgspec.json.encode(OptionsAnswer(outage="the query for the run's options has crashed; see the log"))

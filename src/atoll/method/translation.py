@@ -49,14 +49,15 @@ class Translation(NamedTuple):
         """Return Muon's momentum, given the recipe's."""
         return min(momentum, MUON_MOMENTUM_MAX) if self.batch_ratio >= SIMILAR_FACTOR else momentum
 
-    def describe(self, *, has_muon: bool) -> str:
-        """Return the changes as a clause for the console."""
+    def describe(self, *, has_muon: bool, has_adam: bool, scales_decay: bool) -> str:
+        """Return the changes that apply to an optimizer with these traits, as a clause for the console."""
         if self.batch_ratio == 1:
             return "Atoll leaves the optimizer unchanged"
-        text = (
-            f"Atoll multiplies the learning rate by {self.lr_factor:.2g} and the weight decay by "
-            f"{self.decay_factor:.2g}, and raises Adam's beta2 to the power of 1/{self.batch_ratio:g}"
-        )
+        text = f"Atoll multiplies the learning rate by {self.lr_factor:.2g}"
+        if scales_decay:
+            text += f" and the decoupled weight decay by {self.decay_factor:.2g}"
+        if has_adam:
+            text += f", and raises Adam's beta2 to the power of 1/{self.batch_ratio:g}"
         if has_muon and self.batch_ratio >= SIMILAR_FACTOR:
             text += f" (Muon's momentum: at most {MUON_MOMENTUM_MAX:g})"
         return text

@@ -17,6 +17,7 @@ from typing import Any
 from atoll.common.script_events import StageDone, own_record, report_event
 from atoll.common.script_state import ATTACH, own_folder
 from atoll.errors import ConfigError
+from atoll.protocol.ticket import is_off
 
 CALL_DEPTH_MAX = 3
 """Depth of nested calls down to which a trainer's methods are searched for `atoll.join`."""
@@ -26,6 +27,8 @@ _trained_in: set[int] = set()
 
 def is_wanted() -> bool:
     """Return whether `atoll run` has started this process, and its script has not called `atoll.join` by itself."""
+    if is_off():
+        return False
     return bool(os.environ.get(ATTACH)) or os.getpid() in _trained_in
 
 

@@ -8,6 +8,8 @@ from importlib.metadata import EntryPoint, distributions
 from pathlib import Path
 
 from atoll.errors import AtollError, ConfigError
+from atoll.plugin.program import tokenizer_settings
+from atoll.protocol.model_settings import export_conflict
 
 GROUP = "atoll.converters"
 
@@ -17,8 +19,18 @@ class Converter:
 
     def __init__(self, entry: EntryPoint, like: str) -> None:
         self._name = entry.value
+        self._like = like
         with self._blame_plugin(unless=(ConfigError,)):
-            self._save = entry.load()(like).save
+            recipe = entry.load()(like)
+            self._save = recipe.save
+            tokenizer = getattr(recipe, "tokenizer", None)
+            self._settings = {**tokenizer_settings(tokenizer), **getattr(recipe, "settings", {})}
+
+    def check(self, trained_settings: str) -> None:
+        """Raise ConfigError if the recipe differs from the run in a setting for which a site would be refused."""
+        difference = export_conflict(trained_settings, self._settings, "the recipe")
+        if difference is not None:
+            raise ConfigError(f"like={self._like!r} is not the recipe of this run: {difference}")
 
     def save(self, file: Path, folder: Path, file_bytes_max: int) -> None:
         """Write a run's model file to a new folder for `from_pretrained`, in files of at most this size."""

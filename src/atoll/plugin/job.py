@@ -63,8 +63,8 @@ class Job(ABC):
     ) -> SiteBatch | None:
         """Fetch this site's share of the recipe's batch. Call this once the ranks are connected.
 
-        With a share, the run translates the optimizer and lasts for the recipe's tokens. `learner.step` must then
-        count padding and masked tokens too, as a recipe does.
+        With a share, the run translates the optimizer and lasts for the recipe's tokens. Each step then counts as
+        that share, whatever `learner.step` reports.
 
         Args:
             configured: This site's parallelism, and the micro-batch in its config.

@@ -3,7 +3,8 @@
     data         Sites read different data, follow the run's schedule and length, and report true tokens and loss.
     identity     A site is refused if it differs in its tokenizer, or in a setting that gives the weights a meaning.
     restarts     A killed site resumes its optimizer, also after a rollback, and one with an empty disk joins.
-    the end      The program's last checkpoint and last validation use the merged model.
+    the end      The program's last checkpoint and last validation use the merged model, under the plain model's names.
+    numbers      The numbers of a site's checkpoints never decrease, so that the program finds the newest one.
     recipe       Factors do not depend on the order of arrival. A config's batch is divided, and sets a budget.
     optimizer    Weight decay, the translated recipe and rollbacks work.
 
@@ -20,7 +21,7 @@ import pkgutil
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 from types import ModuleType
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from atoll.common.script_events import Ending, report_end
 from atoll.errors import ConfigError, JoinError
@@ -33,6 +34,9 @@ from atoll.protocol.model_settings import with_settings
 from atoll.protocol.ticket import access_to, source_of
 from atoll.protocol.validation import one_line
 
+if TYPE_CHECKING:
+    from atoll.plugin.trainer_recipe import TrainerRecipe
+
 INNER_TOKENIZERS = ("tokenizer", "_tokenizer", "_tokenizer_model", "model")
 """Attributes in which processors and the programs' own classes keep a library's tokenizer."""
 
@@ -44,7 +48,9 @@ class Program:
     length: Mapping[str, float]
     """Its `steps` or its `epochs`; empty if it has neither."""
     recipe: DeclaredRecipe | None = None
-    """The recipe that this site declares. It replaces `length`, and steps must then also count masked tokens."""
+    """The recipe that this site declares. It replaces `length`."""
+    trainer_recipe: TrainerRecipe | None = None
+    """The recipe of a trainer, whose share `join` chooses."""
     tokenizer: Any = None
     settings: Mapping[str, object] = field(default_factory=dict)
     """Settings that change what the weights mean, by name. `atoll.join` adds a Hugging Face model's settings itself."""
@@ -61,8 +67,10 @@ class Program:
         """Return `join(*model, **given)`, with the program's length and options unless they are given."""
         arguments = dict(given)
         arguments["options"] = self._complete_options(given.get("options", DEFAULTS))
-        if not any(given.get(unit) for unit in ("epochs", "steps", "tokens")):
-            arguments.update(self.length if self.recipe is None else {"tokens": self.recipe.tokens})
+        length = {unit: arguments.pop(unit) for unit in ("epochs", "steps", "tokens") if given.get(unit)}
+        if not length:
+            length = dict(self.length) if self.recipe is None else {"tokens": self.recipe.tokens}
+        arguments |= length if self.trainer_recipe is None else self.trainer_recipe.join_arguments(length)
         joined = join(*model, **arguments)
         if self.announces:
             example = f", such as {self.folder}" if self.folder else ""
@@ -74,12 +82,16 @@ class Program:
         unset = {key: value for key, value in self.options.items() if getattr(options, key) == getattr(DEFAULTS, key)}
         if self.recipe is not None:
             unset["recipe"] = self.recipe
-        settings: dict[str, object] = {}
-        tokens = vocabulary_of(self.tokenizer)
-        if tokens:
-            settings["the tokenizer's vocabulary"] = tokens
-        settings.update(self.settings)
+        if self.trainer_recipe is not None:
+            unset["batch_varies"] = self.trainer_recipe.batch_varies
+        settings = {**tokenizer_settings(self.tokenizer), **self.settings}
         return replace(options, compatibility_tag=with_settings(options.compatibility_tag, settings), **unset)
+
+
+def tokenizer_settings(tokenizer: Any) -> dict[str, object]:
+    """Return the setting by which sites and exports compare their tokenizers; empty for an unknown kind."""
+    tokens = vocabulary_of(tokenizer)
+    return {"the tokenizer's vocabulary": tokens} if tokens else {}
 
 
 def vocabulary_of(tokenizer: Any, depth: int = 3) -> list[Any]:

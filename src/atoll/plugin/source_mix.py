@@ -2,34 +2,16 @@
 
 from __future__ import annotations
 
-import random
-from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass
+from collections.abc import Sequence
 from typing import Any
 
 from torch.utils.data import ChainDataset, DataLoader
 
 from atoll.errors import ConfigError
 from atoll.learner.data.file_stream import can_lease
-from atoll.learner.data.sources import FileSource
+from atoll.learner.data.sources import FileSource, SourceMix
 from atoll.learner.pytorch.data.stream_files import LoaderFiles
 from atoll.learner.pytorch.parallel.parallelism import place_in
-
-
-@dataclass(frozen=True)
-class _Mix:
-    """Draws from its sources by their weights."""
-
-    sources: Sequence[FileSource]
-
-    def samples(self, inputs: Callable[[int], Iterator[Any]], seed: int) -> Iterator[Any]:
-        """Return the samples of the mix, given those of each source."""
-        streams = [inputs(index) for index in range(len(self.sources))]
-        weights = [source.weight for source in self.sources]
-        rng = random.Random(seed)
-        while True:
-            [stream] = rng.choices(streams, weights)
-            yield next(stream)
 
 
 def mixed_loader(
@@ -52,7 +34,7 @@ def mixed_loader(
     Raises:
         ConfigError: The sources exceed the limits of the protocol.
     """
-    mix = _Mix(sources)
+    mix = SourceMix(sources)
     place = place_in("data_group", data_group)
     template = DataLoader(ChainDataset([]), **options)  # Each session copies it, with its leases as the data set.
     files = LoaderFiles([template, mix], mix, place.rank, place.ranks)

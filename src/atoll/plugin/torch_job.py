@@ -115,7 +115,7 @@ class TorchJob(Job):
             tokenizer: A tokenizer of Hugging Face, SentencePiece or tiktoken, whose vocabulary must agree too.
             like: The value of `atoll export --like` for this job, if the integration has a converter.
             folder: Where this learner saves, for the console.
-            **arguments: Other arguments of `atoll.join`, such as `data_group`.
+            **arguments: Other arguments of `atoll.join`, such as `data_group` and `resumed_step`.
 
         Returns:
             The learner. Call its `step` after each step of the optimizers, before the program saves or validates.

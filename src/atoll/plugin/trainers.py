@@ -84,11 +84,6 @@ def tokenizer_in(*owners: Any) -> Any:
     return None
 
 
-def divided_accumulation(accumulation: int, learner: Any) -> int:
-    """Return the batches per step with which the whole fleet has about the script's batch (protocol/recipe.py)."""
-    return max(1, round(accumulation / int(learner.settings.batch_divisor)))
-
-
 def thaws_layers(part: Any) -> bool:
     """Return whether a callback or a module seems to unfreeze parameters at some epoch or step.
 

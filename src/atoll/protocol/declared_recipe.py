@@ -1,6 +1,6 @@
-"""The data-parallel recipe in a program's config, which a run follows with any fleet (R46).
+"""The data-parallel recipe of a program or a loop, which a run follows with any fleet (R46).
 
-1. Before a site builds its model, it fetches the run's `RecipeOptions`, and chooses its share of the batch.
+1. Before a site joins, it fetches the run's `RecipeOptions`, and chooses its share of the batch.
 2. When it joins, it sends a `DeclaredRecipe`. The first one sets the run's recipe, and all others must agree.
 3. The syncer translates the optimizer to each site's batch, and ends the run after the recipe's tokens.
 
@@ -23,7 +23,7 @@ class RecipeOptions(NamedTuple):
     """[divides, learners, batch_tokens]: the options of a run that decide each site's batch."""
 
     divides: bool = False
-    """Whether sites divide their config's batch. They do not with `--keep-recipe`, or in a run by epochs."""
+    """Whether sites divide their batch. They do not with `--keep-recipe`, or by epochs without a stated batch."""
     learners: Annotated[int, Meta(ge=1, le=LEARNERS_MAX)] = 1
     """The value of `--expected-learners`."""
     batch_tokens: Count = 0
@@ -53,7 +53,8 @@ class DeclaredRecipe(NamedTuple):
 
 def recipe_options_of(config: RunConfig) -> RecipeOptions:
     """Return the options that a site needs before it joins."""
-    divides = not config.keep_recipe and not config.epochs
+    divides_epochs_instead = config.epochs and not config.recipe_batch_tokens
+    divides = not config.keep_recipe and not divides_epochs_instead
     return RecipeOptions(divides, config.learners, config.recipe_batch_tokens)
 
 

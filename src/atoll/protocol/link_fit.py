@@ -66,7 +66,7 @@ class LinkFit(NamedTuple):
 
     def bits_max(self, link: LinkSpeed, round_ns: float) -> int:
         """Return the most bits that are worth their traffic on this link, in either direction."""
-        if not self.saves_traffic or link.round_trip_ns < REMOTE_NS:
+        if not self.saves_traffic or not link.is_remote:
             return PLAIN
         coding_ns = self.upload_bytes[PLAIN] / self.coders_bytes_per_s * 1e9
         is_coding_quick = coding_ns <= PLAIN_LOAD * round_ns  # Otherwise it would lengthen the interval.

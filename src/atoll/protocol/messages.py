@@ -39,7 +39,7 @@ from atoll.protocol.recipe import FIXED_RECIPE, Recipe
 from atoll.tensors.bits import PLAIN
 from atoll.tensors.layout import CONSTANTS_BYTES_MAX, EXTRA_LENGTH_MAX, TENSORS_MAX, TensorName, TensorSpec
 
-PROTOCOL_VERSION = 22
+PROTOCOL_VERSION = 23
 ADDRESS_LENGTH_MAX = 300
 FINGERPRINT_ROWS = 32
 FIELDS_MAX = 16
@@ -71,6 +71,14 @@ Fingerprint = Annotated[tuple[FieldHashes, ...], Meta(max_length=FIELDS_MAX)]
 FLOATS = "~"
 """Prefix of float fields in a data fingerprint. Floats may come from random augmentation, so they may differ."""
 Metrics = Annotated[tuple[tuple[MetricName, float], ...], Meta(max_length=METRICS_MAX)]
+CHECKPOINT_STEP_MAX = 2**48
+GROUPS_MAX = 16
+GROUP_NAME_MAX = 100
+GROUP_VALUES_MAX = 24
+GroupValues = tuple[
+    Annotated[str, Meta(max_length=GROUP_NAME_MAX)],
+    Annotated[tuple[tuple[Word, float | Word], ...], Meta(max_length=GROUP_VALUES_MAX)],
+]
 
 
 Address = Annotated[str, Meta(max_length=ADDRESS_LENGTH_MAX)]
@@ -142,7 +150,7 @@ NO_ROWS = RowsRead()
 
 class Progress(NamedTuple):
     """[done, per_step, length, epochs, passes, slowest, lr_factor, begun, batch_ratio, lr_scale, rollbacks,
-    fleet_per_step]
+    fleet_per_step, checkpoint_step]
 
     The run's progress and learning-rate factors, as one learner receives them.
     """
@@ -170,13 +178,15 @@ class Progress(NamedTuple):
     """Number of times that an operator has rolled the run back."""
     fleet_per_step: float = 0.0
     """Progress that the whole fleet makes during one step of the receiver; 0 unless a recipe has a token budget."""
+    checkpoint_step: Count = 0
+    """The highest number that any learner may have given a checkpoint. A new session continues from there."""
 
 
 NO_PROGRESS = Progress()
 
 
 class LinkSpeed(NamedTuple):
-    """[up_bytes_per_s, down_bytes_per_s, round_trip_ns, up_ppm, down_ppm]: recent measurements, or 0 if unknown.
+    """[up_bytes_per_s, down_bytes_per_s, round_trip_ns, up_ppm, down_ppm, is_remote]: recent measurements, or 0.
 
     The ppm fields give the size of quantized payloads in millionths of the usual size. Sparse changes need far less.
     """
@@ -186,6 +196,8 @@ class LinkSpeed(NamedTuple):
     round_trip_ns: Count = 0
     up_ppm: Annotated[int, Meta(le=MILLION)] = MILLION
     down_ppm: Annotated[int, Meta(le=MILLION)] = MILLION
+    is_remote: bool = False
+    """Whether even the session's shortest round trip is that of another region or provider."""
 
 
 NO_LINK = LinkSpeed()
@@ -282,6 +294,10 @@ class Report:
     """The script's highest learning rate in its newest step; 0 if it is unknown."""
     skipped_steps: Count = 0
     """Steps in a row that were skipped or had no tokens. It is 0 unless there are so many that it is a problem."""
+    checkpoint_step: Annotated[int, Meta(le=CHECKPOINT_STEP_MAX)] = 0
+    """The number that the script would give a checkpoint now."""
+    hyperparameters: Annotated[tuple[GroupValues, ...], Meta(max_length=GROUPS_MAX)] = ()
+    """The script's own values, before any translation: for each group of parameters, its name and its values."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -435,7 +451,7 @@ class RefusalKind(StrEnum):
     - `length`: Neither the run nor the script has a length.
     - `start`: The first model does not fit the run's options.
     - `evicted`: This session was ended. The learner may request a new one.
-    - `data`: The learner's kind of data is not the run's.
+    - `data`: The learner's kind of data is not the run's, or it trains on another learner's batches.
     - `ticket`: The learner's site is locked out, or its name belongs to another site.
     - `term`: The agent rejects this syncer, because another one has replaced it.
     - `unknown`: Any other value, from a newer version of Atoll.

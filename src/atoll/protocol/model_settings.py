@@ -51,6 +51,12 @@ def conflict(run: str, learner: str, who: str = "the learner") -> str | None:
     return None
 
 
+def export_conflict(run: str, settings: Mapping[str, object], who: str) -> str | None:
+    """Describe the first of an export's settings that differs from the run's line, or return None."""
+    tag, _, _ = run.partition(SEPARATOR)
+    return conflict(run, with_settings(tag, settings), who)
+
+
 def program_hint(line: str) -> str | None:
     """Return the program or the recipe that a line names, if any."""
     text = parse_settings(line).get(HINT)

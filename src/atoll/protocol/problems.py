@@ -25,11 +25,18 @@ class ProblemKind(StrEnum):
     BATCH = "batch"
     OTHER_DATA = "other data"
     LEARNING_RATE = "learning rate"
+    OPTIMIZER = "optimizer"
     UNUSED_CHECKPOINT = "unused checkpoint"
 
 
 INHERITED_KINDS = frozenset(
-    {ProblemKind.BATCH, ProblemKind.OTHER_DATA, ProblemKind.LEARNING_RATE, ProblemKind.UNUSED_CHECKPOINT}
+    {
+        ProblemKind.BATCH,
+        ProblemKind.OTHER_DATA,
+        ProblemKind.LEARNING_RATE,
+        ProblemKind.OPTIMIZER,
+        ProblemKind.UNUSED_CHECKPOINT,
+    }
 )
 """Problems that a new syncer takes over, because it would detect them late or never. Their key is their kind."""
 

@@ -8,6 +8,11 @@ from __future__ import annotations
 from enum import StrEnum
 from typing import NamedTuple
 
+OWN_BATCHES = (
+    "after atoll.join, loop over learner.batches(loader) or atoll.files(paths), or seed your data with "
+    "learner.data_seed"
+)
+
 
 class ReasonCode(StrEnum):
     """A reason. Each member lists its code on the wire and the tape, its sentence, and optionally a remedy.
@@ -110,6 +115,7 @@ class ReasonCode(StrEnum):
         "refused, because its kind of data differs from the run's",
         "pass the same shared= on all learners, and data_weight= on all or none",
     )
+    SAME_BATCHES = "same_batches", "stopped, because it trained on the same batches", OWN_BATCHES
     LOCKED_OUT = "locked_out", "its site's ticket is no longer valid"
     NO_PLACE = "no_place", "the list of learners was full, and a new learner replaced it"
 

@@ -36,7 +36,10 @@ TINY_LR = 2e-6
 
 
 class Recipe(NamedTuple):
-    """[accumulation, scales_lr, tiny_steps, steps_per_epoch, private, declared, has_muon]: what shapes a run."""
+    """[accumulation, scales_lr, tiny_steps, steps_per_epoch, private, declared, has_muon, has_adam, scales_decay]
+
+    The properties of a script that shape a run.
+    """
 
     accumulation: Annotated[int, Meta(ge=1, le=ACCUMULATION_MAX)] = 1
     """Batches per optimizer step, if they may be reduced."""
@@ -49,9 +52,13 @@ class Recipe(NamedTuple):
     private: bool = False
     """Whether each learner reads all of its own data in every epoch."""
     declared: DeclaredRecipe | None = None
-    """The recipe in the program's config, if this learner trains a share of its batch."""
+    """The script's recipe, if this learner trains a share of its batch."""
     has_muon: bool = False
     """Whether Muon trains some of the parameters."""
+    has_adam: bool = True
+    """Whether Adam trains some of the parameters."""
+    scales_decay: bool = True
+    """Whether some of the parameters have a weight decay that the translation changes."""
 
 
 FIXED_RECIPE = Recipe()

@@ -30,6 +30,8 @@ from atoll.protocol.tls import Tls, load_tls
 
 JOIN = "ATOLL_JOIN"
 """Environment variable with a ticket, or with the directory of a run."""
+OFF = "off"
+"""Value of that variable with which a script trains alone."""
 PREFIX = "atoll1:"
 WITH_TICKET = re.compile(rf"{PREFIX}[\w-]+")
 WITHOUT_PREFIX = re.compile(r"[\w-]{80,}")
@@ -129,6 +131,11 @@ def _damaged(text: str) -> ConfigError:
     return ConfigError(f"the join ticket with {size} is damaged or incomplete; copy the whole line again")
 
 
+def is_off(environ: Mapping[str, str] = os.environ) -> bool:
+    """Whether the user has asked scripts to train alone. This wins over an address in the script."""
+    return environ.get(JOIN, "").strip().lower() == OFF
+
+
 def source_of(address: str | None, environ: Mapping[str, str] = os.environ) -> str:
     """Return where to join: `address`, or else ATOLL_JOIN.
 
@@ -140,8 +147,10 @@ def source_of(address: str | None, environ: Mapping[str, str] = os.environ) -> s
     if not source:
         raise ConfigError(
             f"there is no run to join; start this script with `atoll run SCRIPT`, or set {JOIN} to the line that "
-            "`atoll run` prints"
+            f"`atoll run` prints. To train alone, set {JOIN}={OFF}"
         )
+    if not address and is_off(environ):
+        raise ConfigError(f"{JOIN}={OFF} names no run; set it to a run's ticket, or give the run's directory")
     ticket = WITH_TICKET.search(source)  # it may have been pasted with quotes, or with the name of the variable
     if ticket:
         return ticket[0]

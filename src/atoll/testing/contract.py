@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Iterator
 from statistics import fmean
 from typing import ClassVar
@@ -20,6 +21,8 @@ from atoll.testing.story import DIVIDED_BATCH_TOKENS, FIRST_STEPS, STEPS, Story
 
 WARMED_UP_STEPS = 12
 """Steps after which a fresh optimizer has its full learning rate."""
+WRAPPER = re.compile(r"^module\.|(^|\.)_\w*(module|mod|model)\.")
+"""Matches a tensor's name within a wrapper, such as "_forward_module.head.weight"."""
 
 
 class Contract:
@@ -104,7 +107,7 @@ class Contract:
             assert adam["lr"] == pytest.approx(0.3 * usual_lr, rel=0.1)
 
     def test_a_site_that_is_killed_after_a_rollback__resumes_its_newer_optimizer(self, story: Story) -> None:
-        _, before_the_kill, after_the_kill = story.starts("adam", "a")
+        _, before_the_kill, after_the_kill, _ = story.starts("adam", "a")
         assert witness.SAVE_EVERY <= after_the_kill[0]["count"] <= len(before_the_kill)
 
     def test_the_last_checkpoint_and_validation__have_the_merged_model(self, story: Story) -> None:
@@ -113,6 +116,18 @@ class Contract:
         for site in "ac":
             assert lab.saved(site) == merged
             assert lab.events("validation", f"{site}.0")[-1]["seen"] == merged
+
+    def test_the_numbers_of_checkpoints__never_decrease(self, story: Story) -> None:
+        if story.lab.program.checkpoint_files is None:
+            pytest.skip("Setup.checkpoint_files is not set")
+        assert len(set(story.checkpoint_numbers("a"))) >= 4, "Setup.checkpoint_files matches too few files"
+        for site in "abc":
+            numbers = story.checkpoint_numbers(site)
+            assert numbers == sorted(numbers), site
+
+    def test_the_model_file__has_the_names_of_the_plain_model(self, story: Story) -> None:
+        wrapped = [name for name in story.lab.merged_tensors() if WRAPPER.search(name)]
+        assert not wrapped, "pass job.join the model inside this wrapper"
 
 
 def _count_trained_tokens(story: Story) -> float:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import re
 import subprocess
 import sys
 from collections.abc import Callable, Mapping
@@ -44,6 +45,7 @@ class ConfigBatch(Enum):
 
     GLOBAL = auto()
     PER_DEVICE = auto()
+    """The run must state the recipe's batch."""
     UNKNOWN = auto()
     """The integration does not call `divide_batch`."""
 
@@ -63,17 +65,29 @@ class Setup:
     prepares_data: bool = False
     """Whether the script must first run once with the argument `prepare`, to write data in its own format."""
     load_checkpoint: Callable[[Lab, Path], Mapping[str, Any]] | None = None
-    """Returns the tensors of the newest checkpoint in a site's folder. None: the script writes `saved` events."""
+    """Returns the tensors of the checkpoint that the program itself would find as the newest in a site's folder.
+    None: the script writes `saved` events."""
+    checkpoint_files: str | None = None
+    """A pattern for one file of each checkpoint in a site's folder, such as "*/step-*/.metadata". The last number in
+    its path is the checkpoint's. None: the program's checkpoints have no numbers."""
+    embedding: str = "embed"
+    """A part of the name of the token embedding that no other tensor has, such as "wte"."""
     dtype: str = "float32"
     """The precision of its weights, as PyTorch names it."""
     python_path: tuple[Path, ...] = ()
     environ: Mapping[str, str] = field(default_factory=dict)
 
 
-def embedding_in(weights: Mapping[str, Any]) -> list[float]:
+def number_of(checkpoint: Path) -> int:
+    """Return the last number in a checkpoint's path."""
+    return int(re.findall(r"\d+", str(checkpoint))[-1])
+
+
+def embedding_in(weights: Mapping[str, Any], name_part: str = Setup.embedding) -> list[float]:
     """Return the values that stand for a model."""
-    [table] = (tensor for name, tensor in weights.items() if "embed" in name and "optim" not in name)
-    return list(table[witness.SEEN_TOKEN].tolist())
+    names = [name for name in weights if name_part in name and "optim" not in name]
+    assert len(names) == 1, f"Setup.embedding={name_part!r} must match one tensor of {sorted(weights)}, not {names}"
+    return list(weights[names[0]][witness.SEEN_TOKEN].tolist())
 
 
 class Lab(contextlib.ExitStack):
@@ -175,13 +189,18 @@ class Lab(contextlib.ExitStack):
 
     def merged(self) -> list[float]:
         """Return the values that stand for the run's final model."""
-        return embedding_in(load_file(self.folder / "run/model/model.safetensors"))
+        return embedding_in(self.merged_tensors(), self.program.embedding)
+
+    def merged_tensors(self) -> Mapping[str, Any]:
+        """Return the run's final model by name."""
+        return dict(load_file(self.folder / "run/model/model.safetensors"))
 
     def saved(self, site: str) -> list[float]:
         """Return the values that stand for a site's newest checkpoint."""
         if self.program.load_checkpoint is None:
             return list(self.events("saved", f"{site}.0")[-1]["seen"])
-        return embedding_in(self.program.load_checkpoint(self, self.folder / "outputs" / site))
+        tensors = self.program.load_checkpoint(self, self.folder / "outputs" / site)
+        return embedding_in(tensors, self.program.embedding)
 
 
 def _write_tokenizer(folder: Path, words: range) -> None:

@@ -3,18 +3,20 @@
 1. Site a has one process. Site b is split differently, and has twice the batch unless Atoll divides a recipe.
 2. A site with another tokenizer and one with another RoPE try to join, while b is killed and returns.
 3. The run is rolled back, with half the learning rate. a returns with its disk, and c joins without one.
-4. a saves a checkpoint, is killed, and returns.
+4. a saves a checkpoint, is killed, and returns. It fails at once, so its next start does not trust that checkpoint.
 """
 
 from __future__ import annotations
 
+import contextlib
 import os
 import signal
+from collections.abc import Callable
 from typing import NamedTuple
 
 from atoll.cli.rollback import checkpoints_of
 from atoll.testing import witness
-from atoll.testing.lab import DEADLINE_S, ConfigBatch, Event, Lab, Process
+from atoll.testing.lab import DEADLINE_S, ConfigBatch, Event, Lab, Process, number_of
 
 STEPS = 400
 FIRST_STEPS = 45
@@ -47,6 +49,8 @@ class Story:
         self.refusals: dict[str, str] = {}
         """The output of each wrong site, by the setting in which it differs."""
         self.rows_before_the_kill: list[tuple[int, ...]] = []
+        self._saves: dict[str, set[tuple[int, int]]] = {site: set() for site in "abc"}
+        """The time and the number of each checkpoint that was seen. A program may delete its older ones."""
         self._recipe_tokens = DIVIDED_BATCH_TOKENS if self.is_divided else STATED_BATCH_TOKENS
 
     def play(self) -> None:
@@ -81,7 +85,11 @@ class Story:
         self._train([Goal("a", 1, 2 * witness.SAVE_EVERY + 5), Goal("c", 0, 1)], syncer, *sites)
         self._kill("a")
         self._train([Goal("a", 2, 1)], syncer, *sites)
+        (lab.folder / "fail.a").touch()
+        self._train([Goal("a", 2, witness.FAULT_AFTER_STEPS)], syncer, *sites)
+        self._train([Goal("a", 3, 1)], syncer, *sites)
         lab.set_pace(FINAL_PACE_S)
+        self._wait_for(lambda: all(site.poll() is not None for site in sites), "the end")
         lab.finish(*sites, syncer)
 
     def _start_syncer(self) -> Process:
@@ -98,10 +106,31 @@ class Story:
         def steps_toward(goal: Goal) -> int:
             return sum(map(len, self.starts("adam", goal.site)[goal.start :]))
 
-        self.lab.wait_for(lambda: all(map(steps_toward, goals)), "the starts", *processes)
+        self._wait_for(lambda: all(map(steps_toward, goals)), "the starts", *processes)
         self.lab.set_pace(TRAINING_PACE_S)
-        self.lab.wait_for(lambda: all(steps_toward(goal) >= goal.steps for goal in goals), "the steps", *processes)
+        self._wait_for(lambda: all(steps_toward(goal) >= goal.steps for goal in goals), "the steps", *processes)
         self.lab.set_pace(WAITING_PACE_S)
+
+    def _wait_for(self, condition: Callable[[], bool], what: str, *processes: Process) -> None:
+        def check() -> bool:
+            is_met = condition()
+            self._record_saves()
+            return is_met
+
+        self.lab.wait_for(check, what, *processes)
+
+    def _record_saves(self) -> None:
+        pattern = self.lab.program.checkpoint_files
+        if pattern is None:
+            return
+        for site, saves in self._saves.items():
+            with contextlib.suppress(FileNotFoundError):  # The program is deleting a checkpoint.
+                for file in (self.lab.folder / "outputs" / site).glob(pattern):
+                    saves.add((file.stat().st_mtime_ns, number_of(file)))
+
+    def checkpoint_numbers(self, site: str) -> list[int]:
+        """Return the numbers of a site's checkpoints, in the order in which they were written."""
+        return [number for _, number in sorted(self._saves[site])]
 
     def _try_wrong_sites(self) -> None:
         lab = self.lab

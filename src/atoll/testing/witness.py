@@ -49,11 +49,14 @@ class FaultError(Exception):
 
 
 def is_due(event: str) -> bool:
-    """Return True once, after the first steps of a start, if the test has created the file of this name."""
-    if _steps < FAULT_AFTER_STEPS or not Path(event).exists():
+    """Return True once, after the first steps of a start, if the test has created the file EVENT or EVENT.NAME."""
+    if _steps < FAULT_AFTER_STEPS:
         return False
-    Path(event).unlink()
-    return True
+    for file in (Path(event), Path(f"{event}.{os.environ.get('ATOLL_NAME')}")):
+        if file.exists():
+            file.unlink()
+            return True
+    return False
 
 
 def text_of(file: int, line: int) -> str:
@@ -101,7 +104,8 @@ def watch_reports() -> None:
     step = Driver.step
 
     def report(driver: Driver, tokens: int, loss: float | None, skipped: bool, decay: Any) -> Any:
-        write("report", tokens=tokens, loss=loss, decay=dict(decay), progress=driver.status.progress)
+        counted_tokens = driver.counted_tokens(tokens)
+        write("report", tokens=counted_tokens, loss=loss, decay=dict(decay), progress=driver.status.progress)
         return step(driver, tokens, loss, skipped, decay)
 
     Driver.step = report  # type: ignore[method-assign, assignment]

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
 from atoll.testing.contract import Contract
-from tests.support.programs import PROGRAMS, requires
+from atoll.testing.lab import ConfigBatch
+from tests.support.programs import LOOP, PROGRAMS, requires
 
 pytestmark = [pytest.mark.alone, pytest.mark.timeout(1200)]
 
@@ -22,6 +25,18 @@ class TestLightning(Contract):
 
 class TestAccelerate(Contract):
     program = PROGRAMS["accelerate"]
+
+
+@pytest.mark.slow
+class TestLoop(Contract):
+    program = LOOP
+
+
+@pytest.mark.slow
+class TestLoopWithoutItsRecipe(Contract):
+    """A loop as the guides of 0.9 had it: it keeps its batch, and the command states the recipe's."""
+
+    program = replace(LOOP, config_batch=ConfigBatch.UNKNOWN, environ={"KEEP_BATCH": "1"})
 
 
 @pytest.mark.slow

@@ -14,7 +14,7 @@ import torch
 from torch import nn
 
 from atoll.errors import ConfigError, RunError
-from atoll.learner.join import JoinArguments
+from atoll.learner.arguments import JoinArguments
 from atoll.learner.pytorch.backend import TorchBackend
 from atoll.learner.pytorch.checks.arguments import check_model
 from atoll.learner.pytorch.local_model import LocalModel

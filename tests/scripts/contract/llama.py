@@ -1,4 +1,4 @@
-"""The contract's recipe for the programs that train a model of Hugging Face: llama.py trainer|lightning|accelerate."""
+"""The contract's recipe for the programs that train a model of Hugging Face: llama.py KIND."""
 
 import contextlib
 import os
@@ -6,10 +6,15 @@ import sys
 from pathlib import Path
 
 import torch
+from safetensors.torch import save_file
 from torch.utils.data import DataLoader, Dataset
 from transformers import AutoTokenizer, LlamaConfig, LlamaForCausalLM
 
 from atoll.testing import witness
+
+# The split site has twice the batch, in smaller micro-batches. Atoll must halve it, and leave the others as they are.
+MICRO_ROWS = 2 if witness.IS_SPLIT else witness.BATCH_ROWS
+ACCUMULATION = witness.BATCH_ROWS // MICRO_ROWS
 
 
 class Rows(Dataset):
@@ -52,8 +57,8 @@ def with_trainer(model):
     recipe = {"learning_rate": witness.LR, "adam_beta2": witness.BETA2, "weight_decay": witness.WEIGHT_DECAY}
     every = {"save_steps": witness.SAVE_EVERY, "save_total_limit": 2, "eval_strategy": "steps", "eval_steps": 77}
     quiet = {"report_to": [], "use_cpu": True, "disable_tqdm": True}
-    size = {"max_steps": witness.STEPS, "per_device_train_batch_size": witness.BATCH_ROWS}
-    args = TrainingArguments("outputs", **recipe, **every, **quiet, **size)
+    size = {"max_steps": witness.STEPS, "per_device_train_batch_size": MICRO_ROWS}
+    args = TrainingArguments("outputs", gradient_accumulation_steps=ACCUMULATION, **recipe, **every, **quiet, **size)
     rows = Rows()
     trainer = Trainer(model, args, train_dataset=rows, eval_dataset=Rows(4), processing_class=rows.tokenizer)
     trainer.train(resume_from_checkpoint=any(Path(args.output_dir).glob("checkpoint-*")))
@@ -81,10 +86,10 @@ def with_lightning(model):
     )
     quiet = {"logger": False, "enable_progress_bar": False, "num_sanity_val_steps": 0}
     length = {"max_steps": witness.STEPS, "max_time": os.environ.get("MAX_TIME")}
-    trainer = lightning.Trainer(**length, val_check_interval=77, callbacks=[saving], **quiet)
-    trainer.fit(
-        Module(), DataLoader(Rows(), witness.BATCH_ROWS, shuffle=True), DataLoader(Rows(4), 4), ckpt_path="last"
+    trainer = lightning.Trainer(
+        **length, accumulate_grad_batches=ACCUMULATION, val_check_interval=77, callbacks=[saving], **quiet
     )
+    trainer.fit(Module(), DataLoader(Rows(), MICRO_ROWS, shuffle=True), DataLoader(Rows(4), 4), ckpt_path="last")
 
 
 def with_accelerate(model):
@@ -92,21 +97,66 @@ def with_accelerate(model):
 
     from atoll.integrations.accelerate import run_epochs
 
-    accelerator = Accelerator(cpu=True)
+    accelerator = Accelerator(cpu=True, gradient_accumulation_steps=ACCUMULATION)
     folder = Path("outputs", os.environ["ATOLL_NAME"])
-    loader = DataLoader(Rows(), witness.BATCH_ROWS, shuffle=True)
+    loader = DataLoader(Rows(), MICRO_ROWS, shuffle=True)
     model, optimizer, scheduler, loader = accelerator.prepare(model, *adamw(model), loader)
     if (folder / "state").exists():
         accelerator.load_state(folder / "state")
+    step = 0
     for _ in run_epochs(accelerator, steps=witness.STEPS):
-        for step, batch in enumerate(loader, 1):
-            accelerator.backward(model(**batch).loss)
-            optimizer.step()
-            scheduler.step()
-            optimizer.zero_grad()
-            if step % witness.SAVE_EVERY == 0:
+        for batch in loader:
+            with accelerator.accumulate(model):
+                accelerator.backward(model(**batch).loss)
+                optimizer.step()
+                scheduler.step()
+                optimizer.zero_grad()
+            step += accelerator.sync_gradients
+            if accelerator.sync_gradients and step % witness.SAVE_EVERY == 0:
                 accelerator.save_state(folder / "state")
     accelerator.save_state(folder / "state")
+    model.eval()(**next(iter(DataLoader(Rows(4), 4))))
+
+
+def with_loop(model):
+    """It passes no `resumed_step`, and ignores its checkpoints after a failure. Only the run knows their numbers."""
+    import atoll
+
+    folder = Path("outputs", os.environ["ATOLL_NAME"])
+    failure = folder / "failed"
+    optimizer = torch.optim.AdamW(model.parameters(), witness.LR, (0.9, witness.BETA2), 1e-8, witness.WEIGHT_DECAY)
+    newest = max(folder.glob("checkpoint-*/model.safetensors"), default=None)
+    if newest is not None and not failure.exists():
+        optimizer.load_state_dict(torch.load(newest.with_name("optimizer.pt")))
+
+    def save(number):
+        checkpoint = folder / f"checkpoint-{number:06}"
+        checkpoint.mkdir(parents=True, exist_ok=True)
+        torch.save(optimizer.state_dict(), checkpoint / "optimizer.pt")
+        save_file(model.state_dict(), checkpoint / "unfinished")
+        (checkpoint / "unfinished").replace(checkpoint / "model.safetensors")
+
+    keeps_batch = "KEEP_BATCH" in os.environ
+    recipe = {"batch_tokens": witness.RECIPE_BATCH_TOKENS, "micro_batch_tokens": MICRO_ROWS * witness.ROW_TOKENS}
+    options = atoll.JoinOptions(compatibility_tag=f"tokenizer in {witness.TOKENIZER}")
+    with atoll.join(
+        model, optimizer, steps=witness.STEPS, options=options, **({} if keeps_batch else recipe)
+    ) as learner:
+        accumulation = ACCUMULATION if keeps_batch else learner.accumulation
+        batches = learner.batches(DataLoader(Rows(), MICRO_ROWS, shuffle=True))
+        while learner.running:
+            optimizer.param_groups[0]["lr"] = witness.LR * (1 - learner.recipe_step / witness.STEPS)
+            try:
+                loss = sum(model(**next(batches)).loss for _ in range(accumulation)) / accumulation
+            except witness.FaultError:
+                failure.touch()
+                raise
+            loss.backward()
+            optimizer.step()
+            optimizer.zero_grad()
+            learner.step(witness.BATCH_ROWS * witness.ROW_TOKENS if keeps_batch else 1, loss)
+            if learner.checkpoint_step % witness.SAVE_EVERY == 0 or not learner.running:
+                save(learner.checkpoint_step)
     model.eval()(**next(iter(DataLoader(Rows(4), 4))))
 
 

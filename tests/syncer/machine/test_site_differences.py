@@ -1,12 +1,13 @@
-"""Sites that keep differing in their data or their learning rate are reported, once."""
+"""Sites that keep differing in their data or their hyperparameters are reported, once."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import Any
 
 import pytest
 
-from atoll.protocol.messages import Report
+from atoll.protocol.messages import Counters, Report
 from atoll.protocol.problems import ProblemKind
 from atoll.storage.tape.records import NoticeLine, ProblemsLine
 from atoll.syncer.machine.events import Write
@@ -15,7 +16,11 @@ from atoll.syncer.machine.learners.problems import ProblemPublisher
 from tests.support.syncer_bench import Bench, S, back, restarted, two
 
 
-def notices(lrs: Callable[[int], tuple[float, float]], rounds_with_other_data: int = 0) -> list[str]:
+def notices(
+    lrs: Callable[[int], tuple[float, float]],
+    rounds_with_other_data: int = 0,
+    groups: Callable[[int], Any] = lambda _: ((), ()),
+) -> list[str]:
     core = two().core
     differences = Differences(core._ctx, core.roster)
     publisher = ProblemPublisher(core._ctx, core.roster)
@@ -23,7 +28,9 @@ def notices(lrs: Callable[[int], tuple[float, float]], rounds_with_other_data: i
     for slot in range(60 * fragments):
         for index, member in enumerate(core.roster):
             member.data.identity = index * (slot < rounds_with_other_data * fragments)
-            differences.record_report(member, lrs(slot)[index], slot)
+            differences.record_report(
+                member, Report(Counters(), lr=lrs(slot)[index], hyperparameters=groups(slot)[index]), slot
+            )
         publisher.publish_changes()
     lines = (each.record for each in core._ctx.take_actions() if isinstance(each, Write))
     return [line.text for line in lines if isinstance(line, NoticeLine)]
@@ -77,3 +84,55 @@ def test_another_learning_rate__stays_a_problem_through_a_restart__until_it_is_c
     train(range(40, 80, 2), 0.002)
     assert [len(line.problems) for line in bench.written(ProblemsLine)] == [1]
     assert train(range(80, 120, 2), 0.004) == []
+
+
+def differences(name: str, values: Callable[[int], tuple[Any, Any]]) -> list[str]:
+    """Return the notices about two sites that agree except in one hyperparameter, which both their groups have."""
+
+    def groups(slot: int) -> list[Any]:
+        return [[(group, (("eps", 1e-8), (name, own))) for group in ("embed", "head")] for own in values(slot)]
+
+    return notices(lambda _: (0.01, 0.01), groups=groups)
+
+
+@pytest.mark.parametrize(
+    ("name", "a", "b"),
+    [
+        ("betas[1]", 0.999, 0.95),
+        ("betas[0]", 0.91, 0.9),
+        ("weight_decay", 0.1, 0.0),
+        ("initial_lr", 0.0033, 0.003),
+        ("ns_steps", 6.0, 5.0),
+        ("nesterov", "True", "False"),
+        ("optimizer", "Muon", "Adam"),
+        ("clip", 1.0, "None"),
+    ],
+)
+def test_any_constant_hyperparameter__is_named_once__with_both_values(name: str, a: Any, b: Any) -> None:
+    [text] = differences(name, lambda _: (a, b))
+    shown = [value if isinstance(value, str) else f"{value:g}" for value in (a, b)]
+    assert text.startswith(f"learner a has {name}={shown[0]}, but learner b has {shown[1]} (in the group of embed);")
+
+
+def test_a_constant_learning_rate__is_compared_exactly() -> None:
+    [text] = notices(lambda _: (0.0033, 0.003))
+    assert "a learning rate of 0.0033, but learner b has 0.003" in text
+
+
+def test_a_scheduled_decay__is_named_if_it_is_far_off() -> None:
+    assert len(differences("weight_decay", lambda slot: (2e-4 * (999 - slot), 1e-4 * (999 - slot)))) == 1
+
+
+@pytest.mark.parametrize(
+    ("name", "values"),
+    [
+        ("weight_decay", lambda slot: (1e-4 * (999 - slot), 1e-4 * (998 - slot))),
+        ("momentum", lambda slot: (0.95, min(0.95, 0.85 + slot / 1000))),
+        ("momentum", lambda slot: (0.9 if slot < 17 else 0.5, 0.9 if slot < 19 else 0.5)),
+        ("k", lambda slot: (1000.0 + slot, 1.0 + slot)),
+        ("beta2", lambda _: (0.95, 0.949999988079071)),
+    ],
+    ids=["lag", "own warm-up", "step", "a counter", "fp32"],
+)
+def test_values_that_move_or_round__are_not_named(name: str, values: Callable[[int], Any]) -> None:
+    assert differences(name, values) == []

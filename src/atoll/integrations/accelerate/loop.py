@@ -9,9 +9,11 @@ from __future__ import annotations
 import contextlib
 import math
 import os
+import sys
 from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
+from types import CodeType
 from typing import Any
 from unittest.mock import patch
 
@@ -25,6 +27,7 @@ from atoll.learner.pytorch.data.adapting import copy_with
 from atoll.learner.pytorch.data.replay import replace_iter
 from atoll.learner.pytorch.optim.undone_state import expect_rollbacks
 from atoll.plugin.program import Program
+from atoll.plugin.trainer_recipe import accumulation_of, fetch_trainer_recipe
 from atoll.plugin.trainers import (
     batch_size,
     has_schedule,
@@ -55,8 +58,10 @@ def run_epochs(accelerator: Any, args: Any = None, *, loader: Any = None, **argu
     if loader is None:
         loader = next(iter(accelerator._dataloaders), None)
     steps = getattr(args, "max_train_steps", None)
-    learner = _join(accelerator, loader, steps, arguments)
+    can_divide = _can_change_accumulation(accelerator, sys._getframe(1).f_code)
+    learner, accumulation = _join(accelerator, loader, steps, arguments, can_divide=can_divide)
     with Loop(accelerator, learner, loader) as loop:
+        loop.enter_context(patch.dict(accelerator.gradient_state.plugin_kwargs, num_steps=accumulation))
         if steps:
             loop.enter_context(patch.object(args, "max_train_steps", Unreachable(steps)))
         epoch = next(learner.epochs())  # From now on, each loop over batches ends with the run's epoch.
@@ -71,23 +76,36 @@ def run_epochs(accelerator: Any, args: Any = None, *, loader: Any = None, **argu
             loop.end_epoch()
 
 
-def _join(accelerator: Any, loader: Any, steps: int | None, given: dict[str, Any]) -> Any:
+def _can_change_accumulation(accelerator: Any, loop: CodeType) -> bool:
+    """Return whether the loop leaves its accumulation to `accelerator.accumulate`. DeepSpeed keeps its own."""
+    is_used = accelerator.gradient_accumulation_steps > 1 or "accumulate" in loop.co_names
+    return is_used and accelerator.state.deepspeed_plugin is None
+
+
+def _join(
+    accelerator: Any, loader: Any, steps: int | None, given: dict[str, Any], *, can_divide: bool
+) -> tuple[Any, int]:
+    """Return the learner, and the batches in each of its steps."""
     models = [model for model in accelerator._models if _is_trained(model)]
     if not models or not accelerator._optimizers or loader is None:
         raise ConfigError("run_epochs needs a model, an optimizer and a loader; pass them to accelerator.prepare first")
     model = nn.ModuleList(models) if len(models) > 1 else models[0]
+    accumulation = accelerator.gradient_accumulation_steps
+    recipe = fetch_trainer_recipe(loader, accumulation, given, can_divide=can_divide)
     program = Program(
         length={"steps": steps} if steps else {},
+        trainer_recipe=recipe,
         tokenizer=tokenizer_in(loader),
         options={"loss_scaling": accelerator.scaler is not None, "exchange_frozen": may_thaw(model, ())},
     )
-    steps_per_epoch = math.ceil(batch_count(loader) / accelerator.gradient_accumulation_steps)
+    steps_per_epoch = math.ceil(batch_count(loader) / accumulation)
     arguments = {"steps_per_epoch": steps_per_epoch, **given, "name": learner_name(given.get("name"))}
     learner = program.join(atoll.join, model, accelerator._optimizers, **arguments)
     for wrapper in accelerator._schedulers:
         if has_schedule(wrapper.scheduler):
             learner.follow(wrapper)
-    return learner
+    is_divided = recipe is not None and can_divide
+    return learner, accumulation_of(learner, accumulation, recipe) if is_divided else accumulation
 
 
 def _is_trained(model: nn.Module) -> bool:

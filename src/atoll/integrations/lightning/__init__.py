@@ -1,6 +1,6 @@
 """Lightning's Trainer as a learner.
 
-The callback is imported on first use, because Lightning loads `entry_point.py` for every Trainer, also outside of a run.
+The callback is imported on first use, because every Trainer loads `entry_point.py`, also outside of a run.
 """
 
 from __future__ import annotations

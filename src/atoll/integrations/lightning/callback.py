@@ -31,13 +31,13 @@ from atoll.plugin.attach import (
     should_attach,
 )
 from atoll.plugin.program import Program, expected_run, name_tracker_runs, own_name, wrap
+from atoll.plugin.trainer_recipe import TrainerRecipe, accumulation_of, fetch_trainer_recipe
 from atoll.plugin.trainers import (
     ENDLESS,
     RUN_MARK,
     RunBatches,
     batch_size,
     check_checkpoint,
-    divided_accumulation,
     has_schedule,
     learner_name,
     mark_failure,
@@ -46,6 +46,7 @@ from atoll.plugin.trainers import (
     thaws_layers,
     tokenizer_in,
 )
+from atoll.protocol.ticket import is_off
 
 ROUNDING = 1e-6
 PACKAGES = ("lightning.pytorch", "pytorch_lightning")
@@ -56,6 +57,12 @@ def _callback_classes() -> list[type]:
     """Return the `Callback` class of each installed Lightning package. A Trainer accepts only its package's class."""
     names = [name for name in ("lightning", "pytorch_lightning") if importlib.util.find_spec(name)]
     return [importlib.import_module(name).Callback for name in names or ["lightning"]]
+
+
+class _NoCallback(*_callback_classes()):  # type: ignore[misc]
+    """Stands in for AtollCallback with `ATOLL_JOIN=off`."""
+
+    learner = None
 
 
 class AtollCallback(*_callback_classes()):  # type: ignore[misc]
@@ -70,6 +77,9 @@ class AtollCallback(*_callback_classes()):  # type: ignore[misc]
         **join_arguments: Other arguments of `atoll.join`, such as `shared=False`.
     """
 
+    def __new__(cls, *_: Any, **__: Any) -> Any:
+        return _NoCallback() if is_off() else super().__new__(cls)
+
     def __init__(self, address: str | None = None, **join_arguments: Any) -> None:
         self.learner: Any = None
         """The learner that `atoll.join` returned; None before training."""
@@ -79,6 +89,7 @@ class AtollCallback(*_callback_classes()):  # type: ignore[misc]
         self._early_stage: int | None = None
         """Number of this call of `fit` if it comes before the one that joins."""
         self._first_epoch = 0
+        self._recipe: TrainerRecipe | None = None
         self._resumed_run: str | None = None
         """Id of the run that saved the resumed checkpoint; "none" if no run did, and None without a checkpoint."""
         self._patches = contextlib.ExitStack()
@@ -149,6 +160,7 @@ class AtollCallback(*_callback_classes()):  # type: ignore[misc]
         for config in self._followed_schedulers:
             self.learner.follow(config.scheduler, _schedule_length(trainer, config, self._first_epoch))
         self._adapt_recipe(trainer)
+        _continue_numbers(trainer, self.learner.checkpoint_step)
         self._patch_epoch_loop(trainer)
         self._patches.callback(self._loader_patches.close)
         # Call this hook here, because Lightning skips it after a checkpoint from the middle of an epoch.
@@ -167,9 +179,9 @@ class AtollCallback(*_callback_classes()):  # type: ignore[misc]
 
         Call this after the schedules' lengths are computed, because they depend on the script's accumulation.
         """
-        if self._accumulation > 1:
+        if not _has_own_accumulation(trainer):
             self._patches.callback(setattr, trainer, "accumulate_grad_batches", self._accumulation)
-            trainer.accumulate_grad_batches = divided_accumulation(self._accumulation, self.learner)
+            trainer.accumulate_grad_batches = accumulation_of(self.learner, self._accumulation, self._recipe)
         for monitor in _callbacks_of_class(trainer, "LearningRateMonitor"):
             with_real_values = self.learner._hyperparameters.visible()
             monitor._extract_stats = with_real_values(monitor._extract_stats)
@@ -190,9 +202,17 @@ class AtollCallback(*_callback_classes()):  # type: ignore[misc]
         loaders = trainer.fit_loop._combined_loader.flattened
         loader_batches = max(map(batch_count, loaders))
         self._read_loop_settings(trainer, loader_batches)
+        can_divide = module.automatic_optimization and len(loaders) == 1 and not _has_own_accumulation(trainer)
+        self._recipe = fetch_trainer_recipe(loaders[0], self._accumulation, self._arguments, can_divide=can_divide)
         program = self._describe_program(trainer, module, loaders)
         steps_per_epoch = math.ceil(loader_batches / trainer.accumulate_grad_batches)
-        arguments = {"steps_per_epoch": steps_per_epoch, **self._arguments, "name": self._name}
+        resumed_step = math.ceil(trainer.global_step / len(trainer.optimizers))
+        arguments = {
+            "steps_per_epoch": steps_per_epoch,
+            "resumed_step": resumed_step,
+            **self._arguments,
+            "name": self._name,
+        }
         self.learner = program.join(atoll.join, module, trainer.optimizers, **arguments)
 
     def _read_loop_settings(self, trainer: Any, loader_batches: int) -> None:
@@ -205,6 +225,7 @@ class AtollCallback(*_callback_classes()):  # type: ignore[misc]
     def _describe_program(self, trainer: Any, module: Any, loaders: list[Any]) -> Program:
         return Program(
             length=self._script_length(trainer),
+            trainer_recipe=self._recipe,
             tokenizer=tokenizer_in(module, trainer.datamodule, *loaders),
             options={
                 "accumulation": self._accumulation,
@@ -411,6 +432,18 @@ def _has_own_accumulation(trainer: Any) -> bool:
     """Return whether something besides `accumulate_grad_batches` decides it, so that Atoll cannot divide it."""
     is_scheduled = bool(_callbacks_of_class(trainer, "GradientAccumulationScheduler"))
     return is_scheduled or _is_a(trainer.strategy, "DeepSpeedStrategy")
+
+
+def _continue_numbers(trainer: Any, step: int) -> None:
+    """Count steps from the learner's number on, so that the `step=` in the names of checkpoints never decreases."""
+    loop = trainer.fit_loop.epoch_loop
+    if trainer.lightning_module.automatic_optimization:
+        counts = loop.automatic_optimization.optim_progress.optimizer.step.total
+    else:
+        counts = loop.manual_optimization.optim_step_progress.total
+    skipped = step * len(trainer.optimizers) - counts.completed
+    counts.ready += skipped
+    counts.completed += skipped
 
 
 def _replay_thawing(trainer: Any, module: Any) -> None:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import inspect
 from collections.abc import Callable, Iterator
-from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -168,9 +167,6 @@ class MaxTextLoop:
         self, job: JaxJob, weights: InitialWeights, config: Any, schedule: Any, device: Any, counters: Any, limits: Any
     ) -> None:
         self._config = config
-        self._share = job.batch
-        self._recipe_lr = 0.0
-        """The newest learning rate before translation, which the syncer compares between sites."""
         self._counters = counters
         self._limits = limits
         self._state = device["state"]
@@ -194,7 +190,6 @@ class MaxTextLoop:
         rollbacks = int(_control_of(self._state)["rollbacks"].get_value())
         self._control = Control(lr=0.0, beta2=0.0, weight_decay=0.0, rollbacks=rollbacks)
 
-        self._learner._rank.report_hooks.append(lambda report: replace(report, lr=self._recipe_lr))
         counters["metric_logger_instance"].learning_rate_schedule = lambda _: self._control.lr
         device["p_train_step"] = partial(self._step, device["p_train_step"])
         self._allow_iterations(1)
@@ -235,12 +230,10 @@ class MaxTextLoop:
 
     def _exchange(self, state: Any) -> None:
         scalars = self._metrics["scalar"]
-        # A recipe also counts padding and masked tokens.
-        tokens = scalars["learning/total_weights"] if self._share is None else self._share.tokens
         step_decay = self._control.lr * self._control.weight_decay
         params = self._learner.step(
             _params_of(state),
-            tokens=tokens,
+            tokens=scalars["learning/total_weights"],
             loss=scalars["learning/lm_loss"],
             decay=jax.tree.map(lambda decays: decays * step_decay, self._decays),
         )
@@ -257,8 +250,8 @@ class MaxTextLoop:
     def _set_hyperparameters(self, state: Any) -> None:
         config = self._config
         schedule_step = min(round(self._learner.progress * config.steps), config.steps - 1)
-        self._recipe_lr = float(self._rates[schedule_step])
-        adamw = self._learner.adamw_hyperparams(self._recipe_lr, config.adam_b2, config.adam_weight_decay)
+        recipe_lr = float(self._rates[schedule_step])
+        adamw = self._learner.adamw_hyperparams(recipe_lr, config.adam_b2, config.adam_weight_decay)
         self._control = Control(adamw["learning_rate"], adamw["b2"], adamw["weight_decay"], self._learner.rollbacks)
         for name, value in self._control._asdict().items():
             variable = _control_of(state)[name]

@@ -34,6 +34,7 @@ from atoll.plugin import (
     should_attach,
     wrap,
 )
+from atoll.plugin.trainers import highest
 
 MODEL_SETTINGS = (
     "position_embedding_type rotary_percent rotary_base rope_scaling rope_scaling_factor seq_len_interpolation_factor"
@@ -111,14 +112,12 @@ def _initial_weights(checkpointing: Any) -> InitialWeights:
     return random_weights()
 
 
-def _newest_checkpoint(folder: str | None) -> Path | None:
+def _newest_iteration(folder: str | None) -> int | None:
     if not folder:
         return None
     tracker = Path(folder, "latest_checkpointed_iteration.txt")
-    if not tracker.exists():
-        return None
-    iteration = tracker.read_text().strip()
-    return Path(folder, f"iter_{iteration:0>7}")
+    text = tracker.read_text().strip() if tracker.exists() else ""
+    return int(text) if text.isdecimal() else None
 
 
 def _pad_vocabulary_alike(model: Any) -> None:
@@ -155,6 +154,8 @@ class MegatronCallback(Callback):  # type: ignore[misc]
         self._chunk_reads_data: list[bool] = []
         """Whether each of this rank's chunks of the model reads batches."""
         self._weights = _initial_weights(config.checkpoint)
+        self._newest_iteration = 0
+        """Number of the learner's newest checkpoint, whether or not it is loaded."""
 
     def install(self, arguments: dict[str, Any]) -> None:
         """Adapt the config, and add this callback and the run's data to the arguments of `pretrain`."""
@@ -196,20 +197,28 @@ class MegatronCallback(Callback):  # type: ignore[misc]
     def _resume(self) -> None:
         """Resume the learner's newest checkpoint, unless an earlier start has failed with it."""
         checkpointing = self._config.checkpoint
+        iteration = _newest_iteration(checkpointing.save)
+        [self._newest_iteration] = highest(iteration or 0)
+        newest = None if iteration is None else Path(checkpointing.save, f"iter_{iteration:07}")
         # The optimizers do not exist yet. They need no preparation, because Megatron loads whole parameter groups.
-        if self._job.should_resume(_newest_checkpoint(checkpointing.save), optimizers=[]):
+        if self._job.should_resume(newest, optimizers=[]):
             checkpointing.load = checkpointing.save
             checkpointing.finetune = False
             checkpointing.load_optim = checkpointing.save_optim
             checkpointing.ckpt_step = None
 
     def on_data_init_start(self, context: Any) -> None:
-        """Allow at least one more iteration.
+        """Continue the numbers of a checkpoint that was skipped, and allow at least one more iteration.
 
         A resumed learner may have reached `train_iters` already, and Megatron would then neither train nor save.
         """
         train = self._config.train
-        train.train_iters = max(train.train_iters, context.train_state.iteration + 1)
+        state = context.train_state
+        if state.iteration < self._newest_iteration:
+            state.iteration = self._newest_iteration
+            # Megatron mistakes iterations without samples for a checkpoint in an old format.
+            state.consumed_train_samples = train.global_batch_size
+        train.train_iters = max(train.train_iters, state.iteration + 1)
 
     def _build_datasets(self, provider: Callable[..., Any], sizes: Any, **stage: Any) -> tuple[Any, Any, Any]:
         """Build the data sets. Asking for a single training sample makes Megatron build exactly one epoch."""

@@ -19,7 +19,7 @@ def divide_batch(job: TorchJob, config: Any, layout: Any) -> None:
         training.num_tokens_per_train_step = batch.tokens
 
 
-def data_ranks(layout: Any) -> int:
+def _data_ranks(layout: Any) -> int:
     """Return the number of ranks that read different batches."""
     return int(layout.get_mesh("dp").size()) if layout.dp_enabled else 1
 
@@ -33,5 +33,5 @@ def _site_batch(config: Any, layout: Any) -> SiteBatch:
         row_tokens = micro_tokens
     pipeline_batches = config.parallelism.num_pp_microbatches if layout.pp_enabled else 1
     return SiteBatch(
-        row_tokens=row_tokens, replicas=data_ranks(layout) * pipeline_batches, micro_rows=micro_tokens // row_tokens
+        row_tokens=row_tokens, replicas=_data_ranks(layout) * pipeline_batches, micro_rows=micro_tokens // row_tokens
     )

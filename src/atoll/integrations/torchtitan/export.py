@@ -20,7 +20,6 @@ from safetensors.torch import save_file
 from atoll.errors import ConfigError
 from atoll.integrations.torchtitan.settings import settings_of
 from atoll.learner.pytorch.load import reading
-from atoll.protocol.model_settings import SEPARATOR, conflict, with_settings
 
 LAYER = re.compile(r"layers\.\d+\.")
 TOKENIZER_FILES = ("token*", "special_tokens*", "vocab*", "merges*", "*.jinja", "generation_config.json")
@@ -51,6 +50,8 @@ class TitanRecipe:
         if adapter is None:
             raise ConfigError(f"torchtitan has no converter for {type(model).__name__}; export without --like")
         self._like = like
+        self.settings = settings_of(self._model)
+        self.tokenizer = self._load_tokenizer()
         self._adapter = adapter(self._model, None)
         self._shapes = {name: tuple(tensor.shape) for name, tensor in model.state_dict().items()}
         self._config = self._llama_config() if type(model).__name__ == "Llama3Model" else self._stored_config()
@@ -111,7 +112,6 @@ class TitanRecipe:
                 self._check_shape(name, weights.shape(stored[name]) if name in stored else None)
                 layer = LAYER.match(name)
                 names_by_layer[None if layer is None else layer.group()].append(name)
-            self._check_settings(weights.metadata.get("settings", ""))
             for layer_names in names_by_layer.values():
                 yield {name: weights.get_tensor(stored[name]) for name in layer_names}
 
@@ -120,12 +120,6 @@ class TitanRecipe:
         if in_run != in_recipe:
             shapes = f"{in_run or 'missing'} in the run and {in_recipe or 'missing'} in the recipe"
             raise ConfigError(f"like={self._like!r} is not the recipe of this run: {name} is {shapes}")
-
-    def _check_settings(self, trained: str) -> None:
-        tag = trained.partition(SEPARATOR)[0]
-        difference = conflict(trained, with_settings(tag, settings_of(self._model)), "the recipe")
-        if difference:
-            raise ConfigError(f"like={self._like!r} is not the recipe of this run: {difference}")
 
     def _llama_config(self) -> dict[str, Any]:
         """Build Hugging Face's config from the recipe.
@@ -159,13 +153,18 @@ class TitanRecipe:
             "tie_word_embeddings": model.enable_weight_tying,
         } | self._special_tokens()
 
-    def _special_tokens(self) -> dict[str, int | None]:
+    def _load_tokenizer(self) -> Any:
+        """Return the tokenizer in the recipe's assets; None if they have none."""
         tokenizers = importlib.import_module("torchtitan.components.tokenizer")
         try:
-            tokenizer = tokenizers.HuggingFaceTokenizer(tokenizer_path=str(self._assets))
-        except OSError as error:
-            raise ConfigError(f"hf_assets_path={str(self._assets)!r} has no tokenizer; copy it from a site") from error
-        return {"bos_token_id": tokenizer.bos_id, "eos_token_id": tokenizer.eos_id}
+            return tokenizers.HuggingFaceTokenizer(tokenizer_path=str(self._assets))
+        except OSError:
+            return None
+
+    def _special_tokens(self) -> dict[str, int | None]:
+        if self.tokenizer is None:
+            raise ConfigError(f"hf_assets_path={str(self._assets)!r} has no tokenizer; copy it from a site")
+        return {"bos_token_id": self.tokenizer.bos_id, "eos_token_id": self.tokenizer.eos_id}
 
     def _stored_config(self) -> dict[str, Any]:
         """Return the config from the recipe's assets, after checking that it fits. torchtitan cannot convert one."""

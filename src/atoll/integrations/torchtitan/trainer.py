@@ -15,7 +15,7 @@ from torchtitan.components.data.loader import DataloaderExhaustedError
 from torchtitan.trainer import Trainer
 
 from atoll.errors import ConfigError, DataError
-from atoll.integrations.torchtitan.batch import data_ranks, divide_batch
+from atoll.integrations.torchtitan.batch import divide_batch
 from atoll.integrations.torchtitan.data import shared_loader
 from atoll.integrations.torchtitan.settings import settings_of
 from atoll.plugin import InitialWeights, TorchJob, loaded_weights, missing_weights, random_weights, should_attach, wrap
@@ -92,7 +92,7 @@ def _recipe_name() -> str:
 
 
 class TitanLoop:
-    """A Trainer as a learner. torchtitan's step counter keeps counting this learner's own steps."""
+    """A Trainer as a learner. torchtitan's step counter follows `learner.checkpoint_step`."""
 
     def __init__(self, job: TorchJob, trainer: Any, weights: InitialWeights) -> None:
         self._job = job
@@ -103,6 +103,8 @@ class TitanLoop:
         self._learner: Any = None
         self._loader = trainer.dataloader
         self._is_resumed = False
+        self._newest_step = 0
+        """Number of the newest checkpoint, whether or not it is loaded."""
         wrap(trainer, "train", self._train)
         wrap(trainer, "train_step", _raise_data_errors)
         wrap(trainer, "microbatch_generator", self._microbatches)
@@ -143,7 +145,9 @@ class TitanLoop:
             like=_recipe_name(),
             folder=config.dump_folder,
             data_group=data_group,
+            resumed_step=self._newest_step,
         )
+        engine.num_completed_steps = self._learner.checkpoint_step
         for scheduler in optim.lr_schedulers:
             self._learner.follow(scheduler, steps)
         wrap(optim.lr_schedulers, "get_metrics", self._real_lrs)
@@ -160,17 +164,14 @@ class TitanLoop:
         if self._job.shares_data:  # The run stores the position in shared data.
             checkpointer.states[DATALOADER] = {}
         step = checkpointer._find_load_step()
+        [self._newest_step] = highest(max(0, step))
         newest = os.path.join(checkpointer.folder, f"step-{step}") if step >= 0 else None
         self._is_resumed = self._job.should_resume(newest, list(self._engine.optim.optimizers))
         if self._is_resumed:
             return load()
         # Hiding the checkpoints makes torchtitan do its initial load, which frozen weights still need.
         with patch.object(checkpointer, "_find_load_step", lambda: -1):
-            loaded = load()
-        # Continue the step count of the skipped checkpoint, so that the next checkpoint gets the highest number.
-        [skipped_step] = highest(step)
-        self._engine.num_completed_steps = max(self._engine.num_completed_steps, skipped_step)
-        return loaded
+            return load()
 
     def _microbatches(self, generate: Callable[[Any], Iterator[Any]], _: Any) -> Iterator[Any]:
         return generate(self._job.batches(self._loader))
@@ -180,14 +181,9 @@ class TitanLoop:
         result = compute(**step)
         engine = self._engine
         layout = engine.parallelism_context
-        share = self._job.batch
-        if share is None:
-            batches = (batch for group in step["microbatch_groups"] for batch in group)
-            self._tokens = sum(int(batch.loss_token_counts.flatten()[0]) for batch in batches)
-            site_tokens = step["global_loss_token_counts"].flatten()[0]
-        else:  # A recipe also counts padding and masked tokens.
-            site_tokens = share.tokens
-            self._tokens = site_tokens // data_ranks(layout)
+        batches = (batch for group in step["microbatch_groups"] for batch in group)
+        self._tokens = sum(int(batch.loss_token_counts.flatten()[0]) for batch in batches)
+        site_tokens = step["global_loss_token_counts"].flatten()[0]
         # torchtitan divides this rank's summed loss by the tokens of all ranks, so rescale it to this rank's tokens.
         # With context parallelism, each of `cp` ranks has only a part of the sum. Atoll averages over these ranks, so
         # the loss is also multiplied by `cp`.

@@ -18,7 +18,12 @@ from transformers import __version__ as transformers_version
 import atoll
 from atoll.common.script_state import own_folder
 from atoll.errors import ConfigError
-from atoll.integrations.transformers.checkpoints import choose_checkpoint, run_of, set_aside_broken_checkpoints
+from atoll.integrations.transformers.checkpoints import (
+    choose_checkpoint,
+    highest_number,
+    run_of,
+    set_aside_broken_checkpoints,
+)
 from atoll.integrations.transformers.reference_model import ReferenceModel
 from atoll.learner.data.streams import batch_count
 from atoll.learner.pytorch.optim.undone_state import expect_rollbacks
@@ -34,14 +39,15 @@ from atoll.plugin.attach import (
     should_attach,
 )
 from atoll.plugin.program import Program, expected_run, name_tracker_runs, own_name, wrap
+from atoll.plugin.trainer_recipe import accumulation_of, fetch_trainer_recipe
 from atoll.plugin.trainers import (
     ENDLESS,
     RUN_MARK,
     RunBatches,
     batch_size,
     check_checkpoint,
-    divided_accumulation,
     has_schedule,
+    highest,
     learner_name,
     mark_failure,
     may_thaw,
@@ -49,6 +55,7 @@ from atoll.plugin.trainers import (
     resumable,
 )
 from atoll.protocol.recipe import TINY_LR
+from atoll.protocol.ticket import is_off
 
 _log = logging.getLogger("atoll")
 LOGGED = ("grad_norm", "learning_rate")
@@ -56,6 +63,12 @@ LOGGED = ("grad_norm", "learning_rate")
 PASS_IT = "pass it as Trainer(..., callbacks=[AtollCallback()])"
 IGNORED_LABEL = -100
 """Label of tokens that are not targets."""
+
+
+class _NoCallback(TrainerCallback):  # type: ignore[misc]
+    """Stands in for AtollCallback with `ATOLL_JOIN=off`."""
+
+    learner = None
 
 
 class AtollCallback(TrainerCallback):  # type: ignore[misc]
@@ -69,6 +82,9 @@ class AtollCallback(TrainerCallback):  # type: ignore[misc]
         address: The run to join. Default: the one that `atoll run` or `ATOLL_JOIN` names.
         **join_arguments: Other arguments of `atoll.join`, such as `shared=False`.
     """
+
+    def __new__(cls, *_: Any, **__: Any) -> Any:
+        return _NoCallback() if is_off() else super().__new__(cls)
 
     def __init__(self, address: str | None = None, **join_arguments: Any) -> None:
         self.learner: Any = None
@@ -190,7 +206,8 @@ class AtollCallback(TrainerCallback):  # type: ignore[misc]
             return
         loader = objects["train_dataloader"]
         epoch_steps = math.ceil(batch_count(loader) / self._accumulation)
-        learner = self._join(args, objects["model"], objects["optimizer"], epoch_steps)
+        learner = self._join(args, objects["model"], objects["optimizer"], loader, epoch_steps)
+        self._continue_numbers(state)
         self._batches = RunBatches(learner, loader, args.gradient_accumulation_steps)
         self._unreported_batches = []
         self._run_steps = learner.length.steps or math.ceil(learner.length.epochs * epoch_steps) or state.max_steps
@@ -201,25 +218,33 @@ class AtollCallback(TrainerCallback):  # type: ignore[misc]
         """The step at which one learner would be, at the run's progress."""
         self._show_progress(state)
 
-    def _join(self, args: TrainingArguments, model: Any, optimizer: Any, epoch_steps: int) -> Any:
+    def _join(self, args: TrainingArguments, model: Any, optimizer: Any, loader: Any, epoch_steps: int) -> Any:
         if self.learner is not None:  # The Trainer starts again, for example with a smaller batch.
             self.learner.close()
         reference = ReferenceModel(self._trainer)
         # The accumulation must stay as it is for trainers like GRPO, which derive their groups from it, and for
         # DeepSpeed, whose engine has its own copy of the setting.
         can_divide = not _generates_text(args) and not self._trainer.is_deepspeed_enabled
+        recipe = fetch_trainer_recipe(loader, self._accumulation, self._arguments, can_divide=can_divide)
         program = Program(
             length={"steps": args.max_steps} if args.max_steps > 0 else {"epochs": args.num_train_epochs},
+            trainer_recipe=recipe,
             tokenizer=self._trainer.processing_class,
             options=self._infer_options(args, model, can_divide=can_divide),
             title=type(self._trainer).__name__,
             announces=self._is_attached and args.process_index == 0,
             folder=args.output_dir,
         )
-        arguments = {"steps_per_epoch": epoch_steps, **self._arguments, "name": self._name}
+        [resumed_step] = highest(max(self._trainer.state.global_step, highest_number(Path(args.output_dir))))
+        arguments = {
+            "steps_per_epoch": epoch_steps,
+            "resumed_step": resumed_step,
+            **self._arguments,
+            "name": self._name,
+        }
         self.learner = program.join(atoll.join, model, optimizer, **arguments)
         if can_divide:
-            args.gradient_accumulation_steps = divided_accumulation(self._accumulation, self.learner)
+            args.gradient_accumulation_steps = accumulation_of(self.learner, self._accumulation, recipe)
         if self._resumed:
             check_checkpoint(self._resumed, run_of(self._resumed), self.learner.settings.run_id)
             _log.warning("resumed the optimizer, with its settings, from %s", self._resumed)
@@ -227,6 +252,13 @@ class AtollCallback(TrainerCallback):  # type: ignore[misc]
             model.active_peft_config.save_pretrained(args.output_dir)
         reference.update(self.learner)
         return self.learner
+
+    def _continue_numbers(self, state: TrainerState) -> None:
+        """Count steps from the learner's number on, so that `get_last_checkpoint` finds the next checkpoint."""
+        step = self.learner.checkpoint_step
+        state.global_step = step
+        self._trainer._initial_global_step = step
+        self._trainer._globalstep_last_logged = step
 
     def _infer_options(self, args: TrainingArguments, model: Any, *, can_divide: bool) -> dict[str, Any]:
         """Return the fields of `JoinOptions` that follow from the Trainer's settings."""

@@ -57,6 +57,12 @@ def _newest_own_checkpoint(folder: Path, run: str, *, is_requested: bool) -> str
     return next((str(checkpoint) for checkpoint in candidates if _is_complete(checkpoint)), None)
 
 
+def highest_number(folder: Path) -> int:
+    """Return the highest number of any checkpoint in a folder, also of another run; 0 if there is none."""
+    numbers = (checkpoint.name.removeprefix("checkpoint-") for checkpoint in folder.glob(CHECKPOINTS))
+    return max((int(number) for number in numbers if number.isdecimal()), default=0)
+
+
 def run_of(checkpoint: str | Path) -> str:
     """Return the id of the run that has saved a checkpoint; empty if none has."""
     try:
@@ -84,7 +90,7 @@ def _is_explicit_choice(checkpoint: Path, folder: Path, run: str) -> bool:
 
 
 def _saved_ns(checkpoint: Path) -> int:
-    """Return when a checkpoint was saved. Step numbers do not show the order: they restart with a fresh optimizer."""
+    """Return when a checkpoint was saved. In version 0.9, step numbers restarted with a fresh optimizer."""
     mark = checkpoint / RUN_MARK
     last_written = mark if mark.exists() else checkpoint
     return last_written.stat().st_mtime_ns

@@ -17,6 +17,7 @@ from atoll.learner.data.feed import Feed
 from atoll.learner.data.file_feeds import LEAD_STEPS, OwnFeed
 from atoll.learner.data.file_reader import FileReader
 from atoll.learner.data.leases import Leases, newest_leases
+from atoll.learner.data.plain import SoloData, own_positions, place_of_process, single_pass
 from atoll.learner.data.read_errors import public_label, unreadable_source
 from atoll.learner.data.sources import FileSource, SampleChunk, Slice, names_of
 from atoll.learner.machine.shared_files import FeedId
@@ -265,8 +266,9 @@ class _Paths(FileSource):
 def files(paths: Sequence[Item]) -> Iterator[Item]:
     """Yield files (or other items) without end. In each epoch, one rank of one learner gets each file.
 
-    A file counts as read when the loop asks for the next one. Files are known by their names, so they keep their
-    position if others are added or removed. Call `atoll.join` first.
+    Pass the whole list on every rank, and read all of each file. A file counts as read when the loop asks for the next
+    one. Files are known by their names, so they keep their position if others are added or removed. In a process
+    without a learner, such as an evaluation script, the ranks divide one pass over the files.
 
     Raises:
         ConfigError: The list is empty or too long, or at the start of a run, another learner's has another length.
@@ -274,6 +276,19 @@ def files(paths: Sequence[Item]) -> Iterator[Item]:
     if not 1 <= len(paths) <= FILES_MAX:
         raise ConfigError(f"atoll.files has {len(paths):,} files; give it 1 to {FILES_MAX:,}, or use atoll.Sampler")
     leases = newest_leases()
+    if leases is None:
+        positions = single_pass(iter(own_positions(len(paths), *place_of_process())))
+    elif isinstance(leases, SoloData):
+        own = own_positions(len(paths), leases.rank, leases.ranks)
+        positions = leases.endless(lambda _: iter(own), len(own))
+    else:
+        yield from _leased_paths(paths, leases)
+        return
+    for position in positions:
+        yield paths[position]
+
+
+def _leased_paths(paths: Sequence[Item], leases: Leases) -> Iterator[Item]:
     with contextlib.closing(leased_batches(_Paths(paths, leases.rank, leases.ranks))) as leased:
         for path in leased:
             if isinstance(path, str | os.PathLike):
@@ -284,6 +299,7 @@ def files(paths: Sequence[Item]) -> Iterator[Item]:
 def leased_batches(files: Files) -> Generator[Any, None, None]:
     """Yield the batches of the learner that joined last, without end."""
     leases = newest_leases()
+    assert leases is not None, "call atoll.join first"
     with contextlib.ExitStack() as stack:
         for learner in running_learners():
             stack.enter_context(learner.record_errors())

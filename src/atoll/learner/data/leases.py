@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import itertools
 import logging
+import multiprocessing
 import numbers
 import os
 import time
@@ -32,7 +33,12 @@ FIRST_ROWS_S = 20.0
 NEXT_LEASE_S = 1.0
 """Longest wait for the next lease of files. It is late only if the previous lease lasted less than a few steps."""
 WAKE_S = 0.25
-SAME_ON_RANKS = "give all ranks the same data set, or use learner.batches(loader, shared=False)"
+SAME_ON_RANKS = (
+    "Atoll divides the data among the ranks, so remove the script's own division by rank. If each site has its own "
+    "data, use learner.batches(loader, shared=False)"
+)
+LEARNER_PID = "ATOLL_LEARNER_PID"
+"""Environment variable by which a loader's workers recognize that their parent is a learner."""
 _newest: weakref.WeakValueDictionary[int, Leases] = weakref.WeakValueDictionary()
 """The leases of the learner that joined last. The key is the process id, so that a forked worker finds none."""
 
@@ -127,6 +133,17 @@ class Leases:
         """Number of calls of `record_step`."""
         self._taken_rows = 0
 
+    def activate(self) -> None:
+        """Let the readers of this process draw from these leases."""
+        _newest[os.getpid()] = self
+        os.environ[LEARNER_PID] = str(os.getpid())
+
+    def retire(self) -> None:
+        """Let new readers work without a learner, as for an evaluation after the run."""
+        if _newest.get(os.getpid()) is self:
+            del _newest[os.getpid()]
+            os.environ.pop(LEARNER_PID, None)
+
     @property
     def is_divided(self) -> bool:
         """Whether the learner reads leased data."""
@@ -182,6 +199,10 @@ class Leases:
         Raises:
             ConfigError: The syncer refuses the sources, or the `checksum` of their names differs between ranks.
         """
+
+    def agree(self, verdict: bool) -> bool:
+        """Return rank 0's verdict on a new loader. All ranks that have a loader must call this."""
+        return verdict
 
     def wait_for_lease(self, feed: Feed) -> None:
         """Wait a moment for a feed's next lease. With several ranks it returns at once: leases come only at steps."""
@@ -243,7 +264,7 @@ class FollowerData(Leases):
         self.rank = rank
         self.ranks = ranks
         self._receive_first = receive_first
-        _newest[os.getpid()] = self
+        self.activate()
 
     def record_step(self) -> None:
         """Count the rows that the training loop has received."""
@@ -274,6 +295,11 @@ class FollowerData(Leases):
             raise ConfigError(f"rank {self.rank} has other files than rank 0; {SAME_ON_RANKS}")
         self.follow(answers)
 
+    def agree(self, verdict: bool) -> bool:
+        answers, first_verdict = self._receive_first()
+        self.follow(answers)
+        return bool(first_verdict)
+
 
 class LeasedData(Leases):
     """The leases of a learner with one process, or of rank 0."""
@@ -288,7 +314,7 @@ class LeasedData(Leases):
         """Sends the first leases of new data to the other ranks, with its length or checksum; None without ranks."""
         self._answers = NO_ANSWERS
         self._client = client
-        _newest[os.getpid()] = self
+        self.activate()
 
     def record_step(self) -> None:
         """Count what the training loop has received, and request more in time.
@@ -363,6 +389,11 @@ class LeasedData(Leases):
         if self.files.fault is not None:
             raise ConfigError(self.files.fault)
 
+    def agree(self, verdict: bool) -> bool:
+        if self.send_first is not None:
+            self.send_first(self.take_answers(), int(verdict))
+        return verdict
+
     def wait_for_lease(self, feed: Feed) -> None:
         def is_late() -> bool:
             self._serve_feeds()
@@ -385,12 +416,10 @@ class LeasedData(Leases):
         self._client.put_back(others)
 
 
-def newest_leases() -> Leases:
-    """Return the leases of the learner that joined last. Raises ConfigError if none has."""
+def newest_leases() -> Leases | None:
+    """Return the leases of the learner that joined last, if any. Raises ConfigError in a worker of a learner."""
     leases = _newest.get(os.getpid())
-    if leases is None:
-        raise ConfigError(
-            "the data is shared among learners, but this process has none; call atoll.join first, and read the data in "
-            "the training process, not in a loader's workers"
-        )
+    is_worker = LEARNER_PID in os.environ and multiprocessing.parent_process() is not None
+    if leases is None and is_worker:
+        raise ConfigError("the run cannot divide data in a loader's workers; use atoll.files in the training process")
     return leases

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Iterator, Sized
+from functools import partial
 
 from atoll.errors import ConfigError
 from atoll.learner.data.leases import Leases, newest_leases
 from atoll.learner.data.permutation import rows_at
+from atoll.learner.data.plain import SoloData, own_positions, place_of_process, single_pass
 
 CHUNK_ROWS = 1024
 FIRST_ROWS = 1024
@@ -21,6 +23,7 @@ class Sampler:
     """Draws this learner's share of the rows. Each row is read once per epoch, even if learners join and leave.
 
     A pass over the loader has no end: leave it when `step` returns False. All learners must have the same data set.
+    In a process without a learner, such as an evaluation script, the ranks divide one pass.
 
         loader = DataLoader(dataset, batch_size=32, sampler=atoll.Sampler(dataset))
         learner = atoll.join(model, optimizer)
@@ -43,10 +46,13 @@ class Sampler:
         return self._rows
 
     def __iter__(self) -> Iterator[int]:
-        """Yield this rank's rows without end."""
+        """Yield this rank's rows."""
         leases = self.leases or newest_leases()
         processes = _accelerated_processes()
         split_again = processes > 0 if self.split_again is None else self.split_again
+        if leases is None or isinstance(leases, SoloData):
+            yield from self._plain_rows(leases, split_again=split_again)
+            return
         if split_again and leases.has_one_process and processes > 1:
             raise ConfigError(
                 f"Accelerate divides the batches of this loader among {processes} processes, but each of them is a "
@@ -61,6 +67,20 @@ class Sampler:
                 # Round up to a multiple of `ranks`, because each of the other ranks draws one row too.
                 leases.drawn = (index // ranks + 1) * ranks
                 yield row % self._rows
+
+    def _plain_rows(self, solo: SoloData | None, *, split_again: bool) -> Iterator[int]:
+        place = place_of_process() if solo is None else (solo.rank, solo.ranks)
+        own = range(self._rows) if split_again else own_positions(self._rows, *place)
+        one_pass = partial(self._rows_at, own)
+        return single_pass(one_pass(0)) if solo is None else solo.endless(one_pass, len(own))
+
+    def _rows_at(self, positions: range, epoch: int) -> Iterator[int]:
+        for index in range(0, len(positions), CHUNK_ROWS):
+            chunk = positions[index : index + CHUNK_ROWS]
+            if self._shuffle:
+                yield from rows_at(chunk[0], chunk[-1] + 1, self._rows, str(epoch))[:: chunk.step].tolist()
+            else:
+                yield from chunk
 
 
 def leased_positions(

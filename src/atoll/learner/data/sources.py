@@ -5,9 +5,11 @@ from __future__ import annotations
 import hashlib
 import math
 import os
+import random
 import re
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass
 from itertools import islice
 from typing import Any, NamedTuple
 
@@ -117,6 +119,22 @@ class IndexedSource(FileSource):
                 if sample is not None:
                     yield SampleChunk(index + 1, 1, sample)
         yield SampleChunk(length)
+
+
+@dataclass(frozen=True)
+class SourceMix:
+    """Draws from its sources by their weights."""
+
+    sources: Sequence[FileSource]
+
+    def samples(self, inputs: Callable[[int], Iterator[Any]], seed: int) -> Iterator[Any]:
+        """Return the samples of the mix, given those of each source."""
+        streams = [inputs(index) for index in range(len(self.sources))]
+        weights = [source.weight for source in self.sources]
+        rng = random.Random(seed)
+        while True:
+            [stream] = rng.choices(streams, weights)
+            yield next(stream)
 
 
 def in_turns(raws: list[Raw], width: int) -> Iterator[Any]:

@@ -1,7 +1,7 @@
 """Reads a stream whose files Atoll cannot lease, so that no two learners or sessions see the same batches in order.
 
-A stream with a `set_epoch` method gets a seed of this learner's own. One in a fixed order is *divided*: its batches are
-numbered, the syncer leases ranges of these numbers like rows, and the learner skips the rest.
+A stream whose `set_epoch` has proven to shuffle it gets a seed of this learner's own. Any other is *divided*: its
+batches are numbered, the syncer leases ranges of these numbers like rows, and the learner skips the rest.
 """
 
 from __future__ import annotations
@@ -19,8 +19,6 @@ from atoll.protocol.messages import ROWS_MAX
 
 _log = logging.getLogger("atoll")
 FIRST_BATCHES = 16
-FILES_ENOUGH = 64
-"""With this many files in a random order, two learners seldom read the same one."""
 SKIP_SLOW_S = 30.0
 SEEDS = 2**24
 """Limit on seeds. It is small, because `set_epoch` usually adds its argument to the stream's own seed."""
@@ -45,17 +43,11 @@ def batch_count(loader: Any) -> int:
         return 0
 
 
-def can_reseed(dataset: Any) -> bool:
-    """Return whether `set_epoch` changes the order of a stream."""
-    while hasattr(dataset, "dataset") and type(dataset).__module__.startswith("accelerate."):
-        dataset = dataset.dataset
-    if not hasattr(dataset, "_ex_iterable"):
-        return hasattr(dataset, "set_epoch")
-    # All streams of Hugging Face have the method, but without `shuffle` it only changes the order of their files.
-    stage = dataset._ex_iterable
-    while stage is not None and "Shuffled" not in type(stage).__name__:
-        stage = getattr(stage, "ex_iterable", None)
-    return stage is not None or dataset.num_shards >= FILES_ENOUGH
+def set_epoch(loader: Any, epoch: int) -> None:
+    """Call `set_epoch` on a loader's data set and on the loader, where they have it."""
+    for part in (getattr(loader, "dataset", ()), loader):
+        if hasattr(part, "set_epoch"):
+            part.set_epoch(epoch)
 
 
 class RepeatedStream:
@@ -64,7 +56,7 @@ class RepeatedStream:
     Args:
         loader: The stream. One that can be read only once ends this iterator, if `by_epoch` is set.
         seed: This learner's seed.
-        leases: The learner's leases if the stream may be divided, else None.
+        leases: The learner's leases if the stream must be divided, else None.
         by_epoch: Read one batch ahead while the length is unknown, so that the first epoch ends on time.
     """
 
@@ -73,19 +65,15 @@ class RepeatedStream:
         self.length = batch_count(loader)
         self._by_epoch = by_epoch
         self._warned = False
-        self.divides = False
-        if leases is None or isinstance(loader, Iterator) or can_reseed(getattr(loader, "dataset", loader)):
+        if leases is None:
             self.batches = self._repeat_passes(seed % SEEDS)
         else:
-            self.divides = True
             self.batches = self._draw_leased_batches(leases)
 
     def _repeat_passes(self, seed: int) -> Generator[Any, None, None]:
         """Yield the loader's batches pass after pass, with a new seed for each pass."""
         for pass_number in itertools.count():
-            for part in (getattr(self.loader, "dataset", ()), self.loader):
-                if hasattr(part, "set_epoch"):
-                    part.set_epoch(pass_number + seed)
+            set_epoch(self.loader, pass_number + seed)
             yield from self._one_pass()
             if self._by_epoch and isinstance(self.loader, Iterator):
                 return
@@ -147,7 +135,7 @@ class RepeatedStream:
             if not self._warned and time.monotonic() > warn_at_s:
                 self._warned = True
                 _log.warning(
-                    "skipping the batches of other learners in this stream is slow (%d to go); shuffle it with a "
-                    "seed that its set_epoch(seed) method sets, or divide its files with atoll.files",
+                    "skipping the batches of other learners in this stream is slow (%d to go); shuffle its files "
+                    "with the seed that its set_epoch(seed) method sets, or divide them with atoll.files",
                     count,
                 )

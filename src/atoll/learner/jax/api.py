@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import math
 import os
 from collections.abc import Mapping
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar, cast
@@ -14,17 +16,22 @@ from safetensors import SafetensorError
 
 from atoll.errors import DOWNLOAD_FIRST, ConfigError, LayoutError, RunError, check_local
 from atoll.learner.api import BaseLearner
+from atoll.learner.arguments import JoinArguments, loop_batch_of
+from atoll.learner.data.plain import SoloData
 from atoll.learner.driver import Rank
 from atoll.learner.endings import report_failed_join
 from atoll.learner.jax.backend import JaxBackend
 from atoll.learner.jax.background_copies import BackgroundCopies
-from atoll.learner.jax.process_model import join_together
+from atoll.learner.jax.process_model import all_gather, join_together
 from atoll.learner.jax.statistics import omitted_statistics
-from atoll.learner.join import JoinArguments, check_framework, join_run
+from atoll.learner.join import check_framework, join_run
 from atoll.learner.notes import note_local_state, note_waste
 from atoll.learner.options import DEFAULTS, JoinOptions
+from atoll.learner.solo import SoloRank
 from atoll.method.translation import UNTRANSLATED, Translation
 from atoll.protocol.config import length_of
+from atoll.protocol.messages import GroupValues, Report
+from atoll.protocol.ticket import is_off
 from atoll.storage.models.weight_files import open_weights
 from atoll.tensors.layout import Fragment
 
@@ -38,8 +45,8 @@ class Learner(BaseLearner):
 
     _holds_model = False
 
-    def __init__(self, backend: JaxBackend, rank: Rank) -> None:
-        super().__init__(backend, rank)
+    def __init__(self, backend: JaxBackend, rank: Rank, arguments: JoinArguments) -> None:
+        super().__init__(backend, rank, arguments)
         self._backend = backend
         self._lr_scale = 1.0
         """The operator's `lr-scale` at the last step."""
@@ -47,6 +54,16 @@ class Learner(BaseLearner):
         """The newest `translation` that the script has read."""
         self._read_rollbacks = rank.status.rollbacks
         """The newest `rollbacks` that the script has read."""
+        self._recipe_lr = 0.0
+        self._recipe_values: tuple[GroupValues, ...] = ()
+        """The newest other arguments of `adamw_hyperparams`."""
+        rank.report_hooks.append(self._add_hyperparameters)
+        end = rank.end() if isinstance(rank, SoloRank) else None
+        if end is not None:  # The script has resumed its last checkpoint.
+            self._finish(end)
+
+    def _add_hyperparameters(self, report: Report) -> Report:
+        return replace(report, lr=self._recipe_lr, hyperparameters=self._recipe_values)
 
     def _check_script_follows_run(self) -> None:
         """Warn or raise if the script has not read a new translation or rollback.
@@ -67,8 +84,9 @@ class Learner(BaseLearner):
             )
         if status.batch_ratio != self._read_translation.batch_ratio:
             raise ConfigError(
-                "this run has --recipe-batch-tokens, but the script has not read the current learner.translation; "
-                "apply it in every step (docs/guide/jax.md), or start a new run without the option"
+                "this run translates its recipe, but the script has not read the current learner.translation; apply it "
+                "in every step (docs/guide/jax.md), or start a new run with --keep-recipe and without "
+                "--recipe-batch-tokens"
             )
 
     @property
@@ -104,6 +122,8 @@ class Learner(BaseLearner):
             The same three, by name, for `state.hyperparams.update` of `optax.inject_hyperparams(optax.adamw)`.
         """
         translation = self.translation
+        self._recipe_lr = _host_number(learning_rate)
+        self._recipe_values = (("", (("b2", _host_number(b2)), ("weight_decay", _host_number(weight_decay)))),)
         return {
             "learning_rate": learning_rate * self.lr_factor * translation.lr_factor,
             "b2": translation.beta2(b2),
@@ -113,7 +133,7 @@ class Learner(BaseLearner):
     def step(
         self,
         params: Params,
-        tokens: Any,
+        tokens: Any = None,
         loss: Any = None,
         skipped: bool = False,
         metrics: dict[str, Any] | None = None,
@@ -123,7 +143,8 @@ class Learner(BaseLearner):
 
         Args:
             params: The parameters after the step, with the same structure as at `join`.
-            tokens: Number of tokens or examples in the step, over all processes.
+            tokens: Number of tokens or examples in the step, over all processes. If `join` got `batch_tokens`, you may
+                omit it.
             loss: Mean loss over them. Pass arrays as they are: Atoll reads them in the background.
             skipped: Whether the optimizer skipped this step, so that it does not count.
             metrics: Your own metrics for `atoll track`, such as `{"grad_norm": norm}`.
@@ -173,6 +194,9 @@ def join(
     *,
     steps: int | None = None,
     tokens: int | None = None,
+    batch_tokens: int | None = None,
+    micro_batch_tokens: int | None = None,
+    resumed_step: int = 0,
     name: str | None = None,
     shared: bool = True,
     data_weight: float | None = None,
@@ -188,6 +212,7 @@ def join(
     Args:
         params: A pytree of the model's parameters and statistics, without optimizer state. Its floating-point arrays
             are exchanged; other leaves stay local.
+        micro_batch_tokens: Tokens in one pass of gradient accumulation, over all devices and processes.
         stack_axes: The axis along which arrays stack their layers, by patterns of their names, such as
             `{"decoder.layers.*": 1}`. The run and its model file have that axis first.
         donate: Let `join` and `step` update the arrays of `params` in place, like `donate_argnums` of `jax.jit`. Use
@@ -202,16 +227,32 @@ def join(
         RunOverError: The run has ended. Uncaught, this ends the script with status 0.
     """
     arguments = JoinArguments(address, name, shared, data_weight, timeout_s, options, length_of(steps, tokens))
+    batch = loop_batch_of(batch_tokens, micro_batch_tokens, is_micro_per_rank=False)
+    arguments = replace(arguments, batch=batch, resumed_step=resumed_step)
     check_framework(params, *jax.tree.leaves(params)[:1])
     backend = JaxBackend(params, options.buffers, stack_axes, donate=donate)
+    if is_off():
+        return Learner(backend, _start_solo(arguments), arguments), backend.release()
     local_names = backend.local_names + omitted_statistics(params, backend.specs())
-    learner = Learner(backend, _start(backend, arguments))
+    learner = Learner(backend, _start(backend, arguments), arguments)
     if backend.local_names:
         remedy = "they differ between learners"
     else:
         remedy = "to include them, pass nnx.state(model) to join, or all variables in Flax Linen"
     note_local_state(local_names, "the model's statistics", remedy)
     return learner, backend.release()
+
+
+def _host_number(value: Any) -> float:
+    """Return a hyperparameter for the syncer's comparison; 0 if it is not finite, or would make the step wait."""
+    is_on_the_way = isinstance(value, jax.Array) and not value.is_ready()
+    number = 0.0 if is_on_the_way else float(value)
+    return number if math.isfinite(number) else 0.0
+
+
+def _start_solo(arguments: JoinArguments) -> SoloRank:
+    data = SoloData(rank=jax.process_index(), ranks=jax.process_count())
+    return SoloRank(arguments, data, all_gather if data.ranks > 1 else lambda own: [own])
 
 
 def _start(backend: JaxBackend, arguments: JoinArguments) -> Rank:

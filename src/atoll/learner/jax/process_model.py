@@ -11,10 +11,11 @@ from jax.experimental import multihost_utils
 
 from atoll.common.jax_hosts import find_jax_hosts
 from atoll.learner.action_executor import PendingCopy
+from atoll.learner.arguments import SCRIPT_OPTIMIZER, JoinArguments
 from atoll.learner.driver import Rank
 from atoll.learner.jax.backend import JaxBackend
 from atoll.learner.jax.background_copies import BackgroundCopies
-from atoll.learner.join import JoinArguments, prepare_process
+from atoll.learner.join import prepare_process
 from atoll.learner.machine.events import ModelAction
 from atoll.learner.notes import note
 from atoll.learner.ranks.block_copies import BlockFragments
@@ -33,8 +34,7 @@ class ProcessModel:
     """The `RankModel` of JAX: the shards on this process's devices."""
 
     share: Share
-    scales_lr = False
-    has_muon = False
+    traits = SCRIPT_OPTIMIZER
 
     def __init__(self, backend: JaxBackend) -> None:
         self.backend = backend

@@ -235,7 +235,7 @@ class EndKind(StrEnum):
     LOCKED_OUT = "locked out"
     """Its site's ticket is no longer valid."""
     REFUSED = "refused"
-    """The learner's kind of data, such as shared or private, does not match the run."""
+    """The learner's kind of data, such as shared or private, does not match the run, or it repeats another's."""
     SYNCER_LOST = "syncer lost"
 
 

@@ -434,7 +434,7 @@ class LearnerMachine:
             return
         assert self.state is LearnerState.TRAINING, "step() comes after the first parameters and before the end"
         self._count_step(event)
-        self._link.choose_bits(self._forecast.round_ns, self._forecast.round_trip_ns)
+        self._link.choose_bits(self._forecast.round_ns, is_remote=self._forecast.is_remote)
         if self._incoming.would_block_capture and not self._may_finish():
             self._capture_planned()
         self._apply_arrived()
@@ -494,7 +494,7 @@ class LearnerMachine:
 
     def _report(self) -> None:
         self._reported_steps = self.ledger.steps
-        link = self._link.speed(self._forecast.round_trip_ns)
+        link = self._link.speed(self._forecast.round_trip_ns, is_remote=self._forecast.is_remote)
         report = Report(self.ledger.counters(), link=link, passes=self._offline.passes)
         self._actions.append(SendMessage(report))
 

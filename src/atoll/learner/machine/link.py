@@ -55,18 +55,18 @@ class LinkEstimate:
         self.bits = max(fit.upload_bytes)
         """Bits per parameter of the next contribution."""
 
-    def choose_bits(self, round_ns: float, round_trip_ns: int) -> None:
+    def choose_bits(self, round_ns: float, *, is_remote: bool) -> None:
         """Set `bits` so that the uplink can carry all fragments within a round."""
         bytes_per_s = self.up.bytes_per_s or self.down.bytes_per_s // ASYMMETRY
         if not bytes_per_s and UNMEASURED_BITS in self._fit.upload_bytes:
             self.bits = UNMEASURED_BITS
         else:
-            link = LinkSpeed(bytes_per_s, round_trip_ns=round_trip_ns, up_ppm=self.up.ppm)
+            link = LinkSpeed(bytes_per_s, up_ppm=self.up.ppm, is_remote=is_remote)
             self.bits = self._fit.upload_bits(link, round_ns)
 
-    def speed(self, round_trip_ns: int) -> LinkSpeed:
+    def speed(self, round_trip_ns: int, *, is_remote: bool) -> LinkSpeed:
         """Return the estimate for a report."""
         up = self.up
         # The learner that supplied the first model has downloaded nothing yet, and assumes a symmetric link.
         down = self.down if self.down.bytes_per_s else self.up
-        return LinkSpeed(up.bytes_per_s, down.bytes_per_s, round_trip_ns, up.ppm, down.ppm)
+        return LinkSpeed(up.bytes_per_s, down.bytes_per_s, round_trip_ns, up.ppm, down.ppm, is_remote)

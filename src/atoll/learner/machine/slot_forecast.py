@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from atoll.common.state_machine import Average
 from atoll.learner.machine.ledger import LearnerLedger
 from atoll.protocol.config import RunConfig
+from atoll.protocol.link_fit import REMOTE_NS
 from atoll.protocol.messages import Pace
 from atoll.protocol.reasons import ReasonCode
 
@@ -89,6 +90,7 @@ class Forecast:
         self._error_ns = Average(config.average_rate)
         self._margins_ns = {ReasonCode.SLOT_CLOSED: 0.0, ReasonCode.BYTES_LATE: 0.0}
         self._round_trips_ns: deque[int] = deque(maxlen=ROUND_TRIPS_KEPT)
+        self._was_nearby = False
 
     @property
     def round_ns(self) -> float:
@@ -101,6 +103,11 @@ class Forecast:
     def round_trip_ns(self) -> int:
         """Shortest recent round trip of a control message."""
         return min(self._round_trips_ns, default=CONTROL_DELAY_NS)
+
+    @property
+    def is_remote(self) -> bool:
+        """Whether the syncer is far away. Busy cores lengthen round trips too, so a single short one rules that out."""
+        return len(self._round_trips_ns) == ROUND_TRIPS_KEPT and not self._was_nearby
 
     @property
     def steps_since_closing(self) -> int:
@@ -136,6 +143,7 @@ class Forecast:
         if pace.echo_ns:
             round_trip_ns = at_ns - pace.echo_ns - pace.echo_age_ns
             self._round_trips_ns.append(max(0, round_trip_ns))
+            self._was_nearby |= round_trip_ns < REMOTE_NS
 
     def record_outcome(self) -> None:
         """Record that a contribution was merged, missed or refused."""

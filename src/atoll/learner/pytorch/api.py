@@ -11,53 +11,48 @@ from typing import Any
 from torch import Tensor, nn
 
 from atoll.errors import ConfigError
-from atoll.learner.api import BaseLearner
+from atoll.learner.arguments import JoinArguments
 from atoll.learner.data.sampler import ONE_AT_A_TIME
 from atoll.learner.data.streams import batch_count
 from atoll.learner.driver import Rank
 from atoll.learner.machine.events import Revert
 from atoll.learner.notes import note, note_waste
-from atoll.learner.options import DEFAULTS, JoinOptions
+from atoll.learner.pytorch.base import TorchLearner
 from atoll.learner.pytorch.data.order import Batch, DataOrder
 from atoll.learner.pytorch.local_model import LocalModel
 from atoll.learner.pytorch.optim.decay import DecayReader
-from atoll.learner.pytorch.optim.hyperparameters import Hyperparameters, is_scalable
+from atoll.learner.pytorch.optim.hyperparameters import Hyperparameters
 from atoll.learner.pytorch.optim.loss_scaling import ScalerSkips
-from atoll.learner.pytorch.optim.optimizers import OptimizerState, OptimizerSteps
 from atoll.learner.pytorch.optim.schedules import Schedules
+from atoll.learner.pytorch.optim.script_values import ScriptValues
 from atoll.learner.pytorch.optim.undone_state import UndoneState
-from atoll.protocol.config import NO_LENGTH, Length, check_between
+from atoll.protocol.config import check_between
 from atoll.protocol.recipe import ACCUMULATION_MAX, SHORT_STEPS
 
 _log = logging.getLogger("atoll")
 
 
-class Learner(BaseLearner):
+class Learner(TorchLearner):
     """A PyTorch learner, on any of its ranks. As a context manager, it leaves the run at the end of the block."""
 
-    def __init__(
-        self, local: LocalModel, rank: Rank, script_length: Length = NO_LENGTH, options: JoinOptions = DEFAULTS
-    ) -> None:
-        super().__init__(local.backend, rank)
+    def __init__(self, local: LocalModel, rank: Rank, arguments: JoinArguments) -> None:
+        super().__init__(local, rank, arguments)
         self._local = local
-        self._values.loss_scaling = options.loss_scaling
-        self._policy.may_raise_lr = is_scalable(local.optimizers) and not options.keep_lr
+        self._policy.may_raise_lr = local.traits.scales_lr and not arguments.options.keep_lr
         self._lr_scale = 1.0
         self._hyperparameters = Hyperparameters(local.optimizers)
         self._decay = DecayReader(local.optimizers, local.reported_parameters())
-        self._optimizer_steps = OptimizerSteps(local.optimizers)
         self._scaler_skips = ScalerSkips(local.optimizers, local.backend.scalar)
-        self._state = OptimizerState(local.backend.model, self._optimizer_steps, self.name, self.settings.run_id)
         self._data_order = DataOrder(rank.data, seed=lambda: self.data_seed, epochs=lambda: self.length.epochs)
-        self._by_epoch = bool(script_length.epochs)
         self._has_surplus_batch = False
         """Whether `batches` has yielded a batch after the end of the run."""
         self._warned_of_epochs = False
-        self._schedules = Schedules(local.optimizers, script_length, self._data_order, lambda: rank.status)
+        self._schedules = Schedules(local.optimizers, arguments.recipe_length, self._data_order, lambda: rank.status)
         self._undone = UndoneState(local.optimizers, lambda: rank.status.rollbacks, self._warm_up_again)
         self._undone.check()
         self._adjust_hyperparameters()
-        rank.report_hooks.extend((local.diagnostics.add_to, self._decay.add_to))
+        script_values = ScriptValues(local.optimizers, self._decay.names)
+        rank.report_hooks.extend((local.diagnostics.add_to, self._decay.add_to, script_values.add_to))
         local.diagnostics.after_join(self.progress)
 
     @property
@@ -67,7 +62,7 @@ class Learner(BaseLearner):
 
     def step(
         self,
-        tokens: int | Tensor,
+        tokens: int | Tensor | None = None,
         loss: float | Tensor | None = None,
         skipped: bool = False,
         metrics: dict[str, float | Tensor] | None = None,
@@ -78,7 +73,8 @@ class Learner(BaseLearner):
         they are, without `.item()`: Atoll reads them in the background.
 
         Args:
-            tokens: Number of tokens or examples in this rank's batch.
+            tokens: Number of tokens or examples in this rank's batch. If `join` got `batch_tokens`, you may omit it,
+                because the run then counts each step as this site's share of that batch.
             loss: Mean loss over them.
             skipped: Whether your script skipped this step, so that it does not count. Atoll detects the skips of a
                 `GradScaler` by itself.
@@ -138,22 +134,6 @@ class Learner(BaseLearner):
         for fragment in range(self.settings.fragments):
             self._local.begin(Revert(fragment)).finish()
         return False
-
-    def epochs(self) -> Iterator[int]:
-        """Yield the run's current epoch, from 0, until the run is over. Loop over `batches` in each.
-
-        A learner that joins late starts in the current epoch, and a very slow one may skip some.
-
-        Raises:
-            ConfigError: An epoch ended without a call of `step`.
-        """
-        self._by_epoch = True
-        while self.running:
-            epoch = self.epoch
-            batches_before = self._optimizer_steps.batches
-            yield epoch
-            if self.running and self._optimizer_steps.batches == batches_before:
-                raise ConfigError(f"epoch {epoch} ended without a step; call learner.step(...) after each batch")
 
     def follow(self, scheduler: Any, total: int | None = None) -> None:
         """Make a learning rate scheduler follow the run's progress instead of this learner's steps.
@@ -255,21 +235,6 @@ class Learner(BaseLearner):
                 "the first loop over learner.batches(...) lasted the whole run, so validations and schedules after "
                 "each epoch never ran during training; pass epochs=N to atoll.join"
             )
-
-    def state_dict(self) -> dict[str, Any]:
-        """Return the state of the optimizers given to `atoll.join`. Call on all ranks."""
-        return self._state.state_dict()
-
-    def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Load the result of `state_dict`. Call on all ranks. The state of another run is skipped, with a warning."""
-        self._state.load_state_dict(state)
-
-    def leave(self) -> None:
-        """End this job as planned: upload the unmerged work, and let the run wait for the next job.
-
-        Call this on all ranks after the same step, for example before a queue's time limit.
-        """
-        self.hand_over()
 
     def _detach(self) -> None:
         self._local.diagnostics.close()

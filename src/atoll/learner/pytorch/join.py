@@ -15,9 +15,10 @@ from torch import nn
 from atoll.errors import ConfigError
 from atoll.learner.action_executor import ActionExecutor
 from atoll.learner.api import running_learners
+from atoll.learner.arguments import JoinArguments, loop_batch_of
 from atoll.learner.driver import Rank
 from atoll.learner.endings import report_failed_join
-from atoll.learner.join import JoinArguments, prepare_join, prepare_process, start_driver
+from atoll.learner.join import prepare_join, prepare_process, start_driver
 from atoll.learner.options import DEFAULTS, JoinOptions
 from atoll.learner.process.connection import Connection
 from atoll.learner.pytorch.api import Learner
@@ -43,6 +44,7 @@ from atoll.learner.pytorch.parallel import zero
 from atoll.learner.pytorch.parallel.collectives import Group, group_of
 from atoll.learner.pytorch.parallel.local_tensors import reshard
 from atoll.learner.pytorch.parallel.parallelism import GlobalNames, module_of, place_in
+from atoll.learner.pytorch.solo import SoloLearner
 from atoll.learner.ranks.blocks import Share
 from atoll.learner.ranks.follower import FollowerRank
 from atoll.learner.ranks.leader import LeaderRank
@@ -50,6 +52,7 @@ from atoll.learner.ranks.rendezvous import Connections
 from atoll.learner.ranks.union import Role, assign_roles
 from atoll.learner.step_timers import Timers
 from atoll.protocol.config import length_of
+from atoll.protocol.ticket import is_off
 
 Optimizers: TypeAlias = torch.optim.Optimizer | Sequence[torch.optim.Optimizer]
 
@@ -76,6 +79,9 @@ def join(
     steps_per_epoch: int | None = None,
     steps: int | None = None,
     tokens: int | None = None,
+    batch_tokens: int | None = None,
+    micro_batch_tokens: int | None = None,
+    resumed_step: int = 0,
     scheduler: Any = None,
     name: str | None = None,
     shared: bool = True,
@@ -89,6 +95,8 @@ def join(
 ) -> Learner:
     """Join a run. Returns when the model holds the run's parameters, and the run has begun.
 
+    With `ATOLL_JOIN=off`, there is no run: the script trains alone, with its whole batch.
+
     Args:
         model: The model to train, a DeepSpeed engine, or this rank's pipeline stage or list of stages. Parameters with
             `requires_grad` are exchanged.
@@ -100,8 +108,15 @@ def join(
             then ends with the run's epoch. A length on the command line wins, and then that of the first learner.
         steps_per_epoch: Optimizer steps in one pass over your loader, usually `len(loader)`. Atoll needs it to
             recognize a short run by epochs, which merges more often.
-        steps: Length of the run in optimizer steps of the fastest learner, instead of `epochs`.
+        steps: Length of the recipe in steps, instead of `epochs`. Without `batch_tokens`, the run lasts for this many
+            steps of its fastest learner.
         tokens: Length of the run in tokens of all learners together, instead of `epochs`.
+        batch_tokens: Tokens in one step of your data-parallel recipe, including padding and masked tokens. This site
+            then gets its share as `Learner.accumulation`, Atoll translates the optimizer, and the run lasts for the
+            recipe's tokens. `--recipe-batch-tokens` replaces this value.
+        micro_batch_tokens: Tokens in one forward pass of one data-parallel rank. Pass it with `batch_tokens`.
+        resumed_step: Number of the script's newest checkpoint. `Learner.checkpoint_step` continues above it. With
+            `ATOLL_JOIN=off`, so does the schedule.
         scheduler: A learning rate scheduler that should follow the run. See `Learner.follow`.
         name: Name of this learner in the run. Default: `ATOLL_NAME`, or one made of the host's name.
         shared: Set this to False on all learners if each has its own data. They then have equal weights in the merges,
@@ -127,11 +142,13 @@ def join(
         JoinError: The run cannot be joined.
         RunOverError: The run has ended. Uncaught, this ends the script with status 0.
     """
-    prepare_process()
-    limit_threads()
-    protect_workers()
+    if not is_off():
+        prepare_process()
+        limit_threads()
+        protect_workers()
     length = length_of(steps, tokens, epochs)
     arguments = JoinArguments(address, name, shared, data_weight, timeout_s, options, length, steps_per_epoch)
+    arguments = replace(arguments, batch=loop_batch_of(batch_tokens, micro_batch_tokens), resumed_step=resumed_step)
     if options.one_learner_per_rank and process_group is not None:
         raise ConfigError("process_group= and one_learner_per_rank=True contradict each other; give one of them")
     arguments = replace(arguments, name=name or name_of_rank(one_learner_per_rank=options.one_learner_per_rank))
@@ -144,8 +161,10 @@ def join(
     build_local_model = partial(
         _check_and_wrap_model, model, optimizer, options, experts=experts, tied=tied, data_group=data_group
     )
+    if is_off():
+        return cast(Learner, SoloLearner(build_local_model(leads=False), arguments, group))
     local, rank = _start_rank(build_local_model, arguments, group)
-    learner = Learner(local, rank, arguments.length, options)
+    learner = Learner(local, rank, arguments)
     if scheduler is not None:
         learner.follow(scheduler)
     return learner
@@ -160,7 +179,7 @@ def _start_rank(
         with _without_garbage_collection():
             # A single process is a learner with one rank. Its role lists all tensors and blocks of the model.
             [role] = assign_roles([local.holding])
-            prepared = prepare_join(role.tensors, arguments, scales_lr=local.scales_lr, has_muon=local.has_muon)
+            prepared = prepare_join(role.tensors, arguments, optimizer=local.traits)
         driver = start_driver(local.backend, prepared, partial(_attach, local, role))
         return local, driver
     connections = Connections(group.rank, group.all_gather)

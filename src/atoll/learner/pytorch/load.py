@@ -20,6 +20,7 @@ from atoll.learner.pytorch.parallel.held_blocks import HeldBlocks
 from atoll.learner.pytorch.parallel.parallelism import GlobalNames, module_of
 from atoll.learner.ranks.union import KEEP_NAMES
 from atoll.storage.models.weight_files import WeightFiles, open_weights
+from atoll.tensors.layout import FABRIC_PREFIX
 
 _log = logging.getLogger("atoll")
 
@@ -52,7 +53,8 @@ def load(
     path = Path(file)
     names = GlobalNames(model, experts, tied)
     with reading(path) as weights:
-        missing = load_tensors(model, weights, {name: name for name in weights.names()}, path, names)
+        stored_names = {name.removeprefix(FABRIC_PREFIX): name for name in weights.names()}
+        missing = load_tensors(model, weights, stored_names, path, names)
     if missing:
         listed = ", ".join(missing[:3]) + (", ..." if len(missing) > 3 else "")
         _log.warning("%s has no values for %d tensors of the model, which keep theirs: %s", path, len(missing), listed)

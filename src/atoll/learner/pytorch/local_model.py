@@ -21,7 +21,7 @@ from atoll.learner.pytorch.copy_path import choose_copies
 from atoll.learner.pytorch.flat import sample
 from atoll.learner.pytorch.gpu.streams import AsyncHostCopy
 from atoll.learner.pytorch.names import set_constants
-from atoll.learner.pytorch.optim.hyperparameters import check_translatable, has_muon, is_scalable
+from atoll.learner.pytorch.optim.hyperparameters import check_translatable, traits_of
 from atoll.learner.pytorch.optim.optimizers import unwrapped
 from atoll.learner.pytorch.parallel.parallelism import Place, batch_peers
 from atoll.learner.ranks.block_copies import BlockFragments
@@ -57,8 +57,7 @@ class LocalModel:
     ) -> None:
         self.backend = backend
         self.optimizers = optimizers
-        self.has_muon = has_muon(optimizers)
-        self.scales_lr = is_scalable(optimizers)
+        self.traits = traits_of(optimizers)
         self._gpu_buffer_bytes = gpu_buffer_bytes
         self.specs = backend.specs()
         """The tensors that take part, with their local names."""

@@ -31,8 +31,8 @@ from atoll.tensors.layout import (
     TensorSpec,
 )
 
-WRAPPER_ATTRIBUTES = frozenset({"_orig_mod", "_fsdp_wrapped_module", "_checkpoint_wrapped_module"})
-"""Attributes in which torch.compile, FSDP and activation checkpointing keep the wrapped module."""
+WRAPPER_ATTRIBUTES = frozenset({"_orig_mod", "_fsdp_wrapped_module", "_checkpoint_wrapped_module", "_forward_module"})
+"""Attributes in which torch.compile, FSDP, activation checkpointing and Fabric keep the wrapped module."""
 MODULE_WRAPPERS = (nn.parallel.DistributedDataParallel, nn.DataParallel)
 """Wrappers that keep the wrapped module as `module`, a name that user modules may also have."""
 
@@ -66,7 +66,8 @@ def modules_of(module: nn.Module, prefix: str = "") -> Iterator[tuple[str, nn.Mo
     """Yield (prefix without wrappers, module), depth first; a shared module once per place."""
     yield prefix, module
     for name, child in module._modules.items():
-        if child is None:
+        is_second_reference = name == "_original_module" and "_forward_module" in module._modules  # in Fabric
+        if child is None or is_second_reference:
             continue
         is_wrapped = name in WRAPPER_ATTRIBUTES or (name == "module" and _is_wrapper(module))
         yield from modules_of(child, prefix if is_wrapped else f"{prefix}{name}.")

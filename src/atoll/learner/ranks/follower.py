@@ -12,9 +12,10 @@ from typing import Any
 from atoll.common.script_events import ActivityReporter, RunPaused, report_event
 from atoll.errors import RankError, RunError
 from atoll.learner.action_executor import ActionExecutor
+from atoll.learner.arguments import JoinArguments
 from atoll.learner.data.leases import Answers, FollowerData
 from atoll.learner.driver import BoundaryStatus
-from atoll.learner.join import JoinArguments, prepare_join
+from atoll.learner.join import prepare_join
 from atoll.learner.machine.events import End
 from atoll.learner.process.learner_log import ACTIVITY_EVERY_S
 from atoll.learner.process.signals import DeferredInterrupt, Termination
@@ -94,6 +95,7 @@ class FollowerRank:
         session_start = self._raise_if_failed(message)
         self.status = BoundaryStatus(SessionId(session_start.name, session_start.generation), steps=0)
         self.settings = RunConfig.from_dict(session_start.settings)
+        self.accumulation: int | None = session_start.accumulation
         share = Share(make_layout(role.tensors, self.settings.fragments), role.blocks)
         memory = self._open_memory(share, descriptor)
         self.local.attach(share, self.settings, memory, session_start.constants, leads=False)

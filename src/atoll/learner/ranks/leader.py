@@ -16,8 +16,9 @@ from typing import Any
 
 from atoll.errors import RankError, RunError
 from atoll.learner.action_executor import DONE, ActionExecutor, PendingCopy
+from atoll.learner.arguments import JoinArguments
 from atoll.learner.driver import BoundaryStatus, Driver
-from atoll.learner.join import JoinArguments, PreparedJoin, prepare_join, start_driver
+from atoll.learner.join import PreparedJoin, prepare_join, start_driver
 from atoll.learner.machine.events import Captured, CaptureSeed, CopyOut, End, ModelAction, UpdateApplied
 from atoll.learner.process.connection import Connection
 from atoll.learner.process.signals import Termination
@@ -209,6 +210,7 @@ class LeaderRank:
         with self._sharing_errors():
             self.local = create()
             prepared = self._distribute_roles(arguments)
+            self.accumulation = prepared.share.accumulation
             self._driver: Driver = start_driver(self.local.backend, prepared, self._attach, self._check_ranks)
             self._end_boundary(None)
         driver = self._driver
@@ -228,9 +230,8 @@ class LeaderRank:
         """Combine what all ranks hold into one model, and send each its role and its route."""
         introductions = self._group.answers()
         self._roles = assign_roles([self.local.holding, *(other.holding for other in introductions)])
-        prepared = prepare_join(
-            self._roles[0].tensors, arguments, scales_lr=self.local.scales_lr, has_muon=self.local.has_muon
-        )
+        role = self._roles[0]
+        prepared = prepare_join(role.tensors, arguments, optimizer=self.local.traits, data_ranks=role.data_ranks)
         check_agreement([common_options(prepared, arguments), *(other.options for other in introductions)])
         routes = routes_of([role.blocks for role in self._roles], self._connections.machines)
         self._group.scatter(list(zip(self._roles[1:], routes[1:], strict=True)))
@@ -244,7 +245,9 @@ class LeaderRank:
         layout = connection.layout
         memory = connection.client.memory
         constants = dict(welcome.constants)
-        session_start = SessionStart(connection.setup.name, welcome.generation, dict(welcome.settings), constants)
+        session_start = SessionStart(
+            connection.setup.name, welcome.generation, dict(welcome.settings), constants, self.accumulation
+        )
         self._group.send(session_start, descriptors=(memory.fd,))
         self._group.memory = memory
         self.local.attach(Share(layout, self._roles[0].blocks), settings, memory, constants, leads=True)

@@ -55,6 +55,7 @@ class SessionStart(RankMessage, frozen=True):
     generation: int
     settings: dict[str, Any]
     constants: dict[str, bytes]
+    accumulation: int | None = None
 
 
 class EndCopies(RankMessage, frozen=True):

@@ -8,6 +8,7 @@ from typing import NamedTuple, Protocol
 import numpy as np
 
 from atoll.learner.action_executor import PendingCopy
+from atoll.learner.arguments import OptimizerTraits
 from atoll.learner.backend import ModelBackend
 from atoll.learner.machine.events import ModelAction
 from atoll.learner.ranks.blocks import Share
@@ -33,9 +34,7 @@ class RankModel(Protocol):
     """The blocks that this rank holds."""
     share: Share
     """The share that was passed to `attach`."""
-    has_muon: bool
-    scales_lr: bool
-    """Whether the optimizers can follow a factor on the learning rate."""
+    traits: OptimizerTraits
 
     @property
     def backend(self) -> ModelBackend:

@@ -15,7 +15,8 @@ import msgspec
 
 from atoll.common.open_files_limit import raise_limit
 from atoll.errors import ConfigError
-from atoll.learner.join import JoinArguments, PreparedJoin
+from atoll.learner.arguments import JoinArguments
+from atoll.learner.join import PreparedJoin
 from atoll.learner.model_fragments import TransferBuffers
 from atoll.learner.ranks.blocks import Share
 from atoll.learner.ranks.listener import Listener, RankAddress, connect

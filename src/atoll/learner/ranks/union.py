@@ -63,7 +63,7 @@ def assign_roles(holdings: Sequence[Holding]) -> list[Role]:
         is_split_constant = bool(spec.value) and name in split_names
         tensors.append(_stack_constant(spec, holdings) if is_split_constant else spec)
     model = tuple(tensors)
-    data_ranks = _data_ranks(holdings)
+    data_ranks = data_ranks_of(holdings)
     return [
         Role(model, blocks, data_rank, max(data_ranks) + 1)
         for blocks, data_rank in zip(_assign_blocks(holdings, by_name), data_ranks, strict=True)
@@ -191,7 +191,7 @@ def _edges(region: Region, dim: int) -> tuple[int, int]:
 # ---------------------------------------------------------------- batches
 
 
-def _data_ranks(holdings: Sequence[Holding]) -> list[int]:
+def data_ranks_of(holdings: Sequence[Holding]) -> list[int]:
     """Return the position of each rank along the data-parallel dimension."""
     if any(holding.data_place for holding in holdings):
         return _declared_data_ranks([holding.data_place for holding in holdings])

@@ -76,9 +76,9 @@ def _find_refusals(view: RunView) -> Iterator[Finding]:
 
 
 def describe_other_data(view: RunView) -> Iterator[str]:
-    """Report learners that were refused because of their kind of data, and have not come back."""
+    """Report learners that were refused because of their data, and have not come back."""
     for name, spans in sorted(view.history.spans.items()):
-        if spans[-1].reason.code == ReasonCode.OTHER_DATA:
+        if spans[-1].reason.code in (ReasonCode.OTHER_DATA, ReasonCode.SAME_BATCHES):
             yield f"{name} was {spans[-1].reason.with_remedy()}"
 
 

@@ -1,10 +1,11 @@
 """A short process that prints a run's `OptionsAnswer` as JSON, so that a training process need not load gRPC.
 
-Its only argument is the time limit in seconds. ATOLL_JOIN names the run.
+Its only argument is the time limit in seconds. It reads the run's ticket or address from stdin, because that is secret.
 """
 
 from __future__ import annotations
 
+import os
 import sys
 import time
 
@@ -13,7 +14,6 @@ import msgspec
 from atoll.errors import AtollError
 from atoll.monitor.remote.run_watch import RunWatch
 from atoll.protocol.declared_recipe import OptionsAnswer
-from atoll.protocol.ticket import source_of
 
 POLL_S = 0.05
 RETRY_MAX_S = 2.0
@@ -21,11 +21,11 @@ TEXT_MAX = 1000
 """Characters of an error. The ranks of a site share the answer in a buffer of fixed size."""
 
 
-def query_options(timeout_s: float) -> OptionsAnswer:
+def query_options(source: str, timeout_s: float) -> OptionsAnswer:
     """Wait until the syncer answers, the run is known to be over, or the time is up."""
     deadline_s = time.monotonic() + timeout_s
     try:
-        watch = RunWatch(source_of(None), retry_max_s=RETRY_MAX_S)
+        watch = RunWatch(source, retry_max_s=RETRY_MAX_S)
         while watch.recipe_options is None and not watch.is_over:
             outage = watch.outage()
             if time.monotonic() >= deadline_s:
@@ -37,5 +37,5 @@ def query_options(timeout_s: float) -> OptionsAnswer:
 
 
 if __name__ == "__main__":
-    answer = query_options(float(sys.argv[-1]))
+    answer = query_options(os.fsdecode(sys.stdin.buffer.read()), float(sys.argv[-1]))
     print(msgspec.json.encode(answer).decode(), flush=True)

@@ -11,7 +11,13 @@ from atoll.protocol.sites import OWNER, site_of_name
 from atoll.storage.tape.records import HARM, NoticeLine, RefusalLine, ShardLine
 
 ENTRIES_MAX = 256
-HARMFUL_KINDS = (ProblemKind.FILES, ProblemKind.SKIPPED_STEPS, ProblemKind.OTHER_DATA, ProblemKind.LEARNING_RATE)
+HARMFUL_KINDS = (
+    ProblemKind.FILES,
+    ProblemKind.SKIPPED_STEPS,
+    ProblemKind.OTHER_DATA,
+    ProblemKind.LEARNING_RATE,
+    ProblemKind.OPTIMIZER,
+)
 """Problems whose effect on the model outlasts them."""
 
 Entry = TypeVar("Entry")

@@ -261,6 +261,8 @@ class RunState:
     adoption: Adoption | None = None
     problems: tuple[Problem, ...] = ()
     """The problems that the next syncer inherits."""
+    checkpoint_step: int = 0
+    """The highest one in any report. A rollback does not lower it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -447,6 +449,8 @@ class ReportLine:
     """The run's epochs, including those passes."""
     queued: bool = False
     """Whether the report was delayed on its way. Such a report does not count toward a quorum."""
+    checkpoint_step: int = 0
+    """The number that the learner's script would give a checkpoint."""
 
 
 @dataclass(frozen=True, slots=True)

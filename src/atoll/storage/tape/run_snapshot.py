@@ -206,11 +206,13 @@ class _Timeline:
         self.ended_tokens = stored.ended_tokens
         self.epochs = stored.epochs
         self.steps = stored.steps
+        self.checkpoint_step = stored.checkpoint_step
 
     def feed(self, record: Record) -> None:
         match record:
             case ReportLine():
                 self.epochs = record.epochs
+                self.checkpoint_step = max(self.checkpoint_step, record.checkpoint_step)
             case QuorumLine():
                 self._on_quorum(record)
             case ClosedLine():
@@ -332,4 +334,5 @@ class RunSnapshot:
             steps=timeline.steps,
             rollbacks=self._rollbacks,
             adoption=self._adoption,
+            checkpoint_step=timeline.checkpoint_step,
         )

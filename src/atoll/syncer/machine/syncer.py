@@ -297,6 +297,7 @@ class Syncer:
         for problem in run_state.problems:
             self._ctx.set_problem(problem.kind, problem)
         self.roster.ended_tokens = run_state.ended_tokens
+        self.roster.checkpoint_steps.reserve_after(run_state.checkpoint_step)
         if run_state.traffic is not None:
             self._ctx.traffic = run_state.traffic
         reached = run_state.reached if run_state.last < 0 else min(run_state.reached, run_state.last)
@@ -402,7 +403,7 @@ class Syncer:
         """Send a learner that has connected the run's settings, and all state that it may have missed."""
         member.setup.weights = hello.weights
         member.setup.model_settings = hello.extra
-        member.setup.recipe = hello.recipe.declared
+        member.setup.recipe = hello.recipe
         if member.pace.reported_steps:  # A restarted syncer must not repeat the announcement.
             member.warnings.announced_ratio = batch_ratio_for(self._ctx, member)
         self._seeding.check_for_unused_checkpoint(member)

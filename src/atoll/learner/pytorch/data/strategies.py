@@ -18,6 +18,7 @@ from atoll.learner.data.streams import RepeatedStream, batch_count, no_batches
 from atoll.learner.notes import note_waste
 from atoll.learner.pytorch.data.fingerprint import data_fingerprint
 from atoll.learner.pytorch.data.replay import Replay, rotated
+from atoll.learner.pytorch.data.reseeding import has_seed, seeds_separate
 from atoll.learner.pytorch.data.samplers import counts_own_rank_only, reorder, rows_of, share
 from atoll.learner.pytorch.data.stream_files import chain_of, files_of
 from atoll.learner.pytorch.data.web_source import reorder_web, web_shuffles
@@ -114,15 +115,20 @@ class Streams:
         leased = self._lease_files(request) if is_shared else None
         if leased is not None:
             return leased
-        leases = self._leases if is_shared else None
-        dataset = chain_of(request.loader)[-1]
-        if web_shuffles(dataset):
+        loader = request.loader
+        dataset = chain_of(loader)[-1]
+        is_random = web_shuffles(dataset)  # Batch numbers mean nothing in a random order.
+        if is_random:
             reorder_web(dataset, self._seeds.draw())
-            leases = None  # Batch numbers mean nothing in a random order.
-        stream = RepeatedStream(request.loader, self._seeds.draw(), leases, by_epoch=request.by_epoch)
-        if is_shared and not stream.divides and not isinstance(request.loader, Iterator):
+        divides = is_shared and not isinstance(loader, Iterator)
+        if divides and (is_random or self._can_reseed(loader)):
             note_waste(UNDIVIDED)
-        return stream
+            divides = False
+        return RepeatedStream(loader, self._seeds.draw(), self._leases if divides else None, by_epoch=request.by_epoch)
+
+    def _can_reseed(self, loader: Any) -> bool:
+        """Return the first rank's verdict. All ranks try, because drawing a batch may be a collective."""
+        return has_seed(loader) and self._leases.agree(seeds_separate(loader))
 
     def _lease_files(self, request: LoopRequest) -> LeasedStream | None:
         """Return a stream over leased files; None if the loader has no known files, or is a validation."""

@@ -12,6 +12,7 @@ from atoll.learner.data.file_stream import Files, Inputs
 from atoll.learner.data.sources import FileSource
 from atoll.learner.pytorch.data.adapting import copy_with
 from atoll.learner.pytorch.data.hub_source import HubStream
+from atoll.learner.pytorch.data.lit_source import lit_mix, plain_loader
 from atoll.learner.pytorch.data.web_source import WebSource, is_web_pipeline
 
 
@@ -66,7 +67,8 @@ def files_of(loader: Any, rank: int, ranks: int) -> Files | None:
     if isinstance(loader, Files):
         return loader
     chain = chain_of(loader)
-    dataset = WebSource.of(chain[-1]) or HubStream.of(chain[-1])
+    dataset = WebSource.of(chain[-1]) or HubStream.of(chain[-1]) or lit_mix(chain[-1])
+    chain = [plain_loader(part) for part in chain]
     names = {type(part).__name__ for part in chain}
     if dataset is None or any(is_web_pipeline(part) and part.repetitions != 1 for part in chain):
         return None
@@ -96,9 +98,11 @@ def _copy_around(outer: Any, inner: Any) -> Any:
 
 
 def _inner_name(part: Any) -> str | None:
-    """Return the attribute in which a loader, or a wrapper of Accelerate or WebDataset, keeps what it reads."""
+    """Return the attribute in which a loader, or a wrapper of Accelerate, Fabric or WebDataset, keeps what it reads."""
     if is_web_pipeline(part):
         return "pipeline" if isinstance(part.pipeline[0], DataLoader) else None
+    if type(part).__name__ == "_FabricDataLoader":
+        return "_dataloader"
     if isinstance(part, DataLoader) or type(part).__module__.startswith("accelerate."):
         return next((name for name in ("base_dataloader", "dataset") if name in vars(part)), None)
     return None

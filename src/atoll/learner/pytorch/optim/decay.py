@@ -22,8 +22,10 @@ from atoll.learner.pytorch.parallel import zero
 from atoll.learner.pytorch.parallel.declared import shard_of
 from atoll.protocol.messages import Report
 
-DECOUPLED_FLAGS = ("decoupled_weight_decay", "adam_w_mode", "adamw_mode")
-"""Attributes by which an optimizer declares decoupled decay. Users set the first, DeepSpeed and Apex the others."""
+DECLARATION = "decoupled_weight_decay"
+"""The key of a parameter group, or the attribute of a whole optimizer, by which users declare their decay."""
+DECOUPLED_FLAGS = (DECLARATION, "adam_w_mode", "adamw_mode")
+"""Attributes by which an optimizer declares decoupled decay. DeepSpeed and Apex set the last two."""
 KNOWN_PACKAGES = ("torch", "torchao", "bitsandbytes", "transformers", "lion_pytorch")
 DECOUPLED = re.compile(r"adamw|muon|lion|adafactor|ademamix|bitsandbytes\.optim\.adam\.", re.IGNORECASE)
 """The optimizers of KNOWN_PACKAGES that multiply weights by 1 - lr * weight_decay."""
@@ -65,14 +67,14 @@ class DecayReader:
     """
 
     def __init__(self, optimizers: Sequence[Any], parameters: Iterable[tuple[str, Tensor]]) -> None:
-        self._names: dict[int, list[str]] = {}
+        self.names: dict[int, list[str]] = {}
         """By the id of a tensor that an optimizer steps: the names of the parameters that it stands for."""
         for name, parameter in parameters:
             shard = shard_of(parameter)
-            self._names[id(parameter if shard is None else shard.master)] = [name]
+            self.names[id(parameter if shard is None else shard.master)] = [name]
         for optimizer in optimizers:
             for master, members in zero.flat_masters(optimizer):
-                self._names[id(master)] = [name for member in members for name in self._names.get(id(member), ())]
+                self.names[id(master)] = [name for member in members for name in self.names.get(id(member), ())]
         self._decay: dict[str, float] = {}
         self._lrs: dict[int, float] = {}
         self._reader = _HyperparameterReader()
@@ -90,7 +92,7 @@ class DecayReader:
         for tensor in tensors:
             if tensor.grad is not None and tensor.dtype in PRECISE_DTYPES:
                 # This overwrites instead of adding, because the hook runs twice if a subclass calls super().step().
-                for name in self._names.get(id(tensor), ()):
+                for name in self.names.get(id(tensor), ()):
                     self._decay[name] = decay
 
     def take(self, factor: float = 1.0) -> dict[str, float]:
@@ -116,7 +118,8 @@ def warn_of_unknown_decay(optimizers: Sequence[Any]) -> None:
         if any(is_decoupled(optimizer, group) is None for group in decaying):
             note(
                 f"merges may amplify the weight decay of {type(optimizer).__name__}. If it multiplies weights by "
-                "1 - lr * weight_decay, set optimizer.decoupled_weight_decay = True; otherwise set it to False"
+                f'1 - lr * weight_decay, set group["{DECLARATION}"] = True in each such parameter group, and False in '
+                "the others"
             )
 
 
@@ -132,15 +135,25 @@ def _number(value: Any) -> float:
 
 def is_decoupled(optimizer: Any, group: dict[str, Any]) -> bool | None:
     """Return whether a group's decay multiplies its weights by 1 - lr * weight_decay; None if that is unknown."""
+    if group.get(DECLARATION) is not None and _are_groups_declared(optimizer):
+        return bool(group[DECLARATION])
     for flag in DECOUPLED_FLAGS:
         value = getattr(optimizer, flag, None)
         if value is not None:
             return bool(value)
     if type(optimizer).step.__module__.partition(".")[0] not in KNOWN_PACKAGES:
         return None
-    if "decoupled_weight_decay" in group:
-        return bool(group["decoupled_weight_decay"])
+    if DECLARATION in group:
+        return bool(group[DECLARATION])
     if group.get("scale_parameter"):  # With this option, Adafactor of transformers has a learning rate per tensor.
         return False
     kinds = (kind for kind in type(optimizer).__mro__ if kind.__module__.partition(".")[0] in KNOWN_PACKAGES)
     return any(DECOUPLED.search(f"{kind.__module__}.{kind.__name__}") for kind in kinds)
+
+
+def _are_groups_declared(optimizer: Any) -> bool:
+    """Return whether the script has set the groups' keys. PyTorch's Adam sets them too, also for its subclasses."""
+    if not isinstance(optimizer, torch.optim.Adam | torch.optim.AdamW | torch.optim.NAdam | torch.optim.RAdam):
+        return True
+    inherited = getattr(optimizer, "defaults", {}).get(DECLARATION)
+    return any(group.get(DECLARATION, inherited) != inherited for group in optimizer.param_groups)

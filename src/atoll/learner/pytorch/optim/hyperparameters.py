@@ -14,6 +14,7 @@ from typing import Any, NamedTuple, TypeAlias
 from torch import Tensor
 
 from atoll.errors import ConfigError
+from atoll.learner.arguments import OptimizerTraits
 from atoll.learner.notes import note
 from atoll.learner.pytorch.optim.decay import is_decoupled
 from atoll.learner.pytorch.optim.optimizers import all_innermost, unwrapped, with_hooks
@@ -38,6 +39,17 @@ def has_muon(optimizers: Sequence[Any]) -> bool:
     """Return whether Muon trains any parameter group."""
     return any(
         _is_muon(optimizer, group) for optimizer in all_innermost(optimizers) for group in optimizer.param_groups
+    )
+
+
+def traits_of(optimizers: Sequence[Any]) -> OptimizerTraits:
+    """Return which of Atoll's changes apply to these optimizers."""
+    groups = [(optimizer, group) for optimizer in all_innermost(optimizers) for group in optimizer.param_groups]
+    return OptimizerTraits(
+        scales_lr=is_scalable(optimizers),
+        has_muon=has_muon(optimizers),
+        has_adam=any(_is_adam(optimizer, group) for optimizer, group in groups),
+        scales_decay=any(_scales_decay(optimizer, group) for optimizer, group in groups),
     )
 
 
@@ -95,6 +107,11 @@ def _is_muon(optimizer: Any, group: Group) -> bool:
     return "momentum" in group and _has_class_name_with(optimizer, "muon")
 
 
+def _scales_decay(optimizer: Any, group: Group) -> bool:
+    decay = group.get("weight_decay")
+    return _is_number(decay) and decay != 0 and is_decoupled(optimizer, group) is not False
+
+
 def _is_number(value: Any) -> bool:
     """Return whether a hyperparameter is a Python number. Tensors are never changed, as a CUDA graph may use them."""
     return isinstance(value, int | float)
@@ -121,7 +138,7 @@ class _Change(NamedTuple):
             values["lr"] = group["lr"] * self.lr_factor
         if translation.batch_ratio == 1:
             return values
-        if group.get("weight_decay") and is_decoupled(optimizer, group) is not False:
+        if _scales_decay(optimizer, group):
             values["weight_decay"] = group["weight_decay"] * translation.decay_factor
         if _is_adam(optimizer, group):
             values["betas"] = group["betas"][0], translation.beta2(group["betas"][1])

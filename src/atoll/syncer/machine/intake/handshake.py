@@ -9,7 +9,7 @@ from atoll.storage.tape.states import MemberState
 from atoll.syncer.machine.context import Context
 from atoll.syncer.machine.learners.members import Member, Roster
 from atoll.syncer.machine.lifecycle.finish import Finish
-from atoll.tensors.layout import fingerprint, first_difference
+from atoll.tensors.layout import fingerprint, first_difference, without_fabric_prefix
 
 OTHER_MODEL = "join with the model of the run, or start a new run if its first learner was wrong"
 OTHER_NAME = "choose another name, or after a crash wait for this one with JoinOptions(name_wait_s=60)"
@@ -54,12 +54,13 @@ class Handshake:
         """Return a refusal if the learner's model does not fit the run's."""
         if hello.fingerprint == self._layout.fingerprint:
             return None
-        difference = first_difference(self._layout.tensors(), hello.tensors)
+        tensors = [without_fabric_prefix(tensor) for tensor in self._layout.tensors()]
+        difference = first_difference(tensors, hello.tensors)
         if not difference:
             difference = conflict(self._layout.extra, hello.extra)
         if difference:
             return Refuse(RefusalKind.LAYOUT, f"{difference}; {OTHER_MODEL}")
-        if hello.fingerprint != fingerprint(self._layout.tensors(), hello.extra):
+        if hello.fingerprint != fingerprint(tensors, hello.extra):
             return Refuse(RefusalKind.LAYOUT, "the models' fingerprints differ; install the same version")
         return None
 

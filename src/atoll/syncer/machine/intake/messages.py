@@ -18,6 +18,7 @@ from atoll.syncer.machine.learners.fleet import Fleet
 from atoll.syncer.machine.learners.fleet_batch import FleetBatch
 from atoll.syncer.machine.learners.members import Member, Roster
 from atoll.syncer.machine.learners.notices import LearnerNotices
+from atoll.syncer.machine.learners.same_batches import SameBatches, describe_same_batches
 from atoll.syncer.machine.learners.skipped_steps import SkippedSteps
 from atoll.syncer.machine.learners.translations import TranslationNotices
 from atoll.syncer.machine.model.fragments import CommittedFragments
@@ -55,6 +56,7 @@ class TrainingMessages:
         self.rows = SharedData(ctx, roster)
         self._files = FileLeases(ctx, roster)
         self._notices = LearnerNotices(ctx, roster)
+        self._same_batches = SameBatches(ctx)
         self._differences = Differences(ctx, roster)
         self._translations = TranslationNotices(ctx)
         self._fleet_batch = FleetBatch(ctx, roster)
@@ -89,7 +91,7 @@ class TrainingMessages:
         fault = member.account.receive(report.counters)
         if fault is not None:
             return fault
-        if self._check_data_kind(member, report.counters):
+        if self._check_data_kind(member, report.counters) and self._check_batches(member, report):
             self._count_steps(member, report)
             self._write_report(member, report)
             self._compare_setup(member, report)
@@ -107,6 +109,8 @@ class TrainingMessages:
         self._fragments.follow_lr(report.lr, has_trained=member.setup.lr > 0)
         new_steps = self._roster.record_report(member, report.counters.steps)
         self._fleet.record_report(member, new_steps)
+        member.position.checkpoint_step = report.checkpoint_step
+        self._roster.checkpoint_steps.record_report(report.checkpoint_step)
         self._slots.progress.count_passes(member, report.passes)
         self._slots.count_steps(member, new_steps)
 
@@ -130,6 +134,7 @@ class TrainingMessages:
             member.position.passes,
             self._slots.progress.epochs,
             member.pace.catching_up,
+            report.checkpoint_step,
         )
         self._ctx.write(line)
         self._ctx.write_rows(member.session, report.counters.rows)
@@ -137,13 +142,12 @@ class TrainingMessages:
             self._ctx.write(MetricsLine(self._ctx.now_ns, member.session, dict(report.metrics)))
 
     def _compare_setup(self, member: Member, report: Report) -> None:
-        """Warn if the learner's model, data or learning rate does not fit those of the others."""
+        """Warn if the learner's model, data or hyperparameters do not fit those of the others."""
         member.setup.update(report)
         member.data.may_be_skewed = report.uneven
         self._notices.show_notes(member, report.notes)
-        self._notices.warn_of_same_batches(member, report.first_batches)
         self._notices.warn_of_another_base(member)
-        self._differences.record_report(member, report.lr, self._slots.reached)
+        self._differences.record_report(member, report, self._slots.reached)
 
     def _on_announce(self, member: Member, announce: Announce) -> str | None:
         is_new = announce.seq > member.history.newest_seq.get(announce.fragment, 0)
@@ -165,8 +169,18 @@ class TrainingMessages:
     def _check_data_kind(self, member: Member, counters: Counters) -> bool:
         """Return whether a learner has the run's kind of data, such as shared or private. If not, end its session."""
         refusal = self._fleet.check_data_kind(member.session.name, counters)
-        if refusal is None:
-            return True
-        self._ctx.notice(refusal)
-        self._departures.end_session(member, Reason(ReasonCode.OTHER_DATA), Refuse(RefusalKind.DATA, refusal))
-        return False
+        if refusal is not None:
+            self._refuse_data(member, Reason(ReasonCode.OTHER_DATA), refusal)
+        return refusal is None
+
+    def _check_batches(self, member: Member, report: Report) -> bool:
+        """Return whether a learner has batches of its own. If not, end its session."""
+        original = self._same_batches.find_original(member, report)
+        if original is not None:
+            reason = Reason(ReasonCode.SAME_BATCHES, f"as {original}")
+            self._refuse_data(member, reason, describe_same_batches(member.session.name, f"learner {original}"))
+        return original is None
+
+    def _refuse_data(self, member: Member, reason: Reason, text: str) -> None:
+        self._ctx.notice(text)
+        self._departures.end_session(member, reason, Refuse(RefusalKind.DATA, text))

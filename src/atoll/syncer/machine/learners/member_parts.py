@@ -11,10 +11,10 @@ from typing import NamedTuple
 from atoll.common.state_machine import Average
 from atoll.method.weighting import Work
 from atoll.protocol.config import RunConfig
-from atoll.protocol.declared_recipe import DeclaredRecipe
 from atoll.protocol.initial_weights import UNKNOWN_WEIGHTS, InitialWeights
 from atoll.protocol.messages import Outcome, Report, RowsRequest
 from atoll.protocol.reasons import NO_REASON, Reason
+from atoll.protocol.recipe import FIXED_RECIPE, Recipe
 from atoll.syncer.machine.learners.file_offers import OwnFiles
 
 MEAN_REPORTS = 100
@@ -142,6 +142,8 @@ class RunPosition:
     """The learner's passes over the data, according to its reports."""
     epochs: float = 0.0
     """The run's epochs when it joined or returned, plus its passes since then. Used only with private data."""
+    checkpoint_step: int = 0
+    """The number for checkpoints in its newest report."""
 
     def record_passes(self, passes: float) -> float:
         """Record the cumulative passes of a report, and return the increase."""
@@ -172,8 +174,8 @@ class ModelSetup:
     """Origin of the weights with which it joined."""
     model_settings: str | None = None
     """Model settings from its Hello; None until it has connected to this syncer."""
-    recipe: DeclaredRecipe | None = None
-    """The recipe from its Hello, if its program declares one."""
+    recipe: Recipe = FIXED_RECIPE
+    """The recipe from its Hello."""
     frozen: tuple[float, ...] = ()
     """Checksums of its frozen parameters."""
     lr: float = 0.0

@@ -26,6 +26,7 @@ from atoll.protocol.reasons import HANDOVERS, Reason, ReasonCode
 from atoll.storage.tape.records import KnownSession, MemberLine, MergedWork, PlannedEndLine, SessionEndLine
 from atoll.storage.tape.states import MemberState
 from atoll.syncer.machine.context import Context
+from atoll.syncer.machine.learners.checkpoint_steps import CheckpointSteps
 from atoll.syncer.machine.learners.contributions import Contribution
 from atoll.syncer.machine.learners.ledger import SessionAccount
 from atoll.syncer.machine.learners.member_parts import (
@@ -216,6 +217,7 @@ class Roster:
         self._earliest_deadline_ns: int | None = None
         """Earliest time at which a member can be silent or stalled. Until then, `expire` need not check them all."""
         self.term = 0
+        self.checkpoint_steps = CheckpointSteps(ctx.config)
         self.ended_tokens = 0.0
         """Tokens of ended sessions that count toward a token budget."""
 
@@ -502,6 +504,8 @@ class Roster:
         before = member.state
         member.state = MEMBER.move(before, cause)
         self._ready = None
+        if not member.present:
+            self.checkpoint_steps.reserve_after(member.position.checkpoint_step)
         self._ctx.write(MemberLine(self._ctx.now_ns, member.session, before.value, member.state.value, reason))
         self.follow_exclusion(member)
 

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from atoll.protocol.messages import GREETING, WASTED, Advice
 from atoll.protocol.notice_rules import frozen_weights_differ
 from atoll.syncer.machine.context import Context
-from atoll.syncer.machine.learners.members import GENERATION_SHIFT, NAMES_MAX, Member, Roster
+from atoll.syncer.machine.learners.members import GENERATION_SHIFT, Member, Roster
 
 SHOWN_MAX = 64
 
@@ -19,8 +19,6 @@ class LearnerNotices:
         self._ctx = ctx
         self._roster = roster
         self._shown_notes: set[str] = set()
-        self._first_batches: dict[int, str] = {}
-        """Name of the learner that began with these batches, by their checksum."""
 
     def show_notes(self, member: Member, notes: Sequence[tuple[str, str]]) -> None:
         """Show a learner's new notes, given as (topic, text).
@@ -54,22 +52,3 @@ class LearnerNotices:
             for learner in (member, other):
                 learner.warnings.base_warned = True
                 self._ctx.send(learner.stream, Advice(text))
-
-    def warn_of_same_batches(self, member: Member, checksum: int) -> None:
-        """Warn a session whose first batches have the same checksum as those of an earlier session."""
-        if not checksum or member.warnings.batches_compared:
-            return
-        member.warnings.batches_compared = True
-        name = member.session.name
-        earlier_name = self._first_batches.get(checksum)
-        if earlier_name is None:
-            if len(self._first_batches) < NAMES_MAX:
-                self._first_batches[checksum] = name
-            return
-        other = "before its restart" if earlier_name == name else f"learner {earlier_name}"
-        text = (
-            f"learner {name} trains on the same batches as {other}, which wastes its work; seed your data with "
-            "learner.data_seed after atoll.join, or read your files through atoll.files"
-        )
-        self._ctx.notice(text, WASTED, (name, earlier_name))
-        self._ctx.send(member.stream, Advice(text))

@@ -11,6 +11,7 @@ from atoll.method.translation import BATCH_RATIO_MAX, Translation, batch_ratio_o
 from atoll.protocol.config import RunConfig
 from atoll.protocol.declared_recipe import describe_recipe
 from atoll.protocol.messages import Advice
+from atoll.protocol.recipe import Recipe
 from atoll.syncer.machine.context import Context
 from atoll.syncer.machine.learners.members import Member
 
@@ -31,8 +32,9 @@ def batch_ratio_for(ctx: Context, member: Member) -> float:
 
 def own_batch_tokens(config: RunConfig, member: Member) -> float | None:
     """Return the batch that a learner has declared, or else the operator's, or else the mean of its reports."""
-    if member.setup.recipe is not None:
-        return member.setup.recipe.own_batch_tokens
+    declared = member.setup.recipe.declared
+    if declared is not None:
+        return declared.own_batch_tokens
     if config.batch_tokens:
         return config.batch_tokens
     return member.batch_tokens if member.account.received.steps else None
@@ -55,7 +57,7 @@ class TranslationNotices:
         if member.warnings.announced_ratio is not None and _is_similar(ratio, member.warnings.announced_ratio):
             return False
         member.warnings.announced_ratio = ratio
-        text = _describe(config, own_tokens, ratio)
+        text = _describe(config, member.setup.recipe, own_tokens, ratio)
         self._ctx.send(member.stream, Advice(text))
         if not any(_is_similar(ratio, shown) for shown in self._shown_ratios):
             self._shown_ratios.append(ratio)
@@ -67,15 +69,17 @@ def _is_similar(ratio: float, other: float) -> bool:
     return isclose(ratio, other, rel_tol=RATIO_TOLERANCE)
 
 
-def _describe(config: RunConfig, own_tokens: float, ratio: float) -> str:
-    changes = Translation(ratio).describe(has_muon=bool(config.has_muon))
+def _describe(config: RunConfig, script: Recipe, own_tokens: float, ratio: float) -> str:
+    changes = Translation(ratio).describe(
+        has_muon=script.has_muon, has_adam=script.has_adam, scales_decay=script.scales_decay
+    )
     if config.declared_tokens:
         recipe = describe_recipe(config.declared_tokens, config.tuned_batch_tokens)
         return f"the recipe has {recipe}; for a site with {own_tokens:,.0f} tokens per step, {changes}"
     batches = f"the recipe's batch is {config.tuned_batch_tokens:,} tokens and a learner's {own_tokens:,.0f}"
     text = f"{batches}, so {changes}"
-    if ratio == 1:
-        text += "; with N learners, give each script 1/N of the recipe's batch"
+    if ratio == 1 and config.learners > 1:
+        text += "; to get a share of that batch, a loop must pass batch_tokens= and micro_batch_tokens= to atoll.join"
     if ratio == BATCH_RATIO_MAX:
         text += "; check that all scripts pass tokens to step(), not rows"
     return text

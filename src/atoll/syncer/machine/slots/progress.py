@@ -293,6 +293,7 @@ class RunProgress:
             lr_scale=self._ctx.live_config.lr_scale,
             rollbacks=self._ctx.rollbacks,
             fleet_per_step=self._recipe_progress_per_ns * member.pace.recent_step_ns,
+            checkpoint_step=self._roster.checkpoint_steps.highest,
         )
 
     def _per_step(self, member: Member) -> float:

@@ -116,7 +116,7 @@ class TrafficControl:
         """
         deciding = self._decisive(ready, _download_s)
         weakest = max(ready, key=lambda member: _download_s(member.link))
-        farthest = max(ready, key=lambda member: member.link.round_trip_ns)
+        farthest = max(ready, key=lambda member: (member.link.is_remote, member.link.round_trip_ns))
         bits_max = self._fit.bits_max(farthest.link, round_ns)
 
         def bits_for(round_ns: float) -> int:

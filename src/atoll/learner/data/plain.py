@@ -1,0 +1,89 @@
+"""Lets `atoll.files` and `atoll.Sampler` work without a run.
+
+Without a learner, as in an evaluation script, they make one pass. With `ATOLL_JOIN=off`, they are endless as in a run.
+In both cases, the ranks divide the data.
+"""
+
+from __future__ import annotations
+
+import itertools
+import sys
+from collections.abc import Callable, Iterator
+
+from atoll.errors import ConfigError
+from atoll.learner.data.leases import Leases
+
+_open_passes: set[object] = set()
+"""One entry for each pass that has begun without a learner, and has not ended."""
+
+
+class SoloData(Leases):
+    """The data of a script that trains alone. It leases nothing, and only counts passes."""
+
+    def __init__(self, *, rank: int, ranks: int) -> None:
+        super().__init__()
+        self.rank = rank
+        self.ranks = ranks
+        self._has_reader = False
+        self._reader_passes = 0.0
+        self.activate()
+
+    @property
+    def is_divided(self) -> bool:
+        return self._has_reader
+
+    def endless(self, one_pass: Callable[[int], Iterator[int]], pass_length: int) -> Iterator[int]:
+        """Yield `one_pass(epoch)` for each epoch. An item counts as read when the next one is drawn."""
+        self._has_reader = True
+        for epoch in itertools.count():
+            for item in one_pass(epoch):
+                yield item
+                self._reader_passes += 1 / pass_length
+
+    def take_passes(self) -> float:
+        passes = self._reader_passes if self.loader_passes is None else super().take_passes()
+        self._reader_passes = 0.0
+        return passes
+
+
+def own_positions(count: int, rank: int, ranks: int) -> range:
+    """Return one rank's positions in a list. If there are too few, ranks share them, so that none runs out of data."""
+    return range(rank % count, count, ranks)
+
+
+def single_pass(items: Iterator[int]) -> Iterator[int]:
+    """Yield these items, and record meanwhile that a reader without a learner is open."""
+    entry = object()
+    _open_passes.add(entry)
+    try:
+        yield from items
+    finally:
+        _open_passes.remove(entry)
+
+
+def check_no_early_reader(data: Leases) -> None:
+    """Raise ConfigError if a learner trains on a pass that began before it joined. Every site would read the same."""
+    if _open_passes and not data.is_divided:
+        raise ConfigError(
+            "the script began to read atoll.files or atoll.Sampler before atoll.join, so the run cannot divide its "
+            "data; draw the first batch after join"
+        )
+
+
+def place_of_process() -> tuple[int, int]:
+    """Return this process's position among the ranks and their loaders' workers, and the number of those."""
+    rank, ranks = _place_of_rank()
+    worker = sys.modules["torch"].utils.data.get_worker_info() if "torch" in sys.modules else None
+    if worker is None:
+        return rank, ranks
+    return rank * worker.num_workers + worker.id, ranks * worker.num_workers
+
+
+def _place_of_rank() -> tuple[int, int]:
+    distributed = sys.modules.get("torch.distributed")
+    if distributed is not None and distributed.is_available() and distributed.is_initialized():
+        return distributed.get_rank(), distributed.get_world_size()
+    jax = sys.modules.get("jax")
+    if jax is not None and jax.distributed.is_initialized():
+        return jax.process_index(), jax.process_count()
+    return 0, 1

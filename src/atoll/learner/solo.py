@@ -1,0 +1,103 @@
+"""Training without a run, for `ATOLL_JOIN=off`. The script keeps its batch, its optimizer and its data."""
+
+from __future__ import annotations
+
+import math
+import os
+import struct
+from collections.abc import Callable
+
+from atoll.errors import ConfigError
+from atoll.learner.arguments import JoinArguments
+from atoll.learner.data.plain import SoloData
+from atoll.learner.driver import BoundaryStatus
+from atoll.learner.machine.events import End, EndKind
+from atoll.learner.process.signals import DeferredInterrupt, Termination
+from atoll.learner.recipe_share import AllGather, whole_recipe
+from atoll.learner.step_timers import Timers
+from atoll.method.weight_decay import StepDecay
+from atoll.protocol.config import EPOCH_DECIMALS, NO_LENGTH, RunConfig
+from atoll.protocol.messages import Report, SessionId
+from atoll.protocol.reasons import Reason
+from atoll.protocol.ticket import JOIN, OFF
+
+NAME = "solo"
+WORK = struct.Struct("qqd")
+"""One rank's position among the data-parallel ranks, and its tokens and passes in a step."""
+FINISHED = End(ok=True, reason="the script has trained its length", kind=EndKind.FINISHED)
+
+
+class SoloRank:
+    """A `Rank` that only counts the script's steps, tokens or epochs.
+
+    Args:
+        arguments: The script's arguments.
+        data: This rank's place in the data.
+        all_gather: Returns the bytes of all ranks.
+
+    Raises:
+        ConfigError: The script has no length.
+    """
+
+    def __init__(self, arguments: JoinArguments, data: SoloData, all_gather: AllGather) -> None:
+        share = whole_recipe(arguments, data.ranks)
+        if share.length == NO_LENGTH:
+            raise ConfigError(f"with {JOIN}={OFF}, no run sets the length; pass steps=, tokens= or epochs= to join")
+        self.settings = RunConfig(run_id=NAME, fragments=1, interval=1, keep_recipe=1, **share.length._asdict())
+        self.accumulation = share.accumulation
+        self.data = data
+        self.timers = Timers()
+        self.interrupt = DeferredInterrupt()
+        self.termination = Termination()
+        self.report_hooks: list[Callable[[Report], Report]] = []
+        self._all_gather = all_gather
+        self._resumed_step = arguments.resumed_step
+        # The generation sets the seed, so a resumed script does not draw its first batches again.
+        self._session = SessionId(arguments.name or os.environ.get("ATOLL_NAME") or NAME, 1 + arguments.resumed_step)
+        self._steps = 0
+        self._tokens = 0
+        self._passes = arguments.resumed_step / arguments.steps_per_epoch if arguments.steps_per_epoch else 0.0
+
+    @property
+    def status(self) -> BoundaryStatus:
+        length = self.settings.length
+        epochs = round(self._passes, EPOCH_DECIMALS)
+        steps = self._resumed_step + self._steps
+        if length.tokens:  # The steps before a resume are assumed to have had the mean batch.
+            done = self._tokens * steps / max(1, self._steps)
+        else:
+            done = epochs if length.epochs else steps
+        return BoundaryStatus(self._session, self._steps, min(1.0, done / length.amount), epochs, length)
+
+    def step(self, tokens: int, loss: float | None, skipped: bool, decay: StepDecay) -> End | None:
+        self._steps += 1
+        passes = self.data.take_passes()
+        if not self.settings.steps:
+            tokens, passes = self._total_work(tokens, passes)
+        self._tokens += tokens
+        self._passes += passes
+        return self.end()
+
+    def _total_work(self, tokens: int, passes: float) -> tuple[int, float]:
+        """Return the tokens of all ranks and the passes of the first, so that all ranks end at the same step."""
+        works = [WORK.unpack(data) for data in self._all_gather(WORK.pack(self.data.rank, tokens, passes))]
+        tokens_by_batch: dict[int, int] = {}
+        for data_rank, rank_tokens, _ in works:
+            tokens_by_batch[data_rank] = max(rank_tokens, tokens_by_batch.get(data_rank, 0))
+        _, _, first_passes = works[0]
+        return sum(tokens_by_batch.values()), first_passes
+
+    def complete_epoch(self, epoch: int) -> None:
+        """Record that the loader has ended. Its last batches may not have made a step, or its length was unknown."""
+        self.data.take_passes()
+        self._passes = max(math.floor(self._passes), epoch + 1)
+
+    def end(self) -> End | None:
+        """Return the end of training once the script has reached its length."""
+        return FINISHED if self.status.progress == 1 else None
+
+    def hand_over(self) -> End:
+        return End(ok=True, reason="the script has left", kind=EndKind.LEFT)
+
+    def close(self, reason: Reason) -> None:
+        """Do nothing, because there is no agent."""
