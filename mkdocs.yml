@@ -7,6 +7,7 @@ nav:
   - Adopt:
       - Pretrain across sites: guide/pretraining.md
       - The pretraining example: examples/pretraining/README.md
+      - The example of a loop: examples/language_model/README.md
       - Megatron, MaxText and other programs: guide/programs.md
       - Add your training program: guide/integrations.md
       - Your training loop: guide/training-loop.md

@@ -35,7 +35,9 @@ class MuonAdamW(torch.optim.AdamW):
 
     def _muon_step(self, group: dict) -> None:
         for matrix in group["params"]:
-            momentum = self.state[matrix].setdefault("momentum", torch.zeros_like(matrix))
+            state = self.state[matrix]
+            state.setdefault("step", torch.zeros(())).add_(1)  # AdamW needs this in every state that it loads.
+            momentum = state.setdefault("momentum", torch.zeros_like(matrix))
             momentum.lerp_(matrix.grad, 1 - group["momentum"])
             update = orthogonalize(matrix.grad.lerp(momentum, group["momentum"]))
             rows, columns = matrix.shape

@@ -21,13 +21,13 @@ from model import MODELS, LanguageModel
 from optimizer import MuonAdamW, lr_factor
 from shards import list_shards, micro_batches
 
-REFERENCE_BATCH_TOKENS = 4096
+REFERENCE_BATCH_TOKENS = 2048
 
 parser = argparse.ArgumentParser(description="Pretrain a small language model.")
 parser.add_argument("paths", type=list_shards, metavar="DATA", help="the folder that shards.py has written")
 parser.add_argument("--model", choices=MODELS, default="mini")
 parser.add_argument("--steps", type=int, default=768)
-parser.add_argument("--batch-tokens", type=int, default=4096, help="tokens per step, over all ranks")
+parser.add_argument("--batch-tokens", type=int, default=2048, help="tokens per step, over all ranks")
 parser.add_argument("--micro-rows", type=int, default=4, help="rows per forward pass and rank")
 parser.add_argument("--lr", type=float, default=0.02, help=f"peak rate at a batch of {REFERENCE_BATCH_TOKENS} tokens")
 parser.add_argument("--out", type=Path, default=Path("checkpoints"))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -9,6 +10,7 @@ import pytest
 import torch
 from safetensors.torch import load_file, save_file, save_model
 from transformers import (
+    AutoTokenizer,
     BartConfig,
     BartForConditionalGeneration,
     PreTrainedModel,
@@ -19,8 +21,10 @@ from transformers import (
 from atoll.cli.main import main
 from atoll.errors import RunError
 from atoll.launcher.handles.following import Reading, RunActivity
+from atoll.learner.pytorch.checks.settings import settings_of
 from atoll.learner.pytorch.flat import gather
 from atoll.learner.pytorch.names import ModelTensors, specs_of
+from atoll.plugin.program import tokenizer_settings
 from atoll.protocol.messages import Version
 from atoll.protocol.model_settings import HINT, with_settings
 from atoll.storage.checkpoints.merged_model import MergedModel
@@ -213,3 +217,30 @@ def test_init__a_model_whose_tensors_were_renamed(tmp_path: Path) -> None:
         check_fits(file, layout)
     save_model(model, str(file))
     check_fits(file, layout)
+
+
+def export_with_settings(model: torch.nn.Module, tokenizer: object, folder: Path) -> int:
+    """Export a file with the settings that a learner of this model would have sent."""
+    tensors = ModelTensors(model)
+    settings = with_settings("a tag", tokenizer_settings(tokenizer) | settings_of(model))
+    values = {spec.name: tensors[spec.name].detach() for spec in specs_of(model)}
+    save_file(values, folder / "run.safetensors", {"settings": settings})
+    return main(
+        ["export", str(folder / "run.safetensors"), "--like", str(folder / "base"), "--to", str(folder / "out")]
+    )
+
+
+@pytest.mark.parametrize("is_wrapped", [False, True])
+@pytest.mark.parametrize("difference", [None, "activation_function", "vocabulary"])
+def test_an_export__is_refused_for_what_refuses_a_site(base: Path, capsys, difference: str, is_wrapped: bool) -> None:
+    model = tiny_gpt2()
+    tokenizer = AutoTokenizer.from_pretrained(base)
+    if difference == "activation_function":
+        model.config.activation_function = "relu"
+    if difference == "vocabulary":
+        tokenizer.add_tokens(["<new>"])
+    trained = torch.nn.ModuleDict({"net": model}) if is_wrapped else model
+    status = export_with_settings(trained, tokenizer, base.parent)
+    assert (status, (base.parent / "out").exists()) == ((0, True) if difference is None else (2, False))
+    if difference is not None:
+        assert re.search(f"{difference} is .* in the run and .* in that model", capsys.readouterr().err)

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import json
+import time
 from pathlib import Path
+from statistics import fmean
 
 import pytest
 import torch
@@ -51,13 +53,41 @@ def test_trainer__divides_its_batch__keeps_its_places__and_resumes_at_the_same_r
     assert set(rates) == set(logged(second, "learning_rate")) == {0.02}
 
 
-def test_trainer__translated__keeps_its_batch__and_logs_the_real_rate(run, real_rates, steps, tmp_path) -> None:
-    run(learners=2, start_wait_ns=0, batch_tokens=4 * 4 * LENGTH, recipe_batch_tokens=8 * 4 * 4 * LENGTH)
-    settings = {"num_train_epochs": 4, "gradient_accumulation_steps": 4, "lr_scheduler_type": "constant"}
+@pytest.mark.parametrize("accumulation", [1, 4, 32], ids=["too small", "divided already", "whole"])
+def test_trainer__translated__gets_its_share__and_logs_the_real_rate(
+    run, real_rates, steps, tmp_path, accumulation: int
+) -> None:
+    run(learners=8, start_wait_ns=0, recipe_batch_tokens=8 * 4 * 4 * LENGTH)
+    settings = {"num_train_epochs": 4, "gradient_accumulation_steps": accumulation, "lr_scheduler_type": "constant"}
     trainer_of(tmp_path, AtollCallback(), StopAt(6), save_strategy="steps", save_steps=4, **settings).train()
     (second := trainer_of(tmp_path, AtollCallback(), logging_steps=1, **settings)).train(resume_from_checkpoint=True)
     assert {step.tokens for step in steps} == {4 * 4 * LENGTH}
     assert set(real_rates) == set(logged(second, "learning_rate")) == {0.005}
+
+
+@pytest.mark.parametrize("padding", ["fixed", "dynamic"])
+def test_trainer__with_padding__trains_the_recipes_tokens(run, steps, tmp_path: Path, padding: str) -> None:
+    def collate(rows: list[dict]) -> dict:
+        length = LENGTH // 2 + int(rows[0]["input_ids"][0]) % 3 - 1
+        ids = torch.stack([row["input_ids"][: LENGTH if padding == "fixed" else length] for row in rows])
+        mask = (torch.arange(ids.shape[1]) < length).long().expand_as(ids)
+        time.sleep(0.005)  # Each step that a learner makes before it hears of the end is one too many.
+        return {"input_ids": ids, "labels": ids, "attention_mask": mask}
+
+    run(learners=2, start_wait_ns=0, recipe_batch_tokens=2 * 2 * 4 * LENGTH)
+    trainer = trainer_of(tmp_path, AtollCallback(), max_steps=30)
+    trainer.data_collator = collate
+    trainer.train()
+    assert len(steps) == pytest.approx(60, abs=6)
+    assert fmean(step.tokens for step in steps) == pytest.approx({"fixed": 64, "dynamic": 128}[padding], rel=0.1)
+
+
+@IGNORE_TIPS
+def test_with_the_run_off__the_callbacks_do_nothing(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    monkeypatch.setenv("ATOLL_JOIN", "off")
+    plain, off = (trainer_of(tmp_path, *callbacks, max_steps=5) for callbacks in ((), (AtollCallback(),)))
+    assert plain.train().training_loss == off.train().training_loss
+    assert len(fit(Module(), tmp_path, max_epochs=2).losses) == 2 * BATCHES
 
 
 @pytest.mark.parametrize("case", ["steps", "private", "grpo"])

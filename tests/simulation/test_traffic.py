@@ -83,8 +83,8 @@ def test_remote_sites__pretrain_with_4_bits__even_on_fast_links(settings: dict[s
 def test_saving_traffic__lets_slow_links_go_lower__and_yields_to_short_rounds() -> None:
     world = world_of(line("a"), saves_traffic=1, fragment_values=10**7)
     fit = LinkFit.of(world.config, world.layout)
-    assert fit.upload_bits(LinkSpeed(10**7, round_trip_ns=20 * MS), round_ns=4 * S) == 2
-    fast = LinkSpeed(10**10, round_trip_ns=20 * MS)
+    assert fit.upload_bits(LinkSpeed(10**7, is_remote=True), round_ns=4 * S) == 2
+    fast = LinkSpeed(10**10, is_remote=True)
     assert [fit.upload_bits(fast, round_ns) for round_ns in (4 * S, S)] == [4, 16]
 
 
@@ -203,9 +203,9 @@ def test_sparse_changes__are_not_mistaken_for_a_slow_link() -> None:
         for fragment in 2 * [*range(8)]:
             link.up.add_size_ratio(fragment, 1.0 if fragment < dense else 0.004)
             link.up.add_rate(fragment, 1e6 if fragment < dense else 2e4)
-        link.choose_bits(S, round_trip_ns=0)
+        link.choose_bits(S, is_remote=False)
         assert (link.bits, link.up.bytes_per_s) == (4, 1e6 if dense else 2e4)
-        assert fit.shortest_round(link.speed(0))[0] < S
+        assert fit.shortest_round(link.speed(0, is_remote=False))[0] < S
 
 
 @pytest.mark.parametrize("length", [{"steps": 480}, {"steps": 0, "tokens": 480_000}])

@@ -15,7 +15,6 @@ from torch.utils.data import DataLoader
 
 import atoll
 from atoll.errors import ConfigError
-from atoll.learner.data import leases
 from atoll.learner.data.leases import LeasedData
 from atoll.learner.data.permutation import rows_at
 from atoll.learner.machine.shared_rows import REPEAT_NS, SharedRows
@@ -146,10 +145,7 @@ def test_new_session__has_no_leases__and_what_is_left_counts_as_repeated() -> No
     assert asked.number == 1
 
 
-def test_sampler__without_a_learner_or_rows__says_so(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(leases, "_newest", {})
-    with pytest.raises(ConfigError, match=r"call atoll\.join first"):
-        next(iter(atoll.Sampler(range(3))))
+def test_sampler__without_rows__says_so() -> None:
     with pytest.raises(ConfigError, match="has no rows"):
         atoll.Sampler([])
 

@@ -132,6 +132,7 @@ class Leases:
         self.steps = 0
         """Number of calls of `record_step`."""
         self._taken_rows = 0
+        self._is_retired = False
 
     def activate(self) -> None:
         """Let the readers of this process draw from these leases."""
@@ -140,6 +141,7 @@ class Leases:
 
     def retire(self) -> None:
         """Let new readers work without a learner, as for an evaluation after the run."""
+        self._is_retired = True
         if _newest.get(os.getpid()) is self:
             del _newest[os.getpid()]
             os.environ.pop(LEARNER_PID, None)
@@ -209,6 +211,8 @@ class Leases:
 
     def close_files(self, keys: Sequence[int]) -> None:
         """Stop reading these sources."""
+        if self._is_retired:  # A script's reader may be closed as late as Python's exit, when imports are gone.
+            return
         self.feeds.remove_sources(keys)
         if self.files is not None:
             for key in keys:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable, Iterator
-from itertools import islice
+from itertools import count, islice
 from typing import Any
 
 import numpy as np
@@ -26,8 +26,8 @@ from atoll.learner.api import BaseLearner
 from atoll.learner.data import sampler as sampler_module
 from atoll.learner.data.leases import Leases, data_choice_of
 from atoll.learner.data.permutation import rows_at
-from atoll.learner.data.streams import can_reseed
 from atoll.learner.pytorch.data.order import DataOrder
+from atoll.learner.pytorch.data.reseeding import has_seed, seeds_separate
 from atoll.learner.pytorch.data.samplers import reorder, share
 from atoll.protocol.messages import RowRange, RowsGranted
 from tests.support.fixed_leases import Reader
@@ -96,8 +96,8 @@ def loaders() -> dict[str, DataLoader]:
     }
 
 
-def first_rows(kind: str, session: Session, count: int = 20) -> list[int]:
-    return torch.stack(list(islice(session.batches(loaders()[kind], shared=False), count))).tolist()
+def first_rows(kind: str, session: Session, batches: int = 20) -> list[int]:
+    return torch.stack(list(islice(session.batches(loaders()[kind], shared=False), batches))).tolist()
 
 
 @pytest.mark.parametrize("kind", loaders())
@@ -150,7 +150,85 @@ class Seeded(Numbers):
 
 def test_stream_with_a_seed__differs_between_learners_and_sessions() -> None:
     sessions = (Session("a"), Session("b"), Session("a", 2))
-    assert len({tuple(next(each.batches(DataLoader(Seeded(), 8))).tolist()) for each in sessions}) == 3
+    assert len({tuple(next(each.batches(DataLoader(Seeded(), 8), shared=False)).tolist()) for each in sessions}) == 3
+
+
+class Corpus(IterableDataset):
+    """A long stream, whose rows `order` derives from the last `set_epoch` and from the number of its passes."""
+
+    def __init__(self, order: Callable[[int, int], Iterator[int]], row: Callable[[int], Any] = int) -> None:
+        self.order = order
+        self.row = row
+        self.epoch = 0
+        self.passes = 0
+
+    def set_epoch(self, epoch: int) -> None:
+        self.epoch = epoch
+
+    def __iter__(self) -> Iterator[Any]:
+        self.passes += 1
+        return map(self.row, self.order(self.epoch, self.passes))
+
+
+def shuffled(seed: int, rows: int = 10**9) -> Iterator[int]:
+    chance = random.Random(seed)
+    return (chance.randrange(rows) for _ in count())
+
+
+def buffered(seed: int, size: int = 10_000) -> Iterator[int]:
+    chance = random.Random(seed)
+    for start in count(0, size):
+        yield from chance.sample(range(start, start + size), size)
+
+
+UNTRUSTED = {
+    "ignored": lambda epoch, passes: count(),
+    "reset by its loader": lambda epoch, passes: shuffled(passes),
+    "only a buffer": lambda epoch, passes: buffered(epoch),
+    "shifted a little": lambda epoch, passes: count(epoch % 100),
+    "only a few epochs": lambda epoch, passes: shuffled(min(epoch, 10)),
+    "small": lambda epoch, passes: shuffled(epoch, rows=2000),
+}
+
+
+def first_rows_of_site(loader: DataLoader, name: str, lease: RowRange) -> set[int]:
+    reader = Reader()
+    reader.wait_for_rows = lambda: reader.rows.receive(RowsGranted(1, (lease,)))
+    return set(torch.cat(list(islice(Session(name, leases=reader).batches(loader), 16))).tolist())
+
+
+@pytest.mark.parametrize("kind", UNTRUSTED)
+def test_a_set_epoch_that_does_not_separate_learners__is_not_trusted(kind: str) -> None:
+    assert not seeds_separate(DataLoader(Corpus(UNTRUSTED[kind]), 8))
+
+
+@pytest.mark.parametrize("kind", sorted(UNTRUSTED.keys() - {"small"}))
+def test_such_a_stream__is_divided(kind: str) -> None:
+    a = first_rows_of_site(DataLoader(Corpus(UNTRUSTED[kind]), 50), "a", RowRange(0, 16))
+    b = first_rows_of_site(DataLoader(Corpus(UNTRUSTED[kind]), 50), "b", RowRange(16, 32))
+    assert len(a | b) == 1600
+
+
+def test_a_stream_that_its_seed_shuffles__is_sampled_independently__without_skipping() -> None:
+    a, b = (
+        first_rows_of_site(DataLoader(Corpus(lambda e, _: shuffled(e)), 50), name, RowRange(0, 16)) for name in "ab"
+    )
+    assert len(a | b) == 1600
+
+
+@pytest.mark.parametrize(
+    "row",
+    [
+        lambda number: {"ids": torch.tensor([number, 0, 0]), "mask": torch.ones(3), "label": 1},
+        lambda number: (0, np.array([number, 1])),
+        lambda number: {"label": 0, "text": f"row {number}"},
+        lambda number: torch.tensor([number, number]) + torch.rand(2),
+    ],
+    ids=["mapping", "label first", "text", "augmented"],
+)
+def test_the_check__finds_the_rows_of_any_batch(row: Callable[[int], Any]) -> None:
+    assert seeds_separate(DataLoader(Corpus(lambda epoch, _: shuffled(epoch), row), 8))
+    assert not seeds_separate(DataLoader(Corpus(UNTRUSTED["ignored"], row), 8))
 
 
 @pytest.mark.parametrize("ranks", [1, 2])
@@ -294,7 +372,7 @@ def test_data_weight__needs_private_data() -> None:
 def test_stream_of_datasets__is_reseeded_only_if_that_changes_it(shards: int, shuffles: bool, reseeds: bool) -> None:
     stream = pytest.importorskip("datasets").Dataset.from_dict({"row": range(640)}).to_iterable_dataset(shards)
     stream = (stream.shuffle(seed=7, buffer_size=64) if shuffles else stream).map(dict).with_format("torch")
-    assert can_reseed(stream) == reseeds
     loader = DataLoader(stream, 8)
+    assert has_seed(loader) == (shards == 64), "a buffer alone does not separate learners"
     firsts = {tuple(next(Session("a", n).batches(loader, shared=False))["row"].tolist()) for n in range(4)}
     assert (len(firsts) > 1) == reseeds

@@ -1,4 +1,4 @@
-"""Learners that train on the same batches are reported, and no others."""
+"""Learners that train on the same batches are stopped or warned, and no others."""
 
 from __future__ import annotations
 
@@ -6,7 +6,8 @@ import pytest
 import torch
 
 from atoll.learner.pytorch.checks.first_batches import FirstBatches
-from atoll.protocol.messages import Advice, Counters, Report
+from atoll.protocol.messages import Advice, Counters, RefusalKind, Refuse, Report
+from atoll.syncer.machine.events import StreamClosed
 from tests.support.syncer_bench import Bench
 
 
@@ -39,13 +40,37 @@ def test_a_compiled_model__is_checked__and_not_compiled_again() -> None:
     assert len(graphs) == 2, "one with gradients, and one without"
 
 
-def test_the_syncer__names_both_learners_once() -> None:
-    bench = Bench(learners=5)
-    checksums = {"a": 7, "b": 8, "c": 7, "d": 0, "e": 0}
+def fleet(checksums: dict[str, int], *, private: bool = False) -> Bench:
+    bench = Bench(learners=len(checksums))
     for name in checksums:
         bench.join(name)
     for steps in (1, 2):
         for name, first in checksums.items():
-            bench.say(name, Report(Counters(steps, 100 * steps), first_batches=first))
-    [advice] = [each for name in checksums for each in bench.told(name, Advice)]
+            bench.say(name, Report(Counters(steps, 100 * steps, private=private), first_batches=first))
+    return bench
+
+
+def test_the_syncer__stops_the_second_learner__and_names_the_first_and_the_remedy() -> None:
+    bench = fleet({"a": 7, "b": 8, "c": 7, "d": 0, "e": 0})
+    assert [member.session.name for member in bench.core.roster] == ["a", "b", "d", "e"]
+    [refusal] = bench.told("c", Refuse)
+    assert refusal.kind is RefusalKind.DATA
+    assert refusal.message.startswith("learner c trains on the same batches as learner a")
+    assert "learner.data_seed" in refusal.message
+
+
+def test_private_data__is_only_warned__once() -> None:
+    bench = fleet({"a": 7, "c": 7}, private=True)
+    [advice] = bench.told("a", Advice) + bench.told("c", Advice)
     assert advice.text.startswith("learner c trains on the same batches as learner a")
+    assert len(bench.core.roster) == 2
+
+
+def test_a_learner_that_repeats_its_own_batches__is_only_warned() -> None:
+    bench = fleet({"a": 7})
+    bench.feed(StreamClosed(bench.streams["a"]))
+    bench.join("a")
+    bench.say("a", Report(Counters(1, 100), first_batches=7))
+    [advice] = bench.told("a", Advice)
+    assert "as before its restart" in advice.text
+    assert not bench.told("a", Refuse)

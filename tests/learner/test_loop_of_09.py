@@ -1,9 +1,8 @@
-"""The diff of docs/guide/pretraining.md runs as it stands there."""
+"""A loop like nanoGPT, changed as the guide of 0.9 advised, keeps working."""
 
 from __future__ import annotations
 
 import os
-import re
 import time
 from pathlib import Path
 
@@ -12,12 +11,30 @@ import torch
 from safetensors.torch import load_file
 
 from tests.support.guide_snippets import names
-from tests.support.paths import ROOT
 from tests.support.processes.child import Start
 
 STEP_S = 0.05
-[DIFF] = re.findall(r"```diff\n(.*?)```", (ROOT / "docs/guide/pretraining.md").read_text(), flags=re.DOTALL)
-SCRIPT = "\n".join(line[1:] for line in DIFF.splitlines() if not line.startswith("-"))
+SCRIPT = """
+import atoll
+
+learner = atoll.join(model, optimizer, steps=max_steps)   # after torch.compile, DDP and any checkpoint
+torch.manual_seed(learner.data_seed + rank)
+out_dir = os.path.join(out_dir, learner.name)
+os.makedirs(out_dir, exist_ok=True)
+step = 0
+while learner.running:
+    for group in optimizer.param_groups:
+        group["lr"] = lr_at(round(learner.progress * max_steps))
+    inputs, targets = random_batch()
+    loss = loss_of(model(inputs), targets)
+    optimizer.zero_grad()
+    loss.backward()
+    optimizer.step()
+    learner.step(tokens=inputs.numel(), loss=loss)
+    step += 1
+    if rank == 0 and (step % save_every == 0 or not learner.running):
+        torch.save(model.state_dict(), os.path.join(out_dir, "model.pt"))
+"""
 
 
 def train(script: str, folder: Path, fail_at: int = -1) -> list[int]:

@@ -1,0 +1,90 @@
+"""Two real sites never train on the same rows of a stream, or else one of them is stopped."""
+
+from __future__ import annotations
+
+import json
+import sys
+from pathlib import Path
+
+import pytest
+import torch
+
+from atoll.testing.lab import TORCHRUN
+from tests.support.paths import SCRIPTS
+
+CHUNK_ROWS = 25
+ROWS = 2000
+BLOCK_TOKENS = 8
+OTHER_SOURCE = 10**6
+
+
+def train(start_atoll, folder: Path, kind: str, *launcher: str) -> tuple[int, str, dict[str, list[int]]]:
+    """Return the exit status, the output, and the rows of each rank."""
+    script = (*(launcher or [sys.executable]), str(SCRIPTS / "streams.py"), kind, str(folder))
+    options = ("--run", "run", "--listen", "127.0.0.1:0", "--learners", "2")
+    run = start_atoll("run", *options, "--", *script, LITDATA_DISABLE_VERSION_CHECK="1", LITDATA_CACHE_DIR=str(folder))
+    output, _ = run.communicate(timeout=250)
+    rows = {
+        file.stem: [row for line in file.read_text().splitlines() for row in json.loads(line)]
+        for file in folder.glob("*.rows")
+    }
+    return run.returncode, output, rows
+
+
+def assert_disjoint(rows: dict[str, list[int]], ranks: int) -> list[int]:
+    assert len(rows) == ranks
+    assert min(map(len, rows.values())) >= 100
+    everything = [row for own in rows.values() for row in own]
+    assert len(set(everything)) >= 0.99 * len(everything)
+    return everything
+
+
+def test_a_site_that_repeats_anothers_batches__is_stopped__with_the_remedy(start_atoll, tmp_path: Path) -> None:
+    status, output, rows = train(start_atoll, tmp_path, "generator")
+    assert status == 1, output
+    assert "trains on the same batches as learner" in output
+    assert "learner.data_seed" in output
+    assert "restarting it" not in output
+    fewer, more = sorted(map(len, rows.values()))
+    assert fewer < 200 < 400 <= more
+    assert "stopped, because it trained on the same batches" in (tmp_path / "run/summary.json").read_text()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["ignored", "seeded"])
+def test_the_ranks_of_a_site__agree_whether_to_trust_set_epoch(start_atoll, tmp_path: Path, kind: str) -> None:
+    status, output, rows = train(start_atoll, tmp_path, kind, *TORCHRUN, "--nproc-per-node", "2")
+    assert status == 0, output
+    assert_disjoint(rows, ranks=4)
+    assert ("draws from it independently" in output) == (kind == "seeded")
+
+
+def write_litdata(folder: Path) -> None:
+    litdata = pytest.importorskip("litdata")
+    from litdata.streaming.cache import Cache
+
+    caches = {
+        0: Cache(str(folder / "rows"), chunk_size=CHUNK_ROWS),
+        OTHER_SOURCE: Cache(str(folder / "compressed"), chunk_size=CHUNK_ROWS, compression="zstd"),
+        1: Cache(str(folder / "tokens"), chunk_size=CHUNK_ROWS * BLOCK_TOKENS, item_loader=litdata.TokensLoader()),
+    }
+    for first, cache in caches.items():
+        for row in range(ROWS):
+            cache[row] = torch.full((BLOCK_TOKENS,), first + row)
+        cache.done()
+        cache.merge()
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore")
+@pytest.mark.parametrize("kind", ["litdata", "tokens", "mix", "fabric"])
+def test_litdata__is_divided_by_its_chunks(start_atoll, tmp_path: Path, kind: str) -> None:
+    write_litdata(tmp_path)
+    status, output, rows = train(start_atoll, tmp_path, kind)
+    assert status == 0, output
+    everything = assert_disjoint(rows, ranks=2)
+    chunks = [{(row - (kind == "tokens")) // CHUNK_ROWS for row in own} for own in rows.values()]
+    assert not set.intersection(*chunks), "no site has read a chunk of the other"
+    other_share = sum(row >= OTHER_SOURCE for row in everything) / len(everything)
+    assert other_share == pytest.approx(0.25 if kind == "mix" else 0, abs=0.06)
+    assert "independently" not in output

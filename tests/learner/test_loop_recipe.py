@@ -1,0 +1,98 @@
+"""A loop that tells `join` its recipe gets a share of its batch, the translation and the budget, from a real syncer."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import jax.numpy as jnp
+import pytest
+import torch
+
+import atoll
+import atoll.jax
+from atoll.learner import recipe_share
+from atoll.learner.arguments import JoinArguments, LoopBatch
+from atoll.learner.options import JoinOptions
+from atoll.protocol.config import Length
+from atoll.protocol.declared_recipe import DeclaredRecipe, RecipeOptions
+from tests.support.processes.child import Start
+from tests.support.real_runs import address_of
+from tests.support.tapes import tape_lines
+
+RECIPE = {"steps": 40, "batch_tokens": 64, "micro_batch_tokens": 8}
+STEP_S = 0.01
+
+
+@pytest.mark.parametrize(
+    ("arguments", "options", "accumulation", "length", "declared"),
+    [
+        ({}, RecipeOptions(True, 2), 2, Length(tokens=2560), (2560, 64, 32)),
+        ({"length": Length(tokens=999)}, RecipeOptions(True, 2), 2, Length(tokens=999), (999, 64, 32)),
+        ({}, RecipeOptions(True, 16), 1, Length(tokens=2560), (2560, 64, 16)),
+        ({"batch": LoopBatch(32, 8)}, RecipeOptions(True, 2, 64), 2, Length(tokens=2560), (2560, 64, 32)),
+        ({"batch": LoopBatch(64, 8, False)}, RecipeOptions(True, 2), 4, Length(tokens=2560), (2560, 64, 32)),
+        ({}, RecipeOptions(False, 2), 4, Length(steps=40), None),
+        ({"length": Length(epochs=2)}, RecipeOptions(True, 2), 4, Length(epochs=2), None),
+        ({"length": Length(epochs=2)}, RecipeOptions(True, 2, 64), 2, Length(epochs=2), None),
+        ({"options": JoinOptions(batch_varies=True)}, RecipeOptions(True, 2), 2, Length(tokens=2560), None),
+    ],
+    ids=["steps", "tokens", "too large", "divided already", "jax", "kept", "epochs", "stated epochs", "varying"],
+)
+def test_the_share_of_two_ranks(monkeypatch, arguments: dict, options, accumulation, length, declared) -> None:
+    monkeypatch.setattr(recipe_share, "_query_syncer", lambda *_: b"")
+    monkeypatch.setattr(recipe_share, "_options_in", lambda _: options)
+    joined = JoinArguments(**{"length": Length(steps=40), "batch": LoopBatch(64, 8)} | arguments)
+    share = recipe_share.share_of_loop(joined, "syncer:7700", data_ranks=2, is_private=False)
+    assert share == (length, None if declared is None else DeclaredRecipe(*declared), accumulation)
+    assert recipe_share.share_of_loop(joined, "", data_ranks=2, is_private=True).recipe is None
+
+
+@pytest.fixture
+def address(start: Start) -> Callable[..., str]:
+    """address(SETTING=...): start a syncer that expects two learners, but does not wait for the second."""
+    usual = {"interval": 4, "fragments": 2, "learners": 2, "start_wait_ns": 0}
+    return lambda **settings: address_of(start("syncer", settings=usual | settings))
+
+
+@pytest.mark.parametrize(("settings", "steps"), [({}, 80), ({"tokens": 1280}, 40)], ids=["recipe", "explicit length"])
+def test_pytorch__trains_the_budget_in_its_declared_batch(address, tmp_path: Path, settings: dict, steps: int) -> None:
+    optimizer = torch.optim.AdamW((model := torch.nn.Linear(2, 2)).parameters())
+    positions = []
+    with atoll.join(model, optimizer, address(**settings), name="a", **RECIPE) as learner:
+        assert (learner.accumulation, learner.translation.batch_ratio) == (4, 2)
+        while learner.running:
+            positions.append(learner.recipe_step)
+            model(torch.ones(2)).sum().backward()
+            optimizer.step()
+            time.sleep(STEP_S)
+            learner.step(tokens=1)
+    assert steps <= learner.steps <= steps + 8
+    assert positions == sorted(positions)
+    assert (positions[0], positions[-1], learner.recipe_step) == (0, 39, 40)
+    assert {line["tokens"] / line["steps"] for line in tape_lines(tmp_path / "run", "reportline") if line["steps"]} == {
+        32
+    }
+
+
+def train_in_jax(*address: str) -> tuple[Any, list[float]]:
+    learner, params = atoll.jax.join({"w": jnp.ones(4), "b": jnp.ones(4)}, *address, name="a", **RECIPE)
+    rates = []
+    while learner.running:
+        rates.append(learner.adamw_hyperparams(1.0, 0.95, 0.1)["learning_rate"])
+        assert learner.accumulation
+        time.sleep(STEP_S)
+        params = learner.step({name: 0.99 * value for name, value in params.items()})
+    return learner, rates
+
+
+def test_jax__gets_the_same_share__or_alone_the_whole_batch(address, monkeypatch: pytest.MonkeyPatch) -> None:
+    learner, rates = train_in_jax(address())
+    assert learner.accumulation == 4
+    assert 80 <= len(rates) <= 88
+    assert rates == pytest.approx([2 ** (-1 / 3)] * len(rates))
+    monkeypatch.setenv("ATOLL_JOIN", "off")
+    learner, rates = train_in_jax()
+    assert (learner.accumulation, learner.checkpoint_step, rates) == (8, 40, [1.0] * 40)
