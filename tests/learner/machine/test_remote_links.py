@@ -7,7 +7,7 @@ from unittest.mock import Mock
 import pytest
 
 from atoll.common.state_machine import Average
-from atoll.learner.machine.slot_forecast import SlotForecast
+from atoll.learner.machine.slot_forecast import Forecast
 from atoll.protocol.config import RunConfig
 from atoll.protocol.messages import Pace
 
@@ -16,7 +16,7 @@ MS = 1_000_000
 
 def verdicts(round_trips_ms: list[int]) -> list[bool]:
     config = RunConfig(run_id="r", steps=100, fragments=2, interval=2)
-    forecast = SlotForecast(config, Mock(), Average(0.1))
+    forecast = Forecast(config, Mock(), Average(0.1))
     found = []
     for slot, round_trip_ms in enumerate(round_trips_ms, 1):
         forecast.receive_pace(Pace(slot, 0, 0, echo_ns=1), at_ns=1 + round_trip_ms * MS)
