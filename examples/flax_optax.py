@@ -37,7 +37,7 @@ state = optax.scale_by_adam().init(params)
 random = np.random.default_rng(learner.data_seed)
 while learner.running:
     inputs, targets = make_batch(random)
-    # The schedule follows the run, not this learner's steps. The translation is neutral without --recipe-batch-tokens.
+    # The schedule follows the run, not this learner's steps. The translation is neutral without a recipe's batch.
     learning_rate = 5e-3 * (1 - learner.progress) * learner.lr_factor * learner.translation.lr_factor
     params, state, loss = train_step(params, state, learning_rate, learner.translation.beta2(0.999), inputs, targets)
     params = learner.step(params, tokens=len(inputs), loss=loss)

@@ -37,9 +37,8 @@ STEP_S = 0.01
         ({}, RecipeOptions(False, 2), 4, Length(steps=40), None),
         ({"length": Length(epochs=2)}, RecipeOptions(True, 2), 4, Length(epochs=2), None),
         ({"length": Length(epochs=2)}, RecipeOptions(True, 2, 64), 2, Length(epochs=2), None),
-        ({"options": JoinOptions(batch_varies=True)}, RecipeOptions(True, 2), 2, Length(tokens=2560), None),
     ],
-    ids=["steps", "tokens", "too large", "divided already", "jax", "kept", "epochs", "stated epochs", "varying"],
+    ids=["steps", "tokens", "too large", "divided already", "jax", "kept", "epochs", "stated epochs"],
 )
 def test_the_share_of_two_ranks(monkeypatch, arguments: dict, options, accumulation, length, declared) -> None:
     monkeypatch.setattr(recipe_share, "_query_syncer", lambda *_: b"")
@@ -75,6 +74,18 @@ def test_pytorch__trains_the_budget_in_its_declared_batch(address, tmp_path: Pat
     assert {line["tokens"] / line["steps"] for line in tape_lines(tmp_path / "run", "reportline") if line["steps"]} == {
         32
     }
+
+
+def test_a_batch_that_varies__counts_the_reported_tokens(address) -> None:
+    optimizer = torch.optim.AdamW((model := torch.nn.Linear(2, 2)).parameters())
+    with atoll.join(model, optimizer, address(), name="a", options=JoinOptions(batch_varies=True), **RECIPE) as learner:
+        assert (learner.accumulation, learner.translation.batch_ratio) == (4, 2)
+        while learner.running:
+            model(torch.ones(2)).sum().backward()
+            optimizer.step()
+            time.sleep(STEP_S)
+            learner.step(tokens=64)
+    assert 40 <= learner.steps <= 48
 
 
 def train_in_jax(*address: str) -> tuple[Any, list[float]]:

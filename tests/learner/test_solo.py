@@ -18,6 +18,7 @@ from atoll.cli.main import main
 from atoll.errors import ConfigError, FinishedError
 from atoll.learner.api import running_learners
 from atoll.learner.data import leases, plain
+from atoll.learner.pytorch import solo
 from atoll.learner.pytorch.solo import SoloLearner
 
 
@@ -94,6 +95,26 @@ def test_each_epoch__is_one_pass(loader: DataLoader, accumulation: int) -> None:
                 script.optimizer.step()
             script.learner.step(2)
     assert {epoch: sorted(rows) for epoch, rows in epochs.items()} == {epoch: list(range(8)) for epoch in range(3)}
+
+
+@pytest.mark.parametrize(
+    "sampler",
+    [lambda _: None, lambda _: atoll.Sampler(range(8)), lambda rank: DistributedSampler(range(8), 2, rank)],
+    ids=["plain", "atoll's", "distributed"],
+)
+def test_ranks__divide_each_pass_over_a_loader(monkeypatch: pytest.MonkeyPatch, sampler) -> None:
+    epochs: dict[int, list[int]] = {0: [], 1: []}
+    for rank in range(2):
+        monkeypatch.setattr(solo, "_place_in_data", lambda *_, rank=rank: plain.SoloData(rank=rank, ranks=2))
+        loader = DataLoader(range(8), 2, sampler=sampler(rank))
+        length = len(loader)
+        script = Script(epochs=2)
+        for epoch in script.learner.epochs():
+            for batch in script.learner.batches(loader):
+                epochs[epoch] += batch.tolist()
+                script.step(2)
+        assert len(loader) == length
+    assert sorted(epochs[0]) == sorted(epochs[1]) == list(range(8))
 
 
 def test_without_epochs__one_loop_lasts_for_all_steps__in_a_new_order_for_each_pass() -> None:

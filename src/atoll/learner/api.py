@@ -37,8 +37,8 @@ from atoll.learner.step_values import StepValues
 from atoll.method.translation import Translation
 from atoll.method.weight_decay import NO_DECAY, StepDecay
 from atoll.protocol.agent_pipe import AgentCost
-from atoll.protocol.config import NO_LENGTH, Length
-from atoll.protocol.messages import CHECKPOINT_STEP_MAX, Report
+from atoll.protocol.config import NO_LENGTH, STEPS_MAX, Length
+from atoll.protocol.messages import Report
 from atoll.protocol.reasons import NO_REASON, Reason, ReasonCode
 
 SEED_MAX = 2**31
@@ -308,7 +308,7 @@ class BaseLearner:
         return batch.micro_tokens * (self._rank.accumulation or 1)
 
     def _add_checkpoint_step(self, report: Report) -> Report:
-        return replace(report, checkpoint_step=min(self._checkpoint_step, CHECKPOINT_STEP_MAX))
+        return replace(report, checkpoint_step=min(self._checkpoint_step, STEPS_MAX))
 
     def _check_accumulation(self) -> None:
         """Refuse a script that has kept its own accumulation. It would train more tokens than the run counts."""

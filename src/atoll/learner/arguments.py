@@ -47,15 +47,15 @@ def loop_batch_of(batch_tokens: Any, micro_batch_tokens: Any, *, is_micro_per_ra
     return LoopBatch(tokens, micro_tokens, is_micro_per_rank)
 
 
-def whole_number(name: str, value: Any, *, least: int, most: int = COUNT_MAX) -> int:
+def whole_number(name: str, value: Any, *, least: int) -> int:
     """Return an argument as an int. A float such as 4e6 counts too. Raises ConfigError."""
     number = least - 1
     if isinstance(value, float) and value.is_integer():
         number = int(value)
     elif hasattr(value, "__index__") and not isinstance(value, bool):
         number = operator.index(value)
-    if not least <= number <= most:
-        raise ConfigError(f"{name}={value!r:.60} must be a whole number from {least} to {most:,}")
+    if not least <= number <= COUNT_MAX:
+        raise ConfigError(f"{name}={value!r:.60} must be a whole number from {least} to {COUNT_MAX:,}")
     return number
 
 
@@ -83,7 +83,7 @@ class JoinArguments:
         is_count = type(steps) is int and 0 <= steps <= STEPS_MAX
         if steps is not None and not is_count:
             raise ConfigError(f"steps_per_epoch={steps!r:.60} must be a whole number, such as len(loader)")
-        resumed_step = whole_number("resumed_step", self.resumed_step, least=0, most=STEPS_MAX)
+        resumed_step = whole_number("resumed_step", self.resumed_step, least=0)
         object.__setattr__(self, "resumed_step", resumed_step)
 
     @property

@@ -79,7 +79,7 @@ class BoundaryStatus(NamedTuple):
     lr_scale: float = 1.0
     rollbacks: int = 0
     checkpoint_step: int = 0
-    """The highest checkpoint number that any learner of the run may have used."""
+    """The highest checkpoint number that this or another learner of the run may have used."""
 
 
 class Rank(Protocol):
@@ -133,6 +133,9 @@ class Driver:
         self.data = LeasedData(self.settings.run_id, self.client)
         self.check_ranks: CheckRanks = no_other_ranks
         self.accumulation: int | None = None
+        self.fixed_tokens: int | None = None
+        """Tokens that each step counts; None if it counts what the script reports."""
+        self.resumed_step = 0
         self._connection = connection
         self._step_logs = logs
         self._user_log = LearnerLog(connection.setup.address, self.client)
@@ -180,7 +183,7 @@ class Driver:
             has_merged=self._user_log.has_merged,
             lr_scale=run.lr_scale,
             rollbacks=run.rollbacks,
-            checkpoint_step=run.checkpoint_step,
+            checkpoint_step=max(run.checkpoint_step, self.resumed_step),
         )
 
     def start(self, timeout_s: float) -> None:
@@ -234,8 +237,7 @@ class Driver:
 
     def counted_tokens(self, reported_tokens: int) -> int:
         """Return the tokens of a step. A recipe also counts padding and masked tokens, which scripts may leave out."""
-        declared = self._connection.setup.recipe.declared
-        return reported_tokens if declared is None else declared.own_batch_tokens
+        return reported_tokens if self.fixed_tokens is None else self.fixed_tokens
 
     def hand_over(self) -> End:
         self._handle_messages_while(RECONNECT_WAIT_S, lambda: self._user_log.connection.is_offline)

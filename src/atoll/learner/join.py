@@ -72,6 +72,7 @@ class PreparedJoin(NamedTuple):
     options: JoinOptions
     data_choice: DataChoice
     share: LoopShare
+    resumed_step: int
 
 
 def join_run(
@@ -181,7 +182,8 @@ def prepare_join(
         lender_pid=lender_pid(),
     )
     logs = SessionLogs(step_log_folder, setup.name)
-    return PreparedJoin(setup, arguments.timeout_s + name_wait_s, logs, options, data_choice, share)
+    timeout_s = arguments.timeout_s + name_wait_s
+    return PreparedJoin(setup, timeout_s, logs, options, data_choice, share, arguments.resumed_step)
 
 
 def _name_wait_s(options: JoinOptions) -> float:
@@ -207,6 +209,9 @@ def start_driver(
         driver.check_ranks = check_ranks
         driver.data.choice = prepared.data_choice
         driver.accumulation = prepared.share.accumulation
+        driver.resumed_step = prepared.resumed_step
+        if prepared.share.recipe is not None and not prepared.options.batch_varies:
+            driver.fixed_tokens = prepared.share.recipe.own_batch_tokens
         driver.start(prepared.timeout_s)  # The timeout starts again: a link that connected slowly is slow here too.
     except BaseException:
         connection.client.abandon()

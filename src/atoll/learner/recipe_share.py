@@ -75,8 +75,7 @@ def share_of_loop(arguments: JoinArguments, source: str, data_ranks: int, *, is_
     if not length.steps and not length.tokens:
         return LoopShare(length, None, _divide_batch(recipe, options).accumulation)
     batch, declared = compute_share(recipe, options)
-    budget = Length(tokens=declared.tokens)
-    return LoopShare(budget, None if arguments.options.batch_varies else declared, batch.accumulation)
+    return LoopShare(Length(tokens=declared.tokens), declared, batch.accumulation)
 
 
 def whole_recipe(arguments: JoinArguments, data_ranks: int) -> LoopShare:

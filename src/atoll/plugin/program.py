@@ -70,7 +70,9 @@ class Program:
         length = {unit: arguments.pop(unit) for unit in ("epochs", "steps", "tokens") if given.get(unit)}
         if not length:
             length = dict(self.length) if self.recipe is None else {"tokens": self.recipe.tokens}
-        arguments |= length if self.trainer_recipe is None else self.trainer_recipe.join_arguments(length)
+        arguments |= length
+        if self.trainer_recipe is not None:
+            arguments |= self.trainer_recipe.join_arguments()
         joined = join(*model, **arguments)
         if self.announces:
             example = f", such as {self.folder}" if self.folder else ""

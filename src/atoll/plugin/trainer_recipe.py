@@ -23,33 +23,27 @@ MEASURED_BATCHES = 8
 
 @dataclass(frozen=True)
 class TrainerRecipe:
-    """The recipe's batch, and what a trainer contributes to it."""
+    """A trainer's batch, measured in tokens."""
 
-    batch_tokens: int
     script_accumulation: int
-    micro_batch_tokens: int | None
-    """Tokens of one rank in one pass; None if the trainer's accumulation cannot change."""
-    batch_varies: bool = False
+    micro_batch_tokens: int
+    """Tokens of one rank in one pass."""
+    batch_varies: bool
 
-    def join_arguments(self, length: Mapping[str, float]) -> dict[str, float]:
-        """Return the arguments of `atoll.join` that state this recipe, given the trainer's `steps` or `epochs`."""
-        if self.micro_batch_tokens is None:
-            return {"tokens": length["steps"] * self.batch_tokens} if "steps" in length else dict(length)
+    def join_arguments(self) -> dict[str, float]:
+        """Return the arguments of `atoll.join` that state this batch."""
         # The option replaces this batch. It only reveals a slip such as 4B instead of 4M.
         script_tokens = self.micro_batch_tokens * self.script_accumulation * place_in("process_group", None).ranks
-        return {**length, "batch_tokens": script_tokens, "micro_batch_tokens": self.micro_batch_tokens}
+        return {"batch_tokens": script_tokens, "micro_batch_tokens": self.micro_batch_tokens}
 
 
-def fetch_trainer_recipe(
-    loader: Iterable[Any], accumulation: int, given: Mapping[str, Any], *, can_divide: bool
-) -> TrainerRecipe | None:
-    """Return the recipe if the run has `--recipe-batch-tokens`. Call this on all ranks.
+def fetch_trainer_recipe(loader: Iterable[Any], accumulation: int, given: Mapping[str, Any]) -> TrainerRecipe | None:
+    """Return the recipe if the run has `--recipe-batch-tokens`. Call this on all ranks, if the accumulation may change.
 
     Args:
         loader: This rank's training batches.
         accumulation: The trainer's batches per step.
         given: The user's arguments for `atoll.join`.
-        can_divide: Whether Atoll may change that accumulation.
 
     Raises:
         JoinError: The syncer does not answer, or refuses this site.
@@ -60,15 +54,12 @@ def fetch_trainer_recipe(
     options = fetch_options(rank, all_gather, given.get("address"), given.get("timeout_s"))
     if not options.divides or not options.batch_tokens:
         return None
-    if not can_divide:
-        return TrainerRecipe(options.batch_tokens, accumulation, None)
-    micro_batch_tokens, batch_varies = _measure(loader)
-    return TrainerRecipe(options.batch_tokens, accumulation, micro_batch_tokens, batch_varies)
+    return TrainerRecipe(accumulation, *_measure(loader))
 
 
 def accumulation_of(learner: Any, script_accumulation: int, recipe: TrainerRecipe | None) -> int:
     """Return the batches per step with which the fleet has about the recipe's batch, or else the script's."""
-    if recipe is not None and recipe.micro_batch_tokens is not None:
+    if recipe is not None:
         return int(learner.accumulation)
     return max(1, round(script_accumulation / int(learner.settings.batch_divisor)))
 

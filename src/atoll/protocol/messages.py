@@ -30,7 +30,7 @@ from atoll.common.limits import (
 from atoll.common.version import __version__
 from atoll.errors import SAME_VERSION
 from atoll.method.translation import BATCH_RATIO_MAX
-from atoll.protocol.config import INTERVAL_MAX, LR_FACTOR_MAX, LR_SCALE_MIN, NO_LENGTH, SHARDS_MAX, Length
+from atoll.protocol.config import INTERVAL_MAX, LR_FACTOR_MAX, LR_SCALE_MIN, NO_LENGTH, SHARDS_MAX, STEPS_MAX, Length
 from atoll.protocol.file_messages import FilesGranted, FilesRequest
 from atoll.protocol.initial_weights import UNKNOWN_WEIGHTS, InitialWeights
 from atoll.protocol.problems import Problems
@@ -71,7 +71,6 @@ Fingerprint = Annotated[tuple[FieldHashes, ...], Meta(max_length=FIELDS_MAX)]
 FLOATS = "~"
 """Prefix of float fields in a data fingerprint. Floats may come from random augmentation, so they may differ."""
 Metrics = Annotated[tuple[tuple[MetricName, float], ...], Meta(max_length=METRICS_MAX)]
-CHECKPOINT_STEP_MAX = 2**48
 GROUPS_MAX = 16
 GROUP_NAME_MAX = 100
 GROUP_VALUES_MAX = 24
@@ -294,7 +293,7 @@ class Report:
     """The script's highest learning rate in its newest step; 0 if it is unknown."""
     skipped_steps: Count = 0
     """Steps in a row that were skipped or had no tokens. It is 0 unless there are so many that it is a problem."""
-    checkpoint_step: Annotated[int, Meta(le=CHECKPOINT_STEP_MAX)] = 0
+    checkpoint_step: Annotated[int, Meta(le=STEPS_MAX)] = 0
     """The number that the script would give a checkpoint now."""
     hyperparameters: Annotated[tuple[GroupValues, ...], Meta(max_length=GROUPS_MAX)] = ()
     """The script's own values, before any translation: for each group of parameters, its name and its values."""

@@ -24,7 +24,9 @@ FIRST_STEPS = 45
 WAITING_PACE_S = 1.5
 """Step time while a site starts, so that the others do not finish the run meanwhile."""
 TRAINING_PACE_S = 0.25
-FINAL_PACE_S = 0.02
+FAST_PACE_S = 0.02
+NEAR_THE_END = 0.9
+"""Progress from which steps are slower than the syncer's answers again, so that the end is noticed in time."""
 SYNCER_OPTIONS = ("--set", "interval=8", "--set", "fragments=2", "--set", "quorum=1", "--expected-learners", "2")
 DIVIDED_BATCH_TOKENS = 128
 """The batch in the configs that Atoll divides. Half of their tokens are masked."""
@@ -88,7 +90,9 @@ class Story:
         (lab.folder / "fail.a").touch()
         self._train([Goal("a", 2, witness.FAULT_AFTER_STEPS)], syncer, *sites)
         self._train([Goal("a", 3, 1)], syncer, *sites)
-        lab.set_pace(FINAL_PACE_S)
+        lab.set_pace(FAST_PACE_S)
+        self._wait_for(lambda: self.starts("report", "c")[0][-1]["progress"] >= NEAR_THE_END, "most steps", *sites)
+        lab.set_pace(TRAINING_PACE_S)
         self._wait_for(lambda: all(site.poll() is not None for site in sites), "the end")
         lab.finish(*sites, syncer)
 

@@ -19,9 +19,9 @@ import atoll
 from atoll.common.script_events import EVENTS_FILE
 from atoll.common.script_state import ATTACH
 from atoll.errors import ConfigError
-from atoll.integrations import attach as attaching
 from atoll.integrations.transformers.callback import AtollCallback, attach
 from atoll.monitor.view.reader import fold_run
+from atoll.plugin import attach as attaching
 from tests.scripts.tiny_gpt2 import trainer_of
 from tests.support.lightning_module import BATCH, DATA, IGNORE_TIPS, QUIET, Module
 from tests.support.paths import SCRIPTS

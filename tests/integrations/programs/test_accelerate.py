@@ -44,6 +44,22 @@ def test_the_scripts_last_epoch__comes_even_if_the_run_ends_sooner(run, tmp_path
     assert train(Namespace(max_train_steps=80, output_dir=tmp_path / "out", kill_at=0), epochs=5) == [0, 1, 4]
 
 
+def test_a_recipes_batch__sets_the_accumulation_and_the_budget(run, steps, tmp_path: Path) -> None:
+    run(learners=2, start_wait_ns=0, recipe_batch_tokens=2 * 3 * BATCH)
+    train(Namespace(max_train_steps=10, output_dir=tmp_path / "out", kill_at=0))
+    assert 2 * 10 * 3 <= len(steps) <= (2 * 10 + 6) * 3
+    assert len(steps) % 3 == 0
+
+
+def test_a_loop_that_accumulates_by_itself__cannot_get_another_share(run) -> None:
+    run(learners=2, start_wait_ns=0, recipe_batch_tokens=2 * 3 * BATCH)
+    accelerator, model, _, loader, _ = prepare(8)
+    next(epochs := run_epochs(accelerator, steps=8))
+    with pytest.raises(ConfigError, match=r"accelerator\.accumulate"):
+        accelerator.backward(model(next(iter(loader))).sum())
+    epochs.close()
+
+
 def test_training_on_another_loader__is_an_error_at_the_first_batch(run) -> None:
     run()
     accelerator, model, *_ = prepare(8)

@@ -81,7 +81,9 @@ def train(
         connections[number] = Connections(number, partial(all_gather, number), str(number // MACHINE_RANKS))
         model = nn.ParameterList(weight() for _ in range(4))
         create = lambda: LocalModel(TorchBackend(model), [], None)  # noqa: E731
-        rank = (FollowerRank if number else LeaderRank)(create, JoinArguments(address, "a"), connections[number])
+        arguments = JoinArguments(address, "a", resumed_step=number)
+        rank = (FollowerRank if number else LeaderRank)(create, arguments, connections[number])
+        assert rank.status.checkpoint_step >= RANKS - 1, "all ranks continue above the newest checkpoint of any"
         link = connections[number].links[0]
         frames = []
         end = None

@@ -38,7 +38,9 @@ def llama():
 
     def watch(model, _, inputs, outputs):
         if model.training:
-            witness.trained_on(inputs["input_ids"], outputs.loss.item())
+            # The Trainer lets the model divide its own loss by the tokens of all micro-batches.
+            mean_loss = model.loss_function(outputs.logits, inputs["labels"], model.config.vocab_size)
+            witness.trained_on(inputs["input_ids"], mean_loss.item())
         else:
             witness.write("validation", seen=model.model.embed_tokens.weight[witness.SEEN_TOKEN].tolist())
 

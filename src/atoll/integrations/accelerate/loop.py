@@ -27,7 +27,7 @@ from atoll.learner.pytorch.data.adapting import copy_with
 from atoll.learner.pytorch.data.replay import replace_iter
 from atoll.learner.pytorch.optim.undone_state import expect_rollbacks
 from atoll.plugin.program import Program
-from atoll.plugin.trainer_recipe import accumulation_of, fetch_trainer_recipe
+from atoll.plugin.trainer_recipe import fetch_trainer_recipe
 from atoll.plugin.trainers import (
     batch_size,
     has_schedule,
@@ -60,8 +60,7 @@ def run_epochs(accelerator: Any, args: Any = None, *, loader: Any = None, **argu
     steps = getattr(args, "max_train_steps", None)
     can_divide = _can_change_accumulation(accelerator, sys._getframe(1).f_code)
     learner, accumulation = _join(accelerator, loader, steps, arguments, can_divide=can_divide)
-    with Loop(accelerator, learner, loader) as loop:
-        loop.enter_context(patch.dict(accelerator.gradient_state.plugin_kwargs, num_steps=accumulation))
+    with Loop(accelerator, learner, loader, accumulation) as loop:
         if steps:
             loop.enter_context(patch.object(args, "max_train_steps", Unreachable(steps)))
         epoch = next(learner.epochs())  # From now on, each loop over batches ends with the run's epoch.
@@ -91,7 +90,7 @@ def _join(
         raise ConfigError("run_epochs needs a model, an optimizer and a loader; pass them to accelerator.prepare first")
     model = nn.ModuleList(models) if len(models) > 1 else models[0]
     accumulation = accelerator.gradient_accumulation_steps
-    recipe = fetch_trainer_recipe(loader, accumulation, given, can_divide=can_divide)
+    recipe = fetch_trainer_recipe(loader, accumulation, given) if can_divide else None
     program = Program(
         length={"steps": steps} if steps else {},
         trainer_recipe=recipe,
@@ -104,8 +103,7 @@ def _join(
     for wrapper in accelerator._schedulers:
         if has_schedule(wrapper.scheduler):
             learner.follow(wrapper)
-    is_divided = recipe is not None and can_divide
-    return learner, accumulation_of(learner, accumulation, recipe) if is_divided else accumulation
+    return learner, accumulation if recipe is None else learner.accumulation
 
 
 def _is_trained(model: nn.Module) -> bool:
@@ -136,7 +134,7 @@ class Unreachable(int):
 class Loop(contextlib.ExitStack):
     """Patches the loader and the accelerator until it is closed. A batch is reported when the next one is drawn."""
 
-    def __init__(self, accelerator: Any, learner: Any, loader: Any) -> None:
+    def __init__(self, accelerator: Any, learner: Any, loader: Any, accumulation: int) -> None:
         super().__init__()
         self._accelerator = accelerator
         self._learner = learner
@@ -144,6 +142,10 @@ class Loop(contextlib.ExitStack):
         self._batch_size: Any = None
         self._loss: Any = None
         self._has_trained = False
+        self._must_accumulate = accumulation != accelerator.gradient_accumulation_steps
+        self._first_count = accelerator.step
+        """The number of calls of `accelerator.accumulate` before the loop."""
+        self.enter_context(patch.dict(accelerator.gradient_state.plugin_kwargs, num_steps=accumulation))
         self.callback(replace_iter(loader, self._batches))
         self.enter_context(patch.object(accelerator, "backward", partial(self._backward, accelerator.backward)))
         # Skip no batches on resuming, because the run stores the position in the data.
@@ -163,6 +165,11 @@ class Loop(contextlib.ExitStack):
             raise ConfigError(
                 "the script trains on a loader that Atoll does not divide; pass it as run_epochs(..., loader=...), "
                 "loop over it in each epoch, and skip batches only with accelerator.skip_first_batches"
+            )
+        if self._must_accumulate and self._accelerator.step == self._first_count:
+            raise ConfigError(
+                "the script accumulates gradients by itself, so Atoll cannot give it its share of "
+                "--recipe-batch-tokens; train each batch inside `with accelerator.accumulate(model):`"
             )
         self._loss = loss.detach()
         self._has_trained = True

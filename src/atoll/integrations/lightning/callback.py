@@ -203,7 +203,7 @@ class AtollCallback(*_callback_classes()):  # type: ignore[misc]
         loader_batches = max(map(batch_count, loaders))
         self._read_loop_settings(trainer, loader_batches)
         can_divide = module.automatic_optimization and len(loaders) == 1 and not _has_own_accumulation(trainer)
-        self._recipe = fetch_trainer_recipe(loaders[0], self._accumulation, self._arguments, can_divide=can_divide)
+        self._recipe = fetch_trainer_recipe(loaders[0], self._accumulation, self._arguments) if can_divide else None
         program = self._describe_program(trainer, module, loaders)
         steps_per_epoch = math.ceil(loader_batches / trainer.accumulate_grad_batches)
         resumed_step = math.ceil(trainer.global_step / len(trainer.optimizers))

@@ -19,7 +19,6 @@ from atoll.integrations.torchtitan.batch import divide_batch
 from atoll.integrations.torchtitan.data import shared_loader
 from atoll.integrations.torchtitan.settings import settings_of
 from atoll.plugin import InitialWeights, TorchJob, loaded_weights, missing_weights, random_weights, should_attach, wrap
-from atoll.plugin.trainers import highest
 
 
 def patch_trainer() -> None:
@@ -164,7 +163,7 @@ class TitanLoop:
         if self._job.shares_data:  # The run stores the position in shared data.
             checkpointer.states[DATALOADER] = {}
         step = checkpointer._find_load_step()
-        [self._newest_step] = highest(max(0, step))
+        self._newest_step = max(0, step)
         newest = os.path.join(checkpointer.folder, f"step-{step}") if step >= 0 else None
         self._is_resumed = self._job.should_resume(newest, list(self._engine.optim.optimizers))
         if self._is_resumed:

@@ -47,7 +47,6 @@ from atoll.plugin.trainers import (
     batch_size,
     check_checkpoint,
     has_schedule,
-    highest,
     learner_name,
     mark_failure,
     may_thaw,
@@ -225,7 +224,7 @@ class AtollCallback(TrainerCallback):  # type: ignore[misc]
         # The accumulation must stay as it is for trainers like GRPO, which derive their groups from it, and for
         # DeepSpeed, whose engine has its own copy of the setting.
         can_divide = not _generates_text(args) and not self._trainer.is_deepspeed_enabled
-        recipe = fetch_trainer_recipe(loader, self._accumulation, self._arguments, can_divide=can_divide)
+        recipe = fetch_trainer_recipe(loader, self._accumulation, self._arguments) if can_divide else None
         program = Program(
             length={"steps": args.max_steps} if args.max_steps > 0 else {"epochs": args.num_train_epochs},
             trainer_recipe=recipe,
@@ -235,7 +234,7 @@ class AtollCallback(TrainerCallback):  # type: ignore[misc]
             announces=self._is_attached and args.process_index == 0,
             folder=args.output_dir,
         )
-        [resumed_step] = highest(max(self._trainer.state.global_step, highest_number(Path(args.output_dir))))
+        resumed_step = max(self._trainer.state.global_step, highest_number(Path(args.output_dir)))
         arguments = {
             "steps_per_epoch": epoch_steps,
             "resumed_step": resumed_step,

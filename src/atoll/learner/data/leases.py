@@ -423,7 +423,8 @@ class LeasedData(Leases):
 def newest_leases() -> Leases | None:
     """Return the leases of the learner that joined last, if any. Raises ConfigError in a worker of a learner."""
     leases = _newest.get(os.getpid())
-    is_worker = LEARNER_PID in os.environ and multiprocessing.parent_process() is not None
+    parent = multiprocessing.parent_process()
+    is_worker = parent is not None and os.environ.get(LEARNER_PID) == str(parent.pid)
     if leases is None and is_worker:
         raise ConfigError("the run cannot divide data in a loader's workers; use atoll.files in the training process")
     return leases

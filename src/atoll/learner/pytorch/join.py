@@ -113,7 +113,7 @@ def join(
         tokens: Length of the run in tokens of all learners together, instead of `epochs`.
         batch_tokens: Tokens in one step of your data-parallel recipe, including padding and masked tokens. This site
             then gets its share as `Learner.accumulation`, Atoll translates the optimizer, and the run lasts for the
-            recipe's tokens. `--recipe-batch-tokens` replaces this value.
+            recipe's tokens. `--recipe-batch-tokens` replaces this value. With `epochs`, only that option divides it.
         micro_batch_tokens: Tokens in one forward pass of one data-parallel rank. Pass it with `batch_tokens`.
         resumed_step: Number of the script's newest checkpoint. `Learner.checkpoint_step` continues above it. With
             `ATOLL_JOIN=off`, so does the schedule.

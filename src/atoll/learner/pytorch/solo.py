@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from typing import Any
@@ -11,10 +12,12 @@ from torch import Tensor
 
 from atoll.learner.arguments import JoinArguments
 from atoll.learner.data.plain import SoloData
+from atoll.learner.data.sampler import Sampler
 from atoll.learner.data.streams import batch_count, no_batches
 from atoll.learner.pytorch.base import TorchLearner
 from atoll.learner.pytorch.data.order import Batch
 from atoll.learner.pytorch.data.replay import samplers_of
+from atoll.learner.pytorch.data.samplers import counts_own_rank_only, divided_among_ranks
 from atoll.learner.pytorch.local_model import LocalModel
 from atoll.learner.pytorch.parallel.collectives import Group
 from atoll.learner.ranks.union import Holding, data_ranks_of
@@ -48,14 +51,16 @@ class SoloLearner(TorchLearner):
 
     def batches(self, loader: Iterable[Batch], **_: Any) -> Iterator[Batch]:
         """Yield one pass over the loader or, in a script without epochs, pass after pass until its end."""
-        while self.running:
-            yield from self._one_pass(loader)
-            if self._by_epoch:
-                return
+        data = self._solo.data
+        with divided_among_ranks(loader, data.rank, data.ranks):
+            while self.running:
+                yield from self._one_pass(loader)
+                if self._by_epoch:
+                    return
 
     def _one_pass(self, loader: Iterable[Batch]) -> Iterator[Batch]:
         epoch = self.epoch
-        length = batch_count(loader)
+        length = self._pass_length(loader)
         step_calls_before = self._optimizer_steps.batches
         for part in (*samplers_of(loader), getattr(loader, "dataset", None)):
             if hasattr(part, "set_epoch"):
@@ -75,6 +80,12 @@ class SoloLearner(TorchLearner):
             return
         self._solo.complete_epoch(epoch)
         self._finish_if_complete()
+
+    def _pass_length(self, loader: Iterable[Batch]) -> int:
+        """Return this rank's batches in one pass. The length of `atoll.Sampler` counts the rows of all ranks."""
+        has_sampler = any(isinstance(sampler, Sampler) for sampler in samplers_of(loader))
+        ranks = self._solo.data.ranks if has_sampler and not counts_own_rank_only(loader) else 1
+        return math.ceil(batch_count(loader) / ranks)
 
     def _finish_if_complete(self) -> None:
         end = self._solo.end()

@@ -11,7 +11,6 @@ from typing import Any
 
 from atoll.common.script_events import ActivityReporter, RunPaused, report_event
 from atoll.errors import RankError, RunError
-from atoll.learner.action_executor import ActionExecutor
 from atoll.learner.arguments import JoinArguments
 from atoll.learner.data.leases import Answers, FollowerData
 from atoll.learner.driver import BoundaryStatus
@@ -71,7 +70,7 @@ class FollowerRank:
             self._resources.callback(connections.close)
             self.local = create()
             prepared = prepare_join((), arguments, leads=False)
-            self._send(Introduction(self.local.holding, common_options(prepared, arguments)))
+            self._send(Introduction(self.local.holding, common_options(prepared, arguments), arguments.resumed_step))
             role, *route = map(self._raise_if_failed, self._receive())
             connections.open_route(*route)
             self._attach(role)
@@ -100,7 +99,6 @@ class FollowerRank:
         memory = self._open_memory(share, descriptor)
         self.local.attach(share, self.settings, memory, session_start.constants, leads=False)
         self._executor = RankExecutor(self.local, self.timers)
-        self.executor: ActionExecutor = self._executor
 
     def _open_memory(self, share: Share, descriptor: int | None) -> SharedMemory | RemoteBlocks:
         """Map the agent's shared memory or, on another machine, return the network link to it."""

@@ -12,6 +12,7 @@ import logging
 import math
 import selectors
 from collections.abc import Callable, Container, Iterator, Sequence
+from dataclasses import replace
 from typing import Any
 
 from atoll.errors import RankError, RunError
@@ -217,7 +218,6 @@ class LeaderRank:
         self.settings = driver.settings
         self.timers = driver.timers
         self.interrupt = driver.interrupt
-        self.executor = driver.executor
         self.data = driver.data
         self.report_hooks = driver.report_hooks
         self.termination = driver.termination
@@ -231,6 +231,9 @@ class LeaderRank:
         introductions = self._group.answers()
         self._roles = assign_roles([self.local.holding, *(other.holding for other in introductions)])
         role = self._roles[0]
+        # Nodes with disks of their own may have found different checkpoints.
+        resumed_step = max(rank.resumed_step for rank in (arguments, *introductions))
+        arguments = replace(arguments, resumed_step=resumed_step)
         prepared = prepare_join(role.tensors, arguments, optimizer=self.local.traits, data_ranks=role.data_ranks)
         check_agreement([common_options(prepared, arguments), *(other.options for other in introductions)])
         routes = routes_of([role.blocks for role in self._roles], self._connections.machines)

@@ -129,6 +129,7 @@ class Introduction(RankMessage, frozen=True):
 
     holding: Holding
     options: dict[str, str]
+    resumed_step: int = 0
 
 
 class ReplicaSamples(NamedTuple):

@@ -26,6 +26,7 @@ from atoll.learner.api import BaseLearner
 from atoll.learner.data import sampler as sampler_module
 from atoll.learner.data.leases import Leases, data_choice_of
 from atoll.learner.data.permutation import rows_at
+from atoll.learner.notes import forget_notes
 from atoll.learner.pytorch.data.order import DataOrder
 from atoll.learner.pytorch.data.reseeding import has_seed, seeds_separate
 from atoll.learner.pytorch.data.samplers import reorder, share
@@ -209,11 +210,13 @@ def test_such_a_stream__is_divided(kind: str) -> None:
     assert len(a | b) == 1600
 
 
-def test_a_stream_that_its_seed_shuffles__is_sampled_independently__without_skipping() -> None:
+def test_a_stream_that_its_seed_shuffles__is_sampled_independently__without_skipping(caplog) -> None:
+    forget_notes()
     a, b = (
         first_rows_of_site(DataLoader(Corpus(lambda e, _: shuffled(e)), 50), name, RowRange(0, 16)) for name in "ab"
     )
     assert len(a | b) == 1600
+    assert "draws from it independently" in caplog.text
 
 
 @pytest.mark.parametrize(

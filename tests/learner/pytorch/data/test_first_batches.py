@@ -6,7 +6,8 @@ import pytest
 import torch
 
 from atoll.learner.pytorch.checks.first_batches import FirstBatches
-from atoll.protocol.messages import Advice, Counters, RefusalKind, Refuse, Report
+from atoll.protocol.messages import Advice, Counters, Leave, RefusalKind, Refuse, Report, Timings
+from atoll.protocol.reasons import Reason, ReasonCode
 from atoll.syncer.machine.events import StreamClosed
 from tests.support.syncer_bench import Bench
 
@@ -66,11 +67,25 @@ def test_private_data__is_only_warned__once() -> None:
     assert len(bench.core.roster) == 2
 
 
-def test_a_learner_that_repeats_its_own_batches__is_only_warned() -> None:
+@pytest.mark.parametrize(("name", "original"), [("a", "as before its restart"), ("b", "as learner a")])
+def test_a_restart_or_a_replacement__is_only_warned__but_the_next_copy_is_stopped(name: str, original: str) -> None:
+    bench = fleet({"a": 7})
+    bench.say("a", Leave(Reason(ReasonCode.LEFT), Counters(2, 200), Timings()))
+    bench.feed(StreamClosed(bench.streams["a"]))
+    for late in (name, "c"):
+        bench.join(late)
+        bench.say(late, Report(Counters(1, 100), first_batches=7))
+    [advice] = bench.told(name, Advice)
+    assert original in advice.text
+    assert not bench.told(name, Refuse)
+    [refusal] = bench.told("c", Refuse)
+    assert f"as learner {name}" in refusal.message
+
+
+def test_a_copy__trains_while_the_original_is_disconnected() -> None:
     bench = fleet({"a": 7})
     bench.feed(StreamClosed(bench.streams["a"]))
-    bench.join("a")
-    bench.say("a", Report(Counters(1, 100), first_batches=7))
-    [advice] = bench.told("a", Advice)
-    assert "as before its restart" in advice.text
-    assert not bench.told("a", Refuse)
+    bench.join("b")
+    bench.say("b", Report(Counters(1, 100), first_batches=7))
+    assert bench.told("b", Advice)
+    assert not bench.told("b", Refuse)

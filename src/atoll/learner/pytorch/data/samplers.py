@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import itertools
 import random
 from collections.abc import Callable, Iterator, Sequence
@@ -51,6 +52,18 @@ def share(loader: Any, leases: Leases) -> Callable[[], None] | None:
             _connect(owner.sampler, loader, leases)
             return lambda: None
     return None
+
+
+@contextlib.contextmanager
+def divided_among_ranks(loader: Any, rank: int, ranks: int) -> Iterator[None]:
+    """Let each rank draw different rows, as `share` does in a run. Streams and custom samplers stay as they are."""
+    with contextlib.ExitStack() as undo:
+        is_undivided = ranks > 1 and not counts_own_rank_only(loader) and not is_stream(loader)
+        for owner, sampler in itertools.pairwise([loader, *samplers_of(loader)]):
+            if is_undivided and _is_plain(loader, owner, sampler):
+                owner.sampler = DistributedSampler(loader.dataset, ranks, rank, shuffle=_shuffles(sampler))
+                undo.callback(setattr, owner, "sampler", sampler)
+        yield
 
 
 def reorder(loader: Any, seed: int, ranks: int, accumulation: int = 1, epoch: int = 0) -> Callable[[], None]:

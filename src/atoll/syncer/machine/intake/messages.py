@@ -56,7 +56,7 @@ class TrainingMessages:
         self.rows = SharedData(ctx, roster)
         self._files = FileLeases(ctx, roster)
         self._notices = LearnerNotices(ctx, roster)
-        self._same_batches = SameBatches(ctx)
+        self._same_batches = SameBatches(ctx, roster)
         self._differences = Differences(ctx, roster)
         self._translations = TranslationNotices(ctx)
         self._fleet_batch = FleetBatch(ctx, roster)

@@ -226,7 +226,7 @@ class WarningCounts:
 
     base_warned: bool = False
     """Whether it was warned that its frozen parameters differ from another learner's."""
-    batches_compared: bool = False
+    batches_warned: bool = False
     units_warned: bool = False
     announced_ratio: float | None = None
     """The batch ratio of the translation that was last announced to it."""

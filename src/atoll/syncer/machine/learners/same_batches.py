@@ -2,40 +2,48 @@
 
 from __future__ import annotations
 
-from atoll.protocol.messages import WASTED, Advice, Report
+from atoll.protocol.messages import WASTED, Advice, Report, SessionId
 from atoll.protocol.reasons import OWN_BATCHES
 from atoll.syncer.machine.context import Context
-from atoll.syncer.machine.learners.members import NAMES_MAX, Member
+from atoll.syncer.machine.learners.members import NAMES_MAX, Member, Roster
 
 
 class SameBatches:
-    """Compares the checksums of the sessions' first batches, once for each session."""
+    """Compares the checksums of the sessions' first batches."""
 
-    def __init__(self, ctx: Context) -> None:
+    def __init__(self, ctx: Context, roster: Roster) -> None:
         self._ctx = ctx
-        self._names: dict[int, str] = {}
-        """Name of the learner that began with these batches, by their checksum."""
+        self._roster = roster
+        self._originals: dict[int, SessionId] = {}
+        """The session that trains on these batches, or has done so last, by their checksum."""
 
     def find_original(self, member: Member, report: Report) -> str | None:
         """Return the other learner whose batches this one repeats, if it must stop for that.
 
-        A learner is only warned if its data is private, or if it repeats its own batches after a restart.
+        It is only warned if its data is private, or if the other is gone: a restart or a replacement must not fail.
         """
-        if not report.first_batches or member.warnings.batches_compared:
+        checksum = report.first_batches
+        if checksum and len(self._originals) < NAMES_MAX:
+            self._originals.setdefault(checksum, member.session)
+        session = self._originals.get(checksum, member.session)
+        if session == member.session:
             return None
-        member.warnings.batches_compared = True
-        name = member.session.name
-        original = self._names.get(report.first_batches)
+        original = self._roster.by_session(session)
         if original is None:
-            if len(self._names) < NAMES_MAX:
-                self._names[report.first_batches] = name
-            return None
-        if original != name and not report.counters.private:
-            return original
+            self._originals[checksum] = member.session
+        elif original.present and not report.counters.private:
+            return session.name
+        self._warn(member, session.name)
+        return None
+
+    def _warn(self, member: Member, original: str) -> None:
+        if member.warnings.batches_warned:
+            return
+        member.warnings.batches_warned = True
+        name = member.session.name
         text = describe_same_batches(name, "before its restart" if original == name else f"learner {original}")
         self._ctx.notice(text, WASTED, (name, original))
         self._ctx.send(member.stream, Advice(text))
-        return None
 
 
 def describe_same_batches(name: str, other: str) -> str:
