@@ -65,7 +65,10 @@ def test_it_changes_at_most_eight_lines__and_the_pages_show_them() -> None:
 def test_with_the_run_off__it_equals_the_plain_script__also_after_a_resume(tmp_path: Path, ranks: int) -> None:
     launcher = [sys.executable] if ranks == 1 else [*TORCHRUN, "--nproc-per-node", str(ranks)]
     environ = os.environ | {"ATOLL_JOIN": "off", "PYTHONPATH": str(EXAMPLE)}
-    for name, script in (("plain", without_atoll()), ("off", SCRIPT)):
+    # Unlike the plain script, a resumed `atoll.files` does not read its first files again.
+    cycle = "itertools.cycle(args.paths[rank::ranks])"
+    continued = f"itertools.islice({cycle}, len(args.paths[rank::ranks]) * step // steps, None)"
+    for name, script in (("plain", without_atoll().replace(cycle, continued)), ("off", SCRIPT)):
         (tmp_path / f"{name}.py").write_text(script)
         for steps in ("4", "9"):
             words = [*launcher, f"{name}.py", *RECIPE, "--steps", steps, "--save-every", "3", "--out", name]

@@ -148,6 +148,24 @@ def test_files__repeat_while_it_trains__and_make_one_pass_before_and_after() -> 
     assert list(atoll.files("abc")) == list("abc")
 
 
+@pytest.mark.parametrize("length", [{"steps": 10}, {"epochs": 2, "steps_per_epoch": 10}], ids=["steps", "epochs"])
+@pytest.mark.parametrize("reader", [atoll.files, atoll.Sampler])
+def test_after_a_resume__readers_continue_with_unread_data(reader, length: dict) -> None:
+    Script(**length)
+    whole = list(islice(reader(range(10)), 20))
+    Script(**length, resumed_step=4)
+    assert list(islice(reader(range(10)), 16)) == whole[4:]
+
+
+def test_a_stream_that_understates_its_length__is_read_to_its_end() -> None:
+    class Understated(Stream):
+        def __len__(self) -> int:
+            return 3
+
+    script = Script(steps=8)
+    assert [row for row in script.learner.batches(Understated()) if script.step(1) or True] == list(range(8))
+
+
 @given(st.integers(1, 40), st.integers(1, 9))
 def test_ranks__divide_a_list__and_none_is_left_without_data(count: int, ranks: int) -> None:
     parts = [plain.own_positions(count, rank, ranks) for rank in range(ranks)]
@@ -197,6 +215,10 @@ def test_a_reader_that_began_before_join__is_an_error(reader) -> None:
         ({"steps": 1, "batch_tokens": 0, "micro_batch_tokens": 0}, "batch_tokens=0 must be a whole number"),
         ({"steps": 1, "batch_tokens": "4M", "micro_batch_tokens": 1}, "batch_tokens='4M' must be"),
         ({"steps": 1, "batch_tokens": 8, "micro_batch_tokens": 1.5}, "micro_batch_tokens=1.5 must be"),
+        ({"steps": 1, "resumed_step": 2}, "resumed_step=2 is beyond the script's 1 steps"),
+        ({"tokens": 9, "resumed_step": 2}, "gives no position.*pass batch_tokens="),
+        ({"epochs": 9, "resumed_step": 2}, "gives no position.*pass steps_per_epoch="),
+        ({"steps": 1, "resumed_step": torch.tensor(0.5)}, "must be a whole number"),
         ({"steps": 1, "resumed_step": -1}, "resumed_step=-1 must be"),
         ({"steps": 1, "resumed_step": None}, "resumed_step=None must be"),
     ],

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import math
 import operator
 from collections.abc import Mapping
@@ -52,8 +53,9 @@ def whole_number(name: str, value: Any, *, least: int) -> int:
     number = least - 1
     if isinstance(value, float) and value.is_integer():
         number = int(value)
-    elif hasattr(value, "__index__") and not isinstance(value, bool):
-        number = operator.index(value)
+    elif not isinstance(value, bool):
+        with contextlib.suppress(TypeError):
+            number = operator.index(value)
     if not least <= number <= COUNT_MAX:
         raise ConfigError(f"{name}={value!r:.60} must be a whole number from {least} to {COUNT_MAX:,}")
     return number

@@ -16,7 +16,7 @@ from atoll.learner.process.signals import DeferredInterrupt, Termination
 from atoll.learner.recipe_share import AllGather, whole_recipe
 from atoll.learner.step_timers import Timers
 from atoll.method.weight_decay import StepDecay
-from atoll.protocol.config import EPOCH_DECIMALS, NO_LENGTH, RunConfig
+from atoll.protocol.config import EPOCH_DECIMALS, NO_LENGTH, Length, RunConfig
 from atoll.protocol.messages import Report, SessionId
 from atoll.protocol.reasons import Reason
 from atoll.protocol.ticket import JOIN, OFF
@@ -36,13 +36,14 @@ class SoloRank:
         all_gather: Returns the bytes of all ranks.
 
     Raises:
-        ConfigError: The script has no length.
+        ConfigError: The script has no length, or its `resumed_step` gives no position in that length.
     """
 
     def __init__(self, arguments: JoinArguments, data: SoloData, all_gather: AllGather) -> None:
         share = whole_recipe(arguments, data.ranks)
         if share.length == NO_LENGTH:
             raise ConfigError(f"with {JOIN}={OFF}, no run sets the length; pass steps=, tokens= or epochs= to join")
+        _check_resume(arguments, share.length)
         self.settings = RunConfig(run_id=NAME, fragments=1, interval=1, keep_recipe=1, **share.length._asdict())
         self.accumulation = share.accumulation
         self.data = data
@@ -57,16 +58,17 @@ class SoloRank:
         self._steps = 0
         self._tokens = 0
         self._passes = arguments.resumed_step / arguments.steps_per_epoch if arguments.steps_per_epoch else 0.0
+        # A script that has trained a third of its steps has read at most a third of its data, unless it repeats it.
+        data.first_pass = self._passes if share.length.epochs else self.status.progress
 
     @property
     def status(self) -> BoundaryStatus:
         length = self.settings.length
         epochs = round(self._passes, EPOCH_DECIMALS)
-        steps = self._resumed_step + self._steps
-        if length.tokens:  # The steps before a resume are assumed to have had the mean batch.
-            done = self._tokens * steps / max(1, self._steps)
+        if length.steps:
+            done: float = self._resumed_step + self._steps
         else:
-            done = epochs if length.epochs else steps
+            done = epochs if length.epochs else self._tokens
         return BoundaryStatus(self._session, self._steps, min(1.0, done / length.amount), epochs, length)
 
     def step(self, tokens: int, loss: float | None, skipped: bool, decay: StepDecay) -> End | None:
@@ -101,3 +103,16 @@ class SoloRank:
 
     def close(self, reason: Reason) -> None:
         """Do nothing, because there is no agent."""
+
+
+def _check_resume(arguments: JoinArguments, length: Length) -> None:
+    step = arguments.resumed_step
+    if 0 < length.steps < step:
+        raise ConfigError(
+            f"resumed_step={step} is beyond the script's {length.steps} steps; with {JOIN}={OFF}, start in an empty "
+            "folder, or resume a run's checkpoint with its learner.recipe_step"
+        )
+    is_convertible = length.steps or (length.epochs and arguments.steps_per_epoch)
+    if step and not is_convertible:
+        missing = "steps_per_epoch=" if length.epochs else "batch_tokens="
+        raise ConfigError(f"with {JOIN}={OFF}, resumed_step={step} gives no position in {length}; pass {missing} too")

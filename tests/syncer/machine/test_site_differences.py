@@ -129,10 +129,9 @@ def test_a_scheduled_decay__is_named_if_it_is_far_off() -> None:
         ("weight_decay", lambda slot: (1e-4 * (999 - slot), 1e-4 * (998 - slot))),
         ("momentum", lambda slot: (0.95, min(0.95, 0.85 + slot / 1000))),
         ("momentum", lambda slot: (0.9 if slot < 17 else 0.5, 0.9 if slot < 19 else 0.5)),
-        ("k", lambda slot: (1000.0 + slot, 1.0 + slot)),
         ("beta2", lambda _: (0.95, 0.949999988079071)),
     ],
-    ids=["lag", "own warm-up", "step", "a counter", "fp32"],
+    ids=["lag", "own warm-up", "step", "fp32"],
 )
 def test_values_that_move_or_round__are_not_named(name: str, values: Callable[[int], Any]) -> None:
     assert differences(name, values) == []

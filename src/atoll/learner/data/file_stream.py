@@ -280,7 +280,7 @@ def files(paths: Sequence[Item]) -> Iterator[Item]:
         positions = single_pass(iter(own_positions(len(paths), *place_of_process())))
     elif isinstance(leases, SoloData):
         own = own_positions(len(paths), leases.rank, leases.ranks)
-        positions = leases.endless(lambda _: iter(own), len(own))
+        positions = leases.endless(own, lambda positions, _: positions)
     else:
         yield from _leased_paths(paths, leases)
         return

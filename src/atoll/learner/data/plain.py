@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import itertools
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 
 from atoll.errors import ConfigError
 from atoll.learner.data.leases import Leases
@@ -24,6 +24,8 @@ class SoloData(Leases):
         super().__init__()
         self.rank = rank
         self.ranks = ranks
+        self.first_pass = 0.0
+        """Position at which readers begin, in passes over their data."""
         self._has_reader = False
         self._reader_passes = 0.0
         self.activate()
@@ -32,13 +34,16 @@ class SoloData(Leases):
     def is_divided(self) -> bool:
         return self._has_reader
 
-    def endless(self, one_pass: Callable[[int], Iterator[int]], pass_length: int) -> Iterator[int]:
-        """Yield `one_pass(epoch)` for each epoch. An item counts as read when the next one is drawn."""
+    def endless(self, own: range, items_at: Callable[[range, int], Iterable[int]]) -> Iterator[int]:
+        """Yield `items_at(positions, epoch)` for each epoch. An item counts as read when the next one is drawn."""
         self._has_reader = True
-        for epoch in itertools.count():
-            for item in one_pass(epoch):
+        first_epoch, share = divmod(self.first_pass, 1)
+        positions = own[int(share * len(own)) :]
+        for epoch in itertools.count(int(first_epoch)):
+            for item in items_at(positions, epoch):
                 yield item
-                self._reader_passes += 1 / pass_length
+                self._reader_passes += 1 / len(own)
+            positions = own
 
     def take_passes(self) -> float:
         passes = self._reader_passes if self.loader_passes is None else super().take_passes()

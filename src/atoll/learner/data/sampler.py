@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Iterator, Sized
-from functools import partial
 
 from atoll.errors import ConfigError
 from atoll.learner.data.leases import Leases, newest_leases
@@ -71,8 +70,7 @@ class Sampler:
     def _plain_rows(self, solo: SoloData | None, *, split_again: bool) -> Iterator[int]:
         place = place_of_process() if solo is None else (solo.rank, solo.ranks)
         own = range(self._rows) if split_again else own_positions(self._rows, *place)
-        one_pass = partial(self._rows_at, own)
-        return single_pass(one_pass(0)) if solo is None else solo.endless(one_pass, len(own))
+        return single_pass(self._rows_at(own, 0)) if solo is None else solo.endless(own, self._rows_at)
 
     def _rows_at(self, positions: range, epoch: int) -> Iterator[int]:
         for index in range(0, len(positions), CHUNK_ROWS):

@@ -71,7 +71,7 @@ class SoloLearner(TorchLearner):
             yield batch
             if not self.running:
                 return
-            if count == length:  # `atoll.Sampler` never ends.
+            if count == length and _is_endless(loader):
                 break
         if not count:
             raise no_batches(loader)
@@ -83,8 +83,7 @@ class SoloLearner(TorchLearner):
 
     def _pass_length(self, loader: Iterable[Batch]) -> int:
         """Return this rank's batches in one pass. The length of `atoll.Sampler` counts the rows of all ranks."""
-        has_sampler = any(isinstance(sampler, Sampler) for sampler in samplers_of(loader))
-        ranks = self._solo.data.ranks if has_sampler and not counts_own_rank_only(loader) else 1
+        ranks = self._solo.data.ranks if _is_endless(loader) and not counts_own_rank_only(loader) else 1
         return math.ceil(batch_count(loader) / ranks)
 
     def _finish_if_complete(self) -> None:
@@ -94,6 +93,10 @@ class SoloLearner(TorchLearner):
 
     def follow(self, scheduler: Any, total: int | None = None) -> None:
         """Do nothing, because the script's own calls move its scheduler."""
+
+
+def _is_endless(loader: Iterable[Batch]) -> bool:
+    return any(isinstance(sampler, Sampler) for sampler in samplers_of(loader))
 
 
 def _place_in_data(holding: Holding, group: Group | None) -> SoloData:

@@ -234,6 +234,20 @@ def test_the_check__finds_the_rows_of_any_batch(row: Callable[[int], Any]) -> No
     assert not seeds_separate(DataLoader(Corpus(UNTRUSTED["ignored"], row), 8))
 
 
+@pytest.mark.parametrize(
+    ("collate", "is_readable"),
+    [
+        (lambda rows: np.array([f"row {row}" for row in rows], dtype=object), True),
+        (lambda rows: {"ids": torch.nested.nested_tensor([[row] for row in rows], layout=torch.jagged)}, False),
+        (lambda rows: torch.tensor(rows).to_sparse(), False),
+        (lambda rows: object(), False),
+    ],
+    ids=["objects", "jagged", "sparse", "opaque"],
+)
+def test_a_stream_whose_rows_cannot_be_read__is_not_trusted(collate, is_readable: bool) -> None:
+    assert seeds_separate(DataLoader(Corpus(lambda epoch, _: shuffled(epoch)), 8, collate_fn=collate)) == is_readable
+
+
 @pytest.mark.parametrize("ranks", [1, 2])
 def test_stream_without_a_seed__is_divided_by_leases__and_read_on_without_one(ranks: int) -> None:
     reader = Reader(ranks=ranks)

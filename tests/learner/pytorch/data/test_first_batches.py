@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
+from typing import Any
+
 import pytest
 import torch
 
@@ -28,6 +31,34 @@ def checksum(seed: int, wrap=lambda model: model, tokens: int = 100) -> int:
 def test_checksum__depends_only_on_the_training_batches() -> None:
     assert 0 != checksum(0) == checksum(0) != checksum(1)
     assert checksum(0, tokens=1) == 0
+
+
+class Ignoring(torch.nn.Module):
+    def forward(self, *_: Any) -> None:
+        pass
+
+
+@pytest.mark.parametrize(
+    "passes",
+    [
+        lambda own, common: [(own,), (common,)],
+        lambda own, common: [(common,), (own,)],
+        lambda own, common: [(SimpleNamespace(rows=own), common)],
+        lambda own, common: [(own.numpy(), common)],
+        lambda own, common: [([str(own)], common)],
+    ],
+    ids=["replay last", "replay first", "an object", "an array", "texts"],
+)
+def test_an_input_that_all_sites_share__does_not_make_their_batches_equal(passes) -> None:
+    checksums = []
+    for site in range(2):
+        check = FirstBatches(model := Ignoring())
+        for step in range(5):
+            for inputs in passes(torch.tensor([site, step]), torch.tensor([step])):
+                model(*inputs)
+            check.after_batch()
+        checksums.append(check.checksum())
+    assert checksums == [0, 0] or checksums[0] != checksums[1]
 
 
 @pytest.mark.slow

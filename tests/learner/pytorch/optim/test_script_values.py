@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+import numpy as np
 import pytest
 import torch
 
@@ -38,9 +39,21 @@ def test_sites_agree__whatever_their_kernels_and_the_order_of_their_groups() -> 
 
 def test_any_value_in_a_group__fits_the_wire() -> None:
     odd = {"max": float("inf"), "low": -1, "fn": print, "x" * 99: "a\nb" * 99, "many": tuple(range(99))}
+    odd = {"half": np.float32(0.5), "complex": torch.tensor(1j), **odd}
     values = reported(torch.optim.SGD(groups(**odd)))["weight"]
-    assert (values["max"], values["low"]) == ("inf", -1)
+    assert (values["max"], values["low"], values["half"]) == ("inf", -1, 0.5)
     assert "fn" not in values
+
+
+def test_a_value_that_has_moved__is_the_optimizers_state__unless_schedules_change_it() -> None:
+    optimizer = torch.optim.SGD(groups(d_max=0.1))
+    values = ScriptValues([optimizer], DecayReader([optimizer], MODEL.named_parameters()).names)
+    keys = []
+    for value in (0.1, 0.2, 0.2, 0.1):
+        optimizer.param_groups[0].update(d_max=value, lr=value)
+        weight = dict(values.add_to(Report(Counters())).hyperparameters)["weight"]
+        keys.append(dict(weight).keys() & {"d_max", "lr"})
+    assert keys == [{"d_max", "lr"}, {"lr"}, {"lr"}, {"lr"}]
 
 
 class MuonAdamW(torch.optim.Optimizer):

@@ -17,6 +17,8 @@ from atoll.learner.pytorch.flat import sample
 from atoll.learner.pytorch.gpu.streams import AsyncHostCopy
 
 BATCHES = 3
+PASSES_MAX = 8
+"""Forward passes that are sampled in each batch."""
 VALUES = 256
 
 
@@ -28,6 +30,7 @@ class FirstBatches:
         self._batches = 0
         self._samples: list[AsyncHostCopy] = []
         self._inputs: list[Any] = []
+        self._has_hidden_input = False
         self._hook: Any = None
 
     def after_batch(self) -> None:
@@ -35,6 +38,8 @@ class FirstBatches:
         for leaf in tree_leaves(self._inputs):
             if type(leaf) is Tensor and leaf.layout == torch.strided:
                 self._samples.append(AsyncHostCopy(sample(leaf, VALUES)))
+            elif not isinstance(leaf, int | float | None):  # The data may be in here, beside noise that is equal.
+                self._has_hidden_input = True
         self._inputs.clear()
         self._batches += 1
         if self._batches == 1 and not isinstance(self._model, torch.jit.ScriptModule):
@@ -44,7 +49,7 @@ class FirstBatches:
 
     def checksum(self) -> int:
         """Return the checksum of the sampled inputs; 0 if it is not known."""
-        if self._batches <= BATCHES or not all(copy.ready for copy in self._samples):
+        if self._has_hidden_input or self._batches <= BATCHES or not all(copy.ready for copy in self._samples):
             return 0
         samples = [copy.get().numpy().tobytes() for copy in self._samples]
         samples_per_batch = len(samples) / BATCHES
@@ -58,5 +63,5 @@ class FirstBatches:
 
 
 def _record(inputs: list[Any], _: nn.Module, *arguments: Any) -> None:
-    if not torch.compiler.is_compiling() and torch.is_grad_enabled():
-        inputs[:] = arguments
+    if not torch.compiler.is_compiling() and torch.is_grad_enabled() and len(inputs) < PASSES_MAX:
+        inputs.append(arguments)

@@ -12,6 +12,7 @@ from itertools import islice
 from typing import Any
 
 import numpy as np
+import torch
 from torch import Tensor
 
 from atoll.learner.data.streams import set_epoch
@@ -59,9 +60,11 @@ def _row_checksums(batch: Any) -> list[int]:
     while isinstance(batch, Mapping | tuple | list) and batch and not _is_column(batch):
         fields = list(batch.values() if isinstance(batch, Mapping) else batch)
         batch = max(fields, key=_size)
-    values = batch.detach().cpu().float().numpy() if isinstance(batch, Tensor) else batch
-    if isinstance(values, np.ndarray):
+    values = batch.detach().cpu().float().numpy() if _is_dense(batch) else batch
+    if isinstance(values, np.ndarray) and values.dtype != object:
         return [zlib.crc32(row.tobytes()) for row in np.atleast_1d(values)]
+    if isinstance(values, np.ndarray):
+        values = values.tolist()
     rows = values if isinstance(values, tuple | list) else [values]
     return [zlib.crc32(row) if isinstance(row, bytes) else _text_checksum(row) for row in rows]
 
@@ -71,14 +74,20 @@ def _text_checksum(row: Any) -> int:
     return zlib.crc32(ascii(row).encode()) if isinstance(row, str | int | float) else 0
 
 
+def _is_dense(field: Any) -> bool:
+    return type(field) is Tensor and field.layout == torch.strided and not field.is_nested
+
+
 def _is_column(batch: Any) -> bool:
     return not isinstance(batch, Mapping) and all(isinstance(row, str | bytes | int | float) for row in batch)
 
 
 def _size(field: Any) -> int:
     """Return a rough size. The largest field is the text or the image, and not its label."""
-    if isinstance(field, Tensor | np.ndarray):
-        return int(np.prod(field.shape))
+    if isinstance(field, Tensor):
+        return field.numel()
+    if isinstance(field, np.ndarray):
+        return int(field.size)
     if isinstance(field, Mapping | tuple | list):
         return sum(map(_size, field.values() if isinstance(field, Mapping) else field))
     return len(field) if isinstance(field, str | bytes) else 1

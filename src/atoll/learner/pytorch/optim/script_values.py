@@ -7,6 +7,7 @@ import re
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from itertools import islice
+from numbers import Real
 from typing import Any
 
 from torch import Tensor
@@ -20,6 +21,8 @@ IGNORED_KEYS = re.compile(
     r"params|param_names|name|step|foreach|fused|capturable|differentiable|partition_count|(is|atoll)?_.*"
 )
 """Keys of a parameter group that choose an implementation, describe the parallelism, or count steps."""
+SCHEDULED = re.compile(r"lr|weight_decay|momentum|betas\[\d\]|beta2|b2")
+"""Values that schedules change. Any other value that moves is an optimizer's state, such as its count of steps."""
 FAMILIES = re.compile("muon|adam|sgd|lion", re.IGNORECASE)
 """Sites may use different implementations of these, such as AdamW and FusedAdam."""
 
@@ -43,6 +46,8 @@ class ScriptValues:
                     places[one_line(min(members))[-GROUP_NAME_MAX:]] = optimizer, index
         # Loading a checkpoint replaces the groups, so only their indices are kept.
         self._places = sorted(places.items())[:GROUPS_MAX]
+        self._constants: dict[tuple[str, str], float | str | None] = {}
+        """The first value that was read, by group and key; None once it has moved."""
 
     def add_to(self, report: Report) -> Report:
         """Return the report with the current values."""
@@ -50,8 +55,15 @@ class ScriptValues:
         for name, (optimizer, index) in self._places:
             if index < len(optimizer.param_groups):
                 values = _values_of(optimizer, optimizer.param_groups[index])
-                groups.append((name, tuple(islice(values, GROUP_VALUES_MAX))))
+                settings = ((key, value) for key, value in values if not self._is_state(name, key, value))
+                groups.append((name, tuple(islice(settings, GROUP_VALUES_MAX))))
         return replace(report, hyperparameters=tuple(groups))
+
+    def _is_state(self, group: str, key: str, value: float | str) -> bool:
+        if SCHEDULED.fullmatch(key) or self._constants.setdefault((group, key), value) == value:
+            return False
+        self._constants[group, key] = None
+        return True
 
 
 def _values_of(optimizer: Any, group: Mapping[str, Any]) -> Iterator[tuple[str, float | str]]:
@@ -72,8 +84,8 @@ def _comparable(value: Any) -> float | str | None:
     """Return a number or a short text; None for an object, or if reading the value would wait for a device."""
     if isinstance(value, bool | str | None):
         return _word(value)
-    is_host_scalar = isinstance(value, Tensor) and value.is_cpu and value.numel() == 1
-    if not is_host_scalar and not isinstance(value, int | float):
+    is_host_scalar = isinstance(value, Tensor) and value.is_cpu and value.numel() == 1 and not value.is_complex()
+    if not is_host_scalar and not isinstance(value, Real):
         return None
     number = float(value)
     return number if math.isfinite(number) else str(number)

@@ -15,8 +15,6 @@ from typing import NamedTuple
 from atoll.protocol.messages import Report
 from atoll.protocol.problems import Problem, ProblemKind
 
-SCHEDULED = re.compile(r"learning rate|lr|weight_decay|momentum|betas\[\d\]|beta2|b2")
-"""Values that schedules change. Any other value that moves is an optimizer's state, such as its count of steps."""
 RATES = re.compile(r"learning rate|(\w+_)?lr")
 FAR_FACTOR = 1.2
 ROUNDING = 1e-6
@@ -82,14 +80,14 @@ class Gap(NamedTuple):
     def is_steady(self) -> bool:
         return all(side.low == side.high for side in self)
 
-    def continues(self, earlier: Gap, key: Key) -> bool:
+    def continues(self, earlier: Gap) -> bool:
         """Return whether this gap confirms the one in the window before."""
         if self.is_steady and self == earlier:
             return True
         # Many scripts warm up again when they restart.
         is_catching_up = self.below.high > earlier.below.high and self.ratio < earlier.ratio
         is_far = min(self.ratio, earlier.ratio) > FAR_FACTOR
-        return is_far and not is_catching_up and SCHEDULED.fullmatch(key.name) is not None
+        return is_far and not is_catching_up
 
     def describe(self, key: Key) -> str:
         if key == LEARNING_RATE:
@@ -130,7 +128,7 @@ class Hyperparameters:
         changes: dict[ProblemKind, Problem | None] = {}
         for kind, remedy in REMEDIES.items():
             gaps = {key: gap for key, gap in self._gaps.items() if key.kind is kind}
-            lasting = {key: gap for key, gap in gaps.items() if key in earlier and gap.continues(earlier[key], key)}
+            lasting = {key: gap for key, gap in gaps.items() if key in earlier and gap.continues(earlier[key])}
             names = {key.name for key in lasting}
             may_last = any(gap.is_steady or gap.ratio > FAR_FACTOR for gap in gaps.values())
             if names and names != self._named[kind]:
