@@ -57,7 +57,7 @@ def train_on_two_sites(folder: Path, recipe: list[str]) -> None:
     def has_saved() -> bool:
         return log.exists() and log.read_text().count("saved ") >= KILL_AFTER_SAVES
 
-    with subprocess.Popen(command, cwd=folder, stdout=subprocess.DEVNULL) as run:
+    with subprocess.Popen(command, cwd=folder, stdout=subprocess.DEVNULL, text=True) as run:
         wait_for(has_saved, "the checkpoints", of=run, deadline_s=DEADLINE_S)
         kill_first_rank(run.pid, "l2")
     assert run.returncode == 0

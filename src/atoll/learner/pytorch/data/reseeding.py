@@ -85,7 +85,7 @@ def _is_column(batch: Any) -> bool:
 def _size(field: Any) -> int:
     """Return a rough size. The largest field is the text or the image, and not its label."""
     if isinstance(field, Tensor):
-        return field.numel()
+        return int(field.numel())
     if isinstance(field, np.ndarray):
         return int(field.size)
     if isinstance(field, Mapping | tuple | list):
