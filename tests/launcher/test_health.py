@@ -47,7 +47,7 @@ def test_refused_sites_and_a_frozen_worker(start, start_atoll, tmp_path: Path, m
         atoll.join(*small_model(), name="other", timeout_s=60.0)
     wait_for_warning("learner other was refused")
     monkeypatch.setattr(run_watch, "PROTOCOL_VERSION", 1)
-    assert query_options(60.0).refusal is not None
+    assert query_options(str(run), 60.0).refusal is not None
     wait_for_warning("a learner was refused: the learner speaks protocol 1")
 
     [worker] = workers_of(syncer.pid)

@@ -115,6 +115,7 @@ def test_ranks__divide_each_pass_over_a_loader(monkeypatch: pytest.MonkeyPatch, 
                 script.step(2)
         assert len(loader) == length
     assert sorted(epochs[0]) == sorted(epochs[1]) == list(range(8))
+    assert epochs[0] != epochs[1] or sampler(0) is None
 
 
 def test_without_epochs__one_loop_lasts_for_all_steps__in_a_new_order_for_each_pass() -> None:

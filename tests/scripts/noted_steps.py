@@ -25,6 +25,7 @@ else:
 optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
 
 learner = atoll.join(model, optimizer, timeout_s=timeout_s, options=atoll.JoinOptions(offline_timeout_s=timeout_s))
+torch.manual_seed(learner.data_seed)
 with learner, open(f"{name}.{os.environ.get('RANK', '0')}.steps", "a", buffering=1) as log:
     while learner.running:
         if os.path.exists(f"{name}.fails"):

@@ -131,7 +131,7 @@ def test_the_summary__says_if_the_batch_of_the_fleet_is_far_from_the_recipe(site
     found = summary_findings(fold(tape_of(world)), "run")
     assert [advice in finding.text for finding in found] == ([] if advice is None else [True])
     line = "the recipe has 240 steps of 6,400 tokens; for a site with 3,200 tokens per step, Atoll multiplies the"
-    assert notices(world).count(f"{line} learning rate by 0.79 and the weight decay by 1.3") == 1
+    assert notices(world).count(f"{line} learning rate by 0.79 and the decoupled weight decay by 1.3") == 1
     assert ("stop some sites" in notices(world)) == (sites == 4)
 
 

@@ -32,7 +32,7 @@ def ratios(world: World) -> set[float]:
 def test_the_console__says_it_once(mode: str) -> None:
     world = world_of(LearnerSpec(name="b"), mode=mode)
     assert ratios(world) == {8}
-    assert notices(world).count("the learning rate by 0.5 and the weight decay by 2,") == 1
+    assert notices(world).count("the learning rate by 0.5 and the decoupled weight decay by 2,") == 1
 
 
 def test_learners_that_come_and_go_and_a_new_syncer__change_nothing() -> None:
@@ -83,10 +83,10 @@ def test_the_operator__can_correct_the_batch() -> None:
 
 
 @pytest.mark.parametrize(
-    ("tokens", "ratio", "text"), [(0, 1, ""), (500, 1, "give each script 1/N"), (4_000_000, 128, "not rows")]
+    ("tokens", "ratio", "text"), [(0, 1, ""), (500, 1, "a loop must pass batch_tokens="), (4_000_000, 128, "not rows")]
 )
 def test_no_option_and_unlikely_batches(tokens: int, ratio: float, text: str) -> None:
-    world = world_of(recipe_batch_tokens=tokens)
+    world = world_of(LearnerSpec(name="b", tokens=1000), recipe_batch_tokens=tokens)
     assert ratios(world) == {ratio}
     assert text in notices(world)
     assert ("the recipe's batch" in notices(world)) == bool(tokens)

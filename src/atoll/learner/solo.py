@@ -92,6 +92,7 @@ class SoloRank:
     def complete_epoch(self, epoch: int) -> None:
         """Record that the loader has ended. Its last batches may not have made a step, or its length was unknown."""
         self.data.take_passes()
+        self.data.first_pass += 1
         self._passes = max(math.floor(self._passes), epoch + 1)
 
     def end(self) -> End | None:

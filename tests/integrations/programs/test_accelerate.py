@@ -15,6 +15,7 @@ from safetensors.torch import load_file
 import atoll
 from atoll.errors import ConfigError, JoinError
 from atoll.integrations.accelerate import run_epochs
+from atoll.learner.api import running_learners
 from tests.scripts import no_trainer
 from tests.scripts.no_trainer import ACCUMULATION, BATCH, LR, prepare, train
 
@@ -58,6 +59,8 @@ def test_a_loop_that_accumulates_by_itself__cannot_get_another_share(run) -> Non
     with pytest.raises(ConfigError, match=r"accelerator\.accumulate"):
         accelerator.backward(model(next(iter(loader))).sum())
     epochs.close()
+    for learner in running_learners():
+        learner.close()
 
 
 def test_training_on_another_loader__is_an_error_at_the_first_batch(run) -> None:

@@ -15,6 +15,7 @@ from atoll.integrations.lightning import AtollCallback
 from atoll.launcher.environment import with_own_output
 from atoll.learner.initial_weights import take_declared_weights
 from atoll.plugin.trainers import has_failed, mark_failure
+from atoll.protocol.declared_recipe import KEEP_BATCH
 from tests.scripts.tiny_gpt2 import trainer_of
 from tests.support.lightning_module import BATCH, DATA, IGNORE_TIPS, QUIET, Module
 from tests.support.paths import SCRIPTS
@@ -120,6 +121,7 @@ def test_a_job_that_would_have_resumed_without_atoll__does_not_offer_random_weig
         raise JoinError(take_declared_weights().origin.name)
 
     monkeypatch.setattr("atoll.join", join)
+    monkeypatch.setattr("atoll.plugin.trainer_recipe.fetch_options", lambda *_: KEEP_BATCH)
     with pytest.raises(JoinError, match="MISSING"):
         resume(tmp_path)
 

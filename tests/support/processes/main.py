@@ -180,6 +180,7 @@ def learner(
         join._rank.client._hang_detector = HangDetector(hung_s)
     agent = join._rank.client.process.pid
     say("joined", generation=join.generation, agent=agent, grpc="grpc" in sys.modules, pid=os.getpid())
+    torch.manual_seed(join.data_seed)
     go = True
     while go:
         x = torch.randn(4, width)
@@ -274,6 +275,7 @@ def rank(
             options=atoll.JoinOptions(step_log_dir=step_log_dir, **(join or {})),
         )
         say("joined", generation=learner.generation, pid=os.getpid())
+        torch.manual_seed(learner.data_seed + (0 if how == "tp" else number))
         go = True
         with learner if reports_errors else nullcontext():
             while go:

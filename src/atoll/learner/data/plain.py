@@ -25,7 +25,7 @@ class SoloData(Leases):
         self.rank = rank
         self.ranks = ranks
         self.first_pass = 0.0
-        """Position at which readers begin, in passes over their data."""
+        """Position at which a new reader begins, in passes over their data."""
         self._has_reader = False
         self._reader_passes = 0.0
         self.activate()

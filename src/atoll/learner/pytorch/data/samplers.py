@@ -60,7 +60,9 @@ def divided_among_ranks(loader: Any, rank: int, ranks: int) -> Iterator[None]:
     with contextlib.ExitStack() as undo:
         is_undivided = ranks > 1 and not counts_own_rank_only(loader) and not is_stream(loader)
         for owner, sampler in itertools.pairwise([loader, *samplers_of(loader)]):
-            if is_undivided and _is_plain(loader, owner, sampler):
+            if isinstance(sampler, Sampler):
+                sampler.split_again = _is_accelerated(loader)
+            elif is_undivided and _is_plain(loader, owner, sampler):
                 owner.sampler = DistributedSampler(loader.dataset, ranks, rank, shuffle=_shuffles(sampler))
                 undo.callback(setattr, owner, "sampler", sampler)
         yield
