@@ -38,7 +38,9 @@ def test_command_line_sets_the_length__and_a_late_learner_joins_the_current_epoc
     fit(Module("step", stop_at=28), tmp_path, max_steps=30)
     late = fit(Module("step"), tmp_path, max_steps=30)
     assert [epoch for epoch, _ in late.validations] == [2, 3]
-    assert late.validations[0][1] < BATCHES
+    (_, first_number), (_, last_number) = late.validations
+    assert first_number > 28, "the numbers of its checkpoints continue above the run's"
+    assert len(late.losses) - (last_number - first_number) < BATCHES, "its first epoch is only the rest of the run's"
     assert max(step.rate for step in steps) == pytest.approx(0.1)
     assert steps[-1].rate < 0.001
 

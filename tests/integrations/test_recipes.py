@@ -59,7 +59,7 @@ def test_trainer__translated__gets_its_share__and_logs_the_real_rate(
 ) -> None:
     run(learners=8, start_wait_ns=0, recipe_batch_tokens=8 * 4 * 4 * LENGTH)
     settings = {"num_train_epochs": 4, "gradient_accumulation_steps": accumulation, "lr_scheduler_type": "constant"}
-    trainer_of(tmp_path, AtollCallback(), StopAt(6), save_strategy="steps", save_steps=4, **settings).train()
+    trainer_of(tmp_path, AtollCallback(), StopAt(6), save_strategy="steps", save_steps=1, **settings).train()
     (second := trainer_of(tmp_path, AtollCallback(), logging_steps=1, **settings)).train(resume_from_checkpoint=True)
     assert {step.tokens for step in steps} == {4 * 4 * LENGTH}
     assert set(real_rates) == set(logged(second, "learning_rate")) == {0.005}
