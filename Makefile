@@ -54,7 +54,7 @@ check: dev
 # litdata asks for torchvision, which the pinned PyTorch lacks, but needs it only for images.
 $(VENV)/.slow: $(VENV)/.dev $(wildcard tests/scripts/*/requirements.txt)
 	$(PIP) -e ".[torch,jax,dev,slow]"
-	$(PIP) --no-deps litdata
+	$(PIP) --no-deps litdata zstd
 	$(BIN)/pip install --quiet --disable-pip-version-check $(PIP_ARGS) --upgrade --no-deps --target $(VENV)/titan \
 		-r tests/scripts/titan/requirements.txt
 	$(BIN)/pip install --quiet --disable-pip-version-check $(PIP_ARGS) --upgrade --no-deps --target $(VENV)/megatron \
