@@ -46,7 +46,7 @@ def test_a_site_that_repeats_anothers_batches__is_stopped__with_the_remedy(start
     assert "learner.data_seed" in output
     assert "restarting it" not in output
     fewer, more = sorted(map(len, rows.values()))
-    assert fewer < 400 <= more
+    assert fewer < 200 < 400 <= more
     assert "stopped, because it trained on the same batches" in (tmp_path / "run/summary.json").read_text()
 
 

@@ -91,9 +91,11 @@ class Gap(NamedTuple):
 
     def describe(self, key: Key) -> str:
         if key == LEARNING_RATE:
-            high, low = f"a learning rate of {self.above.low.number:.3g}", f"{self.below.high.number:.3g}"
+            high = f"a learning rate of {self.above.low.number:.3g}"
+            low = f"{self.below.high.number:.3g}"
         else:
-            high, low = f"{key.name}={self.above.low}", str(self.below.high)
+            high = f"{key.name}={self.above.low}"
+            low = str(self.below.high)
         where = f" (in the group of {key.group})" if key.group else ""
         return f"learner {self.above.learner} has {high}, but learner {self.below.learner} has {low}{where}"
 
