@@ -31,18 +31,10 @@ from atoll.agent.machine.events import (
 from atoll.common.state_machine import SetTimer, Wake
 from atoll.learner.machine.events import LearnerEvent
 from atoll.protocol.agent_messages import AgentHistory, InboxFreed, MessageReceived
-from atoll.protocol.messages import (
-    PROTOCOL_VERSION,
-    Admitted,
-    AnchorQuery,
-    Hello,
-    Refuse,
-    SessionId,
-    SyncerMessage,
-    UpdateReady,
-    Welcome,
-)
+from atoll.protocol.config import RunConfig
+from atoll.protocol.messages import Admitted, AnchorQuery, Hello, Refuse, SessionId, SyncerMessage, UpdateReady, Welcome
 from atoll.protocol.recipe import Recipe
+from atoll.protocol.versions import PROTOCOL_VERSION
 from atoll.syncer.machine.events import BulkProgress
 from simulator.clock import Timer
 from simulator.environment import Environment
@@ -78,6 +70,8 @@ class SimAgent:
         self._world = world
         self._syncer = syncer
         self.spec = spec
+        self.settings = world.config
+        """The run's settings, as in the first Welcome."""
         self.core = Agent(name_wait_ns=NAME_WAIT_NS, past=past)
         self._chance = random.Random(f"agent/{world.seed}/{spec.name}/{len(world.processes)}")
         self.alive = True
@@ -279,6 +273,8 @@ class SimAgent:
             generation,
             layout.fingerprint,
             layout.tensors(),
+            length=self.spec.length,
+            weights=self.spec.weights,
             resume_only=leaving,
             recipe=Recipe(declared=self.spec.recipe),
         )
@@ -330,6 +326,7 @@ class SimAgent:
         """Pass an event to the learner. The first Welcome creates that learner."""
         if self.learner is None and isinstance(event, MessageReceived) and isinstance(event.message, Welcome):
             assert self.session is not None
+            self.settings = RunConfig.from_dict(dict(event.message.settings))
             self.learner = SimLearner(self._world, self, self.session)
             self._world.sessions.append(self.learner)
             for inbox in range(self._world.config.inboxes):

@@ -31,6 +31,7 @@ from atoll.protocol.agent_messages import (
     FromLearner,
     StreamLost,
 )
+from atoll.protocol.config import RunConfig
 from atoll.protocol.messages import Announce, SessionId, Timings
 from simulator.clock import Clock
 from simulator.environment import Environment
@@ -89,6 +90,7 @@ class Agent(Protocol):
     """The simulated agent, as its learner uses it."""
 
     spec: LearnerSpec
+    settings: RunConfig
     learner: SimLearner | None
     buffers: SharedBuffers
 
@@ -130,7 +132,7 @@ class SimLearner:
         executor = ActionExecutor(self._begin, Timers(), async_copies=spec.copy_ns > 0)
         self._core: LearnerCore
         if before is None:
-            self._core = LearnerCore(self, world.config, world.layout, session, executor, self.reader)
+            self._core = LearnerCore(self, agent.settings, world.layout, session, executor, self.reader)
         else:
             self._core = before._core
             self._core.host = self

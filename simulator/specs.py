@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from atoll.protocol.config import NO_LENGTH, Length
 from atoll.protocol.declared_recipe import DeclaredRecipe
+from atoll.protocol.initial_weights import UNKNOWN_WEIGHTS, InitialWeights
 
 MS = 1_000_000
 
@@ -27,6 +29,9 @@ class LearnerSpec:
     """Tokens per step."""
     recipe: DeclaredRecipe | None = None
     """The recipe that its program declares."""
+    length: Length = NO_LENGTH
+    """The length that a script without a recipe asks for."""
+    weights: InitialWeights = UNKNOWN_WEIGHTS
     uneven: bool = False
     """Whether its batches may not be a fair sample of the data, as with a stream or unshuffled rows."""
     private: bool = False

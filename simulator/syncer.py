@@ -2,15 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, Protocol
 
 from atoll.common.state_machine import SetTimer, Wake
-from atoll.protocol.config import with_changes
 from atoll.protocol.messages import RUN_PAUSED, Announce, ContributionId, Hello, SyncerMessage
 from atoll.protocol.reasons import ReasonCode
-from atoll.storage.checkpoints.reopening import reopening_lines
+from atoll.storage.checkpoints.reopening import Reopening
 from atoll.storage.tape.records import Checkpoint, Record
 from atoll.storage.tape.run_snapshot import RunSnapshot
 from atoll.syncer.machine.events import (
@@ -185,15 +184,35 @@ class SimSyncer:
 
         The next syncer starts after `for_ns`. Returns False, and does nothing, if the syncer cannot end now.
         """
+        return self.reopen(target, Reopening.roll_back if code is ReasonCode.ROLLED_BACK else Reopening.recover, for_ns)
+
+    def reopen(self, target: Checkpoint, lines_of: Callable[[Reopening], Sequence[Record]], for_ns: int = 0) -> bool:
+        """As `roll_back`, with any lines that a command writes."""
         term = self._term
         if not self.die(for_ns):
             return False
-        snapshot = self.snapshot()
-        length = with_changes(self._world.config, snapshot.run_state().changes).length
-        for line in reopening_lines(snapshot, target, length, term, self._world.clock.now_ns, code):
+        for line in lines_of(self._reopening(target, term)):
             self.disk.append("tape", line)
         self.disk.sync_now("tape")
         return True
+
+    def continue_as_fork(self, target: Checkpoint, for_ns: int) -> bool:
+        """Replace the run with its fork. The simulation has one run, so the caller must end the parent's learners."""
+        if not self.alive or self.asleep or self.over:
+            return False
+        self._term += 1  # Unlike a real fork, this one shares its version numbers with the parent.
+        term = self._term
+        self.die(for_ns)
+        reopening = self._reopening(target, term)
+        self._world.config = reopening.fork_config(f"{self._world.config.run_id}-fork")
+        self.disk.remove("tape")
+        for line in reopening.fork(self._world.config):
+            self.disk.append("tape", line)
+        self.disk.sync_now("tape")
+        return True
+
+    def _reopening(self, target: Checkpoint, term: int) -> Reopening:
+        return Reopening(self.snapshot(), target, self._world.config, term, self._world.clock.now_ns)
 
     def snapshot(self) -> RunSnapshot:
         """Return the run's state from all written lines.

@@ -35,7 +35,6 @@ from atoll.protocol.bulk_messages import (
 from atoll.protocol.channel import CONTROL, CONTROL_OPTIONS
 from atoll.protocol.config import RunConfig
 from atoll.protocol.messages import (
-    PROTOCOL_VERSION,
     Admitted,
     Announce,
     Counters,
@@ -51,6 +50,7 @@ from atoll.protocol.messages import (
     Welcome,
 )
 from atoll.protocol.ticket import access_to
+from atoll.protocol.versions import PROTOCOL_VERSION
 from atoll.tensors.hashing import range_digests
 from atoll.tensors.kernels_numpy import to_payload
 from atoll.tensors.layout import Layout

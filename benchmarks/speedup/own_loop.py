@@ -36,7 +36,7 @@ DEADLINE_S = 1800
 class Options:
     """Print the held-out loss of the example's loop, alone and on two sites."""
 
-    lrs: tuple[float, ...] = option("Learning rate to try alone; can be repeated.", (0.005, 0.01, 0.02))
+    lrs: tuple[float, ...] = option("Learning rate to try alone; can be repeated.", (0.02, 0.04, 0.08))
     seeds: int = option("Seeds of the model and of the data's order.", 3)
 
 

@@ -96,8 +96,8 @@ class DamagedError(RunError):
 
     def __init__(self, damage: str) -> None:
         super().__init__(
-            f"{damage}; restore the file from a copy, or save the model with `atoll export RUN --to DIR`, and start a "
-            "new run from it with --init"
+            f"{damage}; restore the file from a copy, or continue from the newest intact checkpoint with "
+            "`atoll fork RUN NEW`"
         )
         self._damage = damage
 

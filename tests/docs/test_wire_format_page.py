@@ -6,7 +6,7 @@ from typing import Any, get_args, get_type_hints
 
 import pytest
 
-from atoll.protocol.messages import PROTOCOL_VERSION
+from atoll.protocol.versions import PROTOCOL_VERSION
 from tests.support.paths import ROOT
 from tests.support.wire.samples import EXAMPLES
 

@@ -21,7 +21,6 @@ from atoll.protocol import bulk_messages as bulk
 from atoll.protocol import codec
 from atoll.protocol.config import Length
 from atoll.protocol.messages import (
-    PROTOCOL_VERSION,
     Announce,
     Heartbeat,
     Hello,
@@ -34,6 +33,7 @@ from atoll.protocol.messages import (
     Welcome,
 )
 from atoll.protocol.validation import WireError
+from atoll.protocol.versions import PROTOCOL_VERSION
 from atoll.storage.directory import operator_requests
 from atoll.syncer.machine.syncer import Syncer
 from atoll.syncer.options import SyncerOptions

@@ -32,8 +32,9 @@ from atoll.protocol.bulk_messages import (
 from atoll.protocol.channel import MIB
 from atoll.protocol.codec import encode
 from atoll.protocol.config import RunConfig
-from atoll.protocol.messages import PROTOCOL_VERSION, Version
+from atoll.protocol.messages import Version
 from atoll.protocol.validation import WireError
+from atoll.protocol.versions import PROTOCOL_VERSION
 from atoll.storage.checkpoints.merged_model import newest_written
 from atoll.storage.directory.operator_requests import ask_to_stop
 from atoll.storage.tape import records

@@ -19,8 +19,9 @@ from atoll.network.endpoint import Endpoint
 from atoll.protocol import codec
 from atoll.protocol.bulk_messages import OpenTransfer
 from atoll.protocol.channel import BULK_OPTIONS
-from atoll.protocol.messages import PROTOCOL_VERSION, Hello, SessionId
+from atoll.protocol.messages import Hello, SessionId
 from atoll.protocol.ticket import OVER, access_to
+from atoll.protocol.versions import PROTOCOL_VERSION
 from atoll.storage.directory.run_directory import open_rundir
 from atoll.storage.directory.site_tickets import read_site_tickets
 from atoll.storage.tape.files import is_written

@@ -15,8 +15,9 @@ from atoll.monitor.analysis.status import status
 from atoll.monitor.analysis.summary import fold
 from atoll.monitor.display.page_data import page_data
 from atoll.protocol.config import Method, RunConfig, settings_of
-from atoll.protocol.messages import PROTOCOL_VERSION, Heartbeat, Hello, SessionId
+from atoll.protocol.messages import Heartbeat, Hello, SessionId
 from atoll.protocol.reasons import Reason, ReasonCode
+from atoll.protocol.versions import PROTOCOL_VERSION
 from atoll.storage.tape.records import (
     GrantLine,
     NoticeLine,

@@ -12,8 +12,9 @@ from atoll.learner.join import prepare_join
 from atoll.protocol import bulk_messages, channel, wire_limits
 from atoll.protocol.codec import encode
 from atoll.protocol.config import Length
-from atoll.protocol.messages import PROTOCOL_VERSION, Hello, Refuse, Version
+from atoll.protocol.messages import Hello, Refuse, Version
 from atoll.protocol.validation import WireError
+from atoll.protocol.versions import PROTOCOL_VERSION
 from atoll.syncer.options import SyncerOptions
 from atoll.syncer.persistence.bootstrap import Bootstrap
 from atoll.tensors.layout import TensorSpec, make_layout

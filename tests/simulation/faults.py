@@ -34,8 +34,9 @@ from simulator.standbys import OPERATOR_NS, SimStandbys
 from tests.simulation.checkers.healing import Healing
 from tests.simulation.coverage import Coverage
 from tests.simulation.plan import CHANGES, SYNCER_FAULTS, Fault, Plan
-from tests.simulation.random_plans import LOSSES
+from tests.simulation.random_plans import LOSSES, STAGES
 from tests.simulation.rogue_peers import LIES, STRANGERS, Rogue, Stranger
+from tests.simulation.stages import Owner, for_training
 from tests.simulation.world import World
 
 FRAGMENTS_PER_S = 20
@@ -72,6 +73,7 @@ class FaultWorld(World):
         self.strangers: list[Stranger] = []
         self._chance = random.Random(f"faults/{plan.seed}")
         self._healing = Healing(self)
+        self._owner = Owner(self, random.Random(f"owner/{plan.seed}"))
         self._joined = 0
         self._armed: list[Fault] = []
         self._undo: dict[int, Callable[[], None]] = {}
@@ -195,7 +197,7 @@ class FaultWorld(World):
         if not struck:
             return
         who = "" if fault.kind in SYNCER_FAULTS else fault.learner
-        if fault.kind in ("syncer dies", "shard dies", *LOSSES):  # slots may wait for a liveness timeout after that
+        if fault.kind in ("syncer dies", "shard dies", *LOSSES, *STAGES):  # slots may then wait for a liveness timeout
             until_ns += self.config.liveness_timeout_ns + OPERATOR_NS * bool(self.plan.standbys)
         self.disturbed[who] = max(self.disturbed.get(who, 0), until_ns)
         self.struck.append(fault)
@@ -271,9 +273,12 @@ class FaultWorld(World):
         if not intact:
             return False
         if fault.kind == "rollback":
-            target = self._chance.choice(intact)
-            target = replace(target, fragments=tuple(row._replace(exact=False) for row in target.fragments))
-            return syncer.roll_back(target, ReasonCode.ROLLED_BACK, fault.for_ns)
+            return syncer.roll_back(for_training(self._chance.choice(intact)), ReasonCode.ROLLED_BACK, fault.for_ns)
+        if fault.kind == "fork":
+            return self._owner.fork(self._chance.choice(intact), fault.for_ns)
+        if fault.kind == "new recipe":
+            newest = syncer.snapshot().committed.ancestors()[-1]
+            return newest in intact and self._owner.permit_new_recipe(newest, fault.for_ns, is_killed=fault.factor == 2)
         self._damaged.add(intact[-1].name)
         syncer.disk.remove(f"{intact[-1].name}/{self._chance.randrange(len(syncer.shards))}")
         return True

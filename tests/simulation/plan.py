@@ -45,6 +45,9 @@ FAULTS = {
     "operator pauses": "`atoll pause`, and `atoll resume` after for_ms",
     "checkpoint damaged": "a file of the newest checkpoint is lost",
     "rollback": "an operator returns the run to a checkpoint, and starts the syncer after for_ms",
+    "new recipe": "`atoll resume --new-recipe`, which is killed before its commit if the factor is 2; after for_ms, "
+    "the syncer starts and learners restart one by one, the first with the old length",
+    "fork": "the simulation follows a fork of any checkpoint, whose syncer and learners start after for_ms",
     "lies": "for for_ms the learner claims the newest versions; it uploads wrong values if the factor is 2, else none",
     "shard dies": "kill -9 of a shard (its number is the factor); after for_ms another one replaces it",
     "stop": "`atoll stop`",
@@ -65,6 +68,8 @@ SYNCER_FAULTS = frozenset(
         "operator pauses",
         "checkpoint damaged",
         "rollback",
+        "new recipe",
+        "fork",
         "shard dies",
         "stop",
         "set",

@@ -31,7 +31,12 @@ USUAL_CHANGES = 4
 """Entries of CHANGES that are not about exclusion."""
 LIMIT_FACTOR = 12
 LOSSES = ("machine lost", "second syncer", "all lost", "pause", "checkpoint damaged", "rollback", "lies")
-DRAWN_APART = ("shard dies", "syncer dies", "set", "disagrees", "operator pauses", *LOSSES)
+STAGES = ("new recipe", "fork")
+STAGE_SEEDS = range(700_000, 800_000)
+STAGED = 0.25
+STAGED_FROM = 1_798_950_000
+"""Seeds whose plans change their recipe or fork, amid crashes; and their share from this seed on."""
+DRAWN_APART = ("shard dies", "syncer dies", "set", "disagrees", "operator pauses", *LOSSES, *STAGES)
 ANYWHERE = tuple(kind for kind in FAULTS if kind not in DRAWN_APART)
 """Faults that can happen in every run."""
 AIMED = 0.85
@@ -68,6 +73,9 @@ def draw(seed: int) -> Plan:
         plan = replace(plan, settings=plan.settings | {"lr_factor_max": 2.0})
     else:
         plan = replace(plan, settings=plan.settings | {"recipe_batch_tokens": 4096 * (seed % 2)})
+    stages = random.Random(f"stages/{seed}")
+    if seed in STAGE_SEEDS or (seed >= STAGED_FROM and stages.random() < STAGED):
+        plan = replace(plan, faults=(*plan.faults, *_stages(stages, plan)), limit_ns=2 * plan.limit_ns)
     if seed not in STANDBY_SEEDS and (seed < FAULTY_FROM or chance.random() > STANDBYS):
         return plan
     sigterms = [Fault(kind="pause", at_ns=chance.randrange(plan.heal_at_ns), for_ns=for_ns) for for_ns in (S, 30 * S)]
@@ -81,6 +89,22 @@ def draw(seed: int) -> Plan:
     return replace(
         plan, standbys=2, faults=(*plan.faults, *sigterms, pause), merge_ns=merge_ns, limit_ns=3 * plan.limit_ns
     )
+
+
+def _stages(chance: random.Random, plan: Plan) -> list[Fault]:
+    """Return new recipes and forks, each with crashes while its learners restart."""
+    faults = []
+    for _ in range(chance.randint(1, 3)):
+        at_ns = chance.randrange(plan.heal_at_ns)
+        for_ns = chance.choice((MS, 300 * MS, 3 * S))
+        kind = chance.choice(("new recipe", "new recipe", "fork"))
+        faults.append(Fault(kind=kind, at_ns=at_ns, for_ns=for_ns, factor=chance.choice((1.0, 1.0, 1.0, 2.0))))
+        for _ in range(chance.randint(0, 3)):
+            kind = chance.choice(("syncer dies", "machine lost", "all lost", "rollback", "crash", "shard dies"))
+            learner = chance.choice(plan.learners).name if kind == "crash" else ""
+            later_ns = for_ns + chance.randint(0, 2000) * MS
+            faults.append(Fault(kind=kind, at_ns=at_ns + later_ns, for_ns=chance.choice((MS, S)), learner=learner))
+    return faults
 
 
 def _draw(seed: int) -> Plan:

@@ -9,18 +9,8 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from atoll.protocol.messages import (
-    PROTOCOL_VERSION,
-    Announce,
-    Counters,
-    Hello,
-    Refuse,
-    Replaced,
-    Report,
-    SyncerMessage,
-    Version,
-    Welcome,
-)
+from atoll.protocol.messages import Announce, Counters, Hello, Refuse, Replaced, Report, SyncerMessage, Version, Welcome
+from atoll.protocol.versions import PROTOCOL_VERSION
 from simulator.links import Line
 from simulator.specs import MS
 
@@ -81,8 +71,8 @@ class Stranger:
             self._world.syncer.stream_closed(stream)
             return
         assert isinstance(message, Refuse), f"a stranger was told {message}"
-        if self.kind == "replaced" and message.kind in ("finished", "settings"):
-            self.answer = message.kind  # a restarted syncer may also be finished, or full
+        if self.kind == "replaced" and message.kind in ("finished", "settings", "recipe"):
+            self.answer = message.kind  # a restarted syncer may also be finished, full, or in a later stage
             return
         if self.kind in ("layout", "replaced") and message.kind == "paused" and self._world.syncer.is_paused:
             self.answer = message.kind  # a reception knows neither the model nor the sessions (R50)

@@ -125,7 +125,7 @@ def test_finished_run__is_extended__and_checkpoints_follow_the_new_length(run) -
     assert run.idle().change({"steps": 60}).progress == 0.25
     state = run.state()
     assert (state.phase, state.last, state.changes, run.slots()) == ("running", -1, (("steps", 60),), [15, 13, 14])
-    assert run.idle().roll_back(checkpoints_of(run.path)[2]) == 0.1
+    assert run.idle().roll_back(checkpoints_of(run.path)[2]).progress == 0.1
 
 
 def test_best_model__is_kept_as_a_file_and_as_a_checkpoint(tmp_path) -> None:

@@ -14,7 +14,7 @@ class Reader(Leases):
 
     def __init__(self, leased: int = ROWS, rank: int = 0, ranks: int = 1) -> None:
         super().__init__()
-        self.run_id = "r"
+        self.order_id = "r"
         self.rank = rank
         self.ranks = ranks
         self.has_one_process = ranks == 1

@@ -8,7 +8,6 @@ from atoll.common.state_machine import Wake
 from atoll.protocol.config import RunConfig
 from atoll.protocol.initial_weights import UNKNOWN_WEIGHTS
 from atoll.protocol.messages import (
-    PROTOCOL_VERSION,
     AnchorQuery,
     AnchorRequest,
     Anchors,
@@ -22,6 +21,7 @@ from atoll.protocol.messages import (
     Version,
     Welcome,
 )
+from atoll.protocol.versions import PROTOCOL_VERSION
 from atoll.storage.tape.records import SlotLine
 from atoll.storage.tape.run_snapshot import RunSnapshot
 from atoll.syncer.machine.events import (

@@ -36,15 +36,17 @@ from atoll.agent.process_watch import ProcessWatch
 from atoll.agent.transfer.client import TransferProcess
 from atoll.common.python_process import cpu_ns, mark_as_uploader
 from atoll.common.state_machine import SetTimer, Wake
+from atoll.common.version import __version__
 from atoll.network.endpoint import Endpoint
 from atoll.protocol import codec
 from atoll.protocol.agent_messages import Handover
 from atoll.protocol.agent_pipe import AgentCost, BulkTrouble, Setup
 from atoll.protocol.bulk_messages import OpenTransfer
 from atoll.protocol.config import RunConfig
-from atoll.protocol.messages import PROTOCOL_VERSION, Hello, SessionId, ShardsAt, SyncerMessage, Welcome
+from atoll.protocol.messages import Hello, SessionId, ShardsAt, SyncerMessage, Welcome
 from atoll.protocol.shared_memory import SharedMemory, plan_of
 from atoll.protocol.validation import WireError
+from atoll.protocol.versions import PROTOCOL_VERSION
 from atoll.tensors.layout import make_layout
 
 PULSE_S = 1.0
@@ -211,6 +213,8 @@ class AgentDriver:
             recipe=setup.recipe,
             weights=setup.weights,
             resume_only=self._machine.is_leaving,
+            resumed_step=setup.resumed_step,
+            version=__version__,
         )
 
     def _on_control_lost(self, reason: str) -> None:

@@ -12,18 +12,22 @@ from atoll.cli.run_options import Run
 from atoll.cli.settings import spelling_of
 from atoll.common.bucket import Location
 from atoll.common.options import dashed
-from atoll.errors import NothingMergedError
+from atoll.errors import FencedError, NothingMergedError
 from atoll.launcher.handles.stored_run import StoredRun
 from atoll.launcher.options import RunOptions
+from atoll.launcher.process_registry import read_listening
 from atoll.monitor.view.reader import fold_run
 from atoll.protocol.config import Method, RunConfig
+from atoll.protocol.stages import RECIPE_SETTINGS, StageRequest, requested_config
 from atoll.protocol.ticket import is_over as is_ticket_over
 from atoll.storage.checkpoints.merged_model import MergedReader
+from atoll.storage.checkpoints.rollback import IdleRun
 from atoll.storage.directory.operator_requests import is_paused
 from atoll.storage.directory.terms import has_waiting_syncer, newest_term
 from atoll.storage.models.final_model import final_model_of
 from atoll.syncer.machine.slots.tuning import TUNABLE
-from atoll.syncer.persistence.takeover import ended_term
+from atoll.syncer.persistence.bootstrap import present_config, resumed_run
+from atoll.syncer.persistence.takeover import ended_term, is_running
 from atoll.syncer.serving.credentials import expire_ticket
 
 TICKETS_EXPIRED = "its tickets expired at its end; once it runs again, give each site a new one (`atoll ticket add`)"
@@ -57,6 +61,23 @@ def how_to_continue(run: Location) -> str:
     return f"the run is paused; the same command that started it continues it, with --run {run}"
 
 
+def is_unstarted_fork(run: Location) -> bool:
+    config = StoredRun(run).config()
+    return config is not None and config.is_fork and read_listening(run) is None
+
+
+def configure_fork(run: Location, request: StageRequest) -> None:
+    """Apply the options of a fork's first start, as a new run would. Raises ConfigError."""
+    opened = resumed_run(run)
+    assert opened is not None
+    config = present_config(run, opened)
+    if requested_config(config, request) == config:
+        return
+    with suppress(FencedError):  # Another machine with the same command was faster.
+        if not is_running(run):
+            IdleRun(run, opened.config, opened.layout).permit_new_recipe(request)
+
+
 def warn_of_ignored_options(options: RunOptions, run: Location) -> None:
     """Print a line for each given option that differs from the stored run. Options only create a run."""
     config = StoredRun(run).config()
@@ -66,11 +87,18 @@ def warn_of_ignored_options(options: RunOptions, run: Location) -> None:
     if length.amount and config.with_length(length).length != config.length:
         warn(
             f"--{length.unit} {getattr(options, length.unit)} is ignored, because the run lasts {config.length}; "
-            f"only `atoll set {run} {config.length.unit}=TOTAL` changes that"
+            f"`atoll set {run} {config.length.unit}=TOTAL` extends it, and `atoll resume --new-recipe` can shorten it"
         )
     for typed, name, stored in _differing_options(options, config):
-        remedy = f"use `atoll set {run}`" if name in TUNABLE else "start a new run"
-        warn(f"{typed} is ignored, because the run has {stored}; to change that, {remedy}")
+        warn(f"{typed} is ignored, because the run has {stored}; to change that, {_how_to_change(name, run)}")
+
+
+def _how_to_change(name: str, run: Location) -> str:
+    if name in TUNABLE:
+        return f"use `atoll set {run}`"
+    if name in RECIPE_SETTINGS:
+        return f"give it to `atoll resume {run} --new-recipe`"
+    return "start a new run"
 
 
 def _differing_options(options: RunOptions, config: RunConfig) -> Iterator[tuple[str, str, str]]:

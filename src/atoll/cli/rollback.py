@@ -22,7 +22,7 @@ from atoll.storage.directory.run_directory import TAPE_FOLDER
 from atoll.storage.directory.terms import has_waiting_syncer
 from atoll.storage.logs.evaluations import EvalLine, read_evals
 from atoll.storage.tape.files import load_past
-from atoll.storage.tape.records import Checkpoint, CheckpointKind
+from atoll.storage.tape.records import Checkpoint, CheckpointKind, ReopenedLine
 from atoll.syncer.persistence.bootstrap import Opened, resumed_run
 from atoll.syncer.persistence.takeover import TermWatch, is_run_over, is_running
 from atoll.tensors.hashing import whole_hash
@@ -32,9 +32,9 @@ from atoll.tensors.hashing import whole_hash
 class Rollback:
     """List the checkpoints of a run, or return a paused or finished run to one of them.
 
-    The model, the outer momentum, the progress and the position in the data go back. Learners that are still training
-    drop their work when they reconnect. PyTorch learners zero older optimizer state where possible. Settings, tickets
-    and revocations stay as they are.
+    The model, the outer momentum, the progress, the position in the data and the recipe go back. Learners that are
+    still training drop their work when they reconnect. PyTorch learners zero older optimizer state where possible.
+    Other settings, tickets and revocations stay as they are.
     """
 
     run: Location = argument("Directory or bucket of the run.")
@@ -59,22 +59,25 @@ def main(options: Rollback) -> int:
     if options.to is None and (options.skip_data or options.lr_scale is not None):
         raise ConfigError(f"--skip-data and --lr-scale need --to; choose one of {', '.join(map(name_of, checkpoints))}")
     if options.to is None:
-        print(format_table(checkpoints, read_evals(run)))
+        stage = load_past(run / TAPE_FOLDER, COUNT_MAX).snapshot.run_state().stage.stage
+        print(format_table(checkpoints, read_evals(run), stage.number))
         print(f"to go back, pause the run and use: atoll rollback {run} --to NAME")
         return 0
     target = choose(checkpoints, options.to)
     was_over = is_run_over(run)
-    progress = roll_back(options, opened, target)
-    report(options, target, progress)
+    reopened = roll_back(options, opened, target)
+    report(options, target, reopened)
     if was_over:
         print(TICKETS_EXPIRED)
     return 0
 
 
-def report(options: Rollback, target: Checkpoint, progress: float) -> None:
+def report(options: Rollback, target: Checkpoint, reopened: ReopenedLine) -> None:
     """Print what a rollback has done, and how to continue or undo it."""
     run = options.run
-    print(f"the run is back at the model of slot {target.slot}, at {progress:.0%} of its length")
+    print(f"the run is back at the model of slot {target.slot}, at {reopened.progress:.0%} of its length")
+    if reopened.stage is not None:
+        print(f"{reopened.stage.text}; restart every site with the config of that time")
     if target.loss is not None:
         lowest = min(read_evals(run), key=lambda line: line.loss, default=None)
         better = f", but the lowest was {lowest}" if lowest and lowest.loss < target.loss else ""
@@ -83,16 +86,16 @@ def report(options: Rollback, target: Checkpoint, progress: float) -> None:
         print("the data that it has read since then is skipped")
     if options.lr_scale is not None:
         print(f"all learners multiply their learning rate by {options.lr_scale:g}; `atoll set` can change that")
-    if progress >= 1:
+    if reopened.progress >= 1:
         print(f"to train on, give it a greater length: atoll set {run} {target.length.unit}=TOTAL")
     print(how_to_continue(run))
     if target.kind != CheckpointKind.UNDO:
         print(f"to undo this: atoll rollback {run} --to undo")
 
 
-def checkpoints_of(run: Location) -> list[Checkpoint]:
+def checkpoints_of(run: Location, *, until_damage: bool = False) -> list[Checkpoint]:
     """Return the checkpoints of the tape and the best one, by slot, each with its own evaluation."""
-    on_tape = load_past(run / TAPE_FOLDER, COUNT_MAX).snapshot.committed.checkpoints
+    on_tape = load_past(run / TAPE_FOLDER, COUNT_MAX, until_damage=until_damage).snapshot.committed.checkpoints
     loss_by_hash = {result.hash: result.loss for result in read_evals(run)}
     checkpoints = []
     for checkpoint in on_tape:
@@ -109,7 +112,7 @@ def name_of(checkpoint: Checkpoint) -> str:
     return checkpoint.kind if checkpoint.kind in (CheckpointKind.BEST, CheckpointKind.UNDO) else str(checkpoint.slot)
 
 
-def choose(checkpoints: Sequence[Checkpoint], to: str) -> Checkpoint:
+def choose(checkpoints: Sequence[Checkpoint], to: str, option: str = "to") -> Checkpoint:
     """Return the checkpoint with this name, or else with this slot. Raises ConfigError if there is none."""
     names = ", ".join(map(name_of, checkpoints))
     if to == CheckpointKind.BEST:
@@ -120,17 +123,19 @@ def choose(checkpoints: Sequence[Checkpoint], to: str) -> Checkpoint:
     by_name = {str(checkpoint.slot): checkpoint for checkpoint in checkpoints}
     by_name |= {name_of(checkpoint): checkpoint for checkpoint in checkpoints}
     if to not in by_name:
-        raise ConfigError(f"to={to!r:.60} is not a checkpoint; choose one of {names}")
+        raise ConfigError(f"{option}={to!r:.60} is not a checkpoint; choose one of {names}")
     return by_name[to]
 
 
-def format_table(checkpoints: Sequence[Checkpoint], evals: Sequence[EvalLine]) -> str:
-    """Return a table of the checkpoints."""
+def format_table(checkpoints: Sequence[Checkpoint], evals: Sequence[EvalLine], present_stage: int) -> str:
+    """Return a table of the checkpoints. `present_stage` is the number of the run's present stage."""
     rows = [("name", "slot", "saved", "progress", "evaluation")]
     by_slot = sorted(evals, key=lambda result: result.slot)
     for checkpoint in checkpoints:
         when = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(checkpoint.time_s))
         progress = f"{checkpoint.progress:.0%} of {checkpoint.length}"
+        if checkpoint.stage.number != present_stage:
+            progress += " (other recipe)"
         rows.append((name_of(checkpoint), str(checkpoint.slot), when, progress, _evaluation_of(checkpoint, by_slot)))
     return table(rows)
 
@@ -143,8 +148,8 @@ def _evaluation_of(checkpoint: Checkpoint, results_by_slot: Sequence[EvalLine]) 
     return f"{earlier[-1].loss:g} at slot {earlier[-1].slot}" if earlier else "-"
 
 
-def roll_back(options: Rollback, opened: Opened, target: Checkpoint) -> float:
-    """Roll the run back and return its progress. Raises RunError if it is running or its disk fails."""
+def roll_back(options: Rollback, opened: Opened, target: Checkpoint) -> ReopenedLine:
+    """Roll the run back, and return the line on the tape. Raises RunError if it is running or its disk fails."""
     run = options.run
     watch = TermWatch(run)
     while not watch.poll() and watch.term.is_command:
@@ -155,8 +160,8 @@ def roll_back(options: Rollback, opened: Opened, target: Checkpoint) -> float:
         if has_waiting_syncer(run):  # It would continue the run before its owner has checked the result.
             begin_pause(run)
         idle = IdleRun(run, opened.config, opened.layout)
-        progress = idle.roll_back(target, skip_data=options.skip_data, lr_scale=options.lr_scale)
+        reopened = idle.roll_back(target, skip_data=options.skip_data, lr_scale=options.lr_scale)
     except OSError as error:
         raise RunError(f"the rollback did not complete ({error}); fix that, and repeat the command") from error
     refresh_summary(run)
-    return progress
+    return reopened

@@ -72,6 +72,7 @@ def closing_lines(run_dir: Location, summary: Mapping[str, Any], view: RunView) 
         f"run        {run_dir}: {_describe_state(view, summary['phase'])} after {summary['wall_s']:.0f} s",
         f"learners   {_describe_learners(summary['sessions'])}",
         f"tokens     {_describe_tokens(summary)}",
+        *(f"stage      {stage['text']}" for stage in summary["stages"]),
         *_recipe_lines(summary),
         *(f"problem    {finding.text}" for finding in summary_findings(view, str(run_dir))),
         f"loss       {_describe_loss(summary['train_loss'], view)}",
@@ -84,7 +85,7 @@ def closing_lines(run_dir: Location, summary: Mapping[str, Any], view: RunView) 
     model = final_model_of(run_dir)
     if model is None:
         return [*lines, "model      none"]
-    return [*lines, f"model      {model}", *_how_to_use(run_dir)]
+    return [*lines, f"model      {model}", *_how_to_use(run_dir, view)]
 
 
 def report_failures(failures: Mapping[str, str], exit_status: int, whereabouts: str) -> int:
@@ -142,10 +143,11 @@ def _describe_loss(train_loss: float | None, view: RunView) -> str:
     return text
 
 
-def _how_to_use(run_dir: Location) -> list[str]:
+def _how_to_use(run_dir: Location, view: RunView) -> list[str]:
     """Return a line that says how to load the model in the program that has trained it, if that is known."""
     layout = read_layout(run_dir)
-    settings = "" if layout is None else layout.extra
+    changed = view.stages[-1].stage.model_settings if view.stages else None
+    settings = "" if layout is None else layout.with_extra(changed).extra
     hint = program_hint(settings)
     if hint is not None and RECIPE.fullmatch(hint):
         return [f"export     atoll export {run_dir} --to DIR --like {hint}"]

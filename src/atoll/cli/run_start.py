@@ -9,7 +9,13 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 
 from atoll.cli.console import Console, console_for, replay_tape, warn
-from atoll.cli.continuation import how_to_continue, report_over, warn_of_ignored_options
+from atoll.cli.continuation import (
+    configure_fork,
+    how_to_continue,
+    is_unstarted_fork,
+    report_over,
+    warn_of_ignored_options,
+)
 from atoll.cli.run_access import access_of, given_address, how_to_add_machines, how_to_join, is_local, urls_in
 from atoll.cli.run_end import close_run, closing_lines, report_failures
 from atoll.cli.run_options import Run, runnable
@@ -67,6 +73,8 @@ def start_run(options: Run, run_dir: Location, command: Sequence[str]) -> int:
     """Start a run, or continue the one in `run_dir`, with a syncer and learners. Return the exit status."""
     existing_id = owner_of(run_dir)
     exists = existing_id is not None
+    if exists and is_unstarted_fork(run_dir):
+        configure_fork(run_dir, options.stage_request()._replace(learners=_expected_learners(options)))
     if exists:
         warn_of_ignored_options(options, run_dir)
         options = with_stored_options(options, run_dir)

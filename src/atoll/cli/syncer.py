@@ -13,7 +13,7 @@ from contextlib import ExitStack, suppress
 
 from atoll.cli.arguments import command
 from atoll.cli.console import console_for, warn
-from atoll.cli.continuation import report_over, warn_of_ignored_options
+from atoll.cli.continuation import configure_fork, is_unstarted_fork, report_over, warn_of_ignored_options
 from atoll.cli.run_access import given_address, machines_of, urls_in
 from atoll.cli.syncer_term import SyncerCommand, TermCallbacks, recipe_options_for, serve_term
 from atoll.common.allocator import tune_allocator
@@ -60,6 +60,8 @@ def main(options: SyncerCommand) -> int:
     if options.listen is not None:
         parse_address(options.listen, "listen")
     if owner_of(options.run) is not None:
+        if is_unstarted_fork(options.run):
+            configure_fork(options.run, options.stage_request())
         warn_of_ignored_options(options, options.run)
     tune_allocator()
     keep_overview(options.run)

@@ -75,6 +75,7 @@ def tickets_of(run: Location) -> dict[str, SiteTicket]:
     """Return the tickets by site. Raises RunError if `run` is not the directory of a run."""
     if owner_of(run) is None:
         raise RunError(f"{run} is not the directory of a run; give the one that `atoll run` printed")
+    check_schema(run / TAPE_FOLDER)
     return {ticket.site: ticket for ticket in read_site_tickets(run, time.time())}
 
 

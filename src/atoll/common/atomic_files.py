@@ -15,6 +15,7 @@ import secrets
 import shutil
 import time
 from collections.abc import Callable, Iterable, Iterator
+from functools import partial
 from pathlib import Path
 
 from atoll.common.bucket import BucketPath, Location, local_folder
@@ -205,17 +206,22 @@ def link_or_copy(source: Location, to: Location) -> None:
         else:
             to.put(source)
         return
-    assert isinstance(source, Path)
     to.parent.mkdir(parents=True, exist_ok=True)
     to.unlink(missing_ok=True)
+    if isinstance(source, Path) and _try_link(source, to):
+        return
+    with source.open("rb") as file:
+        write_large(to, iter(partial(file.read, LARGE_BYTES), b""))
+
+
+def _try_link(source: Path, to: Path) -> bool:
     try:
         os.link(source, to)
     except OSError as error:
         if error.errno not in {*NO_LINK_ERRORS, errno.EXDEV}:
             raise
-        shutil.copyfile(source, to)
-        with to.open("rb") as file:
-            os.fsync(file.fileno())
+        return False
+    return True
 
 
 def _create_without_link(path: Path, data: Data) -> bool:

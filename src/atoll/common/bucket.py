@@ -266,8 +266,8 @@ class BucketPath:
         return segment
 
     def copy_to(self, other: BucketPath) -> None:
-        """Copy the object within its bucket. A large one passes through this machine."""
-        if self.stat().st_size > COPY_BYTES_MAX:
+        """Copy the object. A large one, or one for another bucket, passes through this machine."""
+        if self.stat().st_size > COPY_BYTES_MAX or (other.scheme, other.bucket) != (self.scheme, self.bucket):
             with self.open("rb") as file:
                 other.put(_read_in_thread(file))
             return

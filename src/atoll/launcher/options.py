@@ -11,7 +11,8 @@ from atoll.common.options import advanced, option
 from atoll.common.units import interval_s, quantity
 from atoll.errors import ConfigError
 from atoll.method.outer_step import AUTO_RATE
-from atoll.protocol.config import Length, Method, RunConfig, check_between, length_of
+from atoll.protocol.config import LEARNERS_MAX, Length, Method, RunConfig, check_between, length_of
+from atoll.protocol.stages import StageRequest
 
 HELP_DEFAULTS = {
     field.name: field.default for field in fields(RunConfig) if field.default not in (MISSING, 0, AUTO_RATE)
@@ -49,6 +50,11 @@ class RunOptions(Method):
     expected_learners: int | None = option(f"{EXPECTED_LEARNERS_HELP} Default: --learners.")
     init: Path | None = option(
         "Safetensors file to start from, such as another run's final model. Default: the first learner's weights."
+    )
+    adopt: bool = option(
+        "Continue half-finished training from before Atoll: wait for the site that resumes its checkpoint, and begin "
+        "at that position in the recipe.",
+        False,
     )
     keep_recipe: bool = advanced(
         "Keep the script's batch, optimizer and number of steps, and the usual interval. By default, Atoll adapts "
@@ -97,9 +103,18 @@ class RunOptions(Method):
         given = self.recipe_batch_tokens
         tokens = 0 if given is None else ceil(quantity(given, "count", "recipe_batch_tokens"))
         check_between("recipe_batch_tokens", tokens, 0, COUNT_MAX)
+        if self.adopt and self.init is not None:
+            raise ConfigError(f"--adopt begins with a site's checkpoint, but --init with {self.init}; omit one")
         if tokens and self.keep_recipe:
             raise ConfigError(f"recipe_batch_tokens={given} changes the recipe, but --keep-recipe keeps it; omit one")
-        return {"keep_recipe": int(self.keep_recipe), "recipe_batch_tokens": tokens}
+        return {"keep_recipe": int(self.keep_recipe), "recipe_batch_tokens": tokens, "adopt": int(self.adopt)}
+
+    def stage_request(self) -> StageRequest:
+        """Return those options that a new recipe may change. Raises ConfigError."""
+        batch_tokens = None if self.recipe_batch_tokens is None else self.recipe_settings()["recipe_batch_tokens"]
+        if self.expected_learners is not None:
+            check_between("expected_learners", self.expected_learners, 1, LEARNERS_MAX)
+        return StageRequest(self.expected_learners, batch_tokens, self.length())
 
     def length(self) -> Length:
         """Return the length on the command line; NO_LENGTH leaves it to the script. Raises ConfigError."""

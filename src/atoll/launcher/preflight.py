@@ -14,6 +14,7 @@ from atoll.common.bucket import BucketPath, Location, local_folder
 from atoll.errors import ConfigError, RunError
 from atoll.launcher.process_registry import read_listening
 from atoll.protocol.channel import parse_address
+from atoll.storage.directory.run_directory import check_no_unfinished_fork
 from atoll.syncer.options import DEFAULT_PORT
 
 ALL_INTERFACES = "0.0.0.0"
@@ -133,6 +134,7 @@ def check_run_dir(path: Location) -> None:
     """Raise RunError if `path` is neither new nor an empty directory, or has a name that safetensors cannot open."""
     if isinstance(path, BucketPath):
         if path.exists():
+            check_no_unfinished_fork(path)
             raise RunError(f"{path} holds other data; choose a new path in the bucket with --run")
         return
     try:
@@ -142,6 +144,7 @@ def check_run_dir(path: Location) -> None:
     try:
         if path.exists() and (not path.is_dir() or not is_vacant(path)):
             if not (path / "run.toml").exists():
+                check_no_unfinished_fork(path)
                 raise RunError(f"run directory {str(path)!r} is not an empty directory; choose another with --run")
             raise RunError(f"run directory {str(path)!r} already holds a run; choose another with --run")
         parent = next(ancestor for ancestor in path.absolute().parents if ancestor.exists())

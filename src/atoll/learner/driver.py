@@ -130,7 +130,7 @@ class Driver:
         """Copies the model for `rescue`; None if that is impossible."""
         self.interrupt = DeferredInterrupt()
         self.termination = Termination()
-        self.data = LeasedData(self.settings.run_id, self.client)
+        self.data = LeasedData(self.settings.order_id, self.client)
         self.check_ranks: CheckRanks = no_other_ranks
         self.accumulation: int | None = None
         self.fixed_tokens: int | None = None
@@ -211,7 +211,7 @@ class Driver:
     def _error_of_join(self, end: End) -> BaseException:
         if end.kind is EndKind.TERMINATED:
             return SystemExit(EXIT_TERMINATED)
-        if end.kind is EndKind.LOCKED_OUT:
+        if end.kind in (EndKind.LOCKED_OUT, EndKind.OUTDATED):
             return RefusedError(end.reason)
         return run_over(self._address, end.reason) if end.ok else JoinError(end.reason)
 

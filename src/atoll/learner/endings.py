@@ -32,12 +32,14 @@ SESSION_ENDINGS = {
     EndKind.EVICTED: Ending.FAILED,
     EndKind.LOCKED_OUT: Ending.REFUSED,
     EndKind.REFUSED: Ending.REFUSED,
+    EndKind.OUTDATED: Ending.REFUSED,
     EndKind.SYNCER_LOST: Ending.SYNCER_ABSENT,
 }
 SESSION_ERRORS = {
     EndKind.EVICTED: errors.EvictedError,
     EndKind.LOCKED_OUT: errors.EvictedError,
     EndKind.REFUSED: errors.DataKindError,
+    EndKind.OUTDATED: errors.RefusedError,
     EndKind.SYNCER_LOST: errors.SyncerLostError,
 }
 """The error that `step` raises for each way in which a session fails."""

@@ -177,7 +177,8 @@ def prepare_join(
         bytes_s=options.bytes_s,
         length=share.length,
         recipe=recipe,
-        weights=take_declared_weights(),
+        weights=take_declared_weights(arguments.resumed_step, arguments.recipe_length.steps),
+        resumed_step=arguments.resumed_step,
         source=source if is_ticket(source) else "",
         lender_pid=lender_pid(),
     )

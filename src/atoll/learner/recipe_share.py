@@ -106,7 +106,7 @@ def compute_share(recipe: ConfigRecipe, options: RecipeOptions) -> BatchShare:
     batch_tokens = _global_batch_tokens(recipe, options)
     tokens = recipe.length.steps * batch_tokens if recipe.length.steps else recipe.length.tokens
     check_between("the recipe's tokens", tokens, 1, COUNT_MAX)
-    return BatchShare(batch, DeclaredRecipe(tokens, batch_tokens, batch.tokens))
+    return BatchShare(batch, DeclaredRecipe(tokens, batch_tokens, batch.tokens, options.learners))
 
 
 def _divide_batch(recipe: ConfigRecipe, options: RecipeOptions) -> SiteBatch:

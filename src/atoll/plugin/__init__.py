@@ -15,7 +15,7 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 from atoll.learner.data.sources import FileSource, IndexedSource, SampleChunk, Slice, chunks_of
-from atoll.learner.initial_weights import loaded_weights, missing_weights, random_weights
+from atoll.learner.initial_weights import half_trained, loaded_weights, missing_weights, random_weights
 from atoll.learner.ranks.regions import Region
 from atoll.method.batch_share import SiteBatch
 from atoll.plugin.attach import should_attach
@@ -42,6 +42,7 @@ __all__ = [
     "check_release",
     "chunks_of",
     "declare",
+    "half_trained",
     "loaded_weights",
     "missing_weights",
     "mixed_loader",

@@ -9,7 +9,7 @@ from typing import Any, ClassVar
 
 from atoll.common.script_state import own_folder, shares_data
 from atoll.errors import ConfigError
-from atoll.learner.recipe_share import BatchShare, ConfigRecipe, fetch_share
+from atoll.learner.recipe_share import BatchShare, ConfigRecipe, fetch_options, fetch_share
 from atoll.method.batch_share import SiteBatch
 from atoll.plugin.program import Program, expected_run, name_tracker_runs, own_name
 from atoll.protocol.config import Length
@@ -84,6 +84,16 @@ class Job(ABC):
         recipe = ConfigRecipe(site_batch=configured, batch_tokens=batch_tokens, length=length)
         self._share = fetch_share(recipe, self._rank(), self._all_gather)
         return self.batch
+
+    def should_adopt(self) -> bool:
+        """Return whether to resume a checkpoint of plain training, because the run has `--adopt` and no model yet.
+
+        Call this on all ranks. Whatever the answer, describe that checkpoint to `join` with `half_trained`.
+
+        Raises:
+            JoinError: The syncer does not answer, or refuses this site.
+        """
+        return fetch_options(self._rank(), self._all_gather).awaits_checkpoint
 
     def _check_not_joined(self, method: str) -> None:
         if self._has_joined:

@@ -6,6 +6,7 @@
     the end      The program's last checkpoint and last validation use the merged model, under the plain model's names.
     numbers      The numbers of a site's checkpoints never decrease, so that the program finds the newest one.
     recipe       Factors do not depend on the order of arrival. A config's batch is divided, and sets a budget.
+    changes      After `atoll resume --new-recipe`, an edited config wins over the checkpoint, whose moments stay.
     optimizer    Weight decay, the translated recipe and rollbacks work.
 
 `atoll.testing.contract` checks these for each program.
@@ -26,6 +27,7 @@ from typing import TYPE_CHECKING, Any
 from atoll.common.script_events import Ending, report_end
 from atoll.errors import ConfigError, JoinError
 from atoll.learner.endings import report_failed_join
+from atoll.learner.initial_weights import declare_default_weights
 from atoll.learner.notes import note
 from atoll.learner.options import DEFAULTS, JoinOptions
 from atoll.protocol.declared_recipe import DeclaredRecipe
@@ -73,6 +75,7 @@ class Program:
         arguments |= length
         if self.trainer_recipe is not None:
             arguments |= self.trainer_recipe.join_arguments()
+        declare_default_weights()
         joined = join(*model, **arguments)
         if self.announces:
             example = f", such as {self.folder}" if self.folder else ""

@@ -47,6 +47,7 @@ class Setup:
     length: Length = NO_LENGTH
     recipe: Recipe = FIXED_RECIPE
     weights: InitialWeights = UNKNOWN_WEIGHTS
+    resumed_step: int = 0
     source: str = field(default="", repr=False)
     """The join ticket, if the learner has one (protocol.ticket). A secret."""
     lender_pid: int = 0

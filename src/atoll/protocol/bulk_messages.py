@@ -150,6 +150,8 @@ class ObserveQuery:
     """Request of the Observe call, which describes the model and its shards, and of the Status call."""
 
     protocol: int
+    version: Word = ""
+    """The caller's version of Atoll."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -223,6 +225,8 @@ class WatchQuery:
     protocol: int
     run_id: Annotated[str, Meta(max_length=128)] = ""
     """Empty: any run."""
+    version: Word = ""
+    """The caller's version of Atoll."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -288,6 +288,14 @@ class RunConfig(Method):
     """The batch of the recipe that the learners' program declares, or 0 (protocol/declared_recipe.py)."""
     declared_tokens: int = 0
     """The length of that recipe, or 0. The run has another length if the user gives one."""
+    script_length: float = 0.0
+    """The amount of the length that a script without a recipe has asked for, or 0. It shows when that is edited."""
+    newest_stage: int = 0
+    """The highest number of a stage so far (protocol/stages.py). A rollback does not lower it."""
+    adopt: int = 0
+    """Switch (0 or 1) to begin with a checkpoint of plain training, at its position."""
+    first_run_id: str = ""
+    """In a fork, the id of the run with which its training began."""
     has_muon: int = 0
     """Whether (0 or 1) Muon trains some of the first learner's parameters."""
     steps_per_epoch: int = 0
@@ -368,6 +376,7 @@ class RunConfig(Method):
         check_between("update_ratio_gate", self.update_ratio_gate, 0, 1)
         check_between("saves_traffic", self.saves_traffic, 0, 1)
         check_between("has_muon", self.has_muon, 0, 1)
+        check_between("adopt", self.adopt, 0, 1)
         check_between("keep_recipe", self.keep_recipe, 0, 1)
         check_between("exclusion", self.exclusion, 0, 1)
         check_between("stale_max", self.stale_max, 0, STEPS_MAX)
@@ -415,6 +424,20 @@ class RunConfig(Method):
     def with_length(self, length: Length) -> RunConfig:
         """Return these settings with another length, rounded up to whole slots."""
         return replace(self, **length._asdict())
+
+    @property
+    def is_fork(self) -> bool:
+        return self.first_run_id != ""
+
+    @property
+    def order_id(self) -> str:
+        """The name from which the order of the data follows. A fork keeps that of its parent."""
+        return self.first_run_id if self.is_fork else self.run_id
+
+    @property
+    def config_wins(self) -> bool:
+        """Whether a site's checkpoint may be from another recipe, so that its hyperparameters must not be resumed."""
+        return self.newest_stage > 0 or self.adopt == 1
 
     @property
     def tuned_batch_tokens(self) -> int:

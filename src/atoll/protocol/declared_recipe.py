@@ -17,10 +17,13 @@ from atoll.common.limits import COUNT_MAX, Count
 from atoll.protocol.config import LEARNERS_MAX, Length, RunConfig
 
 Tokens = Annotated[int, Meta(ge=1, le=COUNT_MAX)]
+NEW_RECIPE_COMMAND = "`atoll resume RUN --new-recipe`"
+OTHER_RECIPE = f"give this site the run's value, or first permit the change with {NEW_RECIPE_COMMAND}"
+OUTDATED_SHARE = "the run's options have changed since this site started; restart the site"
 
 
 class RecipeOptions(NamedTuple):
-    """[divides, learners, batch_tokens]: the options of a run that decide each site's batch."""
+    """[divides, learners, batch_tokens, awaits_checkpoint]: the options that a site needs before it joins."""
 
     divides: bool = False
     """Whether sites divide their batch. They do not with `--keep-recipe`, or by epochs without a stated batch."""
@@ -28,6 +31,8 @@ class RecipeOptions(NamedTuple):
     """The value of `--expected-learners`."""
     batch_tokens: Count = 0
     """The value of `--recipe-batch-tokens`, or 0 if it was not given."""
+    awaits_checkpoint: bool = False
+    """Whether the run has `--adopt`, and no model yet."""
 
 
 KEEP_BATCH = RecipeOptions()
@@ -44,18 +49,30 @@ class OptionsAnswer(NamedTuple):
 
 
 class DeclaredRecipe(NamedTuple):
-    """[tokens, batch_tokens, own_batch_tokens]: a recipe's length and batch, and one site's share of that batch."""
+    """[tokens, batch_tokens, own_batch_tokens, learners]: a recipe's length and batch, and one site's share."""
 
     tokens: Tokens
     batch_tokens: Tokens
     own_batch_tokens: Tokens
+    learners: Count = 0
+    """The number of learners for which the share was chosen; 0 if it is unknown."""
 
 
-def recipe_options_of(config: RunConfig) -> RecipeOptions:
+def recipe_options_of(config: RunConfig, *, has_model: bool = False) -> RecipeOptions:
     """Return the options that a site needs before it joins."""
     divides_epochs_instead = config.epochs and not config.recipe_batch_tokens
     divides = not config.keep_recipe and not divides_epochs_instead
-    return RecipeOptions(divides, config.learners, config.recipe_batch_tokens)
+    awaits_checkpoint = config.adopt == 1 and not has_model
+    return RecipeOptions(divides, config.learners, config.recipe_batch_tokens, awaits_checkpoint)
+
+
+def is_share_outdated(config: RunConfig, recipe: DeclaredRecipe | None) -> bool:
+    """Return whether a site has divided its batch by options that the run no longer has."""
+    if recipe is None:
+        return False
+    options = recipe_options_of(config)
+    has_other_batch = options.batch_tokens not in (0, recipe.batch_tokens)
+    return not options.divides or has_other_batch or recipe.learners not in (0, options.learners)
 
 
 def describe_recipe(tokens: int, batch_tokens: int) -> str:
@@ -68,22 +85,19 @@ def recipe_conflict(config: RunConfig, recipe: DeclaredRecipe) -> str | None:
     if not config.tuned_batch_tokens:
         return (
             "this site has divided its recipe's batch, but the run began without a recipe; pass --private-data if the "
-            "other sites do, or start a new run with --recipe-batch-tokens or --keep-recipe"
+            f"other sites do, or give the run this recipe with {NEW_RECIPE_COMMAND}"
         )
     if recipe.batch_tokens != config.tuned_batch_tokens:
         return (
             f"the recipe's batch is {config.tuned_batch_tokens:,} tokens in the run and {recipe.batch_tokens:,} in the "
-            "learner; give all sites the same total batch, or start a new run with --recipe-batch-tokens"
+            f"learner; {OTHER_RECIPE}"
         )
     if config.declared_tokens in (0, recipe.tokens):
         return None
     asked = Length(tokens=recipe.tokens) if config.tokens else Length(steps=recipe.tokens // recipe.batch_tokens)
     if config.declared_tokens < recipe.tokens and asked.amount <= config.length.amount:
         return None  # The run was extended to this recipe, or beyond.
-    remedy = "give this site the run's length"
-    if asked.amount > config.length.amount:
-        remedy += f", or first extend the run with `atoll set RUN {asked.unit}={asked.amount}`"
     return (
         f"the recipe has {describe_recipe(config.declared_tokens, recipe.batch_tokens)} in the run and "
-        f"{describe_recipe(recipe.tokens, recipe.batch_tokens)} in the learner; {remedy}"
+        f"{describe_recipe(recipe.tokens, recipe.batch_tokens)} in the learner; {OTHER_RECIPE}"
     )

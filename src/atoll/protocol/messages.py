@@ -27,8 +27,6 @@ from atoll.common.limits import (
     PerFragment,
     Word,
 )
-from atoll.common.version import __version__
-from atoll.errors import SAME_VERSION
 from atoll.method.translation import BATCH_RATIO_MAX
 from atoll.protocol.config import INTERVAL_MAX, LR_FACTOR_MAX, LR_SCALE_MIN, NO_LENGTH, SHARDS_MAX, STEPS_MAX, Length
 from atoll.protocol.file_messages import FilesGranted, FilesRequest
@@ -39,7 +37,6 @@ from atoll.protocol.recipe import FIXED_RECIPE, Recipe
 from atoll.tensors.bits import PLAIN
 from atoll.tensors.layout import CONSTANTS_BYTES_MAX, EXTRA_LENGTH_MAX, TENSORS_MAX, TensorName, TensorSpec
 
-PROTOCOL_VERSION = 23
 ADDRESS_LENGTH_MAX = 300
 FINGERPRINT_ROWS = 32
 FIELDS_MAX = 16
@@ -51,6 +48,8 @@ MILLION = 1_000_000
 DATA_WEIGHT_MIN = 1e-9
 DATA_WEIGHT_MAX = 1e18
 SETTINGS_MAX = 256
+GENERATION_SHIFT = 32
+"""A generation is the syncer's term, shifted by this many bits, plus a count of sessions."""
 Setting = tuple[Word, Annotated[str, Meta(max_length=128)] | int | float]
 Constant = tuple[TensorName, Annotated[bytes, Meta(max_length=CONSTANTS_BYTES_MAX)]]
 NOTES_MAX = 8
@@ -84,17 +83,6 @@ Address = Annotated[str, Meta(max_length=ADDRESS_LENGTH_MAX)]
 Addresses = Annotated[tuple[Address, ...], Meta(max_length=SHARDS_MAX)]
 
 
-def protocol_fault(spoken: int, who: str = "learner") -> str | None:
-    """Return why a peer with another protocol version is refused, or None if the versions match."""
-    if spoken == PROTOCOL_VERSION:
-        return None
-    versions = f"the {who} speaks protocol {spoken}, the syncer {PROTOCOL_VERSION} (Atoll {__version__})"
-    text = f"{versions}; {SAME_VERSION}"
-    if who == "learner":
-        text += ". To keep training the model of an older run, start a new run with `--init OLD/model`"
-    return text
-
-
 class SessionId(NamedTuple):
     """[name, generation]: one session of a learner."""
 
@@ -102,7 +90,7 @@ class SessionId(NamedTuple):
     generation: int
 
     def __str__(self) -> str:
-        number_in_term = self.generation % 2**32  # a generation is term * 2**32 + n
+        number_in_term = self.generation % 2**GENERATION_SHIFT
         return f"{self.name}#{number_in_term}"
 
 
@@ -266,6 +254,10 @@ class Hello:
     """The parts of the script's recipe that a new run may adapt."""
     weights: InitialWeights = UNKNOWN_WEIGHTS
     """The origin of the learner's weights. If they are missing, it is never asked for the initial model."""
+    resumed_step: Count = 0
+    """Number of the newest checkpoint in the script's folder."""
+    version: Word = ""
+    """The learner's version of Atoll."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -440,10 +432,10 @@ class RefusalKind(StrEnum):
     - `run`: The syncer serves another run.
     - `protocol`: The learner has another version of Atoll, or has sent an invalid message.
     - `layout`: The learner's model differs from the run's.
-    - `recipe`: The learner's recipe has another batch or length than the run's.
+    - `recipe`: The learner's recipe or checkpoint does not fit the run, or the run's recipe has changed.
     - `name`: A live learner has this name.
     - `token`: The token or the certificate is wrong.
-    - `settings`: The syncer has reached its limit of learners or connections.
+    - `settings`: The syncer has reached a limit, or the learner has used outdated options. A restart may help.
     - `finished`: The run is over.
     - `paused`: The run is paused. The learner waits without training, and tries again.
     - `replaced`: A newer session has the learner's name.

@@ -9,7 +9,8 @@ from __future__ import annotations
 
 import re
 import zlib
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from typing import NamedTuple
 
 from atoll.tensors.layout import EXTRA_LENGTH_MAX
 
@@ -19,12 +20,40 @@ HINT = "made by"
 """Name of the only setting that is not compared. It names the training program or its recipe, for advice on exports."""
 RECIPE = re.compile(r"[A-Za-z_][\w.]*:[A-Za-z_]\w*", re.ASCII)
 """MODULE:CONFIG, the name of a function that returns a program's config."""
+TAG = "compatibility_tag"
+CHANGEABLE = re.compile(f"rope|rotary|theta|mscale|position|context|seq_len|window|^{TAG}$")
+"""Names of the settings that a new recipe may change, as for a longer context."""
+
+
+class Difference(NamedTuple):
+    """A setting with its value in the run and in another line."""
+
+    name: str
+    in_run: str
+    other: str
+
+    @property
+    def is_changeable(self) -> bool:
+        return CHANGEABLE.search(self.name) is not None
+
+    def describe(self, who: str = "the learner") -> str:
+        return f"{self.name:.200} is {self.in_run:.200} in the run and {self.other:.200} in {who}"
 
 
 def with_settings(line: str, settings: Mapping[str, object]) -> str:
     """Append settings to a line, as many as fit. A long value is replaced by its checksum."""
-    for name, value in settings.items():
-        extended = f"{line}{SEPARATOR}{name}={_format_value(value)}"
+    return _with_texts(line, {name: _format_value(value) for name, value in settings.items()})
+
+
+def updated_settings(run: str, learner: str) -> str:
+    """Return the learner's line, with those settings of the run that it lacks."""
+    stated = parse_settings(learner)
+    return _with_texts(learner, {name: text for name, text in parse_settings(run).items() if name not in stated})
+
+
+def _with_texts(line: str, texts: Mapping[str, str]) -> str:
+    for name, text in texts.items():
+        extended = f"{line}{SEPARATOR}{name}={text}"
         if len(extended) <= EXTRA_LENGTH_MAX and name.isprintable():
             line = extended
     return line
@@ -41,14 +70,19 @@ def _format_value(value: object) -> str:
     return text
 
 
-def conflict(run: str, learner: str, who: str = "the learner") -> str | None:
-    """Describe the first setting in which two lines differ, or return None if they agree."""
+def differences(run: str, learner: str) -> Iterator[Difference]:
+    """Yield the settings in which two lines differ."""
     learner_settings = parse_settings(learner)
     for name, run_value in parse_settings(run).items():
         learner_value = learner_settings.get(name, run_value)
         if name != HINT and learner_value != run_value:
-            return f"{name:.200} is {run_value:.200} in the run and {learner_value:.200} in {who}"
-    return None
+            yield Difference(name, run_value, learner_value)
+
+
+def conflict(run: str, learner: str, who: str = "the learner") -> str | None:
+    """Describe the first setting in which two lines differ, or return None if they agree."""
+    first = next(differences(run, learner), None)
+    return None if first is None else first.describe(who)
 
 
 def export_conflict(run: str, settings: Mapping[str, object], who: str) -> str | None:
@@ -66,7 +100,7 @@ def program_hint(line: str) -> str | None:
 def parse_settings(line: str) -> dict[str, str]:
     """Return the text of each value in a line."""
     tag, *assignments = line.split(SEPARATOR)
-    settings = {"compatibility_tag": repr(tag)}
+    settings = {TAG: repr(tag)}
     for assignment in assignments:
         name, _, value = assignment.partition("=")
         settings[name] = value

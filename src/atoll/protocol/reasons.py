@@ -108,6 +108,7 @@ class ReasonCode(StrEnum):
     DIVERGED = "diverged", "diverged", "look at its data, lower its learning rate, clip gradients"
     REPLACED = "replaced", "it was started again"
     ROLLED_BACK = "rolled_back", "the run was rolled back"
+    NEW_RECIPE = "new_recipe", "the run's recipe has changed", "restart it with the edited config"
     ALL_LOST = "all_lost", "the run returned to a checkpoint, because nobody held its newer model"
     EVICTED = "evicted", "evicted"
     OTHER_DATA = (

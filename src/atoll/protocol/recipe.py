@@ -20,7 +20,7 @@ from typing import Annotated, NamedTuple
 from msgspec import Meta
 
 from atoll.protocol.config import INTERVAL, LR_FACTOR_MAX, NO_LENGTH, STEPS_MAX, Length, RunConfig
-from atoll.protocol.declared_recipe import DeclaredRecipe
+from atoll.protocol.declared_recipe import NEW_RECIPE_COMMAND, DeclaredRecipe
 from atoll.tensors.layout import TensorSpec
 
 ACCUMULATION_MAX = 2**20
@@ -79,7 +79,7 @@ def adapt_to_recipe(
     if declared is not None:
         config = replace(config, declared_batch_tokens=declared.batch_tokens, declared_tokens=declared.tokens)
     # The gate protects fine-tunings, and a program that starts from a checkpoint may be one.
-    is_pretraining = config.recipe_batch_tokens or (declared is not None and is_from_scratch)
+    is_pretraining = config.recipe_batch_tokens or (declared is not None and (is_from_scratch or config.adopt))
     if is_pretraining:
         config = replace(config, update_ratio_gate=0, saves_traffic=1)
     if is_pretraining and recipe.has_muon:
@@ -141,7 +141,7 @@ def unmet_requests(config: RunConfig, length: Length, asked: Length, recipe: Rec
         if asks_for_more:
             remedy = f"to extend it, use `atoll set RUN {asked.unit}={asked.amount:.16g}` in another terminal"
         else:
-            remedy = "to use the script's length, start a new run; to end this one early, use `atoll stop RUN`"
+            remedy = f"to shorten it, use {NEW_RECIPE_COMMAND} with --{asked.unit} {asked.amount:.16g}"
         yield f"this run lasts {length}, not the {asked} that the script asks for; {remedy}"
     if recipe.tiny_steps and config.payload != "fp32" and not config.bits:
         # The format is fixed for a run. A new run chooses fp32, and --init lets it keep this run's model.

@@ -29,11 +29,10 @@ from atoll.errors import RunError
 from atoll.protocol import channel as wire_channel
 from atoll.protocol.bulk_messages import RestoredModel
 from atoll.protocol.config import RunConfig, with_changes
-from atoll.protocol.declared_recipe import recipe_options_of
+from atoll.protocol.declared_recipe import RecipeOptions, recipe_options_of
 from atoll.protocol.messages import Advice, Refuse
-from atoll.protocol.reasons import ReasonCode
 from atoll.protocol.ticket import Access
-from atoll.storage.checkpoints.reopening import reopening_lines
+from atoll.storage.checkpoints.reopening import Reopening
 from atoll.storage.directory import terms
 from atoll.storage.directory.run_directory import gone_text
 from atoll.storage.directory.site_tickets import SiteTicket
@@ -152,15 +151,25 @@ class SyncerServer:
     def _make_observers(self) -> Observers:
         observers = Observers(
             self._bootstrap.run_id,
-            opened=lambda: self._opened,
+            opened=self._opened_in_this_stage,
             published=lambda: self._shards.published,
             learners_ns=lambda: self._shards.learners_ns,
         )
         observers.position = self._position
-        observers.recipe_options = lambda: recipe_options_of(self._bootstrap.config)
+        observers.recipe_options = self._recipe_options
         observers.restored = self._restored_model
         observers.hosting = Hosting(self._options.machines, self._options.memory_bytes)
         return observers
+
+    def _opened_in_this_stage(self) -> Opened | None:
+        machine = self._runner.machine
+        if self._opened is None or machine is None:
+            return self._opened
+        return replace(self._opened, layout=self._opened.layout.with_extra(machine.model_settings))
+
+    def _recipe_options(self) -> RecipeOptions:
+        machine = self._runner.machine
+        return recipe_options_of(self._bootstrap.config) if machine is None else machine.recipe_options
 
     def _position(self) -> RunPosition:
         if self._runner.machine is None:
@@ -507,7 +516,8 @@ class SyncerServer:
         self._export = ModelExport(self._options.run_dir, opened, self.held, self._show)
         config = opened.config
         layout = opened.layout
-        memory_bytes = memory_for_contributions(self._options.memory_bytes, config, layout)
+        present = with_changes(config, self._bootstrap.past.snapshot.run_state().changes)
+        memory_bytes = memory_for_contributions(self._options.memory_bytes, present, layout)
         machine = Syncer(
             config,
             layout,
@@ -590,9 +600,8 @@ class SyncerServer:
         assert self._opened is not None
         await self._tape_writer.all_stored()
         snapshot = self._tape_writer.tape.stored
-        length = with_changes(self._opened.config, snapshot.run_state().changes).length
-        now_ns = self._runner.now_ns()
-        for line in reopening_lines(snapshot, target, length, self.held.term.number, now_ns, ReasonCode.ALL_LOST):
+        reopening = Reopening(snapshot, target, self._opened.config, self.held.term.number, self._runner.now_ns())
+        for line in reopening.recover():
             self._write(line)
         await self._tape_writer.all_stored()
         pause_status = self._pauses.exit_status

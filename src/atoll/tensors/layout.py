@@ -243,6 +243,10 @@ class Layout:
     extra: str = ""
     """User-defined text that must match between all learners, in addition to the tensors."""
 
+    def with_extra(self, extra: str | None) -> Layout:
+        """Return the layout with another `extra`, or unchanged for None."""
+        return self if extra is None else replace(self, extra=extra, fingerprint=fingerprint(self.tensors(), extra))
+
     @property
     def size(self) -> int:
         """Number of trained values of the whole model, tied tensors once."""

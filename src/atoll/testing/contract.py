@@ -12,12 +12,13 @@ import pytest
 import torch
 
 from atoll.protocol.config import RunConfig
+from atoll.protocol.reasons import ReasonCode
 from atoll.storage.directory.run_directory import read_settings
 from atoll.storage.tape.files import read_tape
 from atoll.storage.tape.records import ReopenedLine, SessionEndLine, SlotLine
 from atoll.testing import witness
 from atoll.testing.lab import Lab, Setup
-from atoll.testing.story import DIVIDED_BATCH_TOKENS, FIRST_STEPS, STEPS, Story
+from atoll.testing.story import DIVIDED_BATCH_TOKENS, EDITED_STEPS, FIRST_STEPS, STEPS, Story
 
 WARMED_UP_STEPS = 12
 """Steps after which a fresh optimizer has its full learning rate."""
@@ -59,14 +60,24 @@ class Contract:
 
     def test_sites__follow_the_schedule_of_the_run__translated_to_their_own_batch(self, story: Story) -> None:
         for site, start, lr_scale in (("a", 0, 1), ("b", 0, 1), ("b", 1, 1), ("a", 1, 0.5), ("c", 0, 0.5)):
-            steps = list(zip(story.starts("adam", site)[start], story.starts("report", site)[start], strict=False))
-            k = story.batch_ratio(site)
-            for adam, report in steps[WARMED_UP_STEPS:]:
-                share = adam["lr"] / (witness.LR * k ** (-1 / 3) * lr_scale)
-                assert share == pytest.approx(1 - report["progress"], abs=0.02), (site, start, adam)
-                assert adam["weight_decay"] == pytest.approx(witness.WEIGHT_DECAY * k ** (1 / 3))
-                assert adam["beta2"] == pytest.approx(witness.BETA2 ** (1 / k))
-        assert 0.95 < story.starts("report", "c")[0][-1]["progress"] <= 1
+            _check_schedule(story, site, start, witness.FIRST_ADAM, lr_scale)
+        assert 0.95 < story.starts("report", "c")[-1][-1]["progress"] <= 1
+
+    def test_a_new_recipe__ends_a_site_that_still_trains__and_tells_it_why(self, story: Story) -> None:
+        assert "restart this site with the edited config" in story.outdated_output
+        assert "restarting it" not in story.outdated_output.rpartition("has permitted a new recipe")[2]
+
+    def test_an_edited_config__wins_over_the_checkpoint__whose_moments_stay(self, story: Story) -> None:
+        for site, start in (("a", 4), ("c", 1)):
+            _check_schedule(story, site, start, witness.EDITED_ADAM, lr_scale=0.5)
+        *_, before_the_change, after_the_change = story.starts("adam", "a")
+        assert 0 < after_the_change[0]["count"] <= len(before_the_change)
+
+    def test_a_shorter_recipe__continues_at_the_same_tokens(self, story: Story) -> None:
+        *_, before_the_change, after_the_change = story.starts("report", "a")
+        steps_before = before_the_change[-1]["progress"] * STEPS
+        first_progress = min(after_the_change[0]["progress"], story.starts("report", "c")[1][0]["progress"])
+        assert first_progress * EDITED_STEPS == pytest.approx(steps_before, abs=0.025 * STEPS)
 
     def test_the_recipe_in_a_config__is_divided__and_lasts_for_its_tokens(self, story: Story) -> None:
         run = story.lab.folder / "run"
@@ -76,7 +87,7 @@ class Contract:
             return
         assert [story.batch_tokens(site) for site in "abc"] == [DIVIDED_BATCH_TOKENS // 2] * 3
         trained_tokens = _count_trained_tokens(story)
-        assert trained_tokens == pytest.approx(STEPS * DIVIDED_BATCH_TOKENS, rel=0.02)
+        assert trained_tokens == pytest.approx(EDITED_STEPS * DIVIDED_BATCH_TOKENS, rel=0.02)
         summary = json.loads((run / "summary.json").read_text())
         assert summary["recipe"]["trained_tokens"] == pytest.approx(trained_tokens, rel=0.01)
 
@@ -107,7 +118,7 @@ class Contract:
             assert adam["lr"] == pytest.approx(0.3 * usual_lr, rel=0.1)
 
     def test_a_site_that_is_killed_after_a_rollback__resumes_its_newer_optimizer(self, story: Story) -> None:
-        _, before_the_kill, after_the_kill, _ = story.starts("adam", "a")
+        _, before_the_kill, after_the_kill, *_ = story.starts("adam", "a")
         assert witness.SAVE_EVERY <= after_the_kill[0]["count"] <= len(before_the_kill)
 
     def test_the_last_checkpoint_and_validation__have_the_merged_model(self, story: Story) -> None:
@@ -130,14 +141,28 @@ class Contract:
         assert not wrapped, "pass job.join the model inside this wrapper"
 
 
+def _check_schedule(story: Story, site: str, start: int, config: witness.AdamSettings, lr_scale: float) -> None:
+    """Check that the steps of one start have a config's settings, translated to the site's batch."""
+    steps = list(zip(story.starts("adam", site)[start], story.starts("report", site)[start], strict=False))
+    k = story.batch_ratio(site)
+    for adam, report in steps[WARMED_UP_STEPS:]:
+        share = adam["lr"] / (config.lr * k ** (-1 / 3) * lr_scale)
+        assert share == pytest.approx(1 - report["progress"], abs=0.02), (site, start, adam)
+        assert adam["weight_decay"] == pytest.approx(config.weight_decay * k ** (1 / 3))
+        assert adam["beta2"] == pytest.approx(config.beta2 ** (1 / k))
+
+
 def _count_trained_tokens(story: Story) -> float:
     """Count the tokens in the final model: those in the checkpoint of the rollback, and those loaded since then."""
     run = story.lab.folder / "run"
     tape = [entry.record for entry in read_tape(run / "tape")]
-    [rollback] = (line for line in tape if isinstance(line, ReopenedLine))
+    rollback, _new_recipe = (line for line in tape if isinstance(line, ReopenedLine))
     later_starts = story.starts("batch", "a")[1:] + story.starts("batch", "c")
     loaded = sum(batch["tokens"] for start in later_starts for batch in start)
-    lost = sum(fmean(line.lost) for line in tape[tape.index(rollback) :] if isinstance(line, SessionEndLine))
+    ends = [line for line in tape[tape.index(rollback) :] if isinstance(line, SessionEndLine)]
+    [outdated] = (line for line in ends if line.reason.code is ReasonCode.NEW_RECIPE)
+    unreported = sum(batch["tokens"] for batch in story.starts("batch", "a")[-2]) - outdated.tokens
+    lost = unreported + sum(fmean(line.lost) for line in ends)
     assert rollback.checkpoint is not None
     fragments = RunConfig.from_dict(read_settings(run)).fragments
     kept_merges = (line for line in tape if isinstance(line, SlotLine) and line.slot <= rollback.checkpoint)

@@ -4,6 +4,7 @@
 2. A site with another tokenizer and one with another RoPE try to join, while b is killed and returns.
 3. The run is rolled back, with half the learning rate. a returns with its disk, and c joins without one.
 4. a saves a checkpoint, is killed, and returns. It fails at once, so its next start does not trust that checkpoint.
+5. The owner permits a new recipe. a and c restart with another length, RoPE and optimizer settings, and finish the run.
 """
 
 from __future__ import annotations
@@ -19,6 +20,8 @@ from atoll.testing import witness
 from atoll.testing.lab import DEADLINE_S, ConfigBatch, Event, Lab, Process, number_of
 
 STEPS = 400
+EDITED_STEPS = 360
+EDITED_CONFIG = {"EDITED": "1", "STEPS": str(EDITED_STEPS), "THETA": "500000"}
 FIRST_STEPS = 45
 """Steps of a and b before the first kill."""
 WAITING_PACE_S = 1.5
@@ -50,19 +53,23 @@ class Story:
         self.is_divided = lab.program.config_batch is not ConfigBatch.UNKNOWN
         self.refusals: dict[str, str] = {}
         """The output of each wrong site, by the setting in which it differs."""
+        self.outdated_output = ""
+        """The output of the site that was training when the recipe changed."""
         self.rows_before_the_kill: list[tuple[int, ...]] = []
         self._saves: dict[str, set[tuple[int, int]]] = {site: set() for site in "abc"}
         """The time and the number of each checkpoint that was seen. A program may delete its older ones."""
         self._recipe_tokens = DIVIDED_BATCH_TOKENS if self.is_divided else STATED_BATCH_TOKENS
 
     def play(self) -> None:
-        """Run all four parts, to the end of the run."""
+        """Run all five parts, to the end of the run."""
         self.lab.set_pace(WAITING_PACE_S)
         self._train_through_a_kill()
         slot = checkpoints_of(self.lab.folder / "run")[1].slot
         self.lab.finish(self.lab.atoll("rollback", "run", "--to", str(slot), "--lr-scale", "0.5"))
         self.lab.finish(self.lab.atoll("resume", "run"))
-        self._finish_through_a_kill()
+        syncer = self._start_syncer()
+        self._train_through_a_fault(syncer)
+        self._finish_with_a_new_recipe(syncer)
 
     def _train_through_a_kill(self) -> None:
         lab = self.lab
@@ -80,18 +87,28 @@ class Story:
         for process in (*sites, syncer):
             process.wait(DEADLINE_S)
 
-    def _finish_through_a_kill(self) -> None:
+    def _train_through_a_fault(self, syncer: Process) -> None:
         lab = self.lab
-        syncer = self._start_syncer()
-        sites = [*lab.site("a"), *lab.site("c")]
+        [a] = lab.site("a")
+        [c] = lab.site("c")
+        sites = [a, c]
         self._train([Goal("a", 1, 2 * witness.SAVE_EVERY + 5), Goal("c", 0, 1)], syncer, *sites)
         self._kill("a")
         self._train([Goal("a", 2, 1)], syncer, *sites)
         (lab.folder / "fail.a").touch()
         self._train([Goal("a", 2, witness.FAULT_AFTER_STEPS)], syncer, *sites)
-        self._train([Goal("a", 3, 1)], syncer, *sites)
+        self._train([Goal("a", 3, witness.SAVE_EVERY + 5)], syncer, *sites)
+        c.send_signal(signal.SIGTERM)
+        c.wait(DEADLINE_S)
+        lab.finish(lab.atoll("resume", "run", "--new-recipe"))
+        self.outdated_output = lab.output_of(a) if a.wait(DEADLINE_S) != 0 else "it has succeeded"
+
+    def _finish_with_a_new_recipe(self, syncer: Process) -> None:
+        lab = self.lab
+        sites = [*lab.site("a", ranks=1, **EDITED_CONFIG), *lab.site("c", ranks=1, **EDITED_CONFIG)]
+        self._train([Goal("a", 4, 1), Goal("c", 1, 1)], syncer, *sites)
         lab.set_pace(FAST_PACE_S)
-        self._wait_for(lambda: self.starts("report", "c")[0][-1]["progress"] >= NEAR_THE_END, "most steps", *sites)
+        self._wait_for(lambda: self.starts("report", "c")[-1][-1]["progress"] >= NEAR_THE_END, "most steps", *sites)
         lab.set_pace(TRAINING_PACE_S)
         self._wait_for(lambda: all(site.poll() is not None for site in sites), "the end")
         lab.finish(*sites, syncer)

@@ -11,13 +11,22 @@ import json
 import os
 import time
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from atoll.learner.driver import Driver
 
-LR = 2e-3
-BETA2 = 0.95
-WEIGHT_DECAY = 0.1
+
+class AdamSettings(NamedTuple):
+    """The optimizer's settings in a config."""
+
+    lr: float
+    beta2: float
+    weight_decay: float
+
+
+FIRST_ADAM = AdamSettings(lr=2e-3, beta2=0.95, weight_decay=0.1)
+EDITED_ADAM = AdamSettings(lr=3e-3, beta2=0.9, weight_decay=0.05)
+LR, BETA2, WEIGHT_DECAY = EDITED_ADAM if os.environ.get("EDITED") == "1" else FIRST_ADAM
 SAVE_EVERY = 20
 FILES = 20
 FILE_ROWS = 1000

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+import signal
 from pathlib import Path
 from statistics import fmean
 
@@ -74,11 +76,31 @@ def test_megatron__starts_the_run_at_the_loss_of_its_checkpoint__whoever_comes_f
             assert fmean(batch["loss"] for batch in lab.events("batch", f"{site}.*")[:4]) < saved_loss + 0.1
 
 
-@pytest.mark.parametrize("program", ["torchtitan", "maxtext"])
-def test_a_job_that_would_resume_without_atoll__does_not_start_from_random_weights(
-    tmp_path: Path, program: str
-) -> None:
-    with lab_of(program, tmp_path, 2) as lab:
+@pytest.mark.parametrize("program", ["torchtitan", "megatron"])
+def test_half_finished_training__is_refused_with_both_choices__or_adopted(tmp_path: Path, program: str) -> None:
+    with lab_of(program, tmp_path, 60, RECIPE_BATCH_TOKENS="64") as lab:
+        lab.set_pace(0.2)
+        plain = lab.start(*lab.command())
+        lab.wait_for(lambda: len(lab.events("adam", "alone.*")) > 45, "a checkpoint", plain)
+        os.kill(lab.events("adam", "alone.*")[-1]["pid"], signal.SIGKILL)
+        syncer = lab.syncer(*SYNCER)
+        [site] = lab.site("a")
+        assert site.wait(300) == 1
+        assert "at step 40" in lab.output_of(site)
+        assert "start the run with --adopt; to start at step 0, " in lab.output_of(site)
+        syncer.terminate()
+        syncer.wait()
+        syncer = lab.syncer("--adopt")
+        lab.finish(*lab.site("a"), syncer)
+        before = lab.events("adam", "alone.*")[40]
+        adopted = lab.events("adam", "a.*")
+        assert len(adopted) == pytest.approx(20, abs=1)
+        assert (adopted[0]["count"], adopted[0]["lr"]) == (40, pytest.approx(before["lr"], rel=0.06))
+        assert lab.events("batch", "a.*")[0]["loss"] < lab.events("batch", "alone.*")[-1]["loss"] + 0.5
+
+
+def test_maxtext__that_would_resume_without_atoll__does_not_start_from_random_weights(tmp_path: Path) -> None:
+    with lab_of("maxtext", tmp_path, 2) as lab:
         lab.finish(lab.start(*lab.command()))
         syncer = lab.syncer(*SYNCER)
         [site] = lab.site("a")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import shutil
 import signal
 import sys
 from collections import Counter
@@ -32,7 +33,7 @@ PEAK_LR = 8e-4
 
 
 @pytest.fixture
-def titan(start_atoll, tmp_path: Path):
+def titan(start_atoll, start_python, tmp_path: Path):
     """titan(RECIPE, OPTIONS, ranks=, steps=): start `atoll run`. Each row of data begins with its file and line."""
     if not PACKAGES.exists():
         pytest.skip("`make slow` installs torchtitan")
@@ -55,6 +56,8 @@ def titan(start_atoll, tmp_path: Path):
             "STEPS": str(steps),
             "HF_HUB_OFFLINE": "1",
         }
+        if more.get("ATOLL_JOIN") == "off":
+            return start_python(*command[1:], **environ, **more)
         own = () if "ATOLL_JOIN" in more else ("--run", "run", "--listen", "127.0.0.1:0")
         return start_atoll("run", *own, *options, "--", *command, **environ, **more)
 
@@ -203,6 +206,110 @@ def test_two_sites__roll_back__skip_data__lower_the_rate__and_anneal(titan, star
     old = [row for row in rows_of(tmp_path) if row[0] not in (8, 9)]
     assert len(old) / len(rows_of(tmp_path)) == pytest.approx(0.5, abs=0.02)
     assert len({row for row in old if row[0] >= 10} & set(before)) < 0.1 * len(before)
+
+
+@pytest.mark.slow
+@pytest.mark.alone
+@pytest.mark.timeout(1500)
+def test_plain_training__is_adopted__doubles_its_batch__forks_a_cooldown__and_returns(
+    titan, start_atoll, tmp_path: Path
+) -> None:
+    first = {"steps": 300, "BATCH": "64", "DECAY": "0.8"}
+    doubled = {"steps": 150, "BATCH": "128", "DECAY": "0.8"}
+    cooldown = {"steps": 120, "BATCH": "128", "DECAY": "0.9"}
+
+    def take_steps(*names: str) -> list[list[dict]]:
+        found = [steps_of(tmp_path, f"{name}.0") for name in names]
+        for name in names:
+            (tmp_path / f"{name}.0.steps").unlink()
+        return found
+
+    def start_sites(run: str, recipe: dict, names: str = "ab") -> list:
+        (tmp_path / "pace").write_text("1.5")
+        ticket = (tmp_path / run / "ticket").read_text()
+        sites = [titan("staged", ATOLL_JOIN=ticket, ATOLL_NAME=name, **recipe) for name in names]
+        wait_for(lambda: all(steps_of(tmp_path, f"{name}.0") for name in names), "steps", of=sites[0], deadline_s=300)
+        (tmp_path / "pace").write_text("0.25")
+        return sites
+
+    def train_to(position: int, site) -> None:
+        wait_for(lambda: steps_of(tmp_path, "a.0")[-1]["position"] >= position, "steps", of=site, deadline_s=300)
+
+    def start_syncer(run: str, *options: str):
+        syncer = start_atoll("syncer", "--run", run, "--listen", "127.0.0.1:0", *options)
+        wait_for((tmp_path / run / "listening.json").exists, "the syncer", of=syncer)
+        return syncer
+
+    def plain_rates(recipe: dict) -> dict[int, float]:
+        """Return plain torchtitan's learning rate at each step of a recipe."""
+        (tmp_path / "pace").unlink(missing_ok=True)
+        output_of(titan("staged", ATOLL_JOIN="off", ATOLL_NAME="plain", **recipe))
+        shutil.rmtree(tmp_path / "outputs/checkpoint")
+        [steps] = take_steps("plain")
+        return {step["position"]: step["lr"] for step in steps}
+
+    plain = titan("staged", ATOLL_JOIN="off", ATOLL_NAME="plain", **first)
+    (tmp_path / "pace").write_text("0.05")
+    wait_for(lambda: len(steps_of(tmp_path, "plain.0")) > 65, "a checkpoint", of=plain, deadline_s=300)
+    for process in (*psutil.Process(plain.pid).children(recursive=True), plain):
+        process.kill()
+    [before_atoll] = take_steps("plain")
+
+    options = ("--expected-learners", "2", "--set", "interval=8", "--set", "fragments=2")
+    syncer = start_syncer("run", "--adopt", *options)
+    sites = start_sites("run", first)
+    train_to(120, sites[0])
+    output_of(start_atoll("resume", "run", "--new-recipe"))
+    assert [site.wait(200) for site in sites] == [1, 1]
+    adopted = take_steps("a", "b")
+    assert [(steps[0]["position"], steps[0]["adam_steps"]) for steps in adopted].count((60, 60)) >= 1
+    assert max(steps[0]["loss"] for steps in adopted) < before_atoll[59]["loss"] + 0.5
+
+    sites = start_sites("run", doubled)
+    train_to(85, sites[0])
+    output_of(start_atoll("fork", "run", "cooldown"))
+    forked_at = checkpoints_of(tmp_path / "cooldown")[0].tokens / 128
+    for process in (*sites, syncer):
+        output_of(process)
+    main = take_steps("a", "b")
+    assert all(steps[0]["adam_steps"] >= 40 for steps in main), "the sites keep their moments"
+    assert min(steps[0]["position"] for steps in main) == pytest.approx(adopted[0][-1]["position"] / 2, abs=6)
+
+    parents_files = {path: path.stat().st_mtime_ns for path in tmp_path.glob("outputs/[ab]/checkpoint/**/*.*")}
+    syncer = start_syncer("cooldown")
+    for process in (*start_sites("cooldown", cooldown), syncer):
+        output_of(process)
+    branch = take_steps("a", "b")
+    assert parents_files == {path: path.stat().st_mtime_ns for path in parents_files}
+
+    shared = [[step for step in steps if step["position"] < forked_at - 2] for steps in main]
+    for run, recipe, stages in (("run", doubled, adopted + main), ("cooldown", cooldown, adopted + shared + branch)):
+        summary = json.loads((tmp_path / run / "summary.json").read_text())
+        assert summary["recipe"]["trained_tokens"] == pytest.approx(recipe["steps"] * 128, rel=0.02)
+        rows = [tuple(row) for steps in stages for step in steps for row in step["rows"]]
+        print(run, summary["recipe"], f"{1 - len(set(rows)) / len(rows):.2%} of {len(rows)} rows repeat")
+        assert len(set(rows)) > 0.99 * len(rows)
+    shutil.rmtree(tmp_path / "outputs/checkpoint")
+    for recipe, stage in ((first, adopted), (doubled, main), (cooldown, branch)):
+        rates = plain_rates(recipe)
+        assert all(step["lr"] == pytest.approx(rates[step["position"]]) for steps in stage for step in steps)
+
+    output_of(start_atoll("fork", "run", "leaving", "--at", str(checkpoints_of(tmp_path / "run")[-3].slot)))
+    syncer = start_syncer("leaving", "--expected-learners", "1")
+    longer = doubled | {"steps": 200}
+    [site] = start_sites("leaving", longer, "a")
+    for process in (start_atoll("stop", "leaving"), site, syncer):
+        output_of(process)
+    [last_steps] = take_steps("a")
+    run_id = json.loads((tmp_path / "leaving/summary.json").read_text())["run_id"]
+    newest = max(tmp_path.glob(f"outputs/a/checkpoint/{run_id}/step-*"), key=lambda path: int(path.name[5:]))
+    (tmp_path / "pace").unlink()
+    output_of(titan("staged", ATOLL_JOIN="off", ATOLL_NAME="back", CONTINUE=str(newest), **longer))
+    [back] = take_steps("back")
+    assert back[0]["position"] == pytest.approx(last_steps[-1]["position"], abs=2)
+    assert (back[-1]["position"], back[0]["adam_steps"]) == (199, len(last_steps))
+    assert back[0]["lr"] == pytest.approx(last_steps[-1]["lr"], rel=0.1)
+    assert back[0]["loss"] < last_steps[-1]["loss"] + 0.5
 
 
 @pytest.mark.slow

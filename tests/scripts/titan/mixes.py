@@ -5,6 +5,7 @@ Each rank appends its steps to NAME.RANK.steps.
 
 import json
 import os
+import time
 from dataclasses import replace
 from pathlib import Path
 
@@ -28,6 +29,20 @@ def indexed():
     source = IndexedJsonlSource.Config(patterns=("data/*",))
     config.dataloader.dataset = replace(packed, dataset=replace(packed.dataset, source=source))
     config.dataloader.shuffle = True
+    return config
+
+
+def staged():
+    """The environment sets the batch, the warm-up, the decay and the checkpoint of plain training to continue."""
+    config = indexed()
+    config.training.num_tokens_per_train_step = int(os.environ["BATCH"])
+    config.optim.lr_scheduler.warmup_steps = 10 * 64 // int(os.environ["BATCH"])
+    config.optim.lr_scheduler.decay_ratio = float(os.environ["DECAY"])
+    if "CONTINUE" in os.environ:
+        config.dump_folder = "back"
+        config.checkpointer.initial_load_path = os.environ["CONTINUE"]
+        config.checkpointer.initial_load_model_only = False
+        config.checkpointer.exclude_from_loading = ["dataloader"]
     return config
 
 
@@ -75,9 +90,12 @@ def record(engine, compute=TrainingEngine.forward_backward, **step):
     rows = [row[1:3] for batch in batches for row in batch.input[~batch.padding_mask].view(-1, 16).tolist()]
     line = {"pid": os.getpid(), "rows": rows, "loss": result.loss.item(), "lr": optimizer.param_groups[0]["lr"]}
     [line["logged_lr"], *_] = engine.optim.lr_schedulers.get_metrics().values()
+    line["position"] = engine.optim.lr_schedulers.schedulers[0].last_epoch
     line["adam_steps"] = max((int(state["step"]) for state in optimizer.state.values()), default=0)
     with Path(f"{os.environ.get('ATOLL_NAME')}.{os.environ['RANK']}.steps").open("a") as file:
         file.write(json.dumps(line) + "\n")
+    if Path("pace").exists():
+        time.sleep(float(Path("pace").read_text() or 0))
     return result
 
 

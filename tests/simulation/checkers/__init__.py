@@ -14,11 +14,12 @@
 * `exclusion.py` what an excluded learner may and may not do
 * `rows.py`       every row of the shared data has one outcome
 * `values.py`    what each version contains, through recoveries and rollbacks
+* `stages.py`    a new recipe ends the old learners, and keeps the run's position
 * `progress.py`  R4's bound, and what must hold when the run is over
 * `healing.py`   once faults end, merging resumes; `FaultWorld` runs it for every plan
 
-A rollback or a lost end of the tape rewrites the history that most of them follow. From then on, only `values.py` and
-`rows.py` check the run, besides the assertions of the state machines and of the fake models.
+A rollback or a lost end of the tape rewrites the history that most of them follow. From then on, only `values.py`,
+`rows.py` and `stages.py` check the run, besides the assertions of the state machines and of the fake models.
 
 The drivers call the hooks below; a broken rule is an AssertionError that says which.
 """
@@ -53,6 +54,7 @@ from tests.simulation.checkers.rows import Rows
 from tests.simulation.checkers.sessions import Sessions
 from tests.simulation.checkers.settings import Settings
 from tests.simulation.checkers.shadow import Shadow
+from tests.simulation.checkers.stages import Stages
 from tests.simulation.checkers.tape import Tape
 from tests.simulation.checkers.token_counts import Books
 from tests.simulation.checkers.traffic import Traffic
@@ -88,11 +90,12 @@ class Checkers:
         self.exclusion = Exclusion(world)
         self.traffic = Traffic(world)
         self.values = Values(world)
+        self.stages = Stages(world)
 
     def keep_only_values(self) -> None:
         """End the checks that need an unbroken history."""
         self._read = 0
-        for name in set(vars(self)) - {"_world", "_read", "values", "rows"}:
+        for name in set(vars(self)) - {"_world", "_read", "values", "rows", "stages"}:
             setattr(self, name, Unchecked())
 
     def read_tape(self) -> None:
@@ -235,3 +238,4 @@ class Checkers:
         self.progress.check_end()
         self.rows.check_end()
         self.values.check_end()
+        self.stages.check_end()

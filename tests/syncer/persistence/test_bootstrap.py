@@ -11,7 +11,8 @@ import pytest
 from atoll.cli.main import main
 from atoll.common.memory_limits import GIB, FreeSpace
 from atoll.errors import RunError
-from atoll.protocol.messages import PROTOCOL_VERSION, Hello, Refuse
+from atoll.protocol.messages import Hello, Refuse
+from atoll.protocol.versions import PROTOCOL_VERSION
 from atoll.storage.directory.terms import Term, newest_number, release
 from atoll.syncer import memory_budget
 from atoll.syncer.options import SyncerOptions

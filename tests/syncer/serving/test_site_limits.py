@@ -18,9 +18,10 @@ from safetensors.numpy import save_file
 from atoll.protocol import codec
 from atoll.protocol.bulk_messages import FetchQuery
 from atoll.protocol.channel import credentials_of
-from atoll.protocol.messages import PROTOCOL_VERSION, Counters, Hello, Leave, Report, RowsRequest, Timings
+from atoll.protocol.messages import Counters, Hello, Leave, Report, RowsRequest, Timings
 from atoll.protocol.reasons import Reason, ReasonCode
 from atoll.protocol.sites import OWNER, name_at, site_token
+from atoll.protocol.versions import PROTOCOL_VERSION
 from atoll.storage.directory.site_tickets import SiteTicket, TicketState, digest_of, write_site_ticket
 from atoll.storage.tape.files import encode_line
 from atoll.syncer.driver import SyncerServer

@@ -26,6 +26,7 @@ from atoll.integrations.megatron.stages import share_batches
 from atoll.plugin import (
     InitialWeights,
     TorchJob,
+    half_trained,
     loaded_weights,
     missing_weights,
     random_weights,
@@ -156,6 +157,8 @@ class MegatronCallback(Callback):  # type: ignore[misc]
         self._weights = _initial_weights(config.checkpoint)
         self._newest_iteration = 0
         """Number of the learner's newest checkpoint, whether or not it is loaded."""
+        self._plain_iteration = None if config.checkpoint.finetune else _newest_iteration(config.checkpoint.load)
+        """The iteration at which Megatron alone would resume."""
 
     def install(self, arguments: dict[str, Any]) -> None:
         """Adapt the config, and add this callback and the run's data to the arguments of `pretrain`."""
@@ -182,7 +185,7 @@ class MegatronCallback(Callback):  # type: ignore[misc]
             logger.tensorboard_dir = self._job.own_folder(logger.tensorboard_dir)
         if logger.wandb_exp_name:
             logger.wandb_exp_name = self._job.own_name(logger.wandb_exp_name)
-        checkpointing.finetune = bool(checkpointing.load)  # A checkpoint from before the run supplies only its weights.
+        checkpointing.finetune = bool(checkpointing.load)  # Unless the run adopts it, `--load` supplies only weights.
         if checkpointing.save:
             checkpointing.save = self._job.checkpoint_folder(checkpointing.save)
 
@@ -206,6 +209,19 @@ class MegatronCallback(Callback):  # type: ignore[misc]
             checkpointing.finetune = False
             checkpointing.load_optim = checkpointing.save_optim
             checkpointing.ckpt_step = None
+        else:
+            self._offer_plain_checkpoint()
+
+    def _offer_plain_checkpoint(self) -> None:
+        """Resume the checkpoint in `--load` if the run waits for it, and describe it to the syncer in any case."""
+        checkpointing = self._config.checkpoint
+        [iteration] = highest(self._plain_iteration or 0)
+        if not iteration:
+            return
+        iteration = checkpointing.ckpt_step or iteration
+        remedy = "pass --finetune, which loads only its weights"
+        self._weights = half_trained(self._weights, iteration, self._steps, remedy)
+        checkpointing.finetune = not self._job.should_adopt()
 
     def on_data_init_start(self, context: Any) -> None:
         """Continue the numbers of a checkpoint that was skipped, and allow at least one more iteration.

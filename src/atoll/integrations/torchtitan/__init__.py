@@ -20,6 +20,7 @@ INTERFACE = {
     ),
     "training_engine:TrainingEngine.optim_step": "",
     "training_engine:TrainingEngine.load_checkpoint": "",
+    "training_engine:TrainingEngine.state_dict": "",
     "training_engine:TrainingEngine.save_checkpoint": "last_step",
     "components.checkpointer:BaseCheckpointManager._find_load_step": "folder max_step",
     "components.data.dataset:SingleDatasetConfig._build_iter_dataset": "dataset context dataset_iteration_policy",

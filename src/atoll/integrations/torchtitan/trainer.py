@@ -17,8 +17,9 @@ from torchtitan.trainer import Trainer
 from atoll.errors import ConfigError, DataError
 from atoll.integrations.torchtitan.batch import divide_batch
 from atoll.integrations.torchtitan.data import shared_loader
+from atoll.integrations.torchtitan.first_load import load_first_checkpoint
 from atoll.integrations.torchtitan.settings import settings_of
-from atoll.plugin import InitialWeights, TorchJob, loaded_weights, missing_weights, random_weights, should_attach, wrap
+from atoll.plugin import TorchJob, random_weights, should_attach, wrap
 
 
 def patch_trainer() -> None:
@@ -39,7 +40,7 @@ def _create_learner(create: Callable[[Any, Any], None], trainer: Any, config: An
     _separate_outputs(job, config)
     with patch.object(trainer, "engine_cls", partial(_create_engine, trainer.engine_cls, job, config)):
         create(trainer, config)
-    TitanLoop(job, trainer, _initial_weights(trainer, plain_folder))
+    TitanLoop(job, trainer, plain_folder)
 
 
 def _create_engine(engine_class: Any, job: TorchJob, config: Any, /, *args: Any, **kwargs: Any) -> Any:
@@ -57,20 +58,6 @@ def _separate_outputs(job: TorchJob, config: Any) -> None:
         # A relative folder is inside `dump_folder`, which has the learner's name already.
         is_elsewhere = os.path.isabs(checkpointing.folder) or "://" in checkpointing.folder
         checkpointing.folder = os.path.join(checkpointing.folder, job.name if is_elsewhere else "", job.run_id)
-
-
-def _initial_weights(trainer: Any, plain_folder: str | None) -> InitialWeights:
-    """Return where the weights come from. Without Atoll, torchtitan would resume a checkpoint in `plain_folder`."""
-    checkpointing = trainer.config.checkpointer
-    if checkpointing is None:
-        return random_weights()
-    if checkpointing.initial_load_path or checkpointing.initial_load_in_hf:  # torchtitan fails if these are missing.
-        return loaded_weights(checkpointing.initial_load_path or trainer.config.hf_assets_path)
-    step = trainer.engine.checkpointer._find_load_step(plain_folder)
-    if step > 0:
-        remedy = "set checkpointer.initial_load_path to it; to train from random weights, use another dump_folder"
-        return missing_weights(f"{plain_folder}/step-{step}", remedy)
-    return random_weights()
 
 
 def _raise_data_errors(train_step: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
@@ -91,11 +78,15 @@ def _recipe_name() -> str:
 
 
 class TitanLoop:
-    """A Trainer as a learner. torchtitan's step counter follows `learner.checkpoint_step`."""
+    """A Trainer as a learner. torchtitan's step counter follows `learner.checkpoint_step`.
 
-    def __init__(self, job: TorchJob, trainer: Any, weights: InitialWeights) -> None:
+    `plain_folder` is where torchtitan keeps its checkpoints without Atoll; None if it has no checkpointer.
+    """
+
+    def __init__(self, job: TorchJob, trainer: Any, plain_folder: str | None) -> None:
         self._job = job
-        self._weights = weights
+        self._plain_folder = plain_folder
+        self._weights = random_weights()
         self._trainer = trainer
         engine = trainer.engine
         self._engine = engine
@@ -111,7 +102,8 @@ class TitanLoop:
         wrap(engine, "load_checkpoint", self._resume_and_join)
         wrap(engine, "forward_backward", self._forward_backward)
         wrap(engine, "optim_step", self._optim_step)
-        wrap(engine, "save_checkpoint", lambda save, **_: save(last_step=not self._learner.running))
+        wrap(engine, "save_checkpoint", self._save)
+        wrap(engine, "state_dict", self._train_state)
         if trainer.config.validator is not None:
             wrap(trainer.validator, "should_validate", lambda is_due, step: is_due(step) or not self._learner.running)
 
@@ -168,9 +160,24 @@ class TitanLoop:
         self._is_resumed = self._job.should_resume(newest, list(self._engine.optim.optimizers))
         if self._is_resumed:
             return load()
-        # Hiding the checkpoints makes torchtitan do its initial load, which frozen weights still need.
-        with patch.object(checkpointer, "_find_load_step", lambda: -1):
-            return load()
+        assert self._plain_folder is not None
+        self._weights, has_loaded = load_first_checkpoint(self._job, self._trainer, self._plain_folder, load)
+        if self._weights.can_be_adopted and self._job.should_adopt():
+            self._newest_step = max(self._newest_step, self._weights.step)
+        return has_loaded
+
+    def _save(self, save: Callable[..., bool], **_: Any) -> bool:
+        """Save if it is due. A run that was stopped early ends with a whole checkpoint, for plain training."""
+        is_last = not self._learner.running
+        checkpointer = getattr(self._engine, "checkpointer", None)
+        if is_last and self._learner.progress < 1 and checkpointer is not None and not checkpointer.last_save_in_hf:
+            checkpointer.last_save_model_only = False
+        return save(last_step=is_last)
+
+    def _train_state(self, get_state: Callable[[], dict[str, Any]]) -> dict[str, Any]:
+        """Store the step of the recipe, from which plain torchtitan can continue. Only the folder has our number."""
+        state = get_state()
+        return state if self._learner is None else state | {"step": self._learner.recipe_step}
 
     def _microbatches(self, generate: Callable[[Any], Iterator[Any]], _: Any) -> Iterator[Any]:
         return generate(self._job.batches(self._loader))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+from contextlib import suppress
 from pathlib import Path
 
 from atoll.common.bucket import is_bucket, location_of
@@ -11,6 +12,7 @@ from atoll.errors import ConfigError
 from atoll.launcher.handles.remote_run import RemoteRun
 from atoll.launcher.handles.stored_run import StoredRun
 from atoll.protocol.ticket import JOIN, OVER, is_ticket, source_of
+from atoll.storage.tape.files import check_schema
 
 ADDRESS = re.compile(r"[^/]+:[0-9]{1,5}|https?://.+")
 
@@ -29,7 +31,10 @@ def open_run(source: str | None) -> StoredRun | RemoteRun:
         return _open_ticket(source_of(source))
     if ADDRESS.fullmatch(source) and not is_bucket(source) and not os.path.exists(source):
         return RemoteRun(source)
-    return StoredRun(location_of(source, "run"))
+    run = StoredRun(location_of(source, "run"))
+    with suppress(OSError):  # The command reports that in its own words.
+        check_schema(run.tape)
+    return run
 
 
 def _open_ticket(ticket_or_directory: str) -> StoredRun | RemoteRun:

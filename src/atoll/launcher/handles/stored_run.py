@@ -49,12 +49,16 @@ class StoredRun:
         return is_run_over(self.location)
 
     def config(self) -> RunConfig | None:
-        """Return the present settings, with the changes of `atoll set`; None until a learner has joined."""
+        """Return the present settings, with all changes; None until a learner has joined."""
         opened = resumed_run(self.location)
         past = load_past(self.tape, COUNT_MAX, until_damage=True)
         if opened is None or not past.lines:
             return None
         return with_changes(opened.config, past.snapshot.run_state().changes)
+
+    def ancestors(self) -> list[Checkpoint]:
+        """Return the checkpoints from which the present model descends, oldest first."""
+        return load_past(self.tape, COUNT_MAX, until_damage=True).snapshot.committed.ancestors()
 
     def has_waiting_sites(self) -> bool:
         """Return whether sites may be waiting in a pause. Even after `atoll resume`, only a syncer releases them."""

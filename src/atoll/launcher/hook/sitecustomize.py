@@ -1,8 +1,9 @@
 """Runs at the start of every Python process of a learner, because `atoll run` puts this folder on PYTHONPATH.
 
-It attaches the installed integrations (atoll/plugin/), refuses settings that cannot work, and leaves advice for the
-launcher if an optimizer steps. All this happens when the command itself imports the library. Most of these processes
-never train, and their environment may lack Atoll, so this file imports only modules that Python has already loaded.
+It attaches the installed integrations (atoll/plugin/), refuses settings that cannot work, records what a checkpoint
+changes in an optimizer, and leaves advice for the launcher if one steps. All this happens when the command itself
+imports the library. Most of these processes never train, and their environment may lack Atoll, so this file imports
+only modules that Python has already loaded.
 """
 
 import os
@@ -299,6 +300,38 @@ def watch_torch(module):
     module.register_optimizer_step_post_hook(after_step)
 
 
+def record_loads(module):
+    """Keep the values of optimizers and schedulers from before and after they load a checkpoint.
+
+    A script usually loads before it joins, and only then does Atoll learn whether the config's values must win.
+    learner/pytorch/optim/config_values.py reads the records.
+    """
+    import weakref
+
+    records = weakref.WeakKeyDictionary()
+    module.Optimizer._atoll_loads = records
+    record_load(module.Optimizer, records, lambda optimizer: [dict(group) for group in optimizer.param_groups])
+    for kind in vars(module).values():
+        if isinstance(kind, type) and issubclass(kind, module.LRScheduler) and "load_state_dict" in vars(kind):
+            record_load(kind, records, lambda scheduler: dict(vars(scheduler)))
+
+
+def record_load(kind, records, values_of):
+    """Patch a class, so that `records` holds an object's values before its first load and after its last."""
+    import functools
+
+    inner = kind.load_state_dict
+
+    @functools.wraps(inner)
+    def load_state_dict(self, *args, **kwargs):
+        before, _ = records.setdefault(self, (values_of(self), None))
+        result = inner(self, *args, **kwargs)
+        records[self] = before, values_of(self)
+        return result
+
+    kind.load_state_dict = load_state_dict
+
+
 def watch_optax(module):
     """Leave advice at the first update of any parameters, in case the script never joins."""
     watch = StepWatch()
@@ -333,6 +366,7 @@ def import_user_sitecustomize():
 WATCHERS = {
     "accelerate.commands.launch": separate_ports,
     "torch.optim.optimizer": watch_torch,
+    "torch.optim.lr_scheduler": record_loads,
     "optax": watch_optax,
     "keras.src.optimizers.base_optimizer": watch_keras,
 }

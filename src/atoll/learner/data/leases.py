@@ -86,7 +86,7 @@ NO_ANSWERS = Answers()
 class Leases:
     """The data that a learner may read, and the kind of data that it reports to the syncer."""
 
-    run_id = ""
+    order_id = ""
     rank = 0
     """This rank's position among the ranks that read different batches."""
     ranks = 1
@@ -262,9 +262,9 @@ class FollowerData(Leases):
 
     has_one_process = False
 
-    def __init__(self, run_id: str, rank: int, ranks: int, receive_first: Callable[[], tuple[Answers, int]]) -> None:
+    def __init__(self, order_id: str, rank: int, ranks: int, receive_first: Callable[[], tuple[Answers, int]]) -> None:
         super().__init__()
-        self.run_id = run_id
+        self.order_id = order_id
         self.rank = rank
         self.ranks = ranks
         self._receive_first = receive_first
@@ -310,9 +310,9 @@ class LeasedData(Leases):
 
     files: SharedFiles
 
-    def __init__(self, run_id: str, client: AgentClient) -> None:
+    def __init__(self, order_id: str, client: AgentClient) -> None:
         super().__init__()
-        self.run_id = run_id
+        self.order_id = order_id
         self.files = SharedFiles()
         self.send_first: Callable[[Answers, int], None] | None = None
         """Sends the first leases of new data to the other ranks, with its length or checksum; None without ranks."""

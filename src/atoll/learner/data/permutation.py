@@ -21,7 +21,7 @@ HASH_MULTIPLIER = np.uint64(0x9E3779B97F4A7C15)
 """2^64 divided by the golden ratio, which spreads each input bit over the upper half of a product."""
 
 
-def rows_at(start: int, stop: int, rows: int, run_id: str, growth: Sequence[Growth] = ()) -> Array:
+def rows_at(start: int, stop: int, rows: int, order_id: str, growth: Sequence[Growth] = ()) -> Array:
     """Return the rows at positions `start` to `stop - 1`, which count over all epochs."""
     positions = np.arange(start, stop, dtype=np.int64)
     found = np.empty(stop - start, dtype=np.int64)
@@ -29,7 +29,7 @@ def rows_at(start: int, stop: int, rows: int, run_id: str, growth: Sequence[Grow
         is_in_epoch = positions // rows == epoch
         offsets = (positions[is_in_epoch] % rows).astype(np.uint64)
         epoch_growth = [change for change in growth if change.epoch == epoch]
-        found[is_in_epoch] = _permute_with_growth(offsets, rows, f"{run_id} {epoch}", epoch_growth)
+        found[is_in_epoch] = _permute_with_growth(offsets, rows, f"{order_id} {epoch}", epoch_growth)
     return found
 
 

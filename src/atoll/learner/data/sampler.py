@@ -104,7 +104,7 @@ def leased_positions(
         start, stop = rows.at(index)
         stop = min(stop, start + CHUNK_ROWS)
         if shuffle:
-            positions = rows_at(start, stop, dataset_rows, leases.run_id, rows.growth).tolist()
+            positions = rows_at(start, stop, dataset_rows, leases.order_id, rows.growth).tolist()
         else:
             positions = range(start, stop)
         for position in positions:

@@ -236,10 +236,12 @@ class EndKind(StrEnum):
     """Its site's ticket is no longer valid."""
     REFUSED = "refused"
     """The learner's kind of data, such as shared or private, does not match the run, or it repeats another's."""
+    OUTDATED = "outdated"
+    """The run's recipe has changed since this process started."""
     SYNCER_LOST = "syncer lost"
 
 
-FAILURES = frozenset({EndKind.EVICTED, EndKind.LOCKED_OUT, EndKind.REFUSED, EndKind.SYNCER_LOST})
+FAILURES = frozenset({EndKind.EVICTED, EndKind.LOCKED_OUT, EndKind.REFUSED, EndKind.OUTDATED, EndKind.SYNCER_LOST})
 """The kinds of ends that raise an error in the script."""
 
 

@@ -420,6 +420,8 @@ class LearnerMachine:
             self._end(EndKind.RUN_OVER, message.message)
         elif message.kind == RefusalKind.DATA:
             self._end(EndKind.REFUSED, message.message)
+        elif message.kind == RefusalKind.RECIPE:
+            self._end(EndKind.OUTDATED, message.message)
         elif message.kind == RefusalKind.TICKET:
             self._end(EndKind.LOCKED_OUT, message.message)
         else:

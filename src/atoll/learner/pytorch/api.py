@@ -20,10 +20,11 @@ from atoll.learner.notes import note, note_waste
 from atoll.learner.pytorch.base import TorchLearner
 from atoll.learner.pytorch.data.order import Batch, DataOrder
 from atoll.learner.pytorch.local_model import LocalModel
+from atoll.learner.pytorch.optim.config_values import ConfigValues
 from atoll.learner.pytorch.optim.decay import DecayReader
 from atoll.learner.pytorch.optim.hyperparameters import Hyperparameters
 from atoll.learner.pytorch.optim.loss_scaling import ScalerSkips
-from atoll.learner.pytorch.optim.schedules import Schedules
+from atoll.learner.pytorch.optim.schedules import Schedules, torch_scheduler
 from atoll.learner.pytorch.optim.script_values import ScriptValues
 from atoll.learner.pytorch.optim.undone_state import UndoneState
 from atoll.protocol.config import check_between
@@ -40,6 +41,7 @@ class Learner(TorchLearner):
         self._local = local
         self._policy.may_raise_lr = local.traits.scales_lr and not arguments.options.keep_lr
         self._lr_scale = 1.0
+        self._config_values = ConfigValues(local.optimizers) if self.settings.config_wins else None
         self._hyperparameters = Hyperparameters(local.optimizers)
         self._decay = DecayReader(local.optimizers, local.reported_parameters())
         self._scaler_skips = ScalerSkips(local.optimizers, local.backend.scalar)
@@ -149,6 +151,8 @@ class Learner(TorchLearner):
         Raises:
             ConfigError: An argument is invalid.
         """
+        if self._config_values is not None:
+            self._config_values.restore_scheduler(torch_scheduler(scheduler))
         self._schedules.follow(scheduler, total)
         self._adjust_hyperparameters()
 
@@ -240,6 +244,8 @@ class Learner(TorchLearner):
         self._local.diagnostics.close()
         self._hyperparameters.close()
         self._undone.close()
+        if self._config_values is not None:
+            self._config_values.close()
         self._data_order.close_files()
         self._decay.close()
 

@@ -116,7 +116,7 @@ def join(
             recipe's tokens. `--recipe-batch-tokens` replaces this value. With `epochs`, only that option divides it.
         micro_batch_tokens: Tokens in one forward pass of one data-parallel rank. Pass it with `batch_tokens`.
         resumed_step: Number of the script's newest checkpoint. `Learner.checkpoint_step` continues above it. With
-            `ATOLL_JOIN=off`, so does the schedule.
+            `ATOLL_JOIN=off`, and at the start of a run with `--adopt`, so does the schedule.
         scheduler: A learning rate scheduler that should follow the run. See `Learner.follow`.
         name: Name of this learner in the run. Default: `ATOLL_NAME`, or one made of the host's name.
         shared: Set this to False on all learners if each has its own data. They then have equal weights in the merges,

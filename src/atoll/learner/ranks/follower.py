@@ -74,7 +74,7 @@ class FollowerRank:
             role, *route = map(self._raise_if_failed, self._receive())
             connections.open_route(*route)
             self._attach(role)
-            self.data = FollowerData(self.settings.run_id, role.data_rank, role.data_ranks, self._first_leases)
+            self.data = FollowerData(self.settings.order_id, role.data_rank, role.data_ranks, self._first_leases)
             self.data.choice = prepared.data_choice
             self._follow_orders("parameters")
             self._executor.sampler.record_baseline()

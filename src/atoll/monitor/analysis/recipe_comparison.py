@@ -22,7 +22,7 @@ class RecipeComparison(NamedTuple):
     """Tokens in the model, without those that were lost, refused or rolled back."""
     batch_tokens: int
     fleet_batch_tokens: int
-    """Tokens that all learners together have computed per step of the run, on average."""
+    """Tokens that all learners together have computed per step of the run, on average under this recipe."""
 
     def describe_tokens(self) -> str:
         """Return a text such as "990 tokens trained, 99.0% of the recipe's 1,000"."""
@@ -33,21 +33,22 @@ class RecipeComparison(NamedTuple):
 
 
 def compare_with_recipe(view: RunView) -> RecipeComparison | None:
-    """Return the comparison; None if the run has no recipe, or has not trained yet."""
+    """Return the comparison; None if the run has no recipe, or has not trained with it yet."""
     config = view.config
-    if config is None or not config.tuned_batch_tokens or not view.progress.steps:
+    stage_steps = view.progress.steps - view.progress.steps_before_stage
+    if config is None or not config.tuned_batch_tokens or not stage_steps:
         return None
     tokens = None
     if config.declared_tokens:
         tokens = config.declared_tokens
     elif config.steps:
         tokens = config.steps * config.tuned_batch_tokens
-    kept_fragment_tokens = view.merges.fragment_tokens - view.merges.rolled_back_fragment_tokens
+    stage_tokens = view.work.tokens - view.progress.tokens_before_stage
     return RecipeComparison(
         tokens=tokens,
-        trained_tokens=round(kept_fragment_tokens / view.fragments),
+        trained_tokens=round(view.merges.kept_fragment_tokens / view.fragments),
         batch_tokens=config.tuned_batch_tokens,
-        fleet_batch_tokens=round(view.work.tokens / view.progress.steps),
+        fleet_batch_tokens=round(stage_tokens / stage_steps),
     )
 
 
@@ -77,9 +78,11 @@ def _is_losing_tokens(view: RunView) -> bool:
 
 
 def _planned_batch_tokens(view: RunView) -> float:
-    """Return the total batch of all learners so far, so that a departure does not change it."""
+    """Return the total batch of all learners of this recipe so far, so that a departure does not change it."""
     total_tokens = 0.0
-    for session in view.newest_sessions().values():
+    first_generation = view.stages[-1].first_generation if view.stages else 0
+    newest = {key.name: session for key, session in sorted(view.sessions.items()) if key.generation >= first_generation}
+    for session in newest.values():
         own_tokens = session.tokens_per_step if session.steps else view.batch_tokens
         total_tokens += own_tokens * stride_of(own_tokens, view.batch_tokens)
     return total_tokens

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from atoll.monitor.analysis.diagnostics import findings
 from atoll.monitor.analysis.finding import Finding
@@ -15,6 +15,7 @@ from atoll.monitor.view.run_view import RunView
 from atoll.monitor.view.states import ObservedPhase, ObservedState
 from atoll.storage.directory.terms import StandbyState
 
+STAGES_MAX = 16
 HOW_TO_CONTINUE = {
     ObservedPhase.PAUSED: "to continue the run, repeat the command that started it, with --run RUN",
     ObservedPhase.INTERRUPTED: (
@@ -84,6 +85,8 @@ class RunStatus:
     standby: bool | None
     """Whether a standby is waiting; None if that is unknown, or the run is paused or over."""
     warnings: list[str]
+    stages: list[str] = field(default_factory=list)
+    """The newest changes of the recipe, oldest first."""
 
 
 def status(view: RunView) -> RunStatus:
@@ -124,6 +127,7 @@ def status(view: RunView) -> RunStatus:
         shards=_shards(view),
         standby=_has_standby(view),
         warnings=_warnings(view, found),
+        stages=[f"slot {line.slot}: {line.text}" for line in view.stages[-STAGES_MAX:]],
     )
 
 

@@ -57,6 +57,7 @@ def summarise(view: RunView, *, extra: Mapping[str, Any] | None = None) -> dict[
         "token_fragments": {outcome: sum(ledger) for outcome, ledger in ledgers.items()},
         "tokens_per_s": ratio(sum(ledgers["computed"]) / max(1, view.fragments), report_span_s(view)),
         "recipe": None if recipe is None else recipe._asdict(),
+        "stages": [{"slot": line.slot, "progress": line.progress, "text": line.text} for line in view.stages],
         "work_ratio": None,
         "yield": ratio(sum(ledgers["merged"]), sum(ledgers["computed"])),
         "participation": participation(view),

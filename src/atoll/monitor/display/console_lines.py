@@ -17,8 +17,10 @@ from atoll.storage.tape.records import (
     NoticeLine,
     PhaseLine,
     Record,
+    ReopenedLine,
     SeedLine,
     SessionEndLine,
+    StageLine,
     StartLine,
     TrafficLine,
 )
@@ -83,6 +85,10 @@ class ConsoleLines:
             case SeedLine():
                 source = "--init" if record.source == "file" else record.source
                 return [f"the model starts with the weights of {source}"]
+            case StageLine():
+                return [record.text]
+            case ReopenedLine() if record.stage is not None:
+                return [record.stage.text]
             case StartLine():
                 self._set_mark(record.now_ns)
                 return [self._describe_start(record)]

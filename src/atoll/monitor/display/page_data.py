@@ -275,12 +275,14 @@ def _learner_events(history: History, name: str) -> Iterator[tuple[int, str]]:
 
 
 def _details(view: RunView) -> dict[str, list[tuple[str, str]]]:
-    """Return tables of token outcomes, settings and versions."""
+    """Return tables of the stages, token outcomes, settings and versions."""
     tokens = weighted_tokens(view, fragment_ledgers(view))
     computed = max(1, tokens["computed"])
-    settings = view.run.settings if view.run is not None else {}
+    settings = view.config.to_dict() if view.config is not None else {}
     versions = view.run.versions if view.run is not None else {}
+    stages = [(f"slot {line.slot}", line.text) for line in view.stages]
     return {
+        **({"Changes of the recipe": stages} if stages else {}),
         "Outcome of all tokens": [(name, f"{count:,.0f} ({count / computed:.1%})") for name, count in tokens.items()],
         "Settings": [_setting_row(name, value) for name, value in sorted(settings.items())],
         "Versions": [(name, str(value)) for name, value in sorted(versions.items())],

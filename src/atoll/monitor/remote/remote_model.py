@@ -22,6 +22,7 @@ import msgspec
 import numpy as np
 
 from atoll.common.open_files_limit import raise_limit
+from atoll.common.version import __version__
 from atoll.errors import AtollError, JoinError, NothingMergedError, NotServedError, OvertakenError, SyncerGoneError
 from atoll.network.endpoint import Endpoint
 from atoll.network.route import Hop, HopError
@@ -43,9 +44,10 @@ from atoll.protocol.bulk_messages import (
 from atoll.protocol.codec import encode
 from atoll.protocol.config import PAYLOADS
 from atoll.protocol.eval_faults import EvalFault
-from atoll.protocol.messages import PROTOCOL_VERSION, SessionId, Version
+from atoll.protocol.messages import SessionId, Version
 from atoll.protocol.ticket import access_to
 from atoll.protocol.validation import WireError
+from atoll.protocol.versions import PROTOCOL_VERSION
 from atoll.storage.checkpoints.merged_model import MergedModel
 from atoll.storage.logs.evaluations import EvalLine
 from atoll.storage.models.tensor_file import write_at
@@ -142,7 +144,7 @@ class NetworkReader:
     def status(self) -> bytes:
         """Return the run's status as JSON. Raises the same errors as `read`."""
         with self._translating_errors():
-            return self._call_syncer("Status", ObserveQuery(PROTOCOL_VERSION))
+            return self._call_syncer("Status", ObserveQuery(PROTOCOL_VERSION, __version__))
 
     def report(self, outcome: EvalLine | EvalFault) -> bool:
         """Store an evaluation in the run; return False if the ticket is read-only. Raises the same errors as `read`."""
@@ -185,7 +187,7 @@ class NetworkReader:
             return bytes(call(encode(request), metadata=self.syncer.metadata, timeout=RESPONSE_TIMEOUT_S))
 
     def _observe(self) -> Observed:
-        observed = OBSERVED.read(self._call_syncer("Observe", ObserveQuery(PROTOCOL_VERSION)))
+        observed = OBSERVED.read(self._call_syncer("Observe", ObserveQuery(PROTOCOL_VERSION, __version__)))
         self.run_id = observed.run_id
         if observed.refusal is not None:
             raise NotServedError(f"no model is served at {self._address}: {observed.refusal.message}")

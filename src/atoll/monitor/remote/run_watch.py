@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 import grpc
 
+from atoll.common.version import __version__
 from atoll.errors import AtollError, ConfigError, JoinError
 from atoll.network.endpoint import Endpoint
 from atoll.network.route import Hop, HopError
@@ -15,8 +16,8 @@ from atoll.protocol import channel as wire_channel
 from atoll.protocol.bulk_messages import WATCHED, WatchQuery
 from atoll.protocol.codec import encode
 from atoll.protocol.declared_recipe import RecipeOptions
-from atoll.protocol.messages import PROTOCOL_VERSION
 from atoll.protocol.ticket import OVER, access_to, is_over, is_path
+from atoll.protocol.versions import PROTOCOL_VERSION, with_own_version
 
 RETRY_FIRST_S = 0.5
 RETRY_MAX_S = 30.0
@@ -109,7 +110,7 @@ class RunWatch:
         try:
             with syncer.blocking_channel(wire_channel.CONTROL_OPTIONS) as channel:
                 call = channel.unary_stream(f"/{wire_channel.CONTROL}/{self._method}")
-                for data in call(encode(WatchQuery(PROTOCOL_VERSION, run_id)), metadata=syncer.metadata):
+                for data in call(encode(WatchQuery(PROTOCOL_VERSION, run_id, __version__)), metadata=syncer.metadata):
                     watched = WATCHED.read(data)
                     self.is_over = watched.over
                     self.is_untrained = watched.is_untrained
@@ -119,7 +120,8 @@ class RunWatch:
             if error.code() is grpc.StatusCode.RESOURCE_EXHAUSTED:
                 return None
             if error.code() is grpc.StatusCode.FAILED_PRECONDITION:
-                return HopError(Hop.SYNCER, syncer.failure(error.code(), error.details()).text, final=True)
+                refusal = syncer.failure(error.code(), with_own_version(error.details()))
+                return HopError(Hop.SYNCER, refusal.text, final=True)
             return syncer.failure(error.code(), error.details())
         except HopError as error:
             return error

@@ -12,7 +12,7 @@ from typing import NamedTuple
 from atoll.monitor.view.counters import LossCurve, LossPoint, mean_losses
 from atoll.monitor.view.states import ObservedState
 from atoll.protocol.reasons import OutcomeKind, Reason, ReasonCode
-from atoll.storage.tape.records import ClosedLine, MemberLine, NoticeLine, OutcomeLine, QuorumLine, SlotLine
+from atoll.storage.tape.records import ClosedLine, MemberLine, OutcomeLine, QuorumLine, SlotLine
 
 NOTICES_MAX = 1000
 GOLDEN_FRACTION = 0.6180339887498949
@@ -135,8 +135,8 @@ class History:
     def on_outcome(self, line: OutcomeLine) -> None:
         self.unmerged[UnmergedKey(line.id.session.name, line.id.fragment, line.outcome, line.reason.code)] += 1
 
-    def on_notice(self, line: NoticeLine) -> None:
-        self.notices.append((line.now_ns, line.text))
+    def add_notice(self, now_ns: int, text: str) -> None:
+        self.notices.append((now_ns, text))
         del self.notices[:-NOTICES_MAX]
 
     def add_loss(self, now_ns: int, tokens: int, loss_sum: float) -> None:

@@ -8,7 +8,7 @@ from typing import NamedTuple
 from atoll.monitor.view.states import ObservedPhase
 from atoll.protocol.messages import SessionId
 from atoll.protocol.reasons import ReasonCode
-from atoll.storage.tape.records import CheckpointLine, PhaseLine, QuorumLine, ReopenedLine, SeedLine
+from atoll.storage.tape.records import CheckpointLine, PhaseLine, QuorumLine, ReopenedLine, SeedLine, StageLine
 
 
 class CheckpointTime(NamedTuple):
@@ -75,10 +75,11 @@ class LifecycleView:
 
     def on_reopened(self, line: ReopenedLine) -> None:
         self._enter(ObservedPhase(line.phase))
+        self.has_model = True
         self.was_stopped = False
         self.drain_ns = None
-        if self.checkpoint is not None:
-            self.checkpoint = self.checkpoint._replace(now_ns=line.now_ns, slot=line.slot)
+        wait_ns = 0 if self.checkpoint is None else self.checkpoint.wait_ns
+        self.checkpoint = CheckpointTime(line.now_ns, line.slot, wait_ns)
 
     def _enter(self, phase: ObservedPhase) -> None:
         self.tape_phase = phase
@@ -99,6 +100,14 @@ class ProgressView:
     """Newest regular slot that has closed."""
     last_regular_slot: int | None = None
     """None until training has ended. Later slots only merge the remaining work."""
+    steps_before_stage: int = 0
+    tokens_before_stage: int = 0
+    """The run's clock and the computed tokens when the recipe last changed."""
+
+    def on_stage(self, line: StageLine, computed_tokens: int) -> None:
+        self.share = line.progress
+        self.steps_before_stage = self.steps
+        self.tokens_before_stage = computed_tokens
 
     def on_quorum(self, line: QuorumLine) -> None:
         self.reached_slot = line.slot

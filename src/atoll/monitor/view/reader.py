@@ -12,7 +12,7 @@ from atoll.errors import RunError
 from atoll.monitor.view.overview import load_overview
 from atoll.monitor.view.run_view import RunView
 from atoll.storage.directory.operator_requests import is_paused
-from atoll.storage.directory.run_directory import TAPE_FOLDER, check_version, read_settings
+from atoll.storage.directory.run_directory import TAPE_FOLDER, check_no_unfinished_fork, check_version, read_settings
 from atoll.storage.directory.terms import read_standby
 from atoll.storage.logs.evaluations import EvalLog
 from atoll.storage.tape.files import TapeReader, is_closed, is_written, newest_file
@@ -83,6 +83,7 @@ def _check_has_tape(run_dir: Location) -> None:
         problem = "is a file" if run_dir.exists() else "does not exist"
         raise RunError(f"directory {str(run_dir)!r} {problem}; give the directory of a run")
     check_version(run_dir)
+    check_no_unfinished_fork(run_dir)
     tape = run_dir / TAPE_FOLDER
     if tape.is_dir():
         return

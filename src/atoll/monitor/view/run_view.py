@@ -53,6 +53,7 @@ from atoll.storage.tape.records import (
     ShardLine,
     SimilarityLine,
     SlotLine,
+    StageLine,
     StartLine,
     TrafficLine,
 )
@@ -84,6 +85,8 @@ class RunView:
     """The state of the standby. This is not on the tape, so it is None until a reader of the store sets it."""
     fleet: FleetLine = NO_FLEET
     traffic: TrafficLine | None = None
+    stages: list[StageLine] = field(default_factory=list)
+    """Each change of the recipe, oldest first."""
     similarities: dict[str, SimilarityLine] = field(default_factory=dict)
     """Newest comparison of each learner with the other sites."""
     sessions: dict[SessionId, SessionView] = field(default_factory=dict)
@@ -136,7 +139,7 @@ class RunView:
     def evaluated(self) -> EvalLine | None:
         """The newest valid result of `atoll eval`, with its progress toward the present length of the run."""
         result = self.evaluations.newest_valid()
-        if result is None or self.config is None or not any(result.length):
+        if result is None or self.config is None or not getattr(result.length, self.config.length.unit):
             return result
         progress = result.length.rescaled(result.progress, self.config.length)
         return msgspec.structs.replace(result, progress=progress, length=self.config.length)
@@ -228,11 +231,24 @@ class RunView:
         self.alerts.on_resumed(line.now_ns)
 
     def _on_reopened(self, line: ReopenedLine) -> None:
+        if line.stage is not None:
+            self._on_stage(line.stage)
         self.lifecycle.on_reopened(line)
         self.progress.on_reopened(line)
         self.merges.on_reopened(line)
         self.evaluations.on_reopened(line)
         self.alerts.clear_harms()
+
+    def _on_stage(self, line: StageLine) -> None:
+        if line.earlier_tokens is not None:
+            self.stages.clear()  # If a syncer dies before it has stored version 0, the next one adopts again.
+            self.merges.earlier_fragment_tokens = round(line.earlier_tokens * self.fragments)
+        self.stages.append(line)
+        if self.config is not None:
+            self.config = with_changes(self.config, line.changes)
+        self.fleet = self.fleet.without_batch()
+        self.progress.on_stage(line, self.work.tokens)
+        self.history.add_notice(line.now_ns, line.text)
 
     def _on_fleet(self, line: FleetLine) -> None:
         self.fleet = line
@@ -245,7 +261,7 @@ class RunView:
 
     def _on_notice(self, line: NoticeLine) -> None:
         self.alerts.on_notice(line)
-        self.history.on_notice(line)
+        self.history.add_notice(line.now_ns, line.text)
 
     # ------------------------------------------------------------ lines about a learner
 
@@ -374,6 +390,7 @@ HANDLERS: dict[type, Callable[[RunView, Any], None]] = {
     PhaseLine: RunView._on_phase,
     ResumedLine: RunView._on_resumed,
     ReopenedLine: RunView._on_reopened,
+    StageLine: RunView._on_stage,
     FleetLine: RunView._on_fleet,
     TrafficLine: RunView._on_traffic,
     ProblemsLine: RunView._on_problems,

@@ -67,8 +67,10 @@ class MergeTotals:
     count_by_fragment: Counter[int] = field(default_factory=Counter)
     fragment_tokens: int = 0
     """Merged tokens, summed over fragments."""
+    earlier_fragment_tokens: int = 0
+    """The same for the training before this run, in its parent or without Atoll."""
     rolled_back_fragment_tokens: int = 0
-    """The part of `fragment_tokens` that rollbacks have discarded."""
+    """The part of both that rollbacks have discarded."""
     received_bytes: int = 0
     sent_bytes: int = 0
     weight_by_learner: defaultdict[str, float] = field(default_factory=lambda: defaultdict(float))
@@ -111,7 +113,13 @@ class MergeTotals:
     def on_reopened(self, line: ReopenedLine) -> None:
         self.versions |= {index: fragment.version for index, fragment in enumerate(line.fragments)}
         kept_fragment_tokens = round(line.ended_tokens * len(line.fragments))
-        self.rolled_back_fragment_tokens = max(0, self.fragment_tokens - kept_fragment_tokens)
+        all_fragment_tokens = self.earlier_fragment_tokens + self.fragment_tokens
+        self.rolled_back_fragment_tokens = max(0, all_fragment_tokens - kept_fragment_tokens)
+
+    @property
+    def kept_fragment_tokens(self) -> int:
+        """Tokens in the present model, summed over fragments."""
+        return self.earlier_fragment_tokens + self.fragment_tokens - self.rolled_back_fragment_tokens
 
 
 @dataclass(slots=True)

@@ -141,7 +141,7 @@ class MergedReader:
             run_id=self.run_id,
             slot=checkpoint.slot,  # The fragments' own slots would be wrong after a rollback.
             versions=tuple(fragment.version for fragment in fragments),
-            layout=layout,
+            layout=layout.with_extra(checkpoint.stage.model_settings),
             payload=config.payload,
             read_payload=lambda index: reader.update(checkpoint, index, exact=fragments[index].exact),
         )

@@ -95,17 +95,19 @@ class CheckpointReader:
                 yield FinalFragment(saved.version, theta, payload_identity(theta.data.cast("B"), cuts))
             fence()
 
-        return export_model(self._run / "model", self._config.run_id, self._layout, final_fragments())
+        layout = self._layout.with_extra(checkpoint.stage.model_settings)
+        return export_model(self._run / "model", self._config.run_id, layout, final_fragments())
 
 
-def copy_checkpoint(run: Location, checkpoint: Checkpoint, name: str) -> Checkpoint:
-    """Copy a checkpoint to another name, by hard links where possible, and return the copy. Raises OSError."""
+def copy_checkpoint(run: Location, checkpoint: Checkpoint, name: str, to_run: Location | None = None) -> Checkpoint:
+    """Copy a checkpoint to another name or run, by hard links where possible, and return the copy. Raises OSError."""
+    to_run = run if to_run is None else to_run
     for shard, hashes in enumerate(checkpoint.hashes):
         for fragment, file_hash in enumerate(hashes):
             if file_hash:  # A shard has no file for a fragment of which it stores nothing.
-                link_or_copy(file_of(run, checkpoint.name, fragment, shard), file_of(run, name, fragment, shard))
-    sync_directory(run / CHECKPOINTS_FOLDER / name)
-    sync_directory(run / CHECKPOINTS_FOLDER)
+                link_or_copy(file_of(run, checkpoint.name, fragment, shard), file_of(to_run, name, fragment, shard))
+    sync_directory(to_run / CHECKPOINTS_FOLDER / name)
+    sync_directory(to_run / CHECKPOINTS_FOLDER)
     return replace(checkpoint, name=name)
 
 

@@ -1,7 +1,8 @@
-"""The tape lines that return a run to a checkpoint (R40), or reopen it after its end (R38).
+"""The tape lines that continue a run from a checkpoint.
 
-Old values are published as new versions, because version numbers may only grow. A single line commits the change, so a
-crash cannot leave it half done.
+They serve a rollback (R40), an extension after the run's end (R38), a new recipe (R53) and a fork (R54). Old values
+are published as new versions, because version numbers may only grow. A single line commits the change, so a crash
+cannot leave it half done.
 """
 
 from __future__ import annotations
@@ -9,66 +10,154 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
-from atoll.protocol.config import Length
-from atoll.protocol.messages import Version
+from atoll.protocol.config import RunConfig, with_changes
+from atoll.protocol.messages import GENERATION_SHIFT, Version
 from atoll.protocol.reasons import Reason, ReasonCode
+from atoll.protocol.stages import FIRST_STAGE, Position, StageRequest, config_at
 from atoll.storage.tape.committed import Committed
 from atoll.storage.tape.records import (
     NO_LAST_SLOT,
     Checkpoint,
     CheckpointKind,
+    FleetLine,
+    FragmentVersion,
     KnownSession,
     MemberLine,
     Record,
     ReopenedLine,
     RunState,
     SessionEndLine,
+    StageLine,
     StopLine,
 )
 from atoll.storage.tape.run_snapshot import RunSnapshot
+from atoll.storage.tape.stage_lines import Boundary
 from atoll.storage.tape.states import MemberState
 
 
-def reopening_lines(
-    snapshot: RunSnapshot, target: Checkpoint, length: Length, term: int, now_ns: int, code: ReasonCode
-) -> list[Record]:
-    """Return the lines that end all sessions and continue the run from `target`.
+class Reopening:
+    """The return of a run to one checkpoint. Each method returns the lines for one purpose.
 
     Args:
         snapshot: The state at the end of the tape.
         target: The checkpoint, as `CheckpointReader.for_training` returns it.
-        length: The present length of the run.
+        first: The settings with which the run began.
         term: The term of the writer.
         now_ns: Time on the run's clock.
-        code: Why the sessions end: ROLLED_BACK by an operator, ALL_LOST if nobody holds a newer model, or RUN_OVER.
     """
-    state = snapshot.run_state()
-    is_rollback = code == ReasonCode.ROLLED_BACK
-    fragments = tuple(
-        saved._replace(version=Version(term, newest.version.n + 1), slot=newest.slot)
-        for newest, saved in zip(snapshot.committed.model(), target.fragments, strict=True)
-    )
-    others = _other_checkpoints(snapshot.committed, target, is_rollback=is_rollback)
-    restored = replace(target, kind=CheckpointKind.TIMED, fragments=fragments)
-    reopened = ReopenedLine(
-        now_ns=now_ns,
-        slot=state.reached,
-        checkpoint=None if code == ReasonCode.RUN_OVER else target.slot,
-        sources=tuple(saved.version for saved in target.fragments),
-        fragments=fragments,
-        checkpoints=(*others, restored),
-        progress=target.length.rescaled(target.progress, length),
-        epochs=target.epochs,
-        ended_tokens=target.tokens,
-        data=target.data._replace(catalog=state.data.catalog),
-        rollbacks=state.rollbacks + 1 if is_rollback else state.rollbacks,
-    )
-    lines = [*end_sessions(state, now_ns, code), reopened]
-    # An automatic return to a checkpoint must not revive a run that was stopped early.
-    was_stopped_early = state.last != NO_LAST_SLOT and state.progress < 1
-    if code == ReasonCode.ALL_LOST and was_stopped_early:
-        lines.append(StopLine(now_ns, state.reached))
-    return lines
+
+    def __init__(self, snapshot: RunSnapshot, target: Checkpoint, first: RunConfig, term: int, now_ns: int) -> None:
+        self._committed = snapshot.committed
+        self._state = snapshot.run_state()
+        self._target = target
+        self._term = term
+        self._now_ns = now_ns
+        self._present = with_changes(first, self._state.changes)
+        self._is_other_stage = target.stage.number != self._state.stage.stage.number
+        config = config_at(first, self._present, target.stage).with_length(target.length)
+        self._position = Position(config, target.progress, target.tokens, target.epochs)
+
+    def roll_back(self) -> list[Record]:
+        """Return the lines of an operator's rollback, which also restores the checkpoint's recipe."""
+        stage = self._boundary().restore(self._target.stage) if self._is_other_stage else None
+        return self._lines(ReasonCode.ROLLED_BACK, stage)
+
+    def recover(self) -> list[Record]:
+        """Return the lines for a run whose newer model nobody holds. It keeps its recipe."""
+        lines = self._lines(ReasonCode.ALL_LOST, None)
+        # An automatic return to a checkpoint must not revive a run that was stopped early.
+        was_stopped_early = self._state.last != NO_LAST_SLOT and self._state.progress < 1
+        if was_stopped_early:
+            lines.append(StopLine(self._now_ns, self._state.reached))
+        return lines
+
+    def extend(self) -> list[Record]:
+        """Return the lines that reopen a finished run with its final model."""
+        return self._lines(ReasonCode.RUN_OVER, None)
+
+    def permit_new_recipe(self, request: StageRequest) -> list[Record]:
+        """Return the lines after which only restarted sites are merged. Raises ConfigError for an invalid request."""
+        return self._lines(ReasonCode.NEW_RECIPE, self._boundary().permit(request))
+
+    def fork_config(self, run_id: str) -> RunConfig:
+        """Return the first settings of a fork: the present ones, with the checkpoint's recipe."""
+        config = self._position.config if self._is_other_stage else self._present
+        return replace(config, run_id=run_id, first_run_id=config.order_id, adopt=0)
+
+    def fork(self, config: RunConfig) -> list[Record]:
+        """Return the lines that follow the RunLine of a fork with these settings."""
+        target = self._target
+        slot = max(saved.slot for saved in target.fragments)
+        boundary = replace(self._boundary(), slot=slot, present=config, model_settings=None, lr=0.0)
+        stage = boundary.permit(StageRequest(), f"forked from slot {target.slot} of run {self._present.run_id}")
+        fragments = tuple(self._republished(saved, saved) for saved in target.fragments)
+        first_checkpoint = replace(
+            target,
+            kind=CheckpointKind.TIMED,
+            now_ns=self._now_ns,
+            slot=slot,
+            fragments=fragments,
+            length=config.length,
+            progress=stage.progress,
+            stage=FIRST_STAGE,
+        )
+        reopened = replace(
+            self._reopened_line(ReasonCode.NEW_RECIPE, replace(stage, earlier_tokens=target.tokens)),
+            slot=slot,
+            checkpoint=None,
+            fragments=fragments,
+            checkpoints=(first_checkpoint,),
+            rollbacks=0,
+        )
+        return [FleetLine(self._now_ns, data=self._state.fleet.data), reopened]
+
+    def _boundary(self) -> Boundary:
+        return Boundary(
+            now_ns=self._now_ns,
+            slot=self._state.reached,
+            present=self._present,
+            model_settings=self._state.stage.stage.model_settings,
+            position=self._position,
+            first_generation=(self._term + 1) << GENERATION_SHIFT,
+            lr=self._state.lr,
+        )
+
+    def _lines(self, code: ReasonCode, stage: StageLine | None) -> list[Record]:
+        return [*end_sessions(self._state, self._now_ns, code), self._reopened_line(code, stage)]
+
+    def _reopened_line(self, code: ReasonCode, stage: StageLine | None) -> ReopenedLine:
+        target = self._target
+        state = self._state
+        is_rollback = code == ReasonCode.ROLLED_BACK
+        pairs = zip(target.fragments, self._committed.model(), strict=True)
+        fragments = tuple(self._republished(saved, newest) for saved, newest in pairs)
+        others = _other_checkpoints(self._committed, target, is_rollback=is_rollback)
+        restored = replace(target, kind=CheckpointKind.TIMED, fragments=fragments)
+        goes_back = is_rollback or code == ReasonCode.ALL_LOST or self._committed.merges_since(target) > 0
+        return ReopenedLine(
+            now_ns=self._now_ns,
+            slot=state.reached,
+            checkpoint=target.slot if goes_back else None,
+            sources=tuple(saved.version for saved in target.fragments),
+            fragments=fragments,
+            checkpoints=(*others, restored),
+            progress=self._present_progress() if stage is None else stage.progress,
+            epochs=target.epochs,
+            ended_tokens=target.tokens,
+            data=target.data._replace(catalog=state.data.catalog),
+            rollbacks=state.rollbacks + 1 if is_rollback else state.rollbacks,
+            stage=stage,
+        )
+
+    def _republished(self, saved: FragmentVersion, newest: FragmentVersion) -> FragmentVersion:
+        """Return saved values as the version that follows `newest`."""
+        return saved._replace(version=Version(self._term, newest.version.n + 1), slot=newest.slot)
+
+    def _present_progress(self) -> float:
+        """Return the checkpoint's progress under the present settings."""
+        if self._is_other_stage:
+            return min(1.0, self._position.progress_under(self._present))
+        return self._target.length.rescaled(self._target.progress, self._present.length)
 
 
 def _other_checkpoints(committed: Committed, target: Checkpoint, *, is_rollback: bool) -> Iterator[Checkpoint]:

@@ -1,6 +1,6 @@
-"""Returns a run to a checkpoint, and changes the settings of a run that has no syncer.
+"""Returns a run to a checkpoint, and changes the settings or the recipe of a run that has no syncer.
 
-Both write a tape file in a term of their own. The caller must have checked that no syncer is running.
+Each writes a tape file in a term of its own. The caller must have checked that no syncer is running.
 """
 
 from __future__ import annotations
@@ -14,10 +14,10 @@ from functools import partial
 from atoll.common.bucket import Location
 from atoll.errors import DamagedError, RunError
 from atoll.protocol.config import RunConfig, with_changes
-from atoll.protocol.reasons import ReasonCode
+from atoll.protocol.stages import StageRequest
 from atoll.protocol.ticket import TICKET_FILE, is_over
 from atoll.storage.checkpoints.reader import CheckpointReader, copy_checkpoint
-from atoll.storage.checkpoints.reopening import reopening_lines
+from atoll.storage.checkpoints.reopening import Reopening
 from atoll.storage.directory.operator_requests import remove_request
 from atoll.storage.directory.run_directory import EXPIRED_TICKET_FILE, KEY_FILE, open_rundir
 from atoll.storage.directory.site_tickets import TicketState, read_site_tickets, write_site_ticket
@@ -54,7 +54,7 @@ class IdleRun:
         self._past = load_past(self._dir.tape, config.norm_steps_max)
         self._length = with_changes(config, self._past.snapshot.run_state().changes).length
 
-    def roll_back(self, target: Checkpoint, *, skip_data: bool = False, lr_scale: float | None = None) -> float:
+    def roll_back(self, target: Checkpoint, *, skip_data: bool = False, lr_scale: float | None = None) -> ReopenedLine:
         """Return the run to a checkpoint, keep the newest checkpoint for an undo, and write model/.
 
         Args:
@@ -63,7 +63,7 @@ class IdleRun:
             lr_scale: A new factor on all learners' learning rates.
 
         Returns:
-            The progress from which the run continues.
+            The line on the tape.
 
         Raises:
             RunError: The checkpoint is damaged. Nothing has changed then.
@@ -72,19 +72,19 @@ class IdleRun:
         with self._holding_term() as term:
             return self._return_to(target, term, skip_data=skip_data, lr_scale=lr_scale)
 
-    def _return_to(self, target: Checkpoint, term: Term, *, skip_data: bool, lr_scale: float | None) -> float:
+    def _return_to(self, target: Checkpoint, term: Term, *, skip_data: bool, lr_scale: float | None) -> ReopenedLine:
         if target.kind == CheckpointKind.BEST:  # It is copied, because the evaluation may delete its files.
             target = copy_checkpoint(self._dir.path, target, checkpoint_name(term.number, 1))
         if skip_data:
             target = self._with_present_data(target)
-        *lines, reopened = self._reopening_lines(target, term, ReasonCode.ROLLED_BACK)
+        *lines, reopened = self._reopening(target, term).roll_back()
         assert isinstance(reopened, ReopenedLine)
         if lr_scale is not None:
             # The setting is written first, so that a crash cannot leave the rollback without it.
             lines.append(SettingsLine(reopened.now_ns, reopened.slot + 1, (("lr_scale", lr_scale),), request=""))
         self._write(term, [*lines, reopened])
         self._reader.export(reopened.checkpoints[-1])
-        return reopened.progress
+        return reopened
 
     def _with_present_data(self, target: Checkpoint) -> Checkpoint:
         """Return the checkpoint with the run's present position in the data.
@@ -96,6 +96,25 @@ class IdleRun:
         if not self._length.epochs:
             return target
         return replace(target, epochs=state.epochs, progress=state.progress, length=self._length)
+
+    def permit_new_recipe(self, request: StageRequest) -> ReopenedLine:
+        """End all sessions, and let the next site with an edited recipe change the run's. Reopens a finished run.
+
+        The run continues from its newest checkpoint, which has all merges unless its syncer has crashed.
+
+        Raises:
+            ConfigError: The request is invalid.
+            RunError: The run has no model, or its newest checkpoint is damaged. Nothing has changed then.
+        """
+        with self._holding_term() as term:
+            ancestors = self._past.snapshot.committed.ancestors()
+            if not ancestors:
+                raise RunError(f"the run in {self._dir.path} has no model yet; start a new run with the new recipe")
+            target = self._prepare_for_training(ancestors[-1])
+            lines = self._reopening(target, term).permit_new_recipe(request)
+            self._write(term, lines)
+        assert isinstance(lines[-1], ReopenedLine)
+        return lines[-1]
 
     def change(self, changes: Mapping[str, int | float]) -> SettingsLine:
         """Record settings that the caller has validated. A greater length reopens a run that has reached its end.
@@ -113,7 +132,7 @@ class IdleRun:
             has_reached_end = state.last != NO_LAST_SLOT or state.phase == Phase.OVER
             lines = []
             if is_extended and has_reached_end:
-                lines = self._reopening_lines(self._final_checkpoint(), term, ReasonCode.RUN_OVER)
+                lines = self._reopening(self._final_checkpoint(), term).extend()
             progress = self._length.rescaled(state.progress, length) if is_extended else None
             line = SettingsLine(self._past.last_ns, state.reached + 1, tuple(changes.items()), "", progress=progress)
             self._write(term, [*lines, line])
@@ -124,8 +143,9 @@ class IdleRun:
         committed = self._past.snapshot.committed
         ancestors = committed.ancestors()
         if ancestors and committed.merges_since(ancestors[-1]) == 0:
-            progress = self._past.snapshot.run_state().progress
-            return replace(self._prepare_for_training(ancestors[-1]), length=self._length, progress=progress)
+            state = self._past.snapshot.run_state()
+            final = self._prepare_for_training(ancestors[-1])
+            return replace(final, length=self._length, progress=state.progress, stage=state.stage.stage)
         raise RunError(
             f"the run in {self._dir.path} was interrupted at its end; let it finish with its old length, and then "
             "extend it"
@@ -146,8 +166,8 @@ class IdleRun:
             remove_request(self._dir.path)  # Its syncer is gone, and it must not override this newer change.
             yield term
 
-    def _reopening_lines(self, target: Checkpoint, term: Term, code: ReasonCode) -> list[Record]:
-        return reopening_lines(self._past.snapshot, target, self._length, term.number, self._past.last_ns, code)
+    def _reopening(self, target: Checkpoint, term: Term) -> Reopening:
+        return Reopening(self._past.snapshot, target, self._config, term.number, self._past.last_ns)
 
     def _write(self, term: Term, lines: list[Record]) -> None:
         """Commit the lines in a new tape file. If they reopen a finished run, remove its old credentials first."""

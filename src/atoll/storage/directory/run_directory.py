@@ -46,6 +46,8 @@ LAYOUT_BYTES_MAX = 256 * 1024 * 1024
 LAYOUT_SCHEMA = 1
 SETTINGS_FILE = "run.toml"
 OPTIONS_FILE = "options.json"
+FORK_MARKER = "unfinished-fork"
+"""Exists while `atoll fork` writes this run, and if that was interrupted."""
 SITES_FOLDER = "sites"
 KEY_FILE = "key.pem"
 """Key of the syncer's certificate. Only its owner can read it."""
@@ -268,6 +270,12 @@ def _refuse_old_run(settings: Mapping[str, Value], path: Location) -> None:
     )
 
 
+def check_no_unfinished_fork(path: Location) -> None:
+    """Raise RunError if a store holds the remains of a fork instead of a run."""
+    if (path / FORK_MARKER).exists() and not (path / SETTINGS_FILE).exists():
+        raise RunError(f"the fork in {path} is unfinished; wait for its `atoll fork`, or repeat that command")
+
+
 def read_settings(path: Location) -> dict[str, Value]:
     """Read run.toml of the run in `path`. Raises RunError if it is missing, damaged or of an older version."""
     file = path / SETTINGS_FILE
@@ -275,6 +283,7 @@ def read_settings(path: Location) -> dict[str, Value]:
         _check_file(file, SETTINGS_BYTES_MAX)
         settings = read_toml(file)
     except FileNotFoundError as error:
+        check_no_unfinished_fork(path)
         if not path.exists():
             raise RunError(f"directory '{path}' does not exist; give the directory of a run") from error
         raise RunError(

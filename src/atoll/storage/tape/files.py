@@ -24,6 +24,7 @@ import msgspec
 
 from atoll.common.atomic_files import QUIET_S, is_locked, sync_directory, try_lock, write_all
 from atoll.common.bucket import BucketPath, Location, local_folder
+from atoll.common.version import __version__
 from atoll.errors import DamagedError, RunError
 from atoll.storage.directory.terms import newest_term
 from atoll.storage.tape.records import OLDEST_SCHEMA, TAPE_SCHEMA, HeadLine, Record, RunState, TapeFile
@@ -51,9 +52,10 @@ class _LinePrefix(msgspec.Struct):
 
 
 class _Schema(msgspec.Struct):
-    """The field that a file's first line has in every version."""
+    """The fields of a file's first line that keep their meaning in every version."""
 
     schema: int | str = "unknown"
+    version: str = ""
 
 
 _prefix_decoder = msgspec.json.Decoder(_LinePrefix)
@@ -136,6 +138,11 @@ def tape_files(folder: Location, lost: list[str] | None = None) -> list[TapeFile
     return [*head.earlier, TapeFile(name, STILL_GROWING)]
 
 
+def check_schema(folder: Location) -> None:
+    """Raise RunError if a version of Atoll that this one cannot follow has written the tape. Damage is ignored."""
+    _newest_head(folder, lost=[])
+
+
 def _newest_head(folder: Location, lost: list[str] | None) -> tuple[str, HeadLine] | None:
     """Return the name and head of the newest file whose head is complete. See `tape_files` for `lost`."""
     for name in sorted(_list_file_names(folder), reverse=True):
@@ -144,8 +151,8 @@ def _newest_head(folder: Location, lost: list[str] | None) -> tuple[str, HeadLin
         if not line.endswith(b"\n"):
             continue  # the file's writer died while creating it
         try:
-            schema = msgspec.json.decode(line, type=_Schema).schema
-            record = decode_line(line)[2] if schema in range(OLDEST_SCHEMA, TAPE_SCHEMA + 1) else None
+            written = msgspec.json.decode(line, type=_Schema)
+            record = decode_line(line)[2] if written.schema in range(OLDEST_SCHEMA, TAPE_SCHEMA + 1) else None
         except msgspec.DecodeError as error:
             damage = f"{folder / name} is damaged at byte 0 ({error})"
             if lost is None:
@@ -153,9 +160,10 @@ def _newest_head(folder: Location, lost: list[str] | None) -> tuple[str, HeadLin
             lost.append(damage)
             continue
         if not isinstance(record, HeadLine):
+            writer = f"version {written.version:.40}, which" if written.version else "the version that"
             raise RunError(
-                f"{folder / name} has schema {schema}, but this version of Atoll reads {OLDEST_SCHEMA} to "
-                f"{TAPE_SCHEMA}; install the version that wrote it"
+                f"{folder / name} has schema {written.schema}, but Atoll {__version__} reads {OLDEST_SCHEMA} to "
+                f"{TAPE_SCHEMA}; install {writer} wrote it"
             )
         return name, record
     return None
@@ -505,6 +513,7 @@ class Tape:
             committed=self._snapshot.committed.fragments(),
             standing=self._snapshot.run_state(),
             checkpoints=self._snapshot.committed.checkpoints,
+            version=__version__,
         )
 
     def _create_in_bucket(self, path: BucketPath, data: bytes) -> int:

@@ -10,7 +10,7 @@ tensors are in memory, and from time to time in a checkpoint.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import StrEnum
 from math import sqrt
 from typing import NamedTuple
@@ -21,6 +21,7 @@ from atoll.protocol.file_messages import Piece
 from atoll.protocol.messages import ContributionId, RowRange, RowsRead, SessionId, Version
 from atoll.protocol.problems import Problem
 from atoll.protocol.reasons import OutcomeKind, Reason
+from atoll.protocol.stages import FIRST_STAGE, Changes, Permission, Stage
 from atoll.storage.tape.data_state import NO_DATA, DataState, RowSource
 from atoll.storage.tape.states import DataKind, Phase
 from atoll.tensors.bits import PLAIN
@@ -128,6 +129,8 @@ class Checkpoint:
     """Unix time, for display only."""
     loss: float | None = None
     """The `--eval` loss of exactly this model."""
+    stage: Stage = FIRST_STAGE
+    """The recipe with which it was trained."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -194,6 +197,10 @@ class FleetLine:
         """Whether the learners have private data."""
         return self.data in (DataKind.PRIVATE, DataKind.WEIGHTED)
 
+    def without_batch(self) -> FleetLine:
+        """Return the fleet at the beginning of a stage, whose learners set the run's batch anew."""
+        return replace(self, lead="", batch_tokens=0.0)
+
 
 NO_FLEET = FleetLine(0)
 
@@ -218,6 +225,36 @@ class TrafficLine:
     """The peak number of learners that shared the data, and the newest `lr_factor` at that number of learners."""
     band_rows: int = FIRST_ROWS
     """Largest width of the bands that are orthogonalized."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class StageLine:
+    """The run takes another recipe or permits one, or it begins at the position of earlier training (R53 to R55)."""
+
+    now_ns: int = 0
+    slot: int = 0
+    """The newest slot before it."""
+    text: str = ""
+    """What has changed, for the user."""
+    stage: Stage = FIRST_STAGE
+    changes: Changes = ()
+    """The settings that differ from now on."""
+    progress: float = 0.0
+    """Progress under the new recipe."""
+    first_generation: int = 0
+    """A learner that has had a session below this generation has an outdated recipe, and must restart."""
+    permission: Permission | None = None
+    earlier_tokens: float | None = None
+    """If the run begins here, the tokens that its parent or plain training has trained."""
+    lr: float = 0.0
+    """The newest learning rate that a script had reported before; 0 if it is unknown."""
+
+    def permission_at(self, now_ns: int) -> Permission | None:
+        """Return the permission to change the recipe, unless there is none or it has expired."""
+        return self.permission if self.permission is not None and now_ns < self.permission.until_ns else None
+
+
+NO_STAGE_LINE = StageLine()
 
 
 class Adoption(NamedTuple):
@@ -263,6 +300,9 @@ class RunState:
     """The problems that the next syncer inherits."""
     checkpoint_step: int = 0
     """The highest one in any report. A rollback does not lower it."""
+    stage: StageLine = NO_STAGE_LINE
+    lr: float = 0.0
+    """The newest learning rate that a script has reported."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -280,6 +320,8 @@ class HeadLine:
     standing: RunState | None = None
     """The state of the run before this file."""
     checkpoints: tuple[Checkpoint, ...] = ()
+    version: str = ""
+    """The writer's version of Atoll, for the error of an older one."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -392,7 +434,7 @@ class RecoveredLine:
 
 @dataclass(frozen=True, slots=True)
 class ReopenedLine:
-    """The run was rolled back, or continues after its end. This line commits all of it at once.
+    """The run was rolled back or forked, takes a new recipe, or continues after its end. This line commits it all.
 
     No session is open. Slot numbers and token counts do not go back.
     """
@@ -414,6 +456,8 @@ class ReopenedLine:
     ended_tokens: float
     data: DataState
     rollbacks: int = 0
+    stage: StageLine | None = None
+    """None if the recipe stays."""
 
     @property
     def phase(self) -> Phase:
@@ -451,6 +495,8 @@ class ReportLine:
     """Whether the report was delayed on its way. Such a report does not count toward a quorum."""
     checkpoint_step: int = 0
     """The number that the learner's script would give a checkpoint."""
+    lr: float = 0.0
+    """The script's highest learning rate, before any translation; 0 if it is unknown."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -808,6 +854,7 @@ Record = (
     | CheckpointLine
     | RecoveredLine
     | ReopenedLine
+    | StageLine
     | StartLine
     | FleetLine
     | TrafficLine

@@ -40,6 +40,7 @@ from atoll.storage.tape.records import (
     SessionEndLine,
     SettingsLine,
     SlotLine,
+    StageLine,
     StopLine,
     TrafficLine,
     step_norm,
@@ -207,12 +208,14 @@ class _Timeline:
         self.epochs = stored.epochs
         self.steps = stored.steps
         self.checkpoint_step = stored.checkpoint_step
+        self.lr = stored.lr
 
-    def feed(self, record: Record) -> None:
+    def feed(self, record: Record) -> None:  # noqa: C901 (one flat case per type)
         match record:
             case ReportLine():
                 self.epochs = record.epochs
                 self.checkpoint_step = max(self.checkpoint_step, record.checkpoint_step)
+                self.lr = record.lr or self.lr
             case QuorumLine():
                 self._on_quorum(record)
             case ClosedLine():
@@ -228,6 +231,8 @@ class _Timeline:
                 self.last = NO_LAST_SLOT
             case ReopenedLine():
                 self._reopen(record)
+            case StageLine():
+                self._on_stage(record)
             case SessionEndLine():
                 self.ended_tokens += record.budget_tokens
 
@@ -254,10 +259,17 @@ class _Timeline:
 
     def _reopen(self, line: ReopenedLine) -> None:
         self.phase = line.phase
-        self.last = line.slot if line.progress >= 1 else NO_LAST_SLOT
+        self.reached = max(self.reached, line.slot)
+        awaits_longer_recipe = line.stage is not None and line.stage.permission is not None
+        self.last = line.slot if line.progress >= 1 and not awaits_longer_recipe else NO_LAST_SLOT
         self.progress = line.progress
         self.epochs = line.epochs
         self.ended_tokens = line.ended_tokens
+
+    def _on_stage(self, line: StageLine) -> None:
+        self.progress = line.progress
+        if line.earlier_tokens is not None:
+            self.ended_tokens = line.earlier_tokens
 
 
 class RunSnapshot:
@@ -283,6 +295,7 @@ class RunSnapshot:
         self._problems = state.problems
         self._rollbacks = state.rollbacks
         self._adoption = state.adoption
+        self._stage = state.stage
 
     def feed(self, record: Record) -> None:
         """Process the next record of the tape."""
@@ -307,9 +320,22 @@ class RunSnapshot:
             case SettingsLine() if not record.refused:
                 self._changes.update(record.changes)
             case ReopenedLine():
-                self._data = DataLedger(record.data)
-                self._rollbacks = record.rollbacks
-                self._adoption = None
+                self._reopen(record)
+            case StageLine():
+                self._begin_stage(record)
+
+    def _reopen(self, line: ReopenedLine) -> None:
+        self._data = DataLedger(line.data)
+        self._rollbacks = line.rollbacks
+        self._adoption = None
+        if line.stage is not None:
+            self._begin_stage(line.stage)
+
+    def _begin_stage(self, line: StageLine) -> None:
+        self._stage = line
+        self._changes.update(line.changes)
+        self._fleet = self._fleet.without_batch()
+        self._norms = _RecentNorms((), self._steps_max)
 
     def run_state(self) -> RunState:
         """Return the whole state. Its tuples with one entry per fragment are empty before version 0."""
@@ -335,4 +361,6 @@ class RunSnapshot:
             rollbacks=self._rollbacks,
             adoption=self._adoption,
             checkpoint_step=timeline.checkpoint_step,
+            stage=self._stage,
+            lr=timeline.lr,
         )

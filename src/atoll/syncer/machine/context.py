@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from itertools import count
 
 from atoll.common.state_machine import SetTimer
 from atoll.protocol.config import RunConfig
 from atoll.protocol.messages import RowsRead, SessionId, SyncerMessage
 from atoll.protocol.problems import Problem
+from atoll.protocol.stages import config_at
 from atoll.storage.tape.committed import Committed
 from atoll.storage.tape.data_ledger import DataLedger
-from atoll.storage.tape.records import HARM, NO_FLEET, DataReadLine, NoticeLine, Record, TrafficLine
+from atoll.storage.tape.records import HARM, NO_FLEET, NO_STAGE_LINE, DataReadLine, NoticeLine, Record, TrafficLine
 from atoll.syncer.machine.events import Commit, Notice, Send, SyncerAction, Write
 from atoll.tensors.layout import Layout
 
@@ -23,7 +25,7 @@ class Context:
         self.cores = cores
         """The cores of all machines that host shards."""
         self.live_config = config
-        """The current settings: `config` plus the changes from `atoll set`.
+        """The current settings: `config` plus the changes from `atoll set` and from new recipes.
 
         A slot that has already reached its quorum keeps the settings that it had then.
         """
@@ -31,6 +33,7 @@ class Context:
         """The lead learner, the run's batch, its kind of data, and the excluded learners."""
         self.traffic = TrafficLine(0, 1, config.update_bits[0], band_rows=config.first_band_rows)
         """The settings that adapt to the fleet, such as the stretch of the interval and the bits of updates."""
+        self.stage = NO_STAGE_LINE
         self.layout = layout
         self.now_ns = 0
         self.data = DataLedger()
@@ -49,6 +52,18 @@ class Context:
     def batch_tokens(self) -> float:
         """Tokens in one step of the run; 0 while unknown."""
         return self.live_config.run_batch_tokens(self.fleet.batch_tokens)
+
+    @property
+    def stage_config(self) -> RunConfig:
+        """The settings that learners receive. They change only with the stage, which no learner outlives."""
+        first = replace(self.config, newest_stage=self.live_config.newest_stage)
+        return config_at(first, first, self.stage.stage)
+
+    @property
+    def model_settings(self) -> str:
+        """The settings that give the weights their meaning in this stage (protocol/model_settings.py)."""
+        changed = self.stage.stage.model_settings
+        return self.layout.extra if changed is None else changed
 
     def begin(self, now_ns: int) -> None:
         assert now_ns >= self.now_ns, "the driver's clock is monotonic"

@@ -12,6 +12,7 @@ from typing import assert_never
 
 from atoll.common.state_machine import Wake
 from atoll.protocol.config import LEARNERS_MAX, RunConfig
+from atoll.protocol.declared_recipe import RecipeOptions, recipe_options_of
 from atoll.protocol.messages import (
     Anchors,
     Announce,
@@ -71,6 +72,7 @@ from atoll.syncer.machine.intake.departures import Departures
 from atoll.syncer.machine.intake.handshake import Handshake
 from atoll.syncer.machine.intake.incoming import IncomingContributions
 from atoll.syncer.machine.intake.messages import TrainingMessage, TrainingMessages
+from atoll.syncer.machine.intake.recipes import Recipes
 from atoll.syncer.machine.learners.admission import Admission
 from atoll.syncer.machine.learners.data import SharedData
 from atoll.syncer.machine.learners.fleet import Fleet
@@ -130,15 +132,18 @@ class Syncer:
         self._checkpoints = Checkpoints(ctx, roster, self.slots, self.shards)
         self.finish = Finish(ctx, roster, self.fragments, self._outcomes, self.slots, self._checkpoints)
         self._early_end = EarlyEnd(ctx, roster, self.slots, self.finish, self.fragments, self._checkpoints)
-        self._handshake = Handshake(self._ctx, roster, self.finish, learners_max)
+        self._recipes = Recipes(ctx, roster, self.fragments, self.slots, self.finish)
+        self._handshake = Handshake(ctx, roster, self.finish, self._recipes, learners_max)
         self._incoming = IncomingContributions(
             ctx, roster, self.fragments, self._admission, self._outcomes, self.shards, self.slots, self.finish
         )
         self._departures = Departures(ctx, roster, fleet, self._incoming, self.finish, self._handshake)
         self._messages = TrainingMessages(
-            ctx, roster, fleet, self.fragments, self.slots, self._incoming, self._departures
+            ctx, roster, fleet, self.fragments, self.slots, self._incoming, self._departures, self._recipes
         )
-        self._seeding = Seeding(ctx, roster, self._checkpoints, self._departures.evict, self.shards)
+        self._seeding = Seeding(
+            ctx, roster, self._checkpoints, self._departures.evict, self._recipes.adopt, self.shards
+        )
         self._recovery: Recovery | None = None
         self._rank_waits = RankWaits(ctx)
         self._problems = ProblemPublisher(ctx, roster)
@@ -152,6 +157,16 @@ class Syncer:
     def traffic(self) -> TrafficLine:
         """The current interval, bits and bands."""
         return self._ctx.traffic
+
+    @property
+    def recipe_options(self) -> RecipeOptions:
+        """The options that a site needs before it joins."""
+        return recipe_options_of(self._ctx.live_config, has_model=self.fragments.seeded)
+
+    @property
+    def model_settings(self) -> str:
+        """The model's settings under the current recipe."""
+        return self._ctx.model_settings
 
     @property
     def ended(self) -> bool:
@@ -310,6 +325,7 @@ class Syncer:
             merged = {index: work for index, work in enumerate(works) if work is not None}
             outcomes = {line.id.fragment: outcome_of(line) for line in previous.outcomes}
             self.roster.restore(previous, merged, outcomes, reached)
+        self._recipes.restore(run_state)
         self.slots.restore(run_state)
         self.finish.restore(run_state)
         self._screening.follow_settings()
@@ -381,6 +397,9 @@ class Syncer:
     def _admit(self, event: StreamOpened) -> None:
         """Start a new session. It replaces an older one of this name that is disconnected or has timed out."""
         name = event.hello.name
+        if self._recipes.follow(event.hello):
+            for outdated in self.roster:
+                self._departures.end_session(outdated, Reason(ReasonCode.NEW_RECIPE), self._recipes.outdated_refusal())
         old = self.roster.by_name(name)
         if old is not None:
             self._departures.end_session(
@@ -414,7 +433,7 @@ class Syncer:
                 generation=member.session.generation,
                 term=self.roster.term,
                 resumed=resumed,
-                settings=tuple(self._ctx.config.to_dict().items()),
+                settings=tuple(self._ctx.stage_config.to_dict().items()),
                 slot=self.slots.closed,
                 slot_interval_ns=self.slots.interval_ns,
                 phase=self.finish.phase.value,

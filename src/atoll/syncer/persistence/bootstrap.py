@@ -15,8 +15,9 @@ from atoll.common.bucket import Location
 from atoll.common.version import __version__
 from atoll.errors import AtollError, ConfigError, RunError
 from atoll.method.bands import matrices_of
-from atoll.protocol.config import STRETCH_MAX, Length, RunConfig, downloads_max_of
-from atoll.protocol.declared_recipe import DeclaredRecipe, recipe_options_of
+from atoll.protocol.adoption import checkpoint_conflict
+from atoll.protocol.config import STRETCH_MAX, Length, RunConfig, downloads_max_of, with_changes
+from atoll.protocol.declared_recipe import OUTDATED_SHARE, is_share_outdated
 from atoll.protocol.initial_weights import WeightsOrigin
 from atoll.protocol.messages import Hello, RefusalKind, Refuse
 from atoll.protocol.recipe import adapt_to_recipe
@@ -71,6 +72,12 @@ def resumed_run(path: Location) -> Opened | None:
         ) from error
 
 
+def present_config(path: Location, opened: Opened) -> RunConfig:
+    """Return the settings of a run with all their changes. Raises RunError if a newer version has written its tape."""
+    past = load_past(path / TAPE_FOLDER, opened.config.norm_steps_max, until_damage=True)
+    return with_changes(opened.config, past.snapshot.run_state().changes)
+
+
 def versions() -> dict[str, str]:
     """Return the versions of Atoll, Python and numpy."""
     return {"atoll": __version__, "python": platform.python_version(), "numpy": version("numpy")}
@@ -98,8 +105,8 @@ class Bootstrap:
             options.placement_for(self.config)  # This raises ConfigError for too many machines.
         # Check before the term is taken, so that a syncer that cannot serve the run does not fence off one that can.
         if self.resumed is not None:
-            placement = options.placement_for(self.resumed.config)
-            check_memory(self.resumed.config, self.resumed.layout, placement, options.memory_bytes)
+            config = present_config(options.run_dir, self.resumed)
+            check_memory(config, self.resumed.layout, options.placement_for(config), options.memory_bytes)
 
     @property
     def config(self) -> RunConfig:
@@ -146,10 +153,12 @@ class Bootstrap:
         length = self._options.length if any(self._options.length) else hello.length
         if not any(length):
             return Refuse(RefusalKind.LENGTH, NO_LENGTH_GIVEN)
-        if self._has_outdated_share(hello.recipe.declared):
-            return Refuse(RefusalKind.RECIPE, "its options have changed since this site started; restart the site")
+        if is_share_outdated(self.config, hello.recipe.declared):
+            return Refuse(RefusalKind.SETTINGS, OUTDATED_SHARE)
         try:
             config, layout = self._plan_run(hello, length)
+            if fault := checkpoint_conflict(config, hello.weights):
+                return Refuse(RefusalKind.RECIPE, fault)
             self.rundir.write_settings(config.to_dict())
             self.rundir.write_layout(layout, config.shards)
         except BlockingIOError:
@@ -157,13 +166,6 @@ class Bootstrap:
         except (AtollError, OSError) as error:
             return Refuse(RefusalKind.START, f"the run cannot start: {error}")
         return Opened(config, layout, self._warnings(config, layout, length))
-
-    def _has_outdated_share(self, recipe: DeclaredRecipe | None) -> bool:
-        """Return whether a site has divided its batch by the options of an earlier start of this syncer."""
-        if recipe is None:
-            return False
-        options = recipe_options_of(self.config)
-        return not options.divides or options.batch_tokens not in (0, recipe.batch_tokens)
 
     def _plan_run(self, hello: Hello, length: Length) -> tuple[RunConfig, Layout]:
         """Choose the settings that depend on the model. Raises AtollError if this machine cannot serve that run."""
@@ -184,7 +186,7 @@ class Bootstrap:
             config = replace(config, shards=shard_count(values, options.machines, config.learners))
         if "fragments" not in options.settings:
             config = replace(config, fragments=fragments_of(hello.tensors, config.interval, config.shards))
-        config = config.with_length(length)
+        config = replace(config.with_length(length), script_length=float(hello.length.amount))
         layout = make_layout(hello.tensors, config.fragments, hello.extra)
         check_memory(config, layout, options.placement_for(config), options.memory_bytes)
         check_disk(options.run_dir, layout)
@@ -208,22 +210,26 @@ class Bootstrap:
 
     def first_line(self, opened: Opened, now_ns: int) -> RunLine:
         """Return the first tape line of the run."""
-        shards = opened.config.shards
-        return RunLine(
-            now_ns=now_ns,
-            wall_time=datetime.now(UTC).isoformat(timespec="seconds"),
-            settings=opened.config.to_dict(),
-            fingerprint=opened.layout.fingerprint,
-            fragment_sizes=opened.layout.fragment_sizes,
-            versions=versions() | dict(self._options.versions),
-            layout=tuple(
-                tuple((tensor.label, tensor.size, tensor.embedding) for tensor in fragment.tensors)
-                for fragment in opened.layout.fragments
-            ),
-            buffer_sizes=opened.layout.buffer_sizes,
-            shard_shares=shares_of(parts_of(opened.layout, shards)) if shards > 1 else (),
-            matrices=tuple(
-                tuple(tuple(matrices_of(tensor) or ()) for tensor in fragment.tensors)
-                for fragment in opened.layout.fragments
-            ),
-        )
+        line = run_line(opened.config, opened.layout)
+        return replace(line, now_ns=now_ns, versions=line.versions | dict(self._options.versions))
+
+
+def run_line(config: RunConfig, layout: Layout) -> RunLine:
+    """Return the first tape line of a run that begins now."""
+    return RunLine(
+        now_ns=0,
+        wall_time=datetime.now(UTC).isoformat(timespec="seconds"),
+        settings=config.to_dict(),
+        fingerprint=layout.fingerprint,
+        fragment_sizes=layout.fragment_sizes,
+        versions=versions(),
+        layout=tuple(
+            tuple((tensor.label, tensor.size, tensor.embedding) for tensor in fragment.tensors)
+            for fragment in layout.fragments
+        ),
+        buffer_sizes=layout.buffer_sizes,
+        shard_shares=shares_of(parts_of(layout, config.shards)) if config.shards > 1 else (),
+        matrices=tuple(
+            tuple(tuple(matrices_of(tensor) or ()) for tensor in fragment.tensors) for fragment in layout.fragments
+        ),
+    )

@@ -9,10 +9,12 @@ from typing import Any
 
 import grpc
 
+from atoll.common.limits import Word
 from atoll.protocol import codec
 from atoll.protocol.channel import CONTROL
-from atoll.protocol.messages import Announce, Hello, LearnerMessage, RefusalKind, Refuse, protocol_fault
+from atoll.protocol.messages import Announce, Hello, LearnerMessage, RefusalKind, Refuse
 from atoll.protocol.validation import WireError
+from atoll.protocol.versions import protocol_fault
 from atoll.syncer.serving.access import caller_address, caller_site, name_fault
 from atoll.syncer.serving.outbox import Outbox
 from atoll.syncer.serving.refusal_log import RefusalLog
@@ -25,9 +27,10 @@ OUTCOME_BYTES = 250
 
 @dataclass(frozen=True, slots=True)
 class _Greeting:
-    """The field that Hello has in every version of the protocol."""
+    """The fields of Hello that keep their meaning in every version of the protocol."""
 
     protocol: int
+    version: Word = ""
 
 
 _GREETING = codec.Shape(_Greeting)
@@ -41,7 +44,8 @@ def _read_hello(data: bytes) -> Hello:
     (kind, body), *more = codec.unseal(data)
     if kind != "Hello" or more:
         raise WireError(f"the first message is {kind}; it must be a single Hello")
-    fault = protocol_fault(_GREETING.read(body).protocol)
+    greeting = _GREETING.read(body)
+    fault = protocol_fault(greeting.protocol, greeting.version)
     if fault:
         raise WireError(fault)
     hello: Hello = codec.FROM_LEARNER.read(kind, body)

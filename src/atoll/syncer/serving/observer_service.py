@@ -37,7 +37,8 @@ from atoll.protocol.channel import BULK, CONTROL, MIB
 from atoll.protocol.codec import encode
 from atoll.protocol.config import NO_LENGTH, Length
 from atoll.protocol.declared_recipe import KEEP_BATCH, RecipeOptions
-from atoll.protocol.messages import Refuse, protocol_fault
+from atoll.protocol.messages import Refuse
+from atoll.protocol.versions import protocol_fault
 from atoll.syncer.persistence.bootstrap import Opened
 from atoll.syncer.serving.access import CallLimit, caller_site, reporting_faults
 from atoll.syncer.serving.link_meter import LinkMeter
@@ -207,7 +208,8 @@ class Observers:
     async def observe(self, data: bytes, context: Any) -> bytes:
         """Return the model's layout and the addresses of the shards."""
         async with self._admitted(context):
-            fault = protocol_fault(OBSERVE_QUERY.read(data).protocol, "observer")
+            query = OBSERVE_QUERY.read(data)
+            fault = protocol_fault(query.protocol, query.version, "observer")
             if fault:
                 await context.abort(grpc.StatusCode.FAILED_PRECONDITION, fault)
             await asyncio.sleep(OBSERVE_S)
@@ -243,7 +245,7 @@ class Observers:
         """Send whether the run is over and how sites divide the batch, until this syncer exits."""
         async with reporting_faults(context):
             query = WATCH_QUERY.read(data)
-        if fault := protocol_fault(query.protocol):
+        if fault := protocol_fault(query.protocol, query.version):
             if on_refusal is not None:
                 on_refusal(caller_site.get(), fault)
             await context.abort(grpc.StatusCode.FAILED_PRECONDITION, fault)

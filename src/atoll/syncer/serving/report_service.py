@@ -14,7 +14,7 @@ from atoll.common.bucket import Location
 from atoll.protocol.bulk_messages import EVALUATED, EVALUATION_FAILED, OBSERVE_QUERY
 from atoll.protocol.channel import CONTROL
 from atoll.protocol.eval_faults import EvalFault
-from atoll.protocol.messages import protocol_fault
+from atoll.protocol.versions import protocol_fault
 from atoll.storage.logs.evaluations import EvalLine, EvalLog, append_eval
 from atoll.syncer.serving.access import CallLimit
 
@@ -60,7 +60,8 @@ class Reports:
     async def status(self, data: bytes, context: Any) -> bytes:
         """Return the status. Callers that ask at about the same time get the same one."""
         async with self._calls.admitted(context):
-            if fault := protocol_fault(OBSERVE_QUERY.read(data).protocol, "observer"):
+            query = OBSERVE_QUERY.read(data)
+            if fault := protocol_fault(query.protocol, query.version, "observer"):
                 await context.abort(grpc.StatusCode.FAILED_PRECONDITION, fault)
             async with self._reading:
                 loop = asyncio.get_running_loop()

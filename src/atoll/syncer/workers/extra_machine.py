@@ -18,6 +18,7 @@ from atoll.common.bucket import Location
 from atoll.common.open_files_limit import raise_limit
 from atoll.common.priority import yield_to_training
 from atoll.common.stdio import ending_signals
+from atoll.common.version import __version__
 from atoll.errors import ConfigError, RunError, SyncerGoneError
 from atoll.network.endpoint import Endpoint
 from atoll.network.route import HopError
@@ -25,8 +26,9 @@ from atoll.protocol import channel as wire_channel
 from atoll.protocol.bulk_messages import OBSERVED, Observed, ObserveQuery
 from atoll.protocol.codec import encode
 from atoll.protocol.config import SYNCER_WAIT_NS, RunConfig
-from atoll.protocol.messages import PROTOCOL_VERSION, RefusalKind
+from atoll.protocol.messages import RefusalKind
 from atoll.protocol.ticket import Access, is_over
+from atoll.protocol.versions import PROTOCOL_VERSION
 from atoll.storage.directory.run_directory import open_rundir
 from atoll.syncer.memory_budget import check_memory
 from atoll.syncer.serving.credentials import reachable_address
@@ -131,7 +133,7 @@ class _ExtraMachine:
     async def _observe(self) -> Observed:
         """Return the description of the run. Raises SyncerGoneError if no syncer answers."""
         syncer = Endpoint(self._options.syncer)
-        query = encode(ObserveQuery(PROTOCOL_VERSION))
+        query = encode(ObserveQuery(PROTOCOL_VERSION, __version__))
         async with await syncer.channel(wire_channel.CONTROL_OPTIONS) as channel:
             observe = channel.unary_unary(f"/{wire_channel.CONTROL}/Observe")
             try:

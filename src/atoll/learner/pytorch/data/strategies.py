@@ -202,7 +202,7 @@ class SharedDataset:
         if self._replay is None:
             # If the loader does not divide its batches among the ranks, the sampler keeps its own seeds. With a common
             # seed, all ranks would draw the same batches.
-            seed = self._leases.run_id if ranks == 1 else None
+            seed = self._leases.order_id if ranks == 1 else None
             self._replay = Replay(seed, request.accumulation)
         replay = self._replay
         self._leases.uneven = True

@@ -125,6 +125,14 @@ def with_hooks(optimizers: Sequence[Any]) -> list[Any]:
     return [optimizer for optimizer in all_innermost(optimizers) if hasattr(optimizer, "_optimizer_step_post_hooks")]
 
 
+def assign_to_group(group: dict[str, Any], name: str, value: Any) -> None:
+    """Set a hyperparameter of a parameter group."""
+    if isinstance(group[name], Tensor):  # A compiled or captured optimizer keeps using this very tensor.
+        group[name].fill_(value)
+    else:
+        group[name] = value
+
+
 def tensors_in(optimizers: Sequence[Any]) -> list[Tensor]:
     """Return the tensors in all parameter groups of these optimizers."""
     return [tensor for optimizer in optimizers for group in optimizer.param_groups for tensor in group["params"]]

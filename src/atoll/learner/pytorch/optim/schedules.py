@@ -18,7 +18,7 @@ from atoll.errors import ConfigError
 from atoll.learner.driver import BoundaryStatus
 from atoll.learner.notes import note, note_waste
 from atoll.learner.pytorch.data.order import DataOrder
-from atoll.learner.pytorch.optim.optimizers import unwrapped
+from atoll.learner.pytorch.optim.optimizers import assign_to_group, unwrapped
 from atoll.learner.pytorch.parallel import zero
 from atoll.protocol.config import STEPS_MAX, Length
 
@@ -62,7 +62,7 @@ class Schedule:
             scheduler.step(0)
         elif self._optimizer.state or getattr(scheduler, "last_epoch", 0):  # The script has loaded a checkpoint.
             for group in self._optimizer.param_groups:
-                _assign(group, "lr", group["initial_lr"])
+                assign_to_group(group, "lr", group["initial_lr"])
             _restart(scheduler)
         self._hold_hooks: list[Any] = []
         """The hooks of `hold`."""
@@ -122,7 +122,7 @@ class Schedule:
         self._original_class.load_state_dict(self.scheduler, state)
         for group, settings in zip(self._optimizer.param_groups, groups, strict=False):
             for name, value in settings.items():
-                _assign(group, name, value)
+                assign_to_group(group, name, value)
         self._position = 0
 
     def _reload(self) -> None:
@@ -157,13 +157,6 @@ def _restart(scheduler: Any, *, sets_lr: bool = True) -> None:
 
 def _settings(group: dict[str, Any]) -> dict[str, Any]:
     return {name: group[name] for name in ("lr", "momentum", "betas") if name in group}
-
-
-def _assign(group: dict[str, Any], name: str, value: Any) -> None:
-    if isinstance(group[name], Tensor):  # A compiled or captured optimizer keeps using this very tensor.
-        group[name].fill_(value)
-    else:
-        group[name] = value
 
 
 class Schedules:

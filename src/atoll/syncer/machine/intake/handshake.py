@@ -2,22 +2,21 @@
 
 from __future__ import annotations
 
-from atoll.protocol.declared_recipe import recipe_conflict
-from atoll.protocol.messages import RUN_OVER, Hello, RefusalKind, Refuse, SessionId, protocol_fault
-from atoll.protocol.model_settings import conflict
+from atoll.protocol.messages import RUN_OVER, Hello, RefusalKind, Refuse, SessionId
+from atoll.protocol.versions import protocol_fault
 from atoll.storage.tape.states import MemberState
 from atoll.syncer.machine.context import Context
+from atoll.syncer.machine.intake.recipes import OTHER_MODEL, Recipes
 from atoll.syncer.machine.learners.members import Member, Roster
 from atoll.syncer.machine.lifecycle.finish import Finish
 from atoll.tensors.layout import fingerprint, first_difference, without_fabric_prefix
 
-OTHER_MODEL = "join with the model of the run, or start a new run if its first learner was wrong"
 OTHER_NAME = "choose another name, or after a crash wait for this one with JoinOptions(name_wait_s=60)"
 
 
 def wrong_syncer(hello: Hello, run_id: str) -> Refuse | None:
     """Return a refusal if the learner speaks another protocol, or asks for another run."""
-    if fault := protocol_fault(hello.protocol):
+    if fault := protocol_fault(hello.protocol, hello.version):
         return Refuse(RefusalKind.PROTOCOL, fault)
     if hello.run_id and hello.run_id != run_id:
         return Refuse(RefusalKind.RUN, f"the learner asks for run {hello.run_id!r}, the syncer serves {run_id!r}")
@@ -27,11 +26,12 @@ def wrong_syncer(hello: Hello, run_id: str) -> Refuse | None:
 class Handshake:
     """Checks the Hello of a learner."""
 
-    def __init__(self, ctx: Context, roster: Roster, finish: Finish, learners_max: int) -> None:
+    def __init__(self, ctx: Context, roster: Roster, finish: Finish, recipes: Recipes, learners_max: int) -> None:
         self._ctx = ctx
         self._layout = ctx.layout
         self._roster = roster
         self._finish = finish
+        self._recipes = recipes
         self.learners_max = learners_max
 
     def resumed(self, hello: Hello) -> Member | None:
@@ -46,18 +46,18 @@ class Handshake:
         refusal = wrong_syncer(hello, self._ctx.config.run_id)
         if refusal is None:
             refusal = self._wrong_model(hello)
+        if refusal is None and self._recipes.is_outdated(hello):
+            refusal = self._recipes.outdated_refusal()
         if refusal is None and self.resumed(hello) is None:
             refusal = self._refusal_of_new_session(hello)
         return refusal
 
     def _wrong_model(self, hello: Hello) -> Refuse | None:
-        """Return a refusal if the learner's model does not fit the run's."""
+        """Return a refusal if the learner's tensors are not the run's."""
         if hello.fingerprint == self._layout.fingerprint:
             return None
         tensors = [without_fabric_prefix(tensor) for tensor in self._layout.tensors()]
         difference = first_difference(tensors, hello.tensors)
-        if not difference:
-            difference = conflict(self._layout.extra, hello.extra)
         if difference:
             return Refuse(RefusalKind.LAYOUT, f"{difference}; {OTHER_MODEL}")
         if hello.fingerprint != fingerprint(tensors, hello.extra):
@@ -77,26 +77,4 @@ class Handshake:
             return Refuse(RefusalKind.NAME, f"the name {hello.name!r} is in use by a live learner; {OTHER_NAME}")
         if member is None and len(self._roster.present()) >= self.learners_max:
             return Refuse(RefusalKind.SETTINGS, f"the syncer already has {self.learners_max} learners, its limit")
-        if hello.recipe.declared is not None:
-            difference = recipe_conflict(self._ctx.live_config, hello.recipe.declared)
-            if difference is not None:
-                return Refuse(RefusalKind.RECIPE, difference)
-        return self._conflict_with_others(hello)
-
-    def _conflict_with_others(self, hello: Hello) -> Refuse | None:
-        """Return a refusal if the learner's model settings conflict with the settings of an online learner.
-
-        Comparing with the run's layout is not enough. The layout comes from the first learner, which may not have
-        stated every setting.
-        """
-        if hello.extra == self._layout.extra:
-            return None
-        for member in self._roster.present():
-            if member.setup.model_settings is None or member.session.name == hello.name:
-                continue
-            difference = conflict(member.setup.model_settings, hello.extra)
-            if difference:
-                return Refuse(
-                    RefusalKind.LAYOUT, f"{difference}; correct this learner, or learner {member.session.name}"
-                )
-        return None
+        return self._recipes.refusal(hello)

@@ -11,6 +11,7 @@ from atoll.storage.tape.records import MetricsLine, ReportLine
 from atoll.syncer.machine.context import Context
 from atoll.syncer.machine.intake.departures import Departures
 from atoll.syncer.machine.intake.incoming import IncomingContributions
+from atoll.syncer.machine.intake.recipes import Recipes
 from atoll.syncer.machine.learners.data import SharedData
 from atoll.syncer.machine.learners.differences import Differences
 from atoll.syncer.machine.learners.files import FileLeases
@@ -45,6 +46,7 @@ class TrainingMessages:
         slots: SlotEngine,
         incoming: IncomingContributions,
         departures: Departures,
+        recipes: Recipes,
     ) -> None:
         self._ctx = ctx
         self._roster = roster
@@ -53,6 +55,7 @@ class TrainingMessages:
         self._slots = slots
         self._incoming = incoming
         self._departures = departures
+        self._recipes = recipes
         self.rows = SharedData(ctx, roster)
         self._files = FileLeases(ctx, roster)
         self._notices = LearnerNotices(ctx, roster)
@@ -135,6 +138,7 @@ class TrainingMessages:
             self._slots.progress.epochs,
             member.pace.catching_up,
             report.checkpoint_step,
+            report.lr,
         )
         self._ctx.write(line)
         self._ctx.write_rows(member.session, report.counters.rows)
@@ -144,6 +148,7 @@ class TrainingMessages:
     def _compare_setup(self, member: Member, report: Report) -> None:
         """Warn if the learner's model, data or hyperparameters do not fit those of the others."""
         member.setup.update(report)
+        self._recipes.record_lr(member, report.lr)
         member.data.may_be_skewed = report.uneven
         self._notices.show_notes(member, report.notes)
         self._notices.warn_of_another_base(member)

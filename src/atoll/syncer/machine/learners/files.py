@@ -133,11 +133,11 @@ class FileLeases:
         others = [files for other in present for files in other.data.files.values() if files.number == own.number]
         learners = 1 + len(present)
         if member.is_founder:
-            learners = max(learners, ctx.config.learners)
+            learners = max(learners, ctx.live_config.learners)
         # Learners that have yet to ask probably have as many readers as this one.
         learners_like_this = max(1, learners - len(others))
         readers = sum(files.source.readers for files in others) + learners_like_this * own.source.readers
-        salt = zlib.crc32(ctx.config.run_id.encode())
+        salt = zlib.crc32(ctx.config.order_id.encode())
         return LeasePlanner(ledger, own, others, readers, salt, held)
 
     # ------------------------------------------------------------ identity
@@ -160,7 +160,10 @@ class FileLeases:
                     f"learner {member.session.name} would take the run over its limit of {CATALOG_FILES_MAX:,} files "
                     f"or {CATALOG_SOURCES_MAX} sources, counted over all sites; give all sites the same data"
                 )
-            member.data.files[source.key] = OwnFiles(source, number, self._ctx.data.files.bits(number))
+            # In the script's own order, an adopted run would begin with the very files that plain training has read.
+            shuffles = source.shuffles or self._ctx.config.adopt == 1
+            bits = self._ctx.data.files.bits(number)
+            member.data.files[source.key] = OwnFiles(source._replace(shuffles=shuffles), number, bits)
         # Names are hashes, so their count and their sum serve as a checksum of the list of files.
         member.data.identity = frozenset(
             (own.number, len(own.names), sum(own.names), round(own.source.weight, WEIGHT_DECIMALS))

@@ -87,7 +87,7 @@ class Fleet:
         # A learner is compared at its first report, and again after an interval, when it has warmed up.
         ends_first_interval = earlier_steps < self._ctx.config.interval <= member.pace.reported_steps
         is_due = earlier_steps == 0 or ends_first_interval
-        if self._ctx.config.tuned_batch_tokens:
+        if self._ctx.live_config.tuned_batch_tokens:
             if is_due or not self._ctx.fleet.batch_tokens:
                 self._raise_batch(member.batch_tokens)
         elif not lead or (member.is_founder and is_due):
@@ -118,7 +118,7 @@ class Fleet:
         The share alone would be too large if scripts have divided their batch among more sites than the run expects.
         """
         fleet = self._ctx.fleet
-        share_tokens = self._ctx.config.share_tokens
+        share_tokens = self._ctx.live_config.share_tokens
         seems_miscounted = own_tokens > UNITS_FACTOR * share_tokens
         if seems_miscounted:
             return

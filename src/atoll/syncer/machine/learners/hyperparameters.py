@@ -12,6 +12,7 @@ from collections.abc import Container, Iterator
 from math import isclose
 from typing import NamedTuple
 
+from atoll.protocol.declared_recipe import NEW_RECIPE_COMMAND
 from atoll.protocol.messages import Report
 from atoll.protocol.problems import Problem, ProblemKind
 
@@ -22,12 +23,12 @@ KEYS_MAX = 1024
 NAMED_MAX = 4
 REMEDIES = {
     ProblemKind.LEARNING_RATE: (
-        "give all scripts the run's original rate (a resumed checkpoint overrides the script's), and lower it "
-        "everywhere with `atoll set RUN lr-scale=X`"
+        "give all scripts the run's rate, and lower it everywhere with `atoll set RUN lr-scale=X`. A resumed "
+        f"checkpoint overrides an edited script, except after {NEW_RECIPE_COMMAND}"
     ),
     ProblemKind.OPTIMIZER: (
-        "give all sites the same values (a resumed checkpoint overrides the script's), and restart those that you "
-        "change"
+        "give all sites the same values, and restart those that you change. A resumed checkpoint overrides an edited "
+        f"script, except after {NEW_RECIPE_COMMAND}"
     ),
 }
 

@@ -20,7 +20,7 @@ from statistics import fmean
 from atoll.common.state_machine import Average, Table
 from atoll.method.token_units import token_worth
 from atoll.protocol.config import LAST_UPLOAD_NS, LEARNERS_MAX, SECOND_NS, RunConfig
-from atoll.protocol.messages import NO_LINK, Counters, LinkSpeed, Outcome, SessionId, Timings
+from atoll.protocol.messages import GENERATION_SHIFT, NO_LINK, Counters, LinkSpeed, Outcome, SessionId, Timings
 from atoll.protocol.notice_rules import LOST_SHARE_MIN
 from atoll.protocol.reasons import HANDOVERS, Reason, ReasonCode
 from atoll.storage.tape.records import KnownSession, MemberLine, MergedWork, PlannedEndLine, SessionEndLine
@@ -41,8 +41,6 @@ from atoll.syncer.machine.learners.member_parts import (
     WorkHistory,
 )
 
-GENERATION_SHIFT = 32
-"""A generation is the syncer's term, shifted by this many bits, plus a count of sessions."""
 NAMES_MAX = 2 * LEARNERS_MAX
 """Number of names whose newest session is remembered, so that an older one that reconnects can be refused."""
 IDLE_STEPS = 4
@@ -348,12 +346,16 @@ class Roster:
 
     # ------------------------------------------------------------ session cycle
 
+    @property
+    def next_generation(self) -> int:
+        return (self.term << GENERATION_SHIFT) + self._granted + 1
+
     def grant(self, name: str, stream: int, slot: int, clock: int) -> Member:
         """Start a session under a free name. Its generation, term * 2^32 + n, is unique across syncers (R13)."""
         assert name not in self._current
         self._stop_expecting(name)
+        session = SessionId(name, self.next_generation)
         self._granted += 1
-        session = SessionId(name, (self.term << GENERATION_SHIFT) + self._granted)
         member = Member(
             session=session,
             stream=stream,

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from atoll.protocol.messages import GREETING, WASTED, Advice
+from atoll.protocol.messages import GENERATION_SHIFT, GREETING, WASTED, Advice
 from atoll.protocol.notice_rules import frozen_weights_differ
 from atoll.syncer.machine.context import Context
-from atoll.syncer.machine.learners.members import GENERATION_SHIFT, Member, Roster
+from atoll.syncer.machine.learners.members import Member, Roster
 
 SHOWN_MAX = 64
 

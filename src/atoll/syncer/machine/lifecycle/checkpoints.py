@@ -196,6 +196,7 @@ class Checkpoints:
             epochs=progress.epochs,
             tokens=self._roster.settled_tokens(),
             data=DataLedger(ctx.data.state()).release(),
+            stage=ctx.stage.stage,
         )
         ctx.act(Save(self._saving.name, full, ctx.config.fragment_of(slot + 1)))
 
@@ -228,15 +229,18 @@ class Checkpoints:
     def _replaced_by(self, new: Checkpoint) -> tuple[str, ...]:
         """Return the names of the checkpoints to remove.
 
-        The previous full checkpoint stays, in case `new` is damaged.
+        The previous full checkpoint stays, in case `new` is damaged. So does the last one of the previous recipe.
         """
         others = [
             checkpoint for checkpoint in self._ctx.committed.checkpoints if checkpoint.kind != CheckpointKind.UNDO
         ]
         broken = self.damaged - self.unreadable
         intact = [checkpoint for checkpoint in others if checkpoint.full and checkpoint.name not in broken]
-        kept = thinned(intact, KEPT - 1) if new.full else intact
-        kept += self.newest_full()
+        earlier_stages = [checkpoint for checkpoint in self.usable() if checkpoint.stage.number != new.stage.number]
+        before_change = [checkpoint for checkpoint in earlier_stages if checkpoint.full][-1:]
+        rest = [checkpoint for checkpoint in intact if checkpoint not in before_change]
+        kept = thinned(rest, KEPT - 1 - len(before_change)) if new.full else rest
+        kept += before_change + self.newest_full()
         return tuple(checkpoint.name for checkpoint in others if checkpoint not in kept)
 
     def record_failure(self, event: SaveFailed) -> None:

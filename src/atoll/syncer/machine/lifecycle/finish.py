@@ -141,7 +141,7 @@ class Finish:
         now_ns = self._ctx.now_ns
         if self._first_ready_ns is None:
             self._first_ready_ns = now_ns
-        everyone = len(ready) >= self._config.learners
+        everyone = len(ready) >= self._ctx.live_config.learners
         if not everyone and now_ns < self._first_ready_ns + self._start_wait_ns():
             return False
         reason = ReasonCode.ALL_READY if everyone else ReasonCode.START_WAIT_OVER
@@ -151,7 +151,7 @@ class Finish:
         return True
 
     def _start_wait_ns(self) -> int:
-        if len(self._roster.present()) >= self._config.learners:
+        if len(self._roster.present()) >= self._ctx.live_config.learners:
             return LOADING_WAITS * self._config.start_wait_ns
         return self._config.start_wait_ns
 

@@ -4,6 +4,7 @@ The learner that is asked for it, the *seeder*, is replaced if it sends nothing 
 time, or two slow learners that are asked in turn could keep each other from finishing.
 
 A learner that has loaded a checkpoint is preferred. One that was meant to load a checkpoint but did not is never asked.
+With `--adopt`, only a learner that has resumed plain training is asked (R55).
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import replace
 
-from atoll.protocol.initial_weights import WeightsOrigin
+from atoll.protocol.initial_weights import UNKNOWN_WEIGHTS, InitialWeights, WeightsOrigin
 from atoll.protocol.messages import SeedProgress, SeedRequest, SessionId, Version
 from atoll.protocol.problems import Problem, ProblemKind
 from atoll.storage.tape.records import FragmentVersion
@@ -31,7 +32,7 @@ COPY_NS_PER_VALUE = 100
 class Seeding:
     """Chooses the source of version 0 and tracks its progress.
 
-    `evict` evicts a learner that uploads unusable values.
+    `evict` evicts a learner that uploads unusable values, and `adopt` moves the run to the position of its weights.
     """
 
     def __init__(
@@ -40,15 +41,18 @@ class Seeding:
         roster: Roster,
         checkpoints: Checkpoints,
         evict: Callable[[Member, str], None],
+        adopt: Callable[[str, InitialWeights], None],
         shards: Shards,
     ) -> None:
         self._ctx = ctx
         self._roster = roster
         self._checkpoints = checkpoints
         self._evict = evict
+        self._adopt = adopt
         self._shards = shards
         self.from_file = False
         self._seeder: SessionId | None = None
+        self._seeder_weights = UNKNOWN_WEIGHTS
         self._turn: int | None = None
         """Number of the current request for version 0; None without one."""
         self._parts: list[dict[int, str]] = []
@@ -91,6 +95,8 @@ class Seeding:
     def _candidates(self) -> list[Member]:
         """Return the learners whose weights may become version 0."""
         present = self._roster.present()
+        if self._ctx.config.adopt:
+            return [member for member in present if member.setup.weights.can_be_adopted]
         loaded = [member for member in present if member.setup.weights.origin is WeightsOrigin.LOADED]
         if loaded:
             return loaded
@@ -101,6 +107,10 @@ class Seeding:
         present = self._roster.present()
         if not present:
             return None
+        if self._ctx.config.adopt:
+            cause = "the run has --adopt, but no learner has loaded a checkpoint of plain training"
+            remedy = "start or restart the site that has it; a loop must pass resumed_step= to atoll.join"
+            return Problem(cause, remedy, is_blocking=True)
         name = present[0].session.name
         weights = present[0].setup.weights
         cause = f"the run has no model, because learner {name} has not loaded the checkpoint {weights.checkpoint}"
@@ -110,12 +120,15 @@ class Seeding:
         """Report a learner that brings a checkpoint after the run has begun with another's random weights."""
         seeder = self._ctx.fleet.random_seeder
         is_decided = self._complete or bool(self._ctx.committed.model())
-        if is_decided and seeder is not None and member.setup.weights.origin is WeightsOrigin.LOADED:
+        weights = member.setup.weights
+        has_plain_progress = weights.origin is WeightsOrigin.MISSING and weights.step > 0
+        if is_decided and seeder is not None and (weights.origin is WeightsOrigin.LOADED or has_plain_progress):
             cause = (
                 f"the run began with the random weights of learner {seeder}, so the checkpoint "
-                f"{member.setup.weights.checkpoint} of learner {member.session.name} is not used"
+                f"{weights.checkpoint} of learner {member.session.name} is not used"
             )
-            remedy = "to continue from that checkpoint, start a new run, and let that learner join first"
+            how = " with --adopt" if weights.step else ", and let that learner join first"
+            remedy = f"to continue from that checkpoint, start a new run{how}"
             problem = Problem(cause, remedy, kind=ProblemKind.UNUSED_CHECKPOINT)
             self._ctx.set_problem(problem.kind, problem)
 
@@ -151,6 +164,7 @@ class Seeding:
         if candidates:
             member = candidates[0]
             self._seeder = member.session
+            self._seeder_weights = member.setup.weights
             self._last_activity_ns = self._ctx.now_ns
             self._record_origin(member)
             self._expect_values()
@@ -210,8 +224,11 @@ class Seeding:
         self._last_activity_ns = self._ctx.now_ns
         self._parts[event.fragment][shard] = event.update_hash
         whole_hash = self._shards.whole_hash(event.fragment, self._parts[event.fragment])
-        if whole_hash is not None:
-            self._arrived[event.fragment] = FragmentVersion(Version(self._roster.term, 0), 0, whole_hash)
+        if whole_hash is None or event.fragment in self._arrived:
+            return
+        self._arrived[event.fragment] = FragmentVersion(Version(self._roster.term, 0), 0, whole_hash)
+        if self._complete and self._seeder is not None and self._ctx.config.adopt:
+            self._adopt(self._seeder.name, self._seeder_weights)
 
     def end(self) -> bool:
         """End the seeding. Return whether the shards still hold version 0."""

@@ -55,9 +55,12 @@ class CommittedFragments:
         """
         has_jumped = self._peak_lr > 0 and lr > LR_JUMP_MIN * self._peak_lr
         if has_trained and has_jumped:
-            for state in self._states:
-                state.history = NormHistory()
+            self.forget_norms()
         self._peak_lr = max(self._peak_lr, lr)
+
+    def forget_norms(self) -> None:
+        for state in self._states:
+            state.history = NormHistory()
 
     def typical_norm(self, index: int) -> float:
         """Return the median of all fragments' usual norms, each scaled to the size of this one."""

@@ -27,7 +27,7 @@ class Adaptation:
 
     def _speeds(self) -> list[float]:
         """Return the recent speeds of the learners that divide the epochs now."""
-        config = self._ctx.config
+        config = self._ctx.live_config
         if not config.epochs or config.locked or config.recipe_batch_tokens or self._ctx.fleet.private:
             return []
         speeds = [member.passes_per_ns for member in self._roster.ready()]

@@ -16,7 +16,7 @@ from collections.abc import Iterable, Mapping
 
 from atoll.common.state_machine import YOUNG
 from atoll.method.outer_step import OuterRates
-from atoll.protocol.config import with_changes
+from atoll.protocol.config import RunConfig, with_changes
 from atoll.protocol.messages import Finishing, Pace, Progress, SessionId
 from atoll.protocol.reasons import HANDOVERS, Reason, ReasonCode
 from atoll.storage.tape.records import QuorumLine, RunState
@@ -136,8 +136,7 @@ class SlotEngine:
         Slots that had begun were never committed, so they are recorded as empty. Their numbers are not reused.
         """
         self._ctx.live_config = with_changes(self._config, run_state.changes)
-        limit = self._config.slot_limit(run_state.reached, run_state.progress, self._ctx.live_config.length)
-        self.last = limit if run_state.last < 0 else run_state.last
+        self.last = self._slot_limit(run_state.reached, run_state.progress) if run_state.last < 0 else run_state.last
         self.reached = min(run_state.reached, self.last)
         self.closed = self.reached
         self._trained_slot = self.reached
@@ -164,7 +163,20 @@ class SlotEngine:
         if length != old:
             self.progress.done = old.rescaled(self.progress.done, length)
             self._closed_progress = old.rescaled(self._closed_progress, length)
-            self.last = self._config.slot_limit(self.reached, self.progress.done, length)
+            self.last = self._slot_limit(self.reached, self.progress.done)
+
+    def continue_at(self, config: RunConfig, progress: float) -> None:
+        """Continue with the settings of another recipe, at this progress."""
+        self._ctx.live_config = config
+        self._without_quorum = None
+        self.progress.done = progress
+        self._closed_progress = progress
+        self.last = self._slot_limit(self.reached, progress)
+
+    def _slot_limit(self, slot: int, progress: float) -> int:
+        """Return the highest possible regular slot. A run whose end is not decided has at least one more."""
+        config = self._ctx.live_config
+        return max(slot + 1, config.slot_limit(slot, progress, config.length))
 
     # ------------------------------------------------------------ state
 
@@ -324,10 +336,11 @@ class SlotEngine:
             self.progress.report_outage(unmerged_steps, self._closed_progress)
         if self.progress.done >= 1:
             self.last = slot.number
-            if self._config.tokens:  # Learners would train beyond the budget, and the final round merges all anyway.
+            # Learners would train beyond a budget, and the final round merges all their work anyway.
+            if self._ctx.live_config.tokens:
                 slot.times.grace_ns = 0
         elif not needed:  # This slot contains no steps, so the run needs one more.
-            self.last = max(self.last, self._config.slot_limit(slot.number, self.progress.done, self.progress.length))
+            self.last = max(self.last, self._slot_limit(slot.number, self.progress.done))
 
     def _write_quorum(self, slot: Slot, needed: int, first_vote_ns: int) -> None:
         line = QuorumLine(

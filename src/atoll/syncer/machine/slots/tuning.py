@@ -10,6 +10,7 @@ from collections.abc import Iterable, Mapping
 
 from atoll.errors import ConfigError
 from atoll.protocol.config import Length, RunConfig, check_given_rates, length_of
+from atoll.protocol.declared_recipe import NEW_RECIPE_COMMAND
 
 RATES = ("outer_lr", "outer_momentum")
 DECOUPLED_ONLY = ("quorum", "grace_factor", "exclusion")
@@ -63,6 +64,6 @@ def _check_longer(config: RunConfig, length: Length) -> None:
         raise ConfigError(f"the run lasts {config.length}, so it cannot last {length}; give its length in {unit}")
     if config.with_length(length).length < config.length:
         raise ConfigError(
-            f"{length} is shorter than the run's {config.length}; give a larger number, or end the run early "
-            "with `atoll stop`"
+            f"{length} is shorter than the run's {config.length}; shorten the recipe with {NEW_RECIPE_COMMAND}, or "
+            "end the run now with `atoll stop`"
         )

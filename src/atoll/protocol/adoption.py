@@ -1,0 +1,33 @@
+"""Lets a run continue the checkpoint of plain training, at its position in the budget and the schedule (R55)."""
+
+from __future__ import annotations
+
+from atoll.protocol.config import RunConfig
+from atoll.protocol.initial_weights import InitialWeights
+from atoll.protocol.stages import Position
+
+REPEATS = (
+    "Atoll reads all the data, in a new order. If plain training has read a tenth of it, a tenth of the new samples "
+    "are repeats; to avoid them, remove the files that it has read"
+)
+
+
+def adopted_position(config: RunConfig, weights: InitialWeights) -> Position:
+    """Return the position of a plain checkpoint. With `--tokens`, its tokens count toward that length."""
+    tokens = weights.progress * (config.declared_tokens or config.tokens)
+    progress = tokens / config.tokens if config.tokens else weights.progress
+    return Position(config, progress, tokens, epochs=0.0)
+
+
+def checkpoint_conflict(config: RunConfig, weights: InitialWeights) -> str | None:
+    """Return why a new run cannot begin with a site's half-finished training, with a remedy; None if it can."""
+    if not weights.step:
+        return None
+    state = f"this site has a checkpoint of plain training at step {weights.step:,} ({weights.checkpoint})"
+    if not config.adopt:
+        return f"{state}; to continue from there, start the run with --adopt; to start at step 0, {weights.remedy}"
+    if config.epochs or not weights.progress:
+        return f"{state}, but its position is unknown; give the script a length in steps, and the run no --epochs"
+    if adopted_position(config, weights).progress >= 1:
+        return f"{state}, which leaves nothing to train; a length is always the total, so give the recipe a greater one"
+    return None

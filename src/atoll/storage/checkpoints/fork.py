@@ -1,0 +1,117 @@
+"""Copies a checkpoint of a run into a new, independent run (R54). The parent is only read.
+
+A store holds a run only once it has run.toml, so that file is written last. Until then, a marker shows that the other
+files are the remains of a fork, which the next attempt may remove.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import closing
+
+from atoll.common.atomic_files import create_exclusively, is_vacant, write_atomic
+from atoll.common.bucket import Location, local_folder
+from atoll.common.limits import COUNT_MAX
+from atoll.errors import DamagedError, RunError
+from atoll.protocol.config import RunConfig
+from atoll.storage.checkpoints.reader import CheckpointReader, copy_checkpoint
+from atoll.storage.checkpoints.reopening import Reopening
+from atoll.storage.directory.run_directory import (
+    CHECKPOINTS_FOLDER,
+    FORK_MARKER,
+    SETTINGS_FILE,
+    TAPE_FOLDER,
+    RunDir,
+    remove_run,
+    toml_bytes,
+)
+from atoll.storage.directory.terms import TERMS_FOLDER, take_term
+from atoll.storage.tape.files import Tape, load_past
+from atoll.storage.tape.records import Checkpoint, Record, ReopenedLine, RunLine, checkpoint_name
+from atoll.tensors.layout import Layout
+
+FIRST_TERM = 1
+MakeRunLine = Callable[[RunConfig, Layout], RunLine]
+
+
+class Fork:
+    """One attempt to fork a run.
+
+    Args:
+        parent: Directory or bucket of the run.
+        config: The settings with which it began.
+        layout: Its model's layout.
+        new: The store of the fork, which must be empty or hold an unfinished fork.
+    """
+
+    def __init__(self, parent: Location, config: RunConfig, layout: Layout, new: RunDir) -> None:
+        self._parent = parent
+        self._config = config
+        self._layout = layout
+        self._new = new
+        self._marker = new.path / FORK_MARKER
+
+    def create(self, target: Checkpoint, make_run_line: MakeRunLine) -> ReopenedLine:
+        """Copy a checkpoint and check it, one fragment at a time. Return the line with which the fork begins.
+
+        Raises:
+            DamagedError: The checkpoint is damaged, or the parent's syncer has removed it meanwhile.
+            RunError: The store of the fork holds something else.
+            OSError: A store has failed.
+        """
+        self._claim()
+        copy = self._copy(target)
+        snapshot = load_past(self._parent / TAPE_FOLDER, COUNT_MAX, until_damage=True).snapshot
+        reopening = Reopening(snapshot, copy, self._config, FIRST_TERM, now_ns=0)
+        config = reopening.fork_config(self._new.run_id)
+        layout = self._layout.with_extra(target.stage.model_settings)
+        *lines, reopened = reopening.fork(config)
+        assert isinstance(reopened, ReopenedLine)
+        self._new.write_layout(layout, config.shards)
+        self._write_tape([make_run_line(config, layout), *lines, reopened])
+        self._commit(config)
+        return reopened
+
+    def abandon(self) -> None:
+        """Remove what a failed `create` has written. The marker stays, so that no new run begins there by mistake."""
+        if self._is_ours() and not self._new.settings_file.exists():
+            remove_run(self._new.path, keep=True)
+
+    def _is_ours(self) -> bool:
+        return self._marker.exists() and self._marker.read_bytes() == self._new.run_id.encode()
+
+    def _claim(self) -> None:
+        """Mark the store, and remove what an earlier attempt has left there."""
+        path = self._new.path
+        if (path / SETTINGS_FILE).exists():
+            raise RunError(f"{path} already holds a run; choose another name for the fork")
+        path.mkdir(parents=True, exist_ok=True)
+        if not self._marker.exists() and not is_vacant(path):
+            raise RunError(f"{path} is not empty; choose another name for the fork")
+        write_atomic(self._marker, self._new.run_id.encode())
+        remove_run(path, keep=True)
+        local_folder(path).mkdir(parents=True, exist_ok=True)
+        for folder in (CHECKPOINTS_FOLDER, TERMS_FOLDER):
+            (path / folder).mkdir(exist_ok=True)
+
+    def _copy(self, target: Checkpoint) -> Checkpoint:
+        path = self._new.path
+        try:
+            copy = copy_checkpoint(self._parent, target, checkpoint_name(FIRST_TERM, 1), path)
+        except FileNotFoundError as error:
+            raise DamagedError(f"{error.filename} is missing") from error
+        try:
+            return CheckpointReader(path, self._config, self._layout).for_training(copy)
+        except DamagedError as error:
+            raise DamagedError(f"a file in {self._parent / CHECKPOINTS_FOLDER / target.name} is damaged") from error
+
+    def _write_tape(self, lines: list[Record]) -> None:
+        term = take_term(self._new.path, FIRST_TERM, released=True, is_command=True)
+        with closing(Tape(self._new.tape, term.number, term.holder)) as tape:
+            for line in lines:
+                tape.append(line)
+
+    def _commit(self, config: RunConfig) -> None:
+        if not self._is_ours() or not create_exclusively(self._new.settings_file, toml_bytes(config.to_dict())):
+            raise RunError(f"another command is writing to {self._new.path}; choose another name for the fork")
+        self._marker.unlink()

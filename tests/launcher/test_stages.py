@@ -1,0 +1,111 @@
+"""A real run adopts a loop's plain training, doubles its batch, and forks a cooldown (R53 to R55)."""
+
+from __future__ import annotations
+
+import json
+import shutil
+import sys
+from pathlib import Path
+from statistics import fmean
+
+import pytest
+
+from atoll.learner.pytorch.optim.schedules import OBSERVED_STEPS
+from atoll.storage.models.weight_files import open_weights
+from atoll.testing.waiting import wait_for
+from tests.support.launched_runs import FAST
+from tests.support.paths import SCRIPTS
+
+LOOP = (sys.executable, str(SCRIPTS / "staged_loop.py"))
+LISTEN = ("--listen", "127.0.0.1:0")
+TOKENS = 400 * 8
+
+
+def take_steps(folder: Path) -> list[dict]:
+    """Return the steps in a script's folder, and forget them."""
+    steps = steps_in(folder)
+    (folder / "steps").unlink()
+    return steps
+
+
+def steps_in(folder: Path) -> list[dict]:
+    file = folder / "steps"
+    return [json.loads(line) for line in file.read_text().split("\n")[:-1]] if file.exists() else []
+
+
+def rows_of(steps: list[dict]) -> list[int]:
+    return [row for step in steps for row in step["rows"]]
+
+
+def follows_schedule(steps: list[dict], lr: float) -> bool:
+    """Ignore the first steps, in which Atoll counts the scheduler's calls, and sets the rate to 0."""
+    return all(step["lr"] / lr == pytest.approx(1 - step["progress"], abs=0.01) for step in steps[OBSERVED_STEPS:])
+
+
+def test_adopted_run__doubles_its_batch__and_forks_a_cooldown(start_atoll, start_python, tmp_path: Path) -> None:
+    def output_of(process, code: int = 0) -> str:
+        output, _ = process.communicate(timeout=150)
+        assert process.returncode == code, output
+        return output
+
+    def train_to(progress: float, process) -> None:
+        (tmp_path / "hold").write_text(str(progress))
+        wait_for(lambda: any(step["progress"] >= progress for step in steps_in(main)), "progress", of=process)
+
+    def site(*recipe: str):
+        return start_atoll("run", "--", *LOOP, "main", *recipe, ATOLL_JOIN="./run", ATOLL_NAME="a")
+
+    main = tmp_path / "main"
+    plain = start_python(*LOOP[1:], "main", "400", "8", ATOLL_JOIN="off")
+    train_to(0.26, plain)
+    plain.kill()
+    plain.wait()
+    plain_steps = take_steps(main)
+
+    refusal = output_of(start_atoll("run", "--run", "unasked", *LISTEN, "--", *LOOP, "main", "400", "8"), code=1)
+    assert "start the run with --adopt; to start at step 0, give the script an empty folder" in refusal
+    syncer = start_atoll("syncer", "--run", "run", *LISTEN, *FAST, "--adopt")
+    wait_for((tmp_path / "run/ticket").exists, "the syncer", of=syncer)
+    first = site("400", "8")
+    train_to(0.4, first)
+    assert "now restart every site" in output_of(start_atoll("resume", "run", "--new-recipe"))
+    assert "restart this site with the edited config" in output_of(first, code=1)
+    adopted = take_steps(main)
+    assert (adopted[0]["progress"], adopted[0]["adam"]) == (0.25, 100)
+    assert fmean(step["loss"] for step in adopted[:8]) < 0.2 * plain_steps[0]["loss"]
+    assert follows_schedule(adopted, 0.02)
+
+    second = site("200", "16", "0.03", "longer context")
+    train_to(0.6, second)
+    (tmp_path / "hold").write_text("0")
+    output_of(start_atoll("pause", "run"))
+    output_of(start_atoll("fork", "run", "cooldown"))
+    before_the_fork = steps_in(main)
+    (tmp_path / "hold").unlink()
+    output_of(start_atoll("resume", "run"))
+    shutil.copytree(main, tmp_path / "parents")
+    cooldown = ("run", "--run", "cooldown", *LISTEN, "--", *LOOP)
+    assert "a fork must not write beside" in output_of(start_atoll(*cooldown, "parents", "200", "16"), code=1)
+    output_of(second)
+    console = output_of(syncer)
+    shutil.rmtree(tmp_path / "run/checkpoints")
+    output_of(start_atoll(*cooldown, "branch", "150", "16", "0.03", "longer context"))
+
+    doubled = steps_in(main)
+    branch = steps_in(tmp_path / "branch")
+    assert {(len(step["rows"]), step["decay"]) for step in doubled} == {(16, 0.03)}
+    assert doubled[0]["adam"] >= 150
+    assert doubled[0]["progress"] == pytest.approx(0.4, abs=0.03)
+    assert branch[0]["progress"] == pytest.approx(before_the_fork[-1]["progress"] * 200 / 150, abs=0.06)
+    assert follows_schedule(doubled, 0.03)
+    assert follows_schedule(branch, 0.03)
+    for run, later, tokens in (("run", doubled, TOKENS), ("cooldown", before_the_fork + branch, TOKENS * 3 / 4)):
+        rows = rows_of(adopted + later)
+        assert len(rows) - len(set(rows)) <= 2 * 4 * 16, "only the unreported steps at each boundary repeat"
+        summary = json.loads((tmp_path / run / "summary.json").read_text())
+        assert summary["recipe"]["trained_tokens"] == pytest.approx(tokens, rel=0.02)
+        assert summary["problems"] == []
+        with open_weights(tmp_path / run / "model/model.safetensors") as weights:
+            assert weights.metadata["settings"] == "longer context"
+    assert "200 steps of 16 tokens instead of 400 steps of 8 tokens" in console
+    assert "the learning rate was 0.01" in console

@@ -1,0 +1,259 @@
+"""A run changes its recipe, is forked, or adopts plain training, at the same token count (R53 to R55)."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from atoll.learner.initial_weights import half_trained, loaded_weights, missing_weights
+from atoll.monitor.analysis.recipe_comparison import compare_with_recipe
+from atoll.monitor.view.run_view import RunView
+from atoll.protocol.config import Length
+from atoll.protocol.declared_recipe import DeclaredRecipe
+from atoll.protocol.messages import RefusalKind
+from atoll.protocol.reasons import ReasonCode
+from atoll.protocol.stages import PERMISSION_NS, StageRequest
+from atoll.storage.tape.records import Checkpoint, SlotLine, StageLine, StartLine
+from atoll.syncer.persistence.bootstrap import run_line
+from simulator.agent import SimAgent
+from simulator.specs import LearnerSpec, S
+from simulator.world import World
+from tests.simulation.stages import for_training
+
+BATCH = 2000
+TOKENS = 600 * BATCH
+NO_OPTIONS = StageRequest()
+
+
+def site(name: str, tokens: int = TOKENS, batch: int = BATCH, learners: int = 2) -> LearnerSpec:
+    own = batch // learners
+    return LearnerSpec(name=name, tokens=own, recipe=DeclaredRecipe(tokens, batch, own, learners))
+
+
+def new_world(*learners: LearnerSpec, **settings: int) -> World:
+    recipe = {"tokens": TOKENS, "declared_tokens": TOKENS, "declared_batch_tokens": BATCH}
+    sites = learners or (site("a"), site("b"))
+    return World(seed=1, learners=sites, expected=2, fragments=4, steps=0, dataset_rows=10**5, **recipe, **settings)
+
+
+def wait(world: World, seconds: float) -> None:
+    until_ns = world.clock.now_ns + int(seconds * S)
+    world.at(until_ns, lambda: None)
+    world.run_until(lambda: world.clock.now_ns >= until_ns, limit_s=seconds + 1)
+
+
+def train_to(world: World, progress: float) -> None:
+    world.run_until(lambda: world.syncer.core.slots.progress.done >= progress, limit_s=200)
+
+
+def newest_checkpoint(world: World) -> Checkpoint:
+    return world.syncer.snapshot().committed.ancestors()[-1]
+
+
+def permit(world: World, request: StageRequest = NO_OPTIONS) -> Checkpoint:
+    """Give the owner's command, and return the checkpoint at the boundary."""
+    target = newest_checkpoint(world)
+    assert world.syncer.reopen(target, lambda reopening: reopening.permit_new_recipe(request))
+    wait(world, 3)
+    return target
+
+
+def refusals_of(world: World, spec: LearnerSpec) -> list[RefusalKind]:
+    agent = world.join(spec)
+    wait(world, 1)
+    return agent.refusals
+
+
+def has_ended(agent: SimAgent, words: str) -> bool:
+    assert agent.learner is not None
+    end = agent.learner.machine.ended
+    return end is not None and words in end.reason
+
+
+def tokens_in_the_model(world: World) -> float:
+    return sum(fragment.tokens for fragment in newest_checkpoint(world).fragments) / world.config.fragments
+
+
+def view_of(world: World) -> RunView:
+    view = RunView()
+    for line in (run_line(world.config, world.layout), *world.syncer.tape):
+        view.feed(line)
+    return view
+
+
+@pytest.fixture
+def world() -> World:
+    """A run at about half of its recipe."""
+    world = new_world()
+    train_to(world, 0.5)
+    return world
+
+
+@pytest.mark.parametrize(
+    ("tokens", "batch"), [(TOKENS, 2 * BATCH), (TOKENS, BATCH // 2), (TOKENS * 2 // 3, BATCH), (2 * TOKENS, 4 * BATCH)]
+)
+def test_edited_recipe__continues_at_the_same_tokens__and_lasts_for_its_own(world, tokens, batch) -> None:
+    old_agents = list(world.agents.values())
+    boundary = permit(world)
+    assert all(has_ended(agent, "restart this site with the edited config") for agent in old_agents)
+    first_new_line = len(world.syncer.tape)
+    agents = [world.join(site(name, tokens, batch)) for name in "ab"]
+    world.run_until(lambda: agents[0].learner is not None, limit_s=5)
+    wait(world, 0.05)
+    assert agents[0].learner.machine.progress == pytest.approx(boundary.tokens / tokens, abs=0.01)
+    world.run()
+    assert tokens_in_the_model(world) == pytest.approx(tokens, rel=0.02)
+    later = [line for line in world.syncer.tape[first_new_line:] if isinstance(line, SlotLine)]
+    assert {work.c_tokens // work.c_steps for line in later for work in line.merged} == {batch // 2}
+    assert agents[0].learner.machine.run_progress.batch_ratio == 2
+    comparison = compare_with_recipe(view_of(world))
+    assert comparison.trained_tokens == pytest.approx(tokens, rel=0.02)
+    assert comparison.fleet_batch_tokens == pytest.approx(batch, rel=0.1)
+
+
+def test_another_recipe__is_refused_without_the_command(world) -> None:
+    assert refusals_of(world, site("c", batch=2 * BATCH)) == [RefusalKind.RECIPE]
+    assert not world.records(StageLine)
+
+
+def test_old_config__trains_until_an_edited_one_arrives__and_is_then_told(world) -> None:
+    permit(world)
+    unchanged = world.join(site("a"))
+    before = world.syncer.core.slots.reached
+    wait(world, 4)
+    assert world.syncer.core.slots.reached > before
+    world.join(site("b", batch=2 * BATCH))
+    wait(world, 1)
+    assert has_ended(unchanged, "300 steps of 4,000 tokens")
+    assert refusals_of(world, site("a")) == [RefusalKind.RECIPE]
+    assert refusals_of(world, site("a", batch=4 * BATCH)) == [RefusalKind.RECIPE], "the permission is used"
+    world.run()
+    assert tokens_in_the_model(world) == pytest.approx(TOKENS, rel=0.02)
+
+
+def test_site_that_was_offline_during_the_change__is_never_merged_again(world) -> None:
+    away = world.agents["a"]
+    away.cut_control()
+    permit(world)
+    world.join(site("b"))
+    wait(world, 1)
+    assert world.syncer.die(S)
+    away.mend_control()
+    wait(world, 5)
+    assert has_ended(away, "restart this site")
+
+
+def test_length_below_the_position__is_refused__and_keeps_the_permission(world) -> None:
+    permit(world)
+    assert refusals_of(world, site("a", TOKENS // 4)) == [RefusalKind.RECIPE]
+    assert refusals_of(world, site("a", TOKENS * 3 // 4)) == []
+    assert world.records(StageLine)
+
+
+def test_permission__expires(world) -> None:
+    permit(world)
+    world.syncer.die(PERMISSION_NS)
+    wait(world, PERMISSION_NS / S + 1)
+    assert refusals_of(world, site("a", batch=2 * BATCH)) == [RefusalKind.RECIPE]
+
+
+def test_other_number_of_learners__refuses_a_share_for_the_old_one(world) -> None:
+    permit(world, StageRequest(learners=1))
+    assert world.syncer.core.recipe_options.learners == 1
+    assert refusals_of(world, site("a")) == [RefusalKind.SETTINGS]
+    agent = world.join(site("a", learners=1))
+    world.run()
+    assert agent.learner.machine.run_progress.batch_ratio == 1
+    assert tokens_in_the_model(world) == pytest.approx(TOKENS, rel=0.02)
+
+
+def test_length_of_the_command__wins_over_the_scripts(world) -> None:
+    permit(world, StageRequest(length=Length(tokens=TOKENS * 3 // 4)))
+    world.join(site("a", 2 * TOKENS))
+    world.run()
+    assert tokens_in_the_model(world) == pytest.approx(TOKENS * 3 / 4, rel=0.02)
+
+
+def test_rollback__restores_the_earlier_recipe__also_after_many_checkpoints(world) -> None:
+    boundary = permit(world)
+    edited = [world.join(site(name, 2 * TOKENS, 2 * BATCH)) for name in "ab"]
+    train_to(world, 0.9)
+    [target] = (each for each in world.syncer.snapshot().committed.checkpoints if each.name == boundary.name)
+    world.syncer.roll_back(target, ReasonCode.ROLLED_BACK)
+    wait(world, 3)
+    assert all(has_ended(agent, "600 steps of 2,000 tokens") for agent in edited)
+    assert refusals_of(world, site("a", 2 * TOKENS, 2 * BATCH)) == [RefusalKind.RECIPE]
+    world.join(site("a"))
+    world.run()
+    assert tokens_in_the_model(world) == pytest.approx(TOKENS, rel=0.02)
+
+
+def test_loss_of_everything_after_a_change__keeps_the_new_recipe(world) -> None:
+    boundary = permit(world)
+    edited = site("a", TOKENS * 3 // 4, 2 * BATCH)
+    world.join(edited)
+    world.run_until(lambda: world.syncer.snapshot().committed.merges_since(boundary) > 0, limit_s=5)
+    assert newest_checkpoint(world).name == boundary.name
+    world.crash("a", back_after_ns=S)
+    world.syncer.die(S)
+    world.run()
+    assert any("returns to the checkpoint" in text for text in world.syncer.notices)
+    assert tokens_in_the_model(world) == pytest.approx(TOKENS * 3 / 4, rel=0.02)
+
+
+def test_fork__cools_down_on_unread_rows() -> None:
+    world = new_world()
+    train_to(world, 0.5)
+    target = newest_checkpoint(world)
+    [source] = target.data.sources
+    for name in "ab":
+        world.crash(name)
+    assert world.syncer.continue_as_fork(target, S)
+    assert (world.config.run_id, world.config.order_id) == ("sim-1-fork", "sim-1")
+    wait(world, 2)
+    assert world.syncer.core.data.ledger.sources[source.number].next == source.next
+    for name in "ab":
+        world.join(site(name, TOKENS * 2 // 3))
+    world.run()
+    assert tokens_in_the_model(world) == pytest.approx(TOKENS * 2 / 3, rel=0.02)
+    assert compare_with_recipe(view_of(world)).trained_tokens == pytest.approx(TOKENS * 2 / 3, rel=0.02)
+
+
+def test_fork_at_the_end__waits_for_a_longer_recipe(world) -> None:
+    train_to(world, 1)
+    world.run_until(lambda: newest_checkpoint(world).progress == 1, limit_s=20)
+    final = newest_checkpoint(world)
+    for name in "ab":
+        world.crash(name)
+    assert world.syncer.continue_as_fork(for_training(final), S)
+    wait(world, 60)
+    assert refusals_of(world, site("a")) == [RefusalKind.RECIPE]
+    world.join(site("a", TOKENS * 3 // 2))
+    world.run()
+    assert tokens_in_the_model(world) == pytest.approx(TOKENS * 3 / 2, rel=0.02)
+
+
+@pytest.mark.parametrize("dies_at_s", [None, 40.004, 41.0])
+def test_adopting_run__waits_for_the_checkpoint__and_trains_the_rest(dies_at_s: float | None) -> None:
+    resumed = half_trained(loaded_weights("step-400"), 400, 600, "")
+    unloaded = replace(site("c"), weights=half_trained(missing_weights("step-400", ""), 400, 600, ""))
+    world = new_world(site("a"), unloaded, replace(site("b"), weights=resumed, joins_at_ns=40 * S), adopt=1)
+    wait(world, 39)
+    assert (world.syncer.core.fragments.seeded, world.syncer.core.recipe_options.awaits_checkpoint) == (False, True)
+    world.crash("c")
+    if dies_at_s is not None:
+        world.at(int(dies_at_s * S), lambda: world.syncer.die(S, machine=True))
+    world.run_until(lambda: bool(world.records(StartLine)), limit_s=60)
+    wait(world, 0.15)
+    assert [world.agents[name].learner.machine.progress for name in "ab"] == pytest.approx([2 / 3] * 2, abs=0.01)
+    world.run()
+    assert tokens_in_the_model(world) == pytest.approx(TOKENS / 3, abs=0.02 * TOKENS)
+    assert compare_with_recipe(view_of(world)).trained_tokens == pytest.approx(TOKENS, rel=0.02)
+
+
+def test_half_finished_training__is_refused_by_a_run_that_does_not_adopt() -> None:
+    world = new_world(site("a"))
+    resumed = half_trained(loaded_weights("step-400"), 400, 600, "")
+    assert refusals_of(world, replace(site("b"), weights=resumed)) == [RefusalKind.RECIPE]
+    assert refusals_of(world, replace(site("b"), weights=loaded_weights("step-400"))) == []

@@ -1,0 +1,228 @@
+"""`atoll fork` and `atoll resume --new-recipe` on a stored run with two shards, and a store from a newer version."""
+
+from __future__ import annotations
+
+import os
+import shutil
+from collections.abc import Iterator
+from contextlib import contextmanager
+from itertools import pairwise
+from pathlib import Path
+
+import numpy as np
+import pytest
+from obstore.store import MemoryStore
+
+from atoll.cli.main import main
+from atoll.cli.rollback import checkpoints_of
+from atoll.common import bucket
+from atoll.common.bucket import Location, parse_location
+from atoll.launcher.handles.stored_run import StoredRun
+from atoll.storage.checkpoints.merged_model import MergedReader
+from atoll.storage.tape.files import load_past
+from atoll.storage.tape.records import TAPE_SCHEMA, RunState
+from atoll.syncer.persistence.takeover import TermWatch
+from tests.support.fake_run import exported, spoil
+from tests.support.paths import ROOT
+
+
+@pytest.fixture(autouse=True)
+def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(os, "fsync", lambda fd: None)
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
+    return Path(shutil.copytree(ROOT / "tests/stored_runs/0.9/paused/run", "run"))
+
+
+def files_of(folder: Path) -> dict[Path, bytes]:
+    return {path: path.read_bytes() for path in folder.rglob("*") if path.is_file()}
+
+
+def state_of(run: Location) -> RunState:
+    return load_past(run / "tape", 100).snapshot.run_state()
+
+
+def has_same_model(first: Location, second: Location) -> bool:
+    (_, ours), (_, theirs) = (MergedReader(run).read(exported) for run in (first, second))
+    return all(np.array_equal(ours[name], theirs[name]) for name in ours)
+
+
+@contextmanager
+def copies_at_each_write(folder: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[list[Path]]:
+    """Collect the states in which `kill -9` could leave a folder."""
+    copies: list[Path] = []
+    is_copying = False
+
+    def before(real):
+        def call(*args, **kwargs):
+            nonlocal is_copying
+            if folder.exists() and not is_copying:
+                is_copying = True
+                copies.append(Path(shutil.copytree(folder, f"crash-{len(copies)}")))
+                is_copying = False
+            return real(*args, **kwargs)
+
+        return call
+
+    with monkeypatch.context() as patch:
+        for name in ("write", "link", "replace", "unlink"):
+            patch.setattr(os, name, before(getattr(os, name)))
+        yield copies
+
+
+def test_fork__has_the_position_of_its_checkpoint__and_outlives_its_parent(run: Path, capsys) -> None:
+    before = files_of(run)
+    assert main(["fork", "run", "fork"]) == 0
+    assert files_of(run) == before
+    parent = StoredRun(run).config()
+    newest = checkpoints_of(run)[-1]
+    state = state_of(Path("fork"))
+    config = StoredRun(Path("fork")).config()
+    assert (config.order_id, config.length) == (parent.run_id, parent.length)
+    assert config.run_id != parent.run_id
+    assert (state.ended_tokens, state.data.files) == (newest.tokens, newest.data.files)
+    assert state.data.catalog == state_of(run).data.catalog
+    assert has_same_model(run, Path("fork"))
+    assert not [name for name in ("ticket", "key.pem", "sites", "listening.json") if Path("fork", name).exists()]
+    shutil.rmtree(run)
+    assert main(["fork", "fork", "grandchild"]) == 0
+    assert StoredRun(Path("grandchild")).config().order_id == parent.run_id
+    capsys.readouterr()
+    assert main(["status", "fork"]) == 0
+    assert f"forked from slot {newest.slot}" in capsys.readouterr().out
+
+
+def test_fork__of_a_named_checkpoint(run: Path, capsys) -> None:
+    older = checkpoints_of(run)[1]
+    assert main(["fork", "run", "fork", "--at", "7777"]) == 2
+    assert f"at='7777' is not a checkpoint; choose one of 0, {older.slot}" in capsys.readouterr().err
+    assert main(["fork", "run", "fork", "--at", str(older.slot)]) == 0
+    assert state_of(Path("fork")).ended_tokens == older.tokens
+    assert not has_same_model(run, Path("fork"))
+    assert main(["rollback", "run", "--to", str(older.slot)]) == 0
+    assert has_same_model(run, Path("fork"))
+
+
+def test_fork__killed_at_any_write__is_complete_or_unusable__and_can_be_repeated(
+    run: Path, monkeypatch, capsys
+) -> None:
+    with copies_at_each_write(Path("fork"), monkeypatch) as copies:
+        assert main(["fork", "run", "fork"]) == 0
+    unfinished = [copy for copy in copies if not (copy / "run.toml").exists()]
+    assert 10 < len(unfinished) < len(copies)
+    for copy in unfinished:
+        if (copy / "unfinished-fork").exists():
+            for command in (["status", str(copy)], ["syncer", "--run", str(copy)]):
+                assert main(command) == 2
+                assert "is unfinished" in capsys.readouterr().err
+        assert main(["fork", "run", str(copy)]) == 0
+    assert all(has_same_model(run, copy) for copy in copies)
+
+
+@pytest.mark.parametrize("fault", ["damaged", "missing", "damaged tape"])
+def test_fork__falls_back_to_an_intact_checkpoint(run: Path, capsys, fault: str) -> None:
+    *_, older, newest = checkpoints_of(run)
+    file = max((run / "checkpoints" / newest.name).iterdir())
+    if fault == "damaged tape":
+        [tape] = (run / "tape").iterdir()
+        tape.write_bytes(tape.read_bytes().replace(b'"kind":"checkpointline"', b'"kind":"checkpointline"!'))
+        older = checkpoints_of(run, until_damage=True)[-1]
+    else:
+        spoil(file) if fault == "damaged" else file.unlink()
+        assert main(["fork", "run", "fork", "--at", str(newest.slot)]) == 2
+        assert "choose another checkpoint" in capsys.readouterr().err
+        assert [path.name for path in Path("fork").iterdir()] == ["unfinished-fork"]
+    assert main(["fork", "run", "fork"]) == 0
+    assert state_of(Path("fork")).ended_tokens == older.tokens
+
+
+@pytest.mark.parametrize("new", ["run", "run/inside", "other", "notes", "notes/file"])
+def test_fork__never_overwrites(run: Path, capsys, new: str) -> None:
+    shutil.copytree(run, "other")
+    Path("notes").mkdir()
+    Path("notes/file").write_text("mine")
+    before = files_of(Path())
+    assert main(["fork", "run", new]) == 2
+    assert len(capsys.readouterr().err.splitlines()) == 1
+    assert files_of(Path()) == before
+
+
+def test_fork__between_directories_and_buckets(run: Path, monkeypatch) -> None:
+    stores: dict[str, MemoryStore] = {}
+    monkeypatch.setattr(bucket, "_store", lambda root: stores.setdefault(root, MemoryStore()))
+    places = ["run", "s3://one/a", "s3://one/b", "s3://two/a", "back"]
+    for parent, new in pairwise(places):
+        assert main(["fork", parent, new]) == 0
+        assert has_same_model(run, parse_location(new))
+    assert len(stores) == 2
+
+
+def test_new_recipe__killed_at_any_write__is_complete_or_void__and_can_be_repeated(run: Path, monkeypatch) -> None:
+    command = ["--new-recipe", "--expected-learners", "3"]
+    with copies_at_each_write(run, monkeypatch) as copies:
+        assert main(["resume", "run", *command]) == 0
+    outcomes = {(StoredRun(copy).config().learners, state_of(copy).stage.permission is not None) for copy in copies}
+    assert outcomes == {(2, False), (3, True)}
+    poll = TermWatch.poll  # This skips the seconds of silence after which a killed holder of the term counts as gone.
+    monkeypatch.setattr(TermWatch, "poll", lambda watch: poll(watch) or True)
+    for copy in copies[::4]:
+        assert main(["resume", str(copy), *command]) == 0
+        assert (StoredRun(copy).config().learners, has_same_model(run, copy)) == (3, True)
+
+
+@pytest.mark.parametrize(
+    ("words", "error"),
+    [
+        (["--expected-learners", "3"], "add --new-recipe"),
+        (["--new-recipe", "--expected-learners", "0"], "must be between 1"),
+        (["--new-recipe", "--tokens", "10"], "a length is always the total"),
+        (["--new-recipe", "--steps", "5000"], "give --tokens instead"),
+        (["--new-recipe", "--steps", "5000", "--tokens", "9M"], "give only one"),
+    ],
+)
+def test_impossible_new_recipe__changes_nothing(run: Path, capsys, words: list[str], error: str) -> None:
+    before = files_of(run)
+    assert main(["resume", "run", *words]) == 2
+    assert error in capsys.readouterr().err
+    assert files_of(run) == before
+
+
+def test_rollback__undoes_a_new_recipe(run: Path, capsys) -> None:
+    first = StoredRun(run).config()
+    assert main(["resume", "run", "--new-recipe", "--tokens", "2000", "--expected-learners", "1"]) == 0
+    assert (StoredRun(run).config().tokens, StoredRun(run).config().learners) == (2000, 1)
+    assert main(["rollback", "run"]) == 0
+    assert "(other recipe)" in capsys.readouterr().out
+    assert main(["rollback", "run", "--to", str(checkpoints_of(run)[-1].slot)]) == 0
+    assert "restored an earlier recipe" in capsys.readouterr().out
+    restored = StoredRun(run).config()
+    assert (restored.length, restored.learners, restored.config_wins) == (first.length, first.learners, True)
+    assert state_of(run).stage.permission is None
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        "syncer --run run",
+        "run --run run -- true",
+        "status run",
+        "pause run",
+        "resume run",
+        "resume run --new-recipe",
+        "stop run",
+        "set run lr-scale=0.5",
+        "rollback run --to 0",
+        "fork run new",
+        "ticket add run rome",
+        "ticket revoke run paris",
+        "export run --to out",
+        "eval run -- true",
+    ],
+)
+def test_store_of_a_newer_version__is_refused_before_anything_is_written(run: Path, capsys, command: str) -> None:
+    [tape] = (run / "tape").iterdir()
+    tape.write_text(tape.read_text().replace('"schema":15', f'"schema":{TAPE_SCHEMA + 1},"version":"0.99.0"', 1))
+    before = files_of(run)
+    assert main(command.split()) == 2
+    assert "install version 0.99.0" in capsys.readouterr().err
+    assert files_of(run) == before

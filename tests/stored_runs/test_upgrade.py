@@ -1,0 +1,76 @@
+"""An upgrade from the real Atoll 0.9, which the clone's history provides."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from atoll.common.version import __version__
+from atoll.testing.ports import free_port
+from atoll.testing.waiting import wait_for
+from tests.stored_runs.test_stored_runs import read_steps
+from tests.support.launched_runs import FAST, merges
+from tests.support.paths import ROOT, TESTS
+from tests.support.real_runs import nothing_counts_twice
+from tests.support.record_runs import SCRIPT
+
+VERSION_0_9 = "3d93295b73a160995a0530fb9a5c79990a66fe4c"
+
+
+@pytest.fixture
+def old(tmp_path: Path) -> dict[str, str]:
+    """The environment in which Python imports version 0.9."""
+    archive = subprocess.run(["git", "archive", VERSION_0_9, "src/atoll"], cwd=ROOT, capture_output=True, check=False)
+    if archive.returncode:
+        pytest.skip("this clone lacks the history of version 0.9")
+    subprocess.run(["tar", "-x"], input=archive.stdout, cwd=tmp_path, check=True)
+    return {"PYTHONPATH": os.pathsep.join([str(tmp_path / "src"), str(TESTS / "support/startup")])}
+
+
+def names_both_versions(text: str) -> bool:
+    return any("0.9" in line and __version__ in line for line in text.splitlines())
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("end", ["terminate", "kill"])
+def test_run_of_0_9__continues_after_an_upgrade(old, start_atoll, tmp_path: Path, end: str) -> None:
+    run = tmp_path / "run"
+    syncer_command = ("syncer", "--run", "run", "--listen", f"127.0.0.1:{free_port()}", "--steps", "900", *FAST)
+
+    def site(log: str, **environ: str):
+        return start_atoll("run", SCRIPT, "rows", log, ATOLL_JOIN=ticket, ATOLL_NAME="a", **environ)
+
+    def refusal_of(process) -> str:
+        output, _ = process.communicate(timeout=100)
+        assert process.returncode in (1, 2), output
+        assert "--init" not in output
+        return output
+
+    syncer = start_atoll(*syncer_command, **old)
+    wait_for((run / "listening.json").exists, "the syncer", of=syncer)
+    ticket = (run / "ticket").read_text()
+    assert names_both_versions(refusal_of(site("early.txt")))
+    old_site = site("old.txt", **old)
+    wait_for(lambda: len(merges(run)) >= 60, "merges", of=old_site)
+    for process in (syncer, old_site):
+        getattr(process, end)()
+        process.wait()
+
+    syncer = start_atoll(*syncer_command)
+    assert any("listens at" in line for line in syncer.stdout)
+    assert names_both_versions(refusal_of(site("late.txt", **old)))
+    new_site = site("new.txt")
+    assert new_site.wait(200) == 0
+    console, _ = syncer.communicate(timeout=60)
+    assert (syncer.returncode, names_both_versions(console)) == (0, True)
+    nothing_counts_twice(run)
+    assert json.loads((run / "summary.json").read_text())["versions"]["atoll"].startswith("0.9")
+    old_losses, old_rows = read_steps(tmp_path / "old.txt")
+    new_losses, new_rows = read_steps(tmp_path / "new.txt")
+    assert len(new_losses) <= 800
+    assert new_losses[0] < 0.1 * old_losses[0]
+    assert not set(old_rows[:800]) & set(new_rows)
