@@ -1,6 +1,6 @@
 """A tiny loop with a recipe: staged_loop.py FOLDER STEPS BATCH_ROWS [LR [TAG]]. It appends its steps to FOLDER/steps.
 
-It slows down from the progress in the file `hold` on.
+It slows down from the progress in the file `hold` on, and a little at its end, where 2% of the budget are three steps.
 """
 
 import json
@@ -46,7 +46,8 @@ while learner.running:
     with (folder / "steps").open("a") as file:
         file.write(json.dumps(line) + "\n")
     is_held = Path("hold").exists() and learner.progress >= float(Path("hold").read_text() or 1)
-    time.sleep(0.5 if is_held else 0.02)
+    step_s = 0.02 if learner.progress < 0.9 else 0.15
+    time.sleep(0.5 if is_held else step_s)
     learner.step(loss=loss)
     if learner.checkpoint_step % 10 == 0:
         states = [part.state_dict() for part in (model, optimizer, scheduler)]

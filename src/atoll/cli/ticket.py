@@ -29,7 +29,7 @@ from atoll.storage.directory.site_tickets import (
     read_site_tickets,
     write_site_ticket,
 )
-from atoll.storage.tape.files import is_written
+from atoll.storage.tape.files import check_schema, is_written
 from atoll.syncer.persistence.takeover import ended_term
 from atoll.syncer.serving.credentials import Credentials, new_certificate, new_token, store_ticket, write_ticket
 
