@@ -21,6 +21,7 @@ nav:
       - One machine or many: guide/clusters.md
       - Lend an idle machine: guide/idle-machines.md
       - Across the internet: guide/networks.md
+      - Change, branch and upgrade a run: guide/long-runs.md
       - Failures: guide/failures.md
       - Command line: reference/command-line.md
       - Ends and exit statuses: reference/shutdown.md
