@@ -17,6 +17,7 @@ from atoll.protocol import bulk_messages, codec, validation
 from atoll.protocol import messages as core
 from atoll.protocol.reasons import Reason, ReasonCode
 from atoll.protocol.validation import WireError
+from atoll.protocol.versions import PROTOCOL_VERSION
 from atoll.syncer.machine.learners.ledger import SessionAccount
 from atoll.tensors.layout import TensorSpec
 from tests.support.wire import samples
@@ -50,7 +51,7 @@ def test_envelope__keeps_the_order_and_is_bounded() -> None:
 
 
 def test_every_kind_has_an_example_and_its_bytes_of_this_version() -> None:
-    found = {path.stem for path in (FOLDER / f"v{core.PROTOCOL_VERSION}").iterdir()}
+    found = {path.stem for path in (FOLDER / f"v{PROTOCOL_VERSION}").iterdir()}
     assert found == {*KINDS, *SHAPES} == TYPES.keys(), "python -m tests.support.wire.samples"
 
 
@@ -58,7 +59,7 @@ def test_every_kind_has_an_example_and_its_bytes_of_this_version() -> None:
 def test_bytes_of_this_version__are_read_as_they_were_meant(example: Any) -> None:
     """They stay when a field is added: what older peers of this protocol send."""
     kind = type(example).__name__
-    path = FOLDER / f"v{core.PROTOCOL_VERSION}" / f"{kind}.msgpack"
+    path = FOLDER / f"v{PROTOCOL_VERSION}" / f"{kind}.msgpack"
     assert samples.decode(kind, path.read_bytes()) == example
 
 

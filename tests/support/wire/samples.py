@@ -18,6 +18,7 @@ from atoll.protocol.file_messages import FilesGranted, FilesRequest, LeaseReques
 from atoll.protocol.problems import Problem, Problems
 from atoll.protocol.reasons import Reason, ReasonCode
 from atoll.protocol.recipe import Recipe
+from atoll.protocol.versions import PROTOCOL_VERSION
 from atoll.tensors.layout import TensorSpec
 
 FOLDER = Path(__file__).parent / "samples"
@@ -127,7 +128,7 @@ def decode(name: str, data: bytes, fragments: int = FRAGMENTS) -> Any:
 
 
 def main() -> None:
-    folder = FOLDER / f"v{core.PROTOCOL_VERSION}"
+    folder = FOLDER / f"v{PROTOCOL_VERSION}"
     folder.mkdir(parents=True, exist_ok=True)
     for message in EXAMPLES:
         path = folder / f"{type(message).__name__}.msgpack"
