@@ -147,7 +147,7 @@ def test_waiting_machines__are_bounded_in_number__and_learn_how_the_syncer_ends(
         served = observer_service.Observers("r", opened=lambda: None, published=dict, learners_ns=lambda: 0)
         waiting = asyncio.ensure_future(served.watch(encode(WatchQuery(PROTOCOL_VERSION, "r")), Waiting()))
         await asyncio.sleep(0)
-        for query, fault in ((WatchQuery(PROTOCOL_VERSION), "its limit"), (WatchQuery(1), "speaks protocol 1")):
+        for query, fault in ((WatchQuery(PROTOCOL_VERSION), "its limit"), (WatchQuery(1), "(protocol 1)")):
             with pytest.raises(Context.Aborted, match=fault):
                 await served.watch(encode(query), Context())
         served.end(over=over)
@@ -179,7 +179,7 @@ def test_observers__are_bounded_in_number__and_none_waits_beyond_the_end() -> No
             await served.fetch(query("other"), Context())
         with pytest.raises(Context.Aborted, match="no FetchQuery can be read"):
             await served.fetch(b"?", Context())
-        with pytest.raises(Context.Aborted, match=r"the observer speaks protocol 1, the syncer \d+ .*; install the"):
+        with pytest.raises(Context.Aborted, match=r"the observer has .*protocol 1\), and the syncer .*; install the"):
             await served.observe(encode(ObserveQuery(1)), Context())
         served.end(over=True)
         await asyncio.gather(*waiting)

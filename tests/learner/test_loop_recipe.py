@@ -45,7 +45,7 @@ def test_the_share_of_two_ranks(monkeypatch, arguments: dict, options, accumulat
     monkeypatch.setattr(recipe_share, "_options_in", lambda _: options)
     joined = JoinArguments(**{"length": Length(steps=40), "batch": LoopBatch(64, 8)} | arguments)
     share = recipe_share.share_of_loop(joined, "syncer:7700", data_ranks=2, is_private=False)
-    assert share == (length, None if declared is None else DeclaredRecipe(*declared), accumulation)
+    assert share == (length, None if declared is None else DeclaredRecipe(*declared, options.learners), accumulation)
     assert recipe_share.share_of_loop(joined, "", data_ranks=2, is_private=True).recipe is None
 
 

@@ -24,7 +24,7 @@ from atoll.testing.waiting import wait_for
 
 SITE = SiteBatch(row_tokens=16, replicas=2, micro_rows=4)
 RECIPE = ConfigRecipe(site_batch=SITE, batch_tokens=1024, length=Length(steps=240))
-DECLARED = DeclaredRecipe(240 * 1024, 1024, 512)
+DECLARED = DeclaredRecipe(240 * 1024, 1024, 512, learners=2)
 
 
 def config_of(**settings: Any) -> RunConfig:
@@ -37,7 +37,7 @@ def config_of(**settings: Any) -> RunConfig:
 def test_the_accumulation__falls_before_the_micro_batch(learners: int, accumulation: int, micro_rows: int) -> None:
     batch, recipe = compute_share(RECIPE, RecipeOptions(True, learners))
     assert (batch.accumulation, batch.micro_rows) == (accumulation, micro_rows)
-    assert recipe == DECLARED._replace(own_batch_tokens=accumulation * micro_rows * 32)
+    assert recipe == DECLARED._replace(own_batch_tokens=accumulation * micro_rows * 32, learners=learners)
 
 
 @given(st.floats(1, 3000), st.integers(1, 5), st.integers(1, 4), st.integers(1, 3), st.integers(1, 3))
@@ -72,7 +72,7 @@ def test_a_length_in_samples__does_not_grow_with_the_option() -> None:
 
 def test_a_batch_per_device__is_the_recipe_only_for_one_learner() -> None:
     per_device = replace(RECIPE, batch_tokens=None)
-    assert compute_share(per_device, RecipeOptions(True, 1)) == (SITE, (240 * 128, 128, 128))
+    assert compute_share(per_device, RecipeOptions(True, 1)) == (SITE, (240 * 128, 128, 128, 1))
     with pytest.raises(ConfigError, match="among 2 learners; start the run with --recipe-batch-tokens"):
         compute_share(per_device, RecipeOptions(True, 2))
 
@@ -99,7 +99,7 @@ def test_keep_recipe_and_epochs__keep_the_batch(settings: dict[str, int], divide
         ({"steps": 24}, {}, None),
         ({"tokens": 240 * 1024}, {"batch_tokens": 512}, "1,024 tokens in the run and 512 in the learner"),
         ({"tokens": 240 * 1024}, {"tokens": 100 * 1024}, "100 steps of 1,024 tokens in the learner"),
-        ({"tokens": 240 * 1024}, {"tokens": 500 * 1024}, "atoll set RUN tokens=512000"),
+        ({"tokens": 240 * 1024}, {"tokens": 500 * 1024}, "atoll resume RUN --new-recipe"),
         ({"tokens": 500 * 1024}, {"tokens": 500 * 1024}, None),
         ({"tokens": 520_000}, {"tokens": 500 * 1024}, None),
         ({"steps": 500}, {"tokens": 500 * 1024}, None),

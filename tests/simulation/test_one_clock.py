@@ -239,7 +239,7 @@ def test_late_learner__finds_the_same_run__declared_or_not(late_s: int) -> None:
     ("asked", "tiny_steps", "remedy"),
     [
         (Length(epochs=5), False, "`atoll set RUN epochs=5`"),
-        (Length(epochs=2), False, "`atoll stop RUN`"),
+        (Length(epochs=2), False, "--new-recipe` with --epochs 2"),
         (Length(steps=900), False, "start a new run"),
         (Length(epochs=3), True, "start a new run with --init"),
     ],

@@ -22,7 +22,7 @@ from atoll.tensors.shard_parts import hash_of_cut
 from atoll.testing.ports import free_port
 from benchmarks.speed.rehearsal.jobs import MODELS, tensors_of
 from tests.support.real_runs import lines_of, nothing_counts_twice
-from tests.support.record_runs import READ_LOG, SCRIPT, SITES
+from tests.support.record_runs import READ_LOG, SCRIPT, SITES, read_steps
 
 VERSIONS = sorted(Path(__file__).parent.glob("[0-9]*"))
 each_version = pytest.mark.parametrize("version", VERSIONS, ids=lambda path: path.name)
@@ -37,12 +37,6 @@ def add_credentials(run: Path, address: str) -> dict[str, str]:
         file.write_text(json.dumps(json.loads(file.read_text()) | {"digest": digest_of(token)}))
         tickets[file.stem] = str(replace(owner, token=token))
     return tickets
-
-
-def read_steps(log: Path) -> tuple[list[float], list[str]]:
-    """Return the losses and the data in a log of the training script."""
-    lines = [line.split() for line in log.read_text().splitlines()]
-    return [float(line[0]) for line in lines], [item for line in lines for item in line[1:]]
 
 
 def check_finished(folder: Path) -> dict:

@@ -12,11 +12,10 @@ import pytest
 from atoll.common.version import __version__
 from atoll.testing.ports import free_port
 from atoll.testing.waiting import wait_for
-from tests.stored_runs.test_stored_runs import read_steps
 from tests.support.launched_runs import FAST, merges
-from tests.support.paths import ROOT, TESTS
+from tests.support.paths import ROOT
 from tests.support.real_runs import nothing_counts_twice
-from tests.support.record_runs import SCRIPT
+from tests.support.record_runs import SCRIPT, read_steps
 
 VERSION_0_9 = "3d93295b73a160995a0530fb9a5c79990a66fe4c"
 
@@ -28,7 +27,7 @@ def old(tmp_path: Path) -> dict[str, str]:
     if archive.returncode:
         pytest.skip("this clone lacks the history of version 0.9")
     subprocess.run(["tar", "-x"], input=archive.stdout, cwd=tmp_path, check=True)
-    return {"PYTHONPATH": os.pathsep.join([str(tmp_path / "src"), str(TESTS / "support/startup")])}
+    return {"PYTHONPATH": os.pathsep.join([str(tmp_path / "src"), str(ROOT / "tests/support/startup")])}
 
 
 def names_both_versions(text: str) -> bool:

@@ -28,6 +28,12 @@ UNPUBLISHED = ("ticket", "key.pem", "logs", "steps", "processes.json", "*.lock")
 """Secrets, and files that describe the recording machine."""
 
 
+def read_steps(log: Path) -> tuple[list[float], list[str]]:
+    """Return the losses and the data in a log of the training script."""
+    lines = [line.split() for line in log.read_text().splitlines()]
+    return [float(line[0]) for line in lines], [item for line in lines for item in line[1:]]
+
+
 def start_syncer(folder: Path, *options: str) -> subprocess.Popen[bytes]:
     command = atoll_command("syncer", "--run", "run", "--listen", "127.0.0.1:0", *FAST, *options)
     syncer = subprocess.Popen(command, cwd=folder)

@@ -51,7 +51,7 @@ class RunOptions(Method):
     init: Path | None = option(
         "Safetensors file to start from, such as another run's final model. Default: the first learner's weights."
     )
-    adopt: bool = option(
+    adopt: bool = advanced(
         "Continue half-finished training from before Atoll: wait for the site that resumes its checkpoint, and begin "
         "at that position in the recipe.",
         False,

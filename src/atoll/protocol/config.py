@@ -355,6 +355,8 @@ class RunConfig(Method):
         check_between("recipe_batch_tokens", self.recipe_batch_tokens, 0, COUNT_MAX)
         check_between("declared_batch_tokens", self.declared_batch_tokens, 0, COUNT_MAX)
         check_between("declared_tokens", self.declared_tokens, 0, COUNT_MAX)
+        check_between("script_length", self.script_length, 0, COUNT_MAX)
+        check_between("newest_stage", self.newest_stage, 0, COUNT_MAX)
         check_between("seed", self.seed, -SEED_MAX, SEED_MAX)
         check_between("fragments", self.fragments, 1, FRAGMENTS_MAX)
         if self.interval < 1 or self.interval % self.fragments:

@@ -137,12 +137,15 @@ def unmet_requests(config: RunConfig, length: Length, asked: Length, recipe: Rec
     is_overridden = length.tokens and not is_script_budget  # The operator has set this budget on purpose.
     is_other_length = asked != NO_LENGTH and config.with_length(asked).length != length
     if is_other_length and not is_overridden:
-        asks_for_more = asked.unit == length.unit and asked.amount > length.amount
-        if asks_for_more:
-            remedy = f"to extend it, use `atoll set RUN {asked.unit}={asked.amount:.16g}` in another terminal"
-        else:
-            remedy = f"to shorten it, use {NEW_RECIPE_COMMAND} with --{asked.unit} {asked.amount:.16g}"
-        yield f"this run lasts {length}, not the {asked} that the script asks for; {remedy}"
+        yield f"this run lasts {length}, not the {asked} that the script asks for; {_how_to_last(asked, length)}"
     if recipe.tiny_steps and config.payload != "fp32" and not config.bits:
         # The format is fixed for a run. A new run chooses fp32, and --init lets it keep this run's model.
         yield "this run exchanges bf16, which is too coarse for the script's learning rate; start a new run with --init"
+
+
+def _how_to_last(asked: Length, length: Length) -> str:
+    if asked.unit == length.unit and asked.amount > length.amount:
+        return f"to extend it, use `atoll set RUN {asked.unit}={asked.amount:.16g}` in another terminal"
+    if asked.unit in (length.unit, "tokens"):
+        return f"to change that, use {NEW_RECIPE_COMMAND} with --{asked.unit} {asked.amount:.16g}"
+    return "to use the script's length, start a new run"

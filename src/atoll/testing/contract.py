@@ -71,7 +71,7 @@ class Contract:
         for site, start in (("a", 4), ("c", 1)):
             _check_schedule(story, site, start, witness.EDITED_ADAM, lr_scale=0.5)
         *_, before_the_change, after_the_change = story.starts("adam", "a")
-        assert 0 < after_the_change[0]["count"] <= len(before_the_change)
+        assert before_the_change[0]["count"] < after_the_change[0]["count"] <= before_the_change[-1]["count"] + 1
 
     def test_a_shorter_recipe__continues_at_the_same_tokens(self, story: Story) -> None:
         *_, before_the_change, after_the_change = story.starts("report", "a")

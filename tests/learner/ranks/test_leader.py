@@ -15,6 +15,7 @@ from torch import nn
 
 from atoll.errors import ConfigError, RunError
 from atoll.learner.arguments import JoinArguments
+from atoll.learner.initial_weights import random_weights
 from atoll.learner.pytorch.backend import TorchBackend
 from atoll.learner.pytorch.checks.arguments import check_model
 from atoll.learner.pytorch.local_model import LocalModel
@@ -57,6 +58,12 @@ def count_traffic(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(RankSocket, "send_bytes", blocks)
     monkeypatch.setattr(remote_ranks, "PIECE_BYTES", 50)
     monkeypatch.setenv("MASTER_ADDR", "127.0.0.1")
+
+
+@pytest.fixture(autouse=True)
+def start_from_scratch(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The ranks pass `resumed_step`, which a new run would refuse as plain training."""
+    monkeypatch.setattr("atoll.learner.join.take_declared_weights", lambda *_: random_weights())
 
 
 def train(
