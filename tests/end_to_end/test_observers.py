@@ -147,7 +147,7 @@ def test_waiting_machines__are_bounded_in_number__and_learn_how_the_syncer_ends(
         served = observer_service.Observers("r", opened=lambda: None, published=dict, learners_ns=lambda: 0)
         waiting = asyncio.ensure_future(served.watch(encode(WatchQuery(PROTOCOL_VERSION, "r")), Waiting()))
         await asyncio.sleep(0)
-        for query, fault in ((WatchQuery(PROTOCOL_VERSION), "its limit"), (WatchQuery(1), "(protocol 1)")):
+        for query, fault in ((WatchQuery(PROTOCOL_VERSION), "its limit"), (WatchQuery(1), "protocol 1")):
             with pytest.raises(Context.Aborted, match=fault):
                 await served.watch(encode(query), Context())
         served.end(over=over)
