@@ -102,6 +102,7 @@ def test_adopted_run__doubles_its_batch__and_forks_a_cooldown(start_atoll, start
     for run, later, tokens in (("run", doubled, TOKENS), ("cooldown", before_the_fork + branch, TOKENS * 3 / 4)):
         rows = rows_of(adopted + later)
         assert len(rows) - len(set(rows)) <= 2 * 4 * 16, "only the unreported steps at each boundary repeat"
+        assert len(set(rows) & set(rows_of(plain_steps))) < 0.03 * len(rows), "plain training has read 0.8% of all rows"
         summary = json.loads((tmp_path / run / "summary.json").read_text())
         assert summary["recipe"]["trained_tokens"] == pytest.approx(tokens, rel=0.02)
         assert summary["problems"] == []

@@ -31,7 +31,7 @@ if (folder / "state").exists():
 
 recipe = {"steps": steps, "batch_tokens": batch, "micro_batch_tokens": 4}
 learner = atoll.join(model, optimizer, **recipe, resumed_step=step, scheduler=scheduler, options=options)
-batches = learner.batches(torch.utils.data.DataLoader(range(100_000), batch_size=4, shuffle=True))
+batches = learner.batches(torch.utils.data.DataLoader(range(100_000), batch_size=4))
 while learner.running:
     rows = [row for _ in range(learner.accumulation) for row in next(batches).tolist()]
     inputs = torch.randn(len(rows), 8)

@@ -9,11 +9,11 @@ import pytest
 from atoll.learner.initial_weights import half_trained, loaded_weights, missing_weights
 from atoll.monitor.analysis.recipe_comparison import compare_with_recipe
 from atoll.monitor.view.run_view import RunView
-from atoll.protocol.config import Length
+from atoll.protocol.config import Length, RunConfig
 from atoll.protocol.declared_recipe import DeclaredRecipe
 from atoll.protocol.messages import RefusalKind
 from atoll.protocol.reasons import ReasonCode
-from atoll.protocol.stages import PERMISSION_NS, StageRequest
+from atoll.protocol.stages import PERMISSION_NS, StageRequest, edited_config
 from atoll.storage.tape.records import Checkpoint, SlotLine, StageLine, StartLine
 from atoll.syncer.persistence.bootstrap import run_line
 from simulator.agent import SimAgent
@@ -173,6 +173,18 @@ def test_length_of_the_command__wins_over_the_scripts(world) -> None:
     world.join(site("a", 2 * TOKENS))
     world.run()
     assert tokens_in_the_model(world) == pytest.approx(TOKENS * 3 / 4, rel=0.02)
+
+
+def test_length_in_both_the_command_and_the_config(world) -> None:
+    permit(world, StageRequest(length=Length(tokens=TOKENS * 3 // 4)))
+    assert refusals_of(world, site("a", TOKENS * 3 // 4)) == []
+    assert refusals_of(world, site("b")) == [RefusalKind.RECIPE]
+
+
+@pytest.mark.parametrize(("script_length", "asked", "steps"), [(100, 100, 900), (100, 600, 600), (0, 100, 900)])
+def test_script_without_a_batch__changes_an_extended_run__only_by_an_edit(script_length, asked, steps) -> None:
+    config = RunConfig(run_id="r", steps=900, fragments=8, interval=24, script_length=script_length)
+    assert edited_config(config, None, Length(steps=asked), keeps_length=False).steps == steps
 
 
 def test_rollback__restores_the_earlier_recipe__also_after_many_checkpoints(world) -> None:

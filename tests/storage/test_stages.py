@@ -187,6 +187,17 @@ def test_impossible_new_recipe__changes_nothing(run: Path, capsys, words: list[s
     assert files_of(run) == before
 
 
+def test_new_recipe_after_a_crash__drops_no_merges_unasked(capsys, monkeypatch) -> None:
+    crashed = Path(shutil.copytree(ROOT / "tests/stored_runs/0.9/killed/run", "crashed"))
+    poll = TermWatch.poll
+    monkeypatch.setattr(TermWatch, "poll", lambda watch: poll(watch) or True)
+    assert main(["resume", "crashed", "--new-recipe"]) == 2
+    assert state_of(crashed).stage.permission is None
+    remedy = capsys.readouterr().err.split("`")[-2]
+    assert main(remedy.split()[1:]) == 0
+    assert main(["resume", "crashed", "--new-recipe"]) == 0
+
+
 def test_rollback__undoes_a_new_recipe(run: Path, capsys) -> None:
     first = StoredRun(run).config()
     assert main(["resume", "run", "--new-recipe", "--tokens", "2000", "--expected-learners", "1"]) == 0

@@ -9,6 +9,7 @@ from atoll.cli.console import warn
 from atoll.cli.continuation import TICKETS_EXPIRED
 from atoll.cli.run_end import refresh_summary
 from atoll.common.bucket import Location
+from atoll.common.limits import COUNT_MAX
 from atoll.common.options import argument, option
 from atoll.errors import ConfigError, RunError
 from atoll.launcher.handles.control import pause_run, resume_run
@@ -17,6 +18,7 @@ from atoll.launcher.options import RunOptions
 from atoll.protocol.config import NO_LENGTH, RunConfig
 from atoll.protocol.stages import Position, StageRequest, requested_config
 from atoll.storage.checkpoints.rollback import IdleRun
+from atoll.storage.tape.files import load_past
 from atoll.syncer.persistence.bootstrap import Opened, present_config, resumed_run
 
 
@@ -36,8 +38,8 @@ class Resume:
     expected_learners: int | None = option("With --new-recipe: another number of sites that share the batch.")
     recipe_batch_tokens: str | None = option("With --new-recipe: another batch, if the run began with this option.")
     steps: int | None = option("With --new-recipe: another total length, if the script does not set it.")
-    epochs: float | None = option("The same, in epochs.")
-    tokens: str | None = option("The same, in tokens.")
+    epochs: float | None = option("With --new-recipe: another total length, in epochs.")
+    tokens: str | None = option("With --new-recipe: another total length, in tokens.")
 
     def request(self) -> StageRequest:
         """Return the options of the new recipe. Raises ConfigError."""
@@ -53,7 +55,7 @@ class Resume:
 
 @command(Resume)
 def main(options: Resume) -> int:
-    """Return 0 once the pause has ended."""
+    """Return 0 once the run may continue."""
     run = StoredRun(options.run)
     request = options.request()
     if options.new_recipe:
@@ -81,6 +83,7 @@ def permit_new_recipe(run: StoredRun, request: StageRequest) -> None:
         run.wait_while(run.has_syncer, warn)
     else:
         pause_run(run, warn)
+    _check_nothing_is_lost(run)
     try:
         reopened = IdleRun(location, opened.config, opened.layout).permit_new_recipe(request)
     except ConfigError as error:
@@ -89,14 +92,23 @@ def permit_new_recipe(run: StoredRun, request: StageRequest) -> None:
         raise RunError(f"the new recipe was not stored ({error}); fix that, and repeat the command") from error
     refresh_summary(location)
     assert reopened.stage is not None
-    if reopened.checkpoint is not None:
-        print(f"the last syncer did not save the newest merges, so the run is back at slot {reopened.checkpoint}")
     print(reopened.stage.text)
     if config.recipe_batch_tokens and request.recipe_batch_tokens is None:
         print(f"its batch stays {config.recipe_batch_tokens:,} tokens, unless you add --recipe-batch-tokens")
     if was_over:
         print(TICKETS_EXPIRED)
     print("now restart every site with the edited config")
+
+
+def _check_nothing_is_lost(run: StoredRun) -> None:
+    """Raise RunError if a syncer has crashed since the last checkpoint. Sites may still hold the newer model."""
+    committed = load_past(run.tape, COUNT_MAX).snapshot.committed
+    newest = committed.ancestors()[-1]
+    if committed.merges_since(newest):
+        raise RunError(
+            f"the last syncer did not save its newest merges, and the run is paused; use `atoll resume {run.location}` "
+            f"and let it train first, or drop them with `atoll rollback {run.location} --to {newest.slot}`"
+        )
 
 
 def _check_request(run: StoredRun, opened: Opened, request: StageRequest) -> RunConfig:
@@ -108,5 +120,5 @@ def _check_request(run: StoredRun, opened: Opened, request: StageRequest) -> Run
         raise RunError(f"the run in {run.location} has no model yet; start a new run with the new recipe")
     newest = checkpoints[-1]
     if request.length != NO_LENGTH and newest.length == config.length:
-        Position(config, newest.progress, newest.tokens, newest.epochs).check_room(new)
+        Position(config, newest.progress, newest.tokens, newest.epochs).check_tokens_remain(new)
     return config

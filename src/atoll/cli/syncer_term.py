@@ -18,6 +18,7 @@ from atoll.common.options import advanced, option, required
 from atoll.common.script_events import has_launcher
 from atoll.common.units import quantity
 from atoll.launcher.first_options import store_options, with_stored_options
+from atoll.launcher.handles.stored_run import StoredRun
 from atoll.launcher.options import EXPECTED_LEARNERS_HELP, RunOptions
 from atoll.launcher.preflight import where_to_listen
 from atoll.launcher.process_registry import register_syncer, report_listening
@@ -34,7 +35,7 @@ from atoll.storage.tape.records import NoticeLine, Record
 from atoll.syncer.driver import serve
 from atoll.syncer.lifetime import Interlude, TermEnd
 from atoll.syncer.options import Listening, SyncerOptions
-from atoll.syncer.persistence.bootstrap import resumed_run
+from atoll.syncer.persistence.bootstrap import present_config, resumed_run
 from atoll.syncer.serving.credentials import (
     Credentials,
     expire_ticket,
@@ -109,7 +110,8 @@ def recipe_options_for(options: SyncerCommand) -> RecipeOptions:
     """Return how the sites of an existing run divide their batch, whether or not it has begun."""
     opened = resumed_run(options.run)
     if opened is not None:
-        return recipe_options_of(opened.config)
+        has_model = bool(StoredRun(options.run).ancestors())
+        return recipe_options_of(present_config(options.run, opened), has_model=has_model)
     settings = _run_settings(with_stored_options(options, options.run))
     return recipe_options_of(SyncerOptions(run_dir=options.run, settings=settings).config)
 

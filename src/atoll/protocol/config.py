@@ -67,7 +67,7 @@ def check_choice(name: str, value: str, known: tuple[str, ...]) -> str:
     return value
 
 
-def check_between(name: str, value: int, least: int, most: int) -> None:
+def check_between(name: str, value: float, least: int, most: int) -> None:
     """Raise ConfigError unless least <= value <= most."""
     if not least <= value <= most:
         raise ConfigError(f"{name}={value} must be between {least} and {most}")
@@ -289,11 +289,11 @@ class RunConfig(Method):
     declared_tokens: int = 0
     """The length of that recipe, or 0. The run has another length if the user gives one."""
     script_length: float = 0.0
-    """The amount of the length that a script without a recipe has asked for, or 0. It shows when that is edited."""
+    """Length that a script without a recipe last requested, in the run's unit; 0 if unknown. It reveals an edit."""
     newest_stage: int = 0
     """The highest number of a stage so far (protocol/stages.py). A rollback does not lower it."""
     adopt: int = 0
-    """Switch (0 or 1) to begin with a checkpoint of plain training, at its position."""
+    """Switch (0 or 1) to begin with a checkpoint of plain training, at its position. A fork inherits it."""
     first_run_id: str = ""
     """In a fork, the id of the run with which its training began."""
     has_muon: int = 0

@@ -21,7 +21,7 @@ HINT = "made by"
 RECIPE = re.compile(r"[A-Za-z_][\w.]*:[A-Za-z_]\w*", re.ASCII)
 """MODULE:CONFIG, the name of a function that returns a program's config."""
 TAG = "compatibility_tag"
-CHANGEABLE = re.compile(f"rope|rotary|theta|mscale|position|context|seq_len|window|^{TAG}$")
+CHANGEABLE = re.compile(f"(?<![a-z])rope|rotary|theta|mscale|position|context|seq_len|window|^{TAG}$")
 """Names of the settings that a new recipe may change, as for a longer context."""
 
 

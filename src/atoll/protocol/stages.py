@@ -14,14 +14,14 @@ from typing import NamedTuple
 
 from atoll.errors import ConfigError
 from atoll.protocol.config import NO_LENGTH, SECOND_NS, Length, RunConfig, with_changes
-from atoll.protocol.declared_recipe import DeclaredRecipe, describe_recipe
+from atoll.protocol.declared_recipe import DeclaredRecipe, describe_recipe, recipe_conflict
 
 RECIPE_SETTINGS = (
     "learners", "recipe_batch_tokens", "declared_batch_tokens", "declared_tokens", "script_length", *Length._fields
 )  # fmt: skip
 """The fields of RunConfig that belong to a stage."""
 PERMISSION_NS = 24 * 3600 * SECOND_NS
-"""Time on the run's clock after which an unused permission ends. A change of the schedule alone never uses it."""
+"""Time on the run's clock after which an unused permission expires. Editing only the schedule does not use it up."""
 Changes = tuple[tuple[str, int | float], ...]
 
 
@@ -75,14 +75,14 @@ class Position(NamedTuple):
             return self.epochs / new.epochs
         return self.progress * old.steps * _batch_factor(old, new) / new.steps
 
-    def check_room(self, new: RunConfig) -> None:
+    def check_tokens_remain(self, new: RunConfig) -> None:
         """Raise ConfigError unless these settings leave something to train."""
         progress = self.progress_under(new)
         if progress < 1:
             return
         reached = _part_of(new.length, progress)
         raise ConfigError(
-            f"the run has trained {reached} already, so a recipe of {describe_length(new)} leaves nothing to train; "
+            f"the run has already trained {reached}, so a recipe of {describe_length(new)} leaves nothing to train; "
             "a length is always the total, so give it a greater one"
         )
 
@@ -131,18 +131,23 @@ def edited_config(
         keeps_length: Whether the run keeps its own length anyway.
     """
     if declared is None:
-        is_comparable = asked != NO_LENGTH and asked.unit == config.length.unit and not config.declared_tokens
-        if not is_comparable or asked.amount == config.script_length:
-            return config
-        new = config if keeps_length else config.with_length(asked)
-        return config if new == config else replace(new, script_length=float(asked.amount))
+        return _config_for_length(config, asked, keeps_length=keeps_length)
     has_same_length = declared.tokens in (config.declared_tokens, config.tokens)
-    if has_same_length and declared.batch_tokens == config.tuned_batch_tokens:
+    if has_same_length and recipe_conflict(config, declared) is None:
         return config
     new = replace(config, declared_batch_tokens=declared.batch_tokens, declared_tokens=declared.tokens)
     if has_same_length or keeps_length:
         return _with_same_tokens(config, new)
     return new.with_length(Length(tokens=declared.tokens))
+
+
+def _config_for_length(config: RunConfig, asked: Length, *, keeps_length: bool) -> RunConfig:
+    """Return the settings for a script that states no batch. An edit shows only if its earlier length is known."""
+    is_comparable = asked != NO_LENGTH and asked.unit == config.length.unit and not config.declared_tokens
+    if keeps_length or not is_comparable or config.script_length in (0, asked.amount):
+        return config
+    new = config.with_length(asked)
+    return config if new == config else replace(new, script_length=float(asked.amount))
 
 
 def config_at(first: RunConfig, present: RunConfig, stage: Stage) -> RunConfig:

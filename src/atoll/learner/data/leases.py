@@ -87,6 +87,8 @@ class Leases:
     """The data that a learner may read, and the kind of data that it reports to the syncer."""
 
     order_id = ""
+    is_adopted = False
+    """Whether plain training has read the beginning of the script's own order, so that rows must be shuffled."""
     rank = 0
     """This rank's position among the ranks that read different batches."""
     ranks = 1

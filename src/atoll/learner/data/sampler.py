@@ -59,9 +59,10 @@ class Sampler:
             )
         rank = 0 if split_again else leases.rank
         ranks = 1 if split_again else leases.ranks
-        if not self._shuffle:
+        shuffle = self._shuffle or leases.is_adopted
+        if not shuffle:
             leases.uneven = True
-        for index, row in leased_positions(leases, self._rows, FIRST_ROWS, shuffle=self._shuffle):
+        for index, row in leased_positions(leases, self._rows, FIRST_ROWS, shuffle=shuffle):
             if index % ranks == rank:
                 # Round up to a multiple of `ranks`, because each of the other ranks draws one row too.
                 leases.drawn = (index // ranks + 1) * ranks

@@ -82,7 +82,7 @@ class Reopening:
     def fork_config(self, run_id: str) -> RunConfig:
         """Return the first settings of a fork: the present ones, with the checkpoint's recipe."""
         config = self._position.config if self._is_other_stage else self._present
-        return replace(config, run_id=run_id, first_run_id=config.order_id, adopt=0)
+        return replace(config, run_id=run_id, first_run_id=config.order_id)
 
     def fork(self, config: RunConfig) -> list[Record]:
         """Return the lines that follow the RunLine of a fork with these settings."""

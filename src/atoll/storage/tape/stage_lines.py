@@ -32,7 +32,7 @@ class Boundary:
     present: RunConfig
     """The settings of the stage that ends."""
     model_settings: str | None
-    """Those of its model, as in `Stage`."""
+    """The model settings of that stage; None if they equal the layout's."""
     position: Position
     """The position from which the run continues."""
     first_generation: int
@@ -43,7 +43,7 @@ class Boundary:
         new = requested_config(self.present, request)
         has_length = request.length != NO_LENGTH
         if has_length:
-            self.position.check_room(new)
+            self.position.check_tokens_remain(new)
         line = self._next_stage(event, new, self.model_settings)
         return replace(line, permission=Permission(self.now_ns + PERMISSION_NS, keeps_length=has_length))
 

@@ -397,7 +397,9 @@ class Syncer:
     def _admit(self, event: StreamOpened) -> None:
         """Start a new session. It replaces an older one of this name that is disconnected or has timed out."""
         name = event.hello.name
-        if self._recipes.follow(event.hello):
+        self._recipes.report_unused_progress(event.hello)
+        has_new_stage = self._recipes.begin_stage_if_edited(event.hello)
+        if has_new_stage:
             for outdated in self.roster:
                 self._departures.end_session(outdated, Reason(ReasonCode.NEW_RECIPE), self._recipes.outdated_refusal())
         old = self.roster.by_name(name)

@@ -65,6 +65,7 @@ def _hyperparameters_in(group: Mapping[str, Any]) -> dict[str, Any]:
 
 def _restore_group(group: dict[str, Any], configured: Mapping[str, Any], loaded: Mapping[str, Any]) -> None:
     """Put the config's values back, except where the script has set another one since the load."""
+    # Values are compared by identity, because the script may have set an equal one.
     values = _hyperparameters_in(configured)
     if "initial_lr" in loaded and "lr" in values:
         values.setdefault("initial_lr", values["lr"])
@@ -73,7 +74,7 @@ def _restore_group(group: dict[str, Any], configured: Mapping[str, Any], loaded:
             group.setdefault(key, value)
         elif isinstance(value, tuple) and key in group:  # A scheduler may have replaced only the first of the betas.
             parts = zip(value, loaded[key], group[key], strict=False)
-            group[key] = tuple(own if present is saved else present for own, saved, present in parts)
+            group[key] = tuple(wanted if current is saved else current for wanted, saved, current in parts)
         elif group.get(key) is loaded[key]:
             assign_to_group(group, key, value)
 

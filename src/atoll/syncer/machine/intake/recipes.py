@@ -68,9 +68,11 @@ class Recipes:
         if fault is not None:
             return Refuse(RefusalKind.RECIPE, fault)
         edited = self._edited_config(hello)
-        refusal = self._conflict(hello) if edited is None else None
-        if refusal is None and (edited is not None or self._awaits_longer_recipe):
-            refusal = self._refusal_of_length(self._ctx.live_config if edited is None else edited)
+        if edited is not None:
+            return self._refusal_of_length(edited)
+        refusal = self._conflict(hello)
+        if refusal is None and self._awaits_longer_recipe:
+            return self._refusal_of_length(self._ctx.live_config)
         return refusal
 
     @property
@@ -96,7 +98,7 @@ class Recipes:
 
     def _refusal_of_length(self, config: RunConfig) -> Refuse | None:
         try:
-            self._position().check_room(config)
+            self._position().check_tokens_remain(config)
         except ConfigError as error:
             return Refuse(RefusalKind.RECIPE, str(error))
         return None
@@ -141,15 +143,14 @@ class Recipes:
                 "beside its parent's files; give the script an empty folder"
             )
         may_be_own = hello.weights.origin is WeightsOrigin.RESUMED and not is_foreign
-        if self._finish.phase is not Phase.WAITING or (may_be_own and self._fragments.seeded):
+        if self._finish.phase is not Phase.WAITING or config.is_fork or (may_be_own and self._fragments.seeded):
             return None
         return checkpoint_conflict(config, hello.weights)
 
     # ------------------------------------------------------------ new stages
 
-    def follow(self, hello: Hello) -> bool:
+    def begin_stage_if_edited(self, hello: Hello) -> bool:
         """Take the recipe of a learner that is about to be admitted. Return whether that has begun a new stage."""
-        self._report_unused_progress(hello)
         edited = self._edited_config(hello)
         if edited is None:
             return False
@@ -165,7 +166,8 @@ class Recipes:
         self._begin(boundary.change(hello.name, edited, self._ctx.model_settings, hello.extra))
         return True
 
-    def _report_unused_progress(self, hello: Hello) -> None:
+    def report_unused_progress(self, hello: Hello) -> None:
+        """Warn if a late learner has resumed plain training, which a run that has begun cannot adopt."""
         is_late = self._finish.phase is not Phase.WAITING and not self._ctx.config.adopt
         if is_late and hello.weights.origin is WeightsOrigin.RESUMED and self._has_foreign_checkpoint(hello):
             self._ctx.notice(
