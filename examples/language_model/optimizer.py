@@ -37,7 +37,7 @@ class MuonAdamW(torch.optim.AdamW):
         for matrix in group["params"]:
             state = self.state[matrix]
             state.setdefault("step", torch.zeros(())).add_(1)  # AdamW needs this in every state that it loads.
-            momentum = state.setdefault("momentum", torch.zeros_like(matrix))
+            momentum = state.setdefault("momentum_buffer", torch.zeros_like(matrix))
             momentum.lerp_(matrix.grad, 1 - group["momentum"])
             update = orthogonalize(matrix.grad.lerp(momentum, group["momentum"]))
             rows, columns = matrix.shape

@@ -53,7 +53,9 @@ def test_adopted_run__doubles_its_batch__and_forks_a_cooldown(start_atoll, start
         wait_for(lambda: any(step["progress"] >= progress for step in steps_in(main)), "progress", of=process)
 
     def site(*recipe: str):
-        return start_atoll("run", "--", *LOOP, "main", *recipe, ATOLL_JOIN="./run", ATOLL_NAME="a")
+        return start_atoll(
+            "run", "--", *LOOP, "main", *recipe, ATOLL_JOIN=(tmp_path / "run/ticket").read_text(), ATOLL_NAME="a"
+        )
 
     main = tmp_path / "main"
     plain = start_python(*LOOP[1:], "main", "400", "8", ATOLL_JOIN="off")

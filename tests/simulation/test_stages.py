@@ -201,6 +201,16 @@ def test_rollback__restores_the_earlier_recipe__also_after_many_checkpoints(worl
     assert tokens_in_the_model(world) == pytest.approx(TOKENS, rel=0.02)
 
 
+def test_correction_of_a_change__keeps_the_checkpoint_from_before_the_mistake(world) -> None:
+    boundary = permit(world)
+    world.join(site("a", 2 * TOKENS, 2 * BATCH))
+    train_to(world, 0.4)
+    permit(world)
+    world.join(site("b", 3 * TOKENS))
+    train_to(world, 0.7)
+    assert boundary.name in [checkpoint.name for checkpoint in world.syncer.snapshot().committed.checkpoints]
+
+
 def test_loss_of_everything_after_a_change__keeps_the_new_recipe(world) -> None:
     boundary = permit(world)
     edited = site("a", TOKENS * 3 // 4, 2 * BATCH)

@@ -205,7 +205,7 @@ def test_rollback__undoes_a_new_recipe(run: Path, capsys) -> None:
     assert main(["rollback", "run"]) == 0
     assert "(other recipe)" in capsys.readouterr().out
     assert main(["rollback", "run", "--to", str(checkpoints_of(run)[-1].slot)]) == 0
-    assert "restored an earlier recipe" in capsys.readouterr().out
+    assert "restored its checkpoint's recipe" in capsys.readouterr().out
     restored = StoredRun(run).config()
     assert (restored.length, restored.learners, restored.config_wins) == (first.length, first.learners, True)
     assert state_of(run).stage.permission is None

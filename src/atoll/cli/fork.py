@@ -57,6 +57,9 @@ def main(options: ForkCommand) -> int:
     print(f"{options.new}: {first_line.stage.text}")
     print(f"to train it here:      atoll run --run {options.new} -- YOUR_TRAINING_COMMAND")
     print(f"or with other sites:   atoll syncer --run {options.new} --expected-learners N")
+    if first_line.progress >= 1:
+        print("its config must be longer than the first run's, because a length is always the total")
+    print("give a Trainer or a loop of your own an empty folder for its checkpoints")
     return 0
 
 

@@ -64,7 +64,10 @@ def main(options: Resume) -> int:
         raise ConfigError("these options change the run's recipe; add --new-recipe, or omit them")
     run.check_not_over()
     has_leader = resume_run(run, warn)
-    if has_leader:
+    if options.new_recipe:
+        print("now restart every site with the edited config")
+        print(f"if the run's syncer has ended too, give --run {options.run} to the command that started it")
+    elif has_leader:
         print(f"the run in {options.run} continues")
     else:
         print(f"the run may continue, but has no syncer; repeat the command that started it, with --run {options.run}")
@@ -97,7 +100,6 @@ def permit_new_recipe(run: StoredRun, request: StageRequest) -> None:
         print(f"its batch stays {config.recipe_batch_tokens:,} tokens, unless you add --recipe-batch-tokens")
     if was_over:
         print(TICKETS_EXPIRED)
-    print("now restart every site with the edited config")
 
 
 def _check_nothing_is_lost(run: StoredRun) -> None:

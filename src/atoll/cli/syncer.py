@@ -10,6 +10,7 @@ import gc
 import time
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
+from dataclasses import replace
 
 from atoll.cli.arguments import command
 from atoll.cli.console import console_for, warn
@@ -24,7 +25,7 @@ from atoll.common.script_events import report_line
 from atoll.common.stdio import exiting_on_signals
 from atoll.errors import AtollError, FencedError, RunError
 from atoll.launcher.options import HELP_DEFAULTS, RENAMED_OPTIONS
-from atoll.launcher.preflight import check_port, check_run_dir, where_to_listen
+from atoll.launcher.preflight import ANY_PORT, check_port, check_run_dir, free_port, where_to_listen
 from atoll.launcher.process_registry import read_listening, unregister_syncer
 from atoll.monitor.remote.remote_status import public_status
 from atoll.monitor.view.overview import keep_overview
@@ -58,7 +59,7 @@ def main(options: SyncerCommand) -> int:
         check_between("expected_learners", options.expected_learners, 1, LEARNERS_MAX)
     check_between("syncer_cores", options.cores, 1, CORES_MAX)
     if options.listen is not None:
-        parse_address(options.listen, "listen")
+        options = replace(options, listen=_with_fixed_port(options.listen))
     if owner_of(options.run) is not None:
         if is_unstarted_fork(options.run):
             configure_fork(options.run, options.stage_request())
@@ -66,6 +67,15 @@ def main(options: SyncerCommand) -> int:
     tune_allocator()
     keep_overview(options.run)
     return SyncerService(options).run()
+
+
+def _with_fixed_port(listen: str) -> str:
+    """Choose a free port once. Otherwise each term would take another, and waiting sites would never find it."""
+    host, port = parse_address(listen, "listen")
+    if port != ANY_PORT:
+        return listen
+    check_port("listen port", host, port)
+    return format_address(host, free_port(host))
 
 
 class SyncerService:

@@ -60,6 +60,11 @@ class StoredRun:
         """Return the checkpoints from which the present model descends, oldest first."""
         return load_past(self.tape, COUNT_MAX, until_damage=True).snapshot.committed.ancestors()
 
+    def awaits_new_recipe(self) -> bool:
+        """Return whether the owner has permitted a new recipe, and nothing was merged since."""
+        state = load_past(self.tape, COUNT_MAX, until_damage=True).snapshot.run_state()
+        return state.stage.permission is not None and state.reached == state.stage.slot
+
     def has_waiting_sites(self) -> bool:
         """Return whether sites may be waiting in a pause. Even after `atoll resume`, only a syncer releases them."""
         sessions = load_past(self.tape, COUNT_MAX).snapshot.run_state().sessions

@@ -141,6 +141,8 @@ def _how_to_return(view: RunView, name: str) -> str:
         return "give its site a valid ticket with `atoll ticket`, and start it again"
     if code is ReasonCode.YIELDED:
         return "it returns when its machine is idle, so move that data if this is rare"
+    if code is ReasonCode.NEW_RECIPE:
+        return code.remedy
     restart = f"to bring back {name}, start the same command again, unless `atoll run` is restarting it"
     return f"{code.remedy}; {restart}" if code.remedy else restart
 

@@ -56,7 +56,9 @@ class Boundary:
 
     def restore(self, stage: Stage) -> StageLine:
         """Return the line for a rollback to an earlier stage, whose settings `position` has."""
-        return self._line("a rollback restored an earlier recipe", stage, self.position.config, self.position.progress)
+        config = self.position.config
+        progress = min(1.0, self.position.progress_under(config))
+        return self._line("a rollback restored its checkpoint's recipe", stage, config, progress)
 
     def _next_stage(
         self, event: str, new: RunConfig, model_settings: str | None, phrases: Iterable[str] = ()

@@ -23,7 +23,8 @@ from atoll.syncer.machine.model.shards import Shards
 from atoll.syncer.machine.slots.engine import SlotEngine
 
 KEPT = 5
-"""Number of checkpoints to keep, not counting the one that can undo a rollback."""
+"""Number of checkpoints to keep, not counting those that can undo a rollback or a change of the recipe."""
+KEPT_STAGES = 2
 BUDGET_BYTES_PER_S = 20_000_000
 """Average rate at which checkpoints may be written. Larger models are saved less often."""
 STATE_BYTES = 8
@@ -229,17 +230,19 @@ class Checkpoints:
     def _replaced_by(self, new: Checkpoint) -> tuple[str, ...]:
         """Return the names of the checkpoints to remove.
 
-        The previous full checkpoint stays, in case `new` is damaged. So does the last one of the previous recipe.
+        The previous full checkpoint stays, in case `new` is damaged. So does the last one of two earlier recipes,
+        so that a correction of a change does not remove the state from before the mistake.
         """
         others = [
             checkpoint for checkpoint in self._ctx.committed.checkpoints if checkpoint.kind != CheckpointKind.UNDO
         ]
         broken = self.damaged - self.unreadable
         intact = [checkpoint for checkpoint in others if checkpoint.full and checkpoint.name not in broken]
-        earlier_stages = [checkpoint for checkpoint in self.usable() if checkpoint.stage.number != new.stage.number]
-        before_change = [checkpoint for checkpoint in earlier_stages if checkpoint.full][-1:]
+        last_by_stage = {checkpoint.stage.number: checkpoint for checkpoint in self.usable() if checkpoint.full}
+        last_by_stage.pop(new.stage.number, None)
+        before_change = list(last_by_stage.values())[-KEPT_STAGES:]
         rest = [checkpoint for checkpoint in intact if checkpoint not in before_change]
-        kept = thinned(rest, KEPT - 1 - len(before_change)) if new.full else rest
+        kept = thinned(rest, KEPT - 1) if new.full else rest
         kept += before_change + self.newest_full()
         return tuple(checkpoint.name for checkpoint in others if checkpoint not in kept)
 
