@@ -5,9 +5,11 @@ from __future__ import annotations
 import asyncio
 import socket
 import threading
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -39,9 +41,11 @@ from atoll.storage.checkpoints.merged_model import newest_written
 from atoll.storage.directory.operator_requests import ask_to_stop
 from atoll.storage.tape import records
 from atoll.storage.tape.files import read_tape
+from atoll.syncer.led_run import describe_model
 from atoll.syncer.persistence.bootstrap import Opened
 from atoll.syncer.serving import observer_service
 from atoll.syncer.serving.observer_service import OBSERVERS_MAX
+from atoll.syncer.serving.served_run import ServedRun
 from atoll.syncer.shard.versions import Published
 from atoll.tensors.layout import TensorSpec, make_layout
 from atoll.testing.waiting import wait_for
@@ -144,7 +148,7 @@ def test_waiting_machines__are_bounded_in_number__and_learn_how_the_syncer_ends(
             answers.append(WATCHED.read(data).over)
 
     async def work(over: bool) -> None:
-        served = observer_service.Observers("r", opened=lambda: None, published=dict, learners_ns=lambda: 0)
+        served = observer_service.Observers(ServedRun("r"))
         waiting = asyncio.ensure_future(served.watch(encode(WatchQuery(PROTOCOL_VERSION, "r")), Waiting()))
         await asyncio.sleep(0)
         for query, fault in ((WatchQuery(PROTOCOL_VERSION), "its limit"), (WatchQuery(1), "protocol 1")):
@@ -167,7 +171,7 @@ def test_observers__are_bounded_in_number__and_none_waits_beyond_the_end() -> No
             assert part.header.over
 
     async def work() -> None:
-        served = observer_service.Observers("r", opened=lambda: None, published=dict, learners_ns=lambda: 0)
+        served = observer_service.Observers(ServedRun("r"))
         waiting = [asyncio.ensure_future(served.fetch(query(wait_ns=10**15), Silent())) for _ in range(OBSERVERS_MAX)]
         await asyncio.sleep(0)
         with pytest.raises(Context.Aborted, match=f"this ticket already has {OBSERVERS_MAX} observers, its limit"):
@@ -214,6 +218,19 @@ class RatedContext(Context):
             await self._clock.sleep(duration_ns / 1e9)
 
 
+class RunWithModel(ServedRun):
+    def __init__(self, fragments: dict[int, Published], last_transfer_ns: Callable[[], int] = int) -> None:
+        super().__init__("r")
+        self._fragments = fragments
+        self._last_transfer_ns = last_transfer_ns
+
+    def published(self) -> dict[int, Published]:
+        return self._fragments
+
+    def learners_ns(self) -> int:
+        return self._last_transfer_ns()
+
+
 def one_fragment(size: int) -> dict[int, Published]:
     return {0: Published(Version(1, 1), 3, memoryview(bytes(size)), "0" * 32, b"", {})}
 
@@ -225,7 +242,7 @@ def fetch_all(monkeypatch, *, bytes_per_s: float, learners_move: bool, size: int
     monkeypatch.setattr(observer_service.asyncio, "sleep", clock.sleep)
     published = one_fragment(size)
     learners_ns = (lambda: clock.ns) if learners_move else (lambda: -(10**12))
-    served = observer_service.Observers("r", opened=lambda: None, published=lambda: published, learners_ns=learners_ns)
+    served = observer_service.Observers(RunWithModel(published, learners_ns))
     served._sending_fetches = moving
     link = RatedContext(clock, bytes_per_s)
     served.end(over=True)
@@ -264,9 +281,7 @@ def test_observers__at_the_end_of_a_run_are_waited_for__but_not_for_ever(monkeyp
 
     async def work(over: bool) -> list[str]:
         Slow.go_on = asyncio.Event()
-        served = observer_service.Observers(
-            "r", opened=lambda: None, published=lambda: one_fragment(10), learners_ns=lambda: 0
-        )
+        served = observer_service.Observers(RunWithModel(one_fragment(10)))
         said: list[str] = []
         told: list[str] = []
         fetching = asyncio.ensure_future(served.fetch(query(wait_ns=10**15), Slow()))
@@ -307,9 +322,7 @@ def test_fetch__that_nobody_takes__is_ended(monkeypatch) -> None:
 
     async def work() -> None:
         published = one_fragment(10)
-        served = observer_service.Observers(
-            "r", opened=lambda: None, published=lambda: published, learners_ns=lambda: 0
-        )
+        served = observer_service.Observers(RunWithModel(published))
         served.end(over=True)
         with pytest.raises(Context.Aborted, match="the receiver read nothing"):
             await served.fetch(query(), Stuck())
@@ -347,7 +360,7 @@ def test_what_observers_are_told__is_checked() -> None:
     layout = make_layout((TensorSpec("a", (2, 3), "float32"), TensorSpec("b", (4,), "float32")), 2)
     config = RunConfig(run_id="r", steps=8, fragments=2, interval=4)
     opened = Opened(config, layout, ())
-    served = observer_service.Observers("r", opened=lambda: opened, published=dict, learners_ns=lambda: 0)
+    served = observer_service.Observers(SimpleNamespace(describe=lambda: describe_model("r", opened)))
     observed = OBSERVED.read(asyncio.run(served.observe(encode(ObserveQuery(PROTOCOL_VERSION)), Context())))
     settings = tuple(config.to_dict().items())
     assert observed == Observed("r", "bf16", 2, layout.fingerprint, layout.tensors(), settings=settings)
@@ -366,9 +379,7 @@ def test_what_observers_are_told__is_checked() -> None:
 @pytest.mark.parametrize("hangs_up", [False, True])
 def test_observers__that_save_a_model_when_the_run_ends__are_waited_for(hangs_up: bool) -> None:
     async def work() -> list[bool]:
-        served = observer_service.Observers(
-            "r", opened=lambda: None, published=lambda: one_fragment(10), learners_ns=lambda: 0
-        )
+        served = observer_service.Observers(RunWithModel(one_fragment(10)))
         ends: list[bool] = []
 
         class Follows(Context):
@@ -395,9 +406,7 @@ def test_observers__that_do_not_come_back__are_not_waited_for_long(monkeypatch) 
     monkeypatch.setattr(observer_service, "RETURN_S", 0.01)
 
     async def work() -> None:
-        served = observer_service.Observers(
-            "r", opened=lambda: None, published=lambda: one_fragment(10), learners_ns=lambda: 0
-        )
+        served = observer_service.Observers(RunWithModel(one_fragment(10)))
         await served.fetch(query(wait_ns=1), RatedContext(Clock(), 1e9))
         served.end(over=True)
         await asyncio.wait_for(served.last_fetches(lambda _: None), 5)

@@ -27,10 +27,8 @@ from atoll.common.state_machine import SetTimer
 from atoll.common.stdio import SafeCallbacks
 from atoll.errors import RunError
 from atoll.protocol import channel as wire_channel
-from atoll.protocol.bulk_messages import RestoredModel
 from atoll.protocol.config import RunConfig, with_changes
-from atoll.protocol.declared_recipe import RecipeOptions, recipe_options_of
-from atoll.protocol.messages import Advice, Refuse
+from atoll.protocol.messages import Advice, LearnerMessage, Refuse
 from atoll.protocol.ticket import Access
 from atoll.storage.checkpoints.reopening import Reopening
 from atoll.storage.directory import terms
@@ -38,6 +36,7 @@ from atoll.storage.directory.run_directory import gone_text
 from atoll.storage.directory.site_tickets import SiteTicket
 from atoll.storage.tape.records import Checkpoint, NoticeLine, PhaseLine, Record, SessionEndLine
 from atoll.storage.tape.states import Phase
+from atoll.syncer.led_run import LedRun
 from atoll.syncer.lifetime import Interlude, Lifetime, TermEnd
 from atoll.syncer.machine.events import (
     CloseStream,
@@ -76,7 +75,7 @@ from atoll.syncer.serving.access import AccessControl
 from atoll.syncer.serving.control_service import ControlService, ControlStream
 from atoll.syncer.serving.credentials import environment_credentials
 from atoll.syncer.serving.learner_streams import LearnerStreams
-from atoll.syncer.serving.observer_service import Hosting, Observers, RunPosition
+from atoll.syncer.serving.observer_service import Observers
 from atoll.syncer.serving.ports import DirectPorts, RoutedPorts
 from atoll.syncer.serving.refusal_log import RefusalLog
 from atoll.syncer.serving.remote_shards import RemoteShards, joined_by
@@ -116,12 +115,13 @@ def serve(options: SyncerOptions) -> TermEnd:
 
 
 class SyncerServer:
-    """Connects the state machine of one syncer to its ports, its store and its shards."""
+    """Connects the state machine of one syncer to its ports, its store and its shards.
 
-    held: HeldTerm
-    """The syncer's term and its tape. `run` sets this attribute and the three below."""
+    The control service calls it as its `StreamListener`. The other services only read the run, through `LedRun`.
+    """
+
     ports: DirectPorts | RoutedPorts
-    _shards: ShardHost | RemoteShards
+    """`run` sets this attribute and the next."""
     _streams: LearnerStreams
 
     def __init__(self, options: SyncerOptions) -> None:
@@ -130,52 +130,32 @@ class SyncerServer:
         token = self._credentials.token
         wire_channel.check_listening(options.host, token)
         self._bootstrap = Bootstrap(options)
-        self._opened: Opened | None = None
         self._export: ModelExport | None = None
-        """Writes the final model. Both `_opened` and `_export` are None until the run has a model."""
+        """Writes the final model; None until the run has a model."""
         self._opening = asyncio.Lock()
         self.lifetime = Lifetime()
         self._runner = MachineRunner(self.lifetime, self._perform)
+        self._run = LedRun(options, self._bootstrap, self._runner)
         self._pauses = Pauses(self._begin_pause, options.on_signal)
         self._callbacks = SafeCallbacks()
         self._log_once = LogOnce(self._notice)
         self._throttled_log = ThrottledLog(self._show)
         self._reserve = DescriptorReserve()
+        self._observers = Observers(self._run)
+        quota = TapeQuota(self._run.tape_bytes, self._throttled_log.write)
+        refusals = RefusalLog(self._write, self._runner.now_ns, self._throttled_log)
+        self._control = ControlService(self, options.streams_max, quota, refusals)
         self._tickets = TicketWatch(options.run_dir, self._set_tickets, self._lock_out)
-        self._access_control = AccessControl(token, self._throttled_log.write, self._tickets.look_up)
-        self._observers = self._make_observers()
-        self._control = self._make_control_service()
-        self._access_control.on_expired = self._control.refusals.record
+        self._access_control = AccessControl(token, self._throttled_log.write, self._tickets.look_up, refusals.record)
         self._workers: LocalWorkers | None = None
 
-    def _make_observers(self) -> Observers:
-        observers = Observers(
-            self._bootstrap.run_id,
-            opened=self._opened_in_this_stage,
-            published=lambda: self._shards.published,
-            learners_ns=lambda: self._shards.learners_ns,
-        )
-        observers.position = self._position
-        observers.recipe_options = self._recipe_options
-        observers.restored = self._restored_model
-        observers.hosting = Hosting(self._options.machines, self._options.memory_bytes)
-        return observers
+    @property
+    def held(self) -> HeldTerm:
+        return self._run.held
 
-    def _opened_in_this_stage(self) -> Opened | None:
-        machine = self._runner.machine
-        if self._opened is None or machine is None:
-            return self._opened
-        return replace(self._opened, layout=self._opened.layout.with_extra(machine.model_settings))
-
-    def _recipe_options(self) -> RecipeOptions:
-        machine = self._runner.machine
-        return recipe_options_of(self._bootstrap.config) if machine is None else machine.recipe_options
-
-    def _position(self) -> RunPosition:
-        if self._runner.machine is None:
-            return RunPosition()
-        slots = self._runner.machine.slots
-        return RunPosition(slots.progress.done, slots.progress.length, slots.interval_ns)
+    @property
+    def _shards(self) -> ShardHost | RemoteShards:
+        return self._run.shards
 
     @property
     def _tape_writer(self) -> TapeWriter:
@@ -192,7 +172,7 @@ class SyncerServer:
         self._open_ports(self._options.port, self._bootstrap.resumed)
         try:
             make_thread = partial(WorkerThread, self._reserve, self.lifetime.fail)
-            self.held = HeldTerm(self._bootstrap, make_thread, self._warn_of_store)
+            self._run.held = HeldTerm(self._bootstrap, make_thread, self._warn_of_store)
         except BaseException:
             await self._close()
             raise
@@ -268,7 +248,7 @@ class SyncerServer:
         )
         shard_handlers = self._open_shards(opened)
         self._streams = LearnerStreams(self._control, self._shards, self._throttled_log)
-        reports = Reports(options.run_dir, self._bootstrap.run_id, options.status, self._newest_slot)
+        reports = Reports(options.run_dir, self._bootstrap.run_id, options.status, self._run.newest_slot)
         server.add_generic_rpc_handlers(
             (
                 self._control.handlers(),
@@ -296,18 +276,6 @@ class SyncerServer:
         self._open_ports(self.ports.port, opened)
         self._set_tickets(tuple(self._access_control.tickets.values()))
 
-    def _make_control_service(self) -> ControlService:
-        return ControlService(
-            self._options.streams_max,
-            TapeQuota(lambda: self._tape_writer.written_bytes, self._throttled_log.write),
-            RefusalLog(self._write, self._runner.now_ns, self._throttled_log),
-            on_open=self._on_stream_opened,
-            on_message=lambda number, message: self._runner.dispatch(Received(number, message)),
-            on_close=self._on_stream_closed,
-            fragments=lambda: 0 if self._opened is None else len(self._opened.layout.fragments),
-            on_fault=self._notice,
-        )
-
     def _open_shards(self, opened: Opened | None) -> tuple[grpc.GenericRpcHandler, ...]:
         """Return the handlers of the shards' streams, or of the bulk calls if the only shard is in this process."""
         if opened is not None and opened.config.shards > 1:
@@ -316,13 +284,11 @@ class SyncerServer:
                 self._options.placement_for(opened.config),
                 dispatch=self._runner.dispatch,
                 notice=self._notice,
-                moved=lambda: self._streams.announce_shards(),
+                moved=self._announce_shards,
             )
-            self._shards = remote
-            self._observers.shards = lambda: remote.addresses
+            self._run.shards = remote
             return (remote.handlers(),)
-        self._observers.shards = tuple
-        self._shards = ShardHost(
+        host = ShardHost(
             self._bootstrap.run_id,
             Placement(run_shards=1, cores=self._options.cores),
             self._reserve,
@@ -331,7 +297,11 @@ class SyncerServer:
             notice=self._notice,
             bytes_s=self._options.bytes_s,
         )
-        return self._shards.handlers(), self._observers.bulk_handlers()
+        self._run.shards = host
+        return host.handlers(), self._observers.bulk_handlers()
+
+    def _announce_shards(self) -> None:
+        self._streams.announce_shards()
 
     def _set_tickets(self, tickets: tuple[SiteTicket, ...]) -> None:
         self._access_control.update(tickets)
@@ -370,17 +340,6 @@ class SyncerServer:
             with suppress(OSError):
                 has_standby = await asyncio.to_thread(terms.has_standby, self._options.run_dir)
                 self._options = replace(self._options, has_standby=has_standby)
-
-    def _newest_slot(self) -> int:
-        """Return the slot of the newest stored merge, or -1 before version 0."""
-        return max((row.slot for row in self._tape_writer.tape.stored.committed.model()), default=-1)
-
-    def _restored_model(self) -> RestoredModel | None:
-        """Describe the checkpoint that the run has been rolled back to, if there is one."""
-        checkpoint = self._tape_writer.tape.stored.committed.restored()
-        if checkpoint is None:
-            return None
-        return RestoredModel(tuple(row.version for row in checkpoint.fragments), checkpoint.slot)
 
     # ------------------------------------------------------------ actions
 
@@ -450,18 +409,30 @@ class SyncerServer:
     def _show(self, text: str) -> None:
         self._callbacks(self._options.on_notice or _to_stderr, text)
 
-    # ------------------------------------------------------------ start of the run
+    # ------------------------------------------------------------ learners' streams
 
-    async def _on_stream_opened(self, stream: ControlStream) -> None:
+    async def open_stream(self, stream: ControlStream) -> None:
         if self._runner.machine is None:
             # In its own task, the run opens completely even if this learner disconnects, and a bug ends the process.
             await asyncio.shield(self.lifetime.spawn(self._open_run_once(stream)))
         if not stream.closing:
             self._runner.dispatch(StreamOpened(stream.number, stream.hello))
 
-    def _on_stream_closed(self, number: int) -> None:
+    def receive(self, number: int, message: LearnerMessage) -> None:
+        self._runner.dispatch(Received(number, message))
+
+    def close_stream(self, number: int) -> None:
         self._streams.forget(number)
         self._runner.dispatch(StreamClosed(number))
+
+    def report_fault(self, text: str) -> None:
+        self._notice(text)
+
+    def fragment_count(self) -> int:
+        opened = self._run.opened
+        return 0 if opened is None else len(opened.layout.fragments)
+
+    # ------------------------------------------------------------ start of the run
 
     async def _open_run_once(self, stream: ControlStream) -> None:
         async with self._opening:
@@ -512,7 +483,7 @@ class SyncerServer:
 
     def _begin(self, opened: Opened) -> None:
         """Start the state machine and the shards once the run has a model."""
-        self._opened = opened
+        self._run.opened = opened
         self._export = ModelExport(self._options.run_dir, opened, self.held, self._show)
         config = opened.config
         layout = opened.layout
@@ -572,13 +543,13 @@ class SyncerServer:
 
     async def _exit_if_store_fails(self) -> None:
         """Watch the bucket during a pause. If it keeps failing, save the model to a local file and exit."""
-        assert self._opened is not None
+        assert self._run.opened is not None
         while not self._tape_writer.is_hopeless:
             await asyncio.sleep(POLL_S)
             self._tape_writer.store_soon()
         run_state = self._tape_writer.tape.stored.run_state()
-        config = with_changes(self._opened.config, run_state.changes)
-        layout = self._opened.layout
+        config = with_changes(self._run.opened.config, run_state.changes)
+        layout = self._run.opened.layout
         advice = save_locally(self._options.run_dir, config, layout, self._shards.published, run_state.progress)
         self._show(advice)
         os._exit(2)  # A normal exit would wait for threads that are stuck on the store.
@@ -597,10 +568,10 @@ class SyncerServer:
 
     async def _roll_back(self, target: Checkpoint) -> None:
         """Record on the tape that the run returns to a checkpoint, and restart the syncer unless it is pausing."""
-        assert self._opened is not None
+        assert self._run.opened is not None
         await self._tape_writer.all_stored()
         snapshot = self._tape_writer.tape.stored
-        reopening = Reopening(snapshot, target, self._opened.config, self.held.term.number, self._runner.now_ns())
+        reopening = Reopening(snapshot, target, self._run.opened.config, self.held.term.number, self._runner.now_ns())
         for line in reopening.recover():
             self._write(line)
         await self._tape_writer.all_stored()

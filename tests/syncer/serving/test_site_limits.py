@@ -31,6 +31,7 @@ from atoll.syncer.serving.access import caller_site
 from atoll.syncer.serving.credentials import Credentials
 from atoll.syncer.serving.link_meter import STREAMS_MAX, LinkMeter
 from atoll.syncer.serving.observer_service import OBSERVERS_MAX, Observers
+from atoll.syncer.serving.served_run import ServedRun
 from atoll.tensors.layout import TensorSpec, make_layout
 
 LIMIT_S = 20
@@ -70,7 +71,7 @@ def call_as(site: str, call: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
 @pytest.mark.parametrize("count", [OBSERVERS_MAX - 1, OBSERVERS_MAX])
 def test_fetches_of_one_ticket__block_no_other_export(wait_ns: int, count: int) -> None:
     async def work() -> None:
-        served = Observers("r", opened=lambda: None, published=dict, learners_ns=int)
+        served = Observers(ServedRun("r"))
         hostile, honest = (codec.encode(FetchQuery("r", (), ns)) for ns in (wait_ns, 0))
         held = [call_as("evil", served.fetch(hostile, Call(stalls=True))) for _ in range(count)]
         await asyncio.wait_for(call_as("lab", served.fetch(honest, Call(stalls=False))), LIMIT_S)

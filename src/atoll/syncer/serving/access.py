@@ -78,6 +78,7 @@ class AccessControl(grpc.aio.ServerInterceptor):  # type: ignore[misc]
         on_stranger: Called with the peer and a message for each refused call.
         on_unknown: Awaited with a site's name before its token is refused, in case its ticket is brand new. It may call
             `update`.
+        on_expired: Called with the site and the reason when it tries to join with an expired ticket.
     """
 
     def __init__(
@@ -85,13 +86,13 @@ class AccessControl(grpc.aio.ServerInterceptor):  # type: ignore[misc]
         token: str,
         on_stranger: Callable[[str, str], None],
         on_unknown: Callable[[str], Awaitable[None]] | None = None,
+        on_expired: Callable[[str, str], None] | None = None,
     ) -> None:
         self.owner_digest = digest_of(token) if token else ""
         self._on_stranger = on_stranger
         self._on_unknown = on_unknown
+        self._on_expired = on_expired
         self.relay = Relay()
-        self.on_expired: Callable[[str, str], None] = lambda site, text: None
-        """Called with the site and the reason when it tries to join with an expired ticket."""
         self.tickets: dict[str, SiteTicket] = {}
         self._calls: dict[OpenCall, tuple[str, str]] = {}
         """Token and method of each call of a site."""
@@ -118,8 +119,9 @@ class AccessControl(grpc.aio.ServerInterceptor):  # type: ignore[misc]
         if self._ticket_of(token) is None and self._on_unknown is not None:
             await self._on_unknown(site)
         if fault := self._fault(token, method):
-            if method in ("Session", "Watch") and self._is_expired_for_training(token):
-                self.on_expired(site, fault)
+            is_join = method in ("Session", "Watch")
+            if is_join and self._on_expired is not None and self._is_expired_for_training(token):
+                self._on_expired(site, fault)
             return self._make_refusing_handler(method, grpc.StatusCode.PERMISSION_DENIED, fault)
         return grpc.stream_stream_rpc_method_handler(self._make_revocable(handler, token, method))
 

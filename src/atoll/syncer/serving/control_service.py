@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, Protocol
 
 import grpc
 
@@ -62,39 +61,39 @@ class ControlStream(Outbox):
         self.hello = hello
 
 
+class StreamListener(Protocol):
+    """Receives what happens on the control streams. All methods are called in the event loop."""
+
+    async def open_stream(self, stream: ControlStream) -> None:
+        """Accept or refuse a new stream. Its messages are read afterward."""
+
+    def receive(self, number: int, message: LearnerMessage) -> None:
+        """Handle a message of the stream with this number."""
+
+    def close_stream(self, number: int) -> None:
+        """Handle the end of a stream."""
+
+    def report_fault(self, text: str) -> None:
+        """Report that a learner has broken the protocol."""
+
+    def fragment_count(self) -> int:
+        """Return the number of fragments that messages may name, or 0 while that is unknown."""
+
+
 class ControlService:
-    """Handles the control streams of learners. All callbacks run in the event loop.
+    """Handles the control streams of learners.
 
     Args:
+        listener: Receives the streams and their messages.
         streams_max: The number of streams beyond which new ones are refused.
         quota: Slows down sites that make the tape grow too fast.
         refusals: Records the sites that may not join.
-        on_open: Awaited with each new stream, before its messages are read.
-        on_message: Called with the stream's number and each message.
-        on_close: Called with the stream's number when it has ended.
-        fragments: Returns the number of fragments, or 0 while that is unknown.
-        on_fault: Called with a notice when a learner has broken the protocol.
     """
 
-    def __init__(
-        self,
-        streams_max: int,
-        quota: TapeQuota,
-        refusals: RefusalLog,
-        *,
-        on_open: Callable[[ControlStream], Awaitable[None]],
-        on_message: Callable[[int, LearnerMessage], None],
-        on_close: Callable[[int], None],
-        fragments: Callable[[], int],
-        on_fault: Callable[[str], None],
-    ) -> None:
+    def __init__(self, listener: StreamListener, streams_max: int, quota: TapeQuota, refusals: RefusalLog) -> None:
+        self._listener = listener
         self._streams_max = streams_max
         self._quota = quota
-        self._on_open = on_open
-        self._on_message = on_message
-        self._on_close = on_close
-        self._fragments = fragments
-        self._on_fault = on_fault
         self.refusals = refusals
         self._next_number = 1
         self._open_calls = 0
@@ -145,7 +144,7 @@ class ControlService:
         self.streams[stream.number] = stream
         try:
             with self._quota.charged():
-                await self._on_open(stream)
+                await self._listener.open_stream(stream)
             reader = asyncio.ensure_future(self._read(stream, context))
             try:
                 await stream.deliver(context)
@@ -154,7 +153,7 @@ class ControlService:
         finally:
             del self.streams[stream.number]
             with self._quota.charged():
-                self._on_close(stream.number)
+                self._listener.close_stream(stream.number)
 
     async def _read(self, stream: ControlStream, context: Any) -> None:
         """Pass on a learner's messages until its stream ends or it breaks the protocol. Then close the stream."""
@@ -166,7 +165,7 @@ class ControlService:
                 await self._handle_batch(stream, data)
         except WireError as error:
             with self._quota.charged():
-                self._on_fault(f"learner {stream.hello.name} was disconnected: {error}")
+                self._listener.report_fault(f"learner {stream.hello.name} was disconnected: {error}")
         except (grpc.aio.AioRpcError, grpc.aio.UsageError, asyncio.InvalidStateError):
             pass
         stream.close()
@@ -174,10 +173,10 @@ class ControlService:
     async def _handle_batch(self, stream: ControlStream, data: bytes) -> None:
         """Decode a batch of messages, and pass each on as soon as the site's tape quota allows."""
         for kind, body in codec.unseal(data):
-            message = codec.FROM_LEARNER.read(kind, body, self._fragments())
+            message = codec.FROM_LEARNER.read(kind, body, self._listener.fragment_count())
             await self._quota.wait()
             if stream.closing:
                 continue
             extra_bytes = OUTCOME_BYTES if isinstance(message, Announce) else 0
             with self._quota.charged(extra_bytes):
-                self._on_message(stream.number, message)
+                self._listener.receive(stream.number, message)

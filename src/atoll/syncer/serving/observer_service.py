@@ -17,7 +17,7 @@ from collections import defaultdict
 from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import asynccontextmanager, suppress
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any
 
 import grpc
 
@@ -28,20 +28,15 @@ from atoll.protocol.bulk_messages import (
     Chunk,
     FetchHeader,
     FetchPart,
-    Observed,
     PublishedFragment,
-    RestoredModel,
     Watched,
 )
 from atoll.protocol.channel import BULK, CONTROL, MIB
 from atoll.protocol.codec import encode
-from atoll.protocol.config import NO_LENGTH, Length
-from atoll.protocol.declared_recipe import KEEP_BATCH, RecipeOptions
-from atoll.protocol.messages import Refuse
 from atoll.protocol.versions import protocol_fault
-from atoll.syncer.persistence.bootstrap import Opened
 from atoll.syncer.serving.access import CallLimit, caller_site, reporting_faults
 from atoll.syncer.serving.link_meter import LinkMeter
+from atoll.syncer.serving.served_run import ServedRun
 from atoll.syncer.shard.versions import Published
 
 OBSERVERS_MAX = 8
@@ -71,40 +66,11 @@ OnRefusal = Callable[[str, str], None]
 """Called with the site and the reason when a launcher has another version of Atoll."""
 
 
-class RunPosition(NamedTuple):
-    """How far a run has come, and how fast it moves. The defaults describe one that has not begun."""
-
-    progress: float = 0.0
-    length: Length = NO_LENGTH
-    slot_interval_ns: int = 0
-
-
-class Hosting(NamedTuple):
-    """The syncer's options that its other machines need."""
-
-    machines: int = 1
-    memory_bytes: int | None = None
-
-
 class Observers:
-    """Handles Observe, Fetch and Watch.
+    """Handles Observe, Fetch and Watch."""
 
-    `opened()`, `published()` and `learners_ns()`, the time at which learners last moved bytes, are called in the event
-    loop.
-    """
-
-    def __init__(
-        self,
-        run_id: str,
-        *,
-        opened: Callable[[], Opened | None],
-        published: Callable[[], Mapping[int, Published]],
-        learners_ns: Callable[[], int],
-    ) -> None:
-        self._run_id = run_id
-        self._opened = opened
-        self._published = published
-        self._learners_ns = learners_ns
+    def __init__(self, run: ServedRun) -> None:
+        self._run = run
         self._observers = CallLimit(OBSERVERS_MAX, "observers")
         self._watchers = CallLimit(WATCHERS_MAX, "waiting machines")
         self._all_served = asyncio.Event()
@@ -116,16 +82,8 @@ class Observers:
         self._sending_fetches = 0
         self._ended = asyncio.Event()
         self._over = False
-        self.position: Callable[[], RunPosition] = RunPosition
-        self.recipe_options: Callable[[], RecipeOptions] = lambda: KEEP_BATCH
-        self.restored: Callable[[], RestoredModel | None] = lambda: None
         self._checkpoint: asyncio.Future[Mapping[int, Published] | None] | None = None
         """Receives the model of the next checkpoint, or None at the end."""
-        self.shards: Callable[[], tuple[str, ...]] = tuple
-        """Returns the addresses of several shards (protocol.messages.ShardsAt), which then serve Fetch themselves."""
-        self.hosting = Hosting()
-        self.refusal: Refuse | None = None
-        """Why no model is served, in a reception."""
 
     def control_handlers(self, on_refusal: OnRefusal | None = None) -> grpc.GenericRpcHandler:
         """Return the handlers of Observe and Watch. Follow is Watch for callers that will not join."""
@@ -147,7 +105,7 @@ class Observers:
 
     def checkpoint_begins(self) -> None:
         """Pass the published model to the fetches that wait for a checkpoint."""
-        self._wake(dict(self._published()))
+        self._wake(dict(self._run.published()))
 
     def _wake(self, model: Mapping[int, Published] | None) -> None:
         if self._checkpoint is not None:
@@ -213,33 +171,7 @@ class Observers:
             if fault:
                 await context.abort(grpc.StatusCode.FAILED_PRECONDITION, fault)
             await asyncio.sleep(OBSERVE_S)
-        return encode(self._observed())
-
-    def _observed(self) -> Observed:
-        opened = self._opened()
-        if opened is None:
-            return Observed(self._run_id, machines=self.hosting.machines, refusal=self.refusal)
-        layout = opened.layout
-        payload = opened.config.payload
-        fragments = len(layout.fragments)
-        tensors = layout.tensors()
-        position = self.position()
-        return Observed(
-            run_id=self._run_id,
-            payload=payload,
-            fragments=fragments,
-            fingerprint=layout.fingerprint,
-            tensors=tensors,
-            extra=layout.extra,
-            shards=self.shards(),
-            settings=tuple(opened.config.to_dict().items()),
-            slot_interval_ns=position.slot_interval_ns,
-            progress=position.progress,
-            length=position.length,
-            restored=self.restored(),
-            machines=self.hosting.machines,
-            memory_bytes=self.hosting.memory_bytes,
-        )
+        return encode(self._run.describe())
 
     async def watch(self, data: bytes, context: Any, on_refusal: OnRefusal | None = None) -> None:
         """Send whether the run is over and how sites divide the batch, until this syncer exits."""
@@ -249,7 +181,7 @@ class Observers:
             if on_refusal is not None:
                 on_refusal(caller_site.get(), fault)
             await context.abort(grpc.StatusCode.FAILED_PRECONDITION, fault)
-        if query.run_id not in ("", self._run_id):
+        if query.run_id not in ("", self._run.run_id):
             await context.abort(grpc.StatusCode.FAILED_PRECONDITION, "it serves another run; ask for that run's ticket")
         async with self._watchers.admitted(context):
             while not self._ended.is_set():
@@ -259,13 +191,13 @@ class Observers:
             await context.write(encode(self._watched()))
 
     def _watched(self) -> Watched:
-        return Watched(self._over, self.recipe_options(), is_untrained=self.position().progress == 0)
+        return Watched(self._over, self._run.recipe_options(), is_untrained=self._run.progress() == 0)
 
     async def fetch(self, data: bytes, context: Any) -> None:
         """Wait as long as the observer requests, then send the fragments that it lacks, all from one instant."""
         async with self._admitted(context):
             query = FETCH_QUERY.read(data)
-            if query.run_id != self._run_id:
+            if query.run_id != self._run.run_id:
                 await context.abort(grpc.StatusCode.FAILED_PRECONDITION, "this syncer serves another run")
             # Only observers that follow the run ask to wait. So one of the expected observers has returned.
             if query.wait_ns and self._returning:
@@ -280,7 +212,7 @@ class Observers:
             async with site_limit, self._fetch_limit:
                 over = self._over and model is None
                 if model is None:
-                    model = self._published()
+                    model = self._run.published()
                 try:
                     await self._send(model, query.have, context, over=over)
                 finally:  # An observer hangs up as soon as it has what it wants.
@@ -316,6 +248,6 @@ class Observers:
         """Return the pause after a chunk, which limits the total rate and leaves a shared link to the learners."""
         pause_s = self._sending_fetches * size_bytes / BYTES_PER_S
         was_link_busy = duration_ns >= FREE_NS
-        if was_link_busy and time.monotonic_ns() - self._learners_ns() < LEARNERS_BUSY_NS:
+        if was_link_busy and time.monotonic_ns() - self._run.learners_ns() < LEARNERS_BUSY_NS:
             return max(pause_s, YIELD_TIMES * duration_ns / 1e9)
         return pause_s

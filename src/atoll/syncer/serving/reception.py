@@ -18,19 +18,21 @@ import grpc
 from atoll.common.bucket import Location
 from atoll.common.thread_pool import in_background
 from atoll.protocol import channel as wire_channel
+from atoll.protocol.bulk_messages import Observed
 from atoll.protocol.config import LEARNERS_MAX
 from atoll.protocol.declared_recipe import RecipeOptions
-from atoll.protocol.messages import RefusalKind, Refuse
+from atoll.protocol.messages import LearnerMessage, RefusalKind, Refuse
 from atoll.protocol.tls import Tls
 from atoll.syncer.machine.intake.handshake import wrong_syncer
 from atoll.syncer.open_files import DescriptorReserve
 from atoll.syncer.options import Listening
 from atoll.syncer.serving.access import AccessControl
 from atoll.syncer.serving.control_service import ControlService, ControlStream
-from atoll.syncer.serving.observer_service import Observers, RunPosition
+from atoll.syncer.serving.observer_service import Observers
 from atoll.syncer.serving.ports import RoutedPorts
 from atoll.syncer.serving.refusal_log import RefusalLog
 from atoll.syncer.serving.report_service import Reports
+from atoll.syncer.serving.served_run import ServedRun
 from atoll.syncer.serving.tape_quota import TapeQuota
 from atoll.syncer.serving.throttled_log import ThrottledLog
 from atoll.syncer.serving.ticket_watch import TicketWatch
@@ -99,25 +101,14 @@ class Reception:
             await asyncio.wrap_future(block_ended)
 
     def _make_observers(self) -> Observers:
-        observers = Observers(self.listening.run_id, opened=lambda: None, published=dict, learners_ns=lambda: 0)
-        observers.recipe_options = lambda: self.recipe_options
-        observers.position = lambda: RunPosition(self.progress)
-        observers.refusal = self.answer
+        observers = Observers(_RefusingRun(self))
         if self.answer.kind is RefusalKind.FINISHED:
             observers.end(over=True)
         return observers
 
     def _make_server(self, access_control: AccessControl, observers: Observers) -> grpc.aio.Server:
-        control = ControlService(
-            STREAMS_MAX,
-            TapeQuota(lambda: 0, _ignore),
-            RefusalLog(_ignore, lambda: 0, ThrottledLog(_ignore)),
-            on_open=self._refuse,
-            on_message=_ignore,
-            on_close=_ignore,
-            fragments=lambda: 0,
-            on_fault=_ignore,
-        )
+        refusals = RefusalLog(_ignore, lambda: 0, ThrottledLog(_ignore))
+        control = ControlService(_RefusingRun(self), STREAMS_MAX, TapeQuota(lambda: 0, _ignore), refusals)
         reports = Reports(self.run, self.listening.run_id, self.status, lambda: self.newest_slot)
         return grpc.aio.server(
             handlers=(control.handlers(), observers.control_handlers(), reports.handlers(), _Unavailable()),
@@ -126,9 +117,38 @@ class Reception:
             maximum_concurrent_rpcs=4 * STREAMS_MAX,
         )
 
-    async def _refuse(self, stream: ControlStream) -> None:
-        stream.send(wrong_syncer(stream.hello, self.listening.run_id) or self.answer)
+
+class _RefusingRun(ServedRun):
+    """Gives a reception's answer to observers, and as a `StreamListener` to learners."""
+
+    def __init__(self, reception: Reception) -> None:
+        super().__init__(reception.listening.run_id)
+        self._reception = reception
+
+    def describe(self) -> Observed:
+        return Observed(self.run_id, refusal=self._reception.answer)
+
+    def recipe_options(self) -> RecipeOptions:
+        return self._reception.recipe_options
+
+    def progress(self) -> float:
+        return self._reception.progress
+
+    async def open_stream(self, stream: ControlStream) -> None:
+        stream.send(wrong_syncer(stream.hello, self.run_id) or self._reception.answer)
         stream.close()
+
+    def receive(self, number: int, message: LearnerMessage) -> None:
+        """Drop the message of a refused learner."""
+
+    def close_stream(self, number: int) -> None:
+        """Do nothing, because a refused learner has no session."""
+
+    def report_fault(self, text: str) -> None:
+        """Do nothing, because a reception has no tape."""
+
+    def fragment_count(self) -> int:
+        return 0
 
 
 class _Unavailable(grpc.GenericRpcHandler):  # type: ignore[misc]

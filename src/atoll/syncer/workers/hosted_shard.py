@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -25,6 +25,7 @@ from atoll.syncer.serving.access import AccessControl
 from atoll.syncer.serving.entrance import Entrance, EntranceFds
 from atoll.syncer.serving.observer_service import Observers
 from atoll.syncer.serving.outbox import Outbox
+from atoll.syncer.serving.served_run import ServedRun
 from atoll.syncer.serving.throttled_log import ThrottledLog
 from atoll.syncer.shard.host import ShardHost
 from atoll.syncer.shard.stream_messages import (
@@ -40,12 +41,27 @@ from atoll.syncer.shard.stream_messages import (
     ShardWelcome,
     SiteTickets,
 )
+from atoll.syncer.shard.versions import Published
 from atoll.syncer.workers.setup import MachineSetup
 from atoll.tensors.layout import make_layout
 
 SHARD_CALL = f"/{wire_channel.CONTROL}/Shard"
 CALLS_MAX = 8192
 GOODBYE_S = 1.0
+
+
+class _ShardOfRun(ServedRun):
+    """One shard's part of the model, which observers download from it."""
+
+    def __init__(self, run_id: str, host: ShardHost) -> None:
+        super().__init__(run_id)
+        self._host = host
+
+    def published(self) -> Mapping[int, Published]:
+        return self._host.published
+
+    def learners_ns(self) -> int:
+        return self._host.learners_ns
 
 
 class HostedShard:
@@ -82,12 +98,7 @@ class HostedShard:
             notice=self._notice,
             bytes_s=setup.bytes_s,
         )
-        self._observers = Observers(
-            run_id,
-            opened=lambda: None,
-            published=lambda: self._host.published,
-            learners_ns=lambda: self._host.learners_ns,
-        )
+        self._observers = Observers(_ShardOfRun(run_id, self._host))
         self._access_control = AccessControl(setup.syncer.token, ThrottledLog(self._notice).write)
         self._server = grpc.aio.server(
             handlers=(self._host.handlers(), self._observers.bulk_handlers()),
