@@ -6,6 +6,7 @@ from dataclasses import replace
 
 import pytest
 
+from atoll.errors import ConfigError
 from atoll.learner.initial_weights import half_trained, loaded_weights, missing_weights
 from atoll.monitor.analysis.recipe_comparison import compare_with_recipe
 from atoll.monitor.view.run_view import RunView
@@ -279,3 +280,42 @@ def test_half_finished_training__is_refused_by_a_run_that_does_not_adopt() -> No
     resumed = half_trained(loaded_weights("step-400"), 400, 600, "")
     assert refusals_of(world, replace(site("b"), weights=resumed)) == [RefusalKind.RECIPE]
     assert refusals_of(world, replace(site("b"), weights=loaded_weights("step-400"))) == []
+
+
+def script(name: str, steps: int, step: int = 0) -> LearnerSpec:
+    """Return a site that states its length but no batch, and may have resumed plain training at `step`."""
+    spec = LearnerSpec(name=name, length=Length(steps=steps))
+    return replace(spec, weights=half_trained(loaded_weights("plain"), step, steps, "")) if step else spec
+
+
+def world_in_steps(*learners: LearnerSpec, steps: int = 600, **settings: int) -> World:
+    return World(seed=1, learners=learners, expected=2, fragments=4, steps=steps, script_length=600.0, **settings)
+
+
+def test_script_without_a_batch__is_refused_with_its_old_length__but_only_after_a_change() -> None:
+    world = world_in_steps(script("a", 600), script("b", 500))
+    train_to(world, 0.5)
+    assert world.agents["b"].refusals == []
+    permit(world)
+    assert refusals_of(world, script("a", 400)) == []
+    assert refusals_of(world, script("b", 600)) == [RefusalKind.RECIPE]
+    assert refusals_of(world, script("c", 400)) == []
+
+
+@pytest.mark.parametrize(("steps", "progress"), [(600, 2 / 3), (1200, 1 / 3), (480, 5 / 6)])
+def test_adopted_steps__count_toward_the_runs_length(steps: int, progress: float) -> None:
+    world = world_in_steps(script("a", 600, step=400), script("b", 600), steps=steps, adopt=1)
+    world.run_until(lambda: bool(world.records(StageLine)), limit_s=60)
+    assert world.records(StageLine)[0].progress == pytest.approx(progress)
+
+
+@pytest.mark.parametrize(
+    "request_", [StageRequest(length=Length(tokens=TOKENS)), StageRequest(recipe_batch_tokens=BATCH)]
+)
+def test_run_that_adopted_steps_of_an_unknown_batch__never_counts_in_tokens(request_: StageRequest) -> None:
+    world = world_in_steps(script("a", 600, step=400), script("b", 600), adopt=1)
+    train_to(world, 0.75)
+    permit(world)
+    assert refusals_of(world, site("a")) == [RefusalKind.RECIPE]
+    with pytest.raises(ConfigError, match="keep its length in steps"):
+        permit(world, request_)

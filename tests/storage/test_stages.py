@@ -18,7 +18,9 @@ from atoll.cli.rollback import checkpoints_of
 from atoll.common import bucket
 from atoll.common.bucket import Location, parse_location
 from atoll.launcher.handles.stored_run import StoredRun
+from atoll.storage.checkpoints import fork
 from atoll.storage.checkpoints.merged_model import MergedReader
+from atoll.storage.checkpoints.reader import copy_checkpoint
 from atoll.storage.tape.files import load_past
 from atoll.storage.tape.records import TAPE_SCHEMA, RunState
 from atoll.syncer.persistence.takeover import TermWatch
@@ -119,6 +121,29 @@ def test_fork__killed_at_any_write__is_complete_or_unusable__and_can_be_repeated
     assert all(has_same_model(run, copy) for copy in copies)
 
 
+@pytest.mark.parametrize("has_copied", [False, True])
+def test_fork__that_is_overtaken_during_its_copy__leaves_the_other_intact(
+    run: Path, monkeypatch, has_copied: bool
+) -> None:
+    def copy_slowly(*arguments):
+        monkeypatch.setattr(fork, "copy_checkpoint", copy_checkpoint)
+        copy = copy_checkpoint(*arguments) if has_copied else None
+        assert main(["fork", "run", "fork", "--at", "11"]) == 0
+        finished.update(files_of(Path("fork")))
+        return copy or copy_checkpoint(*arguments)
+
+    finished: dict[Path, bytes] = {}
+    monkeypatch.setattr(fork, "copy_checkpoint", copy_slowly)
+    assert main(["fork", "run", "fork"]) == 2
+    assert files_of(Path("fork")) == finished
+
+
+def test_fork__onto_a_loop_of_links(run: Path, capsys) -> None:
+    Path("loop").symlink_to("loop")
+    assert main(["fork", "run", "loop"]) == 2
+    assert "loop" in capsys.readouterr().err
+
+
 @pytest.mark.parametrize("fault", ["damaged", "missing", "damaged tape"])
 def test_fork__falls_back_to_an_intact_checkpoint(run: Path, capsys, fault: str) -> None:
     *_, older, newest = checkpoints_of(run)
@@ -175,6 +200,7 @@ def test_new_recipe__killed_at_any_write__is_complete_or_void__and_can_be_repeat
     [
         (["--expected-learners", "3"], "add --new-recipe"),
         (["--new-recipe", "--expected-learners", "0"], "must be between 1"),
+        (["--new-recipe", "--recipe-batch-tokens", "1e15"], "exceeds the run's length"),
         (["--new-recipe", "--tokens", "10"], "a length is always the total"),
         (["--new-recipe", "--steps", "5000"], "give --tokens instead"),
         (["--new-recipe", "--steps", "5000", "--tokens", "9M"], "give only one"),

@@ -42,8 +42,7 @@ def main(options: ForkCommand) -> int:
     opened = resumed_run(parent)
     if opened is None or not StoredRun(parent).ancestors():
         raise RunError(f"the run in {parent} has no checkpoint, because no learner has brought its first model")
-    if f"{options.new.resolve()}/".startswith(f"{parent.resolve()}/"):
-        raise ConfigError(f"new={options.new} lies within the run {parent}; choose a place beside it")
+    _check_apart(parent, options.new)
     fork = Fork(parent, opened.config, opened.layout, RunDir(options.new, new_run_id()))
     try:
         first_line = _fork_newest(fork, parent) if options.at is None else _fork_named(fork, parent, options.at)
@@ -61,6 +60,15 @@ def main(options: ForkCommand) -> int:
         print("its config must be longer than the first run's, because a length is always the total")
     print("give a Trainer or a loop of your own an empty folder for its checkpoints")
     return 0
+
+
+def _check_apart(parent: Location, new: Location) -> None:
+    try:
+        resolved = new.resolve()
+    except RuntimeError as error:
+        raise ConfigError(f"new={new} is a loop of symbolic links; choose another name for the fork") from error
+    if f"{resolved}/".startswith(f"{parent.resolve()}/"):
+        raise ConfigError(f"new={new} lies within the run {parent}; choose a place beside it")
 
 
 def _fork_named(fork: Fork, parent: Location, name: str) -> ReopenedLine:

@@ -98,6 +98,9 @@ def permit_new_recipe(run: StoredRun, request: StageRequest) -> None:
     print(reopened.stage.text)
     if config.recipe_batch_tokens and request.recipe_batch_tokens is None:
         print(f"its batch stays {config.recipe_batch_tokens:,} tokens, unless you add --recipe-batch-tokens")
+    is_script_length_unknown = not config.declared_tokens and not config.script_length
+    if is_script_length_unknown and request.length == NO_LENGTH:
+        print(f"its length stays {config.length}, unless you add --{config.length.unit}")
     if was_over:
         print(TICKETS_EXPIRED)
 
@@ -121,6 +124,8 @@ def _check_request(run: StoredRun, opened: Opened, request: StageRequest) -> Run
     if not checkpoints:
         raise RunError(f"the run in {run.location} has no model yet; start a new run with the new recipe")
     newest = checkpoints[-1]
+    position = Position(config, newest.progress, newest.tokens, newest.epochs)
+    position.check_tokens_are_known(new)
     if request.length != NO_LENGTH and newest.length == config.length:
-        Position(config, newest.progress, newest.tokens, newest.epochs).check_tokens_remain(new)
+        position.check_tokens_remain(new)
     return config

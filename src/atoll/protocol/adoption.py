@@ -13,9 +13,13 @@ REPEATS = (
 
 
 def adopted_position(config: RunConfig, weights: InitialWeights) -> Position:
-    """Return the position of a plain checkpoint. With `--tokens`, its tokens count toward that length."""
-    tokens = weights.progress * (config.declared_tokens or config.tokens)
-    progress = tokens / config.tokens if config.tokens else weights.progress
+    """Return the position of a plain checkpoint. With `--tokens` or `--steps`, it counts toward that length."""
+    tokens = weights.progress * (config.declared_tokens or config.tokens) or weights.step * config.tuned_batch_tokens
+    if config.tokens:
+        return Position(config, tokens / config.tokens, tokens, epochs=0.0)
+    # The run's steps are rounded up to whole slots, which must not move the script's schedule.
+    has_scripts_length = abs(weights.progress * config.steps - weights.step) < config.interval // config.fragments
+    progress = weights.progress if has_scripts_length else weights.step / config.steps
     return Position(config, progress, tokens, epochs=0.0)
 
 

@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 from atoll.errors import ConfigError
 from atoll.protocol.config import NO_LENGTH, SECOND_NS, Length, RunConfig, with_changes
-from atoll.protocol.declared_recipe import DeclaredRecipe, describe_recipe, recipe_conflict
+from atoll.protocol.declared_recipe import OTHER_RECIPE, DeclaredRecipe, describe_recipe, recipe_conflict
 
 RECIPE_SETTINGS = (
     "learners", "recipe_batch_tokens", "declared_batch_tokens", "declared_tokens", "script_length", *Length._fields
@@ -75,8 +75,17 @@ class Position(NamedTuple):
             return self.epochs / new.epochs
         return self.progress * old.steps * _batch_factor(old, new) / new.steps
 
+    def check_tokens_are_known(self, new: RunConfig) -> None:
+        """Raise ConfigError if these settings count tokens, which the run lacks for the steps that it has adopted."""
+        if self.config.adopt and _counts_tokens(new) and not _counts_tokens(self.config):
+            raise ConfigError(
+                "the run has adopted a checkpoint without its batch, so it cannot count tokens; keep its length in "
+                "steps, and state no batch"
+            )
+
     def check_tokens_remain(self, new: RunConfig) -> None:
         """Raise ConfigError unless these settings leave something to train."""
+        self.check_tokens_are_known(new)
         progress = self.progress_under(new)
         if progress < 1:
             return
@@ -85,6 +94,10 @@ class Position(NamedTuple):
             f"the run has already trained {reached}, so a recipe of {describe_length(new)} leaves nothing to train; "
             "a length is always the total, so give it a greater one"
         )
+
+
+def _counts_tokens(config: RunConfig) -> bool:
+    return bool(config.tokens or config.tuned_batch_tokens)
 
 
 def _part_of(length: Length, share: float) -> Length:
@@ -112,11 +125,18 @@ def requested_config(config: RunConfig, request: StageRequest) -> RunConfig:
         if config.keep_recipe:
             raise ConfigError("the run began with --keep-recipe, so it cannot take --recipe-batch-tokens; omit that")
         new = _with_same_tokens(config, replace(new, recipe_batch_tokens=request.recipe_batch_tokens))
-    if request.length == NO_LENGTH:
-        return new
-    if request.length.unit not in (config.length.unit, "tokens"):
-        raise ConfigError(f"the run lasts {config.length}, so it cannot last {request.length}; give --tokens instead")
-    return new.with_length(request.length)
+    if request.length != NO_LENGTH:
+        if request.length.unit not in (config.length.unit, "tokens"):
+            raise ConfigError(
+                f"the run lasts {config.length}, so it cannot last {request.length}; give --tokens instead"
+            )
+        new = new.with_length(request.length)
+    if request.recipe_batch_tokens is not None and 0 < new.tokens < new.recipe_batch_tokens:
+        raise ConfigError(
+            f"--recipe-batch-tokens {new.recipe_batch_tokens:,} exceeds the run's length of {new.length}; "
+            "give the tokens of one step"
+        )
+    return new
 
 
 def edited_config(
@@ -150,6 +170,17 @@ def _config_for_length(config: RunConfig, asked: Length, *, keeps_length: bool) 
     return config if new == config else replace(new, script_length=float(asked.amount))
 
 
+def length_conflict(first: RunConfig, present: RunConfig, asked: Length) -> str | None:
+    """Return why a script that states no batch has missed an edit of the length, or None.
+
+    Until such an edit, scripts may differ in their length, because the first one decides.
+    """
+    was_edited = present.script_length != first.script_length
+    if not was_edited or asked == NO_LENGTH or asked.amount in (present.script_length, present.length.amount):
+        return None
+    return f"the recipe has {present.length} in the run and {asked} in the learner; {OTHER_RECIPE}"
+
+
 def config_at(first: RunConfig, present: RunConfig, stage: Stage) -> RunConfig:
     """Return the present settings with the recipe of a stage. `first` has the settings in run.toml."""
     settings = dict(settings_of_stage(first)) | dict(stage.settings)
@@ -175,6 +206,8 @@ def describe_differences(old: RunConfig, new: RunConfig) -> Iterator[str]:
         yield f"{describe_length(new)} instead of {describe_length(old)}"
     if new.learners != old.learners:
         yield f"expected-learners={new.learners} instead of {old.learners}"
+    if new.quorum != old.quorum:
+        yield f"quorum={new.quorum} instead of {old.quorum}"
 
 
 def describe_position(config: RunConfig, progress: float) -> str:

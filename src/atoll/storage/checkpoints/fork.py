@@ -6,10 +6,11 @@ files are the remains of a fork, which the next attempt may remove.
 
 from __future__ import annotations
 
+import secrets
 from collections.abc import Callable
 from contextlib import closing
 
-from atoll.common.atomic_files import create_exclusively, is_vacant, write_atomic
+from atoll.common.atomic_files import create_exclusively, is_vacant, remove_tree, write_atomic
 from atoll.common.bucket import Location, local_folder
 from atoll.common.limits import COUNT_MAX
 from atoll.errors import DamagedError, RunError
@@ -50,6 +51,8 @@ class Fork:
         self._layout = layout
         self._new = new
         self._marker = new.path / FORK_MARKER
+        self._checkpoint_name = checkpoint_name(FIRST_TERM, secrets.randbelow(10**6))
+        """Random, so that a slow attempt cannot overwrite the files of one that has overtaken it."""
 
     def create(self, target: Checkpoint, make_run_line: MakeRunLine) -> ReopenedLine:
         """Copy a checkpoint and check it, one fragment at a time. Return the line with which the fork begins.
@@ -60,7 +63,10 @@ class Fork:
             OSError: A store has failed.
         """
         self._claim()
-        copy = self._copy(target)
+        try:
+            copy = self._copy(target)
+        finally:
+            self._check_not_overtaken()
         snapshot = load_past(self._parent / TAPE_FOLDER, COUNT_MAX, until_damage=True).snapshot
         reopening = Reopening(snapshot, copy, self._config, FIRST_TERM, now_ns=0)
         config = reopening.fork_config(self._new.run_id)
@@ -80,6 +86,12 @@ class Fork:
     def _is_ours(self) -> bool:
         return self._marker.exists() and self._marker.read_bytes() == self._new.run_id.encode()
 
+    def _check_not_overtaken(self) -> None:
+        """Remove this attempt's copy and raise RunError, if another attempt has claimed the store."""
+        if not self._is_ours():
+            remove_tree(self._new.path / CHECKPOINTS_FOLDER / self._checkpoint_name)
+            raise RunError(f"another command has written to {self._new.path}; choose another name for the fork")
+
     def _claim(self) -> None:
         """Mark the store, and remove what an earlier attempt has left there."""
         path = self._new.path
@@ -97,7 +109,7 @@ class Fork:
     def _copy(self, target: Checkpoint) -> Checkpoint:
         path = self._new.path
         try:
-            copy = copy_checkpoint(self._parent, target, checkpoint_name(FIRST_TERM, 1), path)
+            copy = copy_checkpoint(self._parent, target, self._checkpoint_name, path)
         except FileNotFoundError as error:
             raise DamagedError(f"{error.filename} is missing") from error
         try:
@@ -112,6 +124,7 @@ class Fork:
                 tape.append(line)
 
     def _commit(self, config: RunConfig) -> None:
-        if not self._is_ours() or not create_exclusively(self._new.settings_file, toml_bytes(config.to_dict())):
-            raise RunError(f"another command is writing to {self._new.path}; choose another name for the fork")
+        self._check_not_overtaken()
+        if not create_exclusively(self._new.settings_file, toml_bytes(config.to_dict())):
+            raise RunError(f"{self._new.path} already holds a run; choose another name for the fork")
         self._marker.unlink()

@@ -41,6 +41,7 @@ class Boundary:
     def permit(self, request: StageRequest, event: str = "a new recipe was permitted") -> StageLine:
         """Return the line for the owner's command. Raises ConfigError."""
         new = requested_config(self.present, request)
+        self.position.check_tokens_are_known(new)
         has_length = request.length != NO_LENGTH
         if has_length:
             self.position.check_tokens_remain(new)

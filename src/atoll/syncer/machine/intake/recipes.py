@@ -9,7 +9,7 @@ from atoll.protocol.declared_recipe import OTHER_RECIPE, OUTDATED_SHARE, is_shar
 from atoll.protocol.initial_weights import InitialWeights, WeightsOrigin
 from atoll.protocol.messages import Advice, Hello, RefusalKind, Refuse
 from atoll.protocol.model_settings import conflict, differences
-from atoll.protocol.stages import Position, describe_length, describe_position, edited_config
+from atoll.protocol.stages import Position, describe_length, describe_position, edited_config, length_conflict
 from atoll.storage.tape.records import RunState, StageLine
 from atoll.storage.tape.stage_lines import Boundary
 from atoll.storage.tape.states import Phase
@@ -108,7 +108,9 @@ class Recipes:
         difference = conflict(self._ctx.model_settings, hello.extra)
         if difference is not None:
             return Refuse(RefusalKind.LAYOUT, f"{difference}; {OTHER_RECIPE}")
-        if hello.recipe.declared is not None:
+        if hello.recipe.declared is None:
+            difference = length_conflict(self._ctx.config, self._ctx.live_config, hello.length)
+        else:
             difference = recipe_conflict(self._ctx.live_config, hello.recipe.declared)
         return self._conflict_with_others(hello) if difference is None else Refuse(RefusalKind.RECIPE, difference)
 
