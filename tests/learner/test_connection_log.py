@@ -56,7 +56,7 @@ def test_progress__reaches_the_launcher_at_once__and_then_for_a_new_percent_afte
     log.update(0.5, 600, None, 700, is_offline=True)
     lines = [message.text for message in EventReader(tmp_path / "l1.events").take_messages()]
     assert lines[:2] == [
-        "the run is 0% complete | loss 2.000",
-        "the run is 3% complete | loss 2.000 | 20 tokens/s here",
+        "the run is 0% complete | loss 2.000 in this site's last step",
+        "the run is 3% complete | loss 2.000 in this site's last 2 steps | 20 tokens/s here",
     ]
     assert lines[2].startswith("training offline, so nothing is merged; this site's own schedule is 50% complete")

@@ -102,8 +102,8 @@ def left(tape: list[Record]) -> list[Record]:
 TOLD = {
     refused: r"4 contributions of l1 refused, \d\.\d% of its computed tokens in these sessions; the last: its norm is "
     r"far above the usual for its fragment \(31\); its gradients spike: clip them; or its learning ",
-    missed_round: r"l1 missed a whole round, with no fragment merged in between; the last: its slot "
-    r"had closed \(slot 9\); its round trip is too long",
+    missed_round: r"none of l1's work was merged for a whole round, because it came "
+    r"too late for the merge \(slot 9\); its round trip is too long",
     other_units: r"l1 reports 128,000 tokens per step, but the run's batch is 1,000, so each of its steps counts as",
     disagrees: r"learner l1 disagrees with the other sites .similarity -0.30, expected 0.20., and its work may harm",
     too_long: r"learner l1 changes the model 4.2 times as much as the other sites do; check that it has their learning",

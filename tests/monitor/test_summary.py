@@ -218,7 +218,7 @@ def test_console__one_line_per_interval_and_what_happens_to_members():
     intervals = [line for line in said if "% done" in line]
     assert len(intervals) == 2
     training = "2 of 2 learners training | each in 75% of the merges"
-    assert intervals[0].startswith(f" 50% done | loss 3.333 | 150 tokens/s | {training}")
+    assert intervals[0].startswith(f" 50% done | loss 3.333 in the last 2.0 s | 150 tokens/s | {training}")
     assert "learner a is ready; waiting for 1 more learner" in said
     assert "learner b is ready" in said
     assert "training begins with 2 learners" in said

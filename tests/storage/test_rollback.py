@@ -180,8 +180,8 @@ def test_evaluation__keeps_its_point__when_the_run_is_extended(run) -> None:
     evaluator = evaluation.Evaluator(["sh", "-c", "echo 1"])
     evaluation.evaluate_checkpoint(run.path, reader, reader.checkpoints()[-1], evaluator, is_final=False)
     view = RunView(evaluations=EvaluationView(read_evals(run.path)), config=run.config.with_length(Length(steps=60)))
-    assert str(view.evaluations.results[0]) == "1 at 50% of 30 steps (slot 15)"
-    assert str(view.evaluated) == "1 at 25% of 60 steps (slot 15)"
+    assert str(view.evaluations.results[0]) == "1 for the model at 50% of 30 steps (slot 15)"
+    assert str(view.evaluated) == "1 for the model at 25% of 60 steps (slot 15)"
 
 
 def test_export__after_a_rollback__keeps_the_export_of_the_discarded_model(run, tmp_path) -> None:

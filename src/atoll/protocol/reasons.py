@@ -39,7 +39,7 @@ class ReasonCode(StrEnum):
     UNDONE = "undone", "its merge was lost with a syncer or a shard"
     SLOT_CLOSED = (
         "slot_closed",
-        "its slot had closed",
+        "it came too late for the merge",
         "its round trip is too long, or its steps are too irregular, for the run's pace",
     )
     BYTES_LATE = (

@@ -65,7 +65,7 @@ def test_restart__what_is_committed_stays__what_was_begun_is_empty__no_number_is
         assert (welcome.resumed, welcome.term, welcome.slot) == (True, 2, 2)
         assert bench.told(name, UpdateReady)[-1].merged == Merged(bench.sessions[name].generation, 1)
     again = bench.announce("a", 2, 2, steps=4)
-    assert [str(each.reason) for each in bench.told("a", Outcome)] == ["its slot had closed (slot 2)"]
+    assert [str(each.reason) for each in bench.told("a", Outcome)] == ["it came too late for the merge (slot 2)"]
     for name, seq in (("a", 3), ("b", 3)):
         message = bench.announce(name, seq, 3, steps=6, c_steps=4, anchor=Version(1, 1))
         bench.arrive(name, message)

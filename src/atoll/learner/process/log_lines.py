@@ -164,11 +164,13 @@ class ProgressLog:
     def __init__(self) -> None:
         self._percent: int | None = None
         self._reported_s = -math.inf
+        self._steps = 0
         self._tokens = 0
         self._loss_sum = 0.0
 
     def update(self, progress: float, tokens: int, loss: float | None, now_s: float, *, is_offline: bool) -> None:
         """Count a step, and report a changed percentage at most once a minute. now_s: from time.monotonic()."""
+        self._steps += 1
         self._tokens += tokens
         self._loss_sum += tokens * (loss or 0.0)
         percent = int(100 * progress)
@@ -180,12 +182,14 @@ class ProgressLog:
         else:
             parts = [f"the run is {percent}% complete"]
         if self._loss_sum:
-            parts.append(f"loss {self._loss_sum / self._tokens:.3f}")
+            steps = "step" if self._steps == 1 else f"{self._steps} steps"
+            parts.append(f"loss {self._loss_sum / self._tokens:.3f} in this site's last {steps}")
         if span_s < math.inf:
             parts.append(f"{self._tokens / span_s:,.0f} tokens/s here")
         report_line(" | ".join(parts))
         self._percent = percent
         self._reported_s = now_s
+        self._steps = 0
         self._tokens = 0
         self._loss_sum = 0.0
 

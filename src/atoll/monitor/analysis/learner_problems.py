@@ -88,7 +88,7 @@ def describe_missed_rounds(view: RunView) -> Iterator[str]:
         count = sum(session.outcomes.missed_rounds for session in sessions)
         rounds = "a whole round" if count == 1 else f"{count} whole rounds"
         why = _with_remedy(sessions[-1].outcomes.last_miss)
-        yield f"{name} missed {rounds}, with no fragment merged in between; the last: {why}"
+        yield f"none of {name}'s work was merged for {rounds}, because {why}"
 
 
 def describe_other_units(view: RunView) -> Iterator[str]:

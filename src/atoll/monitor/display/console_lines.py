@@ -197,7 +197,8 @@ class ConsoleLines:
         parts = []
         new_loss_tokens = work.loss_tokens - mark.loss_tokens
         if new_loss_tokens:
-            parts.append(f"loss {(work.loss_sum - mark.loss_sum) / new_loss_tokens:.3f}")
+            loss = (work.loss_sum - mark.loss_sum) / new_loss_tokens
+            parts.append(f"loss {loss:.3f} in the last {duration((now_ns - mark.now_ns) / 1e9)}")
         new_tokens = work.tokens - mark.tokens
         if new_tokens:
             parts.append(f"{new_tokens / max(1, now_ns - mark.now_ns) * 1e9:,.0f} tokens/s")

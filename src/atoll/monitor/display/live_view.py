@@ -78,7 +78,9 @@ def _describe_shards(shards: list[ShardStatus]) -> str:
 def _header(now: RunStatus) -> Text:
     text = Text(no_wrap=False)
     text.append(f"{now.headline}\n", style=f"bold {HEADLINE_COLORS[now.level]}")
-    text.append(f"{now.run_id or 'run'}  {now.mode}  {now.phase}")
+    text.append(f"{now.run_id or 'run'}  {now.phase}")
+    if now.mode not in ("", "decoupled"):
+        text.append(f"  in mode {now.mode}")
     if now.data:
         text.append(f"  {now.data} data")
     return text
@@ -111,7 +113,7 @@ def _learner_table(learners: list[LearnerStatus], width: int) -> Table:
     table = Table(box=None, pad_edge=False, header_style="dim", expand=is_wide)
     for title in ("learner", "state"):
         table.add_column(title, justify="left", no_wrap=True)
-    for title in ("per step", "tokens/s", "took part", "tokens", "weight", "cosine"):
+    for title in ("per step", "tokens/s", "took part", "tokens", "weight", "agreement"):
         table.add_column(title, justify="right", no_wrap=True)
     if is_wide:
         for title in ("steps/merge", "for", "lag", "sessions"):

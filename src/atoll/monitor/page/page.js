@@ -10,6 +10,7 @@ const LEGEND = [["merged", "merged"], ["half", "partly merged"], ["few", "hardly
 const OVER = { tokens: "by tokens", t: "by time" };
 const STATES = { ready: "training", away: "offline", ended: "ended", yielded: "used by its owner" };
 const REFRESH_MS = 2000;
+const JOINED_POINTS_MIN = 8;  // A line through fewer evaluations would lie far above the true curve.
 let newest = "", chosen = 0, over = "tokens", each = false;
 const charts = {};
 
@@ -65,7 +66,8 @@ function drawLoss(runs) {
     series.push([{ label: many ? run.name + ", training" : "training, all learners", stroke: line }]);
     tables.push([run.curve[over], run.curve.loss]);
     const heldOut = many ? line : colour("ink");  // With several runs, a colour stands for its run.
-    series.push([{ label: many ? run.name + ", held-out" : "held-out", stroke: heldOut, dash: [6, 4], points: { show: true, size: 10, fill: heldOut } }]);
+    const paths = run.evals.loss.length < JOINED_POINTS_MIN ? { paths: () => null } : {};
+    series.push([{ label: many ? run.name + ", held-out" : "held-out", stroke: heldOut, dash: [6, 4], ...paths, points: { show: true, size: 10, fill: heldOut } }]);
     tables.push([run.evals[over], run.evals.loss]);
   });
   chart("loss", series, tables, over);
@@ -76,7 +78,7 @@ function drawLoss(runs) {
 function drawLearners(run) {
   const table = byId("learners"), head = element("tr"), body = element("tbody");
   for (const [text, kind] of [["", ""], ["from start to now", "strip"], ["took part", "number"], ["tokens", "number"], ["weight", "number"],
-    ["cosine", "number"], ["steps/merge", "number wide"], ["tokens/s", "number wide"], ["steps", "number wide"], ["now", "wide"]]) {
+    ["agreement", "number"], ["steps/merge", "number wide"], ["tokens/s", "number wide"], ["steps", "number wide"], ["now", "wide"]]) {
     head.append(element("th", text, kind));
   }
   for (const one of run.learners) {

@@ -39,7 +39,7 @@ class EvalLine(msgspec.Struct, frozen=True, kw_only=True):
 
     def __str__(self) -> str:
         length = str(self.length) or "the run"
-        return f"{self.loss:g} at {self.progress:.0%} of {length} (slot {self.slot})"
+        return f"{self.loss:g} for the model at {self.progress:.0%} of {length} (slot {self.slot})"
 
 
 class FaultLine(msgspec.Struct, frozen=True):

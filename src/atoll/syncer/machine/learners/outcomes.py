@@ -80,7 +80,6 @@ class Outcomes:
     def _notify(self, member: Member, announce: Announce, reason: Reason) -> None:
         """Log a notice at a session's 1st, 2nd, 4th... refusal, and when it has missed a whole round."""
         name = member.session.name
-        fragments = self._ctx.config.fragments
         if self._roster.is_excluded(member):  # The exclusion has a notice of its own.
             return
         if reason.outcome == OutcomeKind.REFUSED:
@@ -94,10 +93,7 @@ class Outcomes:
         if reason.code in EXPECTED or member.state is MemberState.ENDED:
             return
         if member.warnings.record_miss(announce.fragment, self._ctx.now_ns, self._ctx.config):
-            text = (
-                f"learner {name} missed a whole round: none of its work on the {fragments} fragments was merged; "
-                f"last reason: {reason.with_remedy()}"
-            )
+            text = f"learner {name} missed a whole round: none of its work was merged, because {reason.with_remedy()}"
             self._ctx.notice(text)
             self._ctx.send(member.stream, Advice(text))
 
