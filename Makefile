@@ -117,7 +117,7 @@ bench: dev
 	$(BIN)/python -m benchmarks.speed.overhead
 
 audit: install
-	$(BIN)/python tools/audit.py $(RUN)
+	$(BIN)/python -m tools.audit $(RUN)
 
 clean:
 	rm -rf $(VENV) build dist .pytest_cache .mypy_cache .ruff_cache .hypothesis

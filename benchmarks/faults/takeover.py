@@ -31,7 +31,7 @@ from atoll.testing.ports import free_port
 from benchmarks.common import circumstances, write
 from tests.support.launched_runs import SCRIPT, pid_of
 from tests.support.s3 import BUCKET, FaultyProxy, s3_server
-from tests.support.tapes import AUDIT
+from tests.support.tapes import run_audit
 from tests.support.wan.links import HUB, LINKS, environment, network
 from tests.support.wan.runs import STAND_IN
 
@@ -164,7 +164,7 @@ def in_chaos(stack: ExitStack, minutes: float) -> dict[str, Any]:
     run.start(*ATOLL, "stop", URL).wait()
     run.wait(lambda: launcher.poll() is not None)
     summary = json.loads((run.path / "summary.json").read_bytes())
-    audit = subprocess.run([sys.executable, AUDIT, URL], capture_output=True, text=True, check=False)
+    audit = run_audit(URL)
     figures = {name: summary[name] for name in ("wall_s", "training_uptime", "merge_uptime", "yield")}
     figures["requests"] = dict(run.proxy.counts)
     return {"failure_to_merge_s": took_s, **figures, **run.losses(), "audit": audit.stdout + audit.stderr}

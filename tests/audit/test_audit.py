@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import importlib.util
 import io
 import json
 import os
 import re
-import runpy
 import shutil
 import signal
 import subprocess
@@ -15,7 +13,6 @@ import sys
 from collections.abc import Callable
 from contextlib import redirect_stderr, redirect_stdout
 from pathlib import Path
-from types import ModuleType
 from typing import Any
 
 import pytest
@@ -29,27 +26,23 @@ from tests.simulation.random_plans import draw
 from tests.simulation.search import watched
 from tests.support.launched_runs import SCRIPT
 from tests.support.paths import ROOT
-from tests.support.tapes import merged_slots, pids_of, tape_path
+from tests.support.tapes import merged_slots, pids_of, run_audit, tape_path
 from tests.support.world_tapes import tape_of, write_tape
-
-
-def load_audit() -> ModuleType:
-    spec = importlib.util.spec_from_file_location("audit", ROOT / "tools" / "audit.py")
-    assert spec is not None
-    assert spec.loader is not None
-    module = importlib.util.module_from_spec(spec)
-    spec.loader.exec_module(module)
-    return module
-
-
-AUDIT = load_audit()
+from tools.audit import command as audit_command
+from tools.audit import fragment
+from tools.audit.checks import DiffersError, compare
+from tools.audit.merges import redo_merges
+from tools.audit.pace import check_pace
+from tools.audit.run import Run
+from tools.audit.summary import participation as recounted_participation
+from tools.audit.summary import recount
 
 
 def audit(directory: Path) -> str | None:
-    """None when all is equal, else what differs."""
+    """Return what differs, or None if all is equal."""
     try:
-        AUDIT.main(str(directory))
-    except AUDIT.Differs as error:
+        audit_command.audit(directory)
+    except DiffersError as error:
         return str(error) or "differs"
     except (KeyError, TypeError, ValueError, StopIteration) as error:
         return f"damaged: {error}"
@@ -57,19 +50,12 @@ def audit(directory: Path) -> str | None:
 
 
 def command(directory: Path) -> subprocess.CompletedProcess[str]:
-    """`tools/audit.py DIRECTORY`, in this process, which has imported torch."""
+    """Run the command in this process, which has imported torch."""
     out = io.StringIO()
     err = io.StringIO()
-    code = 0
-    with pytest.MonkeyPatch.context() as patch, redirect_stdout(out), redirect_stderr(err):
-        patch.setattr(sys, "argv", ["audit.py", str(directory)])
-        try:
-            runpy.run_path(str(ROOT / "tools" / "audit.py"), run_name="__main__")
-        except SystemExit as end:
-            if isinstance(end.code, str):
-                print(end.code, file=sys.stderr)
-            code = 1 if isinstance(end.code, str) else int(end.code or 0)
-    return subprocess.CompletedProcess(sys.argv, code, out.getvalue(), err.getvalue())
+    with redirect_stdout(out), redirect_stderr(err):
+        status = audit_command.main(str(directory))
+    return subprocess.CompletedProcess([], status, out.getvalue(), err.getvalue())
 
 
 def edit_tape(directory: Path, kind: str, change: Callable[[dict[str, Any]], None]) -> None:
@@ -137,6 +123,13 @@ def test_a_run_that_broke_off_cannot_be_audited__status_2__but_a_tape_without_it
     assert "the run broke off, or goes on: only one that came to its finish can be audited" in done.stdout
 
 
+def test_a_run_with_a_new_recipe_cannot_be_audited__status_2(copy: Path) -> None:
+    edit_tape(copy, "reportline", lambda line: line.update(kind="stageline"))
+    done = command(copy)
+    assert done.returncode == 2
+    assert "cannot follow a new recipe" in done.stdout
+
+
 @pytest.mark.parametrize("damage", [b"", b"garbage", None])
 @pytest.mark.parametrize("name", ["model/model.safetensors", "model/manifest.json"])
 def test_a_file_that_is_none__is_one_line(copy: Path, name: str, damage: bytes | None) -> None:
@@ -164,7 +157,8 @@ def test_settings_that_are_not_those_of_the_tape(copy: Path) -> None:
 
 
 def test_it_imports_nothing_of_atoll() -> None:
-    text = (ROOT / "tools" / "audit.py").read_text()
+    text = "".join(path.read_text() for path in (ROOT / "tools" / "audit").glob("*.py"))
+    assert "import torch" in text
     assert "import atoll" not in text
     assert "from atoll" not in text
 
@@ -237,17 +231,17 @@ def test_the_tolerance_of_orthogonalization__hides_no_mistake(
     run: Path, monkeypatch: pytest.MonkeyPatch, mistake: str
 ) -> None:
     """The bands must show it by themselves, without the tensors that are compared bit for bit."""
-    found = AUDIT.Run(run)
-    merge = AUDIT.merge
+    found = Run(run)
+    merge = fragment.merge
 
     def mistaken(deltas, weights, *more):
         factor = {"a wrong weight": 1.1, "a dropped contribution": 0.0, "another power": 1.0}[mistake]
         return merge(deltas, [weights[0] * (factor if len(deltas) > 1 else 1), *weights[1:]], *more)
 
-    found.set["spectral_power"] -= 0.05 * (mistake == "another power")
-    monkeypatch.setattr(AUDIT, "merge", mistaken)
-    with pytest.raises(AUDIT.Differs, match=r"the band at \d+ is off"):
-        AUDIT.redo_merges(found)
+    found.settings["spectral_power"] -= 0.05 * (mistake == "another power")
+    monkeypatch.setattr(fragment, "merge", mistaken)
+    with pytest.raises(DiffersError, match=r"the band at \d+ is off"):
+        redo_merges(found)
 
 
 @pytest.mark.slow
@@ -261,8 +255,8 @@ def test_it_fails_on_every_single_contribution_that_is_altered(run: Path, tmp_pa
         if name and not re.search(rf'"id":\[\["{name}",{generation}\],\d+,{seq}\],"anchor"', tape):
             continue
         flip_byte(path)
-        with pytest.raises(AUDIT.Differs):
-            AUDIT.redo_merges(AUDIT.Run(target))
+        with pytest.raises(DiffersError):
+            redo_merges(Run(target))
         flip_byte(path)
     assert audit(target) is None
     assert len(kept) > 20
@@ -278,10 +272,10 @@ def test_it_checks_the_join_between_two_terms(tmp_path: Path) -> None:
     assert (launcher.returncode, audit(run)) == (0, None)
 
     def fails(kind: str, change: Callable[[dict[str, Any]], None]) -> str:
-        found = AUDIT.Run(run)
+        found = Run(run)
         change([line for line in found.heads + found.lines if line["kind"] == kind][-1])
-        with pytest.raises(AUDIT.Differs) as caught:
-            AUDIT.redo_merges(found)
+        with pytest.raises(DiffersError) as caught:
+            redo_merges(found)
         return str(caught.value)
 
     assert "does not continue term 1" in fails("headline", lambda x: x["committed"][0]["versions"].pop())
@@ -307,7 +301,7 @@ def test_it_passes_on_a_run_that_adopts_one_model_after_an_outage(tmp_path: Path
         wait_for(lambda: fewest_steps() > before + APART_STEPS + 100, "a long outage", of=launcher)
         os.kill(syncer, signal.SIGCONT)
     assert (launcher.returncode, audit(run)) == (0, None)
-    assert any(line["adopted"] for line in AUDIT.Run(run).kind("slotline"))
+    assert any(line["adopted"] for line in Run(run).of_kind("slotline"))
 
 
 def test_it_fails_on_a_changed_model(copy: Path) -> None:
@@ -325,7 +319,7 @@ def test_it_fails_on_a_step_log_that_says_otherwise(copy: Path) -> None:
 
 def said(directory: Path) -> str:
     """The last words of an audit that finds all equal."""
-    done = subprocess.run([sys.executable, "tools/audit.py", str(directory)], cwd=ROOT, capture_output=True, text=True)
+    done = run_audit(directory)
     assert done.returncode == 0, done.stdout + done.stderr
     return done.stdout
 
@@ -371,12 +365,12 @@ def test_it_counts_every_clock_again__worlds_in_which_anything_goes_wrong(tmp_pa
     for seed in {*range(12), 45, 115, 142, *deaths} if whole else (0, 1, 45):
         outcome, world = watched(draw(seed))
         assert world is not None, outcome
-        made = AUDIT.Run(write_tape(tmp_path / str(seed), tape_of(world)))
-        audited += AUDIT.check_pace(made)
+        made = Run(write_tape(tmp_path / str(seed), tape_of(world)))
+        audited += check_pace(made)
         view = RunView()
         for record in tape_of(world):
             view.feed(record)
-        AUDIT.compare(AUDIT.participation(made), participation(view))
+        compare(recounted_participation(made), participation(view))
     assert audited > 100
 
 
@@ -406,19 +400,19 @@ def figures(summary: dict[str, Any], prefix: tuple[str, ...] = ()) -> list[tuple
 
 def test_it_fails_on_every_figure_of_the_summary_that_the_issue_names(run: Path) -> None:
     summary = json.loads((run / "summary.json").read_text())
-    recounted = AUDIT.recount(AUDIT.Run(run))
+    recounted = recount(Run(run))
     names = ("learners", "seed", "slots", "steps", "wall_s", "tokens", "token_fragments", "tokens_per_s", "yield")
     names += ("blocked_s", "step_max_s", "training_uptime", "merge_uptime", "train_loss")
     paths = figures({name: summary[name] for name in names})
     paths += [("participation", "mean"), ("participation", "lowest_fragment", "value")]
     paths += [("participation", "lowest_learner", "value")]
-    AUDIT.compare(recounted, summary)
+    compare(recounted, summary)
     for path in paths:
         changed = json.loads(json.dumps(summary))
         place = changed
         for name in path[:-1]:
             place = place[name]
         place[path[-1]] += 1
-        with pytest.raises(AUDIT.Differs):
-            AUDIT.compare(recounted, changed)
+        with pytest.raises(DiffersError):
+            compare(recounted, changed)
     assert len(paths) > 20

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import subprocess
-import sys
 import threading
 from pathlib import Path
 
@@ -13,8 +11,9 @@ from torch import nn
 
 import atoll
 from atoll.errors import JoinError
-from tests.support.paths import ROOT
 from tests.support.processes.child import Process, Start
+from tools.audit.merges import redo_merges
+from tools.audit.run import Run
 
 SETTINGS = {"run_id": "r", "steps": 96, "interval": 4, "fragments": 2, "learners": 2}
 
@@ -109,14 +108,8 @@ def _as_pt(file: Path, tmp_path: Path) -> Path:
 
 def _audit(run: Path) -> None:
     """Merges alone: this run has no step logs."""
-    code = (
-        "import sys; sys.path.insert(0, sys.argv[1]); import audit; run = audit.Run(sys.argv[2]); "
-        "print(audit.redo_merges(run)[1])"
-    )
-    command = [sys.executable, "-c", code, str(ROOT / "tools"), str(run)]
-    done = subprocess.run(command, capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stdout + done.stderr
-    assert int(done.stdout) >= SETTINGS["fragments"], "at the least the last round is merged, however busy the machine"
+    merge_count = redo_merges(Run(run)).merge_count
+    assert merge_count >= SETTINGS["fragments"], "at the least the last round is merged, however busy the machine"
 
 
 @pytest.mark.slow

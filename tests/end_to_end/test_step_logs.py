@@ -18,8 +18,8 @@ from atoll.learner.process.agent_client import AgentClient
 from atoll.protocol.agent_messages import FromLearner
 from atoll.protocol.agent_pipe import Setup
 from atoll.protocol.messages import Counters, Report, Welcome
-from tests.support.paths import ROOT
 from tests.support.processes.child import DEADLINE_S
+from tests.support.tapes import run_audit
 
 STEPS = 40
 INTERVAL = 4
@@ -78,8 +78,7 @@ def finished(syncer: subprocess.Popen[str]) -> None:
 
 
 def audit(run: Path) -> str:
-    command = [sys.executable, str(ROOT / "tools" / "audit.py"), str(run)]
-    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    done = run_audit(run)
     assert done.returncode == 0, done.stdout + done.stderr
     return done.stdout
 

@@ -12,10 +12,9 @@ import pytest
 
 from atoll.testing.waiting import wait_for
 from tests.support.launched_runs import FAST, SCRIPT, merges, pid_of
-from tests.support.paths import ROOT
+from tests.support.tapes import run_audit
 
 SITES = str(SCRIPT.with_name("sites.py"))
-AUDIT = ROOT / "tools" / "audit.py"
 
 
 @pytest.mark.slow
@@ -32,7 +31,7 @@ def test_the_budget_survives_the_syncer__and_the_audit_passes(start_atoll, tmp_p
     assert sum(each.c_tokens for each in merged) / 2 >= 60_000
     assert {(each.id.session.name, each.data_weight) for each in merged} == {("l1", 1), ("l2", 1)}
     assert "progress 1.0" in (run / "logs" / "l2.log").read_text()
-    audit = subprocess.run([sys.executable, AUDIT, run], capture_output=True, text=True, check=False)
+    audit = run_audit(run)
     assert "all equal" in audit.stdout, audit.stderr
 
 

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from atoll.errors import LayoutError
 from atoll.method.bands import bands_of, matrices_of
 from atoll.tensors.layout import BUFFER, Fragment, TensorSpec, make_layout
-from tests.support.audit_tool import AUDIT
+from tools.audit import orthogonalization as audit
 
 
 def sides(tensor: TensorSpec) -> tuple[int, int] | None:
@@ -116,7 +116,7 @@ def test_bands__cover_their_tensor_once__as_in_the_audit(shape: list[int], stack
     tensor = TensorSpec("w", tuple(shape), "float32", stack_axes=tuple(sorted(stacked & set(range(len(shape))))))
     ours = positions(tensor, band_rows)
     matrices = matrices_of(tensor) or ()
-    audited = AUDIT["bands"]([("w", tensor.size, False)], [matrices], band_rows)
+    audited = audit.bands([("w", tensor.size, False)], [matrices], band_rows)
     assert sorted(sorted(band.flat) for band in ours) == sorted(sorted(band.flatten().tolist()) for band in audited)
     assert sorted(at for band in ours for at in band.flat) == list(range(tensor.size if matrices else 0))
     assert all(len(band) <= band_rows for band in ours)

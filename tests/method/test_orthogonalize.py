@@ -16,7 +16,7 @@ from atoll.common.thread_pool import ThreadPool
 from atoll.method.cholesky import Cholesky
 from atoll.method.orthogonalize import GAIN_MAX, BandValues, _rescale, orthogonalize
 from atoll.tensors.kernels_numpy import to_fp32, to_payload
-from tests.support.audit_tool import AUDIT
+from tools.audit import orthogonalization as audit
 
 POWER = 1.0
 SIDES = st.integers(2, 70)
@@ -50,9 +50,9 @@ def audit_error(values: np.ndarray, power: float = POWER, momentum=None, weights
     """Return the distance from the audit's result, in units of its tolerance."""
     band = torch.tensor(values)
     before = (torch.tensor(0.0 if each is None else each) for each in (weights, momentum))
-    audited = AUDIT["clipped"](AUDIT["orthogonalized"](band, *before, power, gate=weights is not None), band)
+    audited = audit.clipped(audit.orthogonalized(band, *before, power, gate=weights is not None), band)
     distance = np.linalg.norm(audited.numpy() - orthogonalized(values, power, momentum, weights))
-    return distance / float(band.double().norm()) / AUDIT["TOLERANCE"]
+    return distance / float(band.double().norm()) / audit.TOLERANCE
 
 
 @pytest.mark.parametrize("power", [0, 0.5, 1])
@@ -181,7 +181,7 @@ def test_a_band_that_barely_moves_its_weights__is_orthogonalized_less__also_in_t
 
 def test_without_the_gate__a_band_that_barely_moves__is_fully_orthogonalized__also_in_the_audit() -> None:
     band = np.float32([[4, 0], [0, 3]])
-    audited = AUDIT["orthogonalized"](*map(torch.tensor, (band, 1e9, 0.0)), 1.0, gate=False)
+    audited = audit.orthogonalized(*map(torch.tensor, (band, 1e9, 0.0)), 1.0, gate=False)
     assert audited.numpy() == pytest.approx(orthogonalized(band))
 
 

@@ -16,8 +16,6 @@ from atoll.storage.tape.files import Tape, newest_file
 from atoll.storage.tape.records import Record
 from tests.support.paths import ROOT
 
-AUDIT = ROOT / "tools" / "audit.py"
-
 
 def tape_path(run: Path) -> Path:
     """The only tape file of a small run."""
@@ -52,10 +50,16 @@ def summarise_run(run: Path) -> None:
     write_summary(run, summarise(fold(TapeFollower(run).records())), print)
 
 
+def run_audit(run: Path | str) -> subprocess.CompletedProcess[str]:
+    """Run `make audit` on an absolute path or a URL."""
+    command = [sys.executable, "-m", "tools.audit", str(run)]
+    return subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
+
+
 def audit(run: Path) -> str:
-    """Redo every merge of a run that kept its contributions, with tools/audit.py, and return what it reports."""
+    """Redo every merge of a run that kept its contributions, and return what it reports."""
     summarise_run(run)
-    done = subprocess.run([sys.executable, str(AUDIT), str(run)], capture_output=True, text=True, check=False)
+    done = run_audit(run)
     assert done.returncode == 0, done.stdout + done.stderr
     return done.stdout
 

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import re
-import subprocess
-import sys
 from pathlib import Path
 from typing import Any
 
@@ -13,10 +11,9 @@ import torch
 from safetensors.torch import load_file, save_model
 
 from tests.support.marks import needs_deepspeed
-from tests.support.paths import ROOT
 from tests.support.processes.child import Process, Start
 from tests.support.processes.cluster_jobs import DATA, LENGTH, ROWS, Net, experts_of, job_of, loss_of
-from tests.support.tapes import summarise_run, tape_lines
+from tests.support.tapes import run_audit, summarise_run, tape_lines
 
 SETTINGS = {"steps": 48, "interval": 16, "fragments": 4, "payload": "fp32", "bits": 16}
 AVERAGING = {"merge": "average"}
@@ -203,8 +200,7 @@ def test_pipeline_zero_and_one_process__train_one_model__that_passes_the_audit(s
     slots = tape_lines(tmp_path / "run", "slotline")
     assert sum(len(line["merged"]) == len(kinds) for line in slots) >= len(slots) / 4, "all three are merged together"
     summarise_run(tmp_path / "run")
-    audit = [sys.executable, str(ROOT / "tools" / "audit.py"), str(tmp_path / "run")]
-    found = subprocess.run(audit, capture_output=True, text=True, check=False)
+    found = run_audit(tmp_path / "run")
     assert found.returncode == 0, found.stdout + found.stderr
     assert "all equal" in found.stdout
 

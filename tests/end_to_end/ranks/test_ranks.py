@@ -14,7 +14,7 @@ import pytest
 from atoll.testing.ports import free_port
 from tests.support.paths import ROOT
 from tests.support.processes.child import Process, Start
-from tests.support.tapes import summarise_run, tape_lines
+from tests.support.tapes import run_audit, summarise_run, tape_lines
 
 SETTINGS = {"steps": 40, "interval": 8, "fragments": 2, "overlap": 1}
 
@@ -141,8 +141,7 @@ def test_learners_of_one_two_and_four_ranks__train_one_run_that_the_audit_finds_
     assert len({line["hash"] for line in done}) == 1
     assert served.wait() == 0
     summarise_run(tmp_path / "run")
-    audit = [sys.executable, str(ROOT / "tools" / "audit.py"), str(tmp_path / "run")]
-    found = subprocess.run(audit, capture_output=True, text=True, check=False)
+    found = run_audit(tmp_path / "run")
     assert found.returncode == 0, found.stdout + found.stderr
     assert "all equal" in found.stdout
 

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import runpy
-
 import numpy as np
 import pytest
 import torch
@@ -17,13 +15,11 @@ from atoll.syncer.shard.merger import Sent
 from atoll.tensors.hashing import payload_identity
 from atoll.tensors.layout import Layout, TensorSpec
 from tests.support.merger_bench import RATES, SPECS, WEIGHTS, Bench
-from tests.support.paths import ROOT
 from tests.support.payloads import decoded
 from tests.support.reference.codec import decode_fragment, encode_fragment
 from tests.support.reference.merge import average, merge_fragment
 from tests.support.reference.outer import nesterov
-
-AUDIT = runpy.run_path(str(ROOT / "tools" / "audit.py"))
+from tools.audit import arithmetic, orthogonalization
 
 
 def by_torch(layout: Layout, settings: RunConfig, theta, momentum, sent: list[Sent]):
@@ -74,7 +70,7 @@ def by_audit(bench: Bench, sent: list[Sent]):
     decays = [np.frombuffer(each.decay, np.float32).tolist() for each in sent]
     clips = [each.clip for each in sent]
     anchor = bench.theta.bfloat16().float()
-    return AUDIT["merge"](deltas, WEIGHTS, rows, bench.config.merge, clips, RATES.scale, anchor, decays)
+    return arithmetic.merge(deltas, WEIGHTS, rows, bench.config.merge, clips, RATES.scale, anchor, decays)
 
 
 @pytest.mark.parametrize("merge", MERGE_RULES)
@@ -112,12 +108,12 @@ def test_orthogonalized_merges__match_the_audit__whatever_the_threads() -> None:
     expected = torch.cat([by_audit(bench, sent)[0], torch.zeros(7)])
     layout = [(spec.name, spec.size, False) for spec in specs[:2]]
     matrices = [(1, 1100, 1, 1000, 1), (1, 16, 1, 72, 1)]
-    for at in AUDIT["bands"](layout, matrices, 32):
+    for at in orthogonalization.bands(layout, matrices, 32):
         ours = found[0][at]
         plain = expected[at]
         theta = bench.theta[at]
         assert (ours - plain).norm() > 0.05 * plain.norm()
-        audited = AUDIT["clipped"](AUDIT["orthogonalized"](plain, theta, torch.zeros(1), 1.0), plain)
+        audited = orthogonalization.clipped(orthogonalization.orthogonalized(plain, theta, torch.zeros(1), 1.0), plain)
         assert (ours - audited).norm() < 1e-5 * plain.norm()
         expected[at] = ours
     assert torch.equal(found[0], expected), "everything else has the same bits"
@@ -141,7 +137,7 @@ def test_opposed_deltas__are_lengthened_no_more_than_independent_ones() -> None:
 
 def test_quantized_updates__follow_theta__and_a_restarted_syncer_continues_from_the_same_shadow(tmp_path) -> None:
     bench = Bench()
-    follow = AUDIT["follow"]
+    follow = arithmetic.next_shadow
     [fragment] = bench.layout.fragments
     [grid] = bench.merger.grids
     rows = [(spec.name, spec.size, spec.embedding) for spec in fragment.tensors]

@@ -1,0 +1,1 @@
+"""Tools for Atoll's developers. The Makefile runs them."""
