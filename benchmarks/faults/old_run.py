@@ -74,7 +74,7 @@ def age(run: Run, merges: int) -> int:
         pass
     add_file(itertools.repeat(records.NoticeLine(now_ns, "x" * 300)), SEGMENT_BYTES)
     update_overview(run.path)  # a syncer does this after each file
-    return sum(each.size_bytes for each in files)
+    return sum(file.size_bytes for file in files)
 
 
 def seconds(*words: object) -> float:

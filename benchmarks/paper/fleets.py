@@ -49,7 +49,7 @@ def _change(runs: Sequence[Outcome], base: Sequence[Outcome]) -> str:
 def scavenging(results: Results, seeds: int) -> Iterator[str]:
     """Yield a table for four learners that are joined by borrowed ones for half of the tokens."""
     paper = table("goodput")["scavenging"]
-    ours = results.of_seeds([_divided(each, 4) for each in SCAVENGING], seeds)
+    ours = results.of_seeds([_divided(fleet, 4) for fleet in SCAVENGING], seeds)
     elastic = PRETRAINING._replace(fleet=SCAVENGING[-1], batch=1 / 4, batches=PRETRAINING.steps)
     parallel = results.of_seeds([PRETRAINING, elastic], seeds)
     losses = (spread([one.loss for one in runs[0]], ".3f") for runs in (ours, parallel))

@@ -96,7 +96,7 @@ def window(trainer: Trainer, run: Path, syncer: psutil.Process, duration_s: floa
     moved_mb = (memory.progress_bytes - bytes_before) / 1e6
     lines = merges(run)[merges_before:]
     memory.release()
-    up_mb = sum(each.wire_bytes for line in lines for each in line.merged) / 1e6
+    up_mb = sum(work.wire_bytes for line in lines for work in line.merged) / 1e6
     millions = len(lines) * trainer.fragment_values / 1e6
 
     def per_cpu_s(spent_s: Counter[str]) -> dict[str, Any]:

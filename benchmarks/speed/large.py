@@ -55,12 +55,12 @@ def measure(layout: Any, slots: int, folder: Path, options: list[str]) -> dict[s
         syncer.end()
         lines = [entry.record for entry in read_tape(Path(name) / "run" / "tape")]
     closed_s = players[0].closed_s
-    answers_ms = sorted(each for player in players for each in player.answers_ms)
+    answers_ms = sorted(answer_ms for player in players for answer_ms in player.answers_ms)
     span_s = closed_s[-1] - closed_s[0]
     written = [size for at_s, size in syncer.written if at_s >= closed_s[0]]
     per_slot = 2 * LEARNERS * sum(layout.payload_sizes("bf16")) / FRAGMENTS
     merged_ns = [line.now_ns for line in lines if isinstance(line, SlotLine) and line.merged]
-    first, *_, last = (each for each in syncer.cpu if closed_s[0] <= each[0] <= closed_s[-1])
+    first, *_, last = (sample for sample in syncer.cpu if closed_s[0] <= sample[0] <= closed_s[-1])
     return {
         "syncer_cpu_s_per_slot": round((last[1] - first[1]) / (len(closed_s) - 1), 3),
         "event_loop_cpu_s_per_slot": round((last[2] - first[2]) / (len(closed_s) - 1), 3),

@@ -110,7 +110,7 @@ class JaxLoop(Loop):
             self.learner, self._params = atoll.jax.join(self._params, learner_address, name=f"l{index}", timeout_s=600)
 
     def step(self) -> bool:
-        inputs, targets = (each.numpy() for each in next(self.data))
+        inputs, targets = (tensor.numpy() for tensor in next(self.data))
         self._params, self._state, self._loss = self._train_step(self._params, self._state, inputs, targets)
         if self.learner is not None:
             self._params = self.learner.step(self._params, tokens=self.tokens, loss=self._loss)
@@ -124,7 +124,7 @@ def worker(model: str, index: int, address: str, pipe: Any) -> None:
     """One process with both loops; does the windows that it is told to."""
     os.sched_setaffinity(0, {index % (os.cpu_count() or 1)})
     torch.set_num_threads(1)
-    joined, bare = ((JaxLoop if model == "jax" else Loop)(model, index, each) for each in (address, None))
+    joined, bare = ((JaxLoop if model == "jax" else Loop)(model, index, syncer) for syncer in (address, None))
     assert joined.learner is not None
     for loop in (joined, bare):
         loop.window(1.0)

@@ -116,8 +116,8 @@ class Player:
                     task = asyncio.create_task(self._receive(codec.FROM_SYNCER.read(kind, body, len(self._captured))))
                     tasks.add(task)
                     task.add_done_callback(tasks.discard)
-            for each in (writer, beats, *tasks):
-                each.cancel()
+            for task in (writer, beats, *tasks):
+                task.cancel()
 
     def _connect(self, pool: ConnectionPool) -> None:
         pool.set_endpoint(Endpoint(self._access), codec.encode(OpenTransfer(self._config.run_id, self._session)))
@@ -252,7 +252,8 @@ class _Transfer:
         """Do nothing: a player waits for the answers."""
 
     async def receive(self, start: int, stop: int, answer: Answer) -> None:
-        self.answer, self.moved_bytes = answer, self.moved_bytes + stop - start
+        self.answer = answer
+        self.moved_bytes += stop - start
         if answer.upload is not None and (answer.upload.held or answer.upload.unwanted):
             raise StopAsyncIteration
 

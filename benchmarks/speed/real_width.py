@@ -91,7 +91,7 @@ def train(folder: Path, shards: int) -> Usage:
     try:
         site("a")
         site("b")
-        while any(each.poll() is None for each in running.values()):
+        while any(process.poll() is None for process in running.values()):
             for name, process in running.items():
                 usage.sample(name, process)
             if "c" not in running and len(merges_of(folder / "run")) >= KILL_AFTER_ROUNDS * INTERVAL:

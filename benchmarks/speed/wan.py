@@ -63,7 +63,8 @@ def iperf(link: Link, direction: str) -> dict[str, float]:
         hub.start("iperf3", "-s", stdout=subprocess.DEVNULL)
         wait_for_port(hub, 5201)
         psutil.cpu_percent()
-        result = json.loads(site.run(f"iperf3 -J -c {HUB} -O 10 -t 10 -P 16 {'-R' * (direction == 'down')}"))
+        reverse = "-R" if direction == "down" else ""
+        result = json.loads(site.run(f"iperf3 -J -c {HUB} -O 10 -t 10 -P 16 {reverse}"))
         return {"mbit": round(result["end"]["sum_received"]["bits_per_second"] / 1e6), "cpu": psutil.cpu_percent()}
 
 

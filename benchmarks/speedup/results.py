@@ -266,7 +266,7 @@ def speedup(loss: float, solo: Mapping[int, float]) -> float:
     Beyond the measured lengths, the nearest segment is extended. NaN if the solo loss does not fall there.
     """
     segments = list(pairwise(sorted(solo.items())))
-    (short, high), (long, low) = next((each for each in segments if loss >= each[1][1]), segments[-1])
+    (short, high), (long, low) = next((segment for segment in segments if loss >= segment[1][1]), segments[-1])
     return float(short * (long / short) ** ((high - loss) / (high - low))) if high > low else math.nan
 
 

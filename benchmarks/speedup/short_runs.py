@@ -17,7 +17,7 @@ def tables(results: Results, seeds: int) -> Iterator[str]:
     yield "| Recipe | Loss alone | 2 learners | 4 learners | 8 learners | 4 with `--keep-recipe` |\n" + "|---" * 6 + "|"
     for name in SHORT_RECIPES:
         jobs = [*(_divided(name, fleet) for fleet in "248"), _divided(name, "4")._replace(settings=UNCHANGED)]
-        alone = spread([each.loss for each in results.of_seeds([_solo(name)], seeds)[0]], ".3f")
+        alone = spread([outcome.loss for outcome in results.of_seeds([_solo(name)], seeds)[0]], ".3f")
         yield f"| {RECIPES[name].title} | {alone} | {' | '.join(_cells(results, jobs, seeds))} |"
     names = "sft", "sft-best"
     yield f"\n| Run | {' | '.join(RECIPES[name].title for name in names)} |\n|---|---|---|"
@@ -50,6 +50,6 @@ def _cells(results: Results, jobs: Sequence[Job], seeds: int) -> Iterator[str]:
     for job, runs in zip(jobs, results.of_seeds(jobs, seeds), strict=True):
         solo = _solo(job.recipe)
         solos = results.of_seeds([solo._replace(steps=int(share * solo.steps)) for share in SOLO_LENGTHS], seeds)
-        curves = ({int(each.time): each.loss for each in of_seed} for of_seed in zip(*solos, strict=True))
+        curves = ({int(outcome.time): outcome.loss for outcome in of_seed} for of_seed in zip(*solos, strict=True))
         speedups = [speedup(run.loss, curve) / run.time for run, curve in zip(runs, curves, strict=True)]
         yield f"{spread(speedups)} ({sum(run.loss for run in runs) / seeds:.3f})"

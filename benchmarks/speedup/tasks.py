@@ -278,7 +278,7 @@ class PretrainedText(Task):
         ids = AutoTokenizer.from_pretrained(DECODER)(texts, verbose=False).input_ids
         # Words that never occur would take half of the time.
         self._words, renumbered = np.unique(np.concatenate(ids), return_inverse=True)
-        self._train, self._heldout, self._other = np.split(renumbered, np.cumsum([len(each) for each in ids[:2]]))
+        self._train, self._heldout, self._other = np.split(renumbered, np.cumsum([len(part) for part in ids[:2]]))
 
     def _sample(self, text: np.ndarray, size_bytes: int) -> str:
         """Return evenly spaced pieces of a text, without indentation, for which GPT-2 has no tokens."""

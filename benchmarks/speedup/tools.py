@@ -123,7 +123,8 @@ def at_two_sites(options: Tools, command: tuple[str, ...], folder: Path, log: An
 
 def trial(options: Tools, tool: str, way: str, seed: int) -> dict[str, Any]:
     with tempfile.TemporaryDirectory(prefix="atoll-tools-") as name, open(Path(name, "log"), "w+") as log:
-        command = command_of(options, tool, seed, folder := Path(name))
+        folder = Path(name)
+        command = command_of(options, tool, seed, folder)
         began_s = time.monotonic()
         try:
             if way == "sites":
@@ -137,7 +138,8 @@ def trial(options: Tools, tool: str, way: str, seed: int) -> dict[str, Any]:
         seconds = round(time.monotonic() - began_s, 1)
         own = "" if way == "alone" else "l1"
         loss = lightning_loss(folder, own) if tool == "lightning" else trl_loss(tool, folder / "out" / own)
-    print(found := {"tool": tool, "way": way, "seed": seed, "seconds": seconds, "loss": round(loss, 4)}, flush=True)
+    found = {"tool": tool, "way": way, "seed": seed, "seconds": seconds, "loss": round(loss, 4)}
+    print(found, flush=True)
     return found
 
 
@@ -160,7 +162,7 @@ def trl_loss(tool: str, adapter: Path | None) -> float:
 def margins(adapter: Path | None) -> Any:
     """Return by how many nats the model prefers each held-out chosen answer."""
     texts = [row["prompt"] + row[key] for key in ("rejected", "chosen") for row in rows_of("dpo")[1]]
-    rejected, chosen = torch.stack([each.sum() for each in token_losses(texts, adapter)]).chunk(2)
+    rejected, chosen = torch.stack([losses.sum() for losses in token_losses(texts, adapter)]).chunk(2)
     return rejected - chosen
 
 
@@ -175,7 +177,8 @@ def token_losses(texts: list[str], adapter: Path | None) -> list[Any]:
     rows = [tuple(tokenizer(text + tokenizer.eos_token)["input_ids"]) for text in texts]
     losses = dict[Any, Any]()
     for _, group in groupby(sorted(rows, key=len), len):
-        ids = torch.tensor(batch := list(group))
+        batch = list(group)
+        ids = torch.tensor(batch)
         with torch.no_grad():
             chances = model(ids[:, :-1]).logits.log_softmax(2).gather(2, ids[:, 1:, None])
         losses |= dict(zip(batch, -chances[..., 0], strict=True))

@@ -206,7 +206,9 @@ def decoupled(trial: Trial, task: Task) -> Outcome:
     merger = functools.cache(lambda world: TensorMerger(world.config, layout))
     bodies: dict[SessionId, TraineeBody] = {}
     divisor = settings["batch_divisor"]
-    machines = [replace(each, batch=each.batch / divisor, speed=each.speed * divisor) for each in trial.machines]
+    machines = [
+        replace(machine, batch=machine.batch / divisor, speed=machine.speed * divisor) for machine in trial.machines
+    ]
     specs = {_spec(trial, index, machine, task, layout): machine for index, machine in enumerate(machines)}
     world = World(
         seed=trial.seed,
@@ -256,10 +258,12 @@ def _schedule_outage(world: World, trial: Trial) -> None:
 def _settings(trial: Trial, task: Task, tensors: tuple[TensorSpec, ...]) -> dict[str, Any]:
     """Return the settings that a real syncer would choose."""
     tokens = trial.batches * task.rows * task.row_tokens
-    length = Length(epochs=1) if trial.by_epochs else Length(tokens=tokens) if tokens else Length(trial.steps)
+    length = Length(tokens=tokens) if tokens else Length(trial.steps)
+    if trial.by_epochs:
+        length = Length(epochs=1)
     is_given = bool({"interval", "mode"} & trial.settings.keys())
     settings = {"interval": INTERVAL, "stretch_max": 1 if is_given else STRETCH_MAX, **trial.settings}
-    learners = sum(not (each.borrowed or each.joins_at) for each in trial.machines)
+    learners = sum(not (machine.borrowed or machine.joins_at) for machine in trial.machines)
     config = RunConfig(run_id="trial", **length._asdict(), **{"learners": learners, "fragments": 1} | settings)
     optimizers = [Trainee(trial, task).optimizer]
     recipe = Recipe(

@@ -70,7 +70,7 @@ class Mix:
         chance = random.Random(seed)
         samples = [inputs.samples(index) for index in range(len(self.sources))]
         while True:
-            yield list(map(next, chance.choices(samples, [each.weight for each in self.sources], k=self._batch)))
+            yield list(map(next, chance.choices(samples, [source.weight for source in self.sources], k=self._batch)))
 
 
 def site_of(fleet: Fleet, sources: list[Corpus], ranks: int = 1, batch: int = 8) -> Site:

@@ -50,7 +50,8 @@ class Site:
             self.leader.send_first = lambda *first: setattr(self, "_first", first)
         seed = len(fleet.sites)
         self.orders = [
-            DataOrder(each, seed=lambda: seed, epochs=lambda: fleet.epochs) for each in (self.leader, *self._followers)
+            DataOrder(leases, seed=lambda: seed, epochs=lambda: fleet.epochs)
+            for leases in (self.leader, *self._followers)
         ]
         self.loops: list[Any] = []
         self.read(make)
@@ -66,7 +67,7 @@ class Site:
             sent = self.fleet.bench.sent[self.fleet.bench.streams[self.name]]
             before = len(sent)
             self.fleet.bench.say(self.name, item.message)
-            self._inbox += [each for each in sent[before:] if isinstance(each, FilesGranted | RowsGranted)]
+            self._inbox += [message for message in sent[before:] if isinstance(message, FilesGranted | RowsGranted)]
 
     def _wait(self, timeout_s: float) -> list[MessageReceived]:
         has_lease = any(isinstance(answer, RowsGranted) or any(answer.leases) for answer in self._inbox)
@@ -90,8 +91,8 @@ class Site:
                 self.leader.files.update(each.feeds.collect_states(each.steps, leases.time.monotonic()), rank)
             self.leader.record_step()
             answers = self.leader.take_answers()
-            for each in self._followers:
-                each.follow(answers)
+            for follower in self._followers:
+                follower.follow(answers)
         self.fleet.passes += self.leader.take_passes()
         return batches
 
@@ -154,6 +155,6 @@ class Fleet:
                 continue
             rows.update(running[index].rows())
             heapq.heappush(due, (now + lives[index][1], index))
-        for each in running.values():
-            each.close()
+        for site in running.values():
+            site.close()
         return rows

@@ -56,7 +56,7 @@ def nothing_counts_twice(run: Path) -> None:
             continue
         assert base in (None, line.base)
         assert line.version.n == line.base.n + 1
-        ids = {each.id for each in line.merged}
+        ids = {work.id for work in line.merged}
         assert not ids & seen
         seen |= ids
 

@@ -92,12 +92,13 @@ class _Relay(BaseHTTPRequestHandler):
     def relay(self) -> None:
         proxy = self.server
         body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
-        faults = [each for each in proxy.faults if each != "409" or "If-None-Match" in self.headers]
+        faults = [kind for kind in proxy.faults if kind != "409" or "If-None-Match" in self.headers]
         fault = proxy.chance.choice(faults) if faults and proxy.chance.random() < proxy.share else "sound"
         if "409" in faults and proxy.chance.random() < 5 * proxy.share:  # conditional writes are rare
             fault = "409"
         proxy.counts.update(["LIST" if "list-type" in self.path else self.command, fault])
-        time.sleep(proxy.stall_s * (fault == "stall"))
+        if fault == "stall":
+            time.sleep(proxy.stall_s)
         with contextlib.suppress(OSError), contextlib.closing(HTTPConnection(proxy.target)) as server:
             if fault in proxy.CODES:
                 status, code = proxy.CODES[fault]

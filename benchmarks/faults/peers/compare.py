@@ -101,8 +101,10 @@ class Runs:
         """Return the outcome with these settings; train and store it if it is missing."""
         if site not in self._stored:
             with tempfile.TemporaryDirectory() as scratch:
-                (parent := (self._options.logs or Path(scratch)).resolve()).mkdir(parents=True, exist_ok=True)
-                run = self._stored[site] = measure(site, Path(tempfile.mkdtemp(prefix=f"{site.system}-", dir=parent)))
+                parent = (self._options.logs or Path(scratch)).resolve()
+                parent.mkdir(parents=True, exist_ok=True)
+                run = measure(site, Path(tempfile.mkdtemp(prefix=f"{site.system}-", dir=parent)))
+            self._stored[site] = run
             with self._options.results.open("a") as file:
                 print(json.dumps({"site": site._asdict(), "run": run._asdict(), **circumstances()}), file=file)
             print(f"{site}: loss {run.loss}", file=sys.stderr)
@@ -151,7 +153,7 @@ def draw(runs: Runs, ideal_loss: float, path: Path) -> None:
     for system, color in zip(SYSTEMS, ("C0", "C1", "0.35"), strict=False):
         seeds = runs.seeds_of(system)
         with_curves = (run for run in seeds if run.curve[1:])  # older runs have only their last point
-        for run in sorted(with_curves, key=lambda run: abs(run.loss - median(each.loss for each in seeds)))[:1]:
+        for run in sorted(with_curves, key=lambda run: abs(run.loss - median(other.loss for other in seeds)))[:1]:
             axes.plot(*zip(*run.curve, strict=True), color=color, linewidth=2, marker="o", markevery=[-1])
             axes.annotate(f"{system}: {run.loss:.2f}", run.curve[-1], (8, -3), textcoords="offset points", color=color)
     axes.hlines(ideal_loss, 0, length_s, color="0.35", linestyle=":")

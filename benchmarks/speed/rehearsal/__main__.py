@@ -72,7 +72,7 @@ def site_rows() -> Iterator[dict[str, object]]:
             "Copies sent by the first node": f"{first:.2f}",
             "By any other": f"{max(others):.2f}",
             "Sockets of rank 0": site.sockets()[0],
-            "Python ms per step on rank 0, rank 1": ", ".join(f"{each:.0f}" for each in site.python_ms()),
+            "Python ms per step on rank 0, rank 1": ", ".join(f"{ms:.0f}" for ms in site.python_ms()),
             "Atoll's memory on the first node": f"{site.host_bytes() / 1e9:.0f} GB",
         }
 

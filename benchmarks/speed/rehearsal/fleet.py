@@ -103,7 +103,7 @@ class Fleet(World):
 
     @property
     def _merges(self) -> int:
-        return sum(each.version.n for each in self.syncer.published.values())
+        return sum(fragment.version.n for fragment in self.syncer.published.values())
 
     def _takes_s(self, done: Callable[[], bool]) -> float:
         began_ns = self.clock.now_ns

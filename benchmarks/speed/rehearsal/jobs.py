@@ -36,7 +36,7 @@ class Model(NamedTuple):
         shapes |= dict.fromkeys(("gate", "up"), (*stack, self.hidden, width)) | {"down": (*stack, width, self.hidden)}
         shapes |= {"router": (self.experts, width)} if self.experts else {}
         for name, shape in shapes.items():
-            yield TensorSpec(f"layers.{number}.{name}", shape, "float32", stack_axes=(0,) * (len(shape) > 2))
+            yield TensorSpec(f"layers.{number}.{name}", shape, "float32", stack_axes=(0,) if len(shape) > 2 else ())
         if number in (0, self.layers - 1):
             yield TensorSpec("head" if number else "words", (self.vocabulary, width), "float32", embedding=True)
 
@@ -75,5 +75,5 @@ def _region(shape: tuple[int, ...], part: int, parts: int) -> Region:
     """Divide the first axis that is long enough."""
     axis = next(axis for axis, size in enumerate(shape) if size >= parts)
     start, stop = (shape[axis] * edge // parts for edge in (part, part + 1))
-    starts = tuple(start * (each == axis) for each in range(len(shape)))
+    starts = tuple(start if dimension == axis else 0 for dimension in range(len(shape)))
     return Region(starts, (*shape[:axis], stop - start, *shape[axis + 1 :]))

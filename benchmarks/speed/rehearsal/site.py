@@ -49,17 +49,17 @@ class Site:
                 size = sum(block.region.size for block in role.blocks)
                 values[self._machines[route.source]] += size * (1 + quantized)  # ranks then fetch what was sent, too
                 values[self._machines[rank]] += size * any(block.uploads for block in role.blocks)
-        return [each / sum(self.layout.fragment_sizes) for each in values.values()]
+        return [count / sum(self.layout.fragment_sizes) for count in values.values()]
 
     def sockets(self) -> list[int]:
         """Return the connections of each rank to other ranks."""
-        counts = [1 + (each.source is not None) + len(each.replicas) + len(each.served) for each in self._routes]
+        counts = [1 + (route.source is not None) + len(route.replicas) + len(route.served) for route in self._routes]
         return [counts[0] + len(counts) - 2, *counts[1:]]
 
     def host_bytes(self) -> int:
         """Return Atoll's memory on the machine of rank 0: the agent's, and each rank's anchors, uploads and inboxes."""
         shares = (Share(self.layout, role.blocks).own for role in self._roles[:MACHINE_RANKS])
-        own = (plan_of(each, self._config).total_bytes + sum(each.payload_sizes("bf16")) for each in shares)
+        own = (plan_of(share, self._config).total_bytes + sum(share.payload_sizes("bf16")) for share in shares)
         return plan_of(self.layout, self._config).total_bytes + sum(own)
 
     def python_ms(self) -> tuple[float, float]:
@@ -84,14 +84,14 @@ class Site:
                 check = ReplicaCheck()
                 for rank, step in enumerate(steps, 1):
                     check.add(rank, step.progress.samples)
-                total_of([(each.tokens, each.loss) for each in steps], [role.data_rank for role in self._roles[1:]])
+                total_of([(step.tokens, step.loss) for step in steps], [role.data_rank for role in self._roles[1:]])
                 group.send(NextStep(BoundaryStatus(SessionId("site", 1), 1)))
                 times_s.append(time.thread_time() - began_s)
         return 1e3 * median(times_s)
 
     def _stepped(self, rank: int) -> bytes:
         names = {spec.name for spec in self.layout.fragments[-1].tensors}
-        blocks = (each for each in self._roles[rank].blocks if each.is_replicated and each.name in names)
+        blocks = (block for block in self._roles[rank].blocks if block.is_replicated and block.name in names)
         changes = [(block, np.zeros(VALUES, np.float32)) for block in blocks]
         samples = [ReplicaSamples(1, encode_changes(changes))] if changes else []
         return frame_of([RankStep(4096, 2.0, True, False, CopyProgress(1, samples))])
@@ -99,7 +99,7 @@ class Site:
     def _views_ms(self, rank: int) -> float:
         whole = np.empty(PAYLOAD_BYTES["bf16"] * max(self.layout.fragment_sizes), np.uint8)  # never touched
         buffers = LocalBuffers(self.layout, "bf16")
-        served = [Blocks(Share(self.layout, each), "bf16", buffers) for each in self._routes[rank].served.values()]
+        served = [Blocks(Share(self.layout, blocks), "bf16", buffers) for blocks in self._routes[rank].served.values()]
         for _ in range(2):  # the first round fills caches
             began_s = time.thread_time()
             for fragment, blocks in product(self.layout.fragments, served * 2):  # up and down

@@ -84,7 +84,7 @@ def number_of(checkpoint: Path) -> int:
 
 
 def embedding_in(weights: Mapping[str, Any], name_part: str = Setup.embedding) -> list[float]:
-    """Return the values that stand for a model."""
+    """Return the embedding of one token, by which the contract compares models."""
     names = [name for name in weights if name_part in name and "optim" not in name]
     assert len(names) == 1, f"Setup.embedding={name_part!r} must match one tensor of {sorted(weights)}, not {names}"
     return list(weights[names[0]][witness.SEEN_TOKEN].tolist())
@@ -188,7 +188,7 @@ class Lab(contextlib.ExitStack):
         return [event for event in events if event["kind"] == kind]
 
     def merged(self) -> list[float]:
-        """Return the values that stand for the run's final model."""
+        """Return one token's embedding in the run's final model."""
         return embedding_in(self.merged_tensors(), self.program.embedding)
 
     def merged_tensors(self) -> Mapping[str, Any]:
@@ -196,7 +196,7 @@ class Lab(contextlib.ExitStack):
         return dict(load_file(self.folder / "run/model/model.safetensors"))
 
     def saved(self, site: str) -> list[float]:
-        """Return the values that stand for a site's newest checkpoint."""
+        """Return the same token's embedding in a site's newest checkpoint."""
         if self.program.load_checkpoint is None:
             return list(self.events("saved", f"{site}.0")[-1]["seen"])
         tensors = self.program.load_checkpoint(self, self.folder / "outputs" / site)

@@ -122,12 +122,12 @@ class Story:
         os.kill(self.lab.events("adam", f"{site}.0")[-1]["pid"], signal.SIGKILL)
 
     def _train(self, goals: list[Goal], *processes: Process) -> None:
-        """Train slowly until the starts of these goals have begun, and then quickly until they are reached."""
+        """Let the sites reach their goals. Steps are slow until all have started, so that none uses up the run."""
 
         def steps_toward(goal: Goal) -> int:
             return sum(map(len, self.starts("adam", goal.site)[goal.start :]))
 
-        self._wait_for(lambda: all(map(steps_toward, goals)), "the starts", *processes)
+        self._wait_for(lambda: all(map(steps_toward, goals)), "all sites' first steps", *processes)
         self.lab.set_pace(TRAINING_PACE_S)
         self._wait_for(lambda: all(steps_toward(goal) >= goal.steps for goal in goals), "the steps", *processes)
         self.lab.set_pace(WAITING_PACE_S)

@@ -33,7 +33,7 @@ FILE_ROWS = 1000
 ROW_TOKENS = 16
 """Tokens in one text, with `<s>` before it. The next two are the numbers of its file and its line."""
 SEEN_TOKEN = 5
-"""The token whose embedding stands for the model."""
+"""The token by whose embedding the contract compares models."""
 STEPS = int(os.environ.get("STEPS", 100))
 IS_SPLIT = os.environ.get("SPLIT") == "1"
 """Whether this is the site that differs from the others in all that may differ."""

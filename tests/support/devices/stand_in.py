@@ -253,7 +253,7 @@ def _imitate_cuda():
     empty = torch.empty
     own = types.SimpleNamespace(wait_event=lambda event: event.late.synchronize())
     cuda._lazy_init = cuda._sleep = lambda *arguments: None
-    cuda.synchronize = lambda device: [each.run() for each in _streams]
+    cuda.synchronize = lambda device: [stream.run() for stream in _streams]
     cuda.device = lambda device: mock.patch.object(state, "current", device.index)
     cuda.mem_get_info = lambda device: (state.limit - cuda.memory_reserved(device), state.limit)
     cuda.memory_reserved = lambda device: state.used + state.graph_pool
@@ -294,7 +294,8 @@ def install(kind):
     if kind == "gpu":
         _present_as_gpu()
     torch.autograd.set_multithreading_enabled(False)
-    _libraries.append(library := torch.library.Library("aten", "IMPL", "CUDA" if kind == "cuda" else "PrivateUse1"))
+    library = torch.library.Library("aten", "IMPL", "CUDA" if kind == "cuda" else "PrivateUse1")
+    _libraries.append(library)
     for full in {*torch._C._dispatch_get_registrations_for_dispatch_key("CPU"), "aten::copy_"}:
         if full.startswith("aten::"):
             name, _, overload = full[6:].partition(".")

@@ -79,8 +79,9 @@ class _Summed(torch.autograd.Function):
 
     @staticmethod
     def forward(_: Any, x: Tensor) -> Tensor:
-        dist.all_reduce(x := x.clone(memory_format=torch.contiguous_format))
-        return x
+        total = x.clone(memory_format=torch.contiguous_format)
+        dist.all_reduce(total)
+        return total
 
     @staticmethod
     def backward(context: Any, gradient: Tensor) -> Tensor:
@@ -117,7 +118,9 @@ def loss_of(logits: Tensor, targets: Tensor) -> Tensor:
 
 def experts_of(how: str) -> str:
     """Return the kind of experts that a job's model has."""
-    return "" if "experts" not in how else "list" if "list" in how else "stack"
+    if "experts" not in how:
+        return ""
+    return "list" if "list" in how else "stack"
 
 
 @dataclass
@@ -309,7 +312,7 @@ def _pipeline(net: Net, how: str, count: int) -> Job:
 
     def tie() -> None:
         ends = [part.weight.grad for module in modules for part in (module.embed, module.head) if part is not None]
-        gradients = [each.to_local() if hasattr(each, "to_local") else each for each in ends]
+        gradients = [gradient.to_local() if hasattr(gradient, "to_local") else gradient for gradient in ends]
         summed = torch.stack(gradients).sum(0) if gradients else torch.zeros(VOCABULARY, WIDTH)
         dist.all_reduce(summed, group=group)
         for gradient in gradients:
@@ -331,8 +334,11 @@ def job_of(how: str, count: int, seed: int = 0) -> Job:
         return Job(net)
     if "any placement" in how:
         return _any_placement(net)
-    split = _experts if "experts" in how else _pipeline if "pipeline" in how else _meshes
-    return split(net, how, count)
+    if "experts" in how:
+        return _experts(net, how, count)
+    if "pipeline" in how:
+        return _pipeline(net, how, count)
+    return _meshes(net, how, count)
 
 
 def rank(

@@ -293,7 +293,7 @@ def rank(
         say("failed", error=type(error).__name__, text=str(error))
         if isinstance(error, SyncerLostError):
             whole = [getattr(p.detach(), "full_tensor", p.detach)() for p in model.parameters()]
-            say("held", values=sorted(torch.cat([each.reshape(-1) for each in whole]).tolist()))
+            say("held", values=sorted(torch.cat([tensor.reshape(-1) for tensor in whole]).tolist()))
         return 1
     whole = {name: getattr(p.detach(), "full_tensor", p.detach)() for name, p in model.named_parameters()}
     flat = torch.cat([whole[name].reshape(-1) for name in sorted(whole)])

@@ -1,6 +1,6 @@
 """Folders for ATOLL_CREDENTIALS. They protect nothing, because their secrets are public.
 
-`run` and `other` have a certificate and its key, made as in docs/guide/training-loop.md. `right` and `wrong` have a
+`run` and `other` have a certificate and its key, made as in docs/guide/security.md. `right` and `wrong` have a
 token.
 """
 

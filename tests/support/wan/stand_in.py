@@ -23,8 +23,8 @@ joined_s = time.monotonic()
 running = True
 while running:
     due_s = time.monotonic() + step_s
-    for each in model.parameters():
-        each.grad = noise[int(torch.randint(each.numel(), ())) :][: each.numel()].view_as(each)
+    for parameter in model.parameters():
+        parameter.grad = noise[int(torch.randint(parameter.numel(), ())) :][: parameter.numel()].view_as(parameter)
     optimizer.step()
     time.sleep(max(0, due_s - time.monotonic()))
     last_s = time.monotonic()
