@@ -78,8 +78,13 @@ def test_lightning__finds_its_last_checkpoint__and_skips_it_after_a_failure(run,
     resumed = []
 
     class Preempt(lightning.Callback):
+        has_loaded = False
+
+        def on_load_checkpoint(self, *_):
+            self.has_loaded = True
+
         def on_train_start(self, trainer, module):
-            resumed.append(bool(trainer.global_step))
+            resumed.append(self.has_loaded)
             self.until = trainer.global_step + 40
 
         def on_train_batch_start(self, trainer, *_):
