@@ -2,58 +2,55 @@ site_name: Atoll
 site_description: Train one model on machines that are far apart, unequal and unreliable
 site_dir: build/site
 hooks: [tools/site_files.py]
-nav:
-  - Start: README.md
-  - Adopt:
-      - Pretrain across sites: guide/pretraining.md
-      - The pretraining example: examples/pretraining/README.md
-      - The example of a loop: examples/language_model/README.md
-      - Megatron, MaxText and other programs: guide/programs.md
-      - Add your training program: guide/integrations.md
-      - Your training loop: guide/training-loop.md
-      - TRL, Trainer, Lightning, Accelerate: guide/hugging-face.md
-      - Several GPUs per learner: guide/multi-gpu.md
-      - GPUs, TPUs and other devices: guide/devices.md
-      - JAX: guide/jax.md
-      - API: reference/api.md
-      - API for integrations: reference/plugin.md
-  - Run:
-      - One machine or many: guide/clusters.md
-      - Lend an idle machine: guide/idle-machines.md
-      - Across the internet: guide/networks.md
-      - Change, branch and upgrade a run: guide/long-runs.md
-      - Failures: guide/failures.md
-      - Command line: reference/command-line.md
-      - Ends and exit statuses: reference/shutdown.md
-      - Security: guide/security.md
-  - Watch: guide/monitoring.md
-  - Choose settings:
-      - Settings: guide/configuration.md
-      - What to expect: guide/scaling.md
-      - Model quality: reference/quality.md
-      - The paper's experiments: reference/paper.md
-      - Performance: reference/performance.md
-      - Four sites, beside torchft: benchmarks/faults/peers/README.md
-      - Benchmarks: benchmarks/README.md
-      - All trials of quality: benchmarks/trials.md
-      - All measurements: benchmarks/measurements.md
-  - Changes: CHANGELOG.md
-  - How it works: guide/how-it-works.md
-  - Internals:
-      - Architecture: internals/architecture.md
-      - Design decisions: internals/design-decisions.md
-      - Protocol invariants: internals/protocol.md
-      - Tuning policy: internals/tuning.md
-      - Arithmetic: internals/numerics.md
-      - Messages: internals/wire-format.md
-      - Tape: internals/tape.md
-      - summary.json: reference/summary-json.md
+nav:  # Pages have no titles here, so that each has only one name: its heading.
+  - Start:
+      - README.md
+      - guide/how-it-works.md
+      - reference/support.md
+      - reference/glossary.md
+  - Train:
+      - guide/pretraining.md
+      - guide/programs.md
+      - guide/hugging-face.md
+      - guide/training-loop.md
+      - guide/jax.md
+      - guide/multi-gpu.md
+      - guide/integrations.md
+  - Operate:
+      - guide/long-runs.md
+      - guide/failures.md
+      - guide/monitoring.md
+      - guide/configuration.md
+  - Machines:
+      - guide/scaling.md
+      - guide/clusters.md
+      - guide/networks.md
+      - guide/devices.md
+      - guide/idle-machines.md
+      - guide/security.md
+  - Results:
+      - reference/quality.md
+      - reference/performance.md
+      - reference/paper.md
+      - benchmarks/README.md
+  - Reference:
+      - reference/command-line.md
+      - reference/api.md
+      - reference/recipe.md
+      - reference/data.md
+      - reference/recovery.md
+      - reference/shutdown.md
+      - CHANGELOG.md
   - Contribute:
-      - Change and test: CONTRIBUTING.md
-      - Find a test: tests/README.md
-      - Simulation: internals/simulation.md
-      - Report a vulnerability: SECURITY.md
-      - Publish a version: internals/releasing.md
+      - CONTRIBUTING.md
+      - internals/architecture.md
+not_in_nav: |  # Readers reach these through a link on one of the pages above.
+  /benchmarks/
+  /examples/
+  /internals/
+  /reference/
+  /tests/
+  /SECURITY.md
 theme:
   name: material
   font: false

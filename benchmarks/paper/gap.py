@@ -119,6 +119,9 @@ OVERVIEW = {
     "8 sites, killed 64 times": "failing",
 }
 """The fleets of the README, each with the name of its row for the GPT."""
+LARGE_MODEL_PARAMETERS = 1e9
+LARGE_MODEL_STEP_S = 2.0
+ORDINARY_LINK_BITS_PER_S = 1e9
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -160,8 +163,8 @@ def _candidates(row: Row, options: Options, results: Results) -> list[Job]:
     job = _tried(row.recipe, results)[0]._replace(fleet=row.fleet or str(row.learners), atoll=True)
     job = job._replace(batch=row.batch / row.learners, steps=job.steps // row.batch)
     job = job._replace(batches=job.steps) if row.fleet else job  # slow machines must not shorten the run
-    words = (["interval=24", row.settings, each, *options.settings] for each in row.sweep or ("",))
-    return [job._replace(settings=" ".join(filter(None, each))) for each in words]
+    variants = (["interval=24", row.settings, swept, *options.settings] for swept in row.sweep or ("",))
+    return [job._replace(settings=" ".join(filter(None, words))) for words in variants]
 
 
 def _jobs(row: Row, options: Options, results: Results, *, translated: bool) -> tuple[Job, Job]:
@@ -193,7 +196,7 @@ def table(options: Options, results: Results) -> Iterator[str]:
     """Yield the lines of the results in Markdown. The baseline's loss is that of the first seed."""
     yield "| Run | Gap | Unchanged optimizer | Baseline's loss | Baseline recipes tried |\n" + "|---" * 5 + "|"
     for row in ROWS.values():
-        gaps = {each: _cell(_gaps(row, options, results, translated=each)) for each in row.translations}
+        gaps = {flag: _cell(_gaps(row, options, results, translated=flag)) for flag in row.translations}
         tried = [results.stored[job].loss for job in _tried(row.recipe, results, row.batch) if job in results.stored]
         baseline = (f"{tried[0]:.3f}", str(len(tried))) if tried and row.against is None else ("", "")
         yield f"| {' | '.join((row.title, gaps.get(True, ''), gaps.get(False, ''), *baseline))} |"
@@ -205,21 +208,30 @@ def _time(row: Row, options: Options, results: Results) -> float:
     return fmean(results.stored[ours._replace(seed=seed)].time for seed in range(3)) / baseline.steps
 
 
-def _synchronous_time(row: Row) -> float:
-    """Compute that time for data-parallel training, which waits for its slowest site and for each killed one."""
+def _perfect_network_time(row: Row) -> float:
+    """Compute that time for data-parallel training with batches split by speed, which waits for each killed site."""
     _, machines = FLEETS[row.fleet or str(row.learners)]
     steps = RECIPES[row.recipe].steps
-    return 1 / min(machine.speed for machine in machines) + row.kills * DOWN_STEPS / steps
+    return 1 / fmean(machine.speed for machine in machines) + row.kills * DOWN_STEPS / steps
+
+
+def _ordinary_link_time(row: Row) -> float:
+    """Compute a lower bound for it on ordinary links: a ring all-reduce in bf16, which hides all computation."""
+    sent_share = 2 * (row.learners - 1) / row.learners
+    all_reduce_s = sent_share * 16 * LARGE_MODEL_PARAMETERS / ORDINARY_LINK_BITS_PER_S
+    return all_reduce_s / LARGE_MODEL_STEP_S
 
 
 def overview(options: Options, results: Results) -> Iterator[str]:
     """Yield the README's table in Markdown."""
-    yield "| Fleet | Time with Atoll | Data-parallel time | Gap, GPT | Gap, Llama |\n" + "|---" * 5 + "|"
+    times = "Time with Atoll | Data-parallel, 1 Gbit/s | Data-parallel, perfect network"
+    yield f"| Fleet | {times} | Gap, GPT | Gap, Llama |\n" + "|---" * 6 + "|"
     for title, name in OVERVIEW.items():
         gpt = ROWS[name]
-        times = f"{_time(gpt, options, results):.2f}", f"{_synchronous_time(gpt):.2f}"
-        gaps = (_cell(_gaps(row, options, results, translated=True)) for row in (gpt, ROWS[f"llama-{name}"]))
-        yield f"| {' | '.join((title, *times, *gaps))} |"
+        cells = [title, f"{_time(gpt, options, results):.2f}"]
+        cells += [f"{_ordinary_link_time(gpt):.0f}", f"{_perfect_network_time(gpt):.2f}"]
+        cells += [_cell(_gaps(row, options, results, translated=True)) for row in (gpt, ROWS[f"llama-{name}"])]
+        yield f"| {' | '.join(cells)} |"
 
 
 def _curve(title: str, options: Options, results: Results, *, translated: bool) -> charts.Curve:
@@ -234,9 +246,9 @@ def draw(options: Options, results: Results, path: Path) -> None:
     """Draw the gap of the GPT."""
     sizes = [row.learners for row in FLEET_ROWS.values()]
     curves = [
-        _curve("Atoll, translated recipe", options, results, translated=True),
+        _curve("Atoll", options, results, translated=True),
         charts.Curve("data-parallel", sizes, [0] * len(sizes)),
-        _curve("Atoll, unchanged recipe", options, results, translated=False),
+        _curve("Atoll without its translation", options, results, translated=False),
     ]
     title = "Held-out loss above data-parallel training, a dot per seed"
     ticks = [(n, str(n)) for n in sizes]

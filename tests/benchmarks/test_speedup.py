@@ -73,7 +73,7 @@ def test_stored_trials__name_and_exclude_only_faulty_learners() -> None:
 
 
 def test_page__the_published_table_is_that_of_its_command() -> None:
-    assert "\n".join(published.table()) in (ROOT / "docs/guide/scaling.md").read_text()
+    assert "\n".join(published.table()) in (ROOT / "docs/reference/quality.md").read_text()
 
 
 def test_break_even__is_where_more_tokens_make_up_for_the_gap() -> None:

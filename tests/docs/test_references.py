@@ -14,6 +14,8 @@ import pytest
 
 import atoll.plugin
 from atoll.cli.main import COMMANDS, main
+from atoll.monitor.analysis.finding import FindingKind
+from atoll.protocol.problems import ProblemKind
 from tests.support.paths import ROOT
 
 PROTOCOL = (ROOT / "docs/internals/protocol.md").read_text()
@@ -148,3 +150,10 @@ def test_every_public_name_for_integrations__exists_and_is_documented() -> None:
 def test_reference__lists_every_command() -> None:
     page = (ROOT / "docs/reference/command-line.md").read_text()
     assert dict(re.findall(r"^\| \[?`atoll (\w+)`\S* \| (.*) \|$", page, re.MULTILINE)) == COMMANDS
+
+
+def test_the_guide_to_long_runs__explains_every_kind_of_alert() -> None:
+    table = (ROOT / "docs/guide/long-runs.md").read_text().partition("| Kind |")[2]
+    explained = {kind for cell in re.findall(r"^\| (`.*?) \|", table, re.MULTILINE) for kind in cell.split("`")[1::2]}
+    notes = {"missed round", "left", "yield", "earlier", "early", "good"}  # These never raise an alert.
+    assert explained == {*FindingKind, *ProblemKind, "interrupted", "AtollSyncerDown"} - notes

@@ -1,4 +1,4 @@
-"""The snippets of docs/guide/training-loop.md run as they stand there."""
+"""The snippets of the guide to loops, and of its reference pages, run as they stand there."""
 
 from __future__ import annotations
 
@@ -20,7 +20,9 @@ from tests.support.paths import ROOT
 from tests.support.processes.child import Start
 from tests.support.step_values import SCALAR
 
-SNIPPETS = re.findall(r"```python\n(.*?)```", (ROOT / "docs/guide/training-loop.md").read_text(), flags=re.DOTALL)
+PAGES = ("guide/training-loop.md", "reference/special-cases.md", "reference/data.md")
+TEXT = "".join((ROOT / "docs" / page).read_text().partition("## Change the data")[0] for page in PAGES)
+SNIPPETS = re.findall(r"```python\n(.*?)```", TEXT, flags=re.DOTALL)
 
 
 def snippet(words: str) -> str:

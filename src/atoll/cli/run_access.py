@@ -23,7 +23,7 @@ from atoll.syncer.serving.credentials import (
     reachable_address,
 )
 
-ADD_CERTIFICATE = f"add a certificate and its key to {CREDENTIALS}, or unset it (docs/guide/training-loop.md)"
+ADD_CERTIFICATE = f"add a certificate and its key to {CREDENTIALS}, or unset it (docs/guide/security.md)"
 
 
 def urls_in(address: str) -> list[str]:

@@ -31,7 +31,7 @@ PYTHON = re.compile(r"python[0-9.]*")
 class Run(RunOptions, IdleOptions, OutputOptions):
     """Run a training command as one or more learners, and print how other machines can join.
 
-    A program that has an integration needs no change (docs/guide/programs.md lists them). Any other script must
+    A program that has an integration needs no change (docs/reference/support.md lists them). Any other script must
     call atoll.join (see the README). Give the command last, with its own options:
 
     \b

@@ -24,7 +24,7 @@ ADVICE_AFTER_S = 5.0
 HOOKLESS_S = 20.0
 """Replaces JOIN_SLOW_S if the command has overwritten PYTHONPATH, which keeps Atoll from attaching."""
 SILENT_NOTICE_S = 300.0
-ADD_JOIN = "it must call atoll.join, or be a program that has an integration (docs/guide/programs.md)"
+ADD_JOIN = "it must call atoll.join, or be a program that has an integration (docs/reference/support.md)"
 KEEP_PATH = "its command replaces PYTHONPATH, so Atoll cannot attach to a Trainer; use PYTHONPATH=$PYTHONPATH:DIR"
 
 

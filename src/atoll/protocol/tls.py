@@ -50,7 +50,7 @@ def load_tls(environ: Mapping[str, str] = os.environ, *, listens: bool = False) 
     except (ssl.SSLError, ValueError) as error:
         wanted = "certificate and matching key" if listens else "certificate"
         raise ConfigError(
-            f"{CREDENTIALS}={str(folder)!r} has no {wanted} in PEM: {error}; see docs/guide/training-loop.md"
+            f"{CREDENTIALS}={str(folder)!r} has no {wanted} in PEM: {error}; see docs/guide/security.md"
         ) from error
     return Tls(certificate, key)
 

@@ -1,4 +1,4 @@
-"""The laws of shared data (docs/guide/pretraining.md), through the real lease code in virtual time."""
+"""The laws of shared data (docs/reference/data.md), through the real lease code in virtual time."""
 
 from __future__ import annotations
 
