@@ -61,6 +61,7 @@ SYNCER = [
     (["--recipe-batch-tokens", "1e30"], "must be between 0 and"),
     (["--recipe-batch-tokens", "4M", "--keep-recipe"], "changes the recipe, but --keep-recipe keeps it"),
     (["--set", "outer-lr=-1"], "outer-lr=-1.0 must be above 0"),
+    (["--listen", "192.0.2.1:0"], "of 192.0.2.1 cannot be opened"),
     (["--listen", "nowhere"], "listen='nowhere' must be HOST:PORT"),
     (["--init", "missing.safetensors"], "init file missing.safetensors cannot be read"),
     (["--init", "broken.safetensors"], "init file broken.safetensors cannot be read"),

@@ -10,11 +10,12 @@ from atoll.errors import ConfigError
 from atoll.learner.initial_weights import half_trained, loaded_weights, missing_weights
 from atoll.monitor.analysis.recipe_comparison import compare_with_recipe
 from atoll.monitor.view.run_view import RunView
+from atoll.protocol.adoption import adopted_position
 from atoll.protocol.config import Length, RunConfig
 from atoll.protocol.declared_recipe import DeclaredRecipe
 from atoll.protocol.messages import RefusalKind
 from atoll.protocol.reasons import ReasonCode
-from atoll.protocol.stages import PERMISSION_NS, StageRequest, edited_config
+from atoll.protocol.stages import PERMISSION_NS, StageRequest, edited_config, length_conflict
 from atoll.storage.tape.records import Checkpoint, SlotLine, StageLine, StartLine
 from atoll.syncer.persistence.bootstrap import run_line
 from simulator.agent import SimAgent
@@ -319,3 +320,25 @@ def test_run_that_adopted_steps_of_an_unknown_batch__never_counts_in_tokens(requ
     assert refusals_of(world, site("a")) == [RefusalKind.RECIPE]
     with pytest.raises(ConfigError, match="keep its length in steps"):
         permit(world, request_)
+
+
+def test_adopted_steps__count_with_the_stated_batch() -> None:
+    config = RunConfig(run_id="r", steps=0, tokens=2 * TOKENS, recipe_batch_tokens=BATCH, fragments=8, interval=24)
+    assert adopted_position(config, script("a", 600, step=400).weights).progress == pytest.approx(1 / 3)
+
+
+@pytest.mark.parametrize(
+    ("length", "asked", "is_refused"),
+    [
+        (Length(steps=400), 600, True),
+        (Length(steps=400), 400, False),
+        (Length(steps=400), 401, False),
+        (Length(steps=1001), 1001, False),
+        (Length(steps=2000), 1000, False),
+        (Length(tokens=TOKENS), 800, False),
+    ],
+)
+def test_old_length__is_refused_only_while_the_edited_one_holds(length: Length, asked: int, is_refused: bool) -> None:
+    first = RunConfig(run_id="r", steps=600, fragments=8, interval=24, script_length=600.0)
+    present = replace(first.with_length(length), script_length=400.0)
+    assert (length_conflict(first, present, Length(steps=asked)) is not None) == is_refused

@@ -78,6 +78,7 @@ def test_fork__has_the_position_of_its_checkpoint__and_outlives_its_parent(run: 
     assert files_of(run) == before
     parent = StoredRun(run).config()
     newest = checkpoints_of(run)[-1]
+    assert f"it has trained {newest.tokens:,.0f} tokens" in capsys.readouterr().out
     state = state_of(Path("fork"))
     config = StoredRun(Path("fork")).config()
     assert (config.order_id, config.length) == (parent.run_id, parent.length)

@@ -53,8 +53,6 @@ def audit(directory: Path) -> list[str]:
     if not any((directory / "contributions").glob("slot-*")):
         raise NotAuditableError("no contributions in it: it ran without --keep-contributions")
     run = Run(directory)
-    if run.of_kind("stageline"):
-        raise NotAuditableError("the audit cannot follow a new recipe, a fork or an adopted checkpoint")
     settings = tomllib.loads((directory / "run.toml").read_text())
     require(settings == run.settings, "run.toml is not what the run began with, which is on the tape")
     merges = redo_merges(run)

@@ -32,7 +32,7 @@ class Run:
     """The tape and the settings of a run.
 
     Raises:
-        NotAuditableError: The run has not finished, or has merged nothing.
+        NotAuditableError: The run has not finished, has merged nothing, or has several stages.
         DiffersError: The tape is incomplete.
     """
 
@@ -43,6 +43,8 @@ class Run:
         first = self.lines[0]
         is_known = first["kind"] == "runline" and self.heads[-1]["schema"] in SCHEMAS
         require(is_known, f"the tape does not begin a run, in one of the schemas {SCHEMAS}")
+        if self.of_kind("stageline") or any(line.get("stage") for line in self.of_kind("reopenedline")):
+            raise NotAuditableError("the audit cannot follow a new recipe, a fork or an adopted checkpoint")
         self.settings: dict[str, Any] = first["settings"]
         """The settings with which the run began."""
         self.fragment_count: int = self.settings["fragments"]

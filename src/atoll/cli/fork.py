@@ -12,6 +12,7 @@ from atoll.common.bucket import Location
 from atoll.common.options import argument, option
 from atoll.errors import ConfigError, DamagedError, RunError
 from atoll.launcher.handles.stored_run import StoredRun
+from atoll.protocol.stages import describe_trained
 from atoll.storage.checkpoints.fork import Fork
 from atoll.storage.directory.run_directory import RunDir
 from atoll.storage.tape.records import Checkpoint, ReopenedLine
@@ -54,6 +55,7 @@ def main(options: ForkCommand) -> int:
         raise
     assert first_line.stage is not None
     print(f"{options.new}: {first_line.stage.text}")
+    print(f"it has trained {describe_trained(StoredRun(options.new).config(), first_line.progress)}")
     print(f"to train it here:      atoll run --run {options.new} -- YOUR_TRAINING_COMMAND")
     print(f"or with other sites:   atoll syncer --run {options.new} --expected-learners N")
     if first_line.progress >= 1:

@@ -24,9 +24,7 @@ ANY_PORT = 0
 
 def check_port(name: str, host: str, port: int) -> None:
     """Raise RunError if the port cannot be opened now. The syncer checks it too, but only after files are written."""
-    if port == ANY_PORT:
-        return
-    if not 0 < port < 65_536:
+    if not 0 <= port < 65_536:
         raise ConfigError(f"{name}={port} must be a port from 1 to 65535, or 0 for any free one")
     try:
         family, kind, proto, _, target = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0]

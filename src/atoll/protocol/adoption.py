@@ -14,13 +14,22 @@ REPEATS = (
 
 def adopted_position(config: RunConfig, weights: InitialWeights) -> Position:
     """Return the position of a plain checkpoint. With `--tokens` or `--steps`, it counts toward that length."""
-    tokens = weights.progress * (config.declared_tokens or config.tokens) or weights.step * config.tuned_batch_tokens
+    tokens = _trained_tokens(config, weights)
     if config.tokens:
         return Position(config, tokens / config.tokens, tokens, epochs=0.0)
     # The run's steps are rounded up to whole slots, which must not move the script's schedule.
     has_scripts_length = abs(weights.progress * config.steps - weights.step) < config.interval // config.fragments
     progress = weights.progress if has_scripts_length else weights.step / config.steps
     return Position(config, progress, tokens, epochs=0.0)
+
+
+def _trained_tokens(config: RunConfig, weights: InitialWeights) -> float:
+    """Return a checkpoint's tokens. Without a batch, the script's length stands for the run's tokens, if it has any."""
+    if config.declared_tokens:
+        return weights.progress * config.declared_tokens
+    if config.tuned_batch_tokens:
+        return weights.step * config.tuned_batch_tokens
+    return weights.progress * config.tokens
 
 
 def checkpoint_conflict(config: RunConfig, weights: InitialWeights) -> str | None:

@@ -173,10 +173,13 @@ def _config_for_length(config: RunConfig, asked: Length, *, keeps_length: bool) 
 def length_conflict(first: RunConfig, present: RunConfig, asked: Length) -> str | None:
     """Return why a script that states no batch has missed an edit of the length, or None.
 
-    Until such an edit, scripts may differ in their length, because the first one decides.
+    Otherwise scripts may differ from the run's length, because the first script or the run's owner decides it.
     """
-    was_edited = present.script_length != first.script_length
-    if not was_edited or asked == NO_LENGTH or asked.amount in (present.script_length, present.length.amount):
+    if asked == NO_LENGTH or asked.unit != present.length.unit or present.script_length == first.script_length:
+        return None
+    rounding = present.length.amount - present.script_length  # Steps are rounded up to whole slots.
+    has_edited_length = 0 <= rounding < present.interval // present.fragments
+    if not has_edited_length or present.with_length(asked) == present:
         return None
     return f"the recipe has {present.length} in the run and {asked} in the learner; {OTHER_RECIPE}"
 
@@ -208,6 +211,14 @@ def describe_differences(old: RunConfig, new: RunConfig) -> Iterator[str]:
         yield f"expected-learners={new.learners} instead of {old.learners}"
     if new.quorum != old.quorum:
         yield f"quorum={new.quorum} instead of {old.quorum}"
+
+
+def describe_trained(config: RunConfig, progress: float) -> str:
+    """Return how much of the run's length is done, such as "1,024 tokens, or 2 steps of 512 tokens"."""
+    trained = _part_of(config.length, progress)
+    if trained.tokens and config.tuned_batch_tokens:
+        return f"{trained}, or {describe_recipe(trained.tokens, config.tuned_batch_tokens)}"
+    return str(trained) or "nothing"
 
 
 def describe_position(config: RunConfig, progress: float) -> str:
