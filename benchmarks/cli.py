@@ -23,13 +23,13 @@ def run_module(module: str, kind: type[Options], command: Callable[[Options], in
     return run_command(lambda words: command(parse(kind, module, words, program="python -m")), words)
 
 
-def as_json(found: Any) -> str:
+def as_json(value: Any) -> str:
     """Encode as JSON on one line."""
-    return msgspec.json.encode(found, enc_hook=float).decode()
+    return msgspec.json.encode(value, enc_hook=float).decode()
 
 
-def tracked(items: Iterable[Item], total: int, what: str, *, quiet: bool = False) -> Iterable[Item]:
+def tracked(items: Iterable[Item], total: int, description: str, *, quiet: bool = False) -> Iterable[Item]:
     """Return the items, with a progress bar on stderr if that is a terminal."""
     if quiet or not sys.stderr.isatty():
         return items
-    return track(items, what, total=total, console=Console(stderr=True), transient=True)
+    return track(items, description, total=total, console=Console(stderr=True), transient=True)

@@ -1,4 +1,4 @@
-"""What every benchmark reports beside its figures: commit, versions, hardware."""
+"""Helpers that record a benchmark's results with the commit, the versions and the hardware."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ OUT = ROOT / "benchmarks" / "out"
 
 
 def circumstances() -> dict[str, Any]:
-    """Commit (with `+` when the tree is dirty, empty without git), versions, processor, cores."""
+    """Return the commit (with `+` if the tree is dirty, empty without git), versions, processor and cores."""
 
     def git(*words: str) -> str:
         if shutil.which("git") is None:
@@ -54,12 +54,12 @@ def running_job(*words: Any) -> Iterator[tuple[Path, subprocess.Popen[bytes]]]:
         try:
             yield run, process
         finally:
-            process.terminate()  # `atoll run` ends its processes
+            process.terminate()  # `atoll run` then stops its child processes.
             process.wait()
 
 
 def median_interval(values: Sequence[float]) -> tuple[float, float, float]:
-    """(median, low, high): the distribution-free 95% interval of the median, by order statistics."""
+    """Return the median and the bounds of its distribution-free 95% interval, from order statistics."""
     ordered = sorted(values)
     count = len(ordered)
     half = 1.96 * count**0.5 / 2
@@ -69,7 +69,7 @@ def median_interval(values: Sequence[float]) -> tuple[float, float, float]:
 
 
 def write(name: str, figures: dict[str, Any], *, quiet: bool = False) -> None:
-    """JSON beside the print: benchmarks/out/<name>.json."""
+    """Store the figures in benchmarks/out/<name>.json, and print them, or only the path if `quiet`."""
     OUT.mkdir(exist_ok=True)
     (OUT / f"{name}.json").write_text(json.dumps(figures, indent=1) + "\n")
     print(f"\nStored in {OUT.relative_to(ROOT)}/{name}.json" if quiet else json.dumps(figures, indent=1))

@@ -3,14 +3,16 @@
     python -m benchmarks.faults.hostile --minutes 5             # two shards, behind the router
     python -m benchmarks.faults.hostile --minutes 5 --shards 1  # gRPC listens itself
 
-The run has two learners, TLS and a WebSocket port. At the same time come, on both ports: 1,000 connections that say
-nothing, random bytes, TLS handshakes that stop halfway, calls with a wrong token, and, from somebody who has the token,
-uploads under the names of contributions that were merged long ago. The WebSocket port also gets endless headers, huge
-messages, empty frames and pings. A site's ticket is revoked again and again while its call is open, and then used
-anyway. Calls are opened and never read. Hundreds of connections per second send one byte, half a CONNECT request, or a
-whole one, and then stay silent. Others send HTTP/2 pings and never read.
+The run has two learners, TLS and a WebSocket port. These attacks run at the same time:
 
-A new site must be merged during the attack. The figures before the attack stand beside those during it.
+- On both ports: 1,000 idle connections, random bytes, unfinished TLS handshakes, calls with a wrong token, and uploads
+  with the right token that replay contributions merged long ago.
+- On the WebSocket port: endless headers, huge messages, empty frames and pings.
+- A site's ticket is revoked repeatedly while its call is open, and then used anyway.
+- Clients open calls or send HTTP/2 pings, and never read the replies.
+- Hundreds of connections per second send one byte, half a CONNECT request or a whole one, and then stay idle.
+
+A new site must be merged during the attack. The results show each figure before and during the attack.
 """
 
 from __future__ import annotations
@@ -70,7 +72,7 @@ UPGRADE = (
     b"GET / HTTP/1.1\r\nHost: x\r\nUpgrade: websocket\r\nConnection: upgrade\r\nSec-WebSocket-Version: 13\r\n"
     b"Sec-WebSocket-Key: AAAAAAAAAAAAAAAAAAAAAA==\r\n\r\n"
 )
-BEGINNINGS = (HELLO[:1], b"CONNECT atoll-sh", b"CONNECT atoll-shard-1:1 HTTP/1.1\r\n\r\n")
+REQUEST_PREFIXES = (HELLO[:1], b"CONNECT atoll-sh", b"CONNECT atoll-shard-1:1 HTTP/1.1\r\n\r\n")
 PING = b"\0\0\x08\x06" + bytes(5 + 8)
 """An HTTP/2 frame."""
 BUSY = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED, grpc.StatusCode.RESOURCE_EXHAUSTED)
@@ -89,7 +91,7 @@ class Attack:
         self._shard = 0 if shards > 1 else None
         self.revocations_s: list[float] = []
         self._merged = [line.merged[0].id for line in merges(run)]
-        self._over = threading.Event()
+        self._stopping = threading.Event()
         self.count: Counter[str] = Counter()
         self._held = deque[socket.socket]()
         kinds = (
@@ -108,7 +110,7 @@ class Attack:
         self._attackers = [self._pool.submit(self._repeat, kind) for kind in kinds]
 
     def _repeat(self, kind: Callable[[], None]) -> None:
-        while not self._over.is_set():
+        while not self._stopping.is_set():
             with contextlib.suppress(OSError, HopError):
                 kind()
             self.count[kind.__name__] += 1
@@ -117,11 +119,11 @@ class Attack:
         return socket.create_connection(("127.0.0.1", random.choice(self._ports)), timeout=5)
 
     def hold(self) -> None:
-        """Open connections, and say nothing."""
+        """Open connections, and send nothing."""
         with contextlib.ExitStack() as held:
             for _ in range(CONNECTIONS):
                 held.enter_context(self._connect())
-            self._over.wait(5)
+            self._stopping.wait(5)
 
     def garbage(self) -> None:
         """Send random bytes."""
@@ -133,33 +135,34 @@ class Attack:
         """Begin a handshake, and wait."""
         with self._connect() as sock:
             sock.sendall(HELLO)
-            self._over.wait(0.1)
+            self._stopping.wait(0.1)
 
     def websocket(self) -> None:
         """Send more than the WebSocket port should keep, and read nothing."""
         headers = UPGRADE[:-2] + (b"X: " + b"x" * 8000 + b"\r\n") * 100
         huge = UPGRADE + b"\x82\xff" + (2**40).to_bytes(8, "big") + bytes(2**20)
         pings = UPGRADE + (b"\x89\xfd" + bytes(4 + 125)) * 8000
-        crumbs = UPGRADE + b"\x02\x80" + bytes(4) + (b"\x00\x80" + bytes(4)) * 500
+        empty_frames = UPGRADE + b"\x02\x80" + bytes(4) + (b"\x00\x80" + bytes(4)) * 500
         with contextlib.ExitStack() as held:
-            for data in random.choices((UPGRADE, headers, huge, pings, crumbs), k=100):
+            for data in random.choices((UPGRADE, headers, huge, pings, empty_frames), k=100):
                 with contextlib.suppress(OSError):
-                    held.enter_context(socket.create_connection(("127.0.0.1", self._ports[1]), 5)).sendall(data)
-            self._over.wait(1)
+                    sock = held.enter_context(socket.create_connection(("127.0.0.1", self._ports[1]), 5))
+                    sock.sendall(data)
+            self._stopping.wait(1)
 
     def trickle(self) -> None:
         """Send the beginning of a request, and keep the connection open."""
         if len(self._held) >= 5 * CONNECTIONS:
             self._held.popleft().close()
         self._held.append(socket.create_connection(("127.0.0.1", self._ports[0]), 5))
-        self._held[-1].sendall(random.choice(BEGINNINGS))
-        self._over.wait(0.002)
+        self._held[-1].sendall(random.choice(REQUEST_PREFIXES))
+        self._stopping.wait(0.002)
 
     def pings(self) -> None:
         """Send pings and never read their answers, so that a relay blocks in its write."""
         with self._connect_with_tls() as sock:
             sock.sendall(HTTP2_PREFACE + PING * 30_000)
-            self._over.wait(40)
+            self._stopping.wait(40)
 
     def _connect_with_tls(self) -> ssl.SSLSocket:
         context = ssl.create_default_context(cadata=self._access.tls.certificate.decode())
@@ -178,17 +181,17 @@ class Attack:
             for stream in range(1, 200_000, 2):
                 # These bytes are a HEADERS frame.
                 sock.sendall(len(block).to_bytes(3) + b"\1\4" + stream.to_bytes(4) + block)
-                if self._over.wait(0.0003):
+                if self._stopping.wait(0.0003):
                     return
 
     def wrong_token(self) -> None:
-        """Call both services with a wrong token: refused."""
+        """Call both services with a wrong token, and check that they refuse it."""
         for method in ("Control/Observe", "Bulk/Transfer"):
             answer = self._call(method, "wrong", [b""])
             assert answer in (grpc.StatusCode.UNAUTHENTICATED, *BUSY), f"{method}: {answer!r}"
 
     def replay(self) -> None:
-        """Upload under the name of a merged contribution, with the right token: unwanted."""
+        """Replay a merged contribution with the right token, and check that the syncer declines it."""
         session, fragment, seq = random.choice(self._merged)
         piece = UploadPiece(fragment, seq, chunk=Chunk(memoryview(bytes(1000))))
         messages = map(encode, (OpenTransfer(self._access.run_id, session), Request(piece)))
@@ -196,7 +199,7 @@ class Attack:
         assert answer in BUSY or ANSWER.read(answer).upload == UploadState(unwanted=True), repr(answer)
 
     def revoked(self) -> None:
-        """Keep a call open while its ticket is revoked, and then send large messages with that ticket: refused."""
+        """Revoke a ticket during a call, and check that the call ends and that large messages are refused."""
         token = site_token("evil", new_token())
         ended = threading.Event()
         ticket = SiteTicket("evil", digest_of(token), False, 0.0, TicketState.VALID)
@@ -240,7 +243,7 @@ class Attack:
 
     def stop(self) -> None:
         """End all threads. Raises AssertionError if the syncer gave one of them a wrong answer."""
-        self._over.set()
+        self._stopping.set()
         self._pool.shutdown()
         for sock in self._held:
             sock.close()
@@ -248,8 +251,8 @@ class Attack:
             attacker.result()
 
 
-def figures(run: Path, syncer: psutil.Process) -> dict[str, Any]:
-    """Of the newest slots."""
+def measure_run(run: Path, syncer: psutil.Process) -> dict[str, Any]:
+    """Return the metrics of the newest slots, and the syncer's current resource usage."""
     recent = window(fold_run(run), SLOTS)
     return {
         "participation": round(recent.participation or 0, 3),
@@ -286,13 +289,13 @@ def main() -> None:
     with running_job("--learners", 2, "--set", f"shards={shards}", *where) as (run, process):
         wait_for(lambda: len(merges(run)) > SLOTS, "the first merges")
         syncer = psutil.Process(pid_of(run, "syncer"))
-        before = figures(run, syncer)
+        before = measure_run(run, syncer)
         attack = Attack(run, shards)
         rss_mib = []
         for _ in range(10):
             time.sleep(6 * minutes)
             rss_mib.append(syncer.memory_info().rss // 2**20)
-        during = figures(run, syncer)
+        during = measure_run(run, syncer)
         try:
             during["new_site_s"] = round(time_new_site(run), 1)
         finally:

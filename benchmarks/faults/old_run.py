@@ -33,18 +33,22 @@ LEARNERS = 4
 SEGMENT_BYTES = 128 * 1024
 
 
-def repeated(lines: list[Any], merges: int) -> Iterator[records.Record]:
-    """Yield the lines of a slot in which all learners took part, again and again."""
-    slot = next(x for x in lines if isinstance(x, records.SlotLine) and len(x.merged) == LEARNERS)
-    own = [x for x in lines if isinstance(x, records.QuorumLine | records.ClosedLine) and x.slot == slot.slot]
-    reports = list({x.session: x for x in lines if isinstance(x, records.ReportLine)}.values())[-LEARNERS:]
+def repeat_slot(lines: list[Any], merges: int) -> Iterator[records.Record]:
+    """Yield `merges` copies of the lines of a slot in which all learners took part."""
+    slot = next(line for line in lines if isinstance(line, records.SlotLine) and len(line.merged) == LEARNERS)
+    quorum_and_close = [
+        line for line in lines if isinstance(line, records.QuorumLine | records.ClosedLine) and line.slot == slot.slot
+    ]
+    reports = list({line.session: line for line in lines if isinstance(line, records.ReportLine)}.values())[-LEARNERS:]
     for number in range(1, merges + 1):
         now_ns = lines[-1].now_ns + number * SLOT_NS
-        yield from (replace(x, now_ns=now_ns, steps=x.steps + number, tokens=x.tokens + number) for x in reports)
-        yield from (replace(x, now_ns=now_ns, slot=len(lines) + number) for x in (*own, slot))
+        yield from (
+            replace(line, now_ns=now_ns, steps=line.steps + number, tokens=line.tokens + number) for line in reports
+        )
+        yield from (replace(line, now_ns=now_ns, slot=len(lines) + number) for line in (*quorum_and_close, slot))
 
 
-def age(run: Run, merges: int) -> int:
+def extend_tape(run: Run, merges: int) -> int:
     """Append files to the tape of a paused run, and return its size."""
     tape = run.path / "tape"
     assert isinstance(tape, BucketPath)
@@ -69,15 +73,15 @@ def age(run: Run, merges: int) -> int:
             (tape / files[-1].name).write_segment(start, bytes(data[start : start + segment_bytes]))
         return len(data) >= FILE_BYTES_MAX
 
-    month = repeated(run.lines, merges)
+    month = repeat_slot(run.lines, merges)
     while add_file(month, FILE_BYTES_MAX):
         pass
     add_file(itertools.repeat(records.NoticeLine(now_ns, "x" * 300)), SEGMENT_BYTES)
-    update_overview(run.path)  # a syncer does this after each file
+    update_overview(run.path)  # A syncer does this after each file.
     return sum(file.size_bytes for file in files)
 
 
-def seconds(*words: object) -> float:
+def time_command(*words: object) -> float:
     began_s = time.monotonic()
     subprocess.run([*ATOLL, *map(str, words)], check=True, stdout=subprocess.DEVNULL)
     return round(time.monotonic() - began_s, 1)
@@ -87,7 +91,10 @@ def measure(run: Run) -> dict[str, float]:
     """Time each command on a paused run, and leave it paused."""
     run.tape = TapeReader(run.path / "tape", first=-1)
     term = newest_number(run.path)
-    took_s = {"status": seconds("status", URL), "dashboard": seconds("dashboard", URL, "--save", run.folder / "page")}
+    took_s = {
+        "status": time_command("status", URL),
+        "dashboard": time_command("dashboard", URL, "--save", run.folder / "page"),
+    }
     syncer = run.syncer(0)
     took_s["continue"] = run.wait(lambda: run.merges(term + 1))
     standby = run.syncer(1)
@@ -95,7 +102,8 @@ def measure(run: Run) -> dict[str, float]:
     run.destroy(0, syncer)
     took_s["takeover"] = run.wait(lambda: run.merges(term + 2))
     standby.terminate()
-    return took_s | {"pause": run.wait(lambda: standby.poll() is not None)}
+    took_s["pause"] = run.wait(lambda: standby.poll() is not None)
+    return took_s
 
 
 def main(merges: int) -> None:
@@ -110,7 +118,10 @@ def main(merges: int) -> None:
         run.wait(lambda: run.merges(1) >= 12)
         syncer.terminate()
         syncer.wait()
-        figures = {"young_s": measure(run), "merges": merges, "tape_bytes": age(run, merges), "old_s": measure(run)}
+        young_s = measure(run)
+        tape_bytes = extend_tape(run, merges)
+        old_s = measure(run)
+        figures = {"young_s": young_s, "merges": merges, "tape_bytes": tape_bytes, "old_s": old_s}
         write("old-run", circumstances() | figures)
 
 

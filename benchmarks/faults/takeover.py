@@ -38,7 +38,7 @@ from tests.support.wan.runs import STAND_IN
 URL = f"{BUCKET}/first"
 ATOLL = (sys.executable, "-m", "atoll")
 POLL_S = 0.25
-PATIENCE_S = 180.0
+WAIT_TIMEOUT_S = 180.0
 TAKEOVERS = 3
 FAULTY_SHARE = 0.01
 """Share of the requests to the bucket that fail or stall during chaos."""
@@ -83,26 +83,28 @@ class Run:
         """Follow the tape until the condition holds, and return the seconds."""
         began_s = time.monotonic()
         while not condition():
-            assert time.monotonic() < began_s + PATIENCE_S, "the run stands still"
+            assert time.monotonic() < began_s + WAIT_TIMEOUT_S, "the run stands still"
             time.sleep(POLL_S)
             self.lines += [entry.record for entry in self.tape.entries() if entry.record is not None]
         return round(time.monotonic() - began_s, 1)
 
     def merges(self, term: int) -> int:
-        return sum(isinstance(x, SlotLine) and bool(x.merged) and x.version.term >= term for x in self.lines)
+        """Count the merges of this term and of later ones."""
+        slots = (line for line in self.lines if isinstance(line, SlotLine))
+        return sum(1 for slot in slots if slot.merged and slot.version.term >= term)
 
     def losses(self) -> dict[str, int]:
         recovered = [line for line in self.lines if isinstance(line, RecoveredLine)]
         return {
-            "fragments_from_learners": sum(bool(line.learner) for line in recovered),
+            "fragments_from_learners": sum(1 for line in recovered if line.learner),
             "undone_merges": sum(line.undone_merges for line in recovered),
             "undone_tokens": sum(line.undone_tokens for line in recovered),
             "sessions": sum(isinstance(line, GrantLine) for line in self.lines),
         }
 
 
-def on_links(stack: ExitStack, sites: list[str]) -> dict[str, Any]:
-    """Run in the hub's namespace. sites: those of the learners."""
+def measure_on_links(stack: ExitStack, sites: list[str]) -> dict[str, Any]:
+    """Time takeovers from within the hub's namespace. sites: the namespaces of the learners."""
     run = Run(stack, HUB)
     took_s = []
     syncer = run.syncer(
@@ -122,8 +124,8 @@ def on_links(stack: ExitStack, sites: list[str]) -> dict[str, Any]:
     return {"kill_to_merge_s": took_s, **run.losses()}
 
 
-def in_chaos(stack: ExitStack, minutes: float) -> dict[str, Any]:
-    """The launcher's syncer is frozen until a standby has the run, and gets it back when that one is destroyed."""
+def measure_in_chaos(stack: ExitStack, minutes: float) -> dict[str, Any]:
+    """Time takeovers under chaos: freeze the launcher's syncer, and later kill the standby that replaced it."""
     run = Run(stack, "127.0.0.1")
     took_s = []
     words = "--run", URL, "--listen", run.addresses[0], "--address", ",".join(run.addresses), "--keep-contributions"
@@ -149,12 +151,12 @@ def in_chaos(stack: ExitStack, minutes: float) -> dict[str, Any]:
     for number in range(1, TAKEOVERS + 1):
         time.sleep(60 * minutes / (TAKEOVERS + 3))
         standby = run.syncer(number)
-        frozen = pid_of(local_folder(run.path), "syncer")
+        frozen_pid = pid_of(local_folder(run.path), "syncer")
         term = newest_number(run.path)
-        os.kill(frozen, signal.SIGSTOP)
+        os.kill(frozen_pid, signal.SIGSTOP)
         took_s.append(run.wait(lambda term=term: run.merges(term + 1)))  # type: ignore[misc]
-        with suppress(ProcessLookupError):  # chaos may have killed it
-            os.kill(frozen, signal.SIGCONT)
+        with suppress(ProcessLookupError):  # `atoll chaos` may have killed it.
+            os.kill(frozen_pid, signal.SIGCONT)
         run.wait(lambda term=term: run.merges(term + 1) >= 30)  # type: ignore[misc]
         term = newest_number(run.path)
         standby.kill()
@@ -170,7 +172,7 @@ def in_chaos(stack: ExitStack, minutes: float) -> dict[str, Any]:
     return {"failure_to_merge_s": took_s, **figures, **run.losses(), "audit": audit.stdout + audit.stderr}
 
 
-def requests(stack: ExitStack) -> dict[str, Any]:
+def measure_requests(stack: ExitStack) -> dict[str, Any]:
     """Count the requests per second of a slow run with a standby, once the launcher polls at its slowest."""
     run = Run(stack, "127.0.0.1")
     words = "--run", URL, "--listen", run.addresses[0], "--address", ",".join(run.addresses), "--steps", 10**6
@@ -193,15 +195,16 @@ def main() -> None:
     args = parser.parse_args()
     with ExitStack() as stack:
         if args.what == "chaos":
-            write("takeover-chaos", circumstances() | in_chaos(stack, args.minutes))
+            write("takeover-chaos", circumstances() | measure_in_chaos(stack, args.minutes))
         elif args.what == "requests":
-            write("bucket-requests", circumstances() | requests(stack))
+            write("bucket-requests", circumstances() | measure_requests(stack))
         elif args.sites:
-            write("takeover-links", circumstances() | on_links(stack, args.sites))
+            write("takeover-links", circumstances() | measure_on_links(stack, args.sites))
         else:
             hub, sites = stack.enter_context(network([LINKS["region"]] * 2))
-            again = sys.executable, "-m", "benchmarks.faults.takeover", "links", "--sites"
-            sys.exit(hub.start(*again, *(site.namespace for site in sites), env=environment()).wait())
+            command_in_hub = sys.executable, "-m", "benchmarks.faults.takeover", "links", "--sites"
+            process = hub.start(*command_in_hub, *(site.namespace for site in sites), env=environment())
+            sys.exit(process.wait())
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""`bandwidth`: which link rate each method needs."""
+"""Computes the link rate that each training method needs."""
 
 from __future__ import annotations
 
@@ -25,8 +25,8 @@ if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
 SHARES = (0.5, 0.8, 0.9, 0.95, 0.99)
-ALMOST = 1
-"""Steps of the grid that a figure may be off."""
+TOLERANCE_STEPS = 1
+"""Largest difference from a published figure that counts as a match, in steps of the grid."""
 GBIT = 1e9 / 8
 
 
@@ -51,10 +51,10 @@ class Bandwidth:
 
 
 def bandwidth(options: Bandwidth) -> int:
-    """0 when all is printed."""
+    """Print the results, and return the exit status."""
     if options.table:
         cells = bandwidth_table.cells()
-        print(as_json({"cells": cells}) if options.json else "\n".join(_published(cells)))
+        print(as_json({"cells": cells}) if options.json else "\n".join(_comparison_lines(cells)))
         if options.picture is not None:
             charts.save(_picture(cells), options.picture)
         return 0
@@ -68,54 +68,54 @@ def bandwidth(options: Bandwidth) -> int:
         layers=options.layers,
         step_s=quantity(options.step, "time", "step"),
     )
-    found = _answers(options, network)
-    print(as_json(found) if options.json else _text(options, network, found))
+    results = _simulate(options, network)
+    print(as_json(results) if options.json else _text(options, network, results))
     return 0
 
 
-def _answers(options: Bandwidth, network: sim.Network) -> dict[str, Any]:
+def _simulate(options: Bandwidth, network: sim.Network) -> dict[str, Any]:
     link = quantity(options.link, "rate", "link") / GBIT if options.link else None
     steady = sim.steady_gbit_per_s(network, options.interval, options.bits)
-    found: dict[str, Any] = {"shares": SHARES, "gbit_per_s": {}, "decoupled_gbit_per_s": steady, "at_link": {}}
+    results: dict[str, Any] = {"shares": SHARES, "gbit_per_s": {}, "decoupled_gbit_per_s": steady, "at_link": {}}
     for name, method in sim.methods(network.layers).items():
-        found["gbit_per_s"][name] = sim.needed(network, method, SHARES)
+        results["gbit_per_s"][name] = sim.needed(network, method, SHARES)
         if link is not None:
-            found["at_link"][name] = float(sim.utilisation(network, method, np.array([link]))[0])
+            results["at_link"][name] = float(sim.utilization(network, method, np.array([link]))[0])
     if link is not None:
-        found["decoupled_arrives"] = min(1.0, link / steady)
-    return found
+        results["decoupled_arrives"] = min(1.0, link / steady)
+    return results
 
 
-def _text(options: Bandwidth, network: sim.Network, found: dict[str, Any]) -> str:
-    at = [f"at {options.link}"] if options.link else []
-    rows = [["Gbit/s for a share of the time that computes", *(f"{share:.0%}" for share in SHARES), *at]]
-    for name, rates in found["gbit_per_s"].items():
-        here = [f"{found['at_link'][name]:.1%}"] if at else []
-        rows.append([name, *("more than 1000" if isinf(rate) else f"{rate:.1f}" for rate in rates), *here])
-    steady = found["decoupled_gbit_per_s"]
+def _text(options: Bandwidth, network: sim.Network, results: dict[str, Any]) -> str:
+    link_header = [f"at {options.link}"] if options.link else []
+    rows = [["Gbit/s for a share of the time that computes", *(f"{share:.0%}" for share in SHARES), *link_header]]
+    for name, rates in results["gbit_per_s"].items():
+        link_cell = [f"{results['at_link'][name]:.1%}"] if link_header else []
+        rows.append([name, *("more than 1000" if isinf(rate) else f"{rate:.1f}" for rate in rates), *link_cell])
+    steady = results["decoupled_gbit_per_s"]
     lines = [
         table(rows),
         f"decoupled computes all the time, whatever the link carries. With H={options.interval} it sends "
         f"{steady:.3g} Gbit/s each way, evenly.",
         "Of a thinner link at most that share of the work arrives in time; the rest comes later.",
     ]
-    if at:
-        lines.append(f"At {options.link}: at most {found['decoupled_arrives']:.0%}.")
+    if link_header:
+        lines.append(f"At {options.link}: at most {results['decoupled_arrives']:.0%}.")
     size = format_quantity(network.parameters, "count")
     return "\n".join([f"{size} parameters, {network.layers} layers, steps of {options.step}", *lines])
 
 
-def _published(cells: list[bandwidth_table.Cell]) -> Iterator[str]:
+def _comparison_lines(cells: list[bandwidth_table.Cell]) -> Iterator[str]:
     yield table(_rows(cells))
-    near = sum(abs(cell.steps) <= ALMOST for cell in cells)
+    close = sum(abs(cell.steps) <= TOLERANCE_STEPS for cell in cells)
     equal = sum(cell.steps == 0 for cell in cells)
     above = sum(cell.steps == 1 for cell in cells)
     yield (
-        f"{near} of {len(cells)} cells are within one step of the published grid (a factor of 1.21): {equal} equal, "
+        f"{close} of {len(cells)} cells are within one step of the published grid (a factor of 1.21): {equal} equal, "
         f"{above} one step above."
     )
     for cell in cells:
-        if abs(cell.steps) > ALMOST:
+        if abs(cell.steps) > TOLERANCE_STEPS:
             yield (
                 f"not: {cell.model} {cell.method} at {cell.share:.0%}: ours {cell.ours:.1f}, published "
                 f"{cell.published:g} Gbit/s, {cell.steps:+d} steps"
@@ -126,7 +126,7 @@ def _picture(cells: list[bandwidth_table.Cell]) -> Figure:
     curves = []
     network = sim.Network(parameters=1e10, layers=48, step_s=0.8)
     for name, method in sim.methods(network.layers).items():
-        shares = 100 * sim.utilisation(network, method, sim.GRID)
+        shares = 100 * sim.utilization(network, method, sim.GRID)
         points = [(cell.published, 100 * cell.share) for cell in cells if (cell.model, cell.method) == ("10B", name)]
         curves.append(charts.Curve(name, list(sim.GRID), list(shares), points))
     ticks = [(0.1, "0.1"), (1.0, "1"), (10.0, "10"), (100.0, "100"), (1000.0, "1000")]

@@ -1,4 +1,4 @@
-"""Share of time that computes, for a given link rate.
+"""Simulates the share of time spent computing at a given link rate.
 
 A step consists of a forward pass through the layers and a backward pass. A layer is sent when its backward pass is
 done, one layer after another, and must arrive before that layer's forward pass in a later step: the next one, or with
@@ -47,7 +47,7 @@ class Network:
 
 @dataclass(frozen=True, kw_only=True)
 class Method:
-    """What is sent, and when."""
+    """A training method's schedule and precision of transfers."""
 
     interval: int
     """Steps between two transfers of a layer."""
@@ -69,11 +69,12 @@ def methods(layers: int) -> dict[str, Method]:
     }
 
 
-def utilisation(network: Network, method: Method, gbit_per_s: Array) -> Array:
+def utilization(network: Network, method: Method, gbit_per_s: Array) -> Array:
     """Return the long-run share of time spent computing, for each link rate."""
     layers = network.layers
     rates = np.asarray(gbit_per_s, float) * 1e9
-    pass_s = network.step_s * FORWARD / layers, network.step_s * (1 - FORWARD) / layers
+    forward_s = network.step_s * FORWARD / layers
+    backward_s = network.step_s * (1 - FORWARD) / layers
     layer_s = network.parameters * method.bits / layers / rates
     schedule = _send_schedule(layers, method)
     now_s, free_s, began_s = (np.zeros_like(rates) for _ in range(3))
@@ -83,28 +84,28 @@ def utilisation(network: Network, method: Method, gbit_per_s: Array) -> Array:
         if step == (rounds - 1) * method.interval:
             began_s = now_s
         for layer, arrival_s in due.pop(step, {}).items():
-            now_s = np.maximum(now_s, arrival_s - layer * pass_s[0])
-        now_s = now_s + layers * pass_s[0]
+            now_s = np.maximum(now_s, arrival_s - layer * forward_s)
+        now_s = now_s + layers * forward_s
         for layer in schedule.get(step % method.interval, ()):
-            free_s = np.maximum(free_s, now_s + (layers - layer) * pass_s[1]) + layer_s
+            free_s = np.maximum(free_s, now_s + (layers - layer) * backward_s) + layer_s
             due.setdefault(step + 1 + method.overlap, {})[layer] = free_s
-        now_s = now_s + layers * pass_s[1]
+        now_s = now_s + layers * backward_s
     share: Array = method.interval * network.step_s / (now_s - began_s)
     return share
 
 
 def _send_schedule(layers: int, method: Method) -> dict[int, list[int]]:
     """Return for each step of an interval the layers to send after it, last layer first, as in the backward pass."""
-    found: dict[int, list[int]] = {}
+    schedule: dict[int, list[int]] = {}
     for layer in reversed(range(layers)):
         fragment = layer % method.fragments
-        found.setdefault(fragment * method.interval // method.fragments, []).append(layer)
-    return found
+        schedule.setdefault(fragment * method.interval // method.fragments, []).append(layer)
+    return schedule
 
 
 def needed(network: Network, method: Method, shares: Sequence[float]) -> list[float]:
     """Return the smallest rate of GRID in Gbit/s that reaches each share of computing time; infinite if none does."""
-    reached = utilisation(network, method, GRID)
+    reached = utilization(network, method, GRID)
     return [float(GRID[np.argmax(reached >= share)]) if reached.max() >= share else float("inf") for share in shares]
 
 

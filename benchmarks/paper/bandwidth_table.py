@@ -22,18 +22,18 @@ class Cell:
 
     @property
     def steps(self) -> int:
-        """How many steps of the grid ours is above the published value."""
+        """Steps of the grid by which our rate exceeds the published one."""
         return round(float(np.log(self.ours / self.published)) / STEP_OF_GRID)
 
 
 def cells() -> list[Cell]:
-    """The whole published table."""
+    """Simulate every cell of the published table."""
     published = table("bandwidth")
     shares = published["compute_utilisation"]
-    found = []
+    table_cells = []
     for model, row in published["models"].items():
         network = Network(parameters=float(model.rstrip("B")) * 1e9, layers=row["layers"], step_s=row["step_s"])
         for name, method in methods(network.layers).items():
             ours = needed(network, method, shares)
-            found += [Cell(model, name, *three) for three in zip(shares, row[name], ours, strict=True)]
-    return found
+            table_cells += [Cell(model, name, *values) for values in zip(shares, row[name], ours, strict=True)]
+    return table_cells

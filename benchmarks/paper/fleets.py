@@ -43,7 +43,7 @@ def _divided(fleet: str, learners: int, settings: str = "") -> Job:
 
 
 def _change(runs: Sequence[Outcome], base: Sequence[Outcome]) -> str:
-    return spread([one.loss / other.loss - 1 for one, other in zip(runs, base, strict=True)], "+.2%")
+    return spread([run.loss / other.loss - 1 for run, other in zip(runs, base, strict=True)], "+.2%")
 
 
 def scavenging(results: Results, seeds: int) -> Iterator[str]:
@@ -52,11 +52,11 @@ def scavenging(results: Results, seeds: int) -> Iterator[str]:
     ours = results.of_seeds([_divided(fleet, 4) for fleet in SCAVENGING], seeds)
     elastic = PRETRAINING._replace(fleet=SCAVENGING[-1], batch=1 / 4, batches=PRETRAINING.steps)
     parallel = results.of_seeds([PRETRAINING, elastic], seeds)
-    losses = (spread([one.loss for one in runs[0]], ".3f") for runs in (ours, parallel))
+    losses = (spread([run.loss for run in runs[0]], ".3f") for runs in (ours, parallel))
     yield "Scavenging. With four learners, the loss is {} with Atoll and {} data-parallel.\n".format(*losses)
     yield "| Learners | Time | Paper | Loss vs. four | Paper | Data-parallel, loss vs. four |\n" + "|---" * 6 + "|"
     for index, fleet in list(enumerate(SCAVENGING))[1:]:
-        time = spread([one.time / base.time for one, base in zip(ours[index], ours[0], strict=True)], ".3f")
+        time = spread([run.time / base.time for run, base in zip(ours[index], ours[0], strict=True)], ".3f")
         published = paper["time"][paper["learners"].index(len(FLEETS[fleet][1]))]
         compared = f"{paper['loss_change_with_16']:+.2%}", _change(parallel[1], parallel[0])
         changes = _change(ours[index], ours[0]), *(compared if fleet == SCAVENGING[-1] else ("", ""))
@@ -72,9 +72,9 @@ def unequal(results: Results, seeds: int) -> Iterator[str]:
     yield f"Unequal hardware: {FLEETS['unequal'][0]}.\n"
     yield "| Run | Time in steps | Goodput | Paper | Loss | Loss vs. waiting | Paper's score |\n" + "|---" * 7 + "|"
     for (title, _, name), runs in zip(UNEQUAL, rows, strict=True):
-        time = fmean(one.time for one in runs)
-        goodput = fmean(one.steps / speed / one.time for one in runs)
-        losses = spread([one.loss for one in runs], ".3f"), "" if runs is rows[0] else _change(runs, rows[0])
+        time = fmean(run.time for run in runs)
+        goodput = fmean(run.steps / speed / run.time for run in runs)
+        losses = spread([run.loss for run in runs], ".3f"), "" if runs is rows[0] else _change(runs, rows[0])
         published = f"{paper['goodput'][name]}%"
         score = str(paper["score"][name])
         yield f"| {' | '.join((title, f'{time:.0f}', f'{goodput:.0%}', published, *losses, score))} |"

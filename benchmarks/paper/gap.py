@@ -136,7 +136,7 @@ class Options:
     results: Path = RESULTS
 
 
-def _tried(recipe: str, results: Results, batch: int = 1) -> list[Job]:
+def _stored_baselines(recipe: str, results: Results, batch: int = 1) -> list[Job]:
     """Return the stored baselines of the first seed, best first.
 
     Those with the most seeds come first, by their mean loss. The best rate on one seed may be unstable on another.
@@ -154,22 +154,23 @@ def _tried(recipe: str, results: Results, batch: int = 1) -> list[Job]:
 
 def _tune(row: Row, results: Results) -> None:
     """Find the best learning rate within a factor of 2, and then try a quarter and three times the decay."""
-    best = results.tuned(_tried(row.recipe, results, row.batch)[0]._replace(decay_factor=1.0))
+    best = results.tuned(_stored_baselines(row.recipe, results, row.batch)[0]._replace(decay_factor=1.0))
     results.of(best._replace(decay_factor=factor) for factor in (0.25, 3.0))
 
 
 def _candidates(row: Row, options: Options, results: Results) -> list[Job]:
     """Return Atoll's job at the baseline's best recipe, once for each setting of the row's sweep."""
-    job = _tried(row.recipe, results)[0]._replace(fleet=row.fleet or str(row.learners), atoll=True)
+    job = _stored_baselines(row.recipe, results)[0]._replace(fleet=row.fleet or str(row.learners), atoll=True)
     job = job._replace(batch=row.batch / row.learners, steps=job.steps // row.batch)
-    job = job._replace(batches=job.steps) if row.fleet else job  # slow machines must not shorten the run
+    if row.fleet:
+        job = job._replace(batches=job.steps)  # Slow machines must not shorten the run.
     variants = (["interval=24", row.settings, swept, *options.settings] for swept in row.sweep or ("",))
     return [job._replace(settings=" ".join(filter(None, words))) for words in variants]
 
 
 def _jobs(row: Row, options: Options, results: Results, *, translated: bool) -> tuple[Job, Job]:
     """Return the baseline's job and Atoll's. A run with kills lasts longer, so that it computes as many tokens."""
-    baseline = _tried(row.recipe, results, row.batch)[0]
+    baseline = _stored_baselines(row.recipe, results, row.batch)[0]
     stored = results.stored
     if row.against is not None:
         baseline = _candidates(row._replace(settings=row.against), options, results)[0]._replace(translated=translated)
@@ -197,7 +198,11 @@ def table(options: Options, results: Results) -> Iterator[str]:
     yield "| Run | Gap | Unchanged optimizer | Baseline's loss | Baseline recipes tried |\n" + "|---" * 5 + "|"
     for row in ROWS.values():
         gaps = {flag: _cell(_gaps(row, options, results, translated=flag)) for flag in row.translations}
-        tried = [results.stored[job].loss for job in _tried(row.recipe, results, row.batch) if job in results.stored]
+        tried = [
+            results.stored[job].loss
+            for job in _stored_baselines(row.recipe, results, row.batch)
+            if job in results.stored
+        ]
         baseline = (f"{tried[0]:.3f}", str(len(tried))) if tried and row.against is None else ("", "")
         yield f"| {' | '.join((row.title, gaps.get(True, ''), gaps.get(False, ''), *baseline))} |"
 
@@ -209,14 +214,14 @@ def _time(row: Row, options: Options, results: Results) -> float:
 
 
 def _perfect_network_time(row: Row) -> float:
-    """Compute that time for data-parallel training with batches split by speed, which waits for each killed site."""
+    """Return the relative time of data-parallel training that splits batches by speed and waits for killed sites."""
     _, machines = FLEETS[row.fleet or str(row.learners)]
     steps = RECIPES[row.recipe].steps
     return 1 / fmean(machine.speed for machine in machines) + row.kills * DOWN_STEPS / steps
 
 
 def _ordinary_link_time(row: Row) -> float:
-    """Compute a lower bound for it on ordinary links: a ring all-reduce in bf16, which hides all computation."""
+    """Return a lower bound on data-parallel time over ordinary links: a bf16 ring all-reduce hides all computation."""
     sent_share = 2 * (row.learners - 1) / row.learners
     all_reduce_s = sent_share * 16 * LARGE_MODEL_PARAMETERS / ORDINARY_LINK_BITS_PER_S
     return all_reduce_s / LARGE_MODEL_STEP_S

@@ -129,7 +129,7 @@ class ByteModel(nn.Module):
         self.blocks = nn.ModuleList(Block(config) for _ in range(config.layers))
         self.norm = nn.RMSNorm(config.width)
         self.lm_head = nn.Linear(config.width, config.vocabulary, bias=False)
-        self.apply(initialise)
+        self.apply(initialize_layer)
         for block in self.blocks:
             # Each block starts as the identity.
             nn.init.zeros_(block.attention.out.weight)
@@ -146,7 +146,7 @@ class ByteModel(nn.Module):
         return self.lm_head(self.norm(x_BTC))
 
 
-def initialise(module: nn.Module) -> None:
+def initialize_layer(module: nn.Module) -> None:
     """Initialize the weights of one layer."""
     if isinstance(module, nn.Linear):
         nn.init.normal_(module.weight, std=module.in_features**-0.5)

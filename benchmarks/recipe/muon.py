@@ -124,7 +124,7 @@ def orthogonal(matrix: Tensor, coefficients: Sequence[float], steps: int, eps: f
 
 
 def has_muon() -> bool:
-    """Whether this torch has Muon."""
+    """Return whether this torch has Muon."""
     return hasattr(torch.optim, "Muon")
 
 

@@ -162,9 +162,9 @@ def why_no_text(content: bytes) -> str:
 def _join_names(names: list[str]) -> str:
     """List the first names."""
     more = len(names) - LISTED_MAX
-    return ", ".join(map(_shown, names[:LISTED_MAX])) + (f" and {more:,} more" if more > 0 else "")
+    return ", ".join(map(_escape_name, names[:LISTED_MAX])) + (f" and {more:,} more" if more > 0 else "")
 
 
-def _shown(name: str) -> str:
+def _escape_name(name: str) -> str:
     """Escape names that are not UTF-8 or contain line breaks."""
     return name if name.isprintable() else ascii(name)[1:-1]

@@ -79,12 +79,12 @@ def train_step(
     Raises DivergedError before a non-finite step is applied.
     """
     loss = F.cross_entropy(model(inputs).flatten(0, -2), targets.flatten())
-    value: float = loss.item()  # this call waits for the device
+    value: float = loss.item()  # This call waits for the device.
     optimizer.zero_grad(set_to_none=True)
     loss.backward()
     if not math.isfinite(value):
         raise DivergedError(f"loss {value} of {who} is not finite; lower the learning rate or check the data")
-    norm = nn.utils.clip_grad_norm_(model.parameters(), clip).item()  # this call waits for the device
+    norm = nn.utils.clip_grad_norm_(model.parameters(), clip).item()  # This call waits for the device.
     if not math.isfinite(norm):
         raise DivergedError(f"gradient norm {norm} of {who} is not finite; lower the learning rate")
     optimizer.step()

@@ -1,4 +1,4 @@
-"""How much one agent carries, and which of its threads limits it.
+"""Measures the throughput of one agent, and finds the thread that limits it.
 
     python -m benchmarks.speed.agent
     python -m benchmarks.speed.agent --bits 16 --values 400000000 --seconds 60
@@ -6,7 +6,7 @@
 A learner that trains nothing steps faster than its agent can follow. Agent and syncer are real processes, with TLS, on
 the loopback. The syncer only averages, to leave the cores to the agent; `benchmarks.speed.large` measures real merges.
 
-A parameter counts once it has gone up and come down. With few cores, the rate by the clock says little. With many, the
+A parameter counts once it has gone up and come down. With few cores, the wall-clock rate means little. With many, the
 agent is limited by its serial parts: the event loop, and the workers, which quantize, decode and hash one fragment at a
 time per direction and shard. `serial_million_per_s` is the slower of the two, with all workers counted as one thread.
 `benchmarks.speed.rehearsal` uses it.
@@ -31,12 +31,12 @@ from atoll.protocol.ticket import access_to
 from atoll.storage.tape.files import read_tape
 from atoll.storage.tape.records import SlotLine
 from benchmarks.common import circumstances, write
-from benchmarks.speed.players import Watched
+from benchmarks.speed.players import WatchedSyncer
 
 FRAGMENTS = 24
 STEP_S = 0.05
-WARM_UP_S = 10.0
 """With shorter steps, their reports would take much of the time of both event loops."""
+WARM_UP_S = 10.0
 
 
 class Trainer:
@@ -61,29 +61,31 @@ class Trainer:
 def cpu_s(process: psutil.Process) -> Counter[str]:
     """Return the CPU seconds so far. Threads of Python other than the event loop count as workers."""
     times = process.cpu_times()
-    found = Counter[str]()
+    spent_s = Counter[str]()
     for thread in process.threads():
         if thread.id == process.pid:
-            found["event_loop"] += thread.user_time + thread.system_time
+            spent_s["event_loop"] += thread.user_time + thread.system_time
         elif _name_of(thread.id) == _name_of(process.pid):
-            found["workers"] += thread.user_time + thread.system_time
-    found["all"] += times.user + times.system
-    return found
+            spent_s["workers"] += thread.user_time + thread.system_time
+    spent_s["all"] += times.user + times.system
+    return spent_s
 
 
 def _name_of(thread: int) -> str:
     try:
         return Path(f"/proc/{thread}/comm").read_text()
-    except OSError:  # gRPC ends idle threads
+    except OSError:  # gRPC ends idle threads.
         return ""
 
 
 def merges(run: Path) -> list[SlotLine]:
-    return [e.record for e in read_tape(run / "tape") if isinstance(e.record, SlotLine) and e.record.merged]
+    return [
+        entry.record for entry in read_tape(run / "tape") if isinstance(entry.record, SlotLine) and entry.record.merged
+    ]
 
 
 def window(trainer: Trainer, run: Path, syncer: psutil.Process, duration_s: float) -> dict[str, Any]:
-    """Train, and return what agent and syncer carried meanwhile."""
+    """Train, and return the throughput of the agent and the syncer during that time."""
     [agent] = [child for child in psutil.Process().children() if "atoll.agent" in " ".join(child.cmdline())]
     memory = SharedMemory(os.open(f"/proc/{agent.pid}/fd/{agent.cmdline()[-2]}", os.O_RDWR))
     merges_before = len(merges(run))
@@ -100,7 +102,7 @@ def window(trainer: Trainer, run: Path, syncer: psutil.Process, duration_s: floa
     millions = len(lines) * trainer.fragment_values / 1e6
 
     def per_cpu_s(spent_s: Counter[str]) -> dict[str, Any]:
-        by_part = {part: round(millions / each_s) for part, each_s in spent_s.items()}
+        by_part = {part: round(millions / part_s) for part, part_s in spent_s.items()}
         return {"mb_both_ways_per_cpu_s": round(moved_mb / spent_s["all"]), "million_per_cpu_s": by_part}
 
     return {
@@ -115,19 +117,11 @@ def window(trainer: Trainer, run: Path, syncer: psutil.Process, duration_s: floa
 
 def measure(bits: int, values: int, duration_s: float) -> dict[str, Any]:
     words = ["--steps", str(10**9), "--set", "merge=average"]
-    words += [
-        "--expected-learners",
-        "1",
-        "--set",
-        f"fragments={FRAGMENTS}",
-        "--set",
-        f"interval={FRAGMENTS}",
-        "--set",
-        f"bits={bits}",
-    ]
+    words += ["--expected-learners", "1", "--set", f"bits={bits}"]
+    words += ["--set", f"fragments={FRAGMENTS}", "--set", f"interval={FRAGMENTS}"]
     with tempfile.TemporaryDirectory() as folder:
         run = Path(folder) / "run"
-        syncer = Watched(run, words)
+        syncer = WatchedSyncer(run, words)
         try:
             ticket = (run / "ticket").read_text().strip()
             assert access_to(ticket).tls

@@ -26,7 +26,7 @@ from atoll.storage.tape.records import CheckpointLine
 from atoll.syncer.workers import supervisor
 from benchmarks.common import circumstances, write
 from benchmarks.speed import billion_site
-from benchmarks.speed.rehearsal.__main__ import printed
+from benchmarks.speed.rehearsal.__main__ import print_table
 from benchmarks.speed.rehearsal.costs import frozen_costs
 from benchmarks.speed.rehearsal.real_run import Prediction, Usage, kill, merges_of, records_of, rows
 
@@ -121,7 +121,7 @@ def main() -> None:
         with contextlib.closing(Drill(folder)) as drill:
             train(drill, args.width, args.step_s, syncer_options)
         prediction = Prediction(drill.run, frozen_costs())
-        table = printed(rows(drill.usage, prediction))
+        table = print_table(rows(drill.usage, prediction))
         print(f"\nTogether, they took up to {drill.usage.total_bytes / 1e9:.1f} GB.")
         figures = {"waits_s": drill.waits_s, "processes": table, "total_bytes": drill.usage.total_bytes}
         write("billion", circumstances() | figures, quiet=True)

@@ -29,10 +29,10 @@ from atoll.storage.checkpoints.merged_model import MergedReader
 from atoll.tensors.layout import make_layout
 from benchmarks.common import circumstances, write
 from benchmarks.speed.large import FRAGMENTS
-from benchmarks.speed.players import Watched, play
+from benchmarks.speed.players import WatchedSyncer, play
 
 LAYERS = 24
-MEASURED = """
+MEASURING_SCRIPT = """
 import sys
 from atoll.cli.main import main
 status = main(sys.argv[1:])
@@ -49,19 +49,18 @@ def config_of(millions: int) -> Any:
     return LlamaConfig(vocab_size=1024, num_hidden_layers=LAYERS, **sizes)
 
 
-def export(to: Path, *words: object, **environ: str) -> dict[str, float]:
+def export(target: Path, *words: object, **environ: str) -> dict[str, float]:
     """Run `atoll export`, and delete its files."""
     started_s = time.perf_counter()
-    command = [sys.executable, "-c", MEASURED, "export", *map(str, words), "--to", str(to)]
-    peak_kib = int(
-        subprocess.run(command, stdout=subprocess.PIPE, env=os.environ | environ, check=True).stdout.split()[-1]
-    )
+    command = [sys.executable, "-c", MEASURING_SCRIPT, "export", *map(str, words), "--to", str(target)]
+    done = subprocess.run(command, stdout=subprocess.PIPE, env=os.environ | environ, check=True)
+    peak_kib = int(done.stdout.split()[-1])
     seconds = time.perf_counter() - started_s
-    shutil.rmtree(to)
+    shutil.rmtree(target)
     return {"peak_gb": round(peak_kib * 1024 / 1e9, 2), "seconds": round(seconds, 1)}
 
 
-def wait_for_checkpoint(run: Path, syncer: Watched) -> None:
+def wait_for_checkpoint(run: Path, syncer: WatchedSyncer) -> None:
     while syncer.popen.poll() is None:
         with suppress(NothingMergedError):
             MergedReader(run).checkpoints()
@@ -74,29 +73,21 @@ def measure(millions: int, folder: Path, *, like: bool) -> dict[str, Any]:
         model = LlamaForCausalLM(config_of(millions))
     layout = make_layout(specs_of(model), FRAGMENTS)
     run = folder / "run"
-    to = folder / "to"
+    target = folder / "to"
     figures: dict[str, Any] = {"values": layout.size}
-    words = [
-        "--steps",
-        str(10**6),
-        "--set",
-        f"fragments={FRAGMENTS}",
-        "--set",
-        f"interval={FRAGMENTS}",
-        "--set",
-        "bits=16",
-    ]
-    syncer = Watched(run, words)
+    words = ["--steps", str(10**6), "--set", f"fragments={FRAGMENTS}", "--set", f"interval={FRAGMENTS}"]
+    words += ["--set", "bits=16"]
+    syncer = WatchedSyncer(run, words)
     try:
         play(syncer.ticket, ["p0"], layout, 1)
         wait_for_checkpoint(run, syncer)
-        figures["syncer"] = export(to, ATOLL_JOIN=syncer.ticket)
+        figures["syncer"] = export(target, ATOLL_JOIN=syncer.ticket)
     finally:
         syncer.end()
-    figures["directory"] = export(to, run)
+    figures["directory"] = export(target, run)
     if like:
         model.to(torch.bfloat16).to_empty(device="cpu").save_pretrained(folder / "like")
-        figures["like"] = export(to, run, "--like", folder / "like")
+        figures["like"] = export(target, run, "--like", folder / "like")
     return figures
 
 

@@ -19,7 +19,7 @@ from atoll.storage.tape.files import read_tape
 from atoll.storage.tape.records import CheckpointLine, SlotLine
 from atoll.tensors.layout import TensorSpec, make_layout
 from benchmarks.common import circumstances, write
-from benchmarks.speed.players import Watched, play
+from benchmarks.speed.players import WatchedSyncer, play
 
 LEARNERS = 4
 FRAGMENTS = 24
@@ -27,7 +27,7 @@ WIDTH = 4096
 
 
 def layout_of(values: int) -> Any:
-    """Square matrices."""
+    """Return a layout of roughly square matrices with about this many values in total."""
     count = max(FRAGMENTS, values // WIDTH**2)
     return make_layout(
         [TensorSpec(f"t{i:04}", (WIDTH, values // count // WIDTH), "float32") for i in range(count)], FRAGMENTS
@@ -36,21 +36,11 @@ def layout_of(values: int) -> Any:
 
 def measure(layout: Any, slots: int, folder: Path, options: list[str]) -> dict[str, float]:
     words = ["--expected-learners", str(LEARNERS), "--set", f"quorum={LEARNERS}", "--steps", str(10**6)]
-    words += [
-        "--set",
-        f"fragments={FRAGMENTS}",
-        "--set",
-        f"interval={FRAGMENTS}",
-        "--set",
-        "bits=16",
-        "--set",
-        "shards=1",  # The players speak to a single process.
-        "--memory",
-        "2G",
-        *options,
-    ]
+    words += ["--set", f"fragments={FRAGMENTS}", "--set", f"interval={FRAGMENTS}", "--set", "bits=16"]
+    words += ["--set", "shards=1"]  # The players connect to a single process.
+    words += ["--memory", "2G", *options]
     with tempfile.TemporaryDirectory(dir=folder) as name:
-        syncer = Watched(Path(name) / "run", words)
+        syncer = WatchedSyncer(Path(name) / "run", words)
         players = play(syncer.ticket, [f"p{i}" for i in range(LEARNERS)], layout, slots)
         syncer.end()
         lines = [entry.record for entry in read_tape(Path(name) / "run" / "tape")]
@@ -58,7 +48,7 @@ def measure(layout: Any, slots: int, folder: Path, options: list[str]) -> dict[s
     answers_ms = sorted(answer_ms for player in players for answer_ms in player.answers_ms)
     span_s = closed_s[-1] - closed_s[0]
     written = [size for at_s, size in syncer.written if at_s >= closed_s[0]]
-    per_slot = 2 * LEARNERS * sum(layout.payload_sizes("bf16")) / FRAGMENTS
+    bytes_per_slot = 2 * LEARNERS * sum(layout.payload_sizes("bf16")) / FRAGMENTS
     merged_ns = [line.now_ns for line in lines if isinstance(line, SlotLine) and line.merged]
     first, *_, last = (sample for sample in syncer.cpu if closed_s[0] <= sample[0] <= closed_s[-1])
     return {
@@ -69,9 +59,11 @@ def measure(layout: Any, slots: int, folder: Path, options: list[str]) -> dict[s
         "longest_gap_s": round(max(after - before for before, after in pairwise(merged_ns)) / 1e9, 2),
         "checkpoints": sum(isinstance(line, CheckpointLine) for line in lines),
         "disk_mb_per_s": round((written[-1] - written[0]) / span_s / 1e6, 1),
-        "merged_of_handed_in": round(sum(p.merged for p in players) / sum(p.uploaded for p in players), 2),
-        "mb_per_s_both_ways": round(per_slot * (len(closed_s) - 1) / span_s / 1e6),
-        "contributions_mb_per_s": round(per_slot / 2 * (len(closed_s) - 1) / span_s / 1e6),
+        "merged_of_handed_in": round(
+            sum(player.merged for player in players) / sum(player.uploaded for player in players), 2
+        ),
+        "mb_per_s_both_ways": round(bytes_per_slot * (len(closed_s) - 1) / span_s / 1e6),
+        "contributions_mb_per_s": round(bytes_per_slot / 2 * (len(closed_s) - 1) / span_s / 1e6),
         "resident_bytes_per_value": round(syncer.resident_bytes / layout.size, 2),
         "answer_ms_median": round(answers_ms[len(answers_ms) // 2], 1),
         "answer_ms_99th": round(answers_ms[len(answers_ms) * 99 // 100], 1),

@@ -1,4 +1,4 @@
-"""What a syncer takes with more and more learners: CPU, memory, and bytes of tape per slot.
+"""Measures how a syncer's CPU time, memory and tape per slot grow with the number of learners.
 
     python -m benchmarks.speed.learners
     python -m benchmarks.speed.learners --learners 16 64 256 --slots 60
@@ -16,29 +16,29 @@ from typing import Any
 
 from atoll.tensors.layout import TensorSpec, make_layout
 from benchmarks.common import circumstances, write
-from benchmarks.speed.players import Watched, play
+from benchmarks.speed.players import WatchedSyncer, play
 
 PROCESSES_MAX = 4
 FRAGMENTS = 8
 VALUES = 50_000
-"""Per fragment."""
+"""Values per fragment."""
 
 
 def players_process(ticket: str, names: list[str], slots: int) -> None:
-    play(ticket, names, layout_of(), slots)
+    play(ticket, names, small_layout(), slots)
 
 
-def layout_of() -> Any:
-    """Of a small model: what is measured is the number of learners."""
+def small_layout() -> Any:
+    """Return the layout of a small model, so that the cost per learner dominates."""
     return make_layout([TensorSpec(f"t{i}", (VALUES,), "float32") for i in range(FRAGMENTS)], FRAGMENTS)
 
 
 def measure(learners: int, slots: int) -> dict[str, float]:
-    """One run."""
+    """Run a syncer with this many learners, and return its costs."""
     words = ["--expected-learners", str(learners), "--set", f"quorum={learners}", "--steps", str(10**6)]
     words += ["--set", f"fragments={FRAGMENTS}", "--set", f"interval={FRAGMENTS}"]
     with tempfile.TemporaryDirectory() as folder:
-        syncer = Watched(Path(folder) / "run", words)
+        syncer = WatchedSyncer(Path(folder) / "run", words)
         before_s = syncer.cpu_s
         context = mp.get_context("spawn")
         count = min(PROCESSES_MAX, learners)
@@ -52,11 +52,11 @@ def measure(learners: int, slots: int) -> dict[str, float]:
             process.join()
         cpu_s = syncer.cpu_s - before_s
         syncer.end()
-        tape = sum(path.stat().st_size for path in (Path(folder) / "run" / "tape").iterdir())
+        tape_bytes = sum(path.stat().st_size for path in (Path(folder) / "run" / "tape").iterdir())
     return {
         "syncer_cpu_ms_per_slot": round(1e3 * cpu_s / slots, 1),
         "syncer_memory_mib": round(syncer.anonymous_bytes / 2**20),
-        "tape_bytes_per_slot": round(tape / slots),
+        "tape_bytes_per_slot": round(tape_bytes / slots),
     }
 
 
@@ -65,11 +65,11 @@ def main() -> None:
     parser.add_argument("--learners", type=int, nargs="+", default=[4, 16, 64, 256])
     parser.add_argument("--slots", type=int, default=60)
     args = parser.parse_args()
-    found = {}
+    results = {}
     for learners in args.learners:
-        found[learners] = measure(learners, args.slots)
-        print(learners, found[learners], flush=True)
-    write("learners", {**circumstances(), "slots": args.slots, "learners": found})
+        results[learners] = measure(learners, args.slots)
+        print(learners, results[learners], flush=True)
+    write("learners", {**circumstances(), "slots": args.slots, "learners": results})
 
 
 if __name__ == "__main__":

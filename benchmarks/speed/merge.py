@@ -1,4 +1,4 @@
-"""What merging costs the syncer: bytes checked, merged, orthogonalized, outer step, update, digests.
+"""Measures the syncer's time to check contributions and merge them, including the outer step and the digests.
 
     python -m benchmarks.speed.merge
     python -m benchmarks.speed.merge --width 1024 --learners 2 --merge rda
@@ -46,7 +46,7 @@ def layer(width: int) -> list[TensorSpec]:
 
 
 def timed(work: Callable[[], Any], values: int, repeat: int) -> dict[str, float]:
-    """Medians of wall and CPU nanoseconds per value."""
+    """Return the median wall time and CPU time of `work`, in nanoseconds per value."""
     rows = []
     for _ in range(repeat):
         cpu = time.process_time_ns()
@@ -73,27 +73,31 @@ class Bench:
         self.state = state
 
     def payload(self, seed: int) -> np.ndarray:
-        """A contribution."""
-        chance = np.random.default_rng(seed)
+        """Return a random contribution in bf16."""
+        rng = np.random.default_rng(seed)
         return kernels_numpy.to_payload(
-            chance.standard_normal(self.values, dtype=np.float32) * 1e-3, np.dtype(np.uint16)
+            rng.standard_normal(self.values, dtype=np.float32) * 1e-3, np.dtype(np.uint16)
         ).view(np.uint8)
 
     def check(self, payloads: list[np.ndarray]) -> list[Sent]:
-        """As contributions are looked at when they arrive."""
-        places = [(payload, index) for payload in payloads for index in range(len(self.grid))]
-        looked = self.pool.map(lambda place: inspect_range(place[0], self.grid, place[1], "bf16"), places)
-        rows = [looked[start : start + len(self.grid)] for start in range(0, len(looked), len(self.grid))]
+        """Inspect the contributions, as the syncer does when they arrive."""
+        ranges_to_check = [(payload, index) for payload in payloads for index in range(len(self.grid))]
+        inspected = self.pool.map(lambda pair: inspect_range(pair[0], self.grid, pair[1], "bf16"), ranges_to_check)
+        rows = [inspected[start : start + len(self.grid)] for start in range(0, len(inspected), len(self.grid))]
         return [
             Sent(payload, tensor_norms(self.grid.ranges, row), 1.0, decay=self.decay)
             for payload, row in zip(payloads, rows, strict=True)
         ]
 
     def merge(self, sent: list[Sent], band_rows: int) -> None:
-        """To the bytes of a new version, which is then forgotten."""
-        inputs = tuple(Input(ContributionId(SessionId(f"l{i}", 1), 0, 1), each.weight) for i, each in enumerate(sent))
+        """Merge the contributions into a new version, and discard it."""
+        inputs = tuple(
+            Input(ContributionId(SessionId(f"l{i}", 1), 0, 1), contribution.weight)
+            for i, contribution in enumerate(sent)
+        )
         action = Merge(1, 0, Version(1, 0), Version(1, 1), inputs, OuterRates(0.7, 0.5), band_rows=band_rows)
-        assert self.merger.merge(action, self.state, sent)[0].finite
+        done, _ = self.merger.merge(action, self.state, sent)
+        assert done.finite
 
 
 def main() -> None:
@@ -106,7 +110,7 @@ def main() -> None:
     args = parser.parse_args()
     if min(args.width // 8, args.learners, args.threads, args.repeat) < 1:
         parser.error("--width must be at least 8, and --learners, --threads and --repeat at least 1")
-    tune_allocator()  # these two as in the syncer
+    tune_allocator()  # These two settings are those of the syncer.
     threadpool_limits(1, "blas")
     assert not kernels.load_problem(), kernels.load_problem()
     bench = Bench(layer(args.width), args.threads, args.merge)

@@ -1,12 +1,12 @@
-"""What joining costs: 2 learners on 2 cores, P=8, joined against bare loops in alternating windows of one run.
+"""Measures how much Atoll slows down two learners on two cores, by alternating joined and bare loops.
 
     python -m benchmarks.speed.overhead
     python -m benchmarks.speed.overhead --model small --pairs 12 --window-s 20 --steps 48
     python -m benchmarks.speed.overhead --model jax
 
 Both loops are the same training step on the same kind of data in the same two processes; the joined one calls
-learner.step. While one kind runs, the other stands still. Ratio of a pair: joined tokens/s over bare tokens/s of the
-whole machine. Then one undisturbed joined run gives yield, participation and blocked time.
+learner.step. Only one kind runs at a time. A pair's ratio is the machine's joined tokens per second divided by its bare
+ones. Afterward, one uninterrupted joined run measures yield, participation and blocked time.
 """
 
 from __future__ import annotations
@@ -34,14 +34,14 @@ from benchmarks.recipe.training import PRESETS, make_optimizer, train_step
 
 LEARNERS = 2
 GOALS = {"tiny": 0.97, "small": 0.98, "jax": 0.97}
-"""Tokens per second of the joined loop over those of the bare one."""
+"""Target for the joined loop's tokens per second, divided by those of the bare loop."""
 FRAGMENTS = 8
 INTERVAL = 24
 EXAMPLE = ROOT / "examples" / "language_model" / "train.py"
 
 
 class Loop:
-    """One training loop: `step` trains once. `learner` None: bare."""
+    """One training loop. Without a `learner_address`, it is bare: it runs without Atoll."""
 
     def __init__(self, model: str, index: int, learner_address: str | None) -> None:
         preset = PRESETS[model]
@@ -65,7 +65,7 @@ class Loop:
             )
 
     def step(self) -> bool:
-        """False when the run is over."""
+        """Train one step. Return False once the run is over."""
         inputs, targets = next(self.data)
         loss = train_step(self.model, self.optimizer, inputs, targets, clip=1.0, who="benchmark")
         return self.learner is None or self.learner.step(tokens=self.tokens, loss=loss)
@@ -74,7 +74,7 @@ class Loop:
         """Wait for the steps that are still running."""
 
     def window(self, seconds: float) -> dict[str, float]:
-        """Train for so long; tokens per second, and what step() and the agent took of it."""
+        """Train for `seconds`, and return the throughput and the time spent in `step` and in the agent."""
         before = self.costs()
         steps = 0
         started = time.perf_counter()
@@ -89,7 +89,7 @@ class Loop:
         return {"tokens_per_s": steps * self.tokens / elapsed, "steps": steps, "elapsed_s": elapsed, **spent}
 
     def costs(self) -> dict[str, float]:
-        """Seconds inside step() and of the agent's CPU so far."""
+        """Return the seconds spent in `learner.step` so far, and the agent's CPU seconds."""
         if self.learner is None:
             return {}
         agent = next(p for p in psutil.Process().children() if "atoll.agent.main" in " ".join(p.cmdline()))
@@ -98,7 +98,7 @@ class Loop:
 
 
 class JaxLoop(Loop):
-    """The same with JAX, on the batches of the tiny model."""
+    """A training loop in JAX, on the batches of the tiny model."""
 
     def __init__(self, model: str, index: int, learner_address: str | None) -> None:
         from benchmarks.speed import jax_loop
@@ -121,17 +121,20 @@ class JaxLoop(Loop):
 
 
 def worker(model: str, index: int, address: str, pipe: Any) -> None:
-    """One process with both loops; does the windows that it is told to."""
+    """Build both loops, and run the windows that the parent process requests."""
     os.sched_setaffinity(0, {index % (os.cpu_count() or 1)})
     torch.set_num_threads(1)
-    joined, bare = ((JaxLoop if model == "jax" else Loop)(model, index, syncer) for syncer in (address, None))
+    loop_type = JaxLoop if model == "jax" else Loop
+    joined = loop_type(model, index, address)
+    bare = loop_type(model, index, None)
     assert joined.learner is not None
     for loop in (joined, bare):
         loop.window(1.0)
     pipe.send("ready")
-    while (order := pipe.recv()) is not None:
-        kind, seconds = order
-        pipe.send((joined if kind == "joined" else bare).window(seconds))
+    while (request := pipe.recv()) is not None:
+        kind, seconds = request
+        loop = joined if kind == "joined" else bare
+        pipe.send(loop.window(seconds))
     timings = joined.learner.timings
     joined.learner.close()
     pipe.send(timings)
@@ -140,7 +143,7 @@ def worker(model: str, index: int, address: str, pipe: Any) -> None:
 def start_syncer(
     run: Path, steps: int, learners: int = LEARNERS, fragments: int = FRAGMENTS
 ) -> tuple[subprocess.Popen[bytes], str]:
-    """A syncer process, and the directory by which learners join it."""
+    """Start a syncer. Return its process, and the directory through which learners join it."""
     command = [sys.executable, "-m", "atoll", "syncer", "--run", str(run), "--listen", "127.0.0.1:0"]
     command += ["--steps", str(steps), "--expected-learners", str(learners), "--set", f"fragments={fragments}"]
     command += ["--set", f"interval={INTERVAL}"]
@@ -153,37 +156,51 @@ def start_syncer(
     raise SystemExit("the syncer did not start")
 
 
+def start_workers(model: str, address: str) -> tuple[list[Any], list[Any]]:
+    """Start one worker per learner. Return their pipes and processes once all are ready."""
+    context = mp.get_context("spawn")
+    pipes = []
+    workers = []
+    for index in range(LEARNERS):
+        ours, theirs = context.Pipe()
+        process = context.Process(target=worker, args=(model, index, address, theirs))
+        process.start()
+        pipes.append(ours)
+        workers.append(process)
+    for pipe in pipes:
+        assert pipe.recv() == "ready"
+    return pipes, workers
+
+
+def measure_pairs(pipes: list[Any], syncer_pid: int, pairs: int, window_s: float) -> tuple[list[dict[str, Any]], float]:
+    """Return each pair of windows, and the syncer's CPU seconds during the joined ones."""
+    syncer_cpu = 0.0
+    rows = []
+    for pair in range(pairs):
+        row: dict[str, Any] = {}
+        for kind in ("bare", "joined") if pair % 2 else ("joined", "bare"):
+            before = sum(psutil.Process(syncer_pid).cpu_times()[:2])
+            for pipe in pipes:
+                pipe.send((kind, window_s))
+            row[kind] = [pipe.recv() for pipe in pipes]
+            if kind == "joined":
+                syncer_cpu += sum(psutil.Process(syncer_pid).cpu_times()[:2]) - before
+        joined = rate(row["joined"])
+        bare = rate(row["bare"])
+        row["ratio"] = joined / bare
+        rows.append(row)
+        speeds = f"joined {joined:.0f} bare {bare:.0f} tokens/s"
+        print(f"pair {pair + 1}/{pairs}: {speeds}, ratio {row['ratio']:.4f}", flush=True)
+    return rows, syncer_cpu
+
+
 def alternate(model: str, pairs: int, window_s: float) -> dict[str, Any]:
-    """The pairs, and the costs of all joined windows."""
+    """Alternate joined and bare windows, and return their speed ratio and Atoll's costs."""
     with tempfile.TemporaryDirectory() as directory:
         run = Path(directory) / "run"
         syncer, address = start_syncer(run, steps=10**7)
-        context = mp.get_context("spawn")
-        pipes = []
-        workers = []
-        for index in range(LEARNERS):
-            ours, theirs = context.Pipe()
-            process = context.Process(target=worker, args=(model, index, address, theirs))
-            process.start()
-            pipes.append(ours)
-            workers.append(process)
-        for pipe in pipes:
-            assert pipe.recv() == "ready"
-        syncer_cpu = 0.0
-        rows = []
-        for pair in range(pairs):
-            row: dict[str, Any] = {}
-            for kind in ("bare", "joined") if pair % 2 else ("joined", "bare"):
-                before = sum(psutil.Process(syncer.pid).cpu_times()[:2])
-                for pipe in pipes:
-                    pipe.send((kind, window_s))
-                row[kind] = [pipe.recv() for pipe in pipes]
-                if kind == "joined":
-                    syncer_cpu += sum(psutil.Process(syncer.pid).cpu_times()[:2]) - before
-            row["ratio"] = rate(row["joined"]) / rate(row["bare"])
-            rows.append(row)
-            print(f"pair {pair + 1}/{pairs}: joined {rate(row['joined']):.0f} bare {rate(row['bare']):.0f} "
-                  f"tokens/s, ratio {row['ratio']:.4f}", flush=True)  # fmt: skip
+        pipes, workers = start_workers(model, address)
+        rows, syncer_cpu = measure_pairs(pipes, syncer.pid, pairs, window_s)
         for pipe in pipes:
             pipe.send(None)
         timings = [pipe.recv() for pipe in pipes]
@@ -196,33 +213,34 @@ def alternate(model: str, pairs: int, window_s: float) -> dict[str, Any]:
 
 
 def rate(windows: list[dict[str, float]]) -> float:
-    """Tokens per second of the whole machine."""
-    return sum(w["tokens_per_s"] for w in windows)
+    """Return the tokens per second of the whole machine."""
+    return sum(window["tokens_per_s"] for window in windows)
 
 
 def figures(rows: list[dict[str, Any]], timings: list[dict[str, int]], syncer_cpu: float, slots: int) -> dict[str, Any]:
-    joined = [w for row in rows for w in row["joined"]]
-    elapsed = sum(w["elapsed_s"] for w in joined)
-    steps = sum(w["steps"] for w in joined)
+    joined = [window for row in rows for window in row["joined"]]
+    elapsed = sum(window["elapsed_s"] for window in joined)
+    steps = sum(window["steps"] for window in joined)
     median, low, high = median_interval([row["ratio"] for row in rows])
-    waits = {cause: sum(t.get(cause, 0) for t in timings) / 1e9 for cause in ("lock", "finish")}
+    waits = {cause: sum(timing.get(cause, 0) for timing in timings) / 1e9 for cause in ("lock", "finish")}
     return {
         "pairs": len(rows),
         "joined_over_bare": {"median": median, "low95": low, "high95": high},
-        "client_share": (sum(w["step_s"] for w in joined) + sum(w["agent_s"] for w in joined)) / elapsed,
-        "inside_step_share": sum(w["step_s"] for w in joined) / elapsed,
-        "agent_cpu_share": sum(w["agent_s"] for w in joined) / elapsed,
-        "inside_step_ms": sum(w["step_s"] for w in joined) / steps * 1e3,
-        "agent_cpu_ms_per_step": sum(w["agent_s"] for w in joined) / steps * 1e3,
+        "client_share": (sum(window["step_s"] for window in joined) + sum(window["agent_s"] for window in joined))
+        / elapsed,
+        "inside_step_share": sum(window["step_s"] for window in joined) / elapsed,
+        "agent_cpu_share": sum(window["agent_s"] for window in joined) / elapsed,
+        "inside_step_ms": sum(window["step_s"] for window in joined) / steps * 1e3,
+        "agent_cpu_ms_per_step": sum(window["agent_s"] for window in joined) / steps * 1e3,
         "train_step_ms": elapsed / steps * 1e3,
-        "step_max_ms": max(t["step_max"] for t in timings) / 1e6,
+        "step_max_ms": max(timing["step_max"] for timing in timings) / 1e6,
         "blocked_s": waits,
         "syncer_cpu_ms_per_slot": syncer_cpu / max(slots, 1) * 1e3,
     }
 
 
 def undisturbed(model: str, steps: int) -> dict[str, Any]:
-    """A run of the example from start to finish, with its model of this name."""
+    """Run the example from start to finish with this model, and return figures from its summary."""
     with tempfile.TemporaryDirectory() as directory:
         run = Path(directory) / "run"
         command = [sys.executable, "-m", "atoll", "run", "--learners", str(LEARNERS), "--quiet", "--run", str(run)]
@@ -247,7 +265,8 @@ def main() -> None:
         "client_share <= 0.02": result["client_share"] <= 0.02,
     }
     if args.model != "jax" and args.steps:
-        result["undisturbed"] = run = undisturbed(args.model, args.steps)
+        run = undisturbed(args.model, args.steps)
+        result["undisturbed"] = run
         goals |= {"yield >= 0.97": run["yield"] >= 0.97, "participation >= 0.95": run["participation"]["mean"] >= 0.95}
     write(f"overhead-{args.model}", {**circumstances(), "model": args.model, **result, "goals": goals})
 

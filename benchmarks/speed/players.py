@@ -57,15 +57,15 @@ from atoll.tensors.layout import Layout
 from atoll.tensors.ranges import grids
 
 TOKENS = 100
-"""Per step."""
-BEAT_S = 0.4
-ASK_S = 0.05
+"""Tokens per step."""
+HEARTBEAT_INTERVAL_S = 0.4
+PING_INTERVAL_S = 0.05
 CLOSING_S = 0.2
 """Time for gRPC to report the end of the pools' streams, which it cannot do once the loop is closed."""
 
 
 class Player:
-    """One of them. payload: bytes that every contribution begins with; long enough for the largest fragment."""
+    """A stand-in learner. Each contribution is a prefix of `payload`, which must fit the largest fragment."""
 
     def __init__(self, name: str, ticket: str, layout: Layout, payload: memoryview, seals: dict[int, bytes]) -> None:
         self.name = name
@@ -80,36 +80,37 @@ class Player:
         self._anchors: dict[int, Version] = {}
         self._fetching = asyncio.Lock()
         self._open: dict[int, int] = {}
-        """Fragment -> seq of what has no outcome."""
+        """Sequence number of each fragment's contribution that has no outcome yet."""
         self._captured = [0] * len(layout.fragments)
         self._seq = self._steps = self._next_slot = 0
         self.closed = 0
-        """Newest slot that has closed, and when the first and the newest did."""
+        """Newest slot that has closed."""
         self.closed_s: list[float] = []
+        """Times at which `closed` advanced."""
         self._sending = False
         self.uploaded = self.merged = 0
         self.moved_bytes = 0
         self.answers_ms: list[float] = []
-        """How long the syncer took to answer a question that needs no work, all the time."""
+        """Round-trip time of each ping to the syncer."""
 
-    async def _ask(self) -> None:
+    async def _ping(self) -> None:
         """Ping the syncer on a connection of its own."""
         self._connect(self._pings)
         while True:
-            await asyncio.sleep(ASK_S)
+            await asyncio.sleep(PING_INTERVAL_S)
             before = time.perf_counter()
             await self._pings.ask(Request())
             self.answers_ms.append(1e3 * (time.perf_counter() - before))
 
     async def play(self, slots: int) -> None:
-        """Until so many slots have closed."""
+        """Take part in the run until `slots` slots have closed."""
         endpoint = Endpoint(self._access)
         async with await endpoint.channel(CONTROL_OPTIONS) as channel:
             call = channel.stream_stream(f"/{CONTROL}/Session")(metadata=endpoint.metadata)
             hello = Hello(PROTOCOL_VERSION, "", self.name, 0, self.layout.fingerprint, self.layout.tensors())
             await call.write(codec.seal([hello]))
             writer = asyncio.create_task(self._write(call))
-            beats = asyncio.create_task(self._beat())
+            beats = asyncio.create_task(self._send_heartbeats())
             tasks: set[asyncio.Task[None]] = set()
             while self.closed < slots and (data := await call.read()) is not grpc.aio.EOF:
                 for kind, body in codec.unseal(data):
@@ -126,10 +127,11 @@ class Player:
         while True:
             await call.write(codec.seal([await self._outbox.get()]))
 
-    async def _beat(self) -> None:
+    async def _send_heartbeats(self) -> None:
         while True:
-            await asyncio.sleep(BEAT_S)
-            self._outbox.put_nowait(Heartbeat(self._steps, True, self.moved_bytes))  # it steps only when a slot closes
+            await asyncio.sleep(HEARTBEAT_INTERVAL_S)
+            # A player steps only when a slot closes, so it always reports that it is waiting.
+            self._outbox.put_nowait(Heartbeat(self._steps, True, self.moved_bytes))
 
     async def _receive(self, message: Any) -> None:
         match message:
@@ -141,26 +143,26 @@ class Player:
             case SeedRequest():
                 for fragment in range(len(self._captured)):
                     await self._upload(fragment, 0, message.turn)
-                self._asking = asyncio.create_task(self._ask())
+                self._ping_task = asyncio.create_task(self._ping())
             case UpdateReady():
                 await self._fetch(message)
             case Pace():
                 if message.slot > self.closed:
                     self.closed = message.slot
                     self.closed_s.append(time.perf_counter())
-                self._go_on()
+                self._contribute_next()
             case Outcome():
-                self._settled(message.fragment, message.seq)
+                self._settle(message.fragment, message.seq)
             case Admitted():
-                await self._upload_all(message.fragment, message.seq, message.admission)
+                await self._upload_and_continue(message.fragment, message.seq, message.admission)
 
-    def _settled(self, fragment: int, seq: int) -> None:
+    def _settle(self, fragment: int, seq: int) -> None:
         if self._open.get(fragment, seq + 1) <= seq:
             del self._open[fragment]
-        self._go_on()
+        self._contribute_next()
 
     async def _fetch(self, ready: UpdateReady) -> None:
-        """One after the other, as an agent does."""
+        """Download an update. Like an agent, a player downloads one at a time."""
         async with self._fetching:
             if ready.fragment not in self._anchors or self._anchors[ready.fragment] < ready.version:
                 await self._download(ready)
@@ -173,11 +175,12 @@ class Player:
         assert header is not None
         version = header.version
         merged = header.merged
-        self.merged += merged.seq == self._open.get(ready.fragment)
+        if merged.seq == self._open.get(ready.fragment):
+            self.merged += 1
         self._anchors[ready.fragment] = max(version, self._anchors.get(ready.fragment, version))
         if len(self._anchors) == len(self._captured) and not self._steps:
             self._report()
-        self._settled(ready.fragment, merged.seq)
+        self._settle(ready.fragment, merged.seq)
 
     def _report(self) -> None:
         self._outbox.put_nowait(Report(self._counters))
@@ -186,8 +189,8 @@ class Player:
     def _counters(self) -> Counters:
         return Counters(self._steps, self._steps * TOKENS, float(self._steps))
 
-    def _go_on(self) -> None:
-        """Hand in what the next slot wants, if the last of that fragment is settled."""
+    def _contribute_next(self) -> None:
+        """Upload a contribution for the next slot, unless its fragment's previous one has no outcome yet."""
         slot = self.closed + 1
         if len(self._anchors) < len(self._captured) or slot <= self._next_slot:
             return
@@ -195,7 +198,7 @@ class Player:
         if fragment in self._open or self._sending:
             return
         self._next_slot = slot
-        self._seq = self._seq + 1
+        self._seq += 1
         self._steps += self._config.slot_steps
         c_steps = self._steps - self._captured[fragment]
         self._captured[fragment] = self._steps
@@ -211,14 +214,15 @@ class Player:
         self._report()
         self._sending = True
         self.uploaded += 1
-        self._task = asyncio.create_task(self._upload_all(fragment, self._seq))
+        self._task = asyncio.create_task(self._upload_and_continue(fragment, self._seq))
 
-    async def _upload_all(self, fragment: int, seq: int, admission: int = 0) -> None:
-        """One after the other, so that its steps take as long as its link, and room at the syncer, need."""
-        if (await self._upload(fragment, seq, admission)).held:
+    async def _upload_and_continue(self, fragment: int, seq: int, admission: int = 0) -> None:
+        """Upload one contribution at a time, so that the link and the syncer's memory set the pace."""
+        state = await self._upload(fragment, seq, admission)
+        if state.held:
             return
         self._sending = False
-        self._go_on()
+        self._contribute_next()
 
     async def _upload(self, fragment: int, seq: int, admission: int = 0) -> UploadState:
         size = self.layout.fragments[fragment].payload_bytes("bf16")
@@ -259,7 +263,7 @@ class _Transfer:
 
 
 def seals_of(layout: Layout, payload: memoryview) -> dict[int, bytes]:
-    """What every upload of a fragment ends with."""
+    """Return the digests with which each fragment's uploads end."""
     return {
         index: b"".join(range_digests(payload[: grid.cuts[-1]], grid.cuts))
         for index, grid in enumerate(grids(layout.fragments, "bf16"))
@@ -267,62 +271,66 @@ def seals_of(layout: Layout, payload: memoryview) -> dict[int, bytes]:
 
 
 def play(ticket: str, names: list[str], layout: Layout, slots: int) -> list[Player]:
-    """All of these in this process, from one buffer, until so many slots have closed."""
+    """Run one player per name in this process, all from one buffer, until `slots` slots have closed."""
     size = max(layout.payload_sizes("bf16"))
     values = np.random.default_rng(0).standard_normal(size // 2, dtype=np.float32) * 1e-3
     payload = to_payload(values, np.dtype(np.uint16)).data.cast("B")
     seals = seals_of(layout, payload)
     players = [Player(name, ticket, layout, payload, seals) for name in names]
 
-    async def together() -> None:
+    async def play_all() -> None:
         await asyncio.gather(*(player.play(slots) for player in players))
         for task in asyncio.all_tasks() - {asyncio.current_task()}:
             task.cancel()
         await asyncio.sleep(CLOSING_S)
 
-    asyncio.run(together())
+    asyncio.run(play_all())
     return players
 
 
-class Watched:
-    """A syncer process, and what it takes: CPU, disk writes, and memory at its highest."""
+class WatchedSyncer:
+    """A syncer process whose CPU time, disk writes and peak memory are sampled."""
 
     def __init__(self, run: Path, words: list[str]) -> None:
         command = [sys.executable, "-m", "atoll", "syncer", "--run", str(run), "--listen", "127.0.0.1:0", *words]
         self.popen = subprocess.Popen(command, stdout=subprocess.PIPE, text=True)
         assert self.popen.stdout is not None
         if not any("listens at" in line for line in self.popen.stdout):
-            sys.exit(self.popen.wait())  # the syncer has printed its error
+            sys.exit(self.popen.wait())  # The syncer has printed its error.
         self.ticket = (run / "ticket").read_text().strip()
         self._process = psutil.Process(self.popen.pid)
         self.anonymous_bytes = self.resident_bytes = 0
-        """The second includes mapped files."""
+        """Peak memory without and with mapped files."""
         self.written: list[tuple[float, int]] = []
         """Bytes written to disk so far, by time.perf_counter()."""
         self.cpu: list[tuple[float, float, float]] = []
         """CPU seconds so far, of the process and of its event loop's thread, by time.perf_counter()."""
-        self._over = threading.Event()
+        self._stopping = threading.Event()
         threading.Thread(target=self._watch, daemon=True).start()
 
     def _watch(self) -> None:
         status = Path(f"/proc/{self.popen.pid}/status")
-        while not self._over.wait(0.05):
+        while not self._stopping.wait(0.05):
             with contextlib.suppress(OSError, KeyError, psutil.Error):
                 rows = dict(line.split(":", 1) for line in status.read_text().splitlines())
                 self.anonymous_bytes = max(self.anonymous_bytes, int(rows["RssAnon"].split()[0]) * 1024)
                 self.resident_bytes = int(rows["VmHWM"].split()[0]) * 1024
                 self.written.append((time.perf_counter(), self._process.io_counters().write_bytes))
-                loop_s = sum(t.user_time + t.system_time for t in self._process.threads() if t.id == self.popen.pid)
+                loop_s = sum(
+                    thread.user_time + thread.system_time
+                    for thread in self._process.threads()
+                    if thread.id == self.popen.pid
+                )
                 self.cpu.append((time.perf_counter(), self.cpu_s, loop_s))
 
     @property
     def cpu_s(self) -> float:
-        """So far."""
+        """CPU seconds that the syncer has used so far."""
         times = self._process.cpu_times()
         return float(times.user + times.system)
 
     def end(self) -> None:
-        """Its figures stay."""
-        self._over.set()
+        """Kill the syncer. The measurements remain available."""
+        self._stopping.set()
         self.popen.kill()
         self.popen.wait()

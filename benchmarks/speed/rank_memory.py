@@ -1,4 +1,4 @@
-"""What joining costs each rank of a large FSDP2 learner in host memory: joined beside the bare script.
+"""Measures the host memory that Atoll adds to each rank of a large FSDP2 learner.
 
     python -m benchmarks.speed.rank_memory --millions 200
 
@@ -39,14 +39,14 @@ MB = 1e6
 
 
 def memory_bytes(kind: str) -> int:
-    """Of this process: RssAnon | RssShmem."""
+    """Return this process's memory of one kind: RssAnon or RssShmem."""
     for line in Path("/proc/self/status").read_text().splitlines():
         if line.startswith(kind):
             return int(line.split()[1]) * 1024
     raise SystemExit(f"/proc/self/status has no {kind}")
 
 
-def watch(peaks: dict[str, int]) -> None:
+def track_peaks(peaks: dict[str, int]) -> None:
     """Keep the highest values of this process's memory."""
     while True:
         for name, kind in (("own", "RssAnon"), ("shared", "RssShmem")):
@@ -54,18 +54,18 @@ def watch(peaks: dict[str, int]) -> None:
         time.sleep(0.005)
 
 
-def worker(rank: int, meet: str, address: str, layers: int, pipe: Any) -> None:
-    """One rank. address empty: bare."""
+def worker(rank: int, store_path: str, address: str, layers: int, pipe: Any) -> None:
+    """Train as one rank, and send its peak memory. Without an address, it runs without Atoll."""
     torch.set_num_threads(1)
     if not rank:
         os.environ.pop("ATOLL_MACHINE", None)
-    dist.init_process_group("gloo", store=dist.FileStore(meet, RANKS), rank=rank, world_size=RANKS)
+    dist.init_process_group("gloo", store=dist.FileStore(store_path, RANKS), rank=rank, world_size=RANKS)
     torch.manual_seed(0)
     model = nn.Sequential(*(fully_shard(nn.Linear(WIDTH, WIDTH)) for _ in range(layers)))
     fully_shard(model)
     optimizer = torch.optim.SGD(model.parameters(), lr=1e-4)
     peaks = {"own": 0, "shared": 0}
-    threading.Thread(target=watch, args=(peaks,), daemon=True).start()
+    threading.Thread(target=track_peaks, args=(peaks,), daemon=True).start()
     learner = atoll.join(model, optimizer, address=address, name="l") if address else None
     steps = 0
     while learner.running if learner else steps < BARE_STEPS:
@@ -80,29 +80,29 @@ def worker(rank: int, meet: str, address: str, layers: int, pipe: Any) -> None:
     pipe.send((rank, dict(peaks)))
 
 
-def both_ranks(address: str, layers: int) -> list[dict[str, float]]:
-    """In MB."""
+def measure_ranks(address: str, layers: int) -> list[dict[str, float]]:
+    """Run both ranks, and return the peak memory of each in MB."""
     context = mp.get_context("spawn")
     ours, theirs = context.Pipe()
     with tempfile.TemporaryDirectory() as folder:
-        given = (f"{folder}/meet", address, layers, theirs)
-        ranks = [context.Process(target=worker, args=(rank, *given)) for rank in range(RANKS)]
+        arguments = (f"{folder}/meet", address, layers, theirs)
+        ranks = [context.Process(target=worker, args=(rank, *arguments)) for rank in range(RANKS)]
         for process in ranks:
             process.start()
-        found = dict(ours.recv() for _ in ranks)
+        peaks_by_rank = dict(ours.recv() for _ in ranks)
         for process in ranks:
             process.join()
-    return [{name: round(value / MB) for name, value in found[rank].items()} for rank in range(RANKS)]
+    return [{name: round(value / MB) for name, value in peaks_by_rank[rank].items()} for rank in range(RANKS)]
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--millions", type=int, default=200)
     layers = max(1, round(parser.parse_args().millions * 1e6 / (WIDTH * (WIDTH + 1))))
-    bare = both_ranks("", layers)
+    bare = measure_ranks("", layers)
     with tempfile.TemporaryDirectory() as folder:
         syncer, address = start_syncer(Path(folder) / "run", steps=STEPS, learners=1, fragments=INTERVAL)
-        joined = both_ranks(address, layers)
+        joined = measure_ranks(address, layers)
         syncer.terminate()
         syncer.wait()
     values = layers * WIDTH * (WIDTH + 1)

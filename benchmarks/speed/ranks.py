@@ -1,10 +1,10 @@
-"""What joining costs four ranks with FSDP2 over tensor parallelism: joined against bare steps, in alternating windows.
+"""Measures how much Atoll slows down four ranks with FSDP2 over tensor parallelism, in alternating windows.
 
     python -m benchmarks.speed.ranks
     python -m benchmarks.speed.ranks --model small --pairs 12 --steps 20
 
 The ranks share the machine's cores with the agent and the syncer, and use gloo.
-Ratio of a pair: bare time over joined time of as many steps.
+A pair's ratio is the bare time divided by the joined time of the same number of steps.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ MODEL_RANKS = 2
 
 
 class Loop:
-    """One rank's loop over a sharded model. address None: bare."""
+    """One rank's loop over a sharded model. Without an address, it is bare: it runs without Atoll."""
 
     def __init__(self, model: str, rank: int, address: str | None) -> None:
         preset = PRESETS[model]
@@ -48,13 +48,17 @@ class Loop:
             fully_shard(module, mesh=mesh["data"])
         self.optimizer = torch.optim.AdamW(self.model.parameters(), lr=preset.lr)
         sizes: dict[str, Any] = {"batch": preset.batch, "length": preset.length}
-        who: dict[str, Any] = {"learner_index": rank // MODEL_RANKS, "learners": RANKS // MODEL_RANKS, "seed": 0}
-        who |= {"name": "l", "generation": 1}
-        self.data = batches(load_corpus("stdlib"), **who, **sizes)
+        reader_options: dict[str, Any] = {
+            "learner_index": rank // MODEL_RANKS,
+            "learners": RANKS // MODEL_RANKS,
+            "seed": 0,
+        }
+        reader_options |= {"name": "l", "generation": 1}
+        self.data = batches(load_corpus("stdlib"), **reader_options, **sizes)
         self.learner = None if address is None else atoll.join(self.model, self.optimizer, address=address, name="l")
 
     def window(self, steps: int) -> float:
-        """Seconds that so many steps take."""
+        """Train for `steps` steps, and return the seconds that they took."""
         started = time.perf_counter()
         for _ in range(steps):
             inputs, targets = next(self.data)
@@ -67,21 +71,21 @@ class Loop:
         return time.perf_counter() - started
 
 
-def worker(model: str, rank: int, meet: str, address: str, pairs: int, steps: int, pipe: Any) -> None:
-    """One rank: all windows, then what it found."""
+def worker(model: str, rank: int, store_path: str, address: str, pairs: int, steps: int, pipe: Any) -> None:
+    """Run all windows as one rank, and send their times."""
     torch.set_num_threads(1)
-    dist.init_process_group("gloo", store=dist.FileStore(meet, RANKS), rank=rank, world_size=RANKS)
+    dist.init_process_group("gloo", store=dist.FileStore(store_path, RANKS), rank=rank, world_size=RANKS)
     joined = Loop(model, rank, address)
     bare = Loop(model, rank, None)
     assert joined.learner is not None
-    for loop in (joined, bare):
-        loop.window(2 * INTERVAL if loop is joined else 5)  # the first round samples all replicated blocks
+    joined.window(2 * INTERVAL)  # The first round samples all replicated blocks.
+    bare.window(5)
     before = joined.learner.timings
     rows = []
     for pair in range(pairs):
         order = (bare, joined) if pair % 2 else (joined, bare)
-        spent = {loop is joined: loop.window(steps) for loop in order}
-        rows.append((spent[False], spent[True]))
+        spent_s = {loop: loop.window(steps) for loop in order}
+        rows.append((spent_s[bare], spent_s[joined]))
     after = joined.learner.timings
     causes = {cause: (after[cause] - before.get(cause, 0)) / pairs / steps / 1e6 for cause in after}
     joined.learner.close()
@@ -98,21 +102,23 @@ def main() -> None:
     with tempfile.TemporaryDirectory() as folder:
         syncer, address = start_syncer(Path(folder) / "run", steps=10**7, learners=1)
         ours, theirs = context.Pipe()
-        given = (args.model, f"{folder}/meet", address, args.pairs, args.steps)
-        ranks = [context.Process(target=worker, args=(given[0], n, *given[1:], theirs)) for n in range(RANKS)]
+        arguments = (f"{folder}/meet", address, args.pairs, args.steps, theirs)
+        ranks = [context.Process(target=worker, args=(args.model, rank, *arguments)) for rank in range(RANKS)]
         for process in ranks:
             process.start()
-        found = dict(ours.recv() for _ in ranks)
+        results_by_rank = dict(ours.recv() for _ in ranks)
         for process in ranks:
             process.join()
         syncer.terminate()
         syncer.wait()
-    ratios = [bare / joined for bare, joined in found[0][0]]
+    pair_times_s, leader_causes = results_by_rank[0]
+    _, other_causes = results_by_rank[1]
+    ratios = [bare / joined for bare, joined in pair_times_s]
     median, low, high = median_interval(ratios)
     figures = {"model": args.model, "ranks": RANKS, "pairs": args.pairs, "steps": args.steps}
     figures |= {"ratio": round(median, 4), "interval": [round(low, 4), round(high, 4)]}
-    figures["bare_ms"] = round(1e3 * sum(bare for bare, _ in found[0][0]) / args.pairs / args.steps, 1)
-    for name, causes in (("leader", found[0][1]), ("other", found[1][1])):
+    figures["bare_ms"] = round(1e3 * sum(bare for bare, _ in pair_times_s) / args.pairs / args.steps, 1)
+    for name, causes in (("leader", leader_causes), ("other", other_causes)):
         skip = ("step_max", "gap_max")
         figures[f"{name}_ms_per_step"] = {cause: round(ms, 3) for cause, ms in causes.items() if cause not in skip}
     write("ranks", circumstances() | figures)

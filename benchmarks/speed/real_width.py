@@ -21,7 +21,7 @@ import psutil
 
 from atoll.monitor.view.reader import fold_run
 from benchmarks.common import ROOT, circumstances, write
-from benchmarks.speed.rehearsal.__main__ import printed
+from benchmarks.speed.rehearsal.__main__ import print_table
 from benchmarks.speed.rehearsal.costs import frozen_costs
 from benchmarks.speed.rehearsal.real_run import Prediction, Usage, kill, merges_of, rows
 
@@ -70,33 +70,23 @@ def train(folder: Path, shards: int) -> Usage:
         command = [sys.executable, "-m", "atoll", *map(str, words)]
         running[name] = psutil.Popen(command, cwd=folder, env=environ | more | {"OMP_NUM_THREADS": "1"})
 
-    def site(name: str) -> None:
+    def start_site(name: str) -> None:
         torchrun = sys.executable, "-m", "torch.distributed.run", "--standalone", "--local-addr", "127.0.0.1"
         titan = EXAMPLE / "on_cpu.py", "--module", "wide", "--config", "wide"
         start(name, "run", "--", *torchrun, *titan, ATOLL_JOIN=str(folder / "run"), ATOLL_NAME=name)
 
-    fleet = (
-        "--expected-learners",
-        SITES,
-        "--set",
-        f"interval={INTERVAL}",
-        "--set",
-        f"fragments={INTERVAL}",
-        "--set",
-        f"shards={shards}",
-        "--recipe-batch-tokens",
-        32 * SITES,
-    )
+    fleet = ["--expected-learners", SITES, "--set", f"interval={INTERVAL}", "--set", f"fragments={INTERVAL}"]
+    fleet += ["--set", f"shards={shards}", "--recipe-batch-tokens", 32 * SITES]
     start("", "syncer", "--run", "run", "--listen", "127.0.0.1:0", *fleet)
     try:
-        site("a")
-        site("b")
+        start_site("a")
+        start_site("b")
         while any(process.poll() is None for process in running.values()):
             for name, process in running.items():
                 usage.sample(name, process)
             if "c" not in running and len(merges_of(folder / "run")) >= KILL_AFTER_ROUNDS * INTERVAL:
                 kill(running.pop("b"))
-                site("c")
+                start_site("c")
             time.sleep(2)
     finally:
         for process in running.values():
@@ -116,7 +106,7 @@ def main() -> None:
         view = fold_run(folder / "run")
         if view.phase != "over":
             sys.exit(f"the run is {view.phase}; see its output above")
-        table = printed(rows(usage, Prediction(folder / "run", frozen_costs())))
+        table = print_table(rows(usage, Prediction(folder / "run", frozen_costs())))
     write("real_width", circumstances() | {"shards": args.shards, "processes": table}, quiet=True)
 
 

@@ -1,4 +1,4 @@
-"""What Atoll gets out of long-distance links, with real TCP (tests/support/wan/links.py). Needs root.
+"""Measures Atoll on long-distance links, with real TCP (tests/support/wan/links.py). Needs root.
 
     python -m benchmarks.speed.wan region --values 100e6 --step 0.2   # participation of one stand-in learner per link
     python -m benchmarks.speed.wan region ocean --rates               # rates beside iperf; needs iperf3, nginx
@@ -75,14 +75,16 @@ def sustained(link: Link, direction: str, *, websocket: bool) -> dict[str, float
         address = f"https://{HUB}/atoll" if websocket else HUB
         run = WanRun(hub, Path(folder), "--listen", "0.0.0.0:7700", "--address", address)
         psutil.cpu_percent()
-        assert run.start(site, "test", "-c", SPEED_TEST, direction, **trust).wait() == 0, run.log("test")
+        speed_test = run.start(site, "test", "-c", SPEED_TEST, direction, **trust)
+        assert speed_test.wait() == 0, run.log("test")
         bytes_per_s, connections, _ = map(float, run.log("test").split()[-3:])
         return {"mbit": round(8e-6 * bytes_per_s), "connections": connections, "cpu": psutil.cpu_percent()}
 
 
 def rates(link: Link, direction: str) -> dict[str, Any]:
     bare = iperf(link, direction)
-    direct, web = (sustained(link, direction, websocket=websocket) for websocket in (False, True))
+    direct = sustained(link, direction, websocket=False)
+    web = sustained(link, direction, websocket=True)
     return {
         "iperf": bare,
         "direct": direct | {"over_iperf": round(direct["mbit"] / bare["mbit"], 2)},

@@ -1,4 +1,4 @@
-"""What others measured of the gap to synchronous training, by the size of the model, and from when decoupling pays.
+"""Prints the published gaps to synchronous training by model size, and the availability at which decoupling wins.
 
     python -m benchmarks.speedup.published
 
@@ -20,19 +20,19 @@ GAPS: dict[str, tuple[float, tuple[float | None, ...]]] = {
 """Parameters, and the gap with 2, 4 and 8 learners."""
 TOKENS_PER_PARAMETER = 20
 FLOOR = 1.69
-OF_SIZE = (406.4, 0.34)
-OF_TOKENS = (410.7, 0.28)
+SIZE_TERM = (406.4, 0.34)
+TOKENS_TERM = (410.7, 0.28)
 
 
 def slope(parameters: float) -> float:
-    """-dlnL/dlnD: how many percent one percent more tokens take off the loss."""
-    by_size: float = OF_SIZE[0] / parameters ** OF_SIZE[1]
-    by_tokens: float = OF_TOKENS[0] / (TOKENS_PER_PARAMETER * parameters) ** OF_TOKENS[1]
-    return OF_TOKENS[1] * by_tokens / (FLOOR + by_size + by_tokens)
+    """Return -dlnL/dlnD, the percentage by which 1% more tokens reduce the loss."""
+    by_size: float = SIZE_TERM[0] / parameters ** SIZE_TERM[1]
+    by_tokens: float = TOKENS_TERM[0] / (TOKENS_PER_PARAMETER * parameters) ** TOKENS_TERM[1]
+    return TOKENS_TERM[1] * by_tokens / (FLOOR + by_size + by_tokens)
 
 
 def break_even(gap: float, learners: int, falls: float) -> float:
-    """The availability of one learner below which decoupled training is ahead at equal time.
+    """Return the availability of one learner below which decoupled training is ahead at equal time.
 
     A synchronous job runs while all M are there, a^M of the time; decoupled learners train a of it each. So they see
     a^(1-M) times the tokens, which takes a^((M-1) falls) off the loss; this is where it makes up for the gap.
@@ -41,14 +41,14 @@ def break_even(gap: float, learners: int, falls: float) -> float:
 
 
 def table() -> Iterator[str]:
-    """Markdown."""
+    """Yield the lines of the table in Markdown."""
     yield f"| parameters | {' | '.join(f'gap, M = {m}' for m in LEARNERS)} | ahead at equal time below (M = 4) |"
     yield "|---|---|---|---|---|"
     for name, (parameters, gaps) in GAPS.items():
-        said = ["-" if gap is None else f"{100 * gap:+.1f}%" for gap in gaps]
+        cells = ["-" if gap is None else f"{100 * gap:+.1f}%" for gap in gaps]
         gap = gaps[LEARNERS.index(4)]
         assert gap is not None
-        yield f"| {name} | {' | '.join(said)} | {100 * break_even(gap, 4, slope(parameters)):.0f}% |"
+        yield f"| {name} | {' | '.join(cells)} | {100 * break_even(gap, 4, slope(parameters)):.0f}% |"
 
 
 if __name__ == "__main__":

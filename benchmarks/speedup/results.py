@@ -168,7 +168,7 @@ PRETRAINING = Job("pretrain", RECIPES["pretrain"].steps, RECIPES["pretrain"].lr,
 def task_of(recipe: str, data: Path) -> Task:
     """Load a task once per process."""
     torch.set_num_threads(1)
-    torch.set_flush_denormal(True)  # moments of rare tokens decay into denormals, which are slow
+    torch.set_flush_denormal(True)  # Moments of rare tokens decay into denormals, which are slow.
     return RECIPES[recipe].task(data)
 
 
@@ -185,23 +185,22 @@ def train(job: Job, data: Path) -> Outcome:
     return decoupled(trial, task) if job.atoll else data_parallel(trial, task)
 
 
+SETTING_NAMES = (
+    *(field.name for field in fields(Method)),
+    "learners",
+    "grace_factor",
+    "band_rows",
+    "spectral_power",
+    "update_ratio_gate",
+    "keep_recipe",
+    "lr_factor_max",
+)
+
+
 def setting_of(word: str) -> tuple[str, Any]:
     """Parse NAME=VALUE. Raises ConfigError."""
     name, _, value = word.partition("=")
-    check_choice(
-        "setting",
-        name,
-        (
-            *(field.name for field in fields(Method)),
-            "learners",
-            "grace_factor",
-            "band_rows",
-            "spectral_power",
-            "update_ratio_gate",
-            "keep_recipe",
-            "lr_factor_max",
-        ),
-    )
+    check_choice("setting", name, SETTING_NAMES)
     try:
         return name, json.loads(value)
     except ValueError:
@@ -231,7 +230,8 @@ class Results:
         futures = {self._pool.submit(train, job, self._data): job for job in missing}
         for future in as_completed(futures):
             job = futures[future]
-            outcome = self.stored[job] = future.result()
+            outcome = future.result()
+            self.stored[job] = outcome
             with self._path.open("a") as file:
                 print(json.dumps({"job": job._asdict(), "outcome": asdict(outcome), **self._circumstances}), file=file)
             print(f"{job}: loss {outcome.loss:.4f}", file=sys.stderr)
@@ -272,5 +272,5 @@ def speedup(loss: float, solo: Mapping[int, float]) -> float:
 
 def spread(values: Sequence[float], form: str = ".2f") -> str:
     """Format the mean and the standard deviation over seeds."""
-    known = len(values) > 1 and all(map(math.isfinite, values))
-    return f"{fmean(values):{form}}" + (f" ± {stdev(values):{form.lstrip('+')}}" if known else "")
+    has_deviation = len(values) > 1 and all(map(math.isfinite, values))
+    return f"{fmean(values):{form}}" + (f" ± {stdev(values):{form.lstrip('+')}}" if has_deviation else "")

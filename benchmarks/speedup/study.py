@@ -68,8 +68,8 @@ class Study:
         self._results = results
         solo = Job(name, self.recipe.steps, self.recipe.lr)
         self.solo = results.tuned(solo) if self.recipe.by_speedup else solo
-        sound = [fleet for fleet in self.fleets if fleet not in FAULTS]
-        results.of_seeds([self.solo, *map(self.atoll, self.fleets), *map(self.parallel, sound)], options.seeds)
+        healthy_fleets = [fleet for fleet in self.fleets if fleet not in FAULTS]
+        results.of_seeds([self.solo, *map(self.atoll, self.fleets), *map(self.parallel, healthy_fleets)], options.seeds)
 
     def atoll(self, fleet: str) -> Job:
         """Return the job of a fleet with Atoll."""
@@ -79,7 +79,10 @@ class Study:
         """Return the data-parallel job on the same tokens. Fleets with the same rows per step share one."""
 
         def rows(name: str) -> list[Machine]:
-            return [replace(m, speed=1.0, batch=m.batch * m.speed, thin=False) for m in FLEETS[name][1]]
+            return [
+                replace(machine, speed=1.0, batch=machine.batch * machine.speed, thin=False)
+                for machine in FLEETS[name][1]
+            ]
 
         return self.solo._replace(fleet=next(name for name in FLEETS if rows(name) == rows(fleet)))
 
@@ -91,8 +94,8 @@ class Study:
         losses = [outcome.loss for outcome in self.outcomes(job)]
         solos: list[dict[int, float]] = [{} for _ in losses]
         for length in LENGTHS:
-            longer = self.outcomes(self._results.tuned(self.solo._replace(steps=length * self.solo.steps)))
-            for solo, outcome in zip(solos, longer, strict=True):
+            solo_outcomes = self.outcomes(self._results.tuned(self.solo._replace(steps=length * self.solo.steps)))
+            for solo, outcome in zip(solos, solo_outcomes, strict=True):
                 solo[length] = outcome.loss
             if length > 1 and all(loss >= solo[length] for loss, solo in zip(losses, solos, strict=True)):
                 break
@@ -129,7 +132,7 @@ class Study:
         over_one = spread(list(map(truediv, ours, self._speedups(self.atoll("1"))))) if "1" in self.fleets else ""
         tunes = self.solo.recipe == TUNED_RECIPE or (fleet == TUNED_FLEET and self.solo.recipe in Options.recipes)
         tuned = _capped(self._speedups(self._results.tuned(parallel))) if tunes else ""
-        time = f"{fmean(one.time for one in runs) / self.solo.steps:.2f}"
+        time = f"{fmean(run.time for run in runs) / self.solo.steps:.2f}"
         change = _changes(runs, self.outcomes(self.solo))
         return _capped(ours), over_one, _capped(self._speedups(parallel)), tuned, change, time
 
@@ -140,13 +143,13 @@ class Study:
 
     def _fault_cells(self, fleet: str) -> Sequence[str]:
         runs = self.outcomes(self.atoll(fleet))
-        named = ", ".join(f"{one.named['l3']:.0f}" if "l3" in one.named else "never" for one in runs)
-        excluded = f"{sum('l3' in one.excluded for one in runs)} of {len(runs)}"
+        named = ", ".join(f"{run.named['l3']:.0f}" if "l3" in run.named else "never" for run in runs)
+        excluded = f"{sum('l3' in run.excluded for run in runs)} of {len(runs)}"
         return _changes(runs, self.outcomes(self.atoll("3"))), named, excluded
 
     def _accuracy_cells(self, fleet: str) -> Sequence[str]:
         both = self.outcomes(self.atoll(fleet)), self.outcomes(self.parallel(fleet))
-        return [spread([100 * one.accuracies[site] for one in runs], ".0f") for runs in both for site in (0, 1)]
+        return [spread([100 * run.accuracies[site] for run in runs], ".0f") for runs in both for site in (0, 1)]
 
 
 def _capped(speedups: Sequence[float]) -> str:
@@ -155,12 +158,12 @@ def _capped(speedups: Sequence[float]) -> str:
 
 
 def _losses(runs: Sequence[Outcome]) -> str:
-    others = [one.other_loss for one in runs if one.other_loss is not None]
-    return spread([one.loss for one in runs], ".3f") + (f" (other text: {spread(others)})" if others else "")
+    others = [run.other_loss for run in runs if run.other_loss is not None]
+    return spread([run.loss for run in runs], ".3f") + (f" (other text: {spread(others)})" if others else "")
 
 
 def _changes(runs: Sequence[Outcome], base: Sequence[Outcome]) -> str:
-    return spread([one.loss / other.loss - 1 for one, other in zip(runs, base, strict=True)], "+.1%")
+    return spread([run.loss / other.loss - 1 for run, other in zip(runs, base, strict=True)], "+.1%")
 
 
 def draw(studies: Sequence[Study], path: Path) -> None:
@@ -173,12 +176,13 @@ def draw(studies: Sequence[Study], path: Path) -> None:
         lines = [("alone, without Atoll", study.solo, "k:")]
         if TUNED_FLEET in study.fleets:
             lines.append(("4 equal, data-parallel", study.parallel(TUNED_FLEET), "k--"))
-        shared = [fleet for fleet in study.fleets if fleet not in PRIVATE]  # a site's loss covers only its own data
+        shared = [fleet for fleet in study.fleets if fleet not in PRIVATE]  # A site's loss covers only its own data.
         lines += [(FLEETS[fleet][0], study.atoll(fleet), f"C{list(FLEETS).index(fleet) % 10}") for fleet in shared]
         for label, job, style in lines:
             curve = list(map(fmean, zip(*(outcome.curve for outcome in study.outcomes(job)), strict=True)))
             times = [(point + 0.5) * job.steps / len(curve) for point in range(len(curve))]
-            [legend[label]] = axes.plot(times[2:], curve[2:], style, linewidth=1.3)  # the start would flatten the rest
+            # The first two points would flatten the rest of the curve.
+            [legend[label]] = axes.plot(times[2:], curve[2:], style, linewidth=1.3)
         axes.set(title=study.recipe.title, xlabel="time, in steps of the strongest machine", ylabel="training loss")
     figure.legend(legend.values(), legend.keys(), loc="outside right center", frameon=False)
     path.parent.mkdir(exist_ok=True)
@@ -189,9 +193,9 @@ def main(options: Options) -> int:
     """Run, print and draw."""
     check_between("seeds", options.seeds, 1, 100)
     check_between("jobs", options.jobs, 1, 1024)
-    for kind, names, known in (("recipe", options.recipes, RECIPES), ("fleet", options.fleets, FLEETS)):
+    for kind, names, choices in (("recipe", options.recipes, RECIPES), ("fleet", options.fleets, FLEETS)):
         for name in names:
-            check_choice(kind, name, tuple(known))
+            check_choice(kind, name, tuple(choices))
     studies = []
     with stored_trials(options.results, options.data, again=options.again, jobs=options.jobs) as results:
         if options.short:

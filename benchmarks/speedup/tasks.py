@@ -46,7 +46,7 @@ class Task(ABC):
     clip = float("inf")
     """Largest gradient norm."""
     has_schedule = True
-    """False: the learning rate is constant."""
+    """Whether the learning rate follows a schedule. Otherwise it is constant."""
 
     @abstractmethod
     def build(self, seed: int) -> nn.Module:

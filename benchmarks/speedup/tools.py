@@ -65,13 +65,13 @@ class Tools:
 def rows_of(tool: str) -> tuple[list[dict[str, str]], list[dict[str, str]]]:
     """Return rows for training, and held-out rows from other files."""
     files = sorted(Path(sysconfig.get_path("stdlib")).glob("*.py"))
-    found = []
+    splits = []
     for part in ([file for index, file in enumerate(files) if index % 8], files[::8]):
         text = " ".join(word for file in part for word in file.read_text().split())
         texts = [text[start : start + ROW_CHARACTERS] for start in range(0, len(text) - ROW_CHARACTERS, ROW_CHARACTERS)]
         random.Random(0).shuffle(texts)
-        found.append([{"text": text} if tool == "sft" else preference(text) for text in texts])
-    return found[0], found[1][:HELD_OUT_ROWS]
+        splits.append([{"text": text} if tool == "sft" else preference(text) for text in texts])
+    return splits[0], splits[1][:HELD_OUT_ROWS]
 
 
 def preference(text: str) -> dict[str, str]:
@@ -106,16 +106,17 @@ def environment() -> dict[str, str]:
 def at_two_sites(options: Tools, command: tuple[str, ...], folder: Path, log: Any) -> None:
     """Train beside the syncer and behind a home link, and kill the second site's command once."""
     run = folder / "run"
-    more = {"cwd": folder, "stdout": log, "stderr": log}
+    popen_options = {"cwd": folder, "stdout": log, "stderr": log}
     with links.network([links.LINKS["home"]]) as (hub, (home,)):
         words = ("--run", run, "--address", links.HUB, "--steps", int(SITES_STEPS * options.steps))
-        first = hub.start(*ATOLL, *words, "--", *command, env=environment(), **more)
+        first = hub.start(*ATOLL, *words, "--", *command, env=environment(), **popen_options)
         wait_for((run / "ticket").exists, "the ticket", of=first)
-        joins = {"ATOLL_JOIN": (run / "ticket").read_text(), "ATOLL_NAME": "home"}
-        home.start(*ATOLL, "--run", "home", "--", *command, env=environment() | joins, **more)
+        join_environ = {"ATOLL_JOIN": (run / "ticket").read_text(), "ATOLL_NAME": "home"}
+        home.start(*ATOLL, "--run", "home", "--", *command, env=environment() | join_environ, **popen_options)
         while first.poll() is None and not (merges(run) and fold_run(run).progress.share > KILLED_AT):
             time.sleep(3)
-        for pid in (tool := pid_of(folder / "home", "home"), *keeper.descendants(tool)):
+        tool_pid = pid_of(folder / "home", "home")
+        for pid in (tool_pid, *keeper.descendants(tool_pid)):
             os.kill(pid, signal.SIGKILL)
         assert first.wait() == 0
         assert sessions(run, "home") == 2
@@ -130,17 +131,17 @@ def trial(options: Tools, tool: str, way: str, seed: int) -> dict[str, Any]:
             if way == "sites":
                 at_two_sites(options, command, folder, log)
             else:
-                before = () if way == "alone" else (*ATOLL, "--run", "run", "--learners", LEARNERS[way], "--")
-                subprocess.run([*before, *command], cwd=folder, env=environment(), stdout=log, stderr=log, check=True)
+                launcher = () if way == "alone" else (*ATOLL, "--run", "run", "--learners", LEARNERS[way], "--")
+                subprocess.run([*launcher, *command], cwd=folder, env=environment(), stdout=log, stderr=log, check=True)
         except (AssertionError, subprocess.CalledProcessError):
             print(Path(log.name).read_text()[-4000:], file=sys.stderr)
             raise
         seconds = round(time.monotonic() - began_s, 1)
-        own = "" if way == "alone" else "l1"
-        loss = lightning_loss(folder, own) if tool == "lightning" else trl_loss(tool, folder / "out" / own)
-    found = {"tool": tool, "way": way, "seed": seed, "seconds": seconds, "loss": round(loss, 4)}
-    print(found, flush=True)
-    return found
+        learner = "" if way == "alone" else "l1"
+        loss = lightning_loss(folder, learner) if tool == "lightning" else trl_loss(tool, folder / "out" / learner)
+    result = {"tool": tool, "way": way, "seed": seed, "seconds": seconds, "loss": round(loss, 4)}
+    print(result, flush=True)
+    return result
 
 
 def lightning_loss(folder: Path, learner: str) -> float:
@@ -180,8 +181,8 @@ def token_losses(texts: list[str], adapter: Path | None) -> list[Any]:
         batch = list(group)
         ids = torch.tensor(batch)
         with torch.no_grad():
-            chances = model(ids[:, :-1]).logits.log_softmax(2).gather(2, ids[:, 1:, None])
-        losses |= dict(zip(batch, -chances[..., 0], strict=True))
+            log_probs = model(ids[:, :-1]).logits.log_softmax(2).gather(2, ids[:, 1:, None])
+        losses |= dict(zip(batch, -log_probs[..., 0], strict=True))
     return [losses[row] for row in rows]
 
 
@@ -199,7 +200,7 @@ def hook_ms() -> float:
 def main(options: Tools) -> int:
     from transformers import AutoModelForCausalLM, AutoTokenizer
 
-    for kind in (AutoModelForCausalLM, AutoTokenizer):  # the trials are offline
+    for kind in (AutoModelForCausalLM, AutoTokenizer):  # The trials run offline, so download the model now.
         kind.from_pretrained(MODEL)
     ways = options.ways.split(",")
     tools = options.tools.split(",")

@@ -68,7 +68,7 @@ class Machine:
     site: int | None = None
     """The site, 0 or 1, whose private data it has; None: all data is shared."""
     every_row: int = 1
-    """It has only every n-th row of its data."""
+    """Stride with which it samples the rows of its data."""
     fault: str = ""
     """One of faults.FAULTS."""
 
@@ -225,7 +225,9 @@ def decoupled(trial: Trial, task: Task) -> Outcome:
         _follow_days(world, borrowed, lent=False)
     world.run()
     finished = next(
-        x.session for x in world.sessions if x.machine.ended is not None and x.machine.ended.kind == "finished"
+        learner.session
+        for learner in world.sessions
+        if learner.machine.ended is not None and learner.machine.ended.kind == "finished"
     )
     tokens = sum(line.tokens for line in world.records(SessionEndLine))
     time = world.records(SlotLine)[-1].now_ns / STEP_NS
@@ -234,7 +236,7 @@ def decoupled(trial: Trial, task: Task) -> Outcome:
     bits = [bodies[max(bodies)].wire.bits, merger(world).wire.bits]
     excluded = sorted({name for line in world.records(FleetLine) for name in line.excluded})
     rounds = round(len(world.records(SlotLine)) / world.config.fragments, 1)
-    return replace(outcome, rounds=rounds, bits=bits, steps=steps, named=_named(world), excluded=excluded)
+    return replace(outcome, rounds=rounds, bits=bits, steps=steps, named=_first_fault_rounds(world), excluded=excluded)
 
 
 def _schedule_kills(world: World, trial: Trial) -> None:
@@ -294,7 +296,7 @@ def _settings(trial: Trial, task: Task, tensors: tuple[TensorSpec, ...]) -> dict
     }
 
 
-def _named(world: World) -> dict[str, float]:
+def _first_fault_rounds(world: World) -> dict[str, float]:
     """Return the round in which each learner's fault was first reported."""
     named = dict[str, float]()
     slot = 0
@@ -342,7 +344,7 @@ def _spec(trial: Trial, index: int, machine: Machine, task: Task, layout: Layout
 def data_parallel(trial: Trial, task: Task) -> Outcome:
     """Train one model on the same tokens with a perfect network. Each machine adds the rows it has time for."""
     everyone = range(len(trial.machines))
-    present = _present(trial)
+    present = _machines_by_step(trial)
     trainee = Trainee(trial, task)
     readers = [Reader(trial, task, index) for index in everyone]
     rows = [round(task.rows * machine.batch * machine.speed) for machine in trial.machines]
@@ -353,7 +355,7 @@ def data_parallel(trial: Trial, task: Task) -> Outcome:
     return _outcome(trial, task, trainee.model, trainee.losses, task.row_tokens * rows_before[-1], len(present))
 
 
-def _present(trial: Trial) -> list[Sequence[int]]:
+def _machines_by_step(trial: Trial) -> list[Sequence[int]]:
     """Return the machines that take part in each step of data-parallel training."""
     everyone = range(len(trial.machines))
     if not trial.batches:

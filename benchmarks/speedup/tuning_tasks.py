@@ -134,7 +134,7 @@ class Guesses(Prose):
 
     def build(self, seed: int) -> nn.Module:
         torch.manual_seed(seed)
-        model = super().build(seed).bfloat16().float()  # like a published checkpoint
+        model = super().build(seed).bfloat16().float()  # Published checkpoints are rounded to bf16.
         return _with_lora(model, seed) if self._lora else model
 
     def step(self, model: nn.Module, optimizer: torch.optim.Optimizer, batch: Batch) -> float:
@@ -144,7 +144,8 @@ class Guesses(Prose):
         rewards_NG = (answers_NG == targets_N1).float()
         deviation_N1, mean_N1 = torch.std_mean(rewards_NG, 1, keepdim=True)
         optimizer.zero_grad()
-        (policy_NV.gather(1, answers_NG) * (mean_N1 - rewards_NG) / (deviation_N1 + 1e-4)).mean().backward()
+        loss_NG = policy_NV.gather(1, answers_NG) * (mean_N1 - rewards_NG) / (deviation_N1 + 1e-4)
+        loss_NG.mean().backward()
         nn.utils.clip_grad_norm_(model.parameters(), self.clip)
         optimizer.step()
         return _wrong_percent(policy_NV.detach(), targets_N1)

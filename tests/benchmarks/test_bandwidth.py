@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 from benchmarks.paper.bandwidth import main
-from benchmarks.paper.bandwidth_model import GRID, Method, Network, needed, steady_gbit_per_s, utilisation
+from benchmarks.paper.bandwidth_model import GRID, Method, Network, needed, steady_gbit_per_s, utilization
 from benchmarks.paper.bandwidth_table import cells
 from benchmarks.paper.goodput.command import main as goodput_main
 from tests.support.paths import ROOT
@@ -23,12 +23,12 @@ ONE_LAYER = Network(parameters=1e9, layers=1, step_s=1.0)
 def test_one_layer_by_hand() -> None:
     """16 Gbit after each step: nothing can go on before they are there."""
     rates = np.array([8.0, 16.0, 160.0])
-    assert utilisation(ONE_LAYER, Method(interval=1), rates) == pytest.approx([1 / 3, 1 / 2, 1 / 1.1])
-    assert utilisation(ONE_LAYER, Method(interval=10), rates) == pytest.approx([10 / 12, 10 / 11, 10 / 10.1])
+    assert utilization(ONE_LAYER, Method(interval=1), rates) == pytest.approx([1 / 3, 1 / 2, 1 / 1.1])
+    assert utilization(ONE_LAYER, Method(interval=10), rates) == pytest.approx([10 / 12, 10 / 11, 10 / 10.1])
 
 
 def test_overlap_hides_what_fits_into_a_step() -> None:
-    hidden = utilisation(ONE_LAYER, Method(interval=10, overlap=1), np.array([16.0, 8.0]))
+    hidden = utilization(ONE_LAYER, Method(interval=10, overlap=1), np.array([16.0, 8.0]))
     assert hidden == pytest.approx([1.0, 10 / 11])
 
 
@@ -39,7 +39,7 @@ def test_more_rate_never_computes_less() -> None:
         Method(interval=100, fragments=16),
         Method(interval=24, overlap=2, fragments=24),
     ):
-        shares = utilisation(network, method, GRID)
+        shares = utilization(network, method, GRID)
         assert (np.diff(shares) >= -1e-9).all()
         assert 0 < shares[0] <= shares[-1] <= 1 + 1e-9
 

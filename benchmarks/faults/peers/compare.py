@@ -46,7 +46,7 @@ CHOICES: dict[str, tuple[Any, ...]] = {
     "alpha": (0.0, 0.5, 0.8),
     "lr": (0.004, 0.008),
 }
-"""What `--tune` tries for torchft's DiLoCo, one setting after the other."""
+"""Values that `--tune` tries for torchft's DiLoCo, one setting at a time."""
 TUNED = [system for system, site in SYSTEMS.items() if site.system == "diloco"]
 
 
@@ -113,7 +113,8 @@ class Runs:
     def best(self, system: str) -> Site:
         """Return the settings with the lowest stored loss on the first seed, without links and faults."""
         first = SYSTEMS[system]
-        tried = [site for site in self._stored if site._replace(**{x: getattr(first, x) for x in CHOICES}) == first]
+        untuned = {name: getattr(first, name) for name in CHOICES}
+        tried = [site for site in self._stored if site._replace(**untuned) == first]
         return min(tried, key=lambda site: self._stored[site].loss, default=first)
 
     def seeds_of(self, system: str, step_s: float = STEP_S) -> list[Run]:
@@ -126,7 +127,8 @@ def table(runs: Runs) -> Iterator[str]:
     """Yield the lines of the results in Markdown."""
     yield "| System | Held-out loss | Million tokens | Seconds | Longest step, seconds | Seeds |\n" + "|---" * 6 + "|"
     for system in SYSTEMS:
-        if rows := [(x.loss, x.tokens / 1e6, x.curve[-1][0], x.longest_step_s) for x in runs.seeds_of(system)]:
+        rows = [(run.loss, run.tokens / 1e6, run.curve[-1][0], run.longest_step_s) for run in runs.seeds_of(system)]
+        if rows:
             cells = map(spread, zip(*rows, strict=True), (".3f", ".2f", ".0f", ".1f"))
             yield f"| {system} | {' | '.join(cells)} | {len(rows)} |"
 
@@ -152,7 +154,7 @@ def draw(runs: Runs, ideal_loss: float, path: Path) -> None:
         axes.text(sum(span_s) / 2, 1.02, outage.title, transform=axes.get_xaxis_transform(), ha="center", size=9)
     for system, color in zip(SYSTEMS, ("C0", "C1", "0.35"), strict=False):
         seeds = runs.seeds_of(system)
-        with_curves = (run for run in seeds if run.curve[1:])  # older runs have only their last point
+        with_curves = (run for run in seeds if run.curve[1:])  # Older runs have only their last point.
         for run in sorted(with_curves, key=lambda run: abs(run.loss - median(other.loss for other in seeds)))[:1]:
             axes.plot(*zip(*run.curve, strict=True), color=color, linewidth=2, marker="o", markevery=[-1])
             axes.annotate(f"{system}: {run.loss:.2f}", run.curve[-1], (8, -3), textcoords="offset points", color=color)
@@ -167,7 +169,7 @@ def draw(runs: Runs, ideal_loss: float, path: Path) -> None:
 def main(options: Options) -> int:
     """Train, print and draw."""
     check_between("seeds", options.seeds, 0, 100)
-    signal.signal(signal.SIGTERM, signal.default_int_handler)  # SIGTERM acts like Ctrl-C, so that all processes end
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # Like Ctrl-C, SIGTERM must stop all processes.
     runs = Runs(options)
     for system, name in product(TUNED if options.tune else (), CHOICES):
         for value in CHOICES[name]:

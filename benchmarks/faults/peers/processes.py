@@ -28,7 +28,7 @@ LINKS = ("region", "ocean", "region-300")
 """Links of all sites but the first, which runs beside the coordinator."""
 COORDINATOR = SITES
 """Number of the process that is Atoll's syncer or torchft's lighthouse."""
-PATIENCE_S = 900
+EXIT_TIMEOUT_S = 900
 
 
 class Outage(NamedTuple):
@@ -79,12 +79,12 @@ def _start(site: Site, machine: links.Machine) -> subprocess.Popen[str]:
         return machine.start(sys.executable, *words, env=environ, stdout=log, stderr=log)
 
 
-def _disturb(processes: list[subprocess.Popen[str]], restart: Callable[[int], None], length_s: float) -> None:
+def _cause_outages(processes: list[subprocess.Popen[str]], restart: Callable[[int], None], length_s: float) -> None:
     """Cause the outages. SIGKILL also hits the children of a process, as if its machine were gone."""
     began_s = time.monotonic()
     for outage in OUTAGES:
         time.sleep(max(0.0, began_s + outage.start * length_s - time.monotonic()))
-        _check(processes)
+        _raise_if_failed(processes)
         root = psutil.Process(processes[outage.process].pid)
         for process in [*root.children(recursive=True), root] if outage.signal == signal.SIGKILL else [root]:
             with suppress(psutil.NoSuchProcess):
@@ -93,7 +93,7 @@ def _disturb(processes: list[subprocess.Popen[str]], restart: Callable[[int], No
         restart(outage.process)
 
 
-def _check(processes: list[subprocess.Popen[str]]) -> None:
+def _raise_if_failed(processes: list[subprocess.Popen[str]]) -> None:
     if failed := [number for number, process in enumerate(processes) if process.poll()]:
         raise RunError(f"process {failed[0]} failed; repeat this with --logs FOLDER, and read its log there")
 
@@ -112,7 +112,7 @@ def run(site: Site) -> None:
         wait_for(lambda: len(list(folder.glob("ready*"))) == SITES, "all sites", of=processes[0])
         (folder / "start").touch()
         if site.step_s:
-            _disturb(processes, restart, site.steps * site.step_s)
+            _cause_outages(processes, restart, site.steps * site.step_s)
         for process in processes if site.system == "atoll" else processes[:1]:
-            process.wait(PATIENCE_S)
-        _check(processes)
+            process.wait(EXIT_TIMEOUT_S)
+        _raise_if_failed(processes)

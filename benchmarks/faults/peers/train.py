@@ -57,7 +57,7 @@ class Site(NamedTuple):
 
 
 class Training:
-    """The model, data and pace, which are the same for all systems."""
+    """The model, data and step time, which all systems share."""
 
     def __init__(self, site: Site) -> None:
         task = task_of(PRETRAINING.recipe, OUT)
@@ -108,7 +108,7 @@ class Training:
         self.optimizer.step()
 
     def save(self, tokens: int = 0) -> None:
-        """Write the models by time. tokens: those of all sites that the last model has learned from, if known."""
+        """Save the model snapshots. tokens: total that all sites contributed to the last one, if available."""
         curve = self._curve | {time.time() - self._began_s: self.model.state_dict()}
         result = {"curve": curve, "tokens": tokens, "longest_step_s": self._longest_s}
         torch.save(result, Path(self.site.folder, f"result{self.site.number}.pt"))
@@ -134,7 +134,7 @@ def torchft_manager(training: Training, **options: Any) -> Any:
         training.optimizer.load_state_dict(loaded["optimizer"])
 
     host = training.site.host
-    socket.gethostname = lambda: host  # torchft offers its checkpoints under this name
+    socket.gethostname = lambda: host  # torchft serves its checkpoints under this name.
     store = dist.TCPStore(host, 0, is_master=True, wait_for_workers=False)
     manager = Manager(
         pg=ProcessGroupGloo(timeout=timedelta(seconds=5 if training.site.step_s else 60)),
@@ -142,17 +142,17 @@ def torchft_manager(training: Training, **options: Any) -> Any:
         state_dict=lambda: {"model": training.model.state_dict(), "optimizer": training.optimizer.state_dict()},
         min_replica_size=1,
         replica_id=f"site{training.site.number}",
-        connect_timeout=timedelta(seconds=1),  # a longer one lets its backoff grow while the lighthouse is down
-        quorum_retries=100,  # with the default of 0, all sites fail when the lighthouse is lost
+        connect_timeout=timedelta(seconds=1),  # A longer one lets the backoff grow while the lighthouse is down.
+        quorum_retries=100,  # With the default of 0, all sites fail when the lighthouse is lost.
         rank=0,
         world_size=1,
         store_addr=host,
         store_port=store.port,
         hostname=host,
-        init_sync=False,  # all sites start from the same seed
+        init_sync=False,  # All sites start from the same seed.
         **options,
     )
-    manager.store = store  # the store must live as long as the manager
+    manager.store = store  # The store must live as long as the manager.
     return manager
 
 
@@ -188,7 +188,7 @@ def train_with_diloco(training: Training) -> None:
     overlap = {"fragment_sync_delay": site.delay_steps, "fragment_update_alpha": site.alpha, "use_bucketization": True}
     with DiLoCo(manager, fragments, training.optimizer, outer, sync_every=INTERVAL, **overlap) as diloco:
         for step, share in enumerate(training.ticks()):
-            if share >= 1 and step % turn_steps == 0 and site.number == 0:  # processes.py ends the other sites
+            if share >= 1 and step % turn_steps == 0 and site.number == 0:  # processes.py stops the other sites.
                 break
             training.backward()
             training.update(share)
@@ -201,4 +201,4 @@ LOOPS = {"atoll": train_with_atoll, "diloco": train_with_diloco, "synchronous": 
 if __name__ == "__main__":
     own = Site(*json.loads(sys.argv[1]))
     LOOPS[own.system](Training(own))
-    os._exit(0)  # the threads of torch.distributed and torchft may wait for sites that are gone
+    os._exit(0)  # The threads of torch.distributed and torchft may wait for sites that are gone.

@@ -1,1 +1,1 @@
-"""Share of the paid time that trains, over years of failures."""
+"""Simulates goodput, the share of paid chip time spent training, over years of failures."""

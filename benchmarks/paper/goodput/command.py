@@ -1,4 +1,4 @@
-"""`goodput`: which share of the paid time trains."""
+"""The goodput command: its options, tables and chart."""
 
 from __future__ import annotations
 
@@ -68,7 +68,7 @@ class Goodput:
 
 
 def goodput(options: Goodput) -> int:
-    """0 when all is printed."""
+    """Print the results, and return the exit status."""
     job = job_of(options)
     if options.table:
         found = published_tables(options, job.failures)
@@ -77,15 +77,15 @@ def goodput(options: Goodput) -> int:
             charts.save(_picture(found["cells"]), options.picture)
         return 0
     jobs = list(_jobs(options, job))
-    rows = [_figures(options, name, one) for name, one in tracked(jobs, len(jobs), "runs", quiet=options.json)]
+    rows = [_figures(options, name, variant) for name, variant in tracked(jobs, len(jobs), "runs", quiet=options.json)]
     if options.sweep == "quorum":
-        _take_part(options, job, rows)
+        _add_participation(options, job, rows)
     print(as_json({"job": asdict(job), "runs": rows}) if options.json else _text(options, job, rows))
     return 0
 
 
 def job_of(options: Goodput) -> compare.Job:
-    """What the options describe; ConfigError where they cannot be."""
+    """Return the job that the options describe. Raises ConfigError if one of them is invalid."""
     check_between("learners", options.learners, 1, LEARNERS_MAX)
     check_between("days", options.days, 2, DAYS_MAX)
     check_between("slow", options.slow, 0, options.learners)
@@ -146,8 +146,8 @@ def _figures(options: Goodput, name: str, job: compare.Job) -> dict[str, Any]:
     return {"name": name} | dict(zip(("goodput", "uptime", "pace"), found, strict=True))
 
 
-def _take_part(options: Goodput, job: compare.Job, rows: list[dict[str, Any]]) -> None:
-    """Slot by slot: which share of the ready learners is in a slot, with grace and without."""
+def _add_participation(options: Goodput, job: compare.Job, rows: list[dict[str, Any]]) -> None:
+    """Simulate slot by slot, and add each quorum's participation to its row, with and without grace."""
     crowd = Crowd(
         speeds=job.speeds, variance=options.variance, step_s=job.step_s, failures=job.failures, chips=job.chips
     )
@@ -167,20 +167,20 @@ def _text(options: Goodput, job: compare.Job, rows: list[dict[str, Any]]) -> str
     slot_by_slot = "participation" in rows[0]
     lines = [head + (["taking part %", "without grace %"] if slot_by_slot else [])]
     for row in rows:
-        shown = [row["name"], *(shown_mean(row[key]) for key in ("goodput", "uptime", "pace"))]
+        texts = [row["name"], *(format_mean(row[key]) for key in ("goodput", "uptime", "pace"))]
         if slot_by_slot:
-            shown += [f"{row[key]:.1f}" for key in ("participation", "participation_without_grace")]
-        lines.append(shown)
-    every = format_quantity(job.failures.mtbi_s / job.chips, "time")
-    about = (
-        f"{format_quantity(job.chips, 'count')} chips, one fails every {every}; "
+            texts += [f"{row[key]:.1f}" for key in ("participation", "participation_without_grace")]
+        lines.append(texts)
+    failure_interval = format_quantity(job.failures.mtbi_s / job.chips, "time")
+    heading = (
+        f"{format_quantity(job.chips, 'count')} chips, one fails every {failure_interval}; "
         f"at least {options.days} days each, plus or minus: 95% interval"
     )
-    return f"{about}\n{table(lines)}\npace: 100 is a slot for each of its turns in the steps of the fastest learner"
+    return f"{heading}\n{table(lines)}\npace: 100 is a slot for each of its turns in the steps of the fastest learner"
 
 
-def shown_mean(mean: Mean) -> str:
-    """With its interval."""
+def format_mean(mean: Mean) -> str:
+    """Format a mean with its confidence interval."""
     return f"{mean.value:.1f} ±{mean.within:.1f}"
 
 
@@ -188,7 +188,7 @@ def shown_mean(mean: Mean) -> str:
 
 
 def published_tables(options: Goodput, failures: Failures) -> dict[str, Any]:
-    """All of them, as plain values."""
+    """Simulate all published tables, and return their values."""
     count = sum(len(row) for row in published.table("goodput")["rows"].values())
     cells = list(tracked(compare.cells(options.seed, failures), count, "cells", quiet=options.json))
     predicted = [cell for cell in cells if cell.predicted]
@@ -207,28 +207,37 @@ def published_tables(options: Goodput, failures: Failures) -> dict[str, Any]:
 def _picture(cells: Sequence[compare.Cell]) -> Figure:
     curves = []
     for row in dict.fromkeys(cell.row for cell in cells):
-        mine = [cell for cell in cells if cell.row == row]
-        points = [(cell.chips, cell.published) for cell in mine]
+        row_cells = [cell for cell in cells if cell.row == row]
+        points = [(cell.chips, cell.published) for cell in row_cells]
         name = row.replace("decoupled-", "decoupled, M=").replace("-elastic", ", elastic")
-        curves.append(charts.Curve(name, [c.chips for c in mine], [c.ours.value for c in mine], points))
+        curves.append(
+            charts.Curve(name, [cell.chips for cell in row_cells], [cell.ours.value for cell in row_cells], points)
+        )
     ticks = [(chips, format_quantity(chips, "count")) for chips in dict.fromkeys(cell.chips for cell in cells)]
     title = "Goodput when a chip fails once a year; circles: published"
     return charts.percentages(title, curves[::-1], ticks, "chips")
 
 
 def _unequal(seed: int) -> list[dict[str, Any]]:
-    """4 of 8 learners slower by 18%, 10% variance, no failures."""
-    told = published.table("goodput")["heterogeneous"]
-    slow = told["slow"]
-    speeds = (1.0,) * (told["learners"] - slow) + (1 / (1 + told["slow_by"]),) * slow
-    crowd = Crowd(speeds=speeds, variance=told["step_variance"])
+    """Simulate the paper's unequal fleet: 4 of 8 learners are 18% slower, with 10% variance and no failures."""
+    paper = published.table("goodput")["heterogeneous"]
+    slow = paper["slow"]
+    speeds = (1.0,) * (paper["learners"] - slow) + (1 / (1 + paper["slow_by"]),) * slow
+    crowd = Crowd(speeds=speeds, variance=paper["step_variance"])
 
     def locked(number: int) -> np.ndarray[Any, Any]:
         return 100 * np.array(locked_goodput(np.random.default_rng((seed, number)), crowd, LOCKED_SLOTS, 1))
 
     goodput, pace = sampled(locked, compare.WITHIN)
-    rows = [{"name": "streaming, waits at every slot", "published": told["goodput"]["K=8"], "goodput": goodput,
-             "pace": pace, "participation": Mean(100.0, 0.0)}]  # fmt: skip
+    rows = [
+        {
+            "name": "streaming, waits at every slot",
+            "published": paper["goodput"]["K=8"],
+            "goodput": goodput,
+            "pace": pace,
+            "participation": Mean(100.0, 0.0),
+        }
+    ]
     base = replace(compare.Job(chips=8, learners=8).config(), steps=SWEEP_STEPS)
     configs = [with_quorum(base, 8, grace=True), with_quorum(base, 1, grace=False), with_quorum(base, 1, grace=True)]
 
@@ -238,29 +247,40 @@ def _unequal(seed: int) -> list[dict[str, Any]]:
 
     figures = sampled(decoupled, 1.0, least=4)
     for i, (name, value) in enumerate((("K=8", None), ("K=1", 100), ("K=1 with grace", 100))):
-        rows.append({"name": f"decoupled, {name}", "published": value, "goodput": Mean(100.0, 0.0),
-                     "pace": figures[i], "participation": figures[i + 3]})  # fmt: skip
+        rows.append(
+            {
+                "name": f"decoupled, {name}",
+                "published": value,
+                "goodput": Mean(100.0, 0.0),
+                "pace": figures[i],
+                "participation": figures[i + 3],
+            }
+        )
     return rows
 
 
 def _tables(found: dict[str, Any]) -> Iterator[str]:
     cells: list[compare.Cell] = found["cells"]
-    right = found["within_tolerance"]
+    match_counts = found["within_tolerance"]
+    predicted = match_counts["cells"]
+    simulated = match_counts["simulated"]
+    by_formula = match_counts["formula"]
+    interpolated = match_counts["interpolated"]
     rows = [
         [
             "goodput %: ours (published)",
-            *(format_quantity(size, "count") for size in dict.fromkeys(c.chips for c in cells)),
+            *(format_quantity(size, "count") for size in dict.fromkeys(cell.chips for cell in cells)),
         ]
     ]
     for name in dict.fromkeys(cell.row for cell in cells):
         fitted = "  fitted" if name in compare.FITTED else ""
-        mine = [cell for cell in cells if cell.row == name]
-        rows.append([name + fitted, *(f"{cell.ours.value:.1f} ({cell.published:g})" for cell in mine)])
+        row_cells = [cell for cell in cells if cell.row == name]
+        rows.append([name + fitted, *(f"{cell.ours.value:.1f} ({cell.published:g})" for cell in row_cells)])
     yield table(rows)
     yield (
         f"95% intervals: at most ±{max(cell.ours.within for cell in cells):.1f}. Within tolerance of the "
-        f"{right['cells']} cells that were not fitted:\n{right['simulated']} simulated, {right['formula']} by the "
-        f"formula 1 / (1 + 24 s x chips per learner / MTBI),\n{right['interpolated']} by interpolation between the "
+        f"{predicted} cells that were not fitted:\n{simulated} simulated, {by_formula} by the "
+        f"formula 1 / (1 + 24 s x chips per learner / MTBI),\n{interpolated} by interpolation between the "
         "fitted rows. So this table proves little."
     )
     yield table(_unequal_rows(found["unequal"]))
@@ -270,8 +290,8 @@ def _unequal_rows(rows: Sequence[dict[str, Any]]) -> Iterator[list[str]]:
     yield ["4 of 8 learners slower by 18%", "goodput %", "published", "pace of slots %", "taking part %"]
     for row in rows:
         value = "" if row["published"] is None else f"{row['published']:g}"
-        shown = [shown_mean(row[key]) for key in ("goodput", "pace", "participation")]
-        yield [row["name"], shown[0], value, *shown[1:]]
+        texts = [format_mean(row[key]) for key in ("goodput", "pace", "participation")]
+        yield [row["name"], texts[0], value, *texts[1:]]
 
 
 def main(argv: Sequence[str] | None = None) -> int:

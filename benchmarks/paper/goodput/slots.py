@@ -26,13 +26,13 @@ class Averages:
     """`common.state_machine.Average`, one for each element of `shape`."""
 
     def __init__(self, shape: tuple[int, ...], rate: Array) -> None:
-        """rate: [R], the share that a new value has."""
+        """rate: weight of a new value, for each run [R]."""
         self._rate = rate
         self.value = np.zeros(shape)
         self.count = np.zeros(shape, np.int64)
 
     def add_steady(self, at: tuple[Array, ...], value: Array, least: Array | float = 0.0) -> None:
-        """Weigh `value` in at the places `at`; once they are not young, it counts at most 4 averages, or `least`."""
+        """Add `value` at the indices `at`. After the first few, values are capped at 4 averages or `least`."""
         old = self.value[at]
         count = self.count[at]
         limited = np.minimum(value, np.maximum(STEADY_FACTOR * old, least))
@@ -44,31 +44,31 @@ class Averages:
 class Slots:
     """Quorum, grace, closing and participants of every slot.
 
-    Who drives it tells what happened (`joins`, `returns`, `report`, `committed`), sets what is so now (`ready`,
+    The caller passes in events (`joins`, `returns`, `report`, `committed`), sets the current state (`ready`,
     `named`, `busy`, `last`), and then calls `decide`.
     """
 
     def __init__(self, configs: Sequence[RunConfig], learners: int) -> None:
         runs = len(configs)
-        fragments = max(c.fragments for c in configs)
-        slots = max(c.slots for c in configs) + 1
-        self._steps = np.array([c.slot_steps for c in configs])
-        self._fragments = np.array([c.fragments for c in configs])
-        self._locked = np.array([c.locked for c in configs])
-        self._overlap = np.array([c.overlap for c in configs])
-        self._factor = np.array([c.grace_factor for c in configs])
-        self._timeout_ns = np.array([c.liveness_timeout_ns for c in configs])
-        self._heartbeat_ns = np.array([c.heartbeat_interval_ns for c in configs])
-        self._quorum = np.array([[c.quorum_of(ready) for ready in range(learners + 1)] for c in configs])
-        rate = np.array([c.average_rate for c in configs])
+        fragments = max(config.fragments for config in configs)
+        slots = max(config.slots for config in configs) + 1
+        self._steps = np.array([config.slot_steps for config in configs])
+        self._fragments = np.array([config.fragments for config in configs])
+        self._locked = np.array([config.locked for config in configs])
+        self._overlap = np.array([config.overlap for config in configs])
+        self._factor = np.array([config.grace_factor for config in configs])
+        self._timeout_ns = np.array([config.liveness_timeout_ns for config in configs])
+        self._heartbeat_ns = np.array([config.heartbeat_interval_ns for config in configs])
+        self._quorum = np.array([[config.quorum_of(ready) for ready in range(learners + 1)] for config in configs])
+        rate = np.array([config.average_rate for config in configs])
 
         self.ready = np.zeros((runs, learners), bool)
-        """[R, M] who counts now (R10)."""
+        """[R, M] learners that currently count toward the quorum (R10)."""
         self.named = np.zeros((runs, learners, fragments), np.int64)
         """[R, M, P] the slot that a learner's contribution names; 0: it has none on its way."""
         self.busy = np.zeros((runs, fragments), bool)
         """[R, P] the syncer is still merging or writing this fragment."""
-        self.last = np.array([c.slots for c in configs])
+        self.last = np.array([config.slots for config in configs])
         """[R] no slot after it opens; 0 while the run has not begun."""
 
         self._clock = np.zeros((runs, learners), np.int64)
@@ -85,56 +85,62 @@ class Slots:
         """[R] newest slot with a quorum, T."""
         self.closed = np.zeros(runs, np.int64)
         self.needed = np.zeros((runs, slots), np.int64)
-        """[R, N] K_eff of each slot. This and what follows is the outcome; column 0 is not used."""
+        """[R, N] effective quorum of each slot. This and the following arrays are results; column 0 is unused."""
         self.quorum_ns = np.full((runs, slots), NEVER)
         self.grace_ns = np.zeros((runs, slots), np.int64)
         self.closed_ns = np.full((runs, slots), NEVER)
         self.ready_then = np.zeros((runs, slots), np.int64)
-        """[R, N] how many were ready at closing."""
+        """[R, N] number of ready learners when each slot closed."""
         self.participants = np.zeros((runs, slots, learners), bool)
 
-    # ------------------------------------------------------------ what happened
+    # ------------------------------------------------------------ events
 
-    def joins(self, runs: Array, who: Array) -> None:
-        """A new session: its clock begins at the run's."""
-        self._clock[runs, who] = self._run_steps[runs]
+    def joins(self, runs: Array, learner: Array) -> None:
+        """Start a new session's clock at the run's clock."""
+        self._clock[runs, learner] = self._run_steps[runs]
 
-    def returns(self, runs: Array, who: Array, now_ns: Array) -> None:
-        """It was away: its queued reports open no slot."""
-        self._restarts[runs, who] = True
-        self._returned_ns[runs, who] = now_ns
+    def returns(self, runs: Array, learner: Array, now_ns: Array) -> None:
+        """Record that a learner is back, so that its queued reports open no slot."""
+        self._restarts[runs, learner] = True
+        self._returned_ns[runs, learner] = now_ns
 
-    def report(self, runs: Array, who: Array, now_ns: Array, new_steps: Array) -> None:
-        """`new_steps` more since its last report (R2)."""
-        at = (runs, who)
-        restarts = self._restarts[runs, who]
+    def report(self, runs: Array, learner: Array, now_ns: Array, new_steps: Array) -> None:
+        """Advance a learner's clock by the steps since its last report (R2)."""
+        at = (runs, learner)
+        restarts = self._restarts[runs, learner]
         timed = (new_steps > 0) & (self._reported_ns[at] != NEVER) & ~restarts
         taken_ns = (now_ns - self._reported_ns[at])[timed] / new_steps[timed]
-        self._step_ns.add_steady((runs[timed], who[timed]), taken_ns)
+        self._step_ns.add_steady((runs[timed], learner[timed]), taken_ns)
         self._reported_ns[at] = now_ns
 
-        restarts = self._restarts[at] = restarts & (now_ns < self._returned_ns[at] + self._heartbeat_ns[runs])
+        restarts = restarts & (now_ns < self._returned_ns[at] + self._heartbeat_ns[runs])
+        self._restarts[at] = restarts
         new_steps = np.where((self._clock[at] == 0) & (self._run_steps[runs] > 0), 0, new_steps)
         floor = np.where(restarts, 0, self._run_steps[runs])
-        clock = self._clock[at] = slot_rules.clock_after(self._clock[at], new_steps, run_steps=floor, most=np.maximum)
+        clock = slot_rules.clock_after(self._clock[at], new_steps, run_steps=floor, most=np.maximum)
+        self._clock[at] = clock
         first = ~restarts & (clock >= floor + self._steps[runs]) & (self._first_ns[runs] == NEVER)
         self._first_ns[runs[first]] = now_ns[first]
 
     def committed(self, runs: Array, slot: Array, now_ns: Array) -> None:
-        """What `slot` merged is published."""
-        self._sync.add_steady((runs,), now_ns - self.closed_ns[runs, slot], self._known(runs, self._kth_step_ns(runs)))
+        """Record that the merge of `slot` was published."""
+        self._sync.add_steady(
+            (runs,), now_ns - self.closed_ns[runs, slot], self._step_or_timeout_ns(runs, self._kth_step_ns(runs))
+        )
 
-    # ------------------------------------------------------------ what is decided
+    # ------------------------------------------------------------ decisions
 
     def decide(self, runs: Array, now_ns: Array) -> None:
         """Close and open slots until nothing changes, as the syncer does after each event."""
         while runs.size:
-            changed = self._close_due(runs, now_ns) | self._open_due(runs, now_ns)
+            closed = self._close_due(runs, now_ns)
+            opened = self._open_due(runs, now_ns)
+            changed = closed | opened
             runs = runs[changed]
             now_ns = now_ns[changed]
 
     def due_ns(self, runs: Array) -> Array:
-        """When the grace of the newest slot ends; NEVER where none is in grace."""
+        """Return the end of the newest slot's grace window, or NEVER if no slot is in grace."""
         newest = self.reached[runs]
         return np.where(self._in_grace(runs), self.quorum_ns[runs, newest] + self.grace_ns[runs, newest], NEVER)
 
@@ -142,7 +148,7 @@ class Slots:
         return self.reached[runs] > self.closed[runs]
 
     def _naming(self, runs: Array, slot: Array) -> Array:
-        """[runs, M] whose contribution names `slot`."""
+        """Return a mask [runs, M] of the learners whose contribution names `slot`."""
         named = self.named[runs, :, slot % self._fragments[runs]]
         answer: Array = slot_rules.takes_part(named, slot[:, None])
         return answer
@@ -189,7 +195,7 @@ class Slots:
     def _open(self, runs: Array, slot: Array, now_ns: Array, needed: Array) -> None:
         first_ns = np.where(self._first_ns[runs] == NEVER, now_ns, self._first_ns[runs])
         kth_ns = self._kth_step_ns(runs)
-        self._quorum_wait.add_steady((runs,), now_ns - first_ns, self._known(runs, kth_ns))
+        self._quorum_wait.add_steady((runs,), now_ns - first_ns, self._step_or_timeout_ns(runs, kth_ns))
         self.needed[runs, slot] = needed
         self.quorum_ns[runs, slot] = now_ns
         self.grace_ns[runs, slot] = self._grace_ns(runs, kth_ns)
@@ -208,23 +214,23 @@ class Slots:
         self._clock[runs] *= self.ready[runs]
 
     def _kth_step_ns(self, runs: Array) -> Array:
-        """Of the K-th fastest ready learner whose step is known; infinite where none is."""
-        known = self.ready[runs] & (self._step_ns.count[runs] > 0)
-        steps_ns = np.sort(np.where(known, self._step_ns.value[runs], np.inf), axis=1)
-        place = np.minimum(self._quorum[runs, self.ready[runs].sum(axis=1)], known.sum(axis=1))
+        """Return the step time of the K-th fastest ready learner, or infinity if none has been timed."""
+        timed_learners = self.ready[runs] & (self._step_ns.count[runs] > 0)
+        steps_ns = np.sort(np.where(timed_learners, self._step_ns.value[runs], np.inf), axis=1)
+        place = np.minimum(self._quorum[runs, self.ready[runs].sum(axis=1)], timed_learners.sum(axis=1))
         kth: Array = steps_ns[np.arange(len(runs)), np.maximum(place, 1) - 1]
         return kth
 
-    def _known(self, runs: Array, kth: Array) -> Array:
+    def _step_or_timeout_ns(self, runs: Array, kth: Array) -> Array:
         """Return the K-th step time in whole ns, or the liveness timeout where it is unknown."""
         return np.where(np.isinf(kth), self._timeout_ns[runs], np.floor(np.where(np.isinf(kth), 0, kth)))
 
     def _grace_ns(self, runs: Array, kth: Array) -> Array:
-        none = self._locked[runs] | np.isinf(kth)
+        no_grace = self._locked[runs] | np.isinf(kth)
         waits_ns = self._quorum_wait.value[runs] + self._sync.value[runs]
         factor = self._factor[runs]
         overlap = self._overlap[runs]
         window_ns = slot_rules.grace_ns(
-            np.where(none, 0, kth), waits_ns, factor=factor, overlap=overlap, least=np.minimum, most=np.maximum
+            np.where(no_grace, 0, kth), waits_ns, factor=factor, overlap=overlap, least=np.minimum, most=np.maximum
         )
-        return np.where(none, 0, window_ns).astype(np.int64)
+        return np.where(no_grace, 0, window_ns).astype(np.int64)

@@ -1,7 +1,7 @@
-"""Years of failures in closed form.
+"""Computes goodput over long periods from failure events, without simulating slots.
 
-What the core decides is asked for once per event: how many learners make a quorum (`RunConfig.quorum_of`), and that
-slots go at the pace of the K-th fastest (R2). `crowd.py` goes slot by slot instead; a test holds one against the other.
+It applies two of the syncer's rules after each event: the size of the quorum (`RunConfig.quorum_of`), and that slots
+follow the K-th fastest learner (R2). A test compares it with `crowd.py`, which simulates every slot.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ share of those that the fastest learner would give if it never failed."""
 
 
 def figures(
-    chance: np.random.Generator,
+    rng: np.random.Generator,
     config: RunConfig,
     failures: Failures,
     *,
@@ -31,29 +31,33 @@ def figures(
     step_s: float,
     horizon_s: float,
 ) -> Array:
-    """FIGURES of one stretch of a run of `chips` in all, divided evenly. speeds: of each learner, in any unit.
+    """Return FIGURES for one period of a run whose learners share `chips` evenly. `speeds` may have any unit.
 
     Work that is not merged at once is merged later (R7), so all of it counts. In the modes that wait for all, learners
     stand still whenever slots do.
     """
     own_chips = chips / len(speeds)
-    befell = [stalls(chance, failures, own_chips, horizon_s) for _ in speeds]
+    learner_stalls = [stalls(rng, failures, own_chips, horizon_s) for _ in speeds]
     missed_s = max(IDLE_STEPS * step_s, config.liveness_timeout_ns / 1e9) - step_s
     classes = np.array(sorted(set(speeds), reverse=True))
-    length_s, moving, ready = _stretches(befell, [int((classes == v).argmax()) for v in speeds], missed_s, horizon_s)
+    length_s, moving, ready = _stretches(
+        learner_stalls, [int((classes == v).argmax()) for v in speeds], missed_s, horizon_s
+    )
 
     quorum = np.array([config.quorum_of(count) for count in range(len(speeds) + 1)])
     enough = moving.cumsum(axis=1) >= quorum[ready][:, None]
     pace = np.where(enough.any(axis=1), classes[enough.argmax(axis=1)], 0.0)
     busy = moving * np.minimum(1.0, pace[:, None] / classes) if config.locked else moving
-    missing = float(np.mean([stall.missing for stall in befell]))
+    missing = float(np.mean([stall.missing for stall in learner_stalls]))
     goodput = (1 - missing) * float(length_s @ busy.sum(axis=1)) / horizon_s / len(speeds)
     uptime = float(length_s @ (pace > 0)) / horizon_s
     return np.array([goodput, uptime, float(length_s @ pace) / horizon_s / float(classes[0])])
 
 
-def _stretches(befell: list[Stalls], kinds: list[int], missed_s: float, horizon_s: float) -> tuple[Array, Array, Array]:
-    """Times between two events: their length [E], who moves [E, C] of each class, and how many count as ready [E].
+def _stretches(
+    learner_stalls: list[Stalls], kinds: list[int], missed_s: float, horizon_s: float
+) -> tuple[Array, Array, Array]:
+    """Return the length [E], the training learners by speed [E, C] and the ready learners [E] between events.
 
     A learner that stands still counts as ready until it is idle (R10). Slots miss it a step later than it stops: half a
     step before, on average, it ended its last one, and half a step after the next would have been due.
@@ -62,10 +66,10 @@ def _stretches(befell: list[Stalls], kinds: list[int], missed_s: float, horizon_
     at_s = [np.zeros(0)]
     moves = [np.zeros((0, count), np.int64)]
     readies = [np.zeros(0, np.int64)]
-    for stall, kind in zip(befell, kinds, strict=True):
+    for stall, kind in zip(learner_stalls, kinds, strict=True):
         end_s = stall.start_s + stall.length_s
         long = stall.length_s > missed_s
-        mine = np.eye(count, dtype=np.int64)[kind]
+        one_hot = np.eye(count, dtype=np.int64)[kind]
         for when_s, move, count_ready in (
             (stall.start_s, -1, 0),
             (end_s, 1, 0),
@@ -73,7 +77,7 @@ def _stretches(befell: list[Stalls], kinds: list[int], missed_s: float, horizon_
             (end_s[long], 0, 1),
         ):
             at_s.append(when_s)
-            moves.append(np.tile(move * mine, (len(when_s), 1)))
+            moves.append(np.tile(move * one_hot, (len(when_s), 1)))
             readies.append(np.full(len(when_s), count_ready))
     times_s = np.concatenate(at_s)
     order = np.argsort(times_s, kind="stable")

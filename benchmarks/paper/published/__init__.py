@@ -8,6 +8,6 @@ from typing import Any
 
 
 def table(name: str) -> dict[str, Any]:
-    """`goodput` or `bandwidth`."""
+    """Load a published table: `goodput` or `bandwidth`."""
     found: dict[str, Any] = json.loads(files(__name__).joinpath(f"{name}_table.json").read_text(encoding="utf-8"))
     return found

@@ -77,14 +77,14 @@ def site_rows() -> Iterator[dict[str, object]]:
         }
 
 
-def printed(rows: Iterator[dict[str, object]]) -> list[dict[str, object]]:
+def print_table(rows: Iterator[dict[str, object]]) -> list[dict[str, object]]:
     """Print a table in Markdown as its rows arrive, and return them."""
-    found: list[dict[str, object]] = []
+    printed_rows: list[dict[str, object]] = []
     for row in rows:
-        header = "" if found else f"\n| {' | '.join(row)} |\n{'|---' * len(row)}|\n"
+        header = "" if printed_rows else f"\n| {' | '.join(row)} |\n{'|---' * len(row)}|\n"
         print(f"{header}| {' | '.join(map(str, row.values()))} |", flush=True)
-        found.append(row)
-    return found
+        printed_rows.append(row)
+    return printed_rows
 
 
 def _parse_job(words: list[str]) -> Job:
@@ -110,7 +110,7 @@ def main() -> None:
         parser.error(f"--job: {error}")
     variants = (job._replace(bits=bits, websocket=args.websocket) for job, bits in product(jobs, args.bits))
     costs = calibrated_costs().scaled(args.slowdown)
-    rows = printed(site_rows() if args.sites else (job_row(job, costs) for job in variants))
+    rows = print_table(site_rows() if args.sites else (job_row(job, costs) for job in variants))
     write("rehearsal", circumstances() | {"rows": rows}, quiet=True)
 
 

@@ -50,7 +50,7 @@ REPEATS = 3
 WIDTH = 2048
 RELAYED_FRAMES = 2048
 FRAMES_IN_FLIGHT = 8
-"""So few fit into the sockets' buffers, and sending never blocks."""
+"""Few enough frames to fit into the sockets' buffers, so that sending never blocks."""
 
 
 @dataclass(frozen=True)
@@ -75,19 +75,19 @@ class Costs:
     quantized: TransferCosts
     """The costs at four bits."""
     relay_ns: float
-    """Per byte that a worker relays between the public port and its gRPC server."""
+    """Time per byte that a worker relays between the public port and its gRPC server."""
     websocket_ns: float
-    """Per such byte, if it travels inside WebSocket."""
+    """Time per relayed byte that travels inside WebSocket."""
     merge_ns: float
-    """Per parameter of a merge, without its contributions and its orthogonalization."""
+    """Time per parameter of a merge, without its contributions and its orthogonalization."""
     contribution_ns: float
-    """Per parameter of each contribution to a merge."""
+    """Time per parameter of each contribution to a merge."""
     work_ns: float
-    """Per unit of `estimate_band_cost`."""
+    """Time per unit of `estimate_band_cost`."""
     file_ns: float
-    """Per byte that is hashed and written to a checkpoint."""
+    """Time per byte that is hashed and written to a checkpoint."""
     start_ns: float
-    """Per process, for Python and its imports."""
+    """Time to start one process, with Python and its imports."""
     measured_on: str
 
     def transfer(self, bits: int) -> TransferCosts:

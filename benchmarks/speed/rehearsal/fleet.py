@@ -74,7 +74,7 @@ class Fleet(World):
 
     def settle(self) -> None:
         """Run until the syncer has chosen its interval and its bands."""
-        self._takes_s(lambda: self._merges >= SETTLE_ROUNDS * self.config.fragments)
+        self._run_and_time(lambda: self._merges >= SETTLE_ROUNDS * self.config.fragments)
 
     def participation(self) -> float:
         """Return the share of the sites that the merges of the last two rounds have included."""
@@ -90,7 +90,7 @@ class Fleet(World):
         """Replace a site, and return the seconds until the new one has trained a step."""
         self.crash("site0")
         agent = self.join(replace(self._spec, name="new"))
-        return self._takes_s(lambda: agent.learner is not None and agent.learner.machine.ledger.steps > 0)
+        return self._run_and_time(lambda: agent.learner is not None and agent.learner.machine.ledger.steps > 0)
 
     def kill_worker(self) -> float:
         """Kill a worker, and return the seconds until merging goes on. All shards read their checkpoint meanwhile."""
@@ -99,13 +99,13 @@ class Fleet(World):
         self.syncer.shards[0].die(down_ns)
         merges = self._merges
         back_ns = self.clock.now_ns + down_ns
-        return self._takes_s(lambda: self.clock.now_ns > back_ns and self._merges > merges + 1)
+        return self._run_and_time(lambda: self.clock.now_ns > back_ns and self._merges > merges + 1)
 
     @property
     def _merges(self) -> int:
         return sum(fragment.version.n for fragment in self.syncer.published.values())
 
-    def _takes_s(self, done: Callable[[], bool]) -> float:
+    def _run_and_time(self, done: Callable[[], bool]) -> float:
         began_ns = self.clock.now_ns
         while not done():
             until_ns = self.clock.now_ns + S

@@ -1,4 +1,4 @@
-"""What a job costs within its site: bytes and sockets along the real routes, and the Python time of rank 0."""
+"""The costs of a job within its site: bytes and sockets along the real routes, and the Python time of rank 0."""
 
 from __future__ import annotations
 
@@ -47,13 +47,18 @@ class Site:
         for rank, (role, route) in enumerate(zip(self._roles, self._routes, strict=True)):
             if route.source is not None and self._machines[route.source] != self._machines[rank]:
                 size = sum(block.region.size for block in role.blocks)
-                values[self._machines[route.source]] += size * (1 + quantized)  # ranks then fetch what was sent, too
-                values[self._machines[rank]] += size * any(block.uploads for block in role.blocks)
+                downloads = 2 if quantized else 1  # With quantization, a rank also fetches the values that were sent.
+                values[self._machines[route.source]] += size * downloads
+                if any(block.uploads for block in role.blocks):
+                    values[self._machines[rank]] += size
         return [count / sum(self.layout.fragment_sizes) for count in values.values()]
 
     def sockets(self) -> list[int]:
         """Return the connections of each rank to other ranks."""
-        counts = [1 + (route.source is not None) + len(route.replicas) + len(route.served) for route in self._routes]
+        counts = []
+        for route in self._routes:
+            sources = 0 if route.source is None else 1
+            counts.append(1 + sources + len(route.replicas) + len(route.served))
         return [counts[0] + len(counts) - 2, *counts[1:]]
 
     def host_bytes(self) -> int:
@@ -71,7 +76,7 @@ class Site:
 
     def _messages_ms(self) -> float:
         raise_limit()
-        frames = [self._stepped(rank) for rank in range(1, len(self._roles))]
+        frames = [self._step_frame(rank) for rank in range(1, len(self._roles))]
         times_s = []
         with ExitStack() as stack:
             pairs = [[stack.enter_context(closing(RankSocket(end))) for end in socket.socketpair()] for _ in frames]
@@ -89,7 +94,7 @@ class Site:
                 times_s.append(time.thread_time() - began_s)
         return 1e3 * median(times_s)
 
-    def _stepped(self, rank: int) -> bytes:
+    def _step_frame(self, rank: int) -> bytes:
         names = {spec.name for spec in self.layout.fragments[-1].tensors}
         blocks = (block for block in self._roles[rank].blocks if block.is_replicated and block.name in names)
         changes = [(block, np.zeros(VALUES, np.float32)) for block in blocks]
@@ -97,11 +102,11 @@ class Site:
         return frame_of([RankStep(4096, 2.0, True, False, CopyProgress(1, samples))])
 
     def _views_ms(self, rank: int) -> float:
-        whole = np.empty(PAYLOAD_BYTES["bf16"] * max(self.layout.fragment_sizes), np.uint8)  # never touched
+        whole = np.empty(PAYLOAD_BYTES["bf16"] * max(self.layout.fragment_sizes), np.uint8)  # Its pages stay unused.
         buffers = LocalBuffers(self.layout, "bf16")
         served = [Blocks(Share(self.layout, blocks), "bf16", buffers) for blocks in self._routes[rank].served.values()]
-        for _ in range(2):  # the first round fills caches
+        for _ in range(2):  # The first round fills caches.
             began_s = time.thread_time()
-            for fragment, blocks in product(self.layout.fragments, served * 2):  # up and down
+            for fragment, blocks in product(self.layout.fragments, served * 2):  # Each view is needed up and down.
                 list(blocks.views(fragment.index, "bf16", whole, whole))
         return 1e3 * (time.thread_time() - began_s) / len(self.layout.fragments)
