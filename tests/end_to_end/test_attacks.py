@@ -16,7 +16,7 @@ from atoll.storage.tape.files import newest_file
 from atoll.testing.ports import free_port
 from atoll.testing.waiting import wait_for
 from tests.support.processes.child import Process, Start
-from tests.support.real_runs import FAST, counts_add_up, merged_slots, nothing_counts_twice
+from tests.support.real_runs import FAST, assert_counts_add_up, assert_nothing_counts_twice, merged_slots
 from tests.support.tapes import audit
 
 pytestmark = pytest.mark.slow
@@ -51,8 +51,8 @@ class Attacked:
         done = [learner.expect("done") for learner in self.learners]
         assert [each.wait() for each in (*self.learners, syncer)] == [0, 0, 0]
         assert done[0]["hash"] == done[1]["hash"]
-        nothing_counts_twice(run)
-        counts_add_up(run)
+        assert_nothing_counts_twice(run)
+        assert_counts_add_up(run)
         if whole:
             audit(run)
 

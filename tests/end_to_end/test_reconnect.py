@@ -21,7 +21,7 @@ from atoll.storage.directory.operator_requests import ask_to_stop
 from atoll.storage.tape import records
 from atoll.testing.waiting import wait_for
 from tests.support.processes.child import Process
-from tests.support.real_runs import FAST, counts_add_up, lines_of
+from tests.support.real_runs import FAST, assert_counts_add_up, lines_of
 
 ENDLESS = 100_000
 
@@ -57,7 +57,7 @@ def test_agent__killed_three_times__costs_neither_session_nor_finish(start, tmp_
     assert [a.wait(), b.wait(), syncer.wait()] == [0, 0, 0]
     assert done[0]["hash"] == done[1]["hash"]
     assert [grant.session.name for grant in lines_of(tmp_path / "run", records.GrantLine)].count("a") == 1
-    counts_add_up(tmp_path / "run")
+    assert_counts_add_up(tmp_path / "run")
     a.kill()
     assert a.errors.count("was killed by signal SIGKILL; training continues") == 3
     assert not psutil.pid_exists(agent)
@@ -128,7 +128,7 @@ def test_syncer__away_for_its_whole_wait__ends_the_learner_with_that_reason(star
 def test_session__evicted__continues_in_a_new_one_in_place(start, tmp_path) -> None:
     syncer = start("syncer", settings={**FAST, "steps": 400, "learners": 2})
     address = f"127.0.0.1:{syncer.expect('listening')['port']}"
-    a, b = (start("learner", address=address, name=name, put_out_at=60 * (name == "a")) for name in ("a", "b"))
+    a, b = (start("learner", address=address, name=name, evict_at=60 * (name == "a")) for name in ("a", "b"))
     joined = a.expect("joined")
     went_on = a.expect("step", lambda line: line["generation"] != joined["generation"])
     done = [learner.expect("done") for learner in (a, b)]
@@ -136,7 +136,7 @@ def test_session__evicted__continues_in_a_new_one_in_place(start, tmp_path) -> N
     assert done[0]["hash"] == done[1]["hash"]
     assert [grant.session.name for grant in lines_of(tmp_path / "run", records.GrantLine)].count("a") == 2
     assert done[0]["steps"] > went_on["n"] >= 60, "steps are counted on"
-    counts_add_up(tmp_path / "run")
+    assert_counts_add_up(tmp_path / "run")
     a.kill()
     assert "granted a new one" in a.errors
 

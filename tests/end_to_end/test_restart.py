@@ -14,7 +14,7 @@ from atoll.storage.tape.files import read_tape
 from atoll.storage.tape.run_snapshot import RunSnapshot
 from atoll.testing.ports import free_port
 from atoll.testing.waiting import wait_for
-from tests.support.real_runs import FAST, counts_add_up, lines_of, merged_slots, nothing_counts_twice
+from tests.support.real_runs import FAST, assert_counts_add_up, assert_nothing_counts_twice, lines_of, merged_slots
 from tests.support.tapes import audit
 
 
@@ -42,8 +42,8 @@ def test_syncer__killed_and_resumed__with_a_learner_that_joins_late(start, tmp_p
     done = [learner.expect("done") for learner in (early, late)]
     assert [early.wait(), late.wait(), syncer.wait()] == [0, 0, 0]
     assert done[0]["hash"] == done[1]["hash"]
-    nothing_counts_twice(run)
-    counts_add_up(run)
+    assert_nothing_counts_twice(run)
+    assert_counts_add_up(run)
     [end] = [end for end in lines_of(run, records.SessionEndLine) if end.session.name == "late"]
     assert sum(end.merged) > 0
 
@@ -85,8 +85,8 @@ def test_syncer__killed_at_each_fail_point__costs_no_merge_that_anyone_has_seen(
     done = [learner.expect("done") for learner in (a, b)]
     assert [a.wait(), b.wait(), syncer.wait()] == [0, 0, 0]
     assert done[0]["hash"] == done[1]["hash"]
-    nothing_counts_twice(run)
-    counts_add_up(run)
+    assert_nothing_counts_twice(run)
+    assert_counts_add_up(run)
     fold = RunSnapshot()
     for entry in read_tape(run / "tape"):
         if entry.record is not None:
@@ -113,8 +113,8 @@ def test_syncer__its_files_lost__goes_on_with_the_values_that_a_learner_holds(st
     assert [each.wait() for each in (*learners, syncer)] == [0] * 3
     assert done[0]["hash"] == done[1]["hash"]
     assert [line.learner in ("a", "b") for line in lines_of(run, records.RecoveredLine)] == [True] * 4
-    nothing_counts_twice(run)
-    counts_add_up(run)
+    assert_nothing_counts_twice(run)
+    assert_counts_add_up(run)
     audit(run)
 
 

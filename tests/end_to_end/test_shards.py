@@ -17,7 +17,14 @@ from atoll.testing.ports import free_port
 from atoll.testing.waiting import wait_for
 from tests.support.fake_run import exported
 from tests.support.launched_runs import pulled
-from tests.support.real_runs import FAST, address_of, counts_add_up, join_error, merged_slots, nothing_counts_twice
+from tests.support.real_runs import (
+    FAST,
+    address_of,
+    assert_counts_add_up,
+    assert_nothing_counts_twice,
+    join_error,
+    merged_slots,
+)
 from tests.support.relay import Relay
 from tests.support.tapes import audit
 
@@ -37,8 +44,8 @@ def test_two_shards__have_a_part_of_every_fragment__and_the_syncer_has_none(star
     done = [learner.expect("done") for learner in learners]
     assert [each.wait() for each in (*learners, syncer)] == [0] * 3
     assert done[0]["hash"] == done[1]["hash"]
-    nothing_counts_twice(run)
-    counts_add_up(run)
+    assert_nothing_counts_twice(run)
+    assert_counts_add_up(run)
     found = load_file(run / "model" / "model.safetensors")
     _, merged = MergedReader(run).read(exported)
     assert all(np.array_equal(found[name], tensor) for name, tensor in merged.items())
@@ -80,8 +87,8 @@ def test_shards_and_syncer__killed_in_turn__cost_no_merge_that_anyone_has_seen(s
     done = [learner.expect("done") for learner in learners]
     assert [each.wait() for each in (*learners, syncer, machine)] == [0] * 4
     assert done[0]["hash"] == done[1]["hash"]
-    nothing_counts_twice(run)
-    counts_add_up(run)
+    assert_nothing_counts_twice(run)
+    assert_counts_add_up(run)
     audit(run)
 
 

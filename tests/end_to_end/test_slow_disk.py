@@ -10,7 +10,7 @@ from safetensors import safe_open
 from atoll.syncer.machine.lifecycle.checkpoints import STATE_BYTES
 from atoll.syncer.shard.checkpointer import HELD_BYTES_MIN
 from atoll.testing.waiting import wait_for
-from tests.support.real_runs import FAST, counts_add_up, merged_slots, nothing_counts_twice
+from tests.support.real_runs import FAST, assert_counts_add_up, assert_nothing_counts_twice, merged_slots
 from tests.support.tapes import tape_lines
 
 
@@ -27,7 +27,9 @@ from tests.support.tapes import tape_lines
 def test_disk__ill_for_a_while__learners_train_on_and_merging_recovers_by_itself(start, tmp_path, how: int) -> None:
     run = tmp_path / "run"
     flag = tmp_path / "ill"
-    syncer = start("syncer", settings={**FAST, "steps": 400, "learners": 1, "fragments": 4}, ill=[str(flag), how])
+    syncer = start(
+        "syncer", settings={**FAST, "steps": 400, "learners": 1, "fragments": 4}, disk_fault=[str(flag), how]
+    )
     learner = start("learner", address=f"127.0.0.1:{syncer.expect('listening')['port']}", name="a")
     wait_for(lambda: (run / "tape").exists() and len(merged_slots(run)) >= 4, "4 slots", of=syncer.popen)
     flag.touch()
@@ -38,8 +40,8 @@ def test_disk__ill_for_a_while__learners_train_on_and_merging_recovers_by_itself
     flag.unlink()
     learner.expect("done")
     assert [learner.wait(), syncer.wait()] == [0, 0]
-    nothing_counts_twice(run)
-    counts_add_up(run)
+    assert_nothing_counts_twice(run)
+    assert_counts_add_up(run)
     assert merged_slots(run)[-1].slot > 100, "the last round of the run"
 
 

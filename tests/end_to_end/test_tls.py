@@ -13,7 +13,7 @@ from atoll.monitor.remote.remote_model import NetworkReader
 from atoll.protocol.tls import CREDENTIALS
 from atoll.storage.directory.operator_requests import ask_to_stop
 from tests.support.launched_runs import pulled, workers_of
-from tests.support.real_runs import FAST, counts_add_up, join_error
+from tests.support.real_runs import FAST, assert_counts_add_up, join_error
 from tests.support.tls import credentials
 
 SETTINGS = {**FAST, "steps": 40, "learners": 2, "fragments": 4}
@@ -56,7 +56,7 @@ def test_run__with_tls__is_encrypted_everywhere(start, tmp_path, monkeypatch, sh
     ask_to_stop(run)  # a run of a fixed length could end during the read
     assert a.expect("done")["hash"] == b.expect("done")["hash"]
     assert [each.wait() for each in (a, b, syncer)] == [0] * 3
-    counts_add_up(run)
+    assert_counts_add_up(run)
 
 
 @pytest.mark.slow

@@ -16,7 +16,7 @@ from atoll.storage.checkpoints.files import file_of
 from atoll.testing.ports import free_port
 from atoll.testing.waiting import wait_for
 from tests.support.launched_runs import FAST, SCRIPT, merges, pid_of, workers_of
-from tests.support.real_runs import nothing_counts_twice
+from tests.support.real_runs import assert_nothing_counts_twice
 from tests.support.tapes import audit
 
 
@@ -35,7 +35,7 @@ def test_all_lost__the_run_returns_to_the_newest_intact_checkpoint(start_atoll, 
     assert again.returncode == 0, out
     assert f"checkpoint {damaged.name} is skipped" in out
     assert re.search(rf"returns to the checkpoint of slot {intact.slot}; [\d,]+ merged tokens are lost", out)
-    nothing_counts_twice(run)
+    assert_nothing_counts_twice(run)
     audit(run)
 
 
@@ -57,7 +57,7 @@ def test_shards__killed_with_their_launcher__continue(start_atoll, tmp_path: Pat
     again = start_atoll("run", "--run", "run", "--keep-contributions", str(SCRIPT))  # the run has recorded its shards
     out = again.communicate(timeout=240)[0]
     assert again.returncode == 0, out
-    nothing_counts_twice(run)
+    assert_nothing_counts_twice(run)
     audit(run)
 
 

@@ -21,7 +21,7 @@ from atoll.testing.ports import free_port
 from atoll.testing.waiting import wait_for
 from tests.support.launched_runs import FAST, merges, sessions
 from tests.support.paths import SCRIPTS
-from tests.support.real_runs import lines_of, nothing_counts_twice
+from tests.support.real_runs import assert_nothing_counts_twice, lines_of
 
 SCRIPT = str(SCRIPTS / "noted_steps.py")
 ENDLESS = ("--run", "run", "--steps", "100000", *FAST)
@@ -121,7 +121,7 @@ def test_two_machines__need_no_manual_step__from_the_start_to_a_late_site(fleet:
     assert (site.wait(), newcomer.wait()) == (0, 0)
     assert len(set(fleet.steps("a"))) == 1, "its script was never restarted"
     assert StoredRun(fleet.run).config().steps == 200_000
-    nothing_counts_twice(fleet.run)
+    assert_nothing_counts_twice(fleet.run)
 
     for machine in machines.values():
         expect(machine, "is over")

@@ -15,7 +15,7 @@ from atoll.testing.waiting import wait_for
 from tests.support.launched_runs import FAST, SCRIPT, merges
 from tests.support.marks import needs_deepspeed
 from tests.support.paths import SCRIPTS
-from tests.support.real_runs import nothing_counts_twice
+from tests.support.real_runs import assert_nothing_counts_twice
 from tests.support.tapes import tape_lines
 
 
@@ -35,7 +35,7 @@ def test_stop__paused_continued_and_ended_from_another_terminal(start_atoll, tmp
         assert each.returncode == 0, out
         assert out.endswith("is over; its model is in run/model/model.safetensors\n")
     assert first.wait(60) == 0
-    nothing_counts_twice(run)
+    assert_nothing_counts_twice(run)
     assert len(tape_lines(run, "stopline")) == 1
     assert "is over; its model is in" in refusal(run, capsys)
 

@@ -21,7 +21,7 @@ from atoll.storage.tape.records import RecoveredLine, SlotLine
 from atoll.testing.ports import free_port
 from atoll.testing.waiting import wait_for
 from tests.support.launched_runs import FAST, merges, sessions, workers_of
-from tests.support.real_runs import lines_of, nothing_counts_twice
+from tests.support.real_runs import assert_nothing_counts_twice, lines_of
 from tests.support.tapes import audit
 from tests.support.wan.servers import documented_location
 
@@ -125,7 +125,7 @@ def test_two_sites__behind_nginx__survive_a_worker_and_the_machine(start, start_
     assert any(line.learner for line in recovered)
     assert not any(line.undone_tokens for line in recovered)
     assert lines_of(run, SlotLine)[-1].version.term == 2
-    nothing_counts_twice(run)
+    assert_nothing_counts_twice(run)
     audit(run)
 
 
@@ -144,4 +144,4 @@ def test_a_run__moves_from_one_machine_to_two_and_back(start, start_atoll, tmp_p
         syncer.terminate()
         syncer.communicate()
     assert "must be below the syncer's --syncer-machines, which is 1" in extra.communicate()[0]
-    nothing_counts_twice(run)
+    assert_nothing_counts_twice(run)

@@ -48,7 +48,7 @@ def headline_of(bench: Bench) -> str:
 
 def problem_at(bench: Bench, site: str) -> str:
     """Return the problem that a site has received, which must be the headline's."""
-    [problem] = bench.told(site, Problems)[-1].problems
+    [problem] = bench.sent_to(site, Problems)[-1].problems
     assert headline_of(bench) == f"Waiting: {problem}."
     return str(problem)
 
@@ -96,7 +96,7 @@ def test_a_final_checkpoint_that_cannot_be_saved(monkeypatch: pytest.MonkeyPatch
 @pytest.mark.parametrize("reason", [ReasonCode.FAILED, ReasonCode.JOB_ENDED, ReasonCode.STOPPING])
 def test_a_run_without_learners(reason: ReasonCode) -> None:
     bench = after_one_merge()
-    bench.say("a", Leave(Reason(reason), bench.counters(2), Timings()))
+    bench.receive_from("a", Leave(Reason(reason), bench.counters(2), Timings()))
     assert headline_of(bench).endswith(
         f"({reason.sentence}). The run waits: start a learner, or end it with `atoll stop RUN`."
     )
@@ -113,7 +113,7 @@ def test_a_run_without_learners(reason: ReasonCode) -> None:
 )
 def test_ranks_that_wait_for_each_other(end_wait: Callable[[Bench], object]) -> None:
     bench = after_one_merge()
-    bench.say("a", Heartbeat(2, waiting=False, awaited_rank=3))
+    bench.receive_from("a", Heartbeat(2, waiting=False, awaited_rank=3))
     assert "Problem: a waits for its rank 3; check that rank's log" in headline_of(bench)
     end_wait(bench)
     assert "rank" not in headline_of(bench)

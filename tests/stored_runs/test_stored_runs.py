@@ -21,7 +21,7 @@ from atoll.tensors.layout import fragments_of, make_layout
 from atoll.tensors.shard_parts import hash_of_cut
 from atoll.testing.ports import free_port
 from benchmarks.speed.rehearsal.jobs import MODELS, tensors_of
-from tests.support.real_runs import lines_of, nothing_counts_twice
+from tests.support.real_runs import assert_nothing_counts_twice, lines_of
 from tests.support.record_runs import READ_LOG, SCRIPT, SITES, read_steps
 
 VERSIONS = sorted(Path(__file__).parent.glob("[0-9]*"))
@@ -44,7 +44,7 @@ def check_finished(folder: Path) -> dict:
     old_losses, _ = read_steps(folder / READ_LOG)
     new_losses, _ = read_steps(folder / "new.txt")
     assert fmean(new_losses[:4]) < 0.6 * fmean(old_losses[:4])
-    nothing_counts_twice(folder / "run")
+    assert_nothing_counts_twice(folder / "run")
     assert json.loads((folder / "run/layout.json").read_text())["cut"]
     summary = json.loads((folder / "run/summary.json").read_text())
     assert summary["phase"] == "over"

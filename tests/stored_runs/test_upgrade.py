@@ -14,7 +14,7 @@ from atoll.testing.ports import free_port
 from atoll.testing.waiting import wait_for
 from tests.support.launched_runs import FAST, merges
 from tests.support.paths import ROOT
-from tests.support.real_runs import nothing_counts_twice
+from tests.support.real_runs import assert_nothing_counts_twice
 from tests.support.record_runs import SCRIPT, read_steps
 
 VERSION_0_9 = "3d93295b73a160995a0530fb9a5c79990a66fe4c"
@@ -66,7 +66,7 @@ def test_run_of_0_9__continues_after_an_upgrade(old, start_atoll, tmp_path: Path
     assert new_site.wait(200) == 0
     console, _ = syncer.communicate(timeout=60)
     assert (syncer.returncode, names_both_versions(console)) == (0, True)
-    nothing_counts_twice(run)
+    assert_nothing_counts_twice(run)
     assert json.loads((run / "summary.json").read_text())["versions"]["atoll"].startswith("0.9")
     old_losses, old_rows = read_steps(tmp_path / "old.txt")
     new_losses, new_rows = read_steps(tmp_path / "new.txt")

@@ -38,7 +38,7 @@ SESSION = SessionId("a", 1)
 
 
 class Rig:
-    """Also stands in for the agent's shared memory: `data` is both the upload buffer and the inbox."""
+    """Connects an agent's transfers to a bulk service. `data` stands in for both the upload buffer and the inbox."""
 
     def __init__(self, threads: ThreadPool, connections: int) -> None:
         self.complete: list[tuple[Arrival, Sequence[InspectedRange]]] = []
@@ -97,7 +97,7 @@ class Rig:
 
 
 def served(scenario: Callable[[Rig], Awaitable[None]], connections: int = 3) -> None:
-    """Run a scenario."""
+    """Run a scenario against a new bulk service."""
 
     async def run() -> None:
         threads = ThreadPool(2)

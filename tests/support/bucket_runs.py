@@ -10,6 +10,9 @@ URL = "s3://runs/first"
 TRAIN = (str(SCRIPT), "--step-s", "0.05")
 
 
-def merges_go_on(run: Location, term: int, *, of) -> None:
+def wait_for_term_merges(run: Location, term: int, *, of) -> None:
+    """Wait for five more merges of this term. of: a process that must stay alive meanwhile."""
     before = len(merges(run))
-    wait_for(lambda: sum(x.version.term == term for x in merges(run)[before:]) > 4, f"merges of term {term}", of=of)
+    wait_for(
+        lambda: sum(line.version.term == term for line in merges(run)[before:]) > 4, f"merges of term {term}", of=of
+    )

@@ -158,9 +158,9 @@ class Pods:
     def close(self) -> None:
         for pod in self._logs:
             if pod.poll() is None:
-                first_process(pod).kill()  # the first process of a namespace takes the others with it
+                first_process(pod).kill()  # Killing a namespace's first process kills all of its processes.
             pod.wait()
-            print(self.log_of(pod)[-3000:])  # pytest shows it where a test failed
+            print(self.log_of(pod)[-3000:])  # pytest shows this only if the test failed.
 
 
 def first_process(pod: subprocess.Popen[bytes]) -> psutil.Process:

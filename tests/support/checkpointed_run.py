@@ -15,7 +15,7 @@ SESSION = SessionId("a", 1)
 
 
 class Run(FakeRun):
-    """Has 30 slots, and reads a row in each."""
+    """A run of 30 slots that reads one row in each."""
 
     def __init__(self, path: Path) -> None:
         super().__init__(path)

@@ -1,4 +1,4 @@
-"""Sources without real files, for the sites of `fleet.py`. A sample is (source, file, index)."""
+"""Sources without real files, for the sites of `data_fleet.py`. A sample is (source, file, index)."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ class Corpus(FileSource):
         end = 0
         size = self.length(part.file)
         for index in np.flatnonzero(part.holds(np.arange(size))).tolist():
-            self.read = self.read + index + 1 - end
+            self.read += index + 1 - end
             end = index + 1
             yield SampleChunk(end, 1, (self.name, self.labels[part.file], index))
         self.read += size - end
@@ -51,7 +51,7 @@ class Corpus(FileSource):
 
 
 class IndexedCorpus(Corpus, IndexedSource):
-    """The same with random access."""
+    """A corpus with random access."""
 
 
 class Mix:
@@ -67,10 +67,10 @@ class Mix:
         self._batch = batch
 
     def batches(self, inputs: Inputs, seed: int) -> Iterator[list[Any]]:
-        chance = random.Random(seed)
+        rng = random.Random(seed)
         samples = [inputs.samples(index) for index in range(len(self.sources))]
         while True:
-            yield list(map(next, chance.choices(samples, [source.weight for source in self.sources], k=self._batch)))
+            yield list(map(next, rng.choices(samples, [source.weight for source in self.sources], k=self._batch)))
 
 
 def site_of(fleet: Fleet, sources: list[Corpus], ranks: int = 1, batch: int = 8) -> Site:

@@ -22,7 +22,8 @@ from atoll.protocol.reasons import Reason, ReasonCode
 from atoll.storage.tape.records import NoticeLine, ProblemsLine
 from tests.support.syncer_bench import Bench
 
-LIVES = {
+# Each session is (start time, duration of a step, time of its kill).
+SESSION_PLANS = {
     "one": [(0, 1, np.inf)],
     "three": [(0, 1, np.inf)] * 3,
     "unequal": [(0, 1, np.inf), (0, 2, np.inf), (0, 3, np.inf)],
@@ -66,14 +67,15 @@ class Site:
         if self.is_online:
             sent = self.fleet.bench.sent[self.fleet.bench.streams[self.name]]
             before = len(sent)
-            self.fleet.bench.say(self.name, item.message)
+            self.fleet.bench.receive_from(self.name, item.message)
             self._inbox += [message for message in sent[before:] if isinstance(message, FilesGranted | RowsGranted)]
 
     def _wait(self, timeout_s: float) -> list[MessageReceived]:
         has_lease = any(isinstance(answer, RowsGranted) or any(answer.leases) for answer in self._inbox)
         if not has_lease and isinstance(leases.time, SimpleNamespace):
             leases.time.s += timeout_s
-        self.fleet.waits += self.leader.steps > 0
+        if self.leader.steps > 0:
+            self.fleet.waits += 1
         inbox = self._inbox
         self._inbox = []
         return [MessageReceived(message, 0) for message in inbox]
@@ -85,10 +87,10 @@ class Site:
             self.leader.receive(answer)
         self._inbox = []
         with contextlib.ExitStack() as holds:
-            for rank, each in enumerate(self._followers, 1):
-                holds.enter_context(each.feeds.held())
-                each.record_step()
-                self.leader.files.update(each.feeds.collect_states(each.steps, leases.time.monotonic()), rank)
+            for rank, follower in enumerate(self._followers, 1):
+                holds.enter_context(follower.feeds.held())
+                follower.record_step()
+                self.leader.files.update(follower.feeds.collect_states(follower.steps, leases.time.monotonic()), rank)
             self.leader.record_step()
             answers = self.leader.take_answers()
             for follower in self._followers:
@@ -97,7 +99,7 @@ class Site:
         return batches
 
     def poll(self) -> None:
-        """Do what a learner does while it waits for its data."""
+        """Poll for leases, as a learner does while it waits for its data."""
         self.leader.poll()
         for item in self._wait(0):
             self.leader.receive(item.message)
@@ -108,9 +110,11 @@ class Site:
         return [int(row) for batch in batches for row in (batch["row"] if isinstance(batch, dict) else batch)]
 
     def kill(self) -> None:
-        """End the session without another word about the data."""
+        """End the session without a final report on its data."""
         self.is_online = False
-        self.fleet.bench.say(self.name, Leave(Reason(ReasonCode.LEFT), self.fleet.bench.counters(0), Timings()))
+        self.fleet.bench.receive_from(
+            self.name, Leave(Reason(ReasonCode.LEFT), self.fleet.bench.counters(0), Timings())
+        )
         self.close()
 
     def close(self) -> None:
@@ -140,9 +144,9 @@ class Fleet:
         lines = self.bench.written(ProblemsLine)
         return list(lines[-1].problems) if lines else []
 
-    def train(self, make: Callable[[], Any], lives: list[tuple[int, int, float]], **site: int) -> Counter[int]:
-        """Return how often each row was trained on. lives: start, duration of a step, and death of each session."""
-        due = [(start, index) for index, (start, *_) in enumerate(lives)]
+    def train(self, make: Callable[[], Any], plans: list[tuple[int, int, float]], **site: int) -> Counter[int]:
+        """Return how often each row was trained on. plans: one value of SESSION_PLANS."""
+        due = [(start, index) for index, (start, *_) in enumerate(plans)]
         rows = Counter()
         running = {}
         heapq.heapify(due)
@@ -150,11 +154,12 @@ class Fleet:
             now, index = heapq.heappop(due)
             if index not in running:
                 running[index] = Site(self, make, **site)
-            if now >= lives[index][2]:
+            _, step_time, killed_at = plans[index]
+            if now >= killed_at:
                 running[index].kill()
                 continue
             rows.update(running[index].rows())
-            heapq.heappush(due, (now + lives[index][1], index))
+            heapq.heappush(due, (now + step_time, index))
         for site in running.values():
             site.close()
         return rows

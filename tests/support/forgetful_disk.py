@@ -1,7 +1,7 @@
-"""A disk that forgets at a crash what was not synced, under the real code.
+"""A simulated disk that loses unsynced data in a crash.
 
-Only the syncs are watched. What a file holds when it is synced is safe; of what came later each page of 4 KiB may have
-reached the disk or not, and so may names that were made since their folder was synced.
+It intercepts only the syncs. A file's content at its last sync is durable. Each 4 KiB page written later survives at
+random, and so does each name created since its folder's last sync.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ PAGE = 4096
 
 
 class ForgetfulDisk:
-    """Watches everything below `root`. `forgets`: says of each sync whether it does nothing, as if it were left out."""
+    """Tracks syncs below `root`. forgets: returns whether to ignore the sync of a path, as if it were missing."""
 
     def __init__(
         self, root: Path, monkeypatch: pytest.MonkeyPatch, forgets: Callable[[Path], bool] = lambda path: False
@@ -25,9 +25,9 @@ class ForgetfulDisk:
         self._root = root
         self._forgets = forgets
         self._names: dict[Path, set[str]] = {}
-        """Folder -> its names at its last sync."""
-        self._safe: dict[int, bytes] = {}
-        """Inode -> what it held at its last sync."""
+        """Names in each folder at its last sync."""
+        self._synced: dict[int, bytes] = {}
+        """Content of each inode at its last sync."""
         for name in ("fsync", "fdatasync"):
             monkeypatch.setattr(os, name, self._watched(getattr(os, name)))
 
@@ -38,29 +38,29 @@ class ForgetfulDisk:
                 if path.is_dir():
                     self._names[path] = set(os.listdir(path))
                 else:
-                    self._safe[os.fstat(fd).st_ino] = path.read_bytes()
+                    self._synced[os.fstat(fd).st_ino] = path.read_bytes()
 
         return sync
 
-    def crash(self, to: Path, chance: random.Random) -> None:
-        """What a machine finds that comes back after a power cut, as a copy."""
+    def crash(self, to: Path, rng: random.Random) -> None:
+        """Copy the files to `to` as they might be after a power cut."""
         for folder in [self._root, *sorted(path for path in self._root.rglob("*") if path.is_dir())]:
             target = to / folder.relative_to(self._root)
             unsynced = folder != self._root and folder.name not in self._names.get(folder.parent, ())
-            if folder != self._root and (not target.parent.exists() or (unsynced and chance.random() < 0.5)):
+            if folder != self._root and (not target.parent.exists() or (unsynced and rng.random() < 0.5)):
                 continue
             target.mkdir(parents=True, exist_ok=True)
-            known = self._names.get(folder, set())
+            synced_names = self._names.get(folder, set())
             for path in (path for path in folder.iterdir() if path.is_file()):
-                if path.name in known or chance.random() < 0.5:
-                    (target / path.name).write_bytes(self._left(path, chance))
+                if path.name in synced_names or rng.random() < 0.5:
+                    (target / path.name).write_bytes(self._surviving_bytes(path, rng))
 
-    def _left(self, path: Path, chance: random.Random) -> bytes:
-        """Some pages of now, the others as they were synced; where there are none, zeros."""
-        now = path.read_bytes()
-        safe = self._safe.get(path.stat().st_ino, b"")
-        size = len(now) if chance.random() < 0.5 else len(safe) or len(now)
-        now = now.ljust(size, b"\0")
-        safe = safe.ljust(size, b"\0")
-        pages = [(now if chance.random() < 0.5 else safe)[at : at + PAGE] for at in range(0, size, PAGE)]
+    def _surviving_bytes(self, path: Path, rng: random.Random) -> bytes:
+        """Return a random mix of the file's current and synced pages. Missing pages are zeros."""
+        current = path.read_bytes()
+        synced = self._synced.get(path.stat().st_ino, b"")
+        size = len(current) if rng.random() < 0.5 else len(synced) or len(current)
+        current = current.ljust(size, b"\0")
+        synced = synced.ljust(size, b"\0")
+        pages = [(current if rng.random() < 0.5 else synced)[at : at + PAGE] for at in range(0, size, PAGE)]
         return b"".join(pages)[:size]

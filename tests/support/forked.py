@@ -1,6 +1,6 @@
-"""Processes that have torch from their first moment: importing it takes 2 to 5 s of a core.
+"""Processes that start with torch already imported, which saves 2 to 5 CPU seconds each.
 
-They come from a server that has imported it and forks, and share nothing else with it or each other.
+A fork server imports torch once. The processes share nothing else with it or with each other.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ SERVER.set_forkserver_preload(["torch", "torch._dynamo", "atoll.learner.pytorch.
 
 
 class Forked:
-    """What subprocess.Popen has, for `work(*args)` in a process of its own; its result is the exit status."""
+    """Runs `work(*args)` in a new process, with the interface of subprocess.Popen. Its result is the exit status."""
 
     def __init__(self, work: Callable[..., int], *args: Any, env: dict[str, str]) -> None:
         pipes = [SERVER.Pipe(duplex=False) for _ in ("stdout", "stderr")]
@@ -33,23 +33,23 @@ class Forked:
         self.pid = self._process.pid
 
     def poll(self) -> int | None:
-        """The exit status, minus the signal that ended it; None while it lives."""
+        """Return the exit status, the negated signal that ended the process, or None while it runs."""
         return self._process.exitcode
 
     def wait(self, timeout: float) -> int:
-        """The same, once it has ended."""
+        """Wait for the process to end, and return its exit status."""
         self._process.join(timeout)
         if self._process.exitcode is None:
             raise subprocess.TimeoutExpired(str(self._process), timeout)
         return self._process.exitcode
 
     def send_signal(self, number: int) -> None:
-        """If it lives."""
+        """Send a signal, unless the process has ended."""
         if self._process.exitcode is None:
             os.kill(self.pid, number)
 
     def kill(self) -> None:
-        """kill -9, if it lives."""
+        """Send SIGKILL, unless the process has ended."""
         self._process.kill()
 
 

@@ -9,7 +9,7 @@ from torch import nn
 
 
 def names() -> dict[str, Any]:
-    """What a user's script has before."""
+    """Return the variables that a user's script defines before a snippet."""
     model = nn.Sequential(nn.BatchNorm1d(4), nn.Linear(4, 2))
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     inputs = torch.randn(8, 4)

@@ -10,8 +10,10 @@ SETTINGS = {"steps": 10_000, "interval": 4, "fragments": 2, "heartbeat_interval_
 
 
 def serving(start: Start) -> str:
-    """The address of a new syncer."""
-    return f"127.0.0.1:{start('syncer', settings=SETTINGS).expect('listening')['port']}"
+    """Start a syncer, and return its address."""
+    syncer = start("syncer", settings=SETTINGS)
+    port = syncer.expect("listening")["port"]
+    return f"127.0.0.1:{port}"
 
 
 def small_model() -> tuple[torch.nn.Module, torch.optim.Optimizer]:

@@ -1,4 +1,4 @@
-"""What tests of whole runs look at."""
+"""Helpers that inspect the tape and the processes of a launched run."""
 
 from __future__ import annotations
 
@@ -25,13 +25,13 @@ MARK = "ATOLL_TEST_MARK"
 
 
 def merges(run: Location) -> list[SlotLine]:
-    """The merges so far."""
+    """Return the merges so far."""
     lines = (entry.record for entry in read_tape(run / "tape")) if (run / "tape").is_dir() else ()
     return [line for line in lines if isinstance(line, SlotLine) and line.merged]
 
 
 def sessions(run: Path, name: str) -> int:
-    """How often a learner of this name has joined."""
+    """Count how often a learner of this name has joined."""
     lines = (entry.record for entry in read_tape(run / "tape"))
     return sum(isinstance(line, GrantLine) and line.session.name == name for line in lines)
 
@@ -48,24 +48,24 @@ def workers_of(pid: int) -> list[psutil.Process]:
 
 def pulled(reader: NetworkReader, wait_s: float = 0.0) -> tuple[Any, bool]:
     """Read the model, and try again if merges overtake the reader, as `atoll export --every` does."""
-    found = []
+    results = []
 
     def read() -> bool:
         with contextlib.suppress(OvertakenError):
-            found.append(reader.read(wait_s))
-        return bool(found)
+            results.append(reader.read(wait_s))
+        return bool(results)
 
     wait_for(read, "equal versions on all shards")
-    return found[0]
+    return results[0]
 
 
 def processes(mark: str) -> dict[int, str]:
-    """All processes that inherited the mark, with their commands."""
-    found = {}
+    """Return the command of each process that inherited the mark, by process ID."""
+    commands = {}
     for entry in filter(str.isdigit, os.listdir("/proc")):
         try:
             if f"{MARK}={mark}".encode() in Path("/proc", entry, "environ").read_bytes():
-                found[int(entry)] = Path("/proc", entry, "cmdline").read_bytes().replace(b"\0", b" ").decode()[:200]
+                commands[int(entry)] = Path("/proc", entry, "cmdline").read_bytes().replace(b"\0", b" ").decode()[:200]
         except OSError:
             continue
-    return found
+    return commands

@@ -17,8 +17,8 @@ S = 1_000 * MS
 P = 2
 
 
-class Hand:
-    """A learner with P = 2, s = 2, fed by hand; steps take 100 ms."""
+class LearnerBench:
+    """A learner machine with two fragments and two steps per slot. Steps take 100 ms."""
 
     def __init__(
         self,
@@ -66,8 +66,8 @@ class Hand:
 
 
 def only(actions: list[Any], kind: type) -> list[Any]:
-    return [a for a in actions if isinstance(a, kind)]
+    return [action for action in actions if isinstance(action, kind)]
 
 
 def captures(actions: list[Any]) -> list[tuple[int, int]]:
-    return [(a.announce.fragment, a.announce.slot) for a in only(actions, Capture)]
+    return [(action.announce.fragment, action.announce.slot) for action in only(actions, Capture)]

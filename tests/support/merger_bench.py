@@ -34,7 +34,7 @@ def config(**settings: object) -> RunConfig:
 
 
 class Bench:
-    """One fragment, from version 0 on."""
+    """A merger of one fragment, starting at version 0."""
 
     def __init__(self, threads: int = 2, specs: tuple[TensorSpec, ...] = SPECS, **settings: object) -> None:
         self.config = config(**settings)
@@ -51,11 +51,14 @@ class Bench:
         kind = self.config.payload
         payload = encode_fragment(self.flat(seed) if flat is None else flat, fragment, kind).numpy()
         grid = self.merger.grids[0]
-        looked = [inspect_range(payload, grid, index, kind) for index in range(len(grid))]
-        return Sent(payload, tensor_norms(grid.ranges, looked), weight)
+        inspected = [inspect_range(payload, grid, index, kind) for index in range(len(grid))]
+        return Sent(payload, tensor_norms(grid.ranges, inspected), weight)
 
     def merge(self, sent: list[Sent], n: int = 1, *, exact: bool = False, rates: OuterRates = RATES, bits: int = 16):
-        inputs = tuple(Input(ContributionId(SessionId(f"l{i}", 1), 0, 1), each.weight) for i, each in enumerate(sent))
+        inputs = tuple(
+            Input(ContributionId(SessionId(f"l{i}", 1), 0, 1), contribution.weight)
+            for i, contribution in enumerate(sent)
+        )
         action = Merge(n, 0, Version(1, n - 1), Version(1, n), inputs, rates, exact, bits, self.config.first_band_rows)
         done, self.made = self.merger.merge(action, self.state, sent)
         return done

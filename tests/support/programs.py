@@ -25,7 +25,7 @@ def _newest(folder: Path, pattern: str) -> Path:
 
 
 def _titan_checkpoint(lab: Lab, folder: Path) -> dict[str, torch.Tensor]:
-    """The PyTorch that has written a checkpoint must convert it."""
+    """Load torchtitan's newest checkpoint, converted by the PyTorch version that wrote it."""
     converter = sys.executable, "-m", "torch.distributed.checkpoint.format_utils", "dcp_to_torch"
     lab.finish(lab.start(*converter, _newest(folder, "checkpoint/*/step-*"), folder / "saved.pt"))
     return torch.load(folder / "saved.pt")

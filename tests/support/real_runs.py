@@ -26,10 +26,11 @@ def address_of(syncer: Any) -> str:
 
 
 def lines_of(run: Path, kind: type) -> list[Any]:
-    return [e.record for e in read_tape(run / "tape") if isinstance(e.record, kind)]
+    return [entry.record for entry in read_tape(run / "tape") if isinstance(entry.record, kind)]
 
 
-def counts_add_up(run: Path) -> None:
+def assert_counts_add_up(run: Path) -> None:
+    """Assert that each session's tokens were all merged, overwritten or lost."""
     for end in lines_of(run, records.SessionEndLine):
         rows = zip(end.merged, end.overwritten, end.lost, strict=True)
         assert all(sum(row) == end.tokens for row in rows)
@@ -39,8 +40,8 @@ def merged_slots(run: Path) -> list[records.SlotLine]:
     return [line for line in lines_of(run, records.SlotLine) if line.merged]
 
 
-def nothing_counts_twice(run: Path) -> None:
-    """Versions of each fragment follow one another, and no contribution is merged twice."""
+def assert_nothing_counts_twice(run: Path) -> None:
+    """Assert that each fragment's versions are consecutive, and that no contribution is merged twice."""
     newest: dict[int, Version] = {}
     seen = set()
     for line in lines_of(run, records.SlotLine | records.RecoveredLine | records.ReopenedLine):

@@ -1,4 +1,4 @@
-"""A TCP relay before a port of this machine, as `ssh -L` and `docker -p` are; or as a thin link with deep buffers."""
+"""A TCP relay that imitates `ssh -L`, `docker -p`, or a slow link with deep buffers."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import time
 class Relay:
     """A TCP relay in front of a port of this machine; `cut` closes all connections and refuses new ones.
 
-    bytes_per_s: of all connections together, each way; 0: no limit. keep: collect all bytes in `seen`.
+    bytes_per_s: total rate limit in each direction, or 0 for none. keep: collect all bytes in `seen`.
     """
 
     def __init__(self, port: int, host: str = "127.0.0.1", bytes_per_s: float = 0.0, *, keep: bool = False) -> None:
@@ -23,7 +23,7 @@ class Relay:
         self._open = True
         self._pairs: list[tuple[socket.socket, socket.socket]] = []
         self.way_bytes = [0, 0]
-        """To the port, and from it."""
+        """Bytes relayed to the port, and from it."""
         self._server = socket.create_server((host, 0))
         self.port = self._server.getsockname()[1]
         threading.Thread(target=self._accept, daemon=True).start()
@@ -44,7 +44,7 @@ class Relay:
 
     @property
     def moved_bytes(self) -> int:
-        """Both ways."""
+        """Bytes relayed in both directions."""
         return sum(self.way_bytes)
 
     def _pump(self, way: int, source: socket.socket, target: socket.socket) -> None:

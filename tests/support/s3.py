@@ -66,7 +66,7 @@ class FaultyProxy(ThreadingHTTPServer):
         "409": (409, "ConditionalRequestConflict"),
         "503": (503, "SlowDown"),
     }
-    request_queue_size = 128  # with the default of 5, parallel reads wait a second for TCP to retry
+    request_queue_size = 128  # With the default of 5, parallel reads wait a second for TCP to retry.
 
     def __init__(self, endpoint: str) -> None:
         super().__init__(("127.0.0.1", 0), _Relay)
@@ -94,7 +94,7 @@ class _Relay(BaseHTTPRequestHandler):
         body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
         faults = [kind for kind in proxy.faults if kind != "409" or "If-None-Match" in self.headers]
         fault = proxy.chance.choice(faults) if faults and proxy.chance.random() < proxy.share else "sound"
-        if "409" in faults and proxy.chance.random() < 5 * proxy.share:  # conditional writes are rare
+        if "409" in faults and proxy.chance.random() < 5 * proxy.share:  # Conditional writes are rare.
             fault = "409"
         proxy.counts.update(["LIST" if "list-type" in self.path else self.command, fault])
         if fault == "stall":

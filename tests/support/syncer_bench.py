@@ -1,4 +1,4 @@
-"""A syncer machine with a hand on every event, for rules that a whole world shows only by chance."""
+"""A syncer machine that a test feeds event by event, for rules that a simulation reaches only by chance."""
 
 from __future__ import annotations
 
@@ -72,7 +72,7 @@ class Bench:
         self.feed(Started(1, has_init=has_init))
 
     def answer(self, event: Any) -> None:
-        """Every shard says the same."""
+        """Feed the same event from every shard."""
         for shard in range(self.shards):
             self.feed(event if self.shards == 1 else FromShard(shard, event))
 
@@ -102,7 +102,7 @@ class Bench:
         self.feed(Wake())
 
     def hello(self, name: str, **kw: Any) -> Any:
-        """The answer: Welcome or Refuse."""
+        """Open a stream for a learner, and return the syncer's Welcome or Refuse."""
         stream = len(self.sent) + len(self.streams) + 1000
         hello = Hello(
             kw.get("protocol", PROTOCOL_VERSION),
@@ -121,7 +121,8 @@ class Bench:
             self.sessions[name] = SessionId(name, answer.generation)
         return answer
 
-    def say(self, name: str, message: Any) -> list[Any]:
+    def receive_from(self, name: str, message: Any) -> list[Any]:
+        """Feed a message from this learner, and return the syncer's actions."""
         return self.feed(Received(self.streams[name], message))
 
     def counters(self, steps: int) -> Counters:
@@ -133,10 +134,10 @@ class Bench:
         self.report(name, 0)
 
     def report(self, name: str, steps: int) -> None:
-        self.say(name, Report(self.counters(steps)))
+        self.receive_from(name, Report(self.counters(steps)))
 
     def beat(self, name: str, steps: int, waiting: bool = False) -> None:
-        self.say(name, Heartbeat(steps, waiting))
+        self.receive_from(name, Heartbeat(steps, waiting))
 
     def announce(self, name: str, seq: int, slot: int, *, steps: int, c_steps: int = 2, **kw: Any) -> Announce:
         message = Announce(
@@ -150,7 +151,7 @@ class Bench:
             kw.get("counters", self.counters(steps)),
             kw.get("size_bytes", 20),
         )
-        self.say(name, message)
+        self.receive_from(name, message)
         return message
 
     def arrive(self, name: str, message: Announce, **kw: Any) -> None:
@@ -166,36 +167,39 @@ class Bench:
         )
 
     def _admission_of(self, name: str, message: Announce) -> int:
-        """As of its newest Accept."""
+        """Return the admission number of the contribution's newest Accept."""
         key = ContributionId(self.sessions[name], message.fragment, message.seq)
-        return max((a.admission for a in self.actions if isinstance(a, Accept) and a.id == key), default=0)
+        return max(
+            (action.admission for action in self.actions if isinstance(action, Accept) and action.id == key), default=0
+        )
 
-    def told(self, name: str, kind: type) -> list[Any]:
-        return [m for m in self.sent.get(self.streams[name], []) if isinstance(m, kind)]
+    def sent_to(self, name: str, kind: type) -> list[Any]:
+        """Return the messages of one kind that the syncer sent to this learner."""
+        return [message for message in self.sent.get(self.streams[name], []) if isinstance(message, kind)]
 
     def written(self, kind: type) -> list[Any]:
-        records = [a.record for a in self.actions if isinstance(a, Write | Commit)]
-        return [r for r in records if isinstance(r, kind)]
+        records = [action.record for action in self.actions if isinstance(action, Write | Commit)]
+        return [record for record in records if isinstance(record, kind)]
 
 
 def restarted(bench: Bench) -> None:
-    """The syncer is gone; the next one has its tape, and nothing else."""
-    standing = RunSnapshot()
-    for record in [a.record for a in bench.actions if isinstance(a, Write | Commit)]:
-        standing.feed(record)
+    """Replace the syncer with a new one that has only its tape."""
+    snapshot = RunSnapshot()
+    for record in [action.record for action in bench.actions if isinstance(action, Write | Commit)]:
+        snapshot.feed(record)
     bench.core = Syncer(bench.config, bench.layout)
     bench.actions.clear()
-    committed = standing.committed
-    bench.feed(Started(2, False, standing.run_state(), committed.fragments(), committed.checkpoints))
+    committed = snapshot.committed
+    bench.feed(Started(2, False, snapshot.run_state(), committed.fragments(), committed.checkpoints))
 
 
 def back(bench: Bench, name: str) -> Welcome:
-    """The same session on a new stream. It holds the newest model."""
+    """Reconnect a session on a new stream. Its learner holds the newest model."""
     welcome = bench.hello(name, generation=bench.sessions[name].generation)
     assert isinstance(welcome, Welcome)
-    for query in bench.told(name, AnchorQuery):
-        bench.say(name, Anchors(query.turn, bench.core.fragments.versions()))
-    for request in bench.told(name, AnchorRequest):
+    for query in bench.sent_to(name, AnchorQuery):
+        bench.receive_from(name, Anchors(query.turn, bench.core.fragments.versions()))
+    for request in bench.sent_to(name, AnchorRequest):
         bench.answer(ValuesArrived(request.fragment, request.turn, True, HASH))
     return welcome
 

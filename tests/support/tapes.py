@@ -1,4 +1,4 @@
-"""The tape of a run as a test may look at it: parsed lines, and the file that a test may damage."""
+"""Helpers that read, write and audit the tape of a run."""
 
 from __future__ import annotations
 
@@ -18,27 +18,27 @@ from tests.support.paths import ROOT
 
 
 def tape_path(run: Path) -> Path:
-    """The only tape file of a small run."""
+    """Return the only tape file of a small run."""
     path = newest_file(run / "tape")
     assert path is not None, f"{run} has no tape"
     return path
 
 
 def tape_lines(run: Path, kind: str = "") -> list[dict[str, Any]]:
-    """The whole lines so far, of one kind or all but the head."""
+    """Return the complete lines of one kind so far; by default, all except the head."""
     path = newest_file(run / "tape")
     text = "" if path is None else path.read_text()
-    found = [json.loads(line) for line in text.splitlines(keepends=True) if line.endswith("\n")]
-    return [line for line in found if line["kind"] == kind or (not kind and line["kind"] != "headline")]
+    lines = [json.loads(line) for line in text.splitlines(keepends=True) if line.endswith("\n")]
+    return [line for line in lines if line["kind"] == kind or (not kind and line["kind"] != "headline")]
 
 
 def merged_slots(run: Path) -> list[int]:
-    """Slots that made a version, in the order of their commits."""
+    """Return the slots that produced a version, in commit order."""
     return [line["slot"] for line in tape_lines(run, "slotline") if line["merged"]]
 
 
 def write_tape(folder: Path, records: Sequence[Record]) -> None:
-    """A whole tape at once, as a syncer of term 1 writes it."""
+    """Write a whole tape, as a syncer of term 1 would."""
     tape = Tape(folder, 1, "")
     for record in records:
         tape.append(record)
@@ -65,5 +65,5 @@ def audit(run: Path) -> str:
 
 
 def pids_of(run: Path) -> dict[str, int]:
-    """The processes of a run, by name, as its launcher tells them."""
-    return {name: found["pid"] for name, found in json.loads((run / "processes.json").read_text()).items()}
+    """Return the process IDs that a run's launcher recorded, by name."""
+    return {name: entry["pid"] for name, entry in json.loads((run / "processes.json").read_text()).items()}

@@ -18,38 +18,38 @@ def equal(count: int, **spec: Any) -> list[LearnerSpec]:
 
 
 def world(learners: list[LearnerSpec], **settings: Any) -> World:
-    """A finished run. Tests share it, so they must not change it."""
+    """Return a finished run. Tests share it, so they must not change it."""
     return _finished(tuple(learners), **settings)
 
 
 @cache
 def _finished(learners: tuple[LearnerSpec, ...], **settings: Any) -> World:
-    made = World(seed=3, learners=learners, **{"fragments": 4, "interval": 8, "steps": 160, **settings})
-    made.run()
-    return made
+    run = World(seed=3, learners=learners, **{"fragments": 4, "interval": 8, "steps": 160, **settings})
+    run.run()
+    return run
 
 
-def tape_of(made: World) -> list[Record]:
-    sizes = tuple(fragment.size for fragment in made.layout.fragments)
-    first = RunLine(0, "now", made.config.to_dict(), made.layout.fingerprint, sizes, {"atoll": "0"}, ())
-    return [first, *made.syncer.tape]
+def tape_of(run: World) -> list[Record]:
+    sizes = tuple(fragment.size for fragment in run.layout.fragments)
+    first = RunLine(0, "now", run.config.to_dict(), run.layout.fingerprint, sizes, {"atoll": "0"}, ())
+    return [first, *run.syncer.tape]
 
 
 def write_tape(run_dir: Path, lines: list[Record]) -> Path:
-    """A run's directory with nothing but its tape."""
+    """Create a run directory that holds only a tape."""
     run_dir.mkdir(parents=True, exist_ok=True)
     tapes.write_tape(run_dir / "tape", lines)
     return run_dir
 
 
 def work(name: str, generation: int, fragment: int, seq: int) -> ContributionId:
-    """The name of a contribution."""
+    """Return the ID of a contribution."""
     return ContributionId(SessionId(name, generation), fragment, seq)
 
 
 def crashed(back_after_ns: int | None = 3 * S) -> World:
-    """A run of three learners, of which l1 is killed."""
-    made = World(seed=5, learners=equal(3), fragments=4, interval=8, steps=160)
-    made.at(6 * S, lambda: made.crash("l1", back_after_ns=back_after_ns))
-    made.run()
-    return made
+    """Return a finished run of three learners, in which l1 was killed."""
+    run = World(seed=5, learners=equal(3), fragments=4, interval=8, steps=160)
+    run.at(6 * S, lambda: run.crash("l1", back_after_ns=back_after_ns))
+    run.run()
+    return run

@@ -17,7 +17,7 @@ from atoll.storage.tape.files import is_closed
 from atoll.storage.tape.records import GrantLine, RecoveredLine
 from atoll.testing.ports import free_port
 from atoll.testing.waiting import wait_for
-from tests.support.bucket_runs import TRAIN, URL, merges_go_on
+from tests.support.bucket_runs import TRAIN, URL, wait_for_term_merges
 from tests.support.launched_runs import FAST, merges
 from tests.support.real_runs import lines_of
 from tests.support.tapes import audit
@@ -45,7 +45,7 @@ def test_same_command__continues_on_an_empty_machine__and_any_machine_steers(s3,
     words = ("run", "--run", URL, "--listen", f"0.0.0.0:{free_port()}", "--steps", "100000", "--keep-contributions")
     words = (*words, "--eval", evaluate, "--set", "shards=2", *FAST, *TRAIN)
     first = start_atoll(*words, XDG_STATE_HOME=str(tmp_path / "first"))
-    merges_go_on(run, 1, of=first)
+    wait_for_term_merges(run, 1, of=first)
     ticket = atoll("ticket", "add", URL, "lab").splitlines()[-1]
     site = start_atoll("run", *TRAIN, ATOLL_JOIN=ticket, AWS_SECRET_ACCESS_KEY="")
     wait_for(lambda: len(merges(run)[-1].merged) == 2 and read_evals(run), "the site, and an evaluation", of=first)
@@ -63,7 +63,7 @@ def test_same_command__continues_on_an_empty_machine__and_any_machine_steers(s3,
     shutil.rmtree(tmp_path / "first")
     atoll("resume", URL)
     again = start_atoll(*words)
-    merges_go_on(run, 3, of=again)
+    wait_for_term_merges(run, 3, of=again)
     wait_for(lambda: len(merges(run)[-1].merged) == 2, "the site with its old ticket", of=again)
     assert "1 syncer restart" in atoll("status", URL)
     assert f"{URL}/model/model.safetensors" in atoll("stop", URL)
@@ -88,15 +88,15 @@ def test_standbys__replace_a_dead_and_a_frozen_syncer(s3, start_atoll, atoll, tm
     wait_for((run / "listening.json").exists, "the syncer listens", of=first)
     second = syncer(1)
     site = start_atoll("run", "--learners", "2", *TRAIN, ATOLL_JOIN=(run / "ticket").read_bytes().decode())
-    merges_go_on(run, 1, of=site)
+    wait_for_term_merges(run, 1, of=site)
     wait_for(lambda: len(merges(run)[-1].merged) == 2, "both learners", of=site)
     first.kill()
     shutil.rmtree(tmp_path / "machine0", ignore_errors=True)
-    merges_go_on(run, 2, of=second)
+    wait_for_term_merges(run, 2, of=second)
 
     third = syncer(0)
     second.send_signal(signal.SIGSTOP)
-    merges_go_on(run, 3, of=third)
+    wait_for_term_merges(run, 3, of=third)
     second.send_signal(signal.SIGCONT)
     assert any("standing by: syncer 3" in line for line in second.stdout)
     atoll("stop", where)
@@ -115,7 +115,7 @@ def test_pause__while_the_syncer_fails__pauses_the_run(s3, start_atoll, atoll, t
     wait_for((run / "listening.json").exists, "the syncer listens", of=first)
     start_atoll("syncer", "--run", URL, "--listen", addresses[1])
     site = start_atoll("run", *TRAIN, ATOLL_JOIN=(run / "ticket").read_bytes().decode())
-    merges_go_on(run, 1, of=site)
+    wait_for_term_merges(run, 1, of=site)
     first.send_signal(fault)
     assert "is paused" in atoll("pause", URL)
     assert is_closed(run / "tape")
@@ -135,20 +135,20 @@ def test_store_is_away_at_the_first_hello__the_learner_tries_again(s3, start_ato
     site = start_atoll("run", *TRAIN, ATOLL_JOIN=ticket)
     assert any("the run cannot begin yet" in line for line in first.stdout)
     s3.send_signal(signal.SIGCONT)
-    merges_go_on(run, 1, of=site)
+    wait_for_term_merges(run, 1, of=site)
 
 
 def test_store_is_away__merges_wait__and_nobody_takes_over(s3, start_atoll, atoll) -> None:
     run = location_of(URL)
     words = ("--run", URL, "--listen", f"127.0.0.1:{free_port()}")
     first = start_atoll("run", *words, "--steps", "100000", "--keep-contributions", *FAST, *TRAIN)
-    merges_go_on(run, 1, of=first)
+    wait_for_term_merges(run, 1, of=first)
     standby = start_atoll("syncer", "--run", URL)
     assert "standing by" in standby.stdout.readline()
     s3.send_signal(signal.SIGSTOP)
     assert "cannot be read" in standby.stdout.readline()
     s3.send_signal(signal.SIGCONT)
-    merges_go_on(run, 1, of=first)
+    wait_for_term_merges(run, 1, of=first)
     atoll("stop", URL)
     assert (first.wait(60), standby.wait(60), newest_number(run)) == (0, 0, 1)
     audit(run)

@@ -18,7 +18,7 @@ from atoll.common.bucket import location_of
 from atoll.storage.models.final_model import final_model_of
 from atoll.storage.tape.files import is_closed
 from atoll.testing.ports import free_port
-from tests.support.bucket_runs import TRAIN, URL, merges_go_on
+from tests.support.bucket_runs import TRAIN, URL, wait_for_term_merges
 from tests.support.launched_runs import FAST
 from tests.support.s3 import FaultyProxy
 
@@ -35,7 +35,7 @@ def proxy(s3) -> Iterator[FaultyProxy]:
 @pytest.mark.parametrize(("fault", "cause"), [("expired", "expired credentials"), ("stall", "no answer")])
 def test_pause_without_a_store__ends__and_its_command_continues(proxy, start_atoll, tmp_path, fault, cause) -> None:
     first = start_atoll(*RUN, "--run", URL, *TRAIN, AWS_ENDPOINT=proxy.url)
-    merges_go_on(location_of(URL), 1, of=first)
+    wait_for_term_merges(location_of(URL), 1, of=first)
     proxy.faults = [fault]
     warning = next(line for line in first.stdout if "the run's store fails" in line)
     assert cause in warning
@@ -45,7 +45,7 @@ def test_pause_without_a_store__ends__and_its_command_continues(proxy, start_ato
     assert (first.returncode, "Traceback" in out) == (2, False), out
     assert "l1 ends while the run's store fails; its model is saved" in out
     options = re.search(r"add: (--init .*)", out.splitlines()[-1])[1].split()
-    merges_go_on(tmp_path / "new", 1, of=start_atoll(*RUN, "--run", "new", *options, *TRAIN))
+    wait_for_term_merges(tmp_path / "new", 1, of=start_atoll(*RUN, "--run", "new", *options, *TRAIN))
 
 
 def test_credentials_that_expire_while_the_script_saves__fail_no_finished_run(proxy, start_atoll, tmp_path) -> None:
@@ -91,7 +91,7 @@ def test_a_signal__passes_the_run_to_a_standby__but_a_pause_does_not(start_atoll
     run = tmp_path / "run"
     addresses = [f"127.0.0.1:{free_port()}" for _ in range(2)]
     first = start_atoll(*RUN, "--run", "run", "--listen", addresses[0], "--address", ",".join(addresses), *TRAIN)
-    merges_go_on(run, 1, of=first)
+    wait_for_term_merges(run, 1, of=first)
     standby = start_atoll("syncer", "--run", "run", "--listen", addresses[1], "--quiet")
     assert "standing by: syncer 1" in standby.stdout.readline()
     ticket = (run / "ticket").read_text()
@@ -102,18 +102,18 @@ def test_a_signal__passes_the_run_to_a_standby__but_a_pause_does_not(start_atoll
     else:
         first.send_signal(getattr(signal, how))
         first.communicate(timeout=60)
-        merges_go_on(run, 2, of=start_atoll("run", *TRAIN, ATOLL_JOIN=ticket))
+        wait_for_term_merges(run, 2, of=start_atoll("run", *TRAIN, ATOLL_JOIN=ticket))
 
 
 def test_checkpoints_whose_disk_is_missing_for_a_while__are_loaded_once_it_is_back(start_atoll, tmp_path) -> None:
-    merges_go_on(run := tmp_path / "run", 1, of=(first := start_atoll(*RUN, "--run", "run", *TRAIN)))
+    wait_for_term_merges(run := tmp_path / "run", 1, of=(first := start_atoll(*RUN, "--run", "run", *TRAIN)))
     first.send_signal(signal.SIGINT)
     first.communicate(timeout=60)
     (run / "checkpoints").rename(tmp_path / "disk")
     again = start_atoll(*RUN, "--run", "run", *TRAIN)
     assert any("only learners can bring the model back" in line for line in again.stdout)
     (tmp_path / "disk").rename(run / "checkpoints")
-    merges_go_on(run, 2, of=again)
+    wait_for_term_merges(run, 2, of=again)
 
 
 def test_a_stray_403__fails_no_read__but_a_lasting_one_does(proxy, monkeypatch) -> None:

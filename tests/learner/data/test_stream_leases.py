@@ -20,7 +20,7 @@ from torch.utils.data import DataLoader
 from atoll.errors import ConfigError
 from atoll.learner.data import leases
 from atoll.learner.pytorch.data.stream_files import files_of
-from tests.support.data_fleet import LIVES, Fleet, Site
+from tests.support.data_fleet import SESSION_PLANS, Fleet, Site
 
 SHARDS = 24
 SAMPLES = 9600
@@ -55,7 +55,7 @@ def web(tars: list[str], decode: Callable[[Any], int] = row_of) -> Any:
 
 
 def epoch_of(make: Callable[[], Any], lives: str = "three", epochs: float = 1, **site: int) -> Counter[int]:
-    return Fleet(sum(not start for start, *_ in LIVES[lives]), epochs).train(make, LIVES[lives], **site)
+    return Fleet(sum(not start for start, *_ in SESSION_PLANS[lives]), epochs).train(make, SESSION_PLANS[lives], **site)
 
 
 def assert_divided(rows: Counter[int], samples: int = SAMPLES) -> None:
@@ -65,7 +65,9 @@ def assert_divided(rows: Counter[int], samples: int = SAMPLES) -> None:
     assert twice <= 0.05, (covered, twice)
 
 
-@pytest.mark.parametrize("lives", [pytest.param(name, marks=[pytest.mark.slow] * (name != "killed")) for name in LIVES])
+@pytest.mark.parametrize(
+    "lives", [pytest.param(name, marks=[pytest.mark.slow] * (name != "killed")) for name in SESSION_PLANS]
+)
 def test_webdataset__one_epoch_reads_each_sample_once__and_decodes_no_other(tars: list[str], lives: str) -> None:
     decoded = []
     dataset = web(tars, lambda sample: decoded.append(1) or row_of(sample)).with_length(SAMPLES, silent=True)
@@ -134,7 +136,7 @@ def test_hugging_face__with_workers__and_a_stream_that_skips_its_validation_rows
 @pytest.mark.slow
 def test_later_epochs__have_another_order__and_other_loops_read_everything(tars: list[str]) -> None:
     loader = DataLoader(web(tars), BATCH)
-    rows = (fleet := Fleet(3, epochs=2)).train(lambda: loader, LIVES["three"])
+    rows = (fleet := Fleet(3, epochs=2)).train(lambda: loader, SESSION_PLANS["three"])
     assert Counter(rows.values())[2] > 0.95 * SAMPLES
     assert len(Site(fleet, lambda: loader).rows(8)) == 8 * BATCH, "the stream goes on, and no batch is incomplete"
     assert sorted(int(row) for batch in loader for row in batch) == list(range(SAMPLES))

@@ -31,11 +31,11 @@ from atoll.protocol.messages import (
     Welcome,
 )
 from atoll.protocol.reasons import Reason, ReasonCode
-from tests.support.learner_bench import MS, Hand, P, S, captures, only
+from tests.support.learner_bench import MS, LearnerBench, P, S, captures, only
 
 
 def test_birth__waits_for_all_fragments_then_reports_that_it_is_ready() -> None:
-    hand = Hand(adopt=False)
+    hand = LearnerBench(adopt=False)
     assert hand.core.waiting == "parameters"
     assert only(hand.update(0, 0), ApplyUpdate) == [ApplyUpdate(0, Version(1, 0), 0, "adopt", False)]
     assert hand.core.waiting == "parameters"
@@ -47,7 +47,7 @@ def test_birth__waits_for_all_fragments_then_reports_that_it_is_ready() -> None:
 
 
 def test_report__every_s_steps_after_the_captures_of_that_boundary() -> None:
-    hand = Hand()
+    hand = LearnerBench()
     assert only(hand.step(), SendMessage) == []
     actions = hand.step()
     assert [type(a) for a in actions] == [Capture, SendMessage, SendMessage], "announced before the clock moves"
@@ -56,7 +56,7 @@ def test_report__every_s_steps_after_the_captures_of_that_boundary() -> None:
 
 @pytest.mark.parametrize(("seq", "contains"), [(1, True), (0, False)])
 def test_take__rebase_subtracts_what_was_sent_only_if_the_update_contains_it(seq: int, contains: bool) -> None:
-    hand = Hand()
+    hand = LearnerBench()
     hand.step()
     hand.step()
     hand.update(1, 1, seq=seq, slot=1)
@@ -67,7 +67,7 @@ def test_take__rebase_subtracts_what_was_sent_only_if_the_update_contains_it(seq
 
 
 def test_take__a_seq_of_another_session_is_not_mine() -> None:
-    hand = Hand()
+    hand = LearnerBench()
     hand.step()
     hand.step()
     hand.feed(UpdateArrived(1, Version(1, 1), 1, 0, Merged(6, 99)))
@@ -76,7 +76,7 @@ def test_take__a_seq_of_another_session_is_not_mine() -> None:
 
 
 def test_take__what_is_not_newer_is_freed_and_updates_coalesce() -> None:
-    hand = Hand()
+    hand = LearnerBench()
     assert hand.update(0, 0) == []
     assert hand.step() == [Free(0)]
     hand.update(0, 1)
@@ -86,7 +86,7 @@ def test_take__what_is_not_newer_is_freed_and_updates_coalesce() -> None:
 
 def test_unsettled__a_fragment_is_not_captured_again_until_the_update_that_contains_it_is_taken() -> None:
     """An earlier capture would merge the same work twice."""
-    hand = Hand()
+    hand = LearnerBench()
     hand.step()
     hand.step()
     for slot in (1, 2, 3):
@@ -99,7 +99,7 @@ def test_unsettled__a_fragment_is_not_captured_again_until_the_update_that_conta
 
 
 def test_missed__the_work_is_local_again_and_goes_with_the_next_one() -> None:
-    hand = Hand()
+    hand = LearnerBench()
     hand.step()
     hand.step()
     hand.receive(Outcome(1, 1, 1, "missed", Reason(ReasonCode.SLOT_CLOSED)))
@@ -109,7 +109,7 @@ def test_missed__the_work_is_local_again_and_goes_with_the_next_one() -> None:
 
 
 def test_refused__theta_goes_back_and_the_step_in_progress_is_booked_as_lost_too() -> None:
-    hand = Hand()
+    hand = LearnerBench()
     hand.step()
     hand.step()
     assert only(hand.receive(Outcome(1, 1, 1, "refused", Reason(ReasonCode.NOT_FINITE))), Revert) == [], (
@@ -121,7 +121,7 @@ def test_refused__theta_goes_back_and_the_step_in_progress_is_booked_as_lost_too
 
 
 def test_without_a_syncer__it_trains_on_and_captures_nothing() -> None:
-    hand = Hand()
+    hand = LearnerBench()
     hand.feed(StreamLost("reset"))
     actions = [a for _ in range(10) for a in hand.step()]
     assert captures(actions) == []
@@ -132,7 +132,7 @@ def test_without_a_syncer__it_trains_on_and_captures_nothing() -> None:
 
 
 def test_without_a_syncer__the_end_of_the_run_is_an_error_that_says_so() -> None:
-    hand = Hand(steps=6)
+    hand = LearnerBench(steps=6)
     hand.feed(StreamLost("reset"))
     actions = [a for _ in range(599) for a in hand.step()]
     assert only(actions, End) == [], "a standby may still take over, and would need this learner's values"
@@ -144,7 +144,7 @@ def test_without_a_syncer__the_end_of_the_run_is_an_error_that_says_so() -> None
 
 
 def test_without_a_syncer__nobody_waits_longer_than_its_timeout() -> None:
-    hand = Hand(offline_timeout_ns=2 * S)
+    hand = LearnerBench(offline_timeout_ns=2 * S)
     hand.feed(StreamLost("reset"))
     actions = [a for _ in range(19) for a in hand.step()]
     assert only(actions, End) == []
@@ -154,7 +154,7 @@ def test_without_a_syncer__nobody_waits_longer_than_its_timeout() -> None:
 
 def test_progress__goes_on_without_a_syncer_and_waits_for_the_slots_when_it_is_back() -> None:
     """R22: a schedule that follows it froze at its rate for the rest of the run."""
-    hand = Hand()
+    hand = LearnerBench()
     hand.step()
     hand.feed(StreamLost("reset"))
     seen = []
@@ -164,7 +164,7 @@ def test_progress__goes_on_without_a_syncer_and_waits_for_the_slots_when_it_is_b
     assert seen[20] == 22 / 40
     assert seen == sorted(seen)
     assert seen[-1] == 1.0
-    hand = Hand(steps=100)
+    hand = LearnerBench(steps=100)
     hand.feed(StreamLost("reset"))
     for _ in range(51):
         hand.step()
@@ -179,7 +179,7 @@ def test_progress__goes_on_without_a_syncer_and_waits_for_the_slots_when_it_is_b
 
 
 def test_new_agent__is_told_what_is_unsettled_and_which_places_are_free() -> None:
-    hand = Hand()
+    hand = LearnerBench()
     told = [a for _ in range(3) for a in hand.step()]
     before = [a.announce for a in only(told, Capture)]
     assert before
@@ -199,7 +199,7 @@ def test_new_agent__is_told_what_is_unsettled_and_which_places_are_free() -> Non
 
 def test_session_in_place__trains_on_and_counts_from_its_first_parameters() -> None:
     """R28: the syncer did not know the session any more. Nobody waits, and no work is counted twice."""
-    hand = Hand(adopt=False, is_rejoining=True)
+    hand = LearnerBench(adopt=False, is_rejoining=True)
     assert hand.core.waiting is None
     assert not hand.core.counts_steps
     hand.step()
@@ -216,7 +216,7 @@ def test_session_in_place__trains_on_and_counts_from_its_first_parameters() -> N
 
 
 def test_finish__takes_all_sends_each_fragment_once_and_leaves_with_the_final_version() -> None:
-    hand = Hand()
+    hand = LearnerBench()
     hand.step()
     hand.receive(Finishing(1))
     hand.step()
@@ -234,7 +234,7 @@ def test_finish__takes_all_sends_each_fragment_once_and_leaves_with_the_final_ve
 
 
 def test_finish__missed_work_is_lost_and_said_to_the_syncer() -> None:
-    hand = Hand()
+    hand = LearnerBench()
     hand.step()
     hand.receive(Finishing(1))
     hand.step()
@@ -247,7 +247,7 @@ def test_finish__missed_work_is_lost_and_said_to_the_syncer() -> None:
 
 
 def test_lock_mode__waits_at_capture_plus_overlap_and_no_longer_than_its_slot() -> None:
-    hand = Hand(mode="streaming", overlap=1)
+    hand = LearnerBench(mode="streaming", overlap=1)
     hand.step()
     assert captures(hand.step()) == [(1, 1)]
     assert hand.core.waiting is None
@@ -261,16 +261,16 @@ def test_lock_mode__waits_at_capture_plus_overlap_and_no_longer_than_its_slot() 
 
 
 def test_refusal_ends_it_with_the_syncers_words() -> None:
-    hand = Hand(adopt=False)
+    hand = LearnerBench(adopt=False)
     [end] = hand.receive(Refuse("replaced", "another learner joined as 'a'"))
     assert end == End(False, "another learner joined as 'a'", "evicted")
-    [end] = Hand().receive(Refuse("finished", "the run is over"))
+    [end] = LearnerBench().receive(Refuse("finished", "the run is over"))
     assert end == End(True, "the run is over", "run over")
 
 
 def test_progress_is_global() -> None:
     """Otherwise a late learner would train at warm-up rates, or for a whole interval at rate 0."""
-    hand = Hand(adopt=False)
+    hand = LearnerBench(adopt=False)
     hand.receive(Welcome(7, 1, True, (), 10, 0, "running", (Merged(), Merged())))
     for fragment in range(P):
         hand.update(fragment, 0)
@@ -282,14 +282,14 @@ def test_progress_is_global() -> None:
 
 def test_delay__the_way_to_the_syncer_and_back_is_measured() -> None:
     """It stayed at the first guess of 2 ms: who was 80 ms away announced too late for slot after slot."""
-    hand = Hand()
+    hand = LearnerBench()
     hand.now_ns = 191_001_000
     hand.receive(Pace(1, 400 * MS, 0, echo_ns=1_000, echo_age_ns=30 * MS))
     assert hand.core._planner()._horizon.delay_ns == 161 * MS
 
 
 def test_joining__parameters_that_come_in_the_finish_are_not_trained_on() -> None:
-    hand = Hand(adopt=False)
+    hand = LearnerBench(adopt=False)
     hand.receive(Finishing(4))
     for fragment in range(P):
         hand.update(fragment, 0)
@@ -299,7 +299,7 @@ def test_joining__parameters_that_come_in_the_finish_are_not_trained_on() -> Non
 
 def test_lock__what_is_heard_in_the_middle_of_a_step_does_not_begin_the_finish() -> None:
     """The step in progress is booked first; an assert forbade it after the finish had begun."""
-    hand = Hand(mode="streaming", interval=2, overlap=1)
+    hand = LearnerBench(mode="streaming", interval=2, overlap=1)
     hand.step()
     assert hand.core.waiting is None
     hand.feed(StreamLost("cut"))
@@ -314,7 +314,7 @@ def test_lock__what_is_heard_in_the_middle_of_a_step_does_not_begin_the_finish()
 
 def test_background_copies__leave_the_fragment_alone_until_they_are_done() -> None:
     """On an accelerator: neither captured, taken nor reverted meanwhile, and announced only when it can be sent."""
-    hand = Hand(adopt=False, async_copies=True)
+    hand = LearnerBench(adopt=False, async_copies=True)
     for fragment in range(P):
         assert only(hand.update(fragment, 0), ApplyUpdate)
         assert hand.core.waiting == "parameters"
@@ -337,7 +337,7 @@ def test_background_copies__leave_the_fragment_alone_until_they_are_done() -> No
 
 def test_background_copies__first_parameters_that_are_newer_already_are_waited_for() -> None:
     """Found by search: training began, and then what it had trained was adopted away."""
-    hand = Hand(adopt=False, async_copies=True)
+    hand = LearnerBench(adopt=False, async_copies=True)
     hand.update(0, 0)
     hand.feed(UpdateApplied(0))
     assert only(hand.update(0, 1, slot=2), ApplyUpdate), "a newer one has come"

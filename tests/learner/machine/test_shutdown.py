@@ -17,12 +17,12 @@ from atoll.learner.process.signals import SHUTDOWN_TIMEOUT, Termination
 from atoll.protocol.agent_messages import Handover, StreamLost
 from atoll.protocol.messages import Finishing, Leave
 from atoll.protocol.reasons import Reason, ReasonCode
-from tests.support.learner_bench import Hand, S, captures, only
+from tests.support.learner_bench import LearnerBench, S, captures, only
 
 
-def terminated(*, yielding: bool = False, **settings: Any) -> tuple[Hand, list[Any]]:
+def terminated(*, yielding: bool = False, **settings: Any) -> tuple[LearnerBench, list[Any]]:
     """A learner that received SIGTERM in its first step, and what it does at the end of that step."""
-    hand = Hand(**settings)
+    hand = LearnerBench(**settings)
     assert hand.feed(ShutdownRequested(hand.now_ns + 8 * S, yielding)) == [], "nothing happens in the middle of a step"
     return hand, hand.step()
 
@@ -40,7 +40,7 @@ def test_sigterm__all_work_is_handed_over_at_the_next_boundary(yielding: bool, c
 
 @pytest.mark.parametrize("apply", ["rebase", "overwrite"])
 def test_sigterm__steps_after_an_unsettled_contribution_go_to_the_spare_buffer(apply: str) -> None:
-    hand = Hand(apply=apply)
+    hand = LearnerBench(apply=apply)
     while not (sent := only(hand.step(), Capture)):
         pass
     hand.feed(ShutdownRequested(hand.now_ns + 8 * S))
@@ -55,7 +55,7 @@ def test_sigterm__steps_after_an_unsettled_contribution_go_to_the_spare_buffer(a
 
 @pytest.mark.parametrize("yielding", [False, True])
 def test_sigterm__without_a_syncer__only_an_agent_that_lives_on_gets_the_work(yielding: bool) -> None:
-    hand = Hand()
+    hand = LearnerBench()
     hand.feed(StreamLost("gone"))
     hand.feed(ShutdownRequested(hand.now_ns + 8 * S, yielding))
     actions = hand.step()
@@ -64,7 +64,7 @@ def test_sigterm__without_a_syncer__only_an_agent_that_lives_on_gets_the_work(yi
 
 
 def test_sigterm__at_the_end_of_the_run_it_takes_part_in_the_final_round() -> None:
-    hand = Hand()
+    hand = LearnerBench()
     hand.receive(Finishing(1))
     hand.feed(ShutdownRequested(hand.now_ns + 8 * S))
     hand.step()
@@ -75,7 +75,7 @@ def test_sigterm__at_the_end_of_the_run_it_takes_part_in_the_final_round() -> No
 
 @pytest.mark.parametrize("adopt", [False, True], ids=["joining", "finishing"])
 def test_yield__does_not_wait_for_the_first_or_last_parameters(adopt: bool) -> None:
-    hand = Hand(adopt=adopt)
+    hand = LearnerBench(adopt=adopt)
     if adopt:
         hand.receive(Finishing(1))
         hand.step()
@@ -84,7 +84,7 @@ def test_yield__does_not_wait_for_the_first_or_last_parameters(adopt: bool) -> N
 
 
 def test_sigterm__background_copies_end_first__and_no_update_is_applied_meanwhile() -> None:
-    hand = Hand(async_copies=True, adopt=False)
+    hand = LearnerBench(async_copies=True, adopt=False)
     for fragment in range(2):
         hand.update(fragment, 0)
     for fragment in range(2):

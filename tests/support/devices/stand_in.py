@@ -35,10 +35,10 @@ CPU = torch._C.DispatchKeySet(torch._C.DispatchKey.CPU)
 
 @dataclass
 class State:
-    """Counters of the device, and the faults that it shall have."""
+    """Counters of the device, and the faults to inject."""
 
     step: int = 0
-    """Counted up by the script. An event is reached in the step after its own."""
+    """Step number, which the script increments. An event completes in the step after its own."""
     used: int = 0
     peak: int = 0
     limit: int = 2**32
@@ -64,43 +64,43 @@ _libraries = []
 _streams = weakref.WeakSet()
 
 
-def _count(size):
+def _track_allocation(size):
     if size > 0 and state.used + size > state.limit:
         raise torch.OutOfMemoryError(f"the stand-in lacks {state.used + size - state.limit} of {size} bytes")
     state.used += size
     state.peak = max(state.peak, state.used)
 
 
-def _point(tensor, values):
+def _share_memory(tensor, values):
     """Let a device tensor use the memory of a CPU tensor."""
     memory = values.untyped_storage()
     storage = torch._C._construct_storage_from_data_pointer(memory.data_ptr(), tensor.device, memory.nbytes())
     storage.host = memory
-    _count(memory.nbytes())
-    weakref.finalize(storage, _count, -memory.nbytes())
-    place = values.storage_offset(), values.shape, values.stride()
-    aten.set_.source_Storage_storage_offset.redispatch(CPU, tensor, storage, *place)
+    _track_allocation(memory.nbytes())
+    weakref.finalize(storage, _track_allocation, -memory.nbytes())
+    geometry = values.storage_offset(), values.shape, values.stride()
+    aten.set_.source_Storage_storage_offset.redispatch(CPU, tensor, storage, *geometry)
     return tensor
 
 
-def _on(device, values):
+def _to_device(device, values):
     if values.dtype == torch.float64 and not state.float64:
         raise TypeError("this device has no float64")
     capsule = torch.utils.dlpack.to_dlpack(torch.empty(1, dtype=values.dtype, device="cpu"))
     pointer = ctypes.PYFUNCTYPE(ctypes.c_void_p, ctypes.py_object, ctypes.c_char_p)
     address = pointer(("PyCapsule_GetPointer", ctypes.pythonapi))(capsule, b"dltensor")
     (ctypes.c_int32 * 2).from_address(address + 8)[:] = 2 if device.type == "cuda" else 12, device.index or 0
-    return _point(torch._C._from_dlpack(capsule), values)
+    return _share_memory(torch._C._from_dlpack(capsule), values)
 
 
-def _host(tensor):
+def _host_view(tensor):
     if tensor.is_cpu:
         return tensor
-    place = tensor.storage_offset(), tensor.shape, tensor.stride()
-    return torch.empty(0, dtype=tensor.dtype, device="cpu").set_(tensor.untyped_storage().host, *place)
+    geometry = tensor.storage_offset(), tensor.shape, tensor.stride()
+    return torch.empty(0, dtype=tensor.dtype, device="cpu").set_(tensor.untyped_storage().host, *geometry)
 
 
-def _later(op, args, kwargs):
+def _defer(op, args, kwargs):
     """Queue an operation on the current stream. Until it has run, its result holds garbage."""
     if op._schema.is_mutable:
         state.lane.do(lambda: op(*args, **kwargs))
@@ -118,8 +118,8 @@ def _kernel(name, overload):
         if state.pending_error and not name.startswith("empty"):
             state.pending_error = False
             raise RuntimeError("CUDA error: invalid argument")
-        tensors = [t for t in tree_leaves((args, kwargs)) if isinstance(t, torch.Tensor)]
-        devices = {t.device for t in tensors if t.dim() or not t.is_cpu}
+        tensors = [tensor for tensor in tree_leaves((args, kwargs)) if isinstance(tensor, torch.Tensor)]
+        devices = {tensor.device for tensor in tensors if tensor.dim() or not tensor.is_cpu}
         if len(devices) > 1 and name != "copy_":
             raise RuntimeError(f"{op} got tensors on several devices: {sorted(map(str, devices))}")
         if name == "_local_scalar_dense" or (name == "copy_" and len(devices) > 1 and not any(args[2:])):
@@ -127,14 +127,18 @@ def _kernel(name, overload):
         device = kwargs.get("device") or next(d for d in devices if d.type != "cpu")
         if "device" in kwargs:
             kwargs["device"] = torch.device("cpu")
-        hosts = {id(t): _host(t) for t in tensors}
-        args, kwargs = tree_map_only(torch.Tensor, lambda t: hosts[id(t)], (args, kwargs))
-        result = op(*args, **kwargs) if state.lane is None else _later(op, args, kwargs)
-        for t in tensors:
-            if t.shape != hosts[id(t)].shape:  # an output was resized
-                _point(t, hosts[id(t)])
-        given = {id(hosts[id(t)]): t for t in tensors}
-        return tree_map_only(torch.Tensor, lambda t: given[id(t)] if id(t) in given else _on(device, t), result)
+        hosts = {id(tensor): _host_view(tensor) for tensor in tensors}
+        args, kwargs = tree_map_only(torch.Tensor, lambda tensor: hosts[id(tensor)], (args, kwargs))
+        result = op(*args, **kwargs) if state.lane is None else _defer(op, args, kwargs)
+        for tensor in tensors:
+            if tensor.shape != hosts[id(tensor)].shape:  # An output was resized.
+                _share_memory(tensor, hosts[id(tensor)])
+        given = {id(hosts[id(tensor)]): tensor for tensor in tensors}
+        return tree_map_only(
+            torch.Tensor,
+            lambda tensor: given[id(tensor)] if id(tensor) in given else _to_device(device, tensor),
+            result,
+        )
 
     return run
 
@@ -144,7 +148,7 @@ _WORKING = threading.RLock()
 
 
 class LateEvent:
-    """Each question lets the lane do a little more, or nothing."""
+    """An event on a late lane. Each query runs a random amount of the lane's work."""
 
     def __init__(self, lane: LateLane, position: int) -> None:
         self._lane = lane
@@ -152,8 +156,8 @@ class LateEvent:
 
     def query(self) -> bool:
         with _WORKING:
-            if self._lane.chance.random() < self._lane.speed:
-                self._lane.run(self._lane.done + self._lane.chance.randint(0, 4))
+            if self._lane.rng.random() < self._lane.speed:
+                self._lane.run(self._lane.done + self._lane.rng.randint(0, 4))
             return self._lane.done >= self._position
 
     def synchronize(self) -> None:
@@ -161,10 +165,10 @@ class LateEvent:
 
 
 class LateLane:
-    """Does nothing before somebody waits for it, or `run` is called."""
+    """A stream that defers its work until a caller waits for it or calls `run`."""
 
-    def __init__(self, chance: random.Random, speed: float = 0.5) -> None:
-        self.chance = chance
+    def __init__(self, rng: random.Random, speed: float = 0.5) -> None:
+        self.rng = rng
         self.speed = speed
         self.done = 0
         self._work: list[Callable[[], object]] = []
@@ -179,10 +183,10 @@ class LateLane:
         self._work.append(event.synchronize)
 
     def stall(self) -> None:
-        """It is late anyway."""
+        """Do nothing, because this lane is always late."""
 
     def run(self, until: int | None = None) -> None:
-        """Up to that position; None: all that was given."""
+        """Run the queued work up to position `until`, or all of it."""
         with _WORKING, torch.no_grad():
             while self.done < min(len(self._work), len(self._work) if until is None else until):
                 work = self._work[self.done]
@@ -192,7 +196,7 @@ class LateLane:
 
 
 class PromptLane(LateLane):
-    """Does its work when it is given: what a CPU is to the script that trains on it."""
+    """A stream that runs its work immediately, like the CPU."""
 
     def do(self, work: Callable[[], object]) -> None:
         super().do(work)
@@ -204,10 +208,10 @@ class PromptLane(LateLane):
 
 
 def late_accelerator(seed: int, *, prompt: bool = False) -> Accelerator:
-    """prompt: only the side lane is late."""
-    chance = random.Random(seed)
-    training = (PromptLane if prompt else LateLane)(chance)
-    return Accelerator(torch.device("cpu"), training, LateLane(chance), lambda memory: None, lambda: 2**30)
+    """Return an accelerator whose lanes defer their work. prompt: only the side lane does."""
+    rng = random.Random(seed)
+    training = (PromptLane if prompt else LateLane)(rng)
+    return Accelerator(torch.device("cpu"), training, LateLane(rng), lambda memory: None, lambda: 2**30)
 
 
 class Stream(LateLane):
@@ -218,7 +222,7 @@ class Stream(LateLane):
         _streams.add(self)
 
     def wait_event(self, event):
-        """The script's own stream has done its work already."""
+        """Do nothing, because the script's own stream has already run its work."""
 
 
 class Event:
@@ -236,14 +240,15 @@ class Event:
 
     def synchronize(self):
         assert self.blocking or threading.current_thread() is threading.main_thread(), "this thread would spin"
-        state.waits += not self.query()
+        if not self.query():
+            state.waits += 1
         self.step = -1
         self.query()
 
 
 def _register(address, size, flags):
     state.contexts.add(state.current)
-    state.pinned[address] = size * state.can_register
+    state.pinned[address] = size if state.can_register else 0
     state.pending_error = not state.can_register
     return int(state.pending_error)
 
@@ -286,7 +291,7 @@ def install(kind):
     if kind == "cuda":
         c10 = ctypes.CDLL(f"{torch.__path__[0]}/lib/libc10.so")
         guards = (ctypes.c_void_p * 2).in_dll(c10, "_ZN3c104impl26device_guard_impl_registryE")
-        guards[1] = guards[0]  # CUDA gets the CPU's device guard, which does nothing
+        guards[1] = guards[0]  # CUDA gets the CPU's device guard, which does nothing.
     else:
         torch.utils.backend_registration._setup_privateuseone_for_python_backend(kind)
     if kind != "sim":

@@ -16,7 +16,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 
 import torch
-import torch._dynamo  # this import must come before torch.cuda is replaced
+import torch._dynamo  # This import must come before torch.cuda is replaced.
 from torch import nn
 
 import atoll
@@ -68,7 +68,7 @@ def main(kind: str, budget: str = "auto", terminate_at: int = 0) -> int:
     def train_step() -> torch.Tensor:
         optimizer.zero_grad()
         loss = (model(inputs) - 0.5).square().mean()
-        if kind == "cuda":  # autograd refuses this device
+        if kind == "cuda":  # Autograd does not support this device.
             twin.load_state_dict(model.state_dict())
             gradients = torch.autograd.grad((twin(rows) - 0.5).square().mean(), list(twin.parameters()))
             for parameter, gradient in zip(model.parameters(), gradients, strict=True):
@@ -101,7 +101,8 @@ def main(kind: str, budget: str = "auto", terminate_at: int = 0) -> int:
             exchanged = any(learner.timings[cause] != before[cause] for cause in ("capture", "apply"))
             if learner.running and learner.steps > 1:
                 waits["exchange" if exchanged else "quiet"] += state.waits
-                quiet_steps += not exchanged
+                if not exchanged:
+                    quiet_steps += 1
                 compiled.append(compilations())
     result = {"waits": waits, "quiet_steps": quiet_steps, "extra_bytes": max(peaks), "compilations": compiled}
     print(json.dumps(result | {"loss_ratio": loss.item() / first_loss, "sum": checksum(model)}))

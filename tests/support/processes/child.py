@@ -21,7 +21,7 @@ WITH_TORCH = ("learner", "rank", "cluster job", "loop")
 
 
 class Process:
-    """A child whose JSON lines can be waited for."""
+    """A child process that prints JSON lines, for which a test can wait."""
 
     def __init__(self, kind: str, environ: dict[str, str], **options: Any) -> None:
         path = os.pathsep.join([str(ROOT / "src"), str(ROOT)])
@@ -44,7 +44,7 @@ class Process:
         assert self.popen.stdout is not None
         with self.popen.stdout as lines:
             for line in lines:
-                if line.startswith("{"):  # DeepSpeed logs to stdout
+                if line.startswith("{"):  # DeepSpeed also logs to stdout.
                     self._queue.put(json.loads(line))
         self._queue.put(None)
 
@@ -55,7 +55,7 @@ class Process:
                 self.errors += line
 
     def expect(self, kind: str, until: Callable[[dict[str, Any]], bool] = lambda line: True) -> dict[str, Any]:
-        """The next line of this kind for which `until` is true."""
+        """Wait for the next line of this kind that satisfies `until`, and return it."""
         deadline = time.monotonic() + DEADLINE_S
         while True:
             line = self._queue.get(timeout=max(0.01, deadline - time.monotonic()))
@@ -65,11 +65,11 @@ class Process:
                 return line
 
     def wait(self) -> int:
-        """Exit status."""
+        """Wait for the process to end, and return its exit status."""
         return self.popen.wait(DEADLINE_S)
 
     def kill(self) -> None:
-        """kill -9, if it lives."""
+        """Kill the process if it still runs, and read its remaining output."""
         self.popen.kill()
         self.popen.wait(DEADLINE_S)
         for thread in self._threads:

@@ -22,7 +22,7 @@ from atoll.learner.machine.learner import LearnerMachine
 from atoll.learner.pytorch import copy_path
 from benchmarks.recipe.training import make_optimizer
 from tests.support.devices.stand_in import late_accelerator
-from tests.support.processes.main import say
+from tests.support.processes.main import emit
 
 VOCABULARY = 9001
 WIDTH = 8
@@ -125,7 +125,7 @@ def experts_of(how: str) -> str:
 
 @dataclass
 class Job:
-    """What a rank passes to `atoll.join`, and how it trains."""
+    """A rank's model, its arguments for `atoll.join`, and its training step."""
 
     model: Any
     arguments: dict[str, Any] = field(default_factory=dict)
@@ -154,7 +154,7 @@ class Job:
 
 @dataclass
 class Pipeline(Job):
-    """model: the stages of this rank."""
+    """A pipeline-parallel job. `model` is the list of this rank's stages."""
 
     schedule: Any = None
 
@@ -174,13 +174,13 @@ class Zero(Job):
         deepspeed = import_deepspeed()
         zero = {"stage": stage, "stage3_param_persistence_threshold": 20, "stage3_prefetch_bucket_size": 1000}
         zero |= {"reduce_bucket_size": 100_000, "allgather_bucket_size": 100_000}
-        zero["memory_efficient_linear"] = False  # it rounds differently from nn.Linear
+        zero["memory_efficient_linear"] = False  # It rounds differently from nn.Linear.
         config = {"train_micro_batch_size_per_gpu": ROWS, "zero_optimization": zero, "gradient_clipping": 0.0}
         config |= {"zero_allow_untested_optimizer": True, "bf16": {"enabled": "bf16" in variant}}
         if "offload" in variant:
             zero["offload_optimizer"] = {"device": "cpu"}
             config["zero_force_ds_cpu_optimizer"] = False
-        if "fp32 gradients" in variant:  # DeepSpeed has another optimizer for this
+        if "fp32 gradients" in variant:  # DeepSpeed has another optimizer for this.
             config["data_types"] = {"grad_accum_dtype": "fp32"}
         optimizer = torch.optim.SGD(net.parameters(), lr=RATE)
         self.model, self.optimizer, *_ = deepspeed.initialize(model=net, optimizer=optimizer, config=config)
@@ -227,7 +227,7 @@ def _averaging(net: Net, group: Any = None) -> Callable[[], None]:
     def reduce() -> None:
         for name, parameter in net.named_parameters():
             gradient = parameter.grad.to_local() if hasattr(parameter.grad, "to_local") else parameter.grad
-            if "experts" not in name:  # an expert has seen the tokens of all ranks
+            if "experts" not in name:  # An expert already processes the tokens of all ranks.
                 dist.all_reduce(gradient, group=group)
             gradient /= dist.get_world_size(group)
 
@@ -279,7 +279,7 @@ def _experts(net: Net, how: str, count: int) -> Job:
 def _stage(net: Net, index: int, count: int) -> Net:
     stage = copy.deepcopy(net)
     stage.layers = nn.ModuleDict(
-        {key: each for key, each in stage.layers.items() if int(key) * count // LAYERS == index}
+        {key: layer for key, layer in stage.layers.items() if int(key) * count // LAYERS == index}
     )
     stage.embed = stage.embed if index == 0 else None
     stage.head = stage.head if index == count - 1 else None
@@ -303,8 +303,9 @@ def _pipeline(net: Net, how: str, count: int) -> Job:
         indices = [rank, 3 - rank]
     total = 2 * len(indices)
     modules = [_stage(net, index, total) for index in indices]
-    for module in modules if "fsdp" in how else ():
-        _fully_shard(module, mesh["shards"])
+    if "fsdp" in how:
+        for module in modules:
+            _fully_shard(module, mesh["shards"])
     stages = [
         pipelining.PipelineStage(module, index, total, torch.device("cpu"), group=group)
         for module, index in zip(modules, indices, strict=True)
@@ -355,14 +356,14 @@ def rank(
 ) -> int:
     """Train in a run, or load a model file. Ends with the loss of a fixed batch.
 
-    local_steps: train so many steps before the first call of `learner.step`, and stand still after them. The learner's
-    work then does not depend on the timing of the merges.
+    local_steps: train this many steps before the first call of `learner.step`, and then freeze the weights. The
+    learner's work then does not depend on the timing of the merges.
     """
     os.environ |= {"ATOLL_MACHINE": str(number * machines // count), "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": "0"}
     os.environ |= {"RANK": str(number), "LOCAL_RANK": "0", "WORLD_SIZE": str(count)}
     torch.set_num_threads(1)
     dist.init_process_group("gloo", store=dist.FileStore(meet, count), rank=number, world_size=count)
-    if "streams" in how:  # the model seems to be on a GPU, whose copies end late
+    if "streams" in how:  # Imitate a GPU, whose copies finish late.
         copy_path.accelerator_of = lambda devices: late_accelerator(number, prompt=True)
     job = Job(Net(0)) if "too late" in how else job_of(how, count)
     if "divided" in how:
@@ -372,7 +373,7 @@ def rank(
     if "decay" in how:
         for group in job.optimizer.param_groups:
             group.update(lr=0.01, weight_decay=0.2, decoupled_weight_decay=True)
-        LearnerMachine._count_decay = lambda _, decay: say("decay", by_name=decay)
+        LearnerMachine._count_decay = lambda _, decay: emit("decay", by_name=decay)
     try:
         if load:
             atoll.load(job.model, load, **job.arguments)
@@ -380,13 +381,14 @@ def rank(
             options = atoll.JoinOptions(**join or {})
             name = how.replace(" ", "-")
             learner = atoll.join(job.model, job.optimizer, address, name=name, options=options, **job.arguments)
-            job = Zero(job.model, int(how[4]), how) if "too late" in how else job
+            if "too late" in how:
+                job = Zero(job.model, int(how[4]), how)
             _train(job, learner, local_steps, step_s)
     except AtollError as error:
-        say("failed", error=type(error).__name__, text=str(error))
+        emit("failed", error=type(error).__name__, text=str(error))
         return 1
     loss = job.step(DATA[:ROWS])
-    say("done", loss=None if loss is None else loss.item())
+    emit("done", loss=None if loss is None else loss.item())
     dist.destroy_process_group()
     return 0
 
@@ -403,12 +405,13 @@ def _train(job: Job, learner: atoll.Learner, local_steps: int, step_s: float) ->
     loss = None
     for rows in itertools.islice(batches, local_steps):
         loss = job.step(DATA[rows])
-        say("trained", rows=rows.tolist())
-    for group in job.optimizer.param_groups if local_steps else ():
-        group["lr"] = 0.0
+        emit("trained", rows=rows.tolist())
+    if local_steps:
+        for group in job.optimizer.param_groups:
+            group["lr"] = 0.0
     for rows in batches:
         loss = job.step(DATA[rows])
         time.sleep(step_s)
         with _frozen(job) if "frozen" in learner.name else contextlib.nullcontext():
             learner.step(ROWS * LENGTH, loss)
-        say("step", n=learner.steps)
+        emit("step", n=learner.steps)

@@ -1,4 +1,4 @@
-"""Loops of several ranks as people write them: each is one learner, or is told in one line why not."""
+"""Typical training loops of several ranks. Each either trains as one learner or fails with a one-line error."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import Any
 
 
 def loop(address: str, number: int, meet: str, how: str, count: int) -> int:
-    """One of `count` ranks.
+    """Train as one of `count` ranks.
 
     how: wrapped later | sharded later (after atoll.join) | compiled | mixed precision (of fully_shard) | bf16
     (parameters) | accumulated (two batches a step) | scaled (by a GradScaler, which finds inf in steps 1 and 5) |
@@ -20,7 +20,7 @@ def loop(address: str, number: int, meet: str, how: str, count: int) -> int:
 
     import atoll
     from atoll.errors import AtollError
-    from tests.support.processes.main import say, sharded
+    from tests.support.processes.main import emit, sharded
 
     torch.set_num_threads(1)
     dist.init_process_group("gloo", store=dist.FileStore(meet, count), rank=number, world_size=count)
@@ -54,7 +54,7 @@ def loop(address: str, number: int, meet: str, how: str, count: int) -> int:
         while running:
             batches += 1
             if batches % 10 == 1:
-                data = learner.batches(loader)  # a new pass begins
+                data = learner.batches(loader)  # A new pass begins.
             rows += next(data).tolist()
             parts = 2 if how == "accumulated" else 1
             optimizer.zero_grad()
@@ -62,22 +62,23 @@ def loop(address: str, number: int, meet: str, how: str, count: int) -> int:
                 x = torch.randn(4, 16, dtype=torch.bfloat16 if how == "bf16" else torch.float32)
                 loss = (model(x).float() - 1.0).square().mean() / parts
                 scaler.scale(loss * (float("inf") if scaler.is_enabled() and batches in (1, 5) else 1.0)).backward()
-            skipped = _steps_without(scaler, optimizer)
-            trained += not skipped
+            skipped = _step_with_scaler(scaler, optimizer)
+            if not skipped:
+                trained += 1
             if how == "restored" and batches == 5:
                 _restore(learner, optimizer, meet + " saved")
             time.sleep(0.01)
             running = learner.step(tokens=4 * parts, loss=loss, skipped=skipped)
     except AtollError as error:
-        say("failed", text=str(error))
+        emit("failed", text=str(error))
         return 1
-    say("done", steps=learner.steps, trained=trained, batches=batches, loss=loss.item(), rows=rows)
+    emit("done", steps=learner.steps, trained=trained, batches=batches, loss=loss.item(), rows=rows)
     dist.destroy_process_group()
     return 0
 
 
-def _steps_without(scaler: Any, optimizer: Any) -> bool:
-    """Step; whether the scaler did not let it."""
+def _step_with_scaler(scaler: Any, optimizer: Any) -> bool:
+    """Step the optimizer through the scaler, and return whether the scaler skipped the step."""
     before = scaler.get_scale()
     scaler.step(optimizer)
     scaler.update()

@@ -1,5 +1,4 @@
-"""A syncer or a learner as a process of its own: `python -m tests.support.processes.main syncer|shard|learner
-OPTIONS_JSON`.
+"""Runs a syncer, shard or learner as its own process: `python -m tests.support.processes.main KIND OPTIONS_JSON`.
 
 Each line on stdout is one JSON object; the tests wait for lines, never for a time.
 """
@@ -20,55 +19,56 @@ from pathlib import Path
 from typing import Any
 
 
-def say(kind: str, **values: Any) -> None:
-    print(json.dumps({"kind": kind, **values}) + "\n", end="", flush=True)  # in one piece, because threads call it too
+def emit(kind: str, **values: Any) -> None:
+    """Print one JSON line in a single write, because several threads call this."""
+    print(json.dumps({"kind": kind, **values}) + "\n", end="", flush=True)
 
 
 def die_at(when: str, module: str, owner: str, method: str, count: int) -> None:
-    """kill -9 of this process before or after the `count`th call of a method."""
+    """Kill this process before or after the `count`th call of a method."""
     kind = getattr(importlib.import_module(module), owner)
     original = getattr(kind, method)
     calls = itertools.count(1)
 
     def fatal(*args: Any, **kw: Any) -> Any:
-        now = next(calls) == count
-        if now and when == "before":
+        is_fatal_call = next(calls) == count
+        if is_fatal_call and when == "before":
             os.kill(os.getpid(), signal.SIGKILL)
         result = original(*args, **kw)
-        if now:
+        if is_fatal_call:
             os.kill(os.getpid(), signal.SIGKILL)
         return result
 
     setattr(kind, method, fatal)
 
 
-def fall_ill(flag: str, how: int) -> None:
-    """While the file `flag` exists, writing to the disk fails with this error; 0: a sync takes 2 s."""
+def inject_disk_fault(flag: str, error_number: int) -> None:
+    """While the file `flag` exists, fail disk writes with `error_number`. If that is 0, delay each sync by 2 s."""
 
-    def ailing(work: Any) -> Any:
-        def ill(fd: int, *args: Any) -> Any:
+    def with_fault(work: Any) -> Any:
+        def faulty(fd: int, *args: Any) -> Any:
             if os.path.exists(flag) and stat.S_ISREG(os.fstat(fd).st_mode):
-                if how:
-                    raise OSError(how, os.strerror(how))
+                if error_number:
+                    raise OSError(error_number, os.strerror(error_number))
                 if not args:
                     time.sleep(2.0)
             return work(fd, *args)
 
-        return ill
+        return faulty
 
     for name in ("write", "pwrite", "fsync", "fdatasync"):
-        setattr(os, name, ailing(getattr(os, name)))
+        setattr(os, name, with_fault(getattr(os, name)))
 
 
 def stall_checkpoints(flag: str) -> None:
-    """While the file `flag` exists, no file of a checkpoint is written."""
+    """Block all checkpoint writes while the file `flag` exists."""
     from atoll.syncer.shard import checkpointer
 
     write = checkpointer.write_tensors
 
     def stalling(path: Path, tensors: Any) -> str:
         if os.path.exists(flag):
-            say("stalled", checkpoint=path.parent.name)
+            emit("stalled", checkpoint=path.parent.name)
         while os.path.exists(flag):
             time.sleep(0.1)
         return write(path, tensors)
@@ -82,7 +82,7 @@ def syncer(
     port: int = 0,
     resume: bool = False,
     dies: list[Any] | None = None,
-    ill: list[Any] | None = None,
+    disk_fault: list[Any] | None = None,
     init: str | None = None,
     stalls: str | None = None,
     machines: int = 1,
@@ -90,8 +90,8 @@ def syncer(
     from atoll.syncer.driver import serve
     from atoll.syncer.options import SyncerOptions
 
-    if ill is not None:
-        fall_ill(*ill)
+    if disk_fault is not None:
+        inject_disk_fault(*disk_fault)
     if stalls is not None:
         stall_checkpoints(stalls)
     if dies is not None:
@@ -103,14 +103,14 @@ def syncer(
         resume=resume,
         machines=machines,
         init=Path(init) if init else None,
-        on_listening=lambda where: say("listening", port=where.port),
-        on_notice=lambda text: say("notice", text=text),
+        on_listening=lambda where: emit("listening", port=where.port),
+        on_notice=lambda text: emit("notice", text=text),
     )
     return serve(options)
 
 
 def shard(syncer: str, run_dir: str, advertise: str | None = None, syncer_wait_s: float = 3600.0) -> int:
-    """Be the syncer's second machine."""
+    """Serve as the syncer's second machine."""
     from atoll.protocol.ticket import Access
     from atoll.syncer.workers import supervisor
     from atoll.syncer.workers.extra_machine import MachineOptions, serve_machine
@@ -125,18 +125,18 @@ def shard(syncer: str, run_dir: str, advertise: str | None = None, syncer_wait_s
         cores=1,
         advertise=advertise,
         syncer_wait_s=syncer_wait_s,
-        show=lambda text: say("notice", text=text),
+        show=lambda text: emit("notice", text=text),
     )
     return serve_machine(options)
 
 
-def hold_the_interpreter(seconds: float) -> None:
-    """A call into C that keeps the interpreter lock, as a compiler or a collector may."""
+def hold_gil(seconds: float) -> None:
+    """Sleep in C without releasing the GIL, as a compiler or the garbage collector might."""
     ctypes.PyDLL(None).usleep(int(seconds * 1e6))
 
 
-def put_out(join: Any) -> None:
-    """Tell the syncer counters that run backwards: it ends this session of the learner (R20)."""
+def provoke_eviction(join: Any) -> None:
+    """Report counters that run backward, so that the syncer evicts this session (R20)."""
     from atoll.protocol.agent_messages import FromLearner
     from atoll.protocol.messages import Counters, Report
 
@@ -154,7 +154,7 @@ def learner(
     name_wait_s: float = 0.0,
     offline_timeout_s: float = 3600.0,
     hung_s: float = 0.0,
-    put_out_at: int = 0,
+    evict_at: int = 0,
     width: int = 16,
 ) -> int:
     import torch
@@ -179,10 +179,10 @@ def learner(
     if hung_s:
         join._rank.client._hang_detector = HangDetector(hung_s)
     agent = join._rank.client.process.pid
-    say("joined", generation=join.generation, agent=agent, grpc="grpc" in sys.modules, pid=os.getpid())
+    emit("joined", generation=join.generation, agent=agent, grpc="grpc" in sys.modules, pid=os.getpid())
     torch.manual_seed(join.data_seed)
-    go = True
-    while go:
+    running = True
+    while running:
         x = torch.randn(4, width)
         loss = ((model(x) - 1.0) ** 2).mean()
         optimizer.zero_grad()
@@ -190,24 +190,24 @@ def learner(
         optimizer.step()
         time.sleep(step_s)
         if join.steps + 1 == hold_at:
-            hold_the_interpreter(hold_s)
-        if join.steps + 1 == put_out_at:
-            put_out_at = 0
-            put_out(join)
+            hold_gil(hold_s)
+        if join.steps + 1 == evict_at:
+            evict_at = 0
+            provoke_eviction(join)
         if join.steps + 1 == workers_at:
             loader = torch.utils.data.DataLoader(list(range(8)), batch_size=2, num_workers=2)
-            say("loaded", items=sorted(int(i) for batch in loader for i in batch))
+            emit("loaded", items=sorted(int(i) for batch in loader for i in batch))
         try:
-            go = join.step(4, loss)
+            running = join.step(4, loss)
         except AtollError as error:
-            say("failed", error=type(error).__name__, text=str(error), steps=join.steps, progress=join.progress)
+            emit("failed", error=type(error).__name__, text=str(error), steps=join.steps, progress=join.progress)
             return 1
         agent = join._rank.client.process.pid
         generation = join.generation
-        say("step", n=join.steps, agent=agent, generation=generation, progress=join.progress)
+        emit("step", n=join.steps, agent=agent, generation=generation, progress=join.progress)
     flat = torch.cat([p.detach().reshape(-1) for _, p in sorted(model.named_parameters())])
     cost = join.agent_cost
-    say("done", steps=join.steps, hash=digest_text(flat.numpy().tobytes()), cpu_ns=cost and cost.cpu_ns)
+    emit("done", steps=join.steps, hash=digest_text(flat.numpy().tobytes()), cpu_ns=cost and cost.cpu_ns)
     return 0
 
 
@@ -229,9 +229,9 @@ def rank(
     dies: list[Any] | None = None,
     reports_errors: bool = False,
 ) -> int:
-    """One rank of a learner of `count`. how: plain (nobody averages gradients) | ddp | fsdp | hsdp | tp.
+    """Train as one of a learner's `count` ranks. how: plain (no gradient averaging) | ddp | fsdp | hsdp | tp.
 
-    machines: as if the ranks were on so many. late: as if the model were on an accelerator.
+    machines: number of simulated machines. late: imitate an accelerator, whose copies finish late.
     It evaluates before the join and in each step: some of FSDP2's parameters are whole after that.
     """
     import torch
@@ -253,11 +253,11 @@ def rank(
     if count > 1:
         dist.init_process_group("gloo", store=dist.FileStore(meet, count), rank=number, world_size=count)
     process_group = None
-    if learners > 1:  # the learners share one job, and each has neighboring ranks
+    if learners > 1:  # The learners share one job, and each has neighboring ranks.
         groups = [dist.new_group(list(range(i, i + count // learners))) for i in range(0, count, count // learners)]
-        mine = number * learners // count
-        process_group = groups[mine]
-        name = f"{name}{mine}"
+        learner_index = number * learners // count
+        process_group = groups[learner_index]
+        name = f"{name}{learner_index}"
     torch.manual_seed(0)
     model, optimizer = sharded(how if count > 1 else "plain", count, process_group, width)
     torch.manual_seed(0 if how == "tp" else 1 + number)
@@ -274,11 +274,11 @@ def rank(
             timeout_s=40.0,
             options=atoll.JoinOptions(step_log_dir=step_log_dir, **(join or {})),
         )
-        say("joined", generation=learner.generation, pid=os.getpid())
+        emit("joined", generation=learner.generation, pid=os.getpid())
         torch.manual_seed(learner.data_seed + (0 if how == "tp" else number))
-        go = True
+        running = True
         with learner if reports_errors else nullcontext():
-            while go:
+            while running:
                 x = torch.randn(4, 16)
                 loss = ((model(x) - 1.0) ** 2).mean()
                 optimizer.zero_grad()
@@ -287,24 +287,27 @@ def rank(
                 with torch.no_grad():
                     model(evaluated)
                 time.sleep(step_s)
-                go = learner.step(4, loss * (float("nan") if learner.steps + 1 == nan_at else 1.0))
-                say("step", n=learner.steps, progress=learner.progress)
+                running = learner.step(4, loss * (float("nan") if learner.steps + 1 == nan_at else 1.0))
+                emit("step", n=learner.steps, progress=learner.progress)
     except AtollError as error:
-        say("failed", error=type(error).__name__, text=str(error))
+        emit("failed", error=type(error).__name__, text=str(error))
         if isinstance(error, SyncerLostError):
             whole = [getattr(p.detach(), "full_tensor", p.detach)() for p in model.parameters()]
-            say("held", values=sorted(torch.cat([tensor.reshape(-1) for tensor in whole]).tolist()))
+            emit("held", values=sorted(torch.cat([tensor.reshape(-1) for tensor in whole]).tolist()))
         return 1
     whole = {name: getattr(p.detach(), "full_tensor", p.detach)() for name, p in model.named_parameters()}
     flat = torch.cat([whole[name].reshape(-1) for name in sorted(whole)])
-    say("done", steps=learner.steps, hash=digest_text(flat.numpy().tobytes()), timings=learner.timings)
+    emit("done", steps=learner.steps, hash=digest_text(flat.numpy().tobytes()), timings=learner.timings)
     if count > 1:
         dist.destroy_process_group()
     return 0
 
 
 def sharded(how: str, count: int, group: Any = None, width: int = 10) -> tuple[Any, Any]:
-    """(model, optimizer). group: of the replicas, else all. 10 rows do not divide by 4: the last rank has fewer."""
+    """Return a model and its optimizer. group: the ranks of DDP; all by default.
+
+    The default width of 10 does not divide by 4, so the last of four ranks has fewer rows.
+    """
     import torch
     from torch import nn
 
@@ -317,7 +320,7 @@ def sharded(how: str, count: int, group: Any = None, width: int = 10) -> tuple[A
 
         names = {"mesh_dim_names": ("replicas", "parts")}
         mesh = {"mesh": init_device_mesh("cpu", (2, count // 2), **names)} if how == "hsdp" else {}
-        for layer in (model[2], model):  # the first layer's parameters are the root's
+        for layer in (model[2], model):  # The first layer's parameters belong to the root.
             fully_shard(layer, **mesh)
     elif how == "tp":
         from torch.distributed.device_mesh import init_device_mesh
@@ -328,22 +331,22 @@ def sharded(how: str, count: int, group: Any = None, width: int = 10) -> tuple[A
     return model, torch.optim.SGD(model.parameters(), lr=0.1 / width)
 
 
-def loop(**given: Any) -> int:
+def loop(**arguments: Any) -> int:
     """See loops.py."""
     from tests.support.processes import loops
 
-    return loops.loop(**given)
+    return loops.loop(**arguments)
 
 
-def cluster_job(**given: Any) -> int:
+def cluster_job(**arguments: Any) -> int:
     """See cluster_jobs.py."""
     from tests.support.processes import cluster_jobs
 
-    return cluster_jobs.rank(**given)
+    return cluster_jobs.rank(**arguments)
 
 
 def main(kind: str, options: str) -> int:
-    """Its exit status."""
+    """Run one kind of process, and return its exit status."""
     kinds = {
         "syncer": syncer,
         "shard": shard,

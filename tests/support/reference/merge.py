@@ -43,7 +43,7 @@ BAND_VALUES = 16 * BLOCK_VALUES
 
 
 def _block_sums(band: Tensor) -> list[float]:
-    """Sum of squares of each block of `band` [n], n <= BAND_VALUES."""
+    """Return the sum of squares of each block of `band` [n], n <= BAND_VALUES."""
     squares = band.to(torch.float64, copy=True)
     squares.mul_(squares)
     # A short block is padded to a power of two only: the upper levels of its tree would add zeros, which is
@@ -58,7 +58,7 @@ def _block_sums(band: Tensor) -> list[float]:
 
 
 def _halve(blocks: Tensor) -> list[float]:
-    """Sum of each row of `blocks` [k, 2**m] by the fixed tree; overwrites it."""
+    """Sum each row of `blocks` [k, 2**m] in the fixed tree order. Overwrites `blocks`."""
     half = blocks.shape[1] // 2
     while half:
         left = blocks[:, :half]
@@ -69,7 +69,7 @@ def _halve(blocks: Tensor) -> list[float]:
 
 
 def fragment_norm(flat: Tensor) -> float:
-    """Euclidean norm of `flat` [n], fp32 or fp64, by step 3; the same bits for any thread count."""
+    """Return the Euclidean norm of `flat` [n], fp32 or fp64 (step 3). The thread count changes no bit."""
     total = 0.0
     for start in range(0, len(flat), BAND_VALUES):
         for partial in _block_sums(flat[start : start + BAND_VALUES]):
@@ -78,7 +78,7 @@ def fragment_norm(flat: Tensor) -> float:
 
 
 def is_finite(flat: Tensor) -> bool:
-    """True where no value is NaN or infinite. One pass: both bounds are NaN where any value is."""
+    """Return whether all values are finite. One pass suffices, because any NaN makes both bounds NaN."""
     if not len(flat):
         return True
     lowest, highest = torch.aminmax(flat)
@@ -109,7 +109,7 @@ def rda(
 
     One tensor, fp32 [n] each, fp64 inside -> fp32 [n]. Radial-directional averaging of arXiv 2604.21428.
     Deviation: directions that cancel down to rounding (norm below 2**-20) count as 0; the plain formula would
-    return noise of full length. norms: of the deltas, where they are known already.
+    return noise of full length. norms: the deltas' norms, if already computed.
     """
     norms = [fragment_norm(delta) for delta in deltas] if norms is None else norms
     magnitude = 0.0
@@ -123,7 +123,7 @@ def rda(
 
 
 def tensor_norms(flat: Tensor, fragment: Fragment) -> list[float]:
-    """`fragment_norm` of each tensor of a flat fragment [P], in order."""
+    """Return the norm of each tensor of a flat fragment [P], in order."""
     return [fragment_norm(flat[start:stop]) for _, start, stop in fragment.offsets()]
 
 
@@ -147,7 +147,7 @@ def merge_fragment(
     *,
     scale: float = 1.0,
 ) -> Tensor:
-    """The merged delta of a fragment: fp32 [P] each, one weight > 0 each, in learner id order -> fp32 [P].
+    """Merge a fragment's deltas, fp32 [P] each and in learner id order, with one positive weight each.
 
     Under "rda" tensors merge by `rda`, embedding-like ones by `average`; under "average" all by `average`.
     Finite input is the caller's duty (`is_finite`, protocol R25). norms: `tensor_norms` of each delta, where known.
@@ -162,6 +162,6 @@ def merge_fragment(
         if method == "average" or spec.embedding:
             merged[start:stop] = average(parts, shares, scale)
         else:
-            known = None if norms is None else [row[index] for row in norms]
-            merged[start:stop] = rda(parts, shares, known, scale)
+            delta_norms = None if norms is None else [row[index] for row in norms]
+            merged[start:stop] = rda(parts, shares, delta_norms, scale)
     return merged

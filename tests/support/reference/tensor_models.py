@@ -43,9 +43,9 @@ class Wire:
         if bits == PLAIN:
             self.sent_bytes += len(payload)
             return
-        for index, found in enumerate(grid.ranges):
+        for index, value_range in enumerate(grid.ranges):
             at = grid.bytes_of(index)
-            coded = encode_range(payload[at], None, found, bits)
+            coded = encode_range(payload[at], None, value_range, bits)
             assert coded is not None, "the training diverged"
             code, payload[at] = coded
             self.sent_bytes += len(code)
@@ -57,8 +57,7 @@ class Wire:
 
 
 class ModelBody(ABC):
-    """One learner's model (simulator.fake_models.SimulatedModel), with a real learner's fragments. What a step
-    does is the subclass's."""
+    """A learner's model with real fragments (simulator.fake_models.SimulatedModel). Subclasses define the step."""
 
     def __init__(self, model: nn.Module, layout: Layout, payload: str) -> None:
         self.model = model
@@ -73,35 +72,35 @@ class ModelBody(ABC):
         """Make one inner step, and return its weight decay."""
 
     def flat(self, fragment: int) -> Tensor:
-        """Theta of a fragment, fp32 [P]."""
+        """Return a fragment's weights, fp32 [P]."""
         return torch.from_numpy(self._fragments.theta(fragment))
 
     def anchor(self, fragment: int) -> Tensor:
-        """The version that it follows, fp32 [P]."""
+        """Return a fragment's anchor, fp32 [P]."""
         return torch.from_numpy(self._fragments.anchor(fragment))
 
     def _uploaded(self, fragment: int) -> Tensor:
         return torch.frombuffer(self._heap.upload(fragment), dtype=torch.uint8).clone()
 
     def capture(self, announce: Announce) -> Tensor:
-        """theta - A of a fragment, encoded."""
+        """Return a fragment's weights minus its anchor, encoded."""
         self._fragments.capture(announce.fragment)
         self.wire.send(announce.fragment, self._heap.upload(announce.fragment), announce.bits)
         return self._uploaded(announce.fragment)
 
     def subtract(self, fragment: int, whole: Tensor, sent: Tensor) -> Tensor:
-        """What a later capture adds to an earlier one, encoded."""
+        """Return the difference between a later capture and an earlier one, encoded."""
         rest = sent.clone()
         refill(rest.numpy(), whole.numpy(), self._layout.fragments[fragment], self._payload, subtract=True)
         return rest
 
     def capture_seed(self) -> list[Tensor]:
-        """Version 0 of every fragment, encoded."""
+        """Return version 0 of every fragment, encoded."""
         self._fragments.capture_seed()
         return [self._uploaded(fragment.index) for fragment in self._layout.fragments]
 
     def copy_anchor(self, fragment: int) -> Tensor:
-        """The version that it follows, encoded."""
+        """Return a fragment's anchor, encoded."""
         whole = self._layout.fragments[fragment]
         return torch.from_numpy(encode_fragment(self._fragments.anchor(fragment), whole, self._payload))
 
@@ -111,17 +110,17 @@ class ModelBody(ABC):
         self._fragments.apply(fragment, 0, mode, subtract_sent=subtract_sent)
 
     def revert(self, fragment: int) -> None:
-        """Back to the anchor."""
+        """Reset a fragment to its anchor."""
         self._fragments.revert(fragment)
 
     def check(self, fragment: int, tokens: int, *, over: bool) -> None:
-        """The books are checked with stand-ins; a tensor does not tell its tokens."""
+        """Assert that a trained fragment has an anchor. Only the fake models can check token counts."""
         assert fragment in self._fragments.anchored or not tokens, (
             f"fragment {fragment} was trained without first parameters"
         )
 
     def check_end(self) -> None:
-        """AssertionError where theta is not exactly the final version."""
+        """Assert that the weights equal the final version exactly."""
         for fragment in self._fragments.anchored:
             assert torch.equal(self.flat(fragment), self.anchor(fragment)), (
                 f"fragment {fragment} is not the final version"
@@ -151,25 +150,31 @@ class TensorMerger:
         inspected = [inspect_range(payload.numpy(), grid, index, self._config.payload) for index in range(len(grid))]
         return tensor_norms(grid.ranges, inspected), sketch_of(inspected)
 
-    def measured(self, found: ContributionArrived, payload: Tensor) -> ContributionArrived:
+    def measured(self, arrived: ContributionArrived, payload: Tensor) -> ContributionArrived:
         """Return the check of a contribution with its real norm and sketch."""
-        norms, sketch = self._inspect(found.id.fragment, payload)
-        return replace(found, norm=hypot(*norms), sketch=sketch)
+        norms, sketch = self._inspect(arrived.id.fragment, payload)
+        return replace(arrived, norm=hypot(*norms), sketch=sketch)
 
     def merge(
         self, action: Merge, state: FragmentValues, payloads: list[Tensor], announces: list[Announce]
     ) -> FragmentValues:
         """Return the next version. In the simulator, the last one has the usual format too."""
         sent = [
-            Sent(payload.numpy(), self._inspect(action.fragment, payload)[0], each.weight, each.clip, announce.decay)
-            for each, payload, announce in zip(action.inputs, payloads, announces, strict=True)
+            Sent(
+                payload.numpy(),
+                self._inspect(action.fragment, payload)[0],
+                merge_input.weight,
+                merge_input.clip,
+                announce.decay,
+            )
+            for merge_input, payload, announce in zip(action.inputs, payloads, announces, strict=True)
         ]
-        done, made = self._merger.merge(replace(action, exact=False), state, sent)
-        assert made is not None, "the training diverged"
+        done, merged = self._merger.merge(replace(action, exact=False), state, sent)
+        assert merged is not None, "the training diverged"
         if action.bits != PLAIN:
             self.wire.sent_bytes += done.coded_bytes
             self.wire.sent_values += self._layout.fragment_sizes[action.fragment]
-        return made
+        return merged
 
     def payload(self, state: FragmentValues) -> Tensor:
         """Return the values that learners receive."""

@@ -41,10 +41,10 @@ LINKS = {
     "lan": Link(0, 1000, 1000),
     "region": Link(70, 1000, 1000, 1e-5),
     "ocean": Link(160, 1000, 1000, 1e-4),
-    "region-300": Link(70, 300, 300, 1e-5),  # this link is slow enough that two cores are not the limit
+    "region-300": Link(70, 300, 300, 1e-5),  # This link is too slow for two cores to be the limit.
     "home": Link(40, 20, 100, 1e-4, 200),
     "bloated": Link(40, 20, 100, 0.0, 2000),
-    "thin": Link(40, 0.7, 3.5, 1e-4, 200),  # this link is for 0.8M parameters what "home" is for 23M
+    "thin": Link(40, 0.7, 3.5, 1e-4, 200),  # This link is for 0.8M parameters what "home" is for 23M.
 }
 
 

@@ -24,7 +24,8 @@ running = True
 while running:
     due_s = time.monotonic() + step_s
     for parameter in model.parameters():
-        parameter.grad = noise[int(torch.randint(parameter.numel(), ())) :][: parameter.numel()].view_as(parameter)
+        start = int(torch.randint(parameter.numel(), ()))
+        parameter.grad = noise[start : start + parameter.numel()].view_as(parameter)
     optimizer.step()
     time.sleep(max(0, due_s - time.monotonic()))
     last_s = time.monotonic()

@@ -63,7 +63,7 @@ def encode(message: Any, lies: Iterable[Lie]) -> bytes:
             parent = body
             for key in lie.path[:-1]:
                 parent = parent and parent[key]
-            if parent:  # a Request has an upload or a download
+            if parent:  # A Request has only an upload or a download.
                 parent[lie.path[-1]] = lie.value
     return msgspec.msgpack.encode(body)
 

@@ -1,7 +1,7 @@
-"""One example of everything that travels, and its bytes as this version of the protocol first wrote them.
+"""One example of each message, and its bytes as this protocol version first wrote them.
 
-`python -m tests.support.wire.samples` writes the bytes of what has none yet. Existing ones are never written anew:
-they are what peers of that version send.
+`python -m tests.support.wire.samples` writes the missing files. It never rewrites existing ones, because they show what
+peers of that version send.
 """
 
 from __future__ import annotations
@@ -27,11 +27,11 @@ KINDS: dict[str, codec.Kinds] = {
     **{kind.__name__: codec.FROM_LEARNER for kind in get_args(core.LearnerMessage)},
     **{kind.__name__: codec.FROM_SYNCER for kind in get_args(core.SyncerMessage)},
 }
-"""Messages of a control stream, and from which side they come."""
+"""Decoder of each message on a control stream, which depends on its sender."""
 SHAPES: dict[str, codec.Shape[Any]] = {
     shape.kind.__name__: shape for shape in vars(bulk_messages).values() if isinstance(shape, codec.Shape)
 }
-"""What the other calls ask and answer."""
+"""Requests and replies of the other calls."""
 
 HASH = "0123456789abcdef" * 2
 DIGESTS = bytes(range(32))
@@ -114,12 +114,12 @@ EXAMPLES: tuple[Any, ...] = (
 
 
 def encode(message: Any) -> bytes:
-    """As it travels: on a control stream in an envelope, else alone."""
+    """Encode a message for the wire. Messages on a control stream get an envelope."""
     return codec.seal([message]) if type(message).__name__ in KINDS else codec.encode(message)
 
 
 def decode(name: str, data: bytes, fragments: int = FRAGMENTS) -> Any:
-    """The inverse; `name` of its class."""
+    """Decode the result of `encode`. name: the message's class."""
     if name in SHAPES:
         return SHAPES[name].read(data, fragments)
     [(kind, body)] = codec.unseal(data)

@@ -48,14 +48,14 @@ def test_what_has_no_room_is_held__and_let_in_when_there_is() -> None:
     second = [bench.announce(name, 2, 2, steps=2) for name in ("l0", "l1")]
     assert [state_of(bench, "l0", m) for m in (first[0], second[0])] == ["announced", "announced"]
     assert state_of(bench, "l1", second[1]) == "held"
-    assert not bench.told("l1", Admitted)
+    assert not bench.sent_to("l1", Admitted)
     for name, message in zip(("l0", "l1"), first, strict=True):
         bench.arrive(name, message)
         bench.report(name, 3)
     assert state_of(bench, "l1", second[1]) == "held", "what is merged is in memory until it is committed"
     commit(bench, 1)
     assert state_of(bench, "l1", second[1]) == "announced"
-    assert bench.told("l1", Admitted) == [Admitted(2, 2, 1)]
+    assert bench.sent_to("l1", Admitted) == [Admitted(2, 2, 1)]
 
 
 def test_a_lower_slot_takes_the_room_of_a_higher_one__whose_bytes_are_asked_for_again() -> None:
@@ -127,8 +127,8 @@ def test_held_time_is_no_ones_fault() -> None:
     two_slots(bench)
     assert bench.core.slots.live[2].state == "collecting", "long after its deadline"
     commit(bench, 1)
-    assert bench.told("l1", Admitted) == [Admitted(2, 2, 1)]
-    assert not bench.told("l1", Outcome)
+    assert bench.sent_to("l1", Admitted) == [Admitted(2, 2, 1)]
+    assert not bench.sent_to("l1", Outcome)
     bench.now_ns += MS
     bench.beat("l1", 4)
     assert bench.core.slots.live[2].state == "collecting", "its time begins now"
@@ -141,9 +141,9 @@ def test_after_a_reconnect__one_that_was_let_in_meanwhile_is_told_again() -> Non
             message = bench.announce(name, slot, slot, steps=2)
     bench.core._incoming._outcomes.settle(bench.core.roster.by_name("l0").open[1], Reason(ReasonCode.RUN_ENDING))  # type: ignore[union-attr]
     bench.beat("l0", 2)
-    assert bench.told("l1", Admitted) == [Admitted(2, 2, 1)]
-    bench.say("l1", message)
-    assert bench.told("l1", Admitted) == [Admitted(2, 2, 1)] * 2
+    assert bench.sent_to("l1", Admitted) == [Admitted(2, 2, 1)]
+    bench.receive_from("l1", message)
+    assert bench.sent_to("l1", Admitted) == [Admitted(2, 2, 1)] * 2
 
 
 def test_a_slot_that_waited_longer_than_a_step__is_said_with_the_remedy() -> None:

@@ -13,7 +13,7 @@ def fleet_at(step: int) -> Bench:
     bench = Bench(learners=2, steps=400)
     for name, own_step in (("a", step), ("b", step - 50)):
         bench.join(name)
-        bench.say(name, Report(bench.counters(2), checkpoint_step=own_step))
+        bench.receive_from(name, Report(bench.counters(2), checkpoint_step=own_step))
     return bench
 
 
@@ -39,7 +39,7 @@ def test_after_a_kill__numbers_continue_above_the_steps_that_were_not_reported(n
 def test_a_kill__adds_nothing_once_the_others_have_trained_past_it() -> None:
     bench = fleet_at(100)
     bench.feed(StreamClosed(bench.streams["a"]))
-    bench.say("b", Report(bench.counters(200), checkpoint_step=248))
+    bench.receive_from("b", Report(bench.counters(200), checkpoint_step=248))
     assert first_number(bench, "a") == 248
 
 

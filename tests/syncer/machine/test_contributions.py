@@ -152,12 +152,12 @@ def test_norms__may_jump_with_the_schedule__and_only_then(lrs: tuple[float, floa
     bench = Bench(fragments=1, interval=2, steps=200)
     bench.join("a")
     for slot in range(1, 31):
-        bench.say("a", Report(Counters(2 * slot - 1, 100 * (2 * slot - 1)), lr=lrs[slot > 24]))
+        bench.receive_from("a", Report(Counters(2 * slot - 1, 100 * (2 * slot - 1)), lr=lrs[slot > 24]))
         message = bench.announce("a", slot, slot, steps=2 * slot, anchor=bench.core.fragments.version(0))
         bench.arrive("a", message, norm=300.0 if slot > 24 else 1.0)
         bench.report("a", 2 * slot)
         bench.now_ns += 10**8
-    assert len(bench.told("a", Outcome)) == refused
+    assert len(bench.sent_to("a", Outcome)) == refused
 
 
 @pytest.mark.parametrize(
@@ -172,4 +172,4 @@ def test_norms__an_idle_fragment__may_begin_to_move_like_the_others(idle: float,
         bench.arrive("a", message, norm=1.0 if slot % 2 else first if slot == 50 else idle)
         bench.report("a", 2 * slot)
         bench.now_ns += 10**8
-    assert len(bench.told("a", Outcome)) == refused
+    assert len(bench.sent_to("a", Outcome)) == refused

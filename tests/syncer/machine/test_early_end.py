@@ -25,7 +25,7 @@ def count(bench: Bench, kind: type) -> int:
 
 
 def leave(bench: Bench, name: str, code: ReasonCode) -> None:
-    bench.say(name, Leave(Reason(code), bench.counters(2), Timings()))
+    bench.receive_from(name, Leave(Reason(code), bench.counters(2), Timings()))
 
 
 def test_pause__the_slot_in_progress_is_merged_first__and_no_other_opens() -> None:

@@ -74,7 +74,7 @@ class Learner:
         except WireError:
             self._bench.feed(StreamClosed(self._bench.streams[self._name]))
             return None
-        self._bench.say(self._name, received)
+        self._bench.receive_from(self._name, received)
         return received
 
 
@@ -97,8 +97,8 @@ def attack(run: str, told: Sequence[Lie], steps: range) -> Bench:
             break
     assert bench.core.finish.phase != "running", "the run does not end"
     assert honest.steps >= STEPS // 3, "the run ends early"
-    assert not bench.told("honest", Refuse)
-    assert not [outcome for outcome in bench.told("honest", Outcome) if outcome.outcome == "refused"]
+    assert not bench.sent_to("honest", Refuse)
+    assert not [outcome for outcome in bench.sent_to("honest", Outcome) if outcome.outcome == "refused"]
     honest.send(Declare())
     honest.send(honest.messages()[-1])
     for _ in range(4):

@@ -25,7 +25,7 @@ def in_the_last_round() -> Bench:
 
 def test_overslept__a_syncer_that_stood_still_in_the_finish_gives_everyone_the_time_that_it_took() -> None:
     bench = in_the_last_round()
-    assert bench.told("a", FinalRound)
+    assert bench.sent_to("a", FinalRound)
     bench.now_ns += 60 * S
     bench.feed(ClockJumped(60 * S))
     bench.pass_ns(1 * S)
@@ -47,7 +47,7 @@ def test_stop__a_regular_announcement_that_comes_late_is_not_taken_for_one_of_th
     assert bench.core.finish.phase == "final"
     late = bench.announce("a", 1, 2, steps=3)
     assert late.slot > bench.core.slots.last
-    assert [f.reason.code for f in bench.told("a", Outcome)] == [ReasonCode.RUN_ENDING]
+    assert [f.reason.code for f in bench.sent_to("a", Outcome)] == [ReasonCode.RUN_ENDING]
 
 
 def test_stop__before_the_first_slot_the_books_of_all_are_closed__of_those_away_too() -> None:
@@ -70,7 +70,7 @@ def test_stop__before_the_first_slot_what_was_announced_gets_its_outcome_too(how
     if complete:
         bench.arrive("a", message)
     if how == "left":
-        bench.say("a", Leave(Reason(ReasonCode.INTERRUPTED), bench.counters(2), Timings()))
+        bench.receive_from("a", Leave(Reason(ReasonCode.INTERRUPTED), bench.counters(2), Timings()))
     if how == "away":
         bench.feed(StreamClosed(bench.streams["a"]))
     bench.feed(StopRequested())
@@ -82,7 +82,7 @@ def test_stop__before_the_first_slot_what_was_announced_gets_its_outcome_too(how
 
 def test_finish__a_short_cut_in_the_last_round_is_no_death() -> None:
     bench = in_the_last_round()
-    assert bench.told("b", FinalRound)
+    assert bench.sent_to("b", FinalRound)
     bench.feed(StreamClosed(bench.streams["b"]))
     bench.feed(Received(bench.streams["a"], Declare()))
     assert bench.core.finish.phase == "final", "b may yet come back"
@@ -113,7 +113,7 @@ def phase_after(bench: Bench, seconds: int, *, busy: str, waiting: str = "") -> 
 def test_long_evaluations__keep_the_last_work_and_the_final_model__up_to_the_limit_for_hangs() -> None:
     bench = evaluating_at_the_end()
     assert phase_after(bench, 90, busy="ab") == "final"
-    bench.say("a", Declare())
+    bench.receive_from("a", Declare())
     assert phase_after(bench, 60, busy="b", waiting="a") == "final"
     assert phase_after(bench, 500, busy="b", waiting="a") == "finished"
     assert phase_after(bench, 200, busy="b") == "over"
@@ -121,6 +121,6 @@ def test_long_evaluations__keep_the_last_work_and_the_final_model__up_to_the_lim
 
 def test_a_hung_learner__does_not_delay_the_final_model__and_a_dead_one_not_the_end() -> None:
     bench = evaluating_at_the_end()
-    bench.say("a", Declare())
+    bench.receive_from("a", Declare())
     assert phase_after(bench, 8, busy="b", waiting="a") == "finished"
     assert phase_after(bench, 8, busy="") == "over"

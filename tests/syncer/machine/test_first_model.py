@@ -50,17 +50,17 @@ def test_missing_weights__are_never_used__even_if_the_other_learner_stalls_or_le
         bench.beat("missing", 0)
         bench.beat("unknown", 0)
     bench.feed(StreamClosed(bench.streams["unknown"]))
-    assert not bench.told("missing", SeedRequest)
-    [problem] = bench.told("missing", Problems)[-1].problems
+    assert not bench.sent_to("missing", SeedRequest)
+    [problem] = bench.sent_to("missing", Problems)[-1].problems
     assert problem.is_blocking
     assert "elsewhere/base" in problem.cause
     assert "correct --load" in problem.remedy
     bench.hello("loaded", weights=WEIGHTS["loaded"])
-    assert bench.told("missing", Problems)[-1] == Problems()
+    assert bench.sent_to("missing", Problems)[-1] == Problems()
 
 
 def test_missing_weights__are_no_problem_once_the_run_has_a_model() -> None:
-    assert not joined_by("missing", has_init=True).told("missing", Problems)
+    assert not joined_by("missing", has_init=True).sent_to("missing", Problems)
 
 
 @pytest.mark.parametrize(("first", "is_reported"), [("random", True), ("unknown", False)])
@@ -68,7 +68,7 @@ def test_a_checkpoint_that_comes_after_random_weights__is_reported(first: str, i
     bench = joined_by(first)
     upload_first_model(bench)
     bench.hello("loaded", weights=WEIGHTS["loaded"])
-    assert ("base of learner loaded is not used" in str(bench.told("loaded", Problems))) == is_reported
+    assert ("base of learner loaded is not used" in str(bench.sent_to("loaded", Problems))) == is_reported
 
 
 def test_a_setting_that_the_first_learner_lacks__is_compared_among_the_others() -> None:

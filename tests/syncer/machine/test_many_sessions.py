@@ -55,7 +55,7 @@ def one_session(bench: Bench, name: str, how: str) -> None:
     bench.report(name, 2)
     bench.pass_ns(100 * MS)
     if how == "leaves":
-        bench.say(name, Leave(Reason(ReasonCode.LEFT), bench.counters(2), Timings()))
+        bench.receive_from(name, Leave(Reason(ReasonCode.LEFT), bench.counters(2), Timings()))
     elif how == "breaks":
         bench.report(name, 1)  # counters run backwards
     bench.feed(StreamClosed(bench.streams[name]))

@@ -21,7 +21,7 @@ def test_units__a_learner_that_counts_others_than_the_rest_is_named_once(tokens:
         bench.report("a", steps)
         bench.report("b", steps)
         zeros = (0,) * bench.config.fragments
-        bench.say("c", Report(Counters(steps, steps * tokens, 0.0, zeros, zeros)))
+        bench.receive_from("c", Report(Counters(steps, steps * tokens, 0.0, zeros, zeros)))
     said = [a.text for a in bench.actions if isinstance(a, Notice) and "tokens per step" in a.text]
     assert len(said) == told
     assert all(f"learner c reports {tokens:,} tokens per step, but the run's batch is 100" in text for text in said)
@@ -35,7 +35,7 @@ def test_units__one_of_three_that_is_wrong_does_not_accuse_the_others(order) -> 
     zeros = (0,) * bench.config.fragments
     for steps in (8, 10, 12):
         for name, tokens in order:
-            bench.say(name, Report(Counters(steps, steps * tokens, 0.0, zeros, zeros)))
+            bench.receive_from(name, Report(Counters(steps, steps * tokens, 0.0, zeros, zeros)))
     said = [a.text for a in bench.actions if isinstance(a, Notice) and "tokens per step" in a.text]
     assert len(said) == 1
     assert "learner c reports 25,600" in said[0]
@@ -57,9 +57,11 @@ def test_wasted_work__is_told_to_both_learners_once(marks: dict[str, Any], words
     for steps in (2, 4, 6):
         for index, name in enumerate(("a", "b")):
             own = {key: values[index] for key, values in marks.items()}
-            bench.say(name, Report(bench.counters(steps), **own))
+            bench.receive_from(name, Report(bench.counters(steps), **own))
     said = [a.text for a in bench.actions if isinstance(a, Notice) and "learners a and b" in a.text]
-    assert said == [advice.text for advice in bench.told("a", Advice)] == [x.text for x in bench.told("b", Advice)]
+    assert (
+        said == [advice.text for advice in bench.sent_to("a", Advice)] == [x.text for x in bench.sent_to("b", Advice)]
+    )
     assert len(said) == (words is not None)
     assert all(words in text for text in said)
 
@@ -72,8 +74,8 @@ def test_impossible_counters__evict_a_learner_before_they_define_the_run(counter
     if announced:
         bench.announce("a", 1, 1, steps=2, counters=counters)
     else:
-        bench.say("a", Report(counters))
-    assert [refusal.kind for refusal in bench.told("a", Refuse)] == ["evicted"]
+        bench.receive_from("a", Report(counters))
+    assert [refusal.kind for refusal in bench.sent_to("a", Refuse)] == ["evicted"]
     assert not bench.written(FleetLine)
 
 
@@ -81,7 +83,7 @@ def test_an_evicted_lead__does_not_leave_its_batch_behind() -> None:
     bench = Bench()
     bench.join("a")
     for steps in (2, 1):
-        bench.say("a", Report(Counters(steps, steps)))
+        bench.receive_from("a", Report(Counters(steps, steps)))
     bench.join("b")
     bench.report("b", 2)
     assert [line.batch_tokens for line in bench.written(FleetLine) if line.lead] == [1, 100]
@@ -94,6 +96,6 @@ def test_notes__are_shown_once__and_waste_once_for_each_learner() -> None:
         bench.join(name)
     for steps, known in ((2, notes[:1]), (4, notes), (6, notes), (8, ()), (10, ((WASTED, "other"), (WASTED, "text")))):
         for name in ("a", "b"):
-            bench.say(name, Report(bench.counters(steps), notes=known))
+            bench.receive_from(name, Report(bench.counters(steps), notes=known))
     said = [action.text for action in bench.actions if isinstance(action, Notice) and "reports:" in action.text]
     assert said == ["learner a reports: frozen", "learner a reports: broken", "learner b reports: broken"]

@@ -63,9 +63,9 @@ def test_restart__what_is_committed_stays__what_was_begun_is_empty__no_number_is
     for name in ("a", "b"):
         welcome = back(bench, name)
         assert (welcome.resumed, welcome.term, welcome.slot) == (True, 2, 2)
-        assert bench.told(name, UpdateReady)[-1].merged == Merged(bench.sessions[name].generation, 1)
+        assert bench.sent_to(name, UpdateReady)[-1].merged == Merged(bench.sessions[name].generation, 1)
     again = bench.announce("a", 2, 2, steps=4)
-    assert [str(each.reason) for each in bench.told("a", Outcome)] == ["it came too late for the merge (slot 2)"]
+    assert [str(each.reason) for each in bench.sent_to("a", Outcome)] == ["it came too late for the merge (slot 2)"]
     for name, seq in (("a", 3), ("b", 3)):
         message = bench.announce(name, seq, 3, steps=6, c_steps=4, anchor=Version(1, 1))
         bench.arrive(name, message)
@@ -99,8 +99,8 @@ def test_restart__the_time_since_the_boot_is_not_taken_for_a_pace() -> None:
             bench.arrive(name, bench.announce(name, steps, steps // 2, steps=steps))
             bench.report(name, steps)
         bench.pass_ns(S // 2)
-    assert [pace.slot for pace in bench.told("a", Pace)] == [3, 4]
-    assert all(pace.slot_interval_ns < 2 * S for pace in bench.told("a", Pace))
+    assert [pace.slot for pace in bench.sent_to("a", Pace)] == [3, 4]
+    assert all(pace.slot_interval_ns < 2 * S for pace in bench.sent_to("a", Pace))
 
 
 def test_restart__a_new_process_takes_its_name_at_once__the_old_session_is_told_if_it_wakes() -> None:
@@ -121,7 +121,7 @@ def test_restart__a_stop_is_not_forgotten() -> None:
     restarted(bench)
     back(bench, "a")
     assert bench.core.finish.phase == "final"
-    assert set(bench.told("a", Finishing)) == {Finishing(2)}
+    assert set(bench.sent_to("a", Finishing)) == {Finishing(2)}
 
 
 def test_restart__counters_that_came_with_a_merge_are_known() -> None:
@@ -131,7 +131,7 @@ def test_restart__counters_that_came_with_a_merge_are_known() -> None:
     assert message.counters.steps == 5
     restarted(bench)
     back(bench, "a")
-    bench.say("a", Report(bench.counters(5)))
+    bench.receive_from("a", Report(bench.counters(5)))
     assert bench.core.roster.by_name("a").account.received.steps == 5  # type: ignore[union-attr]
 
 
@@ -167,8 +167,8 @@ def test_restart__work_that_was_refused__gets_no_second_outcome() -> None:
     bench.arrive("a", message, finite=False)
     restarted(bench)
     back(bench, "a")
-    bench.say("a", message)
-    assert [each.seq for each in bench.told("a", Outcome)][-1:] == [3]
+    bench.receive_from("a", message)
+    assert [each.seq for each in bench.sent_to("a", Outcome)][-1:] == [3]
     assert not bench.written(OutcomeLine)
     assert not [action for action in bench.actions if isinstance(action, Accept)]
 
@@ -178,8 +178,8 @@ def test_restart__an_undone_merge__returns_work_only_to_learners_that_never_appl
     restarted(bench)
     for name, version in (("a", Version(1, 1)), ("b", Version(1, 0))):
         bench.hello(name, generation=bench.sessions[name].generation)
-        bench.say(name, Anchors(bench.told(name, AnchorQuery)[-1].turn, (Version(1, 0), version)))
-    [request] = bench.told("a", AnchorRequest)
+        bench.receive_from(name, Anchors(bench.sent_to(name, AnchorQuery)[-1].turn, (Version(1, 0), version)))
+    [request] = bench.sent_to("a", AnchorRequest)
     bench.answer(ValuesArrived(request.fragment, request.turn, True, "damaged"))
     [line] = [line for line in bench.written(RecoveredLine) if line.undone_merges]
     assert [each.id.session.name for each in line.returned] == ["b"]

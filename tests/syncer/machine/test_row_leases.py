@@ -20,18 +20,18 @@ ROWS = 1000
 
 
 def ask(bench: Bench, name: str, number: int, wanted: int = 10**6, least: int = 1, rows: int = ROWS) -> RowsGranted:
-    bench.say(name, RowsRequest(number, rows, wanted, least))
-    granted: RowsGranted = bench.told(name, RowsGranted)[-1]
+    bench.receive_from(name, RowsRequest(number, rows, wanted, least))
+    granted: RowsGranted = bench.sent_to(name, RowsGranted)[-1]
     return granted
 
 
 def read(bench: Bench, name: str, steps: int, leased: int, repeated: int = 0) -> None:
-    bench.say(name, Report(replace(bench.counters(steps), rows=RowsRead(leased, repeated))))
+    bench.receive_from(name, Report(replace(bench.counters(steps), rows=RowsRead(leased, repeated))))
 
 
 def leave(bench: Bench, name: str, steps: int, leased: int) -> None:
     counters = replace(bench.counters(steps), rows=RowsRead(leased, 0))
-    bench.say(name, Leave(Reason(ReasonCode.LEFT), counters, Timings()))
+    bench.receive_from(name, Leave(Reason(ReasonCode.LEFT), counters, Timings()))
 
 
 def go_away(bench: Bench, name: str) -> None:
@@ -133,8 +133,8 @@ def test_data_set__with_other_rows__is_refused__unless_only_a_few_differ() -> No
     fingerprints = {"a": (1, 2, 3, 4), "b": (1, 2, 0, 0), "c": (1, 2, 3, 0), "d": ()}
     for name, fingerprint in fingerprints.items():
         bench.join(name)
-        bench.say(name, RowsRequest(1, ROWS, 5, 1, (("ids", bytes(fingerprint)),), strict=True))
-    faults = {name: bench.told(name, RowsGranted)[-1].fault for name in fingerprints}
+        bench.receive_from(name, RowsRequest(1, ROWS, 5, 1, (("ids", bytes(fingerprint)),), strict=True))
+    faults = {name: bench.sent_to(name, RowsGranted)[-1].fault for name in fingerprints}
     assert faults.pop("b").startswith(
         "learner b has other data than learner a in 2 of 4 rows (field 'ids'); give all learners"
     )
@@ -144,12 +144,12 @@ def test_data_set__with_other_rows__is_refused__unless_only_a_few_differ() -> No
 def test_data_set__with_other_rows__is_named_to_the_operator_and_both_sites__if_it_is_not_strict() -> None:
     bench = two()
     for name, fingerprint in {"a": (1, 2, 3, 4), "b": (1, 2, 0, 0)}.items():
-        bench.say(name, RowsRequest(1, ROWS, 5, 1, (("ids", bytes(fingerprint)),)))
-    [advice] = bench.told("b", Advice)
-    assert bench.told("a", Advice) == [advice]
+        bench.receive_from(name, RowsRequest(1, ROWS, 5, 1, (("ids", bytes(fingerprint)),)))
+    [advice] = bench.sent_to("b", Advice)
+    assert bench.sent_to("a", Advice) == [advice]
     assert advice.text.startswith("learner b has other data than learner a in 2 of 4 rows")
     assert advice.text in [line.text for line in bench.written(NoticeLine)]
-    assert bench.told("b", RowsGranted)[-1].ranges
+    assert bench.sent_to("b", RowsGranted)[-1].ranges
 
 
 def test_data_set__with_fewer_rows_than_learners__goes_round() -> None:
@@ -164,7 +164,7 @@ def test_request_that_makes_no_sense__ends_the_session() -> None:
     for message in (RowsRequest(2, ROWS, 5, 1), RowsRequest(1, 0, 5, 1), RowsRequest(1, ROWS, 5, 0)):
         bench = two()
         stream = bench.streams["a"]
-        bench.say("a", message)
+        bench.receive_from("a", message)
         assert any(isinstance(each, Refuse) for each in bench.sent[stream])
 
 
@@ -185,7 +185,7 @@ def test_greedy_learner__gets_a_bounded_number_of_rows__and_is_evicted_if_it_rea
     assert ask(bench, "a", 1, wanted=2**53, least=2**53).ranges == (RowRange(0, MINIMUM_LEASE_CAP),)
     for number in range(2, UNREAD_MAX + 3):
         assert not any(isinstance(each, Refuse) for each in bench.sent[stream][-1:])
-        bench.say("a", RowsRequest(number, ROWS, 1, 1))
+        bench.receive_from("a", RowsRequest(number, ROWS, 1, 1))
     assert any(isinstance(each, Refuse) for each in bench.sent[stream])
 
 
@@ -196,8 +196,10 @@ def test_another_data_set__has_a_position_of_its_own() -> None:
     leave(bench, "a", 2, 100)
     assert ask(bench, "b", 1, wanted=50, rows=700).ranges == (RowRange(0, 50),)
     for number, (rows, expected) in enumerate([(ROWS, RowRange(100, 110)), (700, RowRange(20, 30))], 1):
-        bench.say("b", RowsRequest(2 * number + 1, rows, 10, 1, loader=number, switched_at=20))  # one request is lost
-        assert bench.told("b", RowsGranted)[-1].ranges == (expected,)
+        bench.receive_from(
+            "b", RowsRequest(2 * number + 1, rows, 10, 1, loader=number, switched_at=20)
+        )  # one request is lost
+        assert bench.sent_to("b", RowsGranted)[-1].ranges == (expected,)
     ledger = DataLedger()
     for each in bench.actions:
         if isinstance(each, Write):
@@ -213,8 +215,8 @@ def test_a_longer_data_set__keeps_the_position__if_it_begins_with_the_old_one(ha
         shift = 0 if has_grown else rows
         fingerprint = (("ids", bytes((row + shift) % 251 for row in fingerprint_rows(rows))),)
         for number in range(1, 2 if name == "a" else 60):
-            bench.say(name, RowsRequest(number, rows, 10**6, 1, fingerprint))
-            granted = bench.told(name, RowsGranted)[-1]
+            bench.receive_from(name, RowsRequest(number, rows, 10**6, 1, fingerprint))
+            granted = bench.sent_to(name, RowsGranted)[-1]
             for start, stop in granted.ranges:
                 seen += rows_at(start, stop, rows, "r", granted.growth).tolist()
         if name == "a":
@@ -240,8 +242,8 @@ def test_another_data_set__after_a_restart__is_taken_unless_somebody_still_reads
 def test_samplers_that_differ__get_rows__and_a_notice_of_what_an_epoch_covers() -> None:
     (bench := two()).join("c")
     for name, order in (("a", 7), ("b", 7), ("c", 8)):
-        bench.say(name, RowsRequest(1, ROWS, 5, 1, order=order))
-    assert bench.told("c", RowsGranted)[-1].ranges
+        bench.receive_from(name, RowsRequest(1, ROWS, 5, 1, order=order))
+    assert bench.sent_to("c", RowsGranted)[-1].ranges
     [notice] = bench.written(NoticeLine)
     assert "learner c and learner a order their data differently, so some rows will repeat" in notice.text
 
@@ -259,8 +261,8 @@ def test_other_rows__do_not_lock_out_a_replacement() -> None:
     bench = two()
 
     def is_refused(name: str) -> bool:
-        bench.say(name, RowsRequest(1, ROWS, 5, 1, (("ids", name.encode()),), strict=True))
-        return bool(bench.told(name, RowsGranted)[-1].fault)
+        bench.receive_from(name, RowsRequest(1, ROWS, 5, 1, (("ids", name.encode()),), strict=True))
+        return bool(bench.sent_to(name, RowsGranted)[-1].fault)
 
     assert [is_refused("a"), is_refused("b")] == [False, True]
     leave(bench, "b", 0, 0)
@@ -269,12 +271,12 @@ def test_other_rows__do_not_lock_out_a_replacement() -> None:
         bench.pass_ns(S)
     bench.join("c")
     assert not is_refused("c")
-    assert "learner c has other data" in bench.told("c", Advice)[-1].text
+    assert "learner c has other data" in bench.sent_to("c", Advice)[-1].text
 
 
 def test_other_floats__get_only_a_warning() -> None:
     bench = two()
     for name in "ab":
-        bench.say(name, RowsRequest(1, ROWS, 5, 1, (("~latents", name.encode()),), strict=True))
-    assert bench.told("b", Advice)
-    assert bench.told("b", RowsGranted)[-1].ranges
+        bench.receive_from(name, RowsRequest(1, ROWS, 5, 1, (("~latents", name.encode()),), strict=True))
+    assert bench.sent_to("b", Advice)
+    assert bench.sent_to("b", RowsGranted)[-1].ranges

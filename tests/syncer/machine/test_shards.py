@@ -116,7 +116,7 @@ def test_shard_dies__while_it_merges__its_bytes_are_asked_for_again_and_the_same
     assert bench.core.slots.live[1].state == "collecting", "no deadline counts while it is away"
     bench.feed(ShardBack(1))
     for name, message in messages.items():
-        assert bench.told(name, Admitted) == [Admitted(1, 1, 1)]
+        assert bench.sent_to(name, Admitted) == [Admitted(1, 1, 1)]
         part(bench, name, message, 1, admission=0)  # the shard sent this before it died
         part(bench, name, message, 0, admission=1)
         assert state_of(bench, name, message) == "announced"
@@ -155,7 +155,7 @@ def test_shard_away__no_slot_begins_and_what_is_announced_waits() -> None:
 def test_shard_dies__work_of_a_session_that_ended_is_missed__that_of_others_goes_on() -> None:
     bench = bench_of()
     messages = merging(bench)
-    bench.say("a", Leave(Reason(ReasonCode.LEFT), bench.counters(2), Timings()))
+    bench.receive_from("a", Leave(Reason(ReasonCode.LEFT), bench.counters(2), Timings()))
     bench.feed(ShardLost(1))
     assert [line.reason.code for line in bench.written(OutcomeLine)] == [ReasonCode.BYTES_LOST]
     bench.feed(FromShard(0, merge_answer(1)))
@@ -170,12 +170,12 @@ def test_shard_dies__before_version_0_is_saved__it_is_asked_for_anew() -> None:
     bench.core = Syncer(bench.config, bench.layout, shards=2, join=joined)
     bench.feed(Started(1, has_init=False))
     bench.hello("a")
-    [first] = bench.told("a", SeedRequest)
+    [first] = bench.sent_to("a", SeedRequest)
     bench.feed(FromShard(0, ValuesArrived(0, first.turn, True)))
     bench.feed(ShardLost(1))
     bench.pass_ns(MS)
     bench.feed(ShardBack(1))
-    _, second = bench.told("a", SeedRequest)
+    _, second = bench.sent_to("a", SeedRequest)
     assert second.turn > first.turn
     for turn in (first.turn, second.turn):
         assert not bench.core.fragments.seeded

@@ -71,8 +71,8 @@ def test_another_learning_rate__stays_a_problem_through_a_restart__until_it_is_c
     def train(steps: range, lr_of_b: float) -> list[ProblemKind]:
         for step in steps:
             bench.pass_ns(S)
-            bench.say("a", Report(bench.counters(step), lr=0.004))
-            bench.say("b", Report(bench.counters(step), lr=lr_of_b))
+            bench.receive_from("a", Report(bench.counters(step), lr=0.004))
+            bench.receive_from("b", Report(bench.counters(step), lr=lr_of_b))
         return [problem.kind for problem in bench.written(ProblemsLine)[-1].problems]
 
     for name in "ab":

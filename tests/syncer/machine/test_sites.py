@@ -37,19 +37,19 @@ def test_locked_out_site__is_not_merged__and_the_others_are(state: str, slot_clo
     if state == "away":
         bench.feed(StreamClosed(bench.streams["a@lab"]))
     if state == "left":
-        bench.say("a@lab", Leave(Reason(ReasonCode.LEFT), bench.counters(2), Timings()))
+        bench.receive_from("a@lab", Leave(Reason(ReasonCode.LEFT), bench.counters(2), Timings()))
     for name in NAMES[::2] if slot_closed else ():
         bench.report(name, 2)
     bench.feed(SiteLockedOut("lab", "it was revoked"))
     for name in NAMES[::2]:
         bench.report(name, 2)
         bench.arrive(name, announced[name])
-        assert not bench.told(name, Refuse)
+        assert not bench.sent_to(name, Refuse)
     bench.pass_ns(S)
     assert [each.id.session.name for each in bench.written(SlotLine)[-1].merged] == ["a", "a@lab2"]
     assert [line.reason.code for line in bench.written(OutcomeLine)] == [ReasonCode.LOCKED_OUT]
     assert [line.session.name for line in bench.written(SessionEndLine)] == ["a@lab"]
-    assert [each.kind for each in bench.told("a@lab", Refuse)] == ["ticket"] * (state in ("announced", "complete"))
+    assert [each.kind for each in bench.sent_to("a@lab", Refuse)] == ["ticket"] * (state in ("announced", "complete"))
 
 
 def test_merge_that_has_begun__is_committed() -> None:

@@ -83,7 +83,7 @@ def test_slot__a_merge_that_is_not_finite_changes_nothing() -> None:
     bench.feed(MergeDone(1, False, "", 0, math.inf))
     [slot] = bench.written(SlotLine)
     assert slot.merged == ()
-    assert [f.outcome for f in bench.told("a", Outcome)] == ["refused"], "sent again it would be so again, for ever"
+    assert [f.outcome for f in bench.sent_to("a", Outcome)] == ["refused"], "sent again it would be so again, for ever"
 
 
 def test_grace__waits_for_late_ones_but_never_a_whole_step_and_is_cut_short() -> None:
@@ -199,11 +199,11 @@ def test_liveness__one_that_was_silent_on_an_open_stream_is_told_what_it_missed(
         bench.beat("b", 0)
     assert bench.core.roster.by_name("a").state == "away"  # type: ignore[union-attr]
     bench.report("b", 1)
-    assert bench.told("a", FinalRound) == []
+    assert bench.sent_to("a", FinalRound) == []
     bench.beat("a", 0)
-    assert bench.told("a", Pace)[-1].slot == 1
-    assert bench.told("a", FinalRound)
-    assert bench.told("a", UpdateReady)
+    assert bench.sent_to("a", Pace)[-1].slot == 1
+    assert bench.sent_to("a", FinalRound)
+    assert bench.sent_to("a", UpdateReady)
 
 
 def test_liveness__one_that_was_silent_on_a_stream_that_holds_is_told_what_it_missed() -> None:
@@ -220,8 +220,8 @@ def test_liveness__one_that_was_silent_on_a_stream_that_holds_is_told_what_it_mi
     bench.commit_done(1)
     bench.sent.clear()
     bench.beat("a", 2, waiting=True)
-    assert Version(1, 1) in {m.version for m in bench.told("a", UpdateReady)}
-    assert bench.told("a", Pace)[-1].slot == 1
+    assert Version(1, 1) in {m.version for m in bench.sent_to("a", UpdateReady)}
+    assert bench.sent_to("a", Pace)[-1].slot == 1
 
 
 @pytest.mark.parametrize("gap_ns", [3 * S, 9 * S])

@@ -114,7 +114,7 @@ def test_reconnect__same_session_new_stream_gets_its_newest_merged_seq() -> None
     assert isinstance(answer, Welcome)
     assert answer.resumed
     assert (answer.merged[1].generation, answer.merged[1].seq) == (session.generation, 1)
-    updates = bench.told("a", UpdateReady)
+    updates = bench.sent_to("a", UpdateReady)
     assert {(u.fragment, u.version, u.merged.seq) for u in updates} == {(0, Version(1, 0), 0), (1, Version(1, 1), 1)}
 
 
@@ -129,8 +129,8 @@ def test_contribution__is_merged_in_the_slot_that_it_names_and_told_by_the_updat
     bench.report("a", 2)
     [slot] = bench.written(SlotLine)
     assert (slot.slot, slot.fragment, slot.version, slot.merged[0].id.seq) == (1, 1, (1, 1), 1)
-    assert bench.told("a", Outcome) == []
-    assert bench.told("a", UpdateReady)[-1].merged.seq == 1
+    assert bench.sent_to("a", Outcome) == []
+    assert bench.sent_to("a", UpdateReady)[-1].merged.seq == 1
 
 
 def test_contribution__for_a_closed_slot_is_missed() -> None:
@@ -138,7 +138,7 @@ def test_contribution__for_a_closed_slot_is_missed() -> None:
     bench.join("a")
     bench.report("a", 2)
     bench.announce("a", 1, 1, steps=2)
-    assert [f.outcome for f in bench.told("a", Outcome)] == ["missed"]
+    assert [f.outcome for f in bench.sent_to("a", Outcome)] == ["missed"]
 
 
 def test_contribution__announced_twice_counts_once_and_a_lost_outcome_is_told_again() -> None:
@@ -147,7 +147,7 @@ def test_contribution__announced_twice_counts_once_and_a_lost_outcome_is_told_ag
     bench.report("a", 2)
     bench.announce("a", 1, 1, steps=2)
     bench.announce("a", 1, 1, steps=2)
-    assert len(bench.told("a", Outcome)) == 2
+    assert len(bench.sent_to("a", Outcome)) == 2
     assert len(bench.written(OutcomeLine)) == 1
 
 
@@ -169,7 +169,7 @@ def test_contribution__damaged_or_not_finite_is_refused_and_the_others_go_on(
     bench.report("b", 2)
     [slot] = bench.written(SlotLine)
     assert [m.id.session.name for m in slot.merged] == ["b"]
-    [outcome] = bench.told("a", Outcome)
+    [outcome] = bench.sent_to("a", Outcome)
     assert outcome.outcome == "refused"
     assert outcome.reason.code == reason
 
@@ -180,7 +180,7 @@ def test_contribution__weight_must_be_finite_positive_and_earned(c_steps: int, c
     bench = Bench()
     bench.join("a")
     bench.announce("a", 1, 1, steps=2, c_steps=c_steps, c_tokens=c_tokens)
-    assert [f.outcome for f in bench.told("a", Outcome)] == ["refused"]
+    assert [f.outcome for f in bench.sent_to("a", Outcome)] == ["refused"]
 
 
 @pytest.mark.parametrize(
@@ -198,7 +198,7 @@ def test_contribution__what_only_a_broken_peer_sends_puts_it_out(fields: dict[st
     bench.join("a")
     bench.join("b")
     bench.announce("a", 1, 1, steps=2, **fields)
-    assert [m.kind for m in bench.told("a", Refuse)] == ["evicted"]
+    assert [m.kind for m in bench.sent_to("a", Refuse)] == ["evicted"]
     assert [m.session.name for m in bench.core.roster] == ["b"]
 
 
@@ -208,7 +208,7 @@ def test_counters__that_run_backwards_put_the_peer_out() -> None:
     bench.join("b")
     bench.report("a", 4)
     bench.report("a", 2)
-    assert [m.kind for m in bench.told("a", Refuse)] == ["evicted"]
+    assert [m.kind for m in bench.sent_to("a", Refuse)] == ["evicted"]
 
 
 def test_metrics__are_written_to_the_tape_if_there_are_any() -> None:
@@ -216,7 +216,7 @@ def test_metrics__are_written_to_the_tape_if_there_are_any() -> None:
     bench.join("a")
     bench.report("a", 1)
     assert not bench.written(MetricsLine)
-    bench.say("a", Report(bench.counters(2), metrics=(("norm", 1.5),)))
+    bench.receive_from("a", Report(bench.counters(2), metrics=(("norm", 1.5),)))
     [line] = bench.written(MetricsLine)
     assert (line.session, line.values) == (bench.sessions["a"], {"norm": 1.5})
 
@@ -224,8 +224,8 @@ def test_metrics__are_written_to_the_tape_if_there_are_any() -> None:
 def test_counters__that_claim_more_outcomes_than_tokens_put_the_peer_out() -> None:
     bench = Bench()
     bench.join("a")
-    bench.say("a", Report(Counters(2, 200, 200.0, (5000, 0), (7000, 0))))
-    [refused] = bench.told("a", Refuse)
+    bench.receive_from("a", Report(Counters(2, 200, 200.0, (5000, 0), (7000, 0))))
+    [refused] = bench.sent_to("a", Refuse)
     assert "it reported 200 tokens for fragment 0, but 5000 overwritten, 7000 lost" in refused.message
     [end] = bench.written(SessionEndLine)
     assert end.tokens == 0
@@ -239,7 +239,7 @@ def test_contribution__of_tokens_that_were_merged_already_puts_the_peer_out() ->
     bench.report("a", 2)
     bench.pass_ns(1 * S)
     bench.announce("a", 2, 2, steps=3, c_steps=3, anchor=Version(1, 1))
-    [refused] = bench.told("a", Refuse)
+    [refused] = bench.sent_to("a", Refuse)
     assert "it sent 300 tokens for fragment 0, but only 100 have no outcome yet" in refused.message
 
 
@@ -254,18 +254,18 @@ def unseeded(*names: str) -> Bench:
 
 def test_version_0__a_seeder_that_only_beats_gives_way_to_another() -> None:
     bench = unseeded("a", "b")
-    assert bench.told("a", SeedRequest)
+    assert bench.sent_to("a", SeedRequest)
     for now_ns in (bench.config.liveness_timeout_ns - 1, bench.config.liveness_timeout_ns):
-        assert not bench.told("b", SeedRequest)
+        assert not bench.sent_to("b", SeedRequest)
         bench.now_ns = now_ns
         for name in ("a", "b"):
             bench.beat(name, 0, waiting=True)
-    assert len(bench.told("b", SeedRequest)) == 1
+    assert len(bench.sent_to("b", SeedRequest)) == 1
     [notice] = [a.text for a in bench.actions if isinstance(a, Notice)]
     assert "first parameters are expected from learner a" in notice
     assert "asking b instead" in notice
     for fragment in range(bench.config.fragments):
-        bench.feed(ValuesArrived(fragment, bench.told("b", SeedRequest)[0].turn, True))
+        bench.feed(ValuesArrived(fragment, bench.sent_to("b", SeedRequest)[0].turn, True))
     assert bench.core.fragments.seeded
 
 
@@ -275,7 +275,7 @@ def test_version_0__bytes_that_move_keep_the_seeder() -> None:
         bench.now_ns += 1 * S
         bench.feed(BulkProgress(bench.sessions["a"]))
         bench.beat("b", 0, waiting=True)
-    assert not bench.told("b", SeedRequest)
+    assert not bench.sent_to("b", SeedRequest)
 
 
 def test_contribution__anchor_older_than_stale_max_is_missed() -> None:
@@ -292,7 +292,7 @@ def test_contribution__anchor_older_than_stale_max_is_missed() -> None:
         bench.report(name, 4)
         bench.report(name, 6)
     bench.pass_ns(5 * S)
-    assert any(f.reason.code == ReasonCode.STALE for f in bench.told("a", Outcome)), bench.told("a", Outcome)
+    assert any(f.reason.code == ReasonCode.STALE for f in bench.sent_to("a", Outcome)), bench.sent_to("a", Outcome)
 
 
 def test_contribution__complete_one_outlives_its_learner_incomplete_one_does_not() -> None:
@@ -348,7 +348,7 @@ def test_leaving__says_how_much_of_its_work_is_not_merged() -> None:
     bench.arrive("a", bench.announce("a", 1, 1, steps=2, c_steps=2))
     bench.report("a", 2)
     bench.pass_ns(1 * S)
-    bench.say("a", Leave(Reason(ReasonCode.INTERRUPTED), Counters(5, 500, 0.0, (0,), (300,)), Timings()))
+    bench.receive_from("a", Leave(Reason(ReasonCode.INTERRUPTED), Counters(5, 500, 0.0, (0,), (300,)), Timings()))
     said = [a.text for a in bench.actions if isinstance(a, Notice) and "not merged" in a.text]
     assert said == ["learner a ended (interrupted) with 60.0% of its work not merged: 300 of 500 tokens are lost"]
 
@@ -365,7 +365,7 @@ def test_norms__a_huge_one_is_refused_once_there_is_a_history() -> None:
         for name in ("a", "b"):
             bench.report(name, 2 * slot)
         bench.now_ns += 100 * MS
-    assert [f.reason.code for f in bench.told("b", Outcome)] == [ReasonCode.NORM_TOO_LARGE]
+    assert [f.reason.code for f in bench.sent_to("b", Outcome)] == [ReasonCode.NORM_TOO_LARGE]
     [notice] = [a.text for a in bench.actions if isinstance(a, Notice)]
     assert (
         "work of learner b was refused: 200 tokens on fragment 0, 1 so far: its norm is far above the usual " in notice
@@ -386,7 +386,7 @@ def test_norms__raised_ones_are_taken_and_said_at_each_doubling() -> None:
         for name in ("a", "b"):
             bench.report(name, 2 * slot)
         bench.now_ns += 100 * MS
-    assert not bench.told("b", Outcome)
+    assert not bench.sent_to("b", Outcome)
     first, second = [a.text for a in bench.actions if isinstance(a, Notice)]
     assert "work of learner b on fragment 0 has 90 times the usual norm; it was merged" in first
     assert "1 so far (its gradients spike" in first
@@ -396,8 +396,8 @@ def test_norms__raised_ones_are_taken_and_said_at_each_doubling() -> None:
 def test_a_message_that_does_not_belong_puts_the_peer_out() -> None:
     bench = Bench(learners=2)
     bench.join("a")
-    bench.say("a", Welcome(1, 1, False, (), 0, 0, "running", ()))
-    assert [m.kind for m in bench.told("a", Refuse)] == ["evicted"]
+    bench.receive_from("a", Welcome(1, 1, False, (), 0, 0, "running", ()))
+    assert [m.kind for m in bench.sent_to("a", Refuse)] == ["evicted"]
 
 
 def test_timings_travel_to_the_books() -> None:
@@ -405,8 +405,8 @@ def test_timings_travel_to_the_books() -> None:
     bench.join("a")
 
     timings = Timings((("parameters", 5),), 10, 3, 4)
-    bench.say("a", Report(bench.counters(2)))
-    bench.say("a", Leave(Reason(ReasonCode.INTERRUPTED), bench.counters(3), timings))
+    bench.receive_from("a", Report(bench.counters(2)))
+    bench.receive_from("a", Leave(Reason(ReasonCode.INTERRUPTED), bench.counters(3), timings))
     [end] = bench.written(SessionEndLine)
     assert (end.steps, end.step_ns, end.step_ns_max, end.gap_ns_max) == (3, 10, 3, 4)
     assert end.blocked_ns == (("parameters", 5),)
@@ -419,8 +419,8 @@ def test_reconnect__an_announcement_in_place_of_a_lost_first_report_says_that_th
     bench.hello("a")
     bench.hello("a", generation=bench.sessions["a"].generation)
     bench.announce("a", 1, 1, steps=2)
-    assert not bench.told("a", Refuse)
-    assert not bench.told("a", Outcome)
+    assert not bench.sent_to("a", Refuse)
+    assert not bench.sent_to("a", Outcome)
     bench.report("a", 2)
     assert all(member.ready for member in bench.core.roster)
 
@@ -435,7 +435,7 @@ def test_unknown_session__is_granted_another_one_in_place() -> None:
     assert welcome.generation == bench.sessions["a"].generation != 77
     bench.report("a", 4)
     bench.report("a", 2)
-    assert [m.kind for m in bench.told("a", Refuse)] == ["evicted"]
+    assert [m.kind for m in bench.sent_to("a", Refuse)] == ["evicted"]
     again = bench.hello("a", generation=welcome.generation)
     assert isinstance(again, Welcome)
     assert again.generation > welcome.generation
@@ -448,7 +448,7 @@ def test_older_session__is_told_of_the_newer_one_even_when_that_has_ended() -> N
     old = bench.sessions["a"]
     bench.feed(StreamClosed(bench.streams["a"]))
     bench.join("a")
-    bench.say("a", Leave(Reason(ReasonCode.INTERRUPTED), bench.counters(0), Timings()))
+    bench.receive_from("a", Leave(Reason(ReasonCode.INTERRUPTED), bench.counters(0), Timings()))
     answer = bench.hello("a", generation=old.generation)
     assert isinstance(answer, Refuse)
     assert answer.kind == "replaced"

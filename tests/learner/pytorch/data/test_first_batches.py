@@ -78,14 +78,14 @@ def fleet(checksums: dict[str, int], *, private: bool = False) -> Bench:
         bench.join(name)
     for steps in (1, 2):
         for name, first in checksums.items():
-            bench.say(name, Report(Counters(steps, 100 * steps, private=private), first_batches=first))
+            bench.receive_from(name, Report(Counters(steps, 100 * steps, private=private), first_batches=first))
     return bench
 
 
 def test_the_syncer__stops_the_second_learner__and_names_the_first_and_the_remedy() -> None:
     bench = fleet({"a": 7, "b": 8, "c": 7, "d": 0, "e": 0})
     assert [member.session.name for member in bench.core.roster] == ["a", "b", "d", "e"]
-    [refusal] = bench.told("c", Refuse)
+    [refusal] = bench.sent_to("c", Refuse)
     assert refusal.kind is RefusalKind.DATA
     assert refusal.message.startswith("learner c trains on the same batches as learner a")
     assert "learner.data_seed" in refusal.message
@@ -93,7 +93,7 @@ def test_the_syncer__stops_the_second_learner__and_names_the_first_and_the_remed
 
 def test_private_data__is_only_warned__once() -> None:
     bench = fleet({"a": 7, "c": 7}, private=True)
-    [advice] = bench.told("a", Advice) + bench.told("c", Advice)
+    [advice] = bench.sent_to("a", Advice) + bench.sent_to("c", Advice)
     assert advice.text.startswith("learner c trains on the same batches as learner a")
     assert len(bench.core.roster) == 2
 
@@ -101,15 +101,15 @@ def test_private_data__is_only_warned__once() -> None:
 @pytest.mark.parametrize(("name", "original"), [("a", "as before its restart"), ("b", "as learner a")])
 def test_a_restart_or_a_replacement__is_only_warned__but_the_next_copy_is_stopped(name: str, original: str) -> None:
     bench = fleet({"a": 7})
-    bench.say("a", Leave(Reason(ReasonCode.LEFT), Counters(2, 200), Timings()))
+    bench.receive_from("a", Leave(Reason(ReasonCode.LEFT), Counters(2, 200), Timings()))
     bench.feed(StreamClosed(bench.streams["a"]))
     for late in (name, "c"):
         bench.join(late)
-        bench.say(late, Report(Counters(1, 100), first_batches=7))
-    [advice] = bench.told(name, Advice)
+        bench.receive_from(late, Report(Counters(1, 100), first_batches=7))
+    [advice] = bench.sent_to(name, Advice)
     assert original in advice.text
-    assert not bench.told(name, Refuse)
-    [refusal] = bench.told("c", Refuse)
+    assert not bench.sent_to(name, Refuse)
+    [refusal] = bench.sent_to("c", Refuse)
     assert f"as learner {name}" in refusal.message
 
 
@@ -117,6 +117,6 @@ def test_a_copy__trains_while_the_original_is_disconnected() -> None:
     bench = fleet({"a": 7})
     bench.feed(StreamClosed(bench.streams["a"]))
     bench.join("b")
-    bench.say("b", Report(Counters(1, 100), first_batches=7))
-    assert bench.told("b", Advice)
-    assert not bench.told("b", Refuse)
+    bench.receive_from("b", Report(Counters(1, 100), first_batches=7))
+    assert bench.sent_to("b", Advice)
+    assert not bench.sent_to("b", Refuse)

@@ -29,7 +29,7 @@ from atoll.protocol.messages import RowsGranted, SessionId
 from atoll.storage.tape.data_ledger import DataLedger, choose_rows
 from atoll.storage.tape.data_state import RowSource
 from atoll.storage.tape.records import DataLine, DataReadLine, DataReturnLine
-from tests.support.data_fleet import LIVES
+from tests.support.data_fleet import SESSION_PLANS
 from tests.support.fixed_leases import Reader
 
 ROWS = range(4001)
@@ -154,7 +154,7 @@ def batches_of(loader: DataLoader, count: int, reader: Reader, **arguments: Any)
 @pytest.mark.parametrize("lives", [pytest.param("unequal", marks=pytest.mark.slow), "killed"])
 @pytest.mark.parametrize("kind", ONCE)
 def test_an_epoch__reads_each_row_once(kind: str, lives: str) -> None:
-    rows = Fleet(ONCE[kind]).train(LIVES[lives])
+    rows = Fleet(ONCE[kind]).train(SESSION_PLANS[lives])
     assert len(rows) >= 0.99 * len(ROWS)
     assert rows.total() - len(rows) <= 0.01 * len(ROWS)
 
@@ -172,7 +172,7 @@ def test_weights__keep_their_distribution__and_equal_seeds_do_not_repeat_draws()
         generator = torch.Generator().manual_seed(0)
         return DataLoader(ROWS, BATCH, sampler=WeightedRandomSampler(weights, len(ROWS), generator=generator))
 
-    rows = Fleet(make).train(LIVES["three"])
+    rows = Fleet(make).train(SESSION_PLANS["three"])
     assert np.mean([row % 2 for row in rows.elements()]) == pytest.approx(0.75, abs=0.03)
     assert len(rows) == pytest.approx(len(set(make().sampler)), rel=0.05)
 
@@ -188,7 +188,7 @@ def test_a_subclass_of_a_plain_sampler__keeps_its_rows() -> None:
 def test_different_batch_sizes__work__and_report_different_orders() -> None:
     sizes = iter([4, 8, 8])
     fleet = Fleet(lambda: DataLoader(ROWS, next(sizes), sampler=SubsetRandomSampler(ROWS)))
-    assert len(fleet.train(LIVES["three"])) > 0.9 * len(ROWS)
+    assert len(fleet.train(SESSION_PLANS["three"])) > 0.9 * len(ROWS)
     first, second, third = (learner.rows.order for learner in fleet.learners)
     assert first != second == third
 
@@ -234,7 +234,7 @@ def two_data_sets_without_duplicates() -> DataLoader:
 @pytest.mark.slow
 @pytest.mark.parametrize("make", [grouped_by_length, two_data_sets_without_duplicates])
 def test_the_samplers_of_tools__read_each_row_once(make: Callable[[], DataLoader]) -> None:
-    rows = Fleet(make).train(LIVES["killed"])
+    rows = Fleet(make).train(SESSION_PLANS["killed"])
     assert len(rows) >= 0.99 * len(ROWS)
     assert rows.total() - len(rows) <= 0.01 * len(ROWS)
 
@@ -304,5 +304,5 @@ class Prefetching:
 
 
 def test_a_wrapped_loader__is_compared_and_divided() -> None:
-    assert len((fleet := Fleet(Prefetching)).train(LIVES["three"])) >= 0.98 * len(ROWS)
+    assert len((fleet := Fleet(Prefetching)).train(SESSION_PLANS["three"])) >= 0.98 * len(ROWS)
     assert fleet.learners[0].rows.fingerprint
