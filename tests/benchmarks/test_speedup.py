@@ -52,6 +52,7 @@ def test_pages__show_the_stored_results() -> None:
         tables[name] = list(study.Study(name, study.Options(seeds=seeds), results).table())
     page, summary = ((ROOT / name).read_text() for name in ("benchmarks/trials.md", "docs/reference/quality.md"))
     rows = [line for line in summary.splitlines() if line.startswith("| ") and line.count("|") > 4]
+    rows = [row for row in rows if row not in list(published.table())]  # These have a test of their own.
     assert [
         row
         for row in rows
