@@ -12,6 +12,7 @@ from math import sqrt
 import numpy as np
 
 from atoll.protocol.agent_messages import AnchorOffered
+from atoll.protocol.config import Length
 from atoll.protocol.messages import (
     AnchorQuery,
     AnchorRequest,
@@ -86,6 +87,8 @@ class FaultWorld(World):
         self._disagreeing: list[str] = []
         self._has_sketches = any(fault.kind == "disagrees" for fault in plan.faults)
         settings = dict(plan.settings)
+        # Only a run that knows its scripts' first length can see an edit of it.
+        settings["script_length"] = float(max(settings.get(unit, 0) for unit in Length._fields))
         super().__init__(
             seed=plan.seed,
             learners=plan.learners,

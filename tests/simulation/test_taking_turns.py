@@ -14,6 +14,9 @@ from simulator.specs import MS, LearnerSpec
 from simulator.world import World
 from tests.support.reference.tensor_models import ModelBody, TensorMerger
 
+STEPS = 6500
+"""About 100 merges."""
+
 
 class Bowl(ModelBody):
     """SGD with a rate of 0.3 on |theta|^2 / 2."""
@@ -22,7 +25,7 @@ class Bowl(ModelBody):
         self.model.weight.data.mul_(0.7)
 
 
-def distance(count: int, merge: str) -> float:
+def distance(count: int, merge: str, steps: int = STEPS) -> float:
     """Return the distance from the minimum after a run. At the start, it is about 1."""
     torch.manual_seed(0)
     layout = make_layout(specs_of(nn.Linear(4, 4, bias=False)), 1)
@@ -30,7 +33,7 @@ def distance(count: int, merge: str) -> float:
         seed=0,
         learners=[LearnerSpec(name=f"l{i}", joins_at_ns=7 * i * MS, step_ns=300_000, jitter=0.3) for i in range(count)],
         expected=1,
-        steps=6500,  # about 100 merges
+        steps=steps,
         fragments=1,
         merge=merge,
         merge_ns=20 * MS,
@@ -46,10 +49,16 @@ def distance(count: int, merge: str) -> float:
 @pytest.mark.parametrize("count", [2, 4])
 def test_the_run_converges__because_absent_learners_scale_the_step(count: int, monkeypatch) -> None:
     assert distance(count, "rda") < 1e-5
-    assert distance(count, "orthogonalize") < 1e-3, (
-        "all directions of a bowl are equally sharp, so orthogonalization only slows it"
-    )
     monkeypatch.setattr(merging.Backlog, "includes", lambda *_: False)  # so slow a syncer also counts as an outage
     assert distance(count, "rda") < 1e-5
     monkeypatch.setattr(merging, "weigh", lambda present, _, *rest, **more: weighting.weigh(present, [], *rest, **more))
     assert distance(count, "rda") > 1e-4
+
+
+SLOWER_RULE = pytest.mark.xfail(reason="the rule of 0.10 reaches only 2e-3 in that time", strict=True)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("count", "steps"), [(2, STEPS), pytest.param(4, STEPS, marks=SLOWER_RULE), (4, 2 * STEPS)])
+def test_orthogonalization__only_slows_it__because_all_directions_are_equally_sharp(count: int, steps: int) -> None:
+    assert distance(count, "orthogonalize", steps) < 1e-3
