@@ -75,6 +75,8 @@ class LearnerCore:
         executor: ActionExecutor,
         data: Leases,
         offline_timeout_ns: int = SYNCER_WAIT_NS,
+        *,
+        is_local: bool = False,
     ) -> None:
         self.host = host
         self.session = session
@@ -85,6 +87,8 @@ class LearnerCore:
         self._layout = layout
         self._data = data
         self._offline_timeout_ns = offline_timeout_ns
+        self._is_local = is_local
+        """Whether the syncer runs on this machine."""
         self._earlier_steps = 0
         self.machine = self._new_machine(is_rejoining=False)
 
@@ -149,6 +153,7 @@ class LearnerCore:
             offline_timeout_ns=self._offline_timeout_ns,
             is_rejoining=is_rejoining,
             async_copies=self.executor.async_copies,
+            is_local=self._is_local,
         )
 
     def _replace_session(self, generation: int) -> None:

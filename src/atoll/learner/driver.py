@@ -41,6 +41,7 @@ from atoll.learner.step_timers import Timers
 from atoll.method.weight_decay import StepDecay
 from atoll.protocol.agent_messages import AnchorOffered, InboxFreed, MessageReceived
 from atoll.protocol.agent_pipe import AgentCost
+from atoll.protocol.channel import is_on_this_machine
 from atoll.protocol.config import LAST_UPLOAD_NS, NO_LENGTH, Length, RunConfig, rest_of
 from atoll.protocol.messages import Report, SeedProgress, SessionId, Timings, UpdateReady
 from atoll.protocol.notice_rules import SKIPS_REMEDY
@@ -145,7 +146,10 @@ class Driver:
         """Fragments whose copy buffers hold an anchor for the syncer, until it has recovered them."""
         session = SessionId(connection.setup.name, connection.welcome.generation)
         timeout_ns = int(offline_timeout_s * 1e9)
-        self._core = LearnerCore(self, self.settings, connection.layout, session, executor, self.data, timeout_ns)
+        is_local = is_on_this_machine(connection.setup.address)
+        self._core = LearnerCore(
+            self, self.settings, connection.layout, session, executor, self.data, timeout_ns, is_local=is_local
+        )
         self.report_hooks = self._core.report_hooks
 
     @property

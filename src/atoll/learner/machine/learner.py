@@ -159,6 +159,7 @@ class LearnerMachine:
         offline_timeout_ns: int = SYNCER_WAIT_NS,
         is_rejoining: bool = False,
         async_copies: bool = False,
+        is_local: bool = False,
     ) -> None:
         self.state = LEARNER.initial
         self.ended: End | None = None
@@ -179,7 +180,7 @@ class LearnerMachine:
         self._clock = StepClock(config.average_rate)
         self._offline = OfflineProgress(config, wait_ns=offline_timeout_ns)
         self._link = LinkEstimate(LinkFit.of(config, layout))
-        self._forecast = Forecast(config, self.ledger, self._clock.step_ns)
+        self._forecast = Forecast(config, self.ledger, self._clock.step_ns, is_local=is_local)
         self._outgoing = OutgoingContributions(
             config, self.fragments, self.ledger, self._link, act, async_copies=async_copies
         )

@@ -71,7 +71,7 @@ class Horizon:
 class Forecast:
     """Learns from closings, round trips and outcomes, and returns the planner's `Horizon`."""
 
-    def __init__(self, config: RunConfig, ledger: LearnerLedger, step_ns: Average) -> None:
+    def __init__(self, config: RunConfig, ledger: LearnerLedger, step_ns: Average, *, is_local: bool = False) -> None:
         self._config = config
         self._ledger = ledger
         self._step_ns = step_ns
@@ -90,7 +90,8 @@ class Forecast:
         self._error_ns = Average(config.average_rate)
         self._margins_ns = {ReasonCode.SLOT_CLOSED: 0.0, ReasonCode.BYTES_LATE: 0.0}
         self._round_trips_ns: deque[int] = deque(maxlen=ROUND_TRIPS_KEPT)
-        self._was_nearby = False
+        self._was_nearby = is_local
+        """A learner on the syncer's machine competes with it for cores, so it may never see a short round trip."""
 
     @property
     def round_ns(self) -> float:
