@@ -121,7 +121,7 @@ def with_accelerate(model):
 
 
 def with_loop(model):
-    """It passes no `resumed_step`, and ignores its checkpoints after a failure. Only the run knows their numbers."""
+    """It passes no `resumed_step`, so only the run knows its numbers. After a failure, one start loads nothing."""
     import atoll
 
     folder = Path("outputs", os.environ["ATOLL_NAME"])
@@ -130,6 +130,7 @@ def with_loop(model):
     newest = max(folder.glob("checkpoint-*/model.safetensors"), default=None)
     if newest is not None and not failure.exists():
         optimizer.load_state_dict(torch.load(newest.with_name("optimizer.pt")))
+    failure.unlink(missing_ok=True)
 
     def save(number):
         checkpoint = folder / f"checkpoint-{number:06}"
