@@ -32,7 +32,10 @@ def recipe():
     config.dataloader.dataset = replace(packed, dataset=replace(packed.dataset, source=source))
     config.dataloader.shuffle = True
     config.validator = Validator.Config(freq=77, steps=1, dataloader=config.dataloader)
-    config.optim.optimizer.optimizers[0].lr = witness.LR
+    [adam] = config.optim.optimizer.optimizers
+    adam.lr = witness.LR
+    adam.betas = (0.9, witness.BETA2)
+    adam.weight_decay = witness.WEIGHT_DECAY
     config.optim.lr_scheduler.warmup_steps = 0
     config.optim.lr_scheduler.decay_ratio = 1.0
     return config

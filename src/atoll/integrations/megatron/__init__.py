@@ -19,6 +19,8 @@ INTERFACE = {
     "megatron.core.num_microbatches_calculator:reconfigure_num_microbatches_calculator": "rank",
     "megatron.core.optimizer:MegatronOptimizer.quantize_and_sync_model_params_from_main_params": "",
     "megatron.core.optimizer:DistributedOptimizer._get_model_param_range_map": "param",
+    "megatron.core.optimizer:MegatronOptimizer._filter_and_reorder_param_groups": "current_groups state_dict_groups",
+    "megatron.core.optimizer.optimizer:get_param_group_identifier_tuple": "param_group",
     "megatron.core.datasets.gpt_dataset:GPTDataset._get_num_tokens_per_epoch": "",
 }
 

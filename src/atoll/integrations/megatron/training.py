@@ -21,6 +21,7 @@ from megatron.training.checkpointing import checkpoint_exists
 from atoll import JoinOptions
 from atoll.integrations.megatron.batch import MegatronBatch
 from atoll.integrations.megatron.data import endless_loader, shared_loader
+from atoll.integrations.megatron.edited_rates import allow_edited_rates
 from atoll.integrations.megatron.shards import declare_shards
 from atoll.integrations.megatron.stages import share_batches
 from atoll.plugin import (
@@ -166,6 +167,7 @@ class MegatronCallback(Callback):  # type: ignore[misc]
         self._separate_outputs()
         _pad_vocabulary_alike(config.model)
         config.scheduler.override_opt_param_scheduler = not config.scheduler.use_checkpoint_opt_param_scheduler
+        allow_edited_rates()
         if config.data.dataloader.dataloader_type in (None, "single") and not config.validation.full_validation:
             wrap(training, "build_pretraining_data_loader", endless_loader)
         if self._job.shares_data:
