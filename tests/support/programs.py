@@ -53,10 +53,10 @@ def _llama(kind: str, load_checkpoint: Any, checkpoint_files: str | None) -> Set
     )
 
 
-LOOP = replace(_llama("loop", _safetensors_checkpoint, "*/model.safetensors"), config_batch=ConfigBatch.GLOBAL)
+LOOP = replace(_llama("loop", _safetensors_checkpoint, "{site}/*/model.safetensors"), config_batch=ConfigBatch.GLOBAL)
 PROGRAMS = {
-    "trainer": _llama("trainer", _safetensors_checkpoint, "checkpoint-*/model.safetensors"),
-    "lightning": _llama("lightning", _lightning_checkpoint, "epoch=*.ckpt"),
+    "trainer": _llama("trainer", _safetensors_checkpoint, "{site}/checkpoint-*/model.safetensors"),
+    "lightning": _llama("lightning", _lightning_checkpoint, "{site}/epoch=*.ckpt"),
     "accelerate": _llama("accelerate", _accelerate_checkpoint, None),
     "torchtitan": Setup(
         script=(EXAMPLE / "on_cpu.py", "--module", "contract", "--config", "recipe"),
@@ -64,7 +64,7 @@ PROGRAMS = {
         launcher=Launcher.TORCHRUN,
         config_batch=ConfigBatch.GLOBAL,
         load_checkpoint=_titan_checkpoint,
-        checkpoint_files="checkpoint/*/step-*/.metadata",
+        checkpoint_files="{site}/checkpoint/*/step-*/.metadata",
         python_path=(SCRIPTS / "titan", INSTALLED_IN["torchtitan"]),
     ),
     "megatron": Setup(
@@ -74,7 +74,7 @@ PROGRAMS = {
         config_batch=ConfigBatch.GLOBAL,
         split_arguments=("--tensor-model-parallel-size", "2"),
         prepares_data=True,
-        checkpoint_files="*/iter_*/.metadata",
+        checkpoint_files="{site}/*/iter_*/.metadata",
         dtype="bfloat16",
         python_path=(INSTALLED_IN["megatron"],),
     ),
@@ -83,7 +83,7 @@ PROGRAMS = {
         rope_setting="rope_max_timescale",
         launcher=Launcher.JAX_HOSTS,
         config_batch=ConfigBatch.PER_DEVICE,
-        checkpoint_files="*/*/_CHECKPOINT_METADATA",
+        checkpoint_files="contract/checkpoints/{site}/*/*/_CHECKPOINT_METADATA",
         prepares_data=True,
     ),
 }

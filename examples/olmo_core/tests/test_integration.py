@@ -17,7 +17,7 @@ OLMO_CORE = Setup(
     rope_setting="theta",
     launcher=Launcher.TORCHRUN,
     config_batch=ConfigBatch.GLOBAL,
-    checkpoint_files="*/step*/.metadata.json",
+    checkpoint_files="{site}/*/step*/.metadata.json",
     prepares_data=True,
     environ={"TORCHDYNAMO_DISABLE": "1"},
 )

@@ -68,7 +68,7 @@ class Setup:
     """Returns the tensors of the checkpoint that the program itself would find as the newest in a site's folder.
     None: the script writes `saved` events."""
     checkpoint_files: str | None = None
-    """A pattern for one file of each checkpoint in a site's folder, such as "*/step-*/.metadata". The last number in
+    """A pattern for one file of each checkpoint in `outputs/`, such as "{site}/*/step-*/.metadata". The last number in
     its path is the checkpoint's. None: the program's checkpoints have no numbers."""
     embedding: str = "embed"
     """A part of the name of the token embedding that no other tensor has, such as "wte"."""

@@ -146,7 +146,7 @@ class Story:
             return
         for site, saves in self._saves.items():
             with contextlib.suppress(FileNotFoundError):  # The program is deleting a checkpoint.
-                for file in (self.lab.folder / "outputs" / site).glob(pattern):
+                for file in (self.lab.folder / "outputs").glob(pattern.format(site=site)):
                     saves.add((file.stat().st_mtime_ns, number_of(file)))
 
     def checkpoint_numbers(self, site: str) -> list[int]:
