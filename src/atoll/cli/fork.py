@@ -53,9 +53,11 @@ def main(options: ForkCommand) -> int:
         if isinstance(error, OSError):
             raise RunError(f"the fork did not complete ({error}); fix that, and repeat the command") from error
         raise
+    config = StoredRun(options.new).config()
+    assert config is not None
     assert first_line.stage is not None
     print(f"{options.new}: {first_line.stage.text}")
-    print(f"it has trained {describe_trained(StoredRun(options.new).config(), first_line.progress)}")
+    print(f"it has trained {describe_trained(config, first_line.progress)}")
     print(f"to train it here:      atoll run --run {options.new} -- YOUR_TRAINING_COMMAND")
     print(f"or with other sites:   atoll syncer --run {options.new} --expected-learners N")
     if first_line.progress >= 1:
