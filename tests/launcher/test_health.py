@@ -48,7 +48,7 @@ def test_refused_sites_and_a_frozen_worker(start, start_atoll, tmp_path: Path, m
     wait_for_warning("learner other was refused")
     monkeypatch.setattr(run_watch, "PROTOCOL_VERSION", 1)
     assert query_options(str(run), 60.0).refusal is not None
-    wait_for_warning("a learner was refused: the learner has Atoll of an unknown version (protocol 1)")
+    wait_for_warning(f"a learner was refused: the learner has Atoll {atoll.__version__} (protocol 1)")
 
     [worker] = workers_of(syncer.pid)
     worker.suspend()

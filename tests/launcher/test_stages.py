@@ -18,7 +18,8 @@ from tests.support.paths import SCRIPTS
 
 LOOP = (sys.executable, str(SCRIPTS / "staged_loop.py"))
 LISTEN = ("--listen", "127.0.0.1:0")
-TOKENS = 400 * 8
+TOKENS = 800 * 8
+"""A run ends up to five steps late, so 2% of the cooldown must be more than that."""
 
 
 def take_steps(folder: Path) -> list[dict]:
@@ -58,26 +59,26 @@ def test_adopted_run__doubles_its_batch__and_forks_a_cooldown(start_atoll, start
         )
 
     main = tmp_path / "main"
-    plain = start_python(*LOOP[1:], "main", "400", "8", ATOLL_JOIN="off")
-    train_to(0.26, plain)
+    plain = start_python(*LOOP[1:], "main", "800", "8", ATOLL_JOIN="off")
+    train_to(0.255, plain)
     plain.kill()
     plain.wait()
     plain_steps = take_steps(main)
 
-    refusal = output_of(start_atoll("run", "--run", "unasked", *LISTEN, "--", *LOOP, "main", "400", "8"), code=1)
+    refusal = output_of(start_atoll("run", "--run", "unasked", *LISTEN, "--", *LOOP, "main", "800", "8"), code=1)
     assert "start the run with --adopt; to start at step 0, give the script an empty folder" in refusal
     syncer = start_atoll("syncer", "--run", "run", *LISTEN, *FAST, "--adopt")
     wait_for((tmp_path / "run/ticket").exists, "the syncer", of=syncer)
-    first = site("400", "8")
+    first = site("800", "8")
     train_to(0.4, first)
     assert "now restart every site" in output_of(start_atoll("resume", "run", "--new-recipe"))
     assert "restart this site with the edited config" in output_of(first, code=1)
     adopted = take_steps(main)
-    assert (adopted[0]["progress"], adopted[0]["adam"]) == (0.25, 100)
+    assert (adopted[0]["progress"], adopted[0]["adam"]) == (0.25, 200)
     assert fmean(step["loss"] for step in adopted[:8]) < 0.2 * plain_steps[0]["loss"]
     assert follows_schedule(adopted, 0.02)
 
-    second = site("200", "16", "0.03", "longer context")
+    second = site("400", "16", "0.03", "longer context")
     train_to(0.6, second)
     (tmp_path / "hold").write_text("0")
     output_of(start_atoll("pause", "run"))
@@ -87,18 +88,18 @@ def test_adopted_run__doubles_its_batch__and_forks_a_cooldown(start_atoll, start
     output_of(start_atoll("resume", "run"))
     shutil.copytree(main, tmp_path / "parents")
     cooldown = ("run", "--run", "cooldown", *LISTEN, "--", *LOOP)
-    assert "a fork must not write beside" in output_of(start_atoll(*cooldown, "parents", "200", "16"), code=1)
+    assert "a fork must not write beside" in output_of(start_atoll(*cooldown, "parents", "400", "16"), code=1)
     output_of(second)
     console = output_of(syncer)
     shutil.rmtree(tmp_path / "run/checkpoints")
-    output_of(start_atoll(*cooldown, "branch", "150", "16", "0.03", "longer context"))
+    output_of(start_atoll(*cooldown, "branch", "300", "16", "0.03", "longer context"))
 
     doubled = steps_in(main)
     branch = steps_in(tmp_path / "branch")
     assert {(len(step["rows"]), step["decay"]) for step in doubled} == {(16, 0.03)}
-    assert doubled[0]["adam"] >= 150
+    assert doubled[0]["adam"] >= 310
     assert doubled[0]["progress"] == pytest.approx(0.4, abs=0.03)
-    assert branch[0]["progress"] == pytest.approx(before_the_fork[-1]["progress"] * 200 / 150, abs=0.06)
+    assert branch[0]["progress"] == pytest.approx(before_the_fork[-1]["progress"] * 400 / 300, abs=0.06)
     assert follows_schedule(doubled, 0.03)
     assert follows_schedule(branch, 0.03)
     for run, later, tokens in (("run", doubled, TOKENS), ("cooldown", before_the_fork + branch, TOKENS * 3 / 4)):
@@ -110,5 +111,5 @@ def test_adopted_run__doubles_its_batch__and_forks_a_cooldown(start_atoll, start
         assert summary["problems"] == []
         with open_weights(tmp_path / run / "model/model.safetensors") as weights:
             assert weights.metadata["settings"] == "longer context"
-    assert "200 steps of 16 tokens instead of 400 steps of 8 tokens" in console
+    assert "400 steps of 16 tokens instead of 800 steps of 8 tokens" in console
     assert "the learning rate was 0.01" in console

@@ -1,6 +1,6 @@
 """A tiny loop with a recipe: staged_loop.py FOLDER STEPS BATCH_ROWS [LR [TAG]]. It appends its steps to FOLDER/steps.
 
-It slows down from the progress in the file `hold` on, and a little at its end, where 2% of the budget are three steps.
+It slows down from the progress in the file `hold` on, and a little at its end, where 2% of the budget are six steps.
 """
 
 import json
@@ -31,7 +31,7 @@ if (folder / "state").exists():
 
 recipe = {"steps": steps, "batch_tokens": batch, "micro_batch_tokens": 4}
 learner = atoll.join(model, optimizer, **recipe, resumed_step=step, scheduler=scheduler, options=options)
-batches = learner.batches(torch.utils.data.DataLoader(range(100_000), batch_size=4))
+batches = learner.batches(torch.utils.data.DataLoader(range(200_000), batch_size=4))
 while learner.running:
     rows = [row for _ in range(learner.accumulation) for row in next(batches).tolist()]
     inputs = torch.randn(len(rows), 8)
