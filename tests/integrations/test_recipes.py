@@ -16,7 +16,7 @@ import atoll
 from atoll.integrations.transformers import AtollCallback
 from atoll.learner.machine.learner import LearnerMachine
 from tests.scripts.tiny_gpt2 import LENGTH, trainer_of
-from tests.support.hf_trainer import StopAt, logged
+from tests.support.hf_trainer import logged, train_one_job
 from tests.support.lightning_module import BATCHES, IGNORE_TIPS, Module, fit
 from tests.support.paths import SCRIPTS
 
@@ -45,7 +45,8 @@ def real_rates(monkeypatch: pytest.MonkeyPatch) -> list[float]:
 def test_trainer__divides_its_batch__keeps_its_places__and_resumes_at_the_same_rate(rates, steps, tmp_path) -> None:
     settings = {"num_train_epochs": 4, "gradient_accumulation_steps": 4, "lr_scheduler_type": "constant"}
     settings |= {"eval_strategy": "steps", "save_strategy": "steps", "eval_steps": 4, "save_steps": 4}
-    (first := trainer_of(tmp_path, AtollCallback(), StopAt(18), **settings)).train()
+    first = trainer_of(tmp_path, AtollCallback(), **settings)
+    train_one_job(first, steps=18)
     assert logged(first, "eval_loss", "epoch") == pytest.approx([1, 2], abs=0.13)
     assert first.args.gradient_accumulation_steps == 4
     (second := trainer_of(tmp_path, AtollCallback(), logging_steps=1, **settings)).train(resume_from_checkpoint=True)
@@ -59,7 +60,7 @@ def test_trainer__translated__gets_its_share__and_logs_the_real_rate(
 ) -> None:
     run(learners=8, start_wait_ns=0, recipe_batch_tokens=8 * 4 * 4 * LENGTH)
     settings = {"num_train_epochs": 4, "gradient_accumulation_steps": accumulation, "lr_scheduler_type": "constant"}
-    trainer_of(tmp_path, AtollCallback(), StopAt(6), save_strategy="steps", save_steps=1, **settings).train()
+    train_one_job(trainer_of(tmp_path, AtollCallback(), save_strategy="steps", save_steps=1, **settings), steps=6)
     (second := trainer_of(tmp_path, AtollCallback(), logging_steps=1, **settings)).train(resume_from_checkpoint=True)
     assert {step.tokens for step in steps} == {4 * 4 * LENGTH}
     assert set(real_rates) == set(logged(second, "learning_rate")) == {0.005}

@@ -19,7 +19,7 @@ from atoll.errors import ConfigError, JoinError
 from atoll.integrations.transformers import AtollCallback
 from atoll.protocol.ticket import Ticket
 from tests.scripts.tiny_gpt2 import LENGTH, loss_of, rows, tiny_gpt2, trainer_of
-from tests.support.hf_trainer import StopAt, logged
+from tests.support.hf_trainer import logged, train_one_job
 from tests.support.marks import needs_deepspeed
 from tests.support.paths import SCRIPTS
 
@@ -77,7 +77,8 @@ def test_subclass__reports_its_own_loss(run, steps, tmp_path: Path, caplog) -> N
 def test_learner_that_returns__skips_a_broken_checkpoint__and_joins_the_current_epoch(run, steps, tmp_path: Path):
     run()
     arguments = {"num_train_epochs": 4, "save_strategy": "steps", "save_steps": 12, "eval_strategy": "epoch"}
-    trainer_of(tmp_path, callback := AtollCallback(), StopAt(36), **arguments).train(resume_from_checkpoint=True)
+    callback = AtollCallback()
+    train_one_job(trainer_of(tmp_path, callback, **arguments), steps=36, resume_from_checkpoint=True)
     assert not callback.learner.running
     (tmp_path / "a/checkpoint-36/trainer_state.json").unlink()
     (tmp_path / "a/checkpoint-24/optimizer.pt").write_bytes(b"PK")

@@ -2,15 +2,23 @@
 
 from __future__ import annotations
 
+import sys
+
+import pytest
 from transformers import Trainer, TrainerCallback
 
 
-class StopAt(TrainerCallback):
-    def __init__(self, step: int) -> None:
-        self.step = step
+def train_one_job(trainer: Trainer, steps: int, **arguments: bool) -> None:
+    """Train until a planned exit. The run then waits for the next job, whereas an early stop would soon end it."""
 
-    def on_step_end(self, args, state, control, **_):
-        control.should_training_stop |= state.global_step == self.step
+    class Exit(TrainerCallback):
+        def on_step_begin(self, args, state, control, **_):
+            if state.global_step == steps:
+                sys.exit(0)
+
+    trainer.add_callback(Exit())
+    with pytest.raises(SystemExit):
+        trainer.train(**arguments)
 
 
 def logged(trainer: Trainer, name: str, field: str = "") -> list[float]:
