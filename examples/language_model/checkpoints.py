@@ -4,6 +4,7 @@ import os
 from pathlib import Path
 
 import torch
+import torch.distributed as dist
 from safetensors.torch import load_file, save_file
 from torch import nn
 
@@ -29,10 +30,26 @@ def save(folder: Path, step: int, model: nn.Module, optimizer: torch.optim.Optim
 
 
 def resume(folder: Path, model: nn.Module, optimizer: torch.optim.Optimizer) -> int:
-    """Load the newest checkpoint, and return its step; 0 if there is none."""
+    """Give all ranks the newest checkpoint, and return its step; 0 if there is none.
+
+    Only rank 0 reads the folder. Another site may be saving there, so two ranks could find different checkpoints.
+    """
+    is_distributed = dist.is_initialized()
+    is_reader = not is_distributed or dist.get_rank() == 0
+    found = [read_newest(folder) if is_reader else None]
+    if is_distributed:
+        dist.broadcast_object_list(found)
+    if found[0] is None:
+        return 0
+    step, weights, optimizer_state = found[0]
+    model.load_state_dict(weights)
+    optimizer.load_state_dict(optimizer_state)
+    return step
+
+
+def read_newest(folder: Path) -> tuple[int, dict, dict] | None:
+    """Return the step, the weights and the optimizer's state of the newest checkpoint, if there is any."""
     file = newest(folder)
     if file is None:
-        return 0
-    model.load_state_dict(load_file(file))
-    optimizer.load_state_dict(torch.load(file.with_suffix(".optim"), map_location="cpu"))
-    return step_of(file)
+        return None
+    return step_of(file), load_file(file), torch.load(file.with_suffix(".optim"), map_location="cpu")

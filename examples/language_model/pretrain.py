@@ -55,10 +55,10 @@ peak_lr = args.lr * (batch / REFERENCE_BATCH_TOKENS) ** 0.5
 plain_model = LanguageModel(*MODELS[args.model]).to(device)
 model = plain_model
 optimizer = MuonAdamW(model, peak_lr)
-step = resume(args.out, model, optimizer)
 if ranks > 1:
     dist.init_process_group("nccl" if on_gpu else "gloo")
     model = DistributedDataParallel(model)
+step = resume(args.out, plain_model, optimizer)
 
 
 def set_lr(position: int) -> None:

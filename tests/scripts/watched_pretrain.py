@@ -10,6 +10,7 @@ from pathlib import Path
 EXAMPLE = Path(__file__).parents[2] / "examples/language_model"
 sys.path.insert(0, str(EXAMPLE))
 
+import checkpoints  # noqa: E402
 import shards  # noqa: E402
 
 read_rows = shards.read_rows
@@ -24,5 +25,11 @@ def recorded_rows(paths):
         yield row
 
 
+def oldest(folder):
+    return min(folder.glob("step_*.safetensors"), default=None)
+
+
 shards.read_rows = recorded_rows
+if os.environ["RANK"] == "1":
+    checkpoints.newest = oldest  # As if the other site had saved before rank 0 looked.
 runpy.run_path(str(EXAMPLE / "pretrain.py"), run_name="__main__")

@@ -129,5 +129,6 @@ def _different_values(name: str, first: int, second: int) -> ConfigError:
     return ConfigError(
         f"rank {first} and rank {second} of this learner hold different values of {name!r}; declare experts with "
         'atoll.join(..., experts={"*.experts": expert_group}), sum the gradients of tied weights, '
-        f"average those of replicas (DistributedDataParallel), and note that {KEEP_NAMES}"
+        "average those of replicas (DistributedDataParallel), resume the same checkpoint on all ranks, "
+        f"and note that {KEEP_NAMES}"
     )
