@@ -12,10 +12,12 @@ from hypothesis import strategies as st
 
 from atoll.common import script_events
 from atoll.common.script_events import Ended, Ending, EventReader, Joining, WorkMerged, append_event
+from atoll.errors import AtollError
 from atoll.launcher.child import Child
 from atoll.launcher.crash_log import ending_of_crash, has_traceback
 from atoll.launcher.restart_policy import RETRY_S, Action, ScriptExit, decide
 from atoll.launcher.script import LastOutput, Script
+from atoll.learner.data.file_stream import files
 from atoll.learner.endings import ending_of_error
 from atoll.learner.process.connection import _error_of
 from atoll.protocol.messages import Refuse
@@ -116,7 +118,9 @@ def test_a_script_that_was_merged_before_it_yielded__is_retried_for_two_hours(tm
         ("botocore.exceptions.EndpointConnectionError: Could not connect", False, 10),
         ("urllib.error.HTTPError: HTTP Error 503", False, 10),
         ("OSError: [Errno 116] Stale file handle", False, 10),
-        ("FileNotFoundError: [Errno 2] No such file", False, 2),
+        ("FileNotFoundError: [Errno 2] No such file", False, 10),
+        ("[rank0]: StopIteration", False, 10),
+        ("AssertionError: the batch must be even", False, 2),
         ("atoll.errors.DataError: cannot read 0.tar", False, 2),
         ("[rank1]: NameError: no", False, 0),
         ("torch.OutOfMemoryError: CUDA out of memory", True, 2),
@@ -186,9 +190,18 @@ def test_only_a_traceback_between_the_last_step_and_the_end__counts_as_a_swallow
         "socket.gaierror: [Errno -3] Temporary failure in name resolution",
         "requests.exceptions.ReadTimeout: read timed out",
         "FileNotFoundError: https://example.org/index.json",
+        "datasets.data_files.EmptyDatasetError: The directory at /data doesn't contain any data files",
+        "datasets.exceptions.DataFilesNotFoundError: No (supported) data files found in /data",
+        "AssertionError: One or both of the .idx and .bin files cannot be found at the path prefix /data/web",
         "OSError: We couldn't connect to 'https://example.org'",
         "ConnectionResetError: [Errno 104] Connection reset by peer",
     ],
 )
 def test_outage_before_the_join__counts_as_unreachable_data(line: str) -> None:
     assert ending_of_crash([line]) is Ending.DATA_UNREACHABLE
+
+
+def test_a_list_without_files__counts_as_unreachable_data() -> None:
+    with pytest.raises(AtollError, match="has no files") as caught:
+        next(files([]))
+    assert ending_of_error(caught.value) is Ending.DATA_UNREACHABLE

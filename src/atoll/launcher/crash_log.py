@@ -12,7 +12,9 @@ from atoll.common.script_events import Ending
 TAIL_BYTES = 262_144
 """Size of the end of a log that is read. It holds the tracebacks of eight ranks."""
 ERROR_LENGTH_MAX = 2000
-EXCEPTION = re.compile(r"(?:\[rank\d+\]: )?(?P<line>(?P<type>[\w.]*(?:Error|Exception|gaierror|Timeout)): .+)")
+EXCEPTION = re.compile(
+    r"(?:\[rank\d+\]: )?(?P<line>(?P<type>[\w.]*(?:Error|Exception|gaierror|Timeout)): .+|StopIteration$)"
+)
 """The last line of a traceback."""
 MISTAKES = {
     "atoll.errors.ConfigError", "SyntaxError", "IndentationError", "NameError", "AttributeError", "TypeError",
@@ -21,10 +23,14 @@ MISTAKES = {
 """Exceptions that a restart would only repeat."""
 OUTAGE = re.compile(
     r"atoll\.errors\.DataUnreachableError|Connection\w*Error|OSError: (\[Errno (5|101|107|113|116)\]|.*AWS Error)"
-    r"|(fsspec\.\w+\.FS)?TimeoutError|socket\.gaierror|FileNotFoundError: .*://|OSError: We couldn't connect"
+    r"|(fsspec\.\w+\.FS)?TimeoutError|socket\.gaierror|OSError: We couldn't connect"
     r"|(aiohttp|azure|botocore|gcsfs|google\.api_core|httpx?|huggingface_hub|requests|urllib3?)\."
 )
 """Errors of a data server or a network disk. Most scripts open their data before they join, and so cannot report."""
+NO_FILES = re.compile(
+    r"FileNotFoundError|StopIteration|datasets\.[\w.]*(EmptyDataset|NotFound)Error|AssertionError: .* cannot be found"
+)
+"""Errors of an unmounted disk. Without files, Hugging Face's streams raise StopIteration, and Megatron asserts."""
 ECHO = re.compile(
     r"subprocess\.CalledProcessError|atoll\.errors\.RankError|(?<!\[Errno 104\] )Connection (closed|reset) by peer"
 )
@@ -72,9 +78,9 @@ def ending_of_crash(lines: Sequence[str]) -> Ending:
         is_preempted = bool(signals) and signals[-1] in ("SIGTERM", "SIGHUP")
         return Ending.PREEMPTED if is_preempted else Ending.FAILED
     last = exceptions[-1]
-    if last["type"].endswith(".SignalException"):  # torchrun itself was terminated.
+    if ".SignalException: " in last["line"]:  # torchrun itself was terminated.
         return Ending.PREEMPTED
-    if OUTAGE.match(last["line"]):
+    if OUTAGE.match(last["line"]) or NO_FILES.match(last["line"]):
         return Ending.DATA_UNREACHABLE
     return Ending.MISTAKE if last["type"] in MISTAKES else Ending.FAILED
 

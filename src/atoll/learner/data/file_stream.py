@@ -11,7 +11,7 @@ from collections import deque
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from typing import Any, Protocol, TypeVar, runtime_checkable
 
-from atoll.errors import ConfigError
+from atoll.errors import ConfigError, DataUnreachableError
 from atoll.learner.api import running_learners
 from atoll.learner.data.feed import Feed
 from atoll.learner.data.file_feeds import LEAD_STEPS, OwnFeed
@@ -271,9 +271,12 @@ def files(paths: Sequence[Item]) -> Iterator[Item]:
     without a learner, such as an evaluation script, the ranks divide one pass over the files.
 
     Raises:
-        ConfigError: The list is empty or too long, or at the start of a run, another learner's has another length.
+        ConfigError: The list is too long, or at the start of a run, another learner's has another length.
+        DataUnreachableError: The list is empty, as when its disk is not mounted.
     """
-    if not 1 <= len(paths) <= FILES_MAX:
+    if len(paths) == 0:
+        raise DataUnreachableError("atoll.files has no files; check their path, and that their disk is mounted")
+    if len(paths) > FILES_MAX:
         raise ConfigError(f"atoll.files has {len(paths):,} files; give it 1 to {FILES_MAX:,}, or use atoll.Sampler")
     leases = newest_leases()
     if leases is None:
