@@ -313,6 +313,16 @@ def test_plain_training__is_adopted__doubles_its_batch__forks_a_cooldown__and_re
 
 
 @pytest.mark.slow
+def test_a_finished_run__continues_with_its_optimizer(titan, start_atoll, tmp_path: Path) -> None:
+    output_of(titan("staged", steps=24, BATCH="32", DECAY="0.1"))
+    first_steps = len(steps_of(tmp_path))
+    output_of(start_atoll("resume", "run", "--new-recipe"))
+    output = output_of(titan("staged", steps=96, BATCH="32", DECAY="0.1"))
+    assert "restarting" not in output
+    assert steps_of(tmp_path)[first_steps]["adam_steps"] == first_steps
+
+
+@pytest.mark.slow
 def test_a_damaged_checkpoint__costs_one_more_start(titan, tmp_path: Path) -> None:
     process = titan("indexed")
     wait_for(lambda: len(steps_of(tmp_path)) > 50, "a checkpoint", of=process)

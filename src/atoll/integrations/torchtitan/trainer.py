@@ -167,10 +167,10 @@ class TitanLoop:
         return has_loaded
 
     def _save(self, save: Callable[..., bool], **_: Any) -> bool:
-        """Save if it is due. A run that was stopped early ends with a whole checkpoint, for plain training."""
+        """Save if it is due. The last checkpoint keeps the optimizer, because any run may be continued."""
         is_last = not self._learner.running
         checkpointer = getattr(self._engine, "checkpointer", None)
-        if is_last and self._learner.progress < 1 and checkpointer is not None and not checkpointer.last_save_in_hf:
+        if is_last and checkpointer is not None and not checkpointer.last_save_in_hf:
             checkpointer.last_save_model_only = False
         return save(last_step=is_last)
 
