@@ -19,10 +19,8 @@ from torch import Tensor, nn
 import atoll
 from atoll.errors import AtollError
 from atoll.learner.machine.learner import LearnerMachine
-from atoll.learner.pytorch import copy_path
 from benchmarks.recipe.training import make_optimizer
-from tests.support.devices.stand_in import late_accelerator
-from tests.support.processes.main import emit
+from tests.support.processes.main import emit, imitate_gpu
 
 VOCABULARY = 9001
 WIDTH = 8
@@ -363,8 +361,8 @@ def rank(
     os.environ |= {"RANK": str(number), "LOCAL_RANK": "0", "WORLD_SIZE": str(count)}
     torch.set_num_threads(1)
     dist.init_process_group("gloo", store=dist.FileStore(meet, count), rank=number, world_size=count)
-    if "streams" in how:  # Imitate a GPU, whose copies finish late.
-        copy_path.accelerator_of = lambda devices: late_accelerator(number, prompt=True)
+    if "streams" in how:
+        imitate_gpu(number)
     job = Job(Net(0)) if "too late" in how else job_of(how, count)
     if "divided" in how:
         from torch.distributed.optim import ZeroRedundancyOptimizer

@@ -5,6 +5,15 @@ from __future__ import annotations
 import time
 from typing import Any
 
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
+
+import atoll
+from atoll.errors import AtollError
+from tests.support.processes.main import emit, sharded
+
 
 def loop(address: str, number: int, meet: str, how: str, count: int) -> int:
     """Train as one of `count` ranks.
@@ -13,31 +22,10 @@ def loop(address: str, number: int, meet: str, how: str, count: int) -> int:
     (parameters) | accumulated (two batches a step) | scaled (by a GradScaler, which finds inf in steps 1 and 5) |
     restored (the optimizer, after batch 5 from its checkpoint) | hsdp (two replicas of two ranks).
     """
-    import torch
-    import torch.distributed as dist
-    from torch import nn
-    from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
-
-    import atoll
-    from atoll.errors import AtollError
-    from tests.support.processes.main import emit, sharded
-
     torch.set_num_threads(1)
     dist.init_process_group("gloo", store=dist.FileStore(meet, count), rank=number, world_size=count)
     torch.manual_seed(0)
-    model: Any = nn.Sequential(nn.Linear(16, 10), nn.Tanh(), nn.Linear(10, 16))
-    if how == "bf16":
-        model = model.to(torch.bfloat16)
-    if how in ("compiled", "mixed precision", "accumulated", "restored"):
-        policy = MixedPrecisionPolicy(param_dtype=torch.bfloat16 if how == "mixed precision" else None)
-        for module in (model[2], model):
-            fully_shard(module, mp_policy=policy)
-    elif how == "hsdp":
-        model, _ = sharded(how, count)
-    elif "later" not in how:
-        model = nn.parallel.DistributedDataParallel(model)
-    if how == "compiled":
-        model = torch.compile(model)
+    model = _model_before_join(how, count)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.5 if how == "restored" else 0.0)
     learner = atoll.join(model, optimizer, address=address, name="loop", timeout_s=40.0)
     if how == "wrapped later":
@@ -47,7 +35,8 @@ def loop(address: str, number: int, meet: str, how: str, count: int) -> int:
     scaler = torch.amp.GradScaler("cpu", init_scale=1024.0, enabled=how == "scaled")
     torch.manual_seed(1 + number)
     loader = torch.utils.data.DataLoader(range(10**6), batch_size=4, shuffle=True)
-    trained = batches = 0
+    trained = 0
+    batches = 0
     rows: list[int] = []
     try:
         running = True
@@ -75,6 +64,23 @@ def loop(address: str, number: int, meet: str, how: str, count: int) -> int:
     emit("done", steps=learner.steps, trained=trained, batches=batches, loss=loss.item(), rows=rows)
     dist.destroy_process_group()
     return 0
+
+
+def _model_before_join(how: str, count: int) -> Any:
+    model: Any = nn.Sequential(nn.Linear(16, 10), nn.Tanh(), nn.Linear(10, 16))
+    if how == "bf16":
+        model = model.to(torch.bfloat16)
+    if how in ("compiled", "mixed precision", "accumulated", "restored"):
+        policy = MixedPrecisionPolicy(param_dtype=torch.bfloat16 if how == "mixed precision" else None)
+        for module in (model[2], model):
+            fully_shard(module, mp_policy=policy)
+    elif how == "hsdp":
+        model, _ = sharded(how, count)
+    elif "later" not in how:
+        model = nn.parallel.DistributedDataParallel(model)
+    if how == "compiled":
+        model = torch.compile(model)
+    return model
 
 
 def _step_with_scaler(scaler: Any, optimizer: Any) -> bool:

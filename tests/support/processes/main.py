@@ -144,6 +144,41 @@ def provoke_eviction(join: Any) -> None:
     join._rank.client.send(FromLearner(Report(Counters(overwritten=zeros, lost=zeros))))
 
 
+def imitate_gpu(number: int) -> None:
+    """Give this rank an accelerator whose copies finish late."""
+    from atoll.learner.pytorch import copy_path
+    from tests.support.devices.stand_in import late_accelerator
+
+    copy_path.accelerator_of = lambda devices: late_accelerator(number, prompt=True)
+
+
+def train_step(model: Any, optimizer: Any, inputs: Any) -> Any:
+    """Move all outputs toward 1, and return the loss."""
+    loss = ((model(inputs) - 1.0) ** 2).mean()
+    optimizer.zero_grad()
+    loss.backward()
+    optimizer.step()
+    return loss
+
+
+def all_values(model: Any) -> Any:
+    """Return the parameters as one vector, in the order of their names. All ranks must call this."""
+    import torch
+
+    parts = []
+    for _, parameter in sorted(model.named_parameters()):
+        values = parameter.detach()
+        whole = values.full_tensor() if hasattr(values, "full_tensor") else values
+        parts.append(whole.reshape(-1))
+    return torch.cat(parts)
+
+
+def hash_of(model: Any) -> str:
+    from atoll.tensors.hashing import digest_text
+
+    return digest_text(all_values(model).numpy().tobytes())
+
+
 def learner(
     address: str,
     name: str,
@@ -162,7 +197,6 @@ def learner(
     import atoll
     from atoll.errors import AtollError
     from atoll.learner.process.agent_client import HangDetector
-    from atoll.tensors.hashing import digest_text
 
     torch.set_num_threads(1)
     torch.manual_seed(len(name))
@@ -183,11 +217,7 @@ def learner(
     torch.manual_seed(join.data_seed)
     running = True
     while running:
-        x = torch.randn(4, width)
-        loss = ((model(x) - 1.0) ** 2).mean()
-        optimizer.zero_grad()
-        loss.backward()
-        optimizer.step()
+        loss = train_step(model, optimizer, torch.randn(4, width))
         time.sleep(step_s)
         if join.steps + 1 == hold_at:
             hold_gil(hold_s)
@@ -205,9 +235,8 @@ def learner(
         agent = join._rank.client.process.pid
         generation = join.generation
         emit("step", n=join.steps, agent=agent, generation=generation, progress=join.progress)
-    flat = torch.cat([p.detach().reshape(-1) for _, p in sorted(model.named_parameters())])
     cost = join.agent_cost
-    emit("done", steps=join.steps, hash=digest_text(flat.numpy().tobytes()), cpu_ns=cost and cost.cpu_ns)
+    emit("done", steps=join.steps, hash=hash_of(model), cpu_ns=cost and cost.cpu_ns)
     return 0
 
 
@@ -239,16 +268,12 @@ def rank(
 
     import atoll
     from atoll.errors import AtollError, SyncerLostError
-    from atoll.tensors.hashing import digest_text
 
     os.environ |= {"ATOLL_MACHINE": str(number * machines // count), "MASTER_ADDR": "127.0.0.1"}
     if dies is not None:
         die_at(*dies)
     if late:
-        from atoll.learner.pytorch import copy_path
-        from tests.support.devices.stand_in import late_accelerator
-
-        copy_path.accelerator_of = lambda devices: late_accelerator(number, prompt=True)
+        imitate_gpu(number)
     torch.set_num_threads(1)
     if count > 1:
         dist.init_process_group("gloo", store=dist.FileStore(meet, count), rank=number, world_size=count)
@@ -279,11 +304,7 @@ def rank(
         running = True
         with learner if reports_errors else nullcontext():
             while running:
-                x = torch.randn(4, 16)
-                loss = ((model(x) - 1.0) ** 2).mean()
-                optimizer.zero_grad()
-                loss.backward()
-                optimizer.step()
+                loss = train_step(model, optimizer, torch.randn(4, 16))
                 with torch.no_grad():
                     model(evaluated)
                 time.sleep(step_s)
@@ -292,12 +313,9 @@ def rank(
     except AtollError as error:
         emit("failed", error=type(error).__name__, text=str(error))
         if isinstance(error, SyncerLostError):
-            whole = [getattr(p.detach(), "full_tensor", p.detach)() for p in model.parameters()]
-            emit("held", values=sorted(torch.cat([tensor.reshape(-1) for tensor in whole]).tolist()))
+            emit("held", values=sorted(all_values(model).tolist()))
         return 1
-    whole = {name: getattr(p.detach(), "full_tensor", p.detach)() for name, p in model.named_parameters()}
-    flat = torch.cat([whole[name].reshape(-1) for name in sorted(whole)])
-    emit("done", steps=learner.steps, hash=digest_text(flat.numpy().tobytes()), timings=learner.timings)
+    emit("done", steps=learner.steps, hash=hash_of(model), timings=learner.timings)
     if count > 1:
         dist.destroy_process_group()
     return 0
