@@ -27,7 +27,7 @@ class Curve:
 
 def percentages(title: str, curves: Sequence[Curve], ticks: Sequence[tuple[float, str]], xlabel: str) -> Figure:
     """Plot percentages over a logarithmic axis, whose ticks are given as (value, label)."""
-    figure = _figure(title, 4.2)
+    figure = new_figure(title, 4.2)
     axes = figure.subplots()
     for curve in curves:
         [line] = axes.plot(curve.xs, curve.ys, label=curve.name)
@@ -58,7 +58,8 @@ def save(figure: Figure, path: Path) -> None:
         raise ConfigError(f"picture={str(path)!r} cannot be written: {error}") from None
 
 
-def _figure(title: str, height_inches: float) -> Figure:
+def new_figure(title: str, height_inches: float) -> Figure:
+    """Return an empty figure with the width of the docs' charts."""
     from matplotlib.figure import Figure
 
     figure = Figure(figsize=(WIDTH_INCHES, height_inches), layout="constrained")

@@ -34,10 +34,10 @@ def minio() -> str | None:
 
 
 @contextlib.contextmanager
-def s3_server(folder: Path) -> Iterator[tuple[subprocess.Popen[bytes], dict[str, str]]]:
+def s3_server(folder: Path, host: str = "127.0.0.1") -> Iterator[tuple[subprocess.Popen[bytes], dict[str, str]]]:
     """Yield the process, and the variables with which Atoll reaches BUCKET."""
     (folder / "runs").mkdir(parents=True)
-    address = f"127.0.0.1:{free_port()}"
+    address = f"{host}:{free_port()}"
     user = secrets.token_hex(8)
     password = secrets.token_hex(16)
     own = {"MINIO_ROOT_USER": user, "MINIO_ROOT_PASSWORD": password, "MINIO_BROWSER": "off", "MINIO_UPDATE": "off"}

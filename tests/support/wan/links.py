@@ -9,6 +9,7 @@ most Linux machines.
 
 from __future__ import annotations
 
+import ctypes
 import functools
 import itertools
 import os
@@ -73,6 +74,16 @@ class Machine:
         self.stack.callback(process.kill)
         return process
 
+    @contextmanager
+    def entered(self) -> Iterator[None]:
+        """Move this thread to the machine, with the threads and processes that it starts meanwhile."""
+        with open("/proc/thread-self/ns/net") as home, open(f"/run/netns/{self.namespace}") as own:
+            _set_namespace(own.fileno())
+            try:
+                yield
+            finally:
+                _set_namespace(home.fileno())
+
     def plug_in(self, address: str) -> None:
         """Connect a site under this address, which replaces its previous one."""
         self.address = address
@@ -132,6 +143,12 @@ def _machine(stack: ExitStack) -> Machine:
     stack.callback(_remove, machine.namespace)
     machine.run("ip link set lo up; echo 4096 131072 6291456 > /proc/sys/net/ipv4/tcp_rmem")
     return machine
+
+
+def _set_namespace(descriptor: int) -> None:
+    """Do what `os.setns` does from Python 3.12 on."""
+    if ctypes.CDLL(None, use_errno=True).setns(descriptor, 0) != 0:
+        raise OSError(ctypes.get_errno(), "setns has failed")
 
 
 def _remove(namespace: str) -> None:

@@ -1,0 +1,1 @@
+"""A whole pretraining campaign with real processes, beside plain torchtitan. README.md has the results."""
