@@ -220,3 +220,12 @@ def test_refusals__wait_for_the_tape__and_are_bounded() -> None:
         log.record("far", "another model", f"l{number // 2}")
     assert lines[0].text == "another version"
     assert len({line.name for line in lines}) == len(lines) == RECENT_MAX
+
+
+def test_a_refusal_for_another_reason__is_recorded_at_once() -> None:
+    lines: list[RefusalLine] = []
+    log = RefusalLog(lines.append, lambda: 0, ThrottledLog(print))
+    log.begin()
+    for text in ("too short", "too short", "a used folder"):
+        log.record("far", text, "a")
+    assert [line.text for line in lines] == ["too short", "a used folder"]

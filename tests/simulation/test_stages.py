@@ -8,7 +8,7 @@ import pytest
 
 from atoll.errors import ConfigError
 from atoll.learner.initial_weights import half_trained, loaded_weights, missing_weights
-from atoll.monitor.analysis.recipe_comparison import compare_with_recipe
+from atoll.monitor.analysis.recipe_comparison import compare_with_recipe, find_far_batch
 from atoll.monitor.view.run_view import RunView
 from atoll.protocol.adoption import adopted_position
 from atoll.protocol.config import Length, RunConfig
@@ -112,6 +112,14 @@ def test_edited_recipe__continues_at_the_same_tokens__and_lasts_for_its_own(worl
     comparison = compare_with_recipe(view_of(world))
     assert comparison.trained_tokens == pytest.approx(tokens, rel=0.02)
     assert comparison.fleet_batch_tokens == pytest.approx(batch, rel=0.1)
+
+
+def test_one_restarted_site_of_two__is_no_reason_for_a_larger_batch(world) -> None:
+    permit(world)
+    world.join(site("a", batch=2 * BATCH))
+    wait(world, 4)
+    [finding] = find_far_batch(view_of(world))
+    assert "only 1 of 2 expected learners have joined" in finding.text
 
 
 def test_another_recipe__is_refused_without_the_command(world) -> None:

@@ -59,7 +59,7 @@ def how_to_continue(run: Location) -> str:
     if has_waiting_syncer(run) or ended_term(run) is None:
         return f"the run continues with another syncer; to pause it: atoll pause {run}"
     if StoredRun(run).awaits_new_recipe():
-        return f"the run waits for its new recipe; repeat the command with the edited config, and with --run {run}"
+        return f"the run waits for its new recipe; repeat the command with --run {run}, and edit the sites' config"
     return f"the run is paused; the same command that started it continues it, with --run {run}"
 
 

@@ -9,6 +9,7 @@ from atoll.method.token_units import stride_of
 from atoll.method.translation import FAR_FACTOR
 from atoll.monitor.analysis.finding import Finding
 from atoll.monitor.view.run_view import RunView
+from atoll.monitor.view.sessions import SessionView
 from atoll.monitor.view.states import ObservedPhase
 from atoll.protocol.problems import ProblemKind
 
@@ -77,12 +78,17 @@ def _is_losing_tokens(view: RunView) -> bool:
     return config is not None and config.steps > 0 and view.progress.steps > config.interval
 
 
+def _sessions_of_recipe(view: RunView) -> list[SessionView]:
+    """Return the newest session of each learner that has joined under the present recipe."""
+    first_generation = view.stages[-1].first_generation if view.stages else 0
+    newest = {key.name: session for key, session in sorted(view.sessions.items()) if key.generation >= first_generation}
+    return list(newest.values())
+
+
 def _planned_batch_tokens(view: RunView) -> float:
     """Return the total batch of all learners of this recipe so far, so that a departure does not change it."""
     total_tokens = 0.0
-    first_generation = view.stages[-1].first_generation if view.stages else 0
-    newest = {key.name: session for key, session in sorted(view.sessions.items()) if key.generation >= first_generation}
-    for session in newest.values():
+    for session in _sessions_of_recipe(view):
         own_tokens = session.tokens_per_step if session.steps else view.batch_tokens
         total_tokens += own_tokens * stride_of(own_tokens, view.batch_tokens)
     return total_tokens
@@ -95,7 +101,7 @@ def _effect_of_small_batch(view: RunView) -> str:
 
 
 def _small_batch_remedy(view: RunView) -> str:
-    joined = len(view.learner_names)
+    joined = len(_sessions_of_recipe(view))
     if joined < view.expected_learners:
         return f"only {joined} of {view.expected_learners} expected learners have joined, so start the others"
     return "add sites, or restart them with a larger batch"

@@ -19,15 +19,14 @@ RECENT_MAX = 64
 
 
 class RefusalLog:
-    """Writes one line per learner and REPEAT_NS, because refused learners may retry."""
+    """Writes one line per learner, reason and REPEAT_NS, because refused learners may retry."""
 
     def __init__(self, write: Callable[[RefusalLine], None], now_ns: Callable[[], int], log: ThrottledLog) -> None:
         self._log = log
         self._write = write
         self._now_ns = now_ns
         self._has_tape = False
-        self._recent: dict[tuple[str, str], RefusalLine] = {}
-        """The newest refusal of each site and name."""
+        self._recent: list[RefusalLine] = []
 
     def report(self, site: str, text: str) -> None:
         """Show and record the refusal of a learner whose name is unknown, as with another version of Atoll."""
@@ -37,21 +36,21 @@ class RefusalLog:
     def record(self, site: str, text: str, name: str = "") -> None:
         """Record a refusal. The arguments are the fields of `RefusalLine`."""
         now_ns = self._now_ns()
-        self._recent = {key: line for key, line in self._recent.items() if now_ns < line.now_ns + REPEAT_NS}
-        if (site, name) in self._recent or len(self._recent) >= RECENT_MAX:
-            return
         line = RefusalLine(now_ns, site, name, one_line(text))
-        self._recent[site, name] = line
+        self._recent = [earlier for earlier in self._recent if now_ns < earlier.now_ns + REPEAT_NS]
+        is_repeat = any(replace(earlier, now_ns=now_ns) == line for earlier in self._recent)
+        if is_repeat or len(self._recent) >= RECENT_MAX:
+            return
+        self._recent.append(line)
         if self._has_tape:
             self._write(line)
 
     def forget(self, site: str, name: str) -> None:
         """Treat the next refusal of a learner that has joined as a new one."""
-        self._recent.pop((site, name), None)
-        self._recent.pop((site, ""), None)
+        self._recent = [line for line in self._recent if line.site != site or line.name not in (name, "")]
 
     def begin(self) -> None:
         """Write the refusals from before the run had a tape."""
         self._has_tape = True
-        for line in self._recent.values():
+        for line in self._recent:
             self._write(replace(line, now_ns=self._now_ns()))
