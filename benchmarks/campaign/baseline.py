@@ -55,8 +55,8 @@ class Baseline:
             save_every_steps=plan.steps_between(0, 1 / plan.curve_points, batch_tokens),
             continues=start.path if start else None,
         )
-        self.workspace.equip(folder, self.workspace.corpus)
-        self.workspace.run(folder, *self.workspace.training_command("plain"), CAMPAIGN_RECIPE=as_json(recipe))
+        self.workspace.link_inputs(folder, self.workspace.corpus)
+        self.workspace.run_command(folder, *self.workspace.training_command("plain"), CAMPAIGN_RECIPE=as_json(recipe))
         models = []
         for checkpoint in sorted(folder.glob("outputs/checkpoint/step-*"), key=number_of):
             tokens = first_tokens + (number_of(checkpoint) - first_step) * batch_tokens

@@ -14,6 +14,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
+from statistics import fmean
 from typing import Any
 from unittest.mock import patch
 
@@ -21,11 +22,12 @@ from atoll.common.bucket import location_of
 from atoll.launcher.handles.stored_run import StoredRun
 from atoll.monitor.view.reader import TapeFollower
 from atoll.monitor.view.run_view import RunView
+from atoll.monitor.view.sessions import SessionView
 from atoll.storage.tape.records import Checkpoint
 from atoll.testing.lab import number_of
 from atoll.testing.waiting import wait_for
 from benchmarks.campaign.plan import Branch, Plan, Recipe
-from benchmarks.campaign.records import SavedModel
+from benchmarks.campaign.records import EventKind, SavedModel
 from benchmarks.campaign.sites import SITES, Job, Site
 from benchmarks.campaign.steps import Step
 from benchmarks.campaign.workspace import ATOLL, Workspace
@@ -33,6 +35,7 @@ from tests.support.s3 import BUCKET, s3_server
 from tests.support.wan.links import HUB, LINKS, Machine, connect_sites, environment, network
 
 PORTS = {Branch.MAIN: 7700, Branch.COOLDOWN: 7710}
+COMMAND_TIMEOUT_S = 600
 
 
 @dataclass(frozen=True)
@@ -46,7 +49,7 @@ class Lab:
 
     def atoll(self, *words: object) -> str:
         """Run a command of the owner, and return its output."""
-        return self.workspace.run(self.folder, *ATOLL, *words)
+        return self.workspace.run_command(self.folder, *ATOLL, *words, timeout_s=COMMAND_TIMEOUT_S)
 
     @contextmanager
     def silent_leader(self) -> Iterator[None]:
@@ -77,12 +80,11 @@ def open_lab(workspace: Workspace, plan: Plan, folder: Path) -> Iterator[Lab]:
         os.environ.update(bucket_keys, XDG_STATE_HOME=str(folder / "state"))
         sites = []
         for spec, machine in zip(SITES, machines[2:], strict=True):
-            workspace.equip(folder / spec.name, workspace.mount)
-            sites.append(Site(spec.name, spec.speed_share * plan.tokens_per_s, machine, folder / spec.name))
+            sites.append(Site(spec.name, spec.speed_share * plan.tokens_per_s, machine))
         yield Lab(workspace, folder, hub, machines[:2], sites)
 
 
-class Run:
+class BranchRun:
     """One branch's run in the bucket. Only commands change it; this class reads its store to time and count."""
 
     def __init__(self, lab: Lab, branch: Branch) -> None:
@@ -90,6 +92,7 @@ class Run:
         self.branch = branch
         self.jobs: list[Job] = []
         self.models: list[SavedModel] = []
+        self.killed_sessions: list[SessionView] = []
         self.tokens = 0
         """The run's position at the last poll."""
         self.moved_at_s = time.monotonic()
@@ -107,7 +110,7 @@ class Run:
             wait_for((self._store.location / "listening.json").exists, "the syncer")
         tickets = [lab.atoll("ticket", "add", self.url, site.name).strip() for site in lab.sites]
         for site, ticket in zip(lab.sites, tickets, strict=True):
-            self.jobs.append(Job(lab.workspace, site, self.branch, ticket, recipe))
+            self.jobs.append(Job(lab.workspace, site, lab.folder / f"{self.branch}-{site.name}", ticket, recipe))
 
     def _start_syncer(self, machine: Machine) -> None:
         port = PORTS[self.branch]
@@ -141,6 +144,16 @@ class Run:
         self._tape.follow_into(view.feed, view)
         assert view.config is not None
         return round(view.progress.share * view.config.declared_tokens)
+
+    def preempt(self, site: int, kind: EventKind, replacement_s: float) -> None:
+        if kind is not EventKind.TERMINATION:
+            name = self._lab.sites[site].name
+            self.killed_sessions += self._view.sessions_of(f"{name}@{name}")[-1:]
+        self.jobs[site].preempt(kind, replacement_s)
+
+    def killed_tokens(self) -> int:
+        """Return the tokens that killed sites had reported, but that were never merged."""
+        return round(sum(session.tokens - fmean(session.outcomes.merged_tokens) for session in self.killed_sessions))
 
     def checkpoints(self) -> list[Checkpoint]:
         """Return the checkpoints from which the present model descends, oldest first."""

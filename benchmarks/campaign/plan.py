@@ -80,7 +80,7 @@ def decay_of(branch: Branch) -> tuple[float, float]:
 FULL = Plan(
     tokens=1_536_000,
     lrs=(1e-3, 2e-3, 4e-3),
-    tokens_per_s=520,
+    tokens_per_s=490,
     outage_s=120,
     preempt_every_s=300,
     replacement_s=30,

@@ -1,4 +1,4 @@
-"""What a campaign measures. The docs' campaign is stored in result.json."""
+"""The measurements of a campaign. result.json has those that the docs quote."""
 
 from __future__ import annotations
 
@@ -59,6 +59,7 @@ class BranchCounts:
     """Tokens in the model, according to the run's summary."""
     computed_tokens: int
     """Tokens that the sites have logged along this branch. They include the work that kills have lost."""
+    killed_tokens: int
     repeats: Repeats
 
 

@@ -25,14 +25,15 @@ def table(result: Result) -> str:
 def _column(result: Result, branch: Branch) -> dict[str, str]:
     counts = result.history.counts[branch]
     repeats = counts.repeats
-    lost_tokens = counts.computed_tokens - counts.trained_tokens
+    lost_tokens = counts.computed_tokens - counts.trained_tokens - counts.killed_tokens
     return {
         "Held-out loss, plain torchtitan": f"{final_loss(result.plain, branch):.3f}",
         "Held-out loss, Atoll": f"{final_loss(result.atoll, branch):.3f}",
         "Gap": f"{result.gap(branch):+.1%}",
-        "Tokens in the model, of the recipe's": f"{counts.trained_tokens / counts.recipe_tokens:.1%}",
+        "Trained tokens, as a share of the recipe": f"{counts.trained_tokens / counts.recipe_tokens:.1%}",
         "Further tokens that were rolled back": f"{result.history.rolled_back_tokens / counts.recipe_tokens:.1%}",
-        "Further tokens that were never merged": f"{lost_tokens / counts.recipe_tokens:.1%}",
+        "Further tokens that kills lost": f"{counts.killed_tokens / counts.recipe_tokens:.1%}",
+        "Further tokens that were not merged": f"{lost_tokens / counts.recipe_tokens:.1%}",
         "Documents read again after kills": f"{repeats.after_kills / repeats.documents:.1%}",
         "Other documents read again": f"{repeats.others / repeats.documents:.1%}",
     }

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import math
-import shutil
 import subprocess
 import time
 from dataclasses import dataclass
@@ -14,7 +13,7 @@ from typing import NamedTuple
 import psutil
 
 from atoll.errors import RunError
-from benchmarks.campaign.plan import Branch, Recipe
+from benchmarks.campaign.plan import Recipe
 from benchmarks.campaign.records import EventKind
 from benchmarks.campaign.steps import Step, read_steps
 from benchmarks.campaign.workspace import ATOLL, Workspace
@@ -41,7 +40,6 @@ class Site(NamedTuple):
     name: str
     tokens_per_s: float
     machine: Machine
-    folder: Path
 
 
 @dataclass
@@ -54,12 +52,13 @@ class _Start:
 class Job:
     """A site's `atoll run` for one branch. It starts at once, and again after each preemption."""
 
-    def __init__(self, workspace: Workspace, site: Site, branch: Branch, ticket: str, recipe: Recipe) -> None:
+    def __init__(self, workspace: Workspace, site: Site, folder: Path, ticket: str, recipe: Recipe) -> None:
         self._workspace = workspace
         self._site = site
-        self._branch = branch
+        self._folder = folder
+        self._disk = folder / "disk"
         self._ticket = ticket
-        self._log = site.folder / f"{branch}.log"
+        self._log = folder / "atoll.log"
         self._starts: list[_Start] = []
         self._restart_at_s: float | None = None
         self.start(recipe)
@@ -79,19 +78,21 @@ class Job:
 
     def start(self, recipe: Recipe) -> None:
         site = self._site
-        step_log = site.folder / f"{self._branch}-{len(self._starts)}.steps"
+        if not self._disk.exists():
+            self._workspace.link_inputs(self._disk, self._workspace.mount)
+        step_log = self._folder / f"{len(self._starts)}.steps"
         step_log.touch()
         environ = self._workspace.environment() | {
             "ATOLL_JOIN": self._ticket,
             "ATOLL_NAME": site.name,
-            "XDG_STATE_HOME": str(site.folder / "state"),
+            "XDG_STATE_HOME": str(self._disk / "state"),
             "CAMPAIGN_RECIPE": as_json(recipe),
             "CAMPAIGN_STEPS": str(step_log),
             "CAMPAIGN_TOKENS_PER_S": str(site.tokens_per_s),
         }
         command = *ATOLL, "run", "--", *self._workspace.training_command("site")
         with self._log.open("a") as log:
-            process = site.machine.start(*command, cwd=site.folder, env=environ, stdout=log, stderr=log)
+            process = site.machine.start(*command, cwd=self._disk, env=environ, stdout=log, stderr=log)
         self._starts.append(_Start(process, step_log))
         self._recipe = recipe
         self._restart_at_s = None
@@ -107,7 +108,7 @@ class Job:
         else:
             self._kill()
         if kind is EventKind.KILL_WITH_DISK:
-            shutil.rmtree(self._site.folder / "outputs", ignore_errors=True)
+            self._disk.rename(self._folder / f"lost-disk-{len(self._starts)}")
         self._restart_at_s = time.monotonic() + replacement_s
 
     def _kill(self) -> None:

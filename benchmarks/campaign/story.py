@@ -6,7 +6,7 @@ import time
 from collections.abc import Callable
 
 from atoll.errors import RunError
-from benchmarks.campaign.lab import Lab, Run
+from benchmarks.campaign.lab import BranchRun, Lab
 from benchmarks.campaign.plan import (
     BATCH_DOUBLING,
     DATA_OUTAGE,
@@ -33,8 +33,8 @@ class Campaign:
         self._lab = lab
         self._plan = plan
         self._lr = lr
-        self._main = Run(lab, Branch.MAIN)
-        self._cooldown = Run(lab, Branch.COOLDOWN)
+        self._main = BranchRun(lab, Branch.MAIN)
+        self._cooldown = BranchRun(lab, Branch.COOLDOWN)
         self._runs = (self._main, self._cooldown)
         self._events: list[Event] = []
         self._began_s = time.monotonic()
@@ -46,12 +46,12 @@ class Campaign:
 
         self._train_to(SYNCER_OUTAGE)
         with self._lab.silent_leader():
-            self._endure(EventKind.SYNCER_OUTAGE)
+            self._train_through_outage(EventKind.SYNCER_OUTAGE)
 
         self._train_to(DATA_OUTAGE)
         with self._lab.unreachable_data():
             self._preempt_next()  # Its replacement must start without data.
-            self._endure(EventKind.DATA_OUTAGE)
+            self._train_through_outage(EventKind.DATA_OUTAGE)
 
         self._train_to(BATCH_DOUBLING)
         self._double_batch()
@@ -98,6 +98,7 @@ class Campaign:
         self._record(EventKind.FORK)
         shared = self._main.checkpoints()[-1]
         self._lab.atoll("fork", self._main.url, self._cooldown.url, "--at", shared.slot)
+        self._cooldown.killed_sessions += self._main.killed_sessions
         self._cooldown.export()
         self._cooldown.start(self._plan.recipe(Branch.COOLDOWN, self._lr, DOUBLED_BATCH_TOKENS))
         return shared.time_s
@@ -107,7 +108,7 @@ class Campaign:
     def _train_to(self, position: float) -> None:
         self._train_until(lambda: self._main.tokens >= position * self._plan.tokens)
 
-    def _endure(self, outage: EventKind) -> None:
+    def _train_through_outage(self, outage: EventKind) -> None:
         self._record(outage)
         end_s = time.monotonic() + self._plan.outage_s
         self._train_until(lambda: time.monotonic() >= end_s)
@@ -137,7 +138,7 @@ class Campaign:
         turn, site = divmod(len(self._preemptions()), len(self._main.jobs))
         kind = PREEMPTIONS[(turn + site) % len(PREEMPTIONS)]
         self._record(kind)
-        self._main.jobs[site].preempt(kind, self._plan.replacement_s)
+        self._main.preempt(site, kind, self._plan.replacement_s)
 
     # ------------------------------------------------------------ records
 
@@ -160,6 +161,7 @@ class Campaign:
                 recipe_tokens=recipe.steps * recipe.batch_tokens,
                 trained_tokens=run.summary()["recipe"]["trained_tokens"],
                 computed_tokens=sum(step.tokens for step in steps),
+                killed_tokens=run.killed_tokens(),
                 repeats=count_repeats(steps),
             )
         return counts

@@ -15,6 +15,7 @@ from typing import TypeVar
 import msgspec
 
 from atoll.errors import RunError
+from atoll.protocol.ticket import WITH_TICKET
 from atoll.testing.lab import TORCHRUN
 from benchmarks.campaign.corpus import write_corpus
 from benchmarks.common import ROOT
@@ -60,7 +61,7 @@ class Workspace:
             return
         example = self.folder / "example"
         example.mkdir(parents=True, exist_ok=True)
-        self.run(example, sys.executable, EXAMPLE / "prepare.py")
+        self.run_command(example, sys.executable, EXAMPLE / "prepare.py")
         write_corpus(self.corpus)
 
     def part(self, name: str, kind: type[Part], compute: Callable[[Path], Part]) -> Part:
@@ -74,9 +75,9 @@ class Workspace:
             stored.write_bytes(msgspec.json.encode(compute(folder)))
         return msgspec.json.decode(stored.read_bytes(), type=kind)
 
-    def equip(self, folder: Path, data: Path) -> None:
+    def link_inputs(self, folder: Path, data: Path) -> None:
         """Give a working directory the data and the tokenizer."""
-        folder.mkdir(exist_ok=True)
+        folder.mkdir(parents=True, exist_ok=True)
         (folder / "data").symlink_to(data)
         (folder / "tokenizer").symlink_to(self.folder / "example/tokenizer")
 
@@ -92,23 +93,21 @@ class Workspace:
         program = [str(EXAMPLE / "on_cpu.py")] if self.device is Device.CPU else ["-m", "torchtitan.train"]
         return [*TORCHRUN, *program, "--module", "campaign", "--config", config]
 
-    def run(self, folder: Path, *words: object, **environ: str) -> str:
-        """Run a command to its end, log its errors, and return its output. Raises RunError if it fails."""
+    def run_command(self, folder: Path, *words: object, timeout_s: float | None = None, **environ: str) -> str:
+        """Run a command to its end, and log and return its output. Raises RunError if it fails."""
         command = list(map(str, words))
-        log = folder / "commands.log"
-        done = subprocess.run(
-            command, cwd=folder, env=self.environment() | environ, capture_output=True, text=True, check=False
-        )
-        with log.open("a") as file:
-            file.write(done.stderr)
-            if done.returncode:  # Otherwise, the output may be a ticket.
-                file.write(done.stdout)
-                raise RunError(f"`{' '.join(command)}` ended with status {done.returncode}; see {log}")
-        return done.stdout
+        environ = self.environment() | environ
+        with (folder / "commands.log").open("a") as log:
+            try:
+                output = subprocess.check_output(command, cwd=folder, env=environ, stderr=log, timeout=timeout_s)
+            except subprocess.SubprocessError as error:
+                raise RunError(f"{error} See {log.name}") from error
+            log.write(WITH_TICKET.sub("TICKET", output.decode()))
+        return output.decode()
 
     def score(self, folder: Path, models: Sequence[str]) -> list[Score]:
         """Export, evaluate and sample models, in an empty folder."""
-        self.equip(folder, self.corpus)
+        self.link_inputs(folder, self.corpus)
         results = folder / "scores.json"
-        self.run(folder, sys.executable, SCRIPTS / "score.py", results, *models)
+        self.run_command(folder, sys.executable, SCRIPTS / "score.py", results, *models)
         return msgspec.json.decode(results.read_bytes(), type=list[Score])
