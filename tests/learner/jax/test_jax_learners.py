@@ -96,7 +96,7 @@ def test_syncer__starts_from_a_file__resumes__and_is_pulled(install, tmp_path: P
         before = merges(run)
         syncer = python(*words[:-2])
         wait_for(lambda: trained(len(before) + 3), "merges after the restart", of=syncer)
-    output_of(python("-m", "atoll", "pause", "run"))
+        output_of(python("-m", "atoll", "pause", "run"))  # Once its only learner has stopped, the run would end.
     output_of(python("-m", "atoll", "export", "run", "--to", "pulled"))
     assert (load_file(next(tmp_path.glob("pulled/*.safetensors")))["weight"] - initial.weight).mean() > 0.01
 
