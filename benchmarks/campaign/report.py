@@ -72,4 +72,5 @@ def _draw_events(axes: Axes, events: list[Event]) -> None:
         if event.kind not in PREEMPTIONS:
             tokens = event.tokens / MILLION
             axes.axvline(tokens, color="0.85", linewidth=1, zorder=0)
-            axes.text(tokens, 0.99, " " + event.kind.replace(" ", "\n "), transform=at_height, va="top", fontsize=8)
+            label = event.kind.replace(" ", "\n")
+            axes.annotate(label, (tokens, 1), (3, -2), at_height, "offset points", va="top", fontsize=8)

@@ -100,6 +100,7 @@ class Campaign:
         self._lab.atoll("fork", self._main.url, self._cooldown.url, "--at", shared.slot)
         self._cooldown.killed_sessions += self._main.killed_sessions
         self._cooldown.export()
+        self._main.models.append(self._cooldown.models[0]._replace(branch=Branch.MAIN))
         self._cooldown.start(self._plan.recipe(Branch.COOLDOWN, self._lr, DOUBLED_BATCH_TOKENS))
         return shared.time_s
 
