@@ -71,7 +71,7 @@ def test_small_recipe__trains__and_exports_the_same_function(tmp_path: Path) -> 
         assert len({each.stat().st_mode for each in tmp_path.glob("my-model/*")}) == 1, "the weights are not private"
         lab.finish(lab.start(sys.executable, "-c", COMPARE))
         (tmp_path / "other.py").write_text(OTHER_ROPE)
-        for like, difference in ("recipes:large", "layers.0."), ("other:recipe", "rope.theta"):
+        for like, difference in ("recipes:large", "n_heads is 16 in the run and 32"), ("other:recipe", "rope.theta"):
             wrong = lab.atoll("export", "run", "--like", like, "--to", "wrong")
             assert (wrong.wait(100), (tmp_path / "wrong").exists()) == (2, False)
             assert re.search(f"is not the recipe of this run: .*{difference}", lab.output_of(wrong))

@@ -8,6 +8,7 @@ import subprocess
 from pathlib import Path
 
 import pytest
+from safetensors.torch import load_file
 
 from atoll.common.version import __version__
 from atoll.testing.ports import free_port
@@ -49,6 +50,11 @@ def test_run_of_0_9__continues_after_an_upgrade(old, start_atoll, tmp_path: Path
         assert "--init" not in output
         return output
 
+    def exported(folder: str, *source: str, **environ: str) -> dict[str, list]:
+        assert start_atoll("export", *source, "--to", folder, **environ).wait(100) == 0
+        [file] = (tmp_path / folder).glob("*.safetensors")
+        return {name: tensor.bfloat16().tolist() for name, tensor in load_file(file).items()}
+
     syncer = start_atoll(*syncer_command, **old)
     wait_for((run / "listening.json").exists, "the syncer", of=syncer)
     ticket = (run / "ticket").read_text()
@@ -58,10 +64,14 @@ def test_run_of_0_9__continues_after_an_upgrade(old, start_atoll, tmp_path: Path
     for process in (syncer, old_site):
         getattr(process, end)()
         process.wait()
+    stored_model = exported("stored", "run", **old)
 
     syncer = start_atoll(*syncer_command)
     assert any("listens at" in line for line in syncer.stdout)
     assert names_both_versions(refusal_of(site("late.txt", **old)))
+    assert exported("read", "run") == stored_model
+    if end == "terminate":  # After a kill, the syncer first waits for a site that may hold newer merges.
+        assert exported("served", ATOLL_JOIN=ticket) == stored_model
     new_site = site("new.txt")
     assert new_site.wait(200) == 0
     console, _ = syncer.communicate(timeout=60)
@@ -71,5 +81,5 @@ def test_run_of_0_9__continues_after_an_upgrade(old, start_atoll, tmp_path: Path
     old_losses, old_rows = read_steps(tmp_path / "old.txt")
     new_losses, new_rows = read_steps(tmp_path / "new.txt")
     assert len(new_losses) <= 800
-    assert new_losses[0] < 0.1 * old_losses[0]
+    assert new_losses[0] < 0.25 * old_losses[0]  # Version 0.9 may still be at a saddle, with a loss of 1/8.
     assert not set(old_rows[:800]) & set(new_rows)
