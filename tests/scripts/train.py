@@ -22,7 +22,7 @@ optimizer = torch.optim.AdamW(model.parameters(), lr=3e-3)
 
 learner = atoll.join(model, optimizer)
 print(f"{learner.name} joined at {learner.progress:.0%}", flush=True)
-generator = torch.Generator().manual_seed(learner.generation)
+generator = torch.Generator().manual_seed(learner.data_seed)
 running = True
 steps = 0
 while running and (steps < arguments.steps or not arguments.steps):
