@@ -24,7 +24,8 @@ def on_files(files: Files, config: Any) -> None:
             files.append(File.generated(config, path, abs_src_path=str(ROOT / path)))
 
 
-def on_page_markdown(markdown: str, **_: Any) -> str:
+def on_page_markdown(markdown: str, page: Any, **_: Any) -> str:
     """Correct links: in the site, all pages and files are below one folder."""
-    markdown = re.sub(r"\]\(\.\./\.\./(?!(?:\.\./)*docs/)", "](../", markdown)
+    if not page.file.src_uri.startswith("benchmarks/"):  # These pages keep their depth.
+        markdown = re.sub(r"\]\(\.\./\.\./(?!(?:\.\./)*docs/)", "](../", markdown)
     return re.sub(r"(\]\((?:\.\./)*)docs/", r"\1", markdown)

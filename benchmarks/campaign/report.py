@@ -49,7 +49,8 @@ def draw(result: Result) -> Figure:
     axes.plot([], [], "--", color="black", linewidth=1, label="forked cooldown")
     _draw_events(axes, result.history.events)
     axes.set(xlabel="tokens in the model (millions)", ylabel="held-out loss")
-    axes.margins(x=0.07, y=0.1)
+    lowest = min(point.loss for point in result.plain + result.atoll)
+    axes.set_ylim(0.96 * lowest, 1.4 * lowest)  # The first losses would flatten the rest.
     axes.set_xlim(left=0)
     axes.spines[["top", "right"]].set_visible(False)
     axes.legend(loc="upper right", frameon=False)
@@ -73,4 +74,4 @@ def _draw_events(axes: Axes, events: list[Event]) -> None:
             tokens = event.tokens / MILLION
             axes.axvline(tokens, color="0.85", linewidth=1, zorder=0)
             label = event.kind.replace(" ", "\n")
-            axes.annotate(label, (tokens, 1), (3, -2), at_height, "offset points", va="top", fontsize=8)
+            axes.annotate(label, (tokens, 1), (0, 2), at_height, "offset points", ha="center", va="bottom", fontsize=8)

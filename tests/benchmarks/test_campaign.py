@@ -11,8 +11,24 @@ from atoll.errors import ConfigError
 from benchmarks.campaign.command import check_machine
 from benchmarks.campaign.plan import Branch
 from benchmarks.campaign.records import PREEMPTIONS, EventKind, Repeats, Result, final_loss
+from benchmarks.campaign.report import table
 from benchmarks.campaign.steps import Step, count_repeats
 from benchmarks.campaign.workspace import Device
+from tests.support.paths import ROOT
+
+PUBLISHED = msgspec.json.decode((ROOT / "benchmarks/campaign/result.json").read_bytes(), type=Result)
+
+
+def test_the_pages__show_the_stored_campaign() -> None:
+    assert table(PUBLISHED) in (ROOT / "benchmarks/campaign/README.md").read_text()
+    main, cooldown = map(PUBLISHED.gap, Branch)
+    assert f"the gap is {main:+.1%}, and {cooldown:+.1%} for the cooldown" in (ROOT / "README.md").read_text()
+
+
+@pytest.mark.xfail(strict=True, reason="each restart repeats a few dozen documents, also without a kill")
+def test_the_stored_campaign__repeats_under_one_percent() -> None:
+    repeats = PUBLISHED.history.counts[Branch.MAIN].repeats
+    assert repeats.others < 0.01 * repeats.documents
 
 
 def test_a_repeat__is_the_cost_of_a_kill__only_if_it_was_read_shortly_before_and_again_after() -> None:
@@ -40,6 +56,6 @@ def test_the_short_campaign__needs_no_help__and_trains_both_recipes(start_python
     for branch in Branch:
         counts = result.history.counts[branch]
         assert counts.trained_tokens == pytest.approx(counts.recipe_tokens, rel=0.02)
-        # Each restart repeats a few seconds of data, and this run has about ten within five minutes.
-        assert counts.repeats.others < 0.03 * counts.repeats.documents
+        # Each restart repeats a few dozen documents, and this run has several among only 2,000.
+        assert counts.repeats.others < 0.1 * counts.repeats.documents
         assert final_loss(result.atoll, branch) < 1.1 * final_loss(result.plain, branch)
