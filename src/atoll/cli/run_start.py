@@ -20,6 +20,7 @@ from atoll.cli.run_access import access_of, given_address, how_to_add_machines, 
 from atoll.cli.run_end import close_run, closing_lines, report_failures
 from atoll.cli.run_options import Run, runnable
 from atoll.common.bucket import BucketPath, Location, local_folder, poll_s
+from atoll.common.script_state import OWN_SYNCER
 from atoll.common.units import count
 from atoll.errors import ConfigError, RunError, is_installed
 from atoll.launcher.first_options import store_options, with_stored_options
@@ -257,6 +258,7 @@ def _create_processes(prepared: PreparedRun, command: Sequence[str], console: Co
 
     names = [f"l{number}" for number in range(1, learners + 1)]
     variables = {JOIN: str(local_ticket), "ATOLL_STEP_LOGS": os.path.abspath(local_folder(run_dir) / "steps")}
+    variables[OWN_SYNCER] = _local_address(prepared)
     variables |= options.script_variables()
     return LocalRun(
         run_dir=local_folder(run_dir),
@@ -282,12 +284,16 @@ def _other_sites(view: RunView, local_names: Sequence[str]) -> OtherSites:
     return OtherSites.EXPECTED if has_trained and (states or expects_more) else OtherSites.NONE
 
 
+def _local_address(prepared: PreparedRun) -> str:
+    return format_address(local_host(prepared.host), prepared.port)
+
+
 def _local_ticket(prepared: PreparedRun) -> Ticket:
     """Return the ticket for this machine's learners.
 
     It has the syncer's local address, because the public one may be unreachable from here. Standbys stay in it.
     """
-    addresses = [format_address(local_host(prepared.host), prepared.port)]
+    addresses = [_local_address(prepared)]
     public_addresses = addresses_in(prepared.ticket.address)
     if len(public_addresses) > 1 or prepared.has_other_syncer:  # One URL may lead to several syncers.
         addresses += public_addresses[: ADDRESSES_MAX - 1]

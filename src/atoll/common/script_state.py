@@ -18,6 +18,13 @@ OWN_GPUS = "ATOLL_OWN_GPUS"
 """Environment variable with this learner's share of the GPUs, such as "CUDA_VISIBLE_DEVICES=2,3"."""
 LENDER = "ATOLL_LENDER"
 """Environment variable with the PID of `atoll run --when-idle`."""
+OWN_SYNCER = "ATOLL_OWN_SYNCER"
+"""Environment variable with the address of the syncer that the same `atoll run` has started."""
+
+
+def is_own_syncer(addresses: str) -> bool:
+    """Return whether `addresses` lead only to this machine's syncer. A loopback address may also lead to a tunnel."""
+    return addresses == os.environ.get(OWN_SYNCER)
 
 
 def lender_pid() -> int:

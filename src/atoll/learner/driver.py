@@ -11,6 +11,7 @@ from dataclasses import replace
 from typing import Any, NamedTuple, Protocol
 
 from atoll.common.script_events import NOT_ON_THE_TAPE, report_line
+from atoll.common.script_state import is_own_syncer
 from atoll.common.state_machine import Wake
 from atoll.errors import DivergedError, JoinError, RefusedError, RunError, SyncerGoneError
 from atoll.learner.action_executor import ActionExecutor
@@ -41,7 +42,6 @@ from atoll.learner.step_timers import Timers
 from atoll.method.weight_decay import StepDecay
 from atoll.protocol.agent_messages import AnchorOffered, InboxFreed, MessageReceived
 from atoll.protocol.agent_pipe import AgentCost
-from atoll.protocol.channel import is_on_this_machine
 from atoll.protocol.config import LAST_UPLOAD_NS, NO_LENGTH, Length, RunConfig, rest_of
 from atoll.protocol.messages import Report, SeedProgress, SessionId, Timings, UpdateReady
 from atoll.protocol.notice_rules import SKIPS_REMEDY
@@ -146,7 +146,7 @@ class Driver:
         """Fragments whose copy buffers hold an anchor for the syncer, until it has recovered them."""
         session = SessionId(connection.setup.name, connection.welcome.generation)
         timeout_ns = int(offline_timeout_s * 1e9)
-        is_local = is_on_this_machine(connection.setup.address)
+        is_local = is_own_syncer(connection.setup.address)
         self._core = LearnerCore(
             self, self.settings, connection.layout, session, executor, self.data, timeout_ns, is_local=is_local
         )

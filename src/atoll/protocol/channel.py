@@ -162,12 +162,6 @@ def is_loopback(host: str) -> bool:
         return False
 
 
-def is_on_this_machine(addresses: str) -> bool:
-    """Whether the first of a syncer's comma-separated addresses is a port of the loopback."""
-    host, _, _ = addresses_in(addresses)[0].rpartition(":")
-    return is_loopback(host.strip("[]"))
-
-
 def load_token(environ: Mapping[str, str] = os.environ) -> str:
     """Return the token in ATOLL_CREDENTIALS; empty if there is none. Raises ConfigError if it cannot be sent."""
     token = read_credential("token", environ).decode(errors="replace").strip()

@@ -1,4 +1,4 @@
-"""A site counts as remote only if all its round trips are long. Busy cores lengthen many of them."""
+"""Busy cores lengthen round trips and transfers. That must not pass for a remote site, or for a slow link."""
 
 from __future__ import annotations
 
@@ -6,18 +6,21 @@ from unittest.mock import Mock
 
 import pytest
 
+from atoll.common.script_state import OWN_SYNCER, is_own_syncer
 from atoll.common.state_machine import Average
+from atoll.learner.machine.link import LinkEstimate
 from atoll.learner.machine.slot_forecast import Forecast
-from atoll.protocol.channel import is_on_this_machine
 from atoll.protocol.config import RunConfig
+from atoll.protocol.link_fit import LinkFit
 from atoll.protocol.messages import Pace
+from atoll.tensors.layout import TensorSpec, make_layout
 
 MS = 1_000_000
 
 
-def verdicts(round_trips_ms: list[int], address: str = "example.org:7700") -> list[bool]:
+def verdicts(round_trips_ms: list[int], *, is_local: bool = False) -> list[bool]:
     config = RunConfig(run_id="r", steps=100, fragments=2, interval=2)
-    forecast = Forecast(config, Mock(), Average(0.1), is_local=is_on_this_machine(address))
+    forecast = Forecast(config, Mock(), Average(0.1), is_local=is_local)
     found = []
     for slot, round_trip_ms in enumerate(round_trips_ms, 1):
         forecast.receive_pace(Pace(slot, 0, 0, echo_ns=1), at_ns=1 + round_trip_ms * MS)
@@ -30,11 +33,29 @@ def test_a_busy_machine__is_never_remote(round_trips_ms: list[int]) -> None:
     assert not any(verdicts(round_trips_ms))
 
 
-@pytest.mark.parametrize("address", ["127.0.0.1:7700", "[::1]:7700", "localhost:7700,standby.example.org:7700"])
-def test_a_site_on_the_syncers_machine__is_never_remote(address: str) -> None:
-    assert not any(verdicts([20] * 100, address))
+def test_a_site_on_the_syncers_machine__is_never_remote() -> None:
+    assert not any(verdicts([20] * 100, is_local=True))
 
 
-@pytest.mark.parametrize("address", ["example.org:7700", "https://example.org/atoll", "10.0.0.1:7700,127.0.0.1:7700"])
-def test_a_distant_site__is_remote_within_a_round(address: str) -> None:
-    assert all(verdicts([20] * 100, address)[24:])
+def test_a_distant_site__is_remote_within_a_round() -> None:
+    assert all(verdicts([20] * 100)[24:])
+
+
+@pytest.mark.parametrize("is_local", [True, False])
+def test_slow_transfers__lower_the_bits__except_on_the_syncers_machine(is_local: bool) -> None:
+    config = RunConfig(run_id="r", steps=100, fragments=2, interval=2)
+    fit = LinkFit.of(config, make_layout([TensorSpec(name, (50_000,), "float32") for name in "ab"], 2))
+    link = LinkEstimate(fit, is_local=is_local)
+    for direction in (link.up, link.down):
+        direction.add_rate(0, 500_000)
+    link.choose_bits(300 * MS, is_remote=False)
+    assert (link.bits == 16) == is_local
+    assert (fit.update_bits(link.speed(0, is_remote=False), 300 * MS) == 16) == is_local
+
+
+def test_neither_a_tunnel_nor_a_standby__is_the_launchers_own_syncer(monkeypatch: pytest.MonkeyPatch) -> None:
+    assert not is_own_syncer("127.0.0.1:7700")
+    monkeypatch.setenv(OWN_SYNCER, "127.0.0.1:7700")
+    assert is_own_syncer("127.0.0.1:7700")
+    assert not is_own_syncer("127.0.0.1:7701")
+    assert not is_own_syncer("127.0.0.1:7700,standby.example.org:7700")

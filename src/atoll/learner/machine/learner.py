@@ -179,7 +179,7 @@ class LearnerMachine:
         act = self._actions.append
         self._clock = StepClock(config.average_rate)
         self._offline = OfflineProgress(config, wait_ns=offline_timeout_ns)
-        self._link = LinkEstimate(LinkFit.of(config, layout))
+        self._link = LinkEstimate(LinkFit.of(config, layout), is_local=is_local)
         self._forecast = Forecast(config, self.ledger, self._clock.step_ns, is_local=is_local)
         self._outgoing = OutgoingContributions(
             config, self.fragments, self.ledger, self._link, act, async_copies=async_copies

@@ -15,12 +15,15 @@ UNMEASURED_BITS = 2
 """Bits before the first transfer. Too few bits cost little, but too many cost whole merges."""
 ASYMMETRY = 8
 """Until the first upload, the uplink is assumed to be this many times slower than the downlink, as on a home line."""
+LOCAL_BYTES_PER_S = 125_000_000
+"""Lowest rate within one machine. A slower transfer has waited for a core, and quantizing would only add work."""
 
 
 class LinkDirection:
     """The recent transfers in one direction."""
 
-    def __init__(self) -> None:
+    def __init__(self, bytes_per_s_min: int) -> None:
+        self._bytes_per_s_min = bytes_per_s_min
         self.bytes_per_s = 0
         """Median rate; 0 while unknown."""
         self.ppm = MILLION
@@ -41,17 +44,18 @@ class LinkDirection:
         """Record a transfer's rate, unless its payload is so small that the rate would only measure overhead."""
         is_large_enough = self.size_ratio(fragment) >= self.ppm / MILLION / 2
         if bytes_per_s and is_large_enough:
-            self._rates.append(max(1, int(min(bytes_per_s, COUNT_MAX))))
+            self._rates.append(max(self._bytes_per_s_min, int(min(bytes_per_s, COUNT_MAX))))
             self.bytes_per_s = median_low(self._rates)
 
 
 class LinkEstimate:
     """The link of one session."""
 
-    def __init__(self, fit: LinkFit) -> None:
+    def __init__(self, fit: LinkFit, *, is_local: bool = False) -> None:
         self._fit = fit
-        self.up = LinkDirection()
-        self.down = LinkDirection()
+        bytes_per_s_min = LOCAL_BYTES_PER_S if is_local else 1
+        self.up = LinkDirection(bytes_per_s_min)
+        self.down = LinkDirection(bytes_per_s_min)
         self.bits = max(fit.upload_bytes)
         """Bits per parameter of the next contribution."""
 
