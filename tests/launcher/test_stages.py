@@ -54,9 +54,7 @@ def test_adopted_run__doubles_its_batch__and_forks_a_cooldown(start_atoll, start
         wait_for(lambda: any(step["progress"] >= progress for step in steps_in(main)), "progress", of=process)
 
     def site(*recipe: str):
-        return start_atoll(
-            "run", "--", *LOOP, "main", *recipe, ATOLL_JOIN=(tmp_path / "run/ticket").read_text(), ATOLL_NAME="a"
-        )
+        return start_atoll("run", "--", *LOOP, "main", *recipe, ATOLL_JOIN=first_ticket, ATOLL_NAME="a")
 
     main = tmp_path / "main"
     plain = start_python(*LOOP[1:], "main", "800", "8", ATOLL_JOIN="off")
@@ -69,6 +67,7 @@ def test_adopted_run__doubles_its_batch__and_forks_a_cooldown(start_atoll, start
     assert "start the run with --adopt; to start at step 0, give the script an empty folder" in refusal
     syncer = start_atoll("syncer", "--run", "run", *LISTEN, *FAST, "--adopt")
     wait_for((tmp_path / "run/ticket").exists, "the syncer", of=syncer)
+    first_ticket = (tmp_path / "run/ticket").read_text()
     first = site("800", "8")
     train_to(0.4, first)
     assert "now restart every site" in output_of(start_atoll("resume", "run", "--new-recipe"))

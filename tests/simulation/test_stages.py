@@ -15,7 +15,17 @@ from atoll.protocol.config import Length, RunConfig
 from atoll.protocol.declared_recipe import DeclaredRecipe
 from atoll.protocol.messages import RefusalKind
 from atoll.protocol.reasons import ReasonCode
-from atoll.protocol.stages import PERMISSION_NS, StageRequest, edited_config, length_conflict
+from atoll.protocol.stages import (
+    FIRST_STAGE,
+    PERMISSION_NS,
+    Stage,
+    StageRequest,
+    config_at,
+    edited_config,
+    length_conflict,
+    requested_config,
+    settings_of_stage,
+)
 from atoll.storage.tape.records import Checkpoint, SlotLine, StageLine, StartLine
 from atoll.syncer.persistence.bootstrap import run_line
 from simulator.agent import SimAgent
@@ -176,6 +186,14 @@ def test_other_number_of_learners__refuses_a_share_for_the_old_one(world) -> Non
     world.run()
     assert agent.learner.machine.run_progress.batch_ratio == 1
     assert tokens_in_the_model(world) == pytest.approx(TOKENS, rel=0.02)
+
+
+@pytest.mark.parametrize(("learners", "divisor"), [(1, 1), (3, 2), (4, 4), (8, 4)])
+def test_fewer_learners__divide_the_accumulation_less__until_a_rollback(learners: int, divisor: int) -> None:
+    first = RunConfig(run_id="r", steps=0, epochs=2, fragments=8, interval=24, learners=4, batch_divisor=4)
+    changed = requested_config(first, StageRequest(learners=learners))
+    assert config_at(first, first, Stage(1, settings_of_stage(changed))).batch_divisor == divisor
+    assert config_at(first, changed, FIRST_STAGE).batch_divisor == 4
 
 
 def test_length_of_the_command__wins_over_the_scripts(world) -> None:

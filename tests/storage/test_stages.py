@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import shutil
 from collections.abc import Iterator
@@ -12,15 +13,21 @@ from pathlib import Path
 import numpy as np
 import pytest
 from obstore.store import MemoryStore
+from safetensors.numpy import load_file
 
+from atoll.cli import syncer
 from atoll.cli.main import main
 from atoll.cli.rollback import checkpoints_of
 from atoll.common import bucket
 from atoll.common.bucket import Location, parse_location
+from atoll.errors import RunError
 from atoll.launcher.handles.stored_run import StoredRun
+from atoll.monitor.display.page_data import page_data
+from atoll.monitor.view.reader import fold_run
 from atoll.storage.checkpoints import fork
 from atoll.storage.checkpoints.merged_model import MergedReader
 from atoll.storage.checkpoints.reader import copy_checkpoint
+from atoll.storage.directory.terms import newest_number, take_term
 from atoll.storage.tape.files import load_past
 from atoll.storage.tape.records import TAPE_SCHEMA, RunState
 from atoll.syncer.persistence.takeover import TermWatch
@@ -47,6 +54,12 @@ def state_of(run: Location) -> RunState:
 def has_same_model(first: Location, second: Location) -> bool:
     (_, ours), (_, theirs) = (MergedReader(run).read(exported) for run in (first, second))
     return all(np.array_equal(ours[name], theirs[name]) for name in ours)
+
+
+def outer_momentum(run: Path) -> list[float]:
+    """Return the momentum in the checkpoint from which the next syncer starts."""
+    folder = run / "checkpoints" / StoredRun(run).ancestors()[-1].name
+    return np.concatenate([load_file(file)["momentum"] for file in sorted(folder.iterdir())]).tolist()
 
 
 @contextmanager
@@ -223,6 +236,43 @@ def test_new_recipe_after_a_crash__drops_no_merges_unasked(capsys, monkeypatch) 
     remedy = capsys.readouterr().err.split("`")[-2]
     assert main(remedy.split()[1:]) == 0
     assert main(["resume", "crashed", "--new-recipe"]) == 0
+
+
+def test_fork_and_new_recipe__keep_the_outer_momentum(run: Path) -> None:
+    momentum = outer_momentum(run)
+    assert any(momentum)
+    assert main(["fork", "run", "fork"]) == 0
+    assert main(["resume", "run", "--new-recipe", "--tokens", "2000"]) == 0
+    assert outer_momentum(Path("fork")) == outer_momentum(run) == momentum
+
+
+def test_new_recipe__is_in_the_status__the_dashboard__and_the_summary(run: Path, capsys) -> None:
+    change = "expected-learners=3 instead of 2"
+    assert main(["resume", "run", "--new-recipe", "--expected-learners", "3"]) == 0
+    capsys.readouterr()
+    assert main(["status", "run"]) == 0
+    assert change in " ".join(capsys.readouterr().out.split())
+    assert change in json.dumps(page_data(fold_run(run)))
+    [stage] = json.loads((run / "summary.json").read_text())["stages"]
+    assert change in stage["text"]
+
+
+def test_rejected_start_of_a_fork__changes_nothing(run: Path) -> None:
+    assert main(["fork", "run", "fork"]) == 0
+    before = files_of(Path("fork"))
+    assert main(["run", "--run", "fork", "--eval", "'unclosed", "--", "true"]) == 2
+    assert files_of(Path("fork")) == before
+
+
+def test_standby__checks_its_memory_for_the_present_number_of_learners(run: Path, monkeypatch, capsys) -> None:
+    def refuse(config, *_) -> None:
+        raise RunError(f"no memory for {config.learners} learners")
+
+    assert main(["resume", "run", "--new-recipe", "--expected-learners", "5"]) == 0
+    monkeypatch.setattr(syncer, "check_memory", refuse)
+    take_term(run, newest_number(run) + 1)
+    assert main(["syncer", "--run", "run", "--listen", "127.0.0.1:0"]) == 2
+    assert "no memory for 5 learners" in capsys.readouterr().err
 
 
 def test_rollback__undoes_a_new_recipe(run: Path, capsys) -> None:

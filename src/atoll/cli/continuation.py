@@ -64,8 +64,11 @@ def how_to_continue(run: Location) -> str:
 
 
 def is_unstarted_fork(run: Location) -> bool:
-    config = StoredRun(run).config()
-    return config is not None and config.is_fork and read_listening(run) is None
+    stored = StoredRun(run)
+    config = stored.config()
+    if config is None or not config.is_fork:
+        return False
+    return read_listening(run) is None and stored.awaits_new_recipe()
 
 
 def configure_fork(run: Location, request: StageRequest) -> None:

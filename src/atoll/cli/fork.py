@@ -90,7 +90,8 @@ def _fork_newest(fork: Fork, parent: Location) -> ReopenedLine:
         candidates = [checkpoint for checkpoint in StoredRun(parent).ancestors() if checkpoint not in failed]
         if not candidates:
             break
-        target = max(reversed(candidates), key=lambda checkpoint: checkpoint.full)
+        with_momentum = [checkpoint for checkpoint in candidates if checkpoint.full]
+        target = with_momentum[-1] if with_momentum else candidates[-1]
         try:
             return fork.create(target, run_line)
         except DamagedError as error:

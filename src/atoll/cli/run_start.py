@@ -75,6 +75,7 @@ def start_run(options: Run, run_dir: Location, command: Sequence[str]) -> int:
     existing_id = owner_of(run_dir)
     exists = existing_id is not None
     if exists and is_unstarted_fork(run_dir):
+        _check_options(options)  # A rejected command must not change the fork.
         configure_fork(run_dir, options.stage_request()._replace(learners=_expected_learners(options)))
     if exists:
         warn_of_ignored_options(options, run_dir)

@@ -40,7 +40,7 @@ from atoll.storage.tape.files import load_past
 from atoll.syncer.machine.recovery.standby import Role
 from atoll.syncer.memory_budget import check_memory
 from atoll.syncer.options import Listening, new_run_id
-from atoll.syncer.persistence.bootstrap import resumed_run
+from atoll.syncer.persistence.bootstrap import present_config, resumed_run
 from atoll.syncer.persistence.takeover import RoleWatch
 from atoll.syncer.serving.credentials import identity_of
 from atoll.syncer.serving.reception import Reception
@@ -196,7 +196,7 @@ class SyncerService:
         opened = resumed_run(self._run)
         if opened is not None:
             placement = Placement(opened.config.shards, self._options.cores, machines_of(self._options, self._run))
-            check_memory(opened.config, opened.layout, placement, self._options.memory_bytes)
+            check_memory(present_config(self._run, opened), opened.layout, placement, self._options.memory_bytes)
 
     def _after_the_end(self) -> None:
         if self._options.service:

@@ -17,8 +17,14 @@ from atoll.protocol.config import NO_LENGTH, SECOND_NS, Length, RunConfig, with_
 from atoll.protocol.declared_recipe import OTHER_RECIPE, DeclaredRecipe, describe_recipe, recipe_conflict
 
 RECIPE_SETTINGS = (
-    "learners", "recipe_batch_tokens", "declared_batch_tokens", "declared_tokens", "script_length", *Length._fields
-)  # fmt: skip
+    "learners",
+    "batch_divisor",
+    "recipe_batch_tokens",
+    "declared_batch_tokens",
+    "declared_tokens",
+    "script_length",
+    *Length._fields,
+)
 """The fields of RunConfig that belong to a stage."""
 PERMISSION_NS = 24 * 3600 * SECOND_NS
 """Time on the run's clock after which an unused permission expires. Editing only the schedule does not use it up."""
@@ -116,11 +122,17 @@ def _with_same_tokens(old: RunConfig, new: RunConfig) -> RunConfig:
     return replace(new, steps=ceil(old.steps * _batch_factor(old, new)))
 
 
+def _with_learners(config: RunConfig, learners: int) -> RunConfig:
+    """Return the settings for another number of learners. Together, they never train less than the script's batch."""
+    batch_divisor = max(divisor for divisor in range(1, learners + 1) if config.batch_divisor % divisor == 0)
+    return replace(config, learners=learners, quorum=min(config.quorum, learners), batch_divisor=batch_divisor)
+
+
 def requested_config(config: RunConfig, request: StageRequest) -> RunConfig:
     """Return the settings with an owner's options. Raises ConfigError."""
     new = config
     if request.learners is not None:
-        new = replace(new, learners=request.learners, quorum=min(new.quorum, request.learners))
+        new = _with_learners(new, request.learners)
     if request.recipe_batch_tokens is not None:
         if config.keep_recipe:
             raise ConfigError("the run began with --keep-recipe, so it cannot take --recipe-batch-tokens; omit that")
@@ -171,17 +183,26 @@ def _config_for_length(config: RunConfig, asked: Length, *, keeps_length: bool) 
 
 
 def length_conflict(first: RunConfig, present: RunConfig, asked: Length) -> str | None:
-    """Return why a script that states no batch has missed an edit of the length, or None.
+    """Return why a script that states no batch has an outdated length, or None.
 
-    Otherwise scripts may differ from the run's length, because the first script or the run's owner decides it.
+    For example, after one site has changed the run from 900 to 600 steps, a script with 900 is outdated. If the run's
+    length comes from its first script or from its owner, scripts may ask for any length.
     """
-    if asked == NO_LENGTH or asked.unit != present.length.unit or present.script_length == first.script_length:
+    is_comparable = asked != NO_LENGTH and asked.unit == present.length.unit
+    if not is_comparable or not _is_length_from_an_edit(first, present):
         return None
-    rounding = present.length.amount - present.script_length  # Steps are rounded up to whole slots.
-    has_edited_length = 0 <= rounding < present.interval // present.fragments
-    if not has_edited_length or present.with_length(asked) == present:
+    if present.with_length(asked) == present:
         return None
     return f"the recipe has {present.length} in the run and {asked} in the learner; {OTHER_RECIPE}"
+
+
+def _is_length_from_an_edit(first: RunConfig, present: RunConfig) -> bool:
+    """Return whether an edited script has set the run's length, and the owner has not changed it since."""
+    if present.script_length == first.script_length:
+        return False
+    excess = present.length.amount - present.script_length
+    slot_steps = present.interval // present.fragments
+    return 0 <= excess < slot_steps  # Steps are rounded up to whole slots.
 
 
 def config_at(first: RunConfig, present: RunConfig, stage: Stage) -> RunConfig:

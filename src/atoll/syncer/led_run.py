@@ -37,9 +37,10 @@ class LedRun(ServedRun):
         machine = self._runner.machine
         if self.opened is None or machine is None:
             return Observed(self.run_id, machines=self._options.machines)
-        layout = self.opened.layout.with_extra(machine.model_settings)  # A new stage may have changed them.
+        layout = self.opened.layout.with_extra(machine.model_settings)
+        present = replace(self.opened, config=machine.live_config, layout=layout)  # A new stage may have changed both.
         return replace(
-            describe_model(self.run_id, replace(self.opened, layout=layout)),
+            describe_model(self.run_id, present),
             shards=self.shards.addresses if isinstance(self.shards, RemoteShards) else (),
             slot_interval_ns=machine.slots.interval_ns,
             progress=machine.slots.progress.done,

@@ -323,6 +323,25 @@ def test_a_finished_run__continues_with_its_optimizer(titan, start_atoll, tmp_pa
 
 
 @pytest.mark.slow
+def test_a_longer_context__keeps_the_model__the_optimizer__and_the_data_position(
+    titan, start_atoll, tmp_path: Path
+) -> None:
+    output_of(titan("mixed", steps=96))
+    short_steps = steps_of(tmp_path)
+    output_of(start_atoll("resume", "run", "--new-recipe"))
+    output = output_of(titan("long_context", steps=192, SEQ_LEN="32"))
+    assert "changed the recipe" in output
+    assert "rope_theta" in output
+    assert "new source" not in output
+    long_steps = steps_of(tmp_path)[len(short_steps) :]
+    assert len(long_steps) == pytest.approx(96, abs=6)
+    assert long_steps[0]["adam_steps"] == len(short_steps)
+    assert long_steps[0]["loss"] < short_steps[0]["loss"] / 2
+    rows = rows_of(tmp_path)
+    assert len(set(rows)) > 0.9 * len(rows)
+
+
+@pytest.mark.slow
 def test_a_damaged_checkpoint__costs_one_more_start(titan, tmp_path: Path) -> None:
     process = titan("indexed")
     wait_for(lambda: len(steps_of(tmp_path)) > 50, "a checkpoint", of=process)

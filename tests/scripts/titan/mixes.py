@@ -17,7 +17,7 @@ from torchtitan_recipes.tests.models.llama3 import llama3_debugmodel
 
 
 def indexed():
-    config = llama3_debugmodel(seq_len=16)
+    config = llama3_debugmodel(seq_len=int(os.environ.get("SEQ_LEN", 16)))
     config.model.layers = config.model.layers[:1]
     config.hf_assets_path = "tokenizer"
     config.activation_remat = None
@@ -59,6 +59,14 @@ def _stream(files):
 def mixed():
     """A stream of files 0 to 7 with a weight of 3, and files 10 to 19 with random access."""
     return _mix({3: _stream("data/0[0-7]*"), 1: IndexedJsonlSource.Config(patterns=("data/1*",))})
+
+
+def long_context():
+    """The data of `mixed`, with another RoPE. The environment sets the sequence length."""
+    config = mixed()
+    [layer] = config.model.layers
+    layer.attention.rope.theta = 2_000_000
+    return config
 
 
 def annealed():

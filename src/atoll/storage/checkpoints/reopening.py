@@ -88,7 +88,8 @@ class Reopening:
         """Return the lines that follow the RunLine of a fork with these settings."""
         target = self._target
         slot = max(saved.slot for saved in target.fragments)
-        is_newest = [checkpoint.slot for checkpoint in self._committed.ancestors()][-1:] == [target.slot]
+        ancestors = self._committed.ancestors()
+        is_newest = bool(ancestors) and ancestors[-1].slot == target.slot
         lr = self._state.lr if is_newest else 0.0  # A checkpoint stores no learning rate.
         boundary = replace(self._boundary(), slot=slot, present=config, model_settings=None, lr=lr)
         stage = boundary.permit(StageRequest(), f"forked from slot {target.slot} of run {self._present.run_id}")

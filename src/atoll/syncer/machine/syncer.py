@@ -159,6 +159,11 @@ class Syncer:
         return self._ctx.traffic
 
     @property
+    def live_config(self) -> RunConfig:
+        """The run's settings with all their changes."""
+        return self._ctx.live_config
+
+    @property
     def recipe_options(self) -> RecipeOptions:
         """The options that a site needs before it joins."""
         return recipe_options_of(self._ctx.live_config, has_model=self.fragments.seeded)

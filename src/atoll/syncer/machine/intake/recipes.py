@@ -144,8 +144,11 @@ class Recipes:
                 f"this site's folder has checkpoint {hello.resumed_step:,} of another run, and a fork must not write "
                 "beside its parent's files; give the script an empty folder"
             )
+        has_begun = config.is_fork or self._finish.phase is not Phase.WAITING
+        if has_begun:
+            return None  # Its position is fixed, and `report_unused_progress` warns of a plain checkpoint.
         may_be_own = hello.weights.origin is WeightsOrigin.RESUMED and not is_foreign
-        if self._finish.phase is not Phase.WAITING or config.is_fork or (may_be_own and self._fragments.seeded):
+        if may_be_own and self._fragments.seeded:
             return None
         return checkpoint_conflict(config, hello.weights)
 

@@ -25,6 +25,7 @@ from atoll.syncer.machine.slots.engine import SlotEngine
 KEPT = 5
 """Number of checkpoints to keep, not counting those that can undo a rollback or a change of the recipe."""
 KEPT_STAGES = 2
+"""Number of earlier stages that each keep their last checkpoint."""
 BUDGET_BYTES_PER_S = 20_000_000
 """Average rate at which checkpoints may be written. Larger models are saved less often."""
 STATE_BYTES = 8
@@ -230,8 +231,8 @@ class Checkpoints:
     def _replaced_by(self, new: Checkpoint) -> tuple[str, ...]:
         """Return the names of the checkpoints to remove.
 
-        The previous full checkpoint stays, in case `new` is damaged. So does the last one of two earlier recipes,
-        so that a correction of a change does not remove the state from before the mistake.
+        The previous full checkpoint stays, in case `new` is damaged. So does the last checkpoint of each recent
+        stage, so that a correction of a change does not remove the state from before the mistake.
         """
         others = [
             checkpoint for checkpoint in self._ctx.committed.checkpoints if checkpoint.kind != CheckpointKind.UNDO

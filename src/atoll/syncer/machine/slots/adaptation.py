@@ -40,7 +40,7 @@ class Adaptation:
         # This is sum(speeds)^2 / sum(speed^2), which is N for N equal learners. hypot avoids an underflow of the
         # squares if a learner reports a tiny speed.
         effective_learners = (sum(speeds) / hypot(*speeds)) ** 2
-        return effective_learners / self._ctx.config.batch_divisor
+        return effective_learners / self._ctx.live_config.batch_divisor
 
     def with_lr_factor(self, line: TrafficLine, run_steps: float) -> TrafficLine:
         """Return the line with the current factor on the learning rate.
