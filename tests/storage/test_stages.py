@@ -105,7 +105,10 @@ def test_fork__has_the_position_of_its_checkpoint__and_outlives_its_parent(run: 
     assert StoredRun(Path("grandchild")).config().order_id == parent.run_id
     capsys.readouterr()
     assert main(["status", "fork"]) == 0
-    assert f"forked from slot {newest.slot}" in capsys.readouterr().out
+    status = " ".join(capsys.readouterr().out.split())
+    assert f"forked from slot {newest.slot}" in status
+    assert "Start it with `atoll syncer --run RUN`" in status
+    assert "repeat" not in status, "no command has started this run"
 
 
 def test_fork__of_a_named_checkpoint(run: Path, capsys) -> None:

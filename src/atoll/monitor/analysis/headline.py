@@ -71,6 +71,8 @@ def _way_out(view: RunView) -> str | None:
     if view.phase.is_suspended:
         if view.lifecycle.awaits_resume:
             return "To continue it, use `atoll resume RUN`."
+        if view.is_unstarted_fork:
+            return "Start it with `atoll syncer --run RUN`, or with `atoll run --run RUN`."
         return "To continue the run, repeat its command with --run RUN."
     if view.phase is ObservedPhase.WAITING and not view.lifecycle.has_model and not _joining_names(view):
         return "Start a learner with the run's ticket."
@@ -90,6 +92,8 @@ def _way_out(view: RunView) -> str | None:
 def _describe_participation(view: RunView) -> Headline:
     if view.phase is ObservedPhase.WAITING:
         return Headline(Health.BUSY, _describe_wait_for_start(view))
+    if view.is_unstarted_fork:
+        return Headline(Health.BUSY, "The fork has its parent's model, and has not trained yet.")
     if not view.merges.contributions_by_learner:
         return _before_first_merge(view)
     if view.phase.has_syncer:

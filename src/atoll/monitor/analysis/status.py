@@ -160,8 +160,8 @@ def _has_standby(view: RunView) -> bool | None:
 
 def _warnings(view: RunView, found: list[Finding]) -> list[str]:
     texts = [finding.text for finding in found]
-    needs_syncer = view.phase.is_suspended and not view.lifecycle.awaits_resume
-    return [HOW_TO_CONTINUE[view.phase], *texts] if needs_syncer else texts
+    needs_restart = view.phase.is_suspended and not view.lifecycle.awaits_resume and not view.is_unstarted_fork
+    return [HOW_TO_CONTINUE[view.phase], *texts] if needs_restart else texts
 
 
 def _merged_share(view: RunView) -> float | None:

@@ -176,6 +176,12 @@ class RunView:
         return ", ".join(parts)
 
     @property
+    def is_unstarted_fork(self) -> bool:
+        """Whether the run is a fork that has no syncer, and that no learner has joined."""
+        is_fork = self.config is not None and self.config.is_fork
+        return is_fork and self.phase is ObservedPhase.PAUSED and not self.sessions
+
+    @property
     def position(self) -> str:
         """The progress as `34% of 600 steps`, `34% of 2B tokens` or `34% of 6 epochs`."""
         percent = int(100 * self.progress.share)
