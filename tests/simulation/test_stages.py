@@ -209,6 +209,25 @@ def test_length_in_both_the_command_and_the_config(world) -> None:
     assert refusals_of(world, site("b")) == [RefusalKind.RECIPE]
 
 
+@pytest.mark.parametrize(
+    ("owners_length", "edited_steps", "length"),
+    [
+        (Length(tokens=6400), 100, Length(tokens=6400)),
+        (Length(tokens=6400), 50, Length(tokens=6400)),
+        (Length(steps=400), 100, Length(steps=200)),
+        (Length(tokens=6400), 150, Length(tokens=4800)),
+        (Length(tokens=1600), 100, Length(tokens=3200)),
+    ],
+)
+def test_doubled_batch__keeps_the_owners_length__unless_the_configs_length_is_edited(
+    owners_length: Length, edited_steps: int, length: Length
+) -> None:
+    config = RunConfig(run_id="r", steps=1, fragments=2, interval=2, declared_batch_tokens=16, declared_tokens=100 * 16)
+    edited = DeclaredRecipe(edited_steps * 32, 32, 32)
+    new = edited_config(config.with_length(owners_length), edited, Length(tokens=edited.tokens), keeps_length=False)
+    assert new.length == length
+
+
 @pytest.mark.parametrize(("script_length", "asked", "steps"), [(100, 100, 900), (100, 600, 600), (0, 100, 900)])
 def test_script_without_a_batch__changes_an_extended_run__only_by_an_edit(script_length, asked, steps) -> None:
     config = RunConfig(run_id="r", steps=900, fragments=8, interval=24, script_length=script_length)

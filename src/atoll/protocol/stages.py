@@ -168,9 +168,16 @@ def edited_config(
     if has_same_length and recipe_conflict(config, declared) is None:
         return config
     new = replace(config, declared_batch_tokens=declared.batch_tokens, declared_tokens=declared.tokens)
-    if has_same_length or keeps_length:
+    if has_same_length or keeps_length or _leaves_length_to_owner(config, declared):
         return _with_same_tokens(config, new)
     return new.with_length(Length(tokens=declared.tokens))
+
+
+def _leaves_length_to_owner(config: RunConfig, declared: DeclaredRecipe) -> bool:
+    """Return whether an option overrides the script's length, and the script still has the same number of steps."""
+    is_overridden = config.declared_tokens not in (0, config.tokens)
+    has_same_steps = declared.tokens * config.declared_batch_tokens == config.declared_tokens * declared.batch_tokens
+    return is_overridden and has_same_steps
 
 
 def _config_for_length(config: RunConfig, asked: Length, *, keeps_length: bool) -> RunConfig:

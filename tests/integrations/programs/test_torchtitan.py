@@ -330,8 +330,7 @@ def test_a_longer_context__keeps_the_model__the_optimizer__and_the_data_position
     short_steps = steps_of(tmp_path)
     output_of(start_atoll("resume", "run", "--new-recipe"))
     output = output_of(titan("long_context", steps=192, SEQ_LEN="32"))
-    assert "changed the recipe" in output
-    assert "rope_theta" in output
+    assert "rope.theta=2000000 instead of 500000" in output
     assert "new source" not in output
     long_steps = steps_of(tmp_path)[len(short_steps) :]
     assert len(long_steps) == pytest.approx(96, abs=6)

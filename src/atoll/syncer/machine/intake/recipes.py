@@ -141,8 +141,9 @@ class Recipes:
         is_foreign = self._has_foreign_checkpoint(hello)
         if config.is_fork and is_foreign:
             return (
-                f"this site's folder has checkpoint {hello.resumed_step:,} of another run, and a fork must not write "
-                "beside its parent's files; give the script an empty folder"
+                f"this site's folder has checkpoint {hello.resumed_step:,}, which this fork has not reached, and a "
+                "fork must not write beside its parent's files; give the script an empty folder, or if the checkpoint "
+                "is this fork's, give the site its earlier ATOLL_NAME"
             )
         has_begun = config.is_fork or self._finish.phase is not Phase.WAITING
         if has_begun:
