@@ -326,10 +326,10 @@ def test_a_finished_run__continues_with_its_optimizer(titan, start_atoll, tmp_pa
 def test_a_longer_context__keeps_the_model__the_optimizer__and_the_data_position(
     titan, start_atoll, tmp_path: Path
 ) -> None:
-    output_of(titan("mixed", steps=96))
+    output_of(titan("context", steps=96, SEQ_LEN="16", THETA="500000"))
     short_steps = steps_of(tmp_path)
     output_of(start_atoll("resume", "run", "--new-recipe"))
-    output = output_of(titan("long_context", steps=192, SEQ_LEN="32"))
+    output = output_of(titan("context", steps=192, SEQ_LEN="32", THETA="2000000"))
     assert "rope.theta=2000000 instead of 500000" in output
     assert "new source" not in output
     long_steps = steps_of(tmp_path)[len(short_steps) :]

@@ -61,11 +61,12 @@ def mixed():
     return _mix({3: _stream("data/0[0-7]*"), 1: IndexedJsonlSource.Config(patterns=("data/1*",))})
 
 
-def long_context():
-    """The data of `mixed`, with another RoPE. The environment sets the sequence length."""
+def context():
+    """The data of `mixed`. The environment sets the sequence length and RoPE."""
     config = mixed()
+    config.dataloader.streaming_shuffle_buffer_size = 8  # A restart repeats it, and the default exceeds the run.
     [layer] = config.model.layers
-    layer.attention.rope.theta = 2_000_000
+    layer.attention.rope.theta = int(os.environ["THETA"])
     return config
 
 
