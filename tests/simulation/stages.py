@@ -5,13 +5,15 @@ from __future__ import annotations
 import random
 from dataclasses import replace
 from functools import partial
+from math import ceil
 from typing import TYPE_CHECKING
 
 from atoll.protocol.config import Length, with_changes
+from atoll.protocol.declared_recipe import DeclaredRecipe
 from atoll.protocol.stages import StageRequest
 from atoll.storage.checkpoints.reopening import Reopening
 from atoll.storage.tape.records import Checkpoint, Record
-from simulator.specs import MS
+from simulator.specs import MS, LearnerSpec
 
 if TYPE_CHECKING:
     from tests.simulation.world import World
@@ -61,10 +63,24 @@ class Owner:
         return True
 
     def _restart_learners(self, after_ns: int, *, first_is_edited: bool) -> None:
+        specs = self._edited_specs()
+        if not first_is_edited:
+            specs[0] = self._world.learners[0]
+        for number, spec in enumerate(specs):
+            self._world.clock.call_after(after_ns + number * RESTART_GAP_NS, partial(self._world.join, spec))
+
+    def _edited_specs(self) -> list[LearnerSpec]:
+        """Return the learners with another length and, in a run by tokens without a fixed batch, another batch."""
         length = self._edited_length()
-        for number, spec in enumerate(self._world.learners):
-            edited = replace(spec, length=length) if number or first_is_edited else spec
-            self._world.clock.call_after(after_ns + number * RESTART_GAP_NS, partial(self._world.join, edited))
+        specs = [replace(spec, length=length) for spec in self._world.learners]
+        if not length.tokens or self._world.config.recipe_batch_tokens:
+            return specs
+        factor = self._chance.choice((0.5, 1, 2))
+        shares = [ceil(factor * spec.tokens) for spec in specs]
+        return [
+            replace(spec, tokens=share, recipe=DeclaredRecipe(length.tokens, sum(shares), share))
+            for spec, share in zip(specs, shares, strict=True)
+        ]
 
     def _edited_length(self) -> Length:
         """Return a shorter or a longer length. The run may have passed it already."""

@@ -110,6 +110,20 @@ def test_budget__ends_even_if_no_upload_arrives_in_time() -> None:
     assert merged_tokens(world) >= BUDGET
 
 
+def test_budget__is_not_spent_by_the_work_of_an_offline_learner() -> None:
+    world = world_of(*equal(2), tokens=BUDGET)
+    world.at(5 * S, lambda: world.agents["l1"].cut_control())
+    world.run()
+    assert merged_tokens(world) >= BUDGET
+
+
+def test_budget__ends_in_time__if_only_a_learner_with_late_uploads_is_online() -> None:
+    world = world_of(STRONG, LearnerSpec(name="thin", up_bytes_per_s=3000), tokens=BUDGET)
+    world.at(20 * S, lambda: world.agents["strong"].cut_control())
+    world.run()
+    assert BUDGET <= merged_tokens(world) < 1.04 * BUDGET
+
+
 def test_budget__an_offline_learner_counts_only_its_own_tokens() -> None:
     world = world_of(*equal(4), tokens=4 * BUDGET)
     world.at(6 * S, lambda: world.syncer.die(60 * S))
