@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 import pickle
 import sys
+from functools import partial
 from pathlib import Path
 from types import ModuleType, SimpleNamespace
 from typing import Any
@@ -13,9 +14,10 @@ import pytest
 import torch
 
 from atoll.common.script_state import ATTACH
-from atoll.errors import ConfigError
+from atoll.errors import ConfigError, RefusedError
 from atoll.plugin import SiteBatch, TorchJob, random_weights, settings_named, wrap
 from atoll.plugin.trainers import has_failed
+from atoll.protocol.agent_pipe import Setup
 from atoll.protocol.model_settings import with_settings
 from atoll.testing.waiting import wait_for
 from tests.support.tapes import tape_lines
@@ -88,6 +90,20 @@ def test_a_checkpoint_that_has_failed__is_skipped_by_the_next_job(tmp_path: Path
         crash()
     assert has_failed(checkpoint)
     assert not TorchJob("tool").__enter__().should_resume(checkpoint, [])
+
+
+def test_a_site_of_another_version__keeps_its_checkpoint(run, tmp_path: Path, monkeypatch) -> None:
+    def start_site() -> None:
+        with TorchJob("tool") as job:
+            assert job.should_resume(checkpoint, [])
+            join(job)
+
+    run()
+    monkeypatch.setattr("atoll.learner.join.Setup", partial(Setup, protocol=99))
+    (checkpoint := tmp_path / "step-20").touch()
+    with pytest.raises(RefusedError, match="protocol 99"):
+        start_site()
+    assert not has_failed(checkpoint)
 
 
 class Tool:

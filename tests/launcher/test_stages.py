@@ -9,8 +9,10 @@ from pathlib import Path
 from statistics import fmean
 
 import pytest
+import torch
 
 from atoll.learner.pytorch.optim.schedules import OBSERVED_STEPS
+from atoll.storage.checkpoints.reopening import FORK_OFFSET_STEPS
 from atoll.storage.models.weight_files import open_weights
 from atoll.testing.waiting import wait_for
 from tests.support.launched_runs import FAST
@@ -101,6 +103,7 @@ def test_adopted_run__doubles_its_batch__and_forks_a_cooldown(start_atoll, start
     assert branch[0]["progress"] == pytest.approx(before_the_fork[-1]["progress"] * 400 / 300, abs=0.06)
     assert follows_schedule(doubled, 0.03)
     assert follows_schedule(branch, 0.03)
+    assert torch.load(tmp_path / "branch/state", weights_only=False)[0] > FORK_OFFSET_STEPS
     for run, later, tokens in (("run", doubled, TOKENS), ("cooldown", before_the_fork + branch, TOKENS * 3 / 4)):
         rows = rows_of(adopted + later)
         assert len(rows) - len(set(rows)) <= 2 * 4 * 16, "only the unreported steps at each boundary repeat"

@@ -5,8 +5,9 @@ from __future__ import annotations
 import json
 import os
 import shutil
+import tracemalloc
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from itertools import pairwise
 from pathlib import Path
 
@@ -31,6 +32,8 @@ from atoll.storage.directory.terms import newest_number, take_term
 from atoll.storage.tape.files import load_past
 from atoll.storage.tape.records import TAPE_SCHEMA, RunState
 from atoll.syncer.persistence.takeover import TermWatch
+from atoll.tensors.layout import TensorSpec
+from tests.support import fake_run
 from tests.support.fake_run import exported, spoil
 from tests.support.paths import ROOT
 
@@ -102,13 +105,32 @@ def test_fork__has_the_position_of_its_checkpoint__and_outlives_its_parent(run: 
     assert not [name for name in ("ticket", "key.pem", "sites", "listening.json") if Path("fork", name).exists()]
     shutil.rmtree(run)
     assert main(["fork", "fork", "grandchild"]) == 0
-    assert StoredRun(Path("grandchild")).config().order_id == parent.run_id
+    grandchild = StoredRun(Path("grandchild")).config()
+    assert grandchild.order_id == parent.run_id
+    assert [each.checkpoint_offset for each in (parent, config, grandchild)] == [0, 10_000_000, 20_000_000]
     capsys.readouterr()
     assert main(["status", "fork"]) == 0
     status = " ".join(capsys.readouterr().out.split())
     assert f"forked from slot {newest.slot}" in status
     assert "Start it with `atoll syncer --run RUN`" in status
     assert "repeat" not in status, "no command has started this run"
+
+
+def test_fork__holds_only_a_few_fragments_in_memory(monkeypatch) -> None:
+    fragments = 32
+    fragment_values = 1_000_000
+    specs = [TensorSpec(f"t{index}", (fragment_values,), "float32") for index in range(fragments)]
+    monkeypatch.setattr(fake_run, "SPECS", specs)
+    monkeypatch.setattr(fake_run, "FRAGMENTS", fragments)
+    monkeypatch.setattr("atoll.common.atomic_files._try_link", lambda source, to: False)
+    with closing((large := fake_run.FakeRun(Path("large"))).tape):
+        large.begin(last=1)
+    tracemalloc.start()
+    status = main(["fork", "large", "fork"])
+    _, peak_bytes = tracemalloc.get_traced_memory()
+    tracemalloc.stop()
+    assert status == 0
+    assert 4 * fragment_values < peak_bytes < 4 * fragment_values * fragments / 4
 
 
 def test_fork__of_a_named_checkpoint(run: Path, capsys) -> None:

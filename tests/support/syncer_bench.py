@@ -113,6 +113,7 @@ class Bench:
             kw.get("tensors", self.layout.tensors()),
             kw.get("extra", ""),
             weights=kw.get("weights", UNKNOWN_WEIGHTS),
+            resumed_step=kw.get("resumed_step", 0),
         )
         self.feed(StreamOpened(stream, hello))
         answer = self.sent[stream][0]

@@ -296,6 +296,8 @@ class RunConfig(Method):
     """Switch (0 or 1) to begin with a checkpoint of plain training, at its position. A fork inherits it."""
     first_run_id: str = ""
     """In a fork, the id of the run with which its training began."""
+    checkpoint_offset: int = 0
+    """In a fork, the number from which sites count their checkpoints. Lower numbers are its ancestors' (R54)."""
     has_muon: int = 0
     """Whether (0 or 1) Muon trains some of the first learner's parameters."""
     steps_per_epoch: int = 0
@@ -357,6 +359,7 @@ class RunConfig(Method):
         check_between("declared_tokens", self.declared_tokens, 0, COUNT_MAX)
         check_between("script_length", self.script_length, 0, COUNT_MAX)
         check_between("newest_stage", self.newest_stage, 0, COUNT_MAX)
+        check_between("checkpoint_offset", self.checkpoint_offset, 0, STEPS_MAX)
         check_between("seed", self.seed, -SEED_MAX, SEED_MAX)
         check_between("fragments", self.fragments, 1, FRAGMENTS_MAX)
         if self.interval < 1 or self.interval % self.fragments:

@@ -340,10 +340,12 @@ class AtollCallback(TrainerCallback):  # type: ignore[misc]
         remaining = max(2, math.ceil(self._run_steps * (1 - self.learner.progress)))
         state.max_steps = state.global_step + (0 if self._is_run_over else remaining)
         state.epoch = round(self.learner.passes, 6)
+        offset = self.learner.settings.checkpoint_offset  # With it, the bar of a fork would begin at 100%.
         for callback in self._trainer.callback_handler.callbacks:
             bar = getattr(callback, "training_bar", None)
             if bar is not None:
-                bar.total = state.max_steps
+                bar.total = state.max_steps - offset
+                callback.current_step = max(getattr(callback, "current_step", 0), offset)
 
     def on_log(
         self,

@@ -136,19 +136,23 @@ class Recipes:
         is_known = hello.generation > 0 or self._roster.newest_generation(hello.name) > 0
         return not is_known and hello.resumed_step > self._roster.checkpoint_steps.highest
 
+    def _has_relatives_checkpoint(self, hello: Hello) -> bool:
+        """Return whether a site of a fork has the folder of an ancestor or, at the fork's start, of a sibling (R54)."""
+        is_ancestors = 0 < hello.resumed_step < self._ctx.config.checkpoint_offset
+        is_siblings = self._roster.checkpoint_steps.is_unused and self._has_foreign_checkpoint(hello)
+        return is_ancestors or is_siblings
+
     def _checkpoint_fault(self, hello: Hello) -> str | None:
         config = self._ctx.live_config
-        is_foreign = self._has_foreign_checkpoint(hello)
-        if config.is_fork and is_foreign:
+        if config.is_fork and self._has_relatives_checkpoint(hello):
             return (
-                f"this site's folder has checkpoint {hello.resumed_step:,}, which this fork has not reached, and a "
-                "fork must not write beside its parent's files; give the script an empty folder, or if the checkpoint "
-                "is this fork's, give the site its earlier ATOLL_NAME"
+                f"this site's folder has checkpoint {hello.resumed_step:,} of another run, and a fork must not write "
+                "beside that run's files; give the script an empty folder"
             )
         has_begun = config.is_fork or self._finish.phase is not Phase.WAITING
         if has_begun:
             return None  # Its position is fixed, and `report_unused_progress` warns of a plain checkpoint.
-        may_be_own = hello.weights.origin is WeightsOrigin.RESUMED and not is_foreign
+        may_be_own = hello.weights.origin is WeightsOrigin.RESUMED and not self._has_foreign_checkpoint(hello)
         if may_be_own and self._fragments.seeded:
             return None
         return checkpoint_conflict(config, hello.weights)
@@ -174,7 +178,8 @@ class Recipes:
 
     def report_unused_progress(self, hello: Hello) -> None:
         """Warn if a late learner has resumed plain training, which a run that has begun cannot adopt."""
-        is_late = self._finish.phase is not Phase.WAITING and not self._ctx.config.adopt
+        config = self._ctx.config
+        is_late = self._finish.phase is not Phase.WAITING and not config.adopt and not config.is_fork
         if is_late and hello.weights.origin is WeightsOrigin.RESUMED and self._has_foreign_checkpoint(hello):
             self._ctx.notice(
                 f"learner {hello.name} has resumed step {hello.weights.step:,}, which this run has not reached; to "
