@@ -147,7 +147,7 @@ class Recipes:
         if config.is_fork and self._has_relatives_checkpoint(hello):
             return (
                 f"this site's folder has checkpoint {hello.resumed_step:,} of another run, and a fork must not write "
-                "beside that run's files; give the script an empty folder"
+                "beside that run's files; give the script an empty folder, and number checkpoints by checkpoint_step"
             )
         has_begun = config.is_fork or self._finish.phase is not Phase.WAITING
         if has_begun:
