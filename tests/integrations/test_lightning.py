@@ -11,6 +11,7 @@ import torch
 from lightning.pytorch.plugins import MixedPrecision
 from torch.utils.data import DataLoader, IterableDataset
 
+from atoll.errors import ConfigError
 from tests.support.lightning_module import BATCH, BATCHES, DATA, IGNORE_TIPS, Module, fit
 from tests.support.paths import ROOT
 
@@ -79,6 +80,26 @@ def test_resumed_from_a_checkpoint(run, steps, tmp_path: Path) -> None:
     module = fit(Module(), tmp_path, checkpoint=next(tmp_path.glob("checkpoints/a/*.ckpt")), max_epochs=5)
     assert [epoch for epoch, _ in module.validations] == [2, 3, 4]
     assert steps[-1].rate == 0.1 * 0.5**4
+
+
+@IGNORE_TIPS
+@pytest.mark.parametrize("limit", [{"max_steps": 20}, {"max_epochs": 1}, {"max_epochs": 3}])
+def test_checkpoint_beyond_the_scripts_limit__is_resumed__until_the_run_ends(run, tmp_path: Path, limit: dict) -> None:
+    run(epochs=5.0)
+    fit(Module(stop_at=2 * BATCHES + 5), tmp_path, **limit)
+    module = fit(Module(), tmp_path, checkpoint=next(tmp_path.glob("checkpoints/a/*.ckpt")), **limit)
+    assert [epoch for epoch, _ in module.validations] == [2, 3, 4]
+
+
+@IGNORE_TIPS
+@pytest.mark.parametrize("file", ["atoll_run", "last.ckpt"])
+def test_learner_of_a_fork__refuses_its_parents_folder(run, tmp_path: Path, file: str) -> None:
+    run(first_run_id="parent")
+    (folder := tmp_path / "checkpoints/a").mkdir(parents=True)
+    (folder / file).write_text("parent")
+    with pytest.raises(ConfigError, match="a fork must not write there"):
+        fit(Module(), tmp_path, max_epochs=1)
+    assert [path.name for path in folder.iterdir()] == [file]
 
 
 @pytest.mark.slow

@@ -5,8 +5,6 @@ from __future__ import annotations
 import contextlib
 import json
 import os
-import re
-import shutil
 import sys
 from pathlib import Path
 
@@ -20,7 +18,6 @@ import atoll
 from atoll.errors import ConfigError, JoinError
 from atoll.integrations.transformers import AtollCallback
 from atoll.protocol.ticket import Ticket
-from atoll.storage.checkpoints.reopening import FORK_OFFSET_STEPS
 from tests.scripts.tiny_gpt2 import LENGTH, loss_of, rows, tiny_gpt2, trainer_of
 from tests.support.hf_trainer import logged, train_one_job
 from tests.support.marks import needs_deepspeed
@@ -92,20 +89,21 @@ def test_learner_that_returns__skips_a_broken_checkpoint__and_joins_the_current_
     assert steps[36].rate == pytest.approx(steps[35].rate, abs=0.001)
 
 
-@pytest.mark.slow
-def test_learner_of_a_fork__resumes_its_own_checkpoint__and_never_saves_beside_the_parents(
-    run, steps, tmp_path: Path, capsys
-) -> None:
-    run(first_run_id="parent", checkpoint_offset=FORK_OFFSET_STEPS)
-    arguments = {"num_train_epochs": 4, "save_strategy": "steps", "save_steps": 10, "disable_tqdm": False}
-    train_one_job(trainer_of(tmp_path, AtollCallback(), **arguments), steps=FORK_OFFSET_STEPS + 30)
-    shutil.copytree(tmp_path / f"a/checkpoint-{FORK_OFFSET_STEPS + 20}", tmp_path / "parent/a/checkpoint-20")
-    with pytest.raises(JoinError, match="a fork must not write beside"):
-        trainer_of(tmp_path / "parent", AtollCallback(), **arguments).train()
-    trainer_of(tmp_path, AtollCallback(), **arguments).train(resume_from_checkpoint=True)
-    assert steps[30].rate == pytest.approx(steps[29].rate, abs=0.001)
-    assert len(steps) == pytest.approx(4 * EPOCH_STEPS, abs=6)
-    assert re.search(r"100%.* (\d{2,3})/\1 ", capsys.readouterr().err), "the progress bar omits the offset"
+def test_learner_of_a_fork__resumes_its_own_folder__and_leaves_its_parents_alone(run, steps, tmp_path, monkeypatch):
+    run(first_run_id="parent", checkpoint_offset=10_000_000)
+    arguments = {"num_train_epochs": 2, "save_strategy": "steps", "save_steps": 10}
+    train_one_job(trainer_of(tmp_path, AtollCallback(), **arguments), steps=12)
+    run_id = (tmp_path / "a/atoll_run").read_text()
+    monkeypatch.setattr("atoll.integrations.transformers.callback.expected_run", lambda _: run_id)
+    (tmp_path / "parent/a/checkpoint-70").mkdir(parents=True)
+    (tmp_path / "parent/a/atoll_run").write_text("parent")
+    before = sorted((tmp_path / "parent").rglob("*"))
+    with pytest.raises(ConfigError, match="a fork must not write there"):
+        trainer_of(tmp_path / "parent", AtollCallback(), num_train_epochs=2).train()
+    assert sorted((tmp_path / "parent").rglob("*")) == before, "its half-written checkpoint stays too"
+    (trainer := trainer_of(tmp_path, AtollCallback(), **arguments)).train()
+    assert len(steps) == pytest.approx(2 * EPOCH_STEPS, abs=6)
+    assert trainer.state.global_step < 1000, "only loops count from the offset"
 
 
 @pytest.mark.slow

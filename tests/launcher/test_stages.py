@@ -11,8 +11,8 @@ from statistics import fmean
 import pytest
 import torch
 
+from atoll.launcher.handles.stored_run import StoredRun
 from atoll.learner.pytorch.optim.schedules import OBSERVED_STEPS
-from atoll.storage.checkpoints.reopening import FORK_OFFSET_STEPS
 from atoll.storage.models.weight_files import open_weights
 from atoll.testing.waiting import wait_for
 from tests.support.launched_runs import FAST
@@ -89,7 +89,7 @@ def test_adopted_run__doubles_its_batch__and_forks_a_cooldown(start_atoll, start
     output_of(start_atoll("resume", "run"))
     shutil.copytree(main, tmp_path / "parents")
     cooldown = ("run", "--run", "cooldown", *LISTEN, "--", *LOOP)
-    assert "a fork must not write beside" in output_of(start_atoll(*cooldown, "parents", "400", "16"), code=1)
+    assert "must not write beside" in output_of(start_atoll(*cooldown, "parents", "400", "16"), code=1)
     output_of(second)
     console = output_of(syncer)
     shutil.rmtree(tmp_path / "run/checkpoints")
@@ -103,7 +103,8 @@ def test_adopted_run__doubles_its_batch__and_forks_a_cooldown(start_atoll, start
     assert branch[0]["progress"] == pytest.approx(before_the_fork[-1]["progress"] * 400 / 300, abs=0.06)
     assert follows_schedule(doubled, 0.03)
     assert follows_schedule(branch, 0.03)
-    assert torch.load(tmp_path / "branch/state", weights_only=False)[0] > FORK_OFFSET_STEPS
+    number, *_ = torch.load(tmp_path / "branch/state", weights_only=False)
+    assert number - StoredRun(tmp_path / "cooldown").config().checkpoint_offset == pytest.approx(len(branch), abs=40)
     for run, later, tokens in (("run", doubled, TOKENS), ("cooldown", before_the_fork + branch, TOKENS * 3 / 4)):
         rows = rows_of(adopted + later)
         assert len(rows) - len(set(rows)) <= 2 * 4 * 16, "only the unreported steps at each boundary repeat"

@@ -107,7 +107,7 @@ def test_fork__has_the_position_of_its_checkpoint__and_outlives_its_parent(run: 
     assert main(["fork", "fork", "grandchild"]) == 0
     grandchild = StoredRun(Path("grandchild")).config()
     assert grandchild.order_id == parent.run_id
-    assert [each.checkpoint_offset for each in (parent, config, grandchild)] == [0, 10_000_000, 20_000_000]
+    assert 0 == parent.checkpoint_offset < config.checkpoint_offset < grandchild.checkpoint_offset
     capsys.readouterr()
     assert main(["status", "fork"]) == 0
     status = " ".join(capsys.readouterr().out.split())

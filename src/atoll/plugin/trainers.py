@@ -25,6 +25,7 @@ from atoll.learner.process.default_name import NAME_LENGTH_MAX, process_name
 from atoll.learner.pytorch.checks.arguments import has_peft_adapter
 from atoll.learner.pytorch.parallel import zero
 from atoll.learner.pytorch.parallel.collectives import collective_device, group_of
+from atoll.protocol.config import RunConfig
 
 _log = logging.getLogger("atoll")
 PROVEN_STEPS = 32
@@ -32,7 +33,7 @@ PROVEN_STEPS = 32
 ENDLESS = 10**12
 """Given to a trainer as the length of an epoch, because the run decides when it ends."""
 RUN_MARK = "atoll_run"
-"""Name of the file or the key in which a checkpoint holds the id of its run."""
+"""Name of the file or the key in which a checkpoint or its folder holds the id of its run."""
 HOOK_NAME = re.compile(r"on_(train_)?(epoch|step|batch)_\w+")
 FREEZING = re.compile(r"LOAD_CONST False\n(LOAD.*\n)+STORE_ATTR|requires_grad_.*\nLOAD_CONST False")
 """The bytecode of `x.requires_grad = False` and of `x.requires_grad_(False)`."""
@@ -95,6 +96,37 @@ def thaws_layers(part: Any) -> bool:
     bytecode = "\n".join(f"{instruction.opname} {instruction.argrepr}" for instruction in instructions)
     without_freezing = FREEZING.sub("", bytecode)
     return THAWING.search(without_freezing) is not None
+
+
+def run_of(folder: str | Path) -> str:
+    """Return the id of the run that has marked a checkpoint or a learner's folder; empty if none has."""
+    try:
+        return Path(folder, RUN_MARK).read_text()
+    except OSError:
+        return ""
+
+
+def claim_folder(folder: Path, pattern: str, settings: RunConfig) -> None:
+    """Mark a learner's folder as its run's. A fork takes no folder from another run (R54).
+
+    Args:
+        folder: Where the learner saves.
+        pattern: Matches the names of its checkpoints. They reveal a folder of Atoll 0.9, which has no mark.
+        settings: The settings of the run.
+
+    Raises:
+        ConfigError: The run is a fork, and the folder is in use.
+    """
+    owner = run_of(folder)
+    if owner == settings.run_id:
+        return
+    if settings.is_fork and (owner or any(folder.glob(pattern))):
+        raise ConfigError(
+            f"{folder} belongs to another run, and a fork must not write there; give the script an empty folder"
+        )
+    with contextlib.suppress(OSError):  # On some nodes, the folder may be read-only and never be used.
+        folder.mkdir(parents=True, exist_ok=True)
+        (folder / RUN_MARK).write_text(settings.run_id)
 
 
 def check_checkpoint(path: object, its_run: str, run: str) -> None:

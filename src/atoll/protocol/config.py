@@ -297,7 +297,7 @@ class RunConfig(Method):
     first_run_id: str = ""
     """In a fork, the id of the run with which its training began."""
     checkpoint_offset: int = 0
-    """In a fork, the number from which sites count their checkpoints. Lower numbers are its ancestors' (R54)."""
+    """In a fork, the number from which loops count their checkpoints (protocol/checkpoint_offsets.py)."""
     has_muon: int = 0
     """Whether (0 or 1) Muon trains some of the first learner's parameters."""
     steps_per_epoch: int = 0

@@ -4,15 +4,17 @@ from __future__ import annotations
 
 import pytest
 
+from atoll.protocol.initial_weights import InitialWeights, WeightsOrigin
 from atoll.protocol.messages import Refuse, Report, Welcome
 from atoll.syncer.machine.events import StreamClosed
 from tests.support.syncer_bench import Bench, restarted
 
 OFFSET = 10_000_000
+FORK = {"first_run_id": "parent", "checkpoint_offset": OFFSET}
 
 
-def fleet_at(step: int) -> Bench:
-    bench = Bench(learners=2, steps=400)
+def fleet_at(step: int, **settings: object) -> Bench:
+    bench = Bench(learners=2, steps=400, **settings)
     for name, own_step in (("a", step), ("b", step - 50)):
         bench.join(name)
         bench.receive_from(name, Report(bench.counters(2), checkpoint_step=own_step))
@@ -51,36 +53,23 @@ def test_a_new_syncer__continues_above_the_numbers_on_the_tape() -> None:
     assert first_number(bench, "c") > 100 + bench.config.slot_steps
 
 
-def new_fork() -> Bench:
-    return Bench(learners=2, steps=400, first_run_id="parent", checkpoint_offset=OFFSET)
-
-
-def fork_after(steps: int) -> Bench:
-    """Return a fork whose learner "a" has made these steps, before it and the syncer have crashed."""
-    bench = new_fork()
-    bench.join("a")
-    bench.receive_from("a", Report(bench.counters(2), checkpoint_step=OFFSET + steps))
-    restarted(bench)
-    return bench
-
-
-def test_a_fork__counts_from_its_offset() -> None:
-    assert first_number(new_fork(), "a") == OFFSET
-    assert first_number(fork_after(0), "b") == OFFSET
-    assert first_number(fork_after(100), "b") > OFFSET + 100
+def answer_to_loop(bench: Bench, name: str, step: int) -> Welcome | Refuse:
+    return bench.hello(name, resumed_step=step, weights=InitialWeights(WeightsOrigin.RESUMED, step=step))
 
 
 @pytest.mark.parametrize("name", ["a", "late"])
-@pytest.mark.parametrize("parents_step", [1, 50, 5000, OFFSET - 1])
-def test_a_fork__refuses_its_parents_folder__whatever_it_has_trained(name: str, parents_step: int) -> None:
-    refusal = fork_after(100).hello(name, resumed_step=parents_step)
-    assert isinstance(refusal, Refuse)
-    assert "give the script an empty folder" in refusal.message
+@pytest.mark.parametrize("parents_step", [1, 50, 5000])
+def test_a_fork__refuses_its_parents_checkpoint__also_after_a_crash(name: str, parents_step: int) -> None:
+    bench = fleet_at(100, **FORK)
+    restarted(bench)
+    assert "must not write beside" in answer_to_loop(bench, name, parents_step).message
 
 
-def test_a_new_fork__refuses_the_folder_of_another_fork() -> None:
-    assert isinstance(new_fork().hello("a", resumed_step=OFFSET + 100), Refuse)
+def test_a_parent__refuses_its_forks_checkpoint() -> None:
+    assert "must not write beside" in answer_to_loop(fleet_at(100), "c", OFFSET + 50).message
 
 
 def test_a_fork__takes_a_renamed_site__that_has_trained_on_while_offline() -> None:
-    assert isinstance(fork_after(100).hello("renamed", resumed_step=OFFSET + 5000), Welcome)
+    bench = fleet_at(100, **FORK)
+    restarted(bench)
+    assert isinstance(answer_to_loop(bench, "renamed", OFFSET + 5000), Welcome)

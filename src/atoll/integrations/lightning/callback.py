@@ -10,6 +10,7 @@ import os
 import sys
 from collections.abc import Callable, Mapping
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 import atoll
@@ -38,6 +39,7 @@ from atoll.plugin.trainers import (
     RunBatches,
     batch_size,
     check_checkpoint,
+    claim_folder,
     has_schedule,
     learner_name,
     mark_failure,
@@ -143,11 +145,25 @@ class AtollCallback(*_callback_classes()):  # type: ignore[misc]
             # Drop the timers' saved state. With the last job's elapsed time, this job would stop at once.
             for timer in _timers(trainer):
                 checkpoint.get("callbacks", {}).pop(timer.state_key, None)
+            wrap(trainer._checkpoint_connector, "restore_training_state", partial(self._restore_loops, trainer))
+
+    def _restore_loops(self, trainer: Any, restore: Callable[[], None]) -> None:
+        """Resume a checkpoint even if it has passed the script's limits, as in a fast site or an extended run."""
+        del trainer._checkpoint_connector.restore_training_state
+        loop = trainer.fit_loop
+        max_epochs = loop.max_epochs
+        loop.max_epochs = -1  # Otherwise, Lightning refuses a later epoch.
+        restore()
+        loop.max_epochs = max_epochs
+        self._patches.callback(setattr, loop, "max_epochs", max_epochs)
+        self._patches.callback(setattr, loop.epoch_loop, "max_steps", trainer.max_steps)
+        _postpone_limits(trainer, epochs=loop.epoch_progress.current.processed + 1)
 
     def on_train_start(self, trainer: Any, module: Any) -> None:
         """Join the run. The module then holds the run's parameters."""
         if self._early_stage is not None:
             return
+        self._patches.close()  # The join needs the script's own limits.
         # Stochastic weight averaging appends an epoch that recomputes BatchNorm's statistics after the run ends.
         has_swa = bool(_callbacks_of_class(trainer, "StochasticWeightAveraging"))
         self._epochs_after_run = trainer.max_epochs - self._max_epochs if has_swa else 0
@@ -237,9 +253,12 @@ class AtollCallback(*_callback_classes()):  # type: ignore[misc]
         )
 
     def _check_after_join(self, trainer: Any) -> None:
-        """Refuse a checkpoint of another run, and warn about callbacks that average the weights."""
+        """Refuse a checkpoint or a folder of another run, and warn about callbacks that average the weights."""
         if self._resumed_run:
             check_checkpoint(trainer.ckpt_path, self._resumed_run, self.learner.settings.run_id)
+        for callback in trainer.checkpoint_callbacks:
+            if "://" not in callback.dirpath:
+                claim_folder(Path(callback.dirpath), "*.ckpt", self.learner.settings)
         if _callbacks_of_class(trainer, "StochasticWeightAveraging", "WeightAveraging"):
             note("each learner ends with its own average of the weights; the run's model file is not averaged")
 

@@ -19,9 +19,9 @@ import atoll
 from atoll.common.script_state import own_folder
 from atoll.errors import ConfigError
 from atoll.integrations.transformers.checkpoints import (
+    CHECKPOINTS,
     choose_checkpoint,
     highest_number,
-    run_of,
     set_aside_broken_checkpoints,
 )
 from atoll.integrations.transformers.reference_model import ReferenceModel
@@ -46,12 +46,14 @@ from atoll.plugin.trainers import (
     RunBatches,
     batch_size,
     check_checkpoint,
+    claim_folder,
     has_schedule,
     learner_name,
     mark_failure,
     may_thaw,
     one_writer,
     resumable,
+    run_of,
 )
 from atoll.protocol.recipe import TINY_LR
 from atoll.protocol.ticket import is_off
@@ -119,7 +121,7 @@ class AtollCallback(TrainerCallback):  # type: ignore[misc]
         _separate_outputs(trainer, self._name)
         args.ignore_data_skip = True  # The run stores the position in the data.
         if args.should_save:
-            set_aside_broken_checkpoints(Path(args.output_dir))
+            set_aside_broken_checkpoints(Path(args.output_dir), expected_run(self._arguments))
         trainer.accelerator.wait_for_everyone()
         wrap(trainer, "train", self._train)
         wrap(trainer, "set_initial_training_values", self._remove_limits)
@@ -242,6 +244,7 @@ class AtollCallback(TrainerCallback):  # type: ignore[misc]
             "name": self._name,
         }
         self.learner = program.join(atoll.join, model, optimizer, **arguments)
+        claim_folder(Path(args.output_dir), CHECKPOINTS, self.learner.settings)
         if can_divide:
             args.gradient_accumulation_steps = accumulation_of(self.learner, self._accumulation, recipe)
         if self._resumed:
@@ -340,12 +343,10 @@ class AtollCallback(TrainerCallback):  # type: ignore[misc]
         remaining = max(2, math.ceil(self._run_steps * (1 - self.learner.progress)))
         state.max_steps = state.global_step + (0 if self._is_run_over else remaining)
         state.epoch = round(self.learner.passes, 6)
-        offset = self.learner.settings.checkpoint_offset  # With it, the bar of a fork would begin at 100%.
         for callback in self._trainer.callback_handler.callbacks:
             bar = getattr(callback, "training_bar", None)
             if bar is not None:
-                bar.total = state.max_steps - offset
-                callback.current_step = max(getattr(callback, "current_step", 0), offset)
+                bar.total = state.max_steps
 
     def on_log(
         self,

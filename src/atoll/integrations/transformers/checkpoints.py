@@ -12,7 +12,7 @@ from safetensors import SafetensorError, safe_open
 from transformers.trainer_utils import get_last_checkpoint
 
 from atoll.learner.initial_weights import declare_weights, missing_weights
-from atoll.plugin.trainers import RUN_MARK, check_checkpoint, has_failed
+from atoll.plugin.trainers import RUN_MARK, check_checkpoint, has_failed, run_of
 
 _log = logging.getLogger("atoll")
 CHECKPOINTS = "checkpoint-[0-9]*"
@@ -63,16 +63,10 @@ def highest_number(folder: Path) -> int:
     return max((int(number) for number in numbers if number.isdecimal()), default=0)
 
 
-def run_of(checkpoint: str | Path) -> str:
-    """Return the id of the run that has saved a checkpoint; empty if none has."""
-    try:
-        return Path(checkpoint, RUN_MARK).read_text()
-    except OSError:
-        return ""
-
-
-def set_aside_broken_checkpoints(folder: Path) -> None:
-    """Move half-written checkpoints aside, so that the learner resumes from a whole one."""
+def set_aside_broken_checkpoints(folder: Path, run: str) -> None:
+    """Move half-written checkpoints aside, so that the learner resumes from a whole one. `run` may be empty."""
+    if run and run_of(folder) not in ("", run):
+        return  # The other run may still be writing them.
     aside = folder / "incomplete"
     while (newest := get_last_checkpoint(folder)) and not _is_complete(Path(newest)):
         shutil.rmtree(aside, ignore_errors=True)

@@ -10,7 +10,8 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
-from atoll.protocol.config import STEPS_MAX, RunConfig, with_changes
+from atoll.protocol.checkpoint_offsets import offset_of_fork
+from atoll.protocol.config import RunConfig, with_changes
 from atoll.protocol.messages import GENERATION_SHIFT, Version
 from atoll.protocol.reasons import Reason, ReasonCode
 from atoll.protocol.stages import FIRST_STAGE, Position, StageRequest, config_at
@@ -33,9 +34,6 @@ from atoll.storage.tape.records import (
 from atoll.storage.tape.run_snapshot import RunSnapshot
 from atoll.storage.tape.stage_lines import Boundary
 from atoll.storage.tape.states import MemberState
-
-FORK_OFFSET_STEPS = 10_000_000
-"""Distance between the numbers of a parent's and a fork's checkpoints. A loop's checkpoint has no other identity."""
 
 
 class Reopening:
@@ -85,10 +83,8 @@ class Reopening:
     def fork_config(self, run_id: str) -> RunConfig:
         """Return the first settings of a fork: the present ones, with the checkpoint's recipe."""
         config = self._position.config if self._is_other_stage else self._present
-        highest_step = max(self._state.checkpoint_step, config.checkpoint_offset)
-        # Rounding to the nearest multiple leaves the parent at least half of the distance.
-        offset = (round(highest_step / FORK_OFFSET_STEPS) + 1) * FORK_OFFSET_STEPS
-        return replace(config, run_id=run_id, first_run_id=config.order_id, checkpoint_offset=min(offset, STEPS_MAX))
+        offset = offset_of_fork(config, self._state.checkpoint_step, run_id)
+        return replace(config, run_id=run_id, first_run_id=config.order_id, checkpoint_offset=offset)
 
     def fork(self, config: RunConfig) -> list[Record]:
         """Return the lines that follow the RunLine of a fork with these settings."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from atoll.errors import ConfigError
 from atoll.protocol.adoption import REPEATS, adopted_position, checkpoint_conflict
+from atoll.protocol.checkpoint_offsets import offset_conflict
 from atoll.protocol.config import RunConfig, with_changes
 from atoll.protocol.declared_recipe import OTHER_RECIPE, OUTDATED_SHARE, is_share_outdated, recipe_conflict
 from atoll.protocol.initial_weights import InitialWeights, WeightsOrigin
@@ -136,23 +137,15 @@ class Recipes:
         is_known = hello.generation > 0 or self._roster.newest_generation(hello.name) > 0
         return not is_known and hello.resumed_step > self._roster.checkpoint_steps.highest
 
-    def _has_relatives_checkpoint(self, hello: Hello) -> bool:
-        """Return whether a site of a fork has the folder of an ancestor or, at the fork's start, of a sibling (R54)."""
-        is_ancestors = 0 < hello.resumed_step < self._ctx.config.checkpoint_offset
-        is_siblings = self._roster.checkpoint_steps.is_unused and self._has_foreign_checkpoint(hello)
-        return is_ancestors or is_siblings
-
     def _checkpoint_fault(self, hello: Hello) -> str | None:
         config = self._ctx.live_config
-        if config.is_fork and self._has_relatives_checkpoint(hello):
-            return (
-                f"this site's folder has checkpoint {hello.resumed_step:,} of another run, and a fork must not write "
-                "beside that run's files; give the script an empty folder, and number checkpoints by checkpoint_step"
-            )
+        is_resumed_loop = hello.weights.origin is WeightsOrigin.RESUMED
         has_begun = config.is_fork or self._finish.phase is not Phase.WAITING
+        if has_begun and is_resumed_loop:
+            return offset_conflict(config, self._roster.checkpoint_steps.highest, hello.resumed_step)
         if has_begun:
-            return None  # Its position is fixed, and `report_unused_progress` warns of a plain checkpoint.
-        may_be_own = hello.weights.origin is WeightsOrigin.RESUMED and not self._has_foreign_checkpoint(hello)
+            return None  # Its position is fixed, so it adopts nothing.
+        may_be_own = is_resumed_loop and not self._has_foreign_checkpoint(hello)
         if may_be_own and self._fragments.seeded:
             return None
         return checkpoint_conflict(config, hello.weights)

@@ -14,18 +14,12 @@ class CheckpointSteps:
 
     def __init__(self, config: RunConfig) -> None:
         self._reserve = config.slot_steps + INTERVAL  # The second term covers reports that are on their way.
-        self._first = config.checkpoint_offset
-        self.highest = self._first
-
-    @property
-    def is_unused(self) -> bool:
-        """Whether no learner has reported a step."""
-        return self.highest == self._first
+        self.highest = 0
 
     def record_report(self, step: int) -> None:
         self.highest = max(self.highest, step)
 
     def reserve_after(self, step: int) -> None:
-        """Record that no further report may follow the one with this number, unless no step preceded it."""
-        if step > self._first:
+        """Record that no further report may follow the one with this number. 0 means that it had made no step."""
+        if step:
             self.record_report(step + self._reserve)
