@@ -160,7 +160,8 @@ def _count_trained_tokens(story: Story) -> float:
     later_starts = story.starts("batch", "a")[1:] + story.starts("batch", "c")
     loaded = sum(batch["tokens"] for start in later_starts for batch in start)
     ends = [line for line in tape[tape.index(rollback) :] if isinstance(line, SessionEndLine)]
-    [outdated] = (line for line in ends if line.reason.code is ReasonCode.NEW_RECIPE)
+    # The new recipe also ends the session of c, if its last work was still waiting for a merge.
+    [outdated] = (line for line in ends if line.reason.code is ReasonCode.NEW_RECIPE and line.session.name == "a")
     unreported = sum(batch["tokens"] for batch in story.starts("batch", "a")[-2]) - outdated.tokens
     lost = unreported + sum(fmean(line.lost) for line in ends)
     assert rollback.checkpoint is not None
