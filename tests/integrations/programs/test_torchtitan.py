@@ -255,7 +255,8 @@ def test_plain_training__is_adopted__doubles_its_batch__forks_a_cooldown__and_re
         process.kill()
     [before_atoll] = take_steps("plain")
 
-    options = ("--expected-learners", "2", "--set", "interval=8", "--set", "fragments=2")
+    # A run ends with a whole slot, so a slot must be shorter than 2% of the cooldown.
+    options = ("--expected-learners", "2", "--set", "interval=8", "--set", "fragments=8")
     syncer = start_syncer("run", "--adopt", *options)
     sites = start_sites("run", first)
     train_to(120, sites[0])
