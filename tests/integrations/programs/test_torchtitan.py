@@ -155,7 +155,8 @@ def test_tokens_and_loss__are_those_of_all_ranks(titan, tmp_path: Path) -> None:
     losses = [
         a["loss"] + b["loss"] for a, b in zip(steps_of(tmp_path, "l1.0"), steps_of(tmp_path, "l1.1"), strict=True)
     ]
-    assert min(losses) <= summary["train_loss"] <= sum(losses) / len(losses) * 1.1
+    last_losses = losses[-6:]  # The summary averages only the last steps, whose rows may be harder than the others.
+    assert min(last_losses) <= summary["train_loss"] <= max(last_losses)
 
 
 @pytest.mark.slow
