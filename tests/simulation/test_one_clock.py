@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
+from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
@@ -120,6 +121,43 @@ def test_after_a_very_long_outage__the_run_takes_one_model__unless_data_is_priva
     whole = [name for (name, _), share in taken.items() if share > 0.999]
     assert (len(whole), len(set(whole)), round(sum(taken.values()), 3)) == ((0, 0, 0) if private else (4, 1, 4))
     assert not any(line.adopted for line in world.records(SlotLine)[-20:])
+
+
+def slow_reader(world: World, from_ns: int, message_ns: int) -> Callable[[int, object], None]:
+    """Return an input for the syncer that reads nothing before `from_ns`, and then takes `message_ns` per message."""
+    read = world.syncer.received
+    free_ns = from_ns
+
+    def received(stream: int, message: object) -> None:
+        nonlocal free_ns
+        free_ns = max(free_ns, world.clock.now_ns) + message_ns
+        world.clock.call_at(free_ns, lambda: read(stream, message))
+
+    return received
+
+
+@pytest.mark.parametrize(("step_ms", "message_ms"), [(20, 1), (20, 4), (100, 20)])
+def test_outage__counts_in_full__even_if_its_queued_reports_take_long_to_read(
+    step_ms: int, message_ms: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    world = World(seed=1, learners=equal(2, step_ns=step_ms * MS), fragments=8, steps=2400)
+    world.run_until(lambda: len(world.records(SlotLine)) >= 16, limit_s=600)
+    awake_ns = world.clock.now_ns + 1200 * step_ms * MS
+    world.syncer.sleep()
+    monkeypatch.setattr(world.syncer, "received", slow_reader(world, awake_ns, message_ms * MS))
+    world.at(awake_ns, world.syncer.wake)
+    world.run()
+    [text] = [line.text for line in world.records(NoticeLine) if "without merges" in line.text]
+    assert int(text.split()[3].replace(",", "")) >= 1200
+    assert any(line.adopted for line in world.records(SlotLine))
+
+
+def test_reports__that_stay_later_than_before__vote_again(monkeypatch: pytest.MonkeyPatch) -> None:
+    world = World(seed=1, learners=equal(2, step_ns=100 * MS), fragments=8, steps=600)
+    world.run_until(lambda: len(world.records(SlotLine)) >= 16, limit_s=600)
+    read = world.syncer.received
+    monkeypatch.setattr(world.syncer, "received", lambda *args: world.clock.call_after(2 * S, lambda: read(*args)))
+    world.run_until(lambda: len(world.records(SlotLine)) >= 32, limit_s=30)
 
 
 @pytest.mark.parametrize("restarts", [False, True])

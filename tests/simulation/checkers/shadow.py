@@ -98,6 +98,8 @@ class ShadowMember:
     last_advance_ns: int
     reported_at_ns: int | None = None
     delay_ns: int | None = None
+    usual_delay_ns: int = 0
+    burst_delay_ns: int = 0
     steps_seen: int = 0
     reported_steps: int = 0
     waiting: bool = False
@@ -175,6 +177,7 @@ class Shadow:
             member.samples = 0
             member.steps_seen = member.reported_steps
             member.waiting = member.declared = member.surplus = False
+            member.usual_delay_ns = member.burst_delay_ns = 0
             member.last_sign_ns = member.last_advance_ns = now_ns
             member.clock = member.stored_clock
 
@@ -470,9 +473,16 @@ class Shadow:
 
     def _time_report(self, member: ShadowMember, report: Report, now_ns: int) -> None:
         before = member.delay_ns
-        member.delay_ns = now_ns - report.sent_ns if report.sent_ns else None
-        if before is not None and (member.delay_ns or 0) > before + self._config.heartbeat_interval_ns:
+        delay_ns = now_ns - report.sent_ns
+        member.delay_ns = delay_ns if report.sent_ns else None
+        heartbeat_ns = self._config.heartbeat_interval_ns
+        is_between = member.usual_delay_ns + heartbeat_ns < delay_ns < member.burst_delay_ns - heartbeat_ns
+        is_draining = member.surplus and is_between
+        if before is not None and report.sent_ns and (is_draining or delay_ns > before + heartbeat_ns):
             self._comes_back(member, now_ns)
+            member.burst_delay_ns = delay_ns
+        elif not member.surplus:
+            member.usual_delay_ns = delay_ns
 
     def _comes_back(self, member: ShadowMember, now_ns: int) -> None:
         member.surplus = True

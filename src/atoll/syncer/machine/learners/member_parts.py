@@ -37,7 +37,11 @@ class StepTimer:
     catching_up: bool = False
     """Whether a burst of queued reports is arriving, as after an outage. Such reports must not open a slot each."""
     returned_ns: int = 0
-    """Time at which the newest burst of queued reports began."""
+    """Time at which the newest burst of queued reports began, or was last seen to go on."""
+    burst_delay_ns: int = 0
+    """Delay of the report that showed this. Delays include the offset between the two clocks."""
+    usual_delay_ns: int = 0
+    """Delay of the newest report outside a burst."""
     echo_ns: int = 0
     """Time at which the newest report was sent, on the learner's clock. `Pace` messages echo it back."""
     echo_at_ns: int = 0
@@ -59,17 +63,30 @@ class StepTimer:
         self.returned_ns = now_ns
 
     def end_catching_up(self, now_ns: int, after_ns: int) -> None:
-        """Trust the arrival times again if the burst began at least `after_ns` ago."""
+        """Trust the arrival times again if the burst was last seen at least `after_ns` ago."""
         if now_ns >= self.returned_ns + after_ns:
             self.catching_up = False
 
     def record_send_time(self, sent_ns: int, now_ns: int, delay_max_ns: int) -> None:
-        """Record when a report was sent. If it took much longer than the previous one, more are queued behind it."""
-        extra_delay_ns = (now_ns - self.echo_at_ns) - (sent_ns - self.echo_ns)
-        if self.echo_ns and sent_ns and extra_delay_ns > delay_max_ns:
+        """Record when a report was sent, and whether more are queued behind it."""
+        delay_ns = now_ns - sent_ns
+        if self.echo_ns and sent_ns and self._shows_queue(delay_ns, delay_max_ns):
             self.begin_catching_up(now_ns)
+            self.burst_delay_ns = delay_ns
+        elif not self.catching_up:
+            self.usual_delay_ns = delay_ns
         self.echo_ns = sent_ns
         self.echo_at_ns = now_ns
+
+    def _shows_queue(self, delay_ns: int, delay_max_ns: int) -> bool:
+        """Return whether a report took much longer than the previous one, or its queue is still being read."""
+        previous_delay_ns = self.echo_at_ns - self.echo_ns
+        if delay_ns > previous_delay_ns + delay_max_ns:
+            return True
+        is_late = delay_ns > self.usual_delay_ns + delay_max_ns
+        # A delay that has grown for good, as when the learner's clock stood still, must not silence the learner.
+        is_shrinking = delay_ns < self.burst_delay_ns - delay_max_ns
+        return self.catching_up and is_late and is_shrinking
 
     def record_steps(self, steps: int, now_ns: int) -> int:
         """Record the cumulative steps of a report, and return how many of them are new."""
