@@ -136,7 +136,7 @@ def slow_reader(world: World, from_ns: int, message_ns: int) -> Callable[[int, o
     return received
 
 
-@pytest.mark.parametrize(("step_ms", "message_ms"), [(20, 1), (20, 4), (100, 20)])
+@pytest.mark.parametrize(("step_ms", "message_ms"), [(20, 1), (20, 4), (100, 52)])
 def test_outage__counts_in_full__even_if_its_queued_reports_take_long_to_read(
     step_ms: int, message_ms: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -476,7 +476,7 @@ class Shadow:
         delay_ns = now_ns - report.sent_ns
         member.delay_ns = delay_ns if report.sent_ns else None
         heartbeat_ns = self._config.heartbeat_interval_ns
-        is_between = member.usual_delay_ns + heartbeat_ns < delay_ns < member.burst_delay_ns - heartbeat_ns
+        is_between = member.usual_delay_ns + heartbeat_ns < delay_ns < member.burst_delay_ns - heartbeat_ns / 16
         is_draining = member.surplus and is_between
         if before is not None and report.sent_ns and (is_draining or delay_ns > before + heartbeat_ns):
             self._comes_back(member, now_ns)

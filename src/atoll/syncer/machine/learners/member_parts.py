@@ -20,6 +20,8 @@ from atoll.syncer.machine.learners.file_offers import OwnFiles
 MEAN_REPORTS = 100
 """Number of reports over which step times are averaged to compare learners."""
 RECENT_REPORTS = 16
+SHRINK_SHARE_MIN = 1 / 16
+"""Share of a heartbeat by which the delay of queued reports must fall. It is far above the drift of a clock."""
 
 
 @dataclass(slots=True)
@@ -39,7 +41,7 @@ class StepTimer:
     returned_ns: int = 0
     """Time at which the newest burst of queued reports began, or was last seen to go on."""
     burst_delay_ns: int = 0
-    """Delay of the report that showed this. Delays include the offset between the two clocks."""
+    """Delay of the report that last began or extended the burst. Delays include the offset between the two clocks."""
     usual_delay_ns: int = 0
     """Delay of the newest report outside a burst."""
     echo_ns: int = 0
@@ -85,7 +87,7 @@ class StepTimer:
             return True
         is_late = delay_ns > self.usual_delay_ns + delay_max_ns
         # A delay that has grown for good, as when the learner's clock stood still, must not silence the learner.
-        is_shrinking = delay_ns < self.burst_delay_ns - delay_max_ns
+        is_shrinking = delay_ns < self.burst_delay_ns - SHRINK_SHARE_MIN * delay_max_ns
         return self.catching_up and is_late and is_shrinking
 
     def record_steps(self, steps: int, now_ns: int) -> int:
