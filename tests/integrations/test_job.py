@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 import pickle
 import sys
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from types import ModuleType, SimpleNamespace
@@ -16,8 +17,9 @@ import torch
 from atoll.common.script_state import ATTACH
 from atoll.errors import ConfigError, RefusedError
 from atoll.plugin import SiteBatch, TorchJob, random_weights, settings_named, wrap
-from atoll.plugin.trainers import has_failed
+from atoll.plugin.trainers import claim_folder, has_failed, run_of
 from atoll.protocol.agent_pipe import Setup
+from atoll.protocol.config import RunConfig
 from atoll.protocol.model_settings import with_settings
 from atoll.testing.waiting import wait_for
 from tests.support.tapes import tape_lines
@@ -100,10 +102,23 @@ def test_a_site_of_another_version__keeps_its_checkpoint(run, tmp_path: Path, mo
 
     run()
     monkeypatch.setattr("atoll.learner.join.Setup", partial(Setup, protocol=99))
-    (checkpoint := tmp_path / "step-20").touch()
+    checkpoint = tmp_path / "step-20"
+    checkpoint.touch()
     with pytest.raises(RefusedError, match="protocol 99"):
         start_site()
     assert not has_failed(checkpoint)
+
+
+def test_folder_of_a_fork__is_refused_to_its_parent__but_other_runs_take_turns(tmp_path: Path) -> None:
+    parent = RunConfig(run_id="parent", steps=24, fragments=8, interval=24)
+    fork = replace(parent, run_id="fork", first_run_id="parent")
+    claim_folder(tmp_path / "forks", fork, has_other_checkpoints=False)
+    with pytest.raises(ConfigError, match="belongs to a fork"):
+        claim_folder(tmp_path / "forks", parent, has_other_checkpoints=True)
+    assert run_of(tmp_path / "forks") == "fork"
+    for settings in (parent, replace(parent, run_id="next")):
+        claim_folder(tmp_path / "plain", settings, has_other_checkpoints=True)
+    assert run_of(tmp_path / "plain") == "next"
 
 
 class Tool:

@@ -5,9 +5,11 @@ from __future__ import annotations
 import json
 import re
 from pathlib import Path
+from typing import Any
 
 import pytest
 import torch
+from lightning.pytorch.callbacks import OnExceptionCheckpoint
 from lightning.pytorch.plugins import MixedPrecision
 from torch.utils.data import DataLoader, IterableDataset
 
@@ -95,11 +97,34 @@ def test_checkpoint_beyond_the_scripts_limit__is_resumed__until_the_run_ends(run
 @pytest.mark.parametrize("file", ["atoll_run", "last.ckpt"])
 def test_learner_of_a_fork__refuses_its_parents_folder(run, tmp_path: Path, file: str) -> None:
     run(first_run_id="parent")
-    (folder := tmp_path / "checkpoints/a").mkdir(parents=True)
+    folder = tmp_path / "checkpoints/a"
+    folder.mkdir(parents=True)
     (folder / file).write_text("parent")
     with pytest.raises(ConfigError, match="a fork must not write there"):
-        fit(Module(), tmp_path, max_epochs=1)
+        fit(Module(), tmp_path, max_epochs=1, callbacks=[OnExceptionCheckpoint(folder.parent)])
     assert [path.name for path in folder.iterdir()] == [file]
+
+
+@IGNORE_TIPS
+def test_learner_of_a_fork__resumes_its_checkpoint_on_a_new_disk(run, tmp_path: Path) -> None:
+    run(epochs=3.0, first_run_id="parent")
+    fit(Module(stop_at=BATCHES + 5), tmp_path, max_epochs=3)
+    folder = tmp_path / "checkpoints/a"
+    (folder / "atoll_run").unlink()
+    module = fit(Module(), tmp_path, checkpoint=next(folder.glob("*.ckpt")), max_epochs=3)
+    assert [epoch for epoch, _ in module.validations] == [1, 2]
+
+
+@IGNORE_TIPS
+def test_error_after_the_join__still_saves_a_checkpoint(run, tmp_path: Path) -> None:
+    class Failing(Module):
+        def training_step(self, *args: Any) -> None:
+            raise OSError("a disk has failed")
+
+    run()
+    with pytest.raises(OSError, match="a disk has failed"):
+        fit(Failing(), tmp_path, max_epochs=1, callbacks=[OnExceptionCheckpoint(tmp_path / "checkpoints")])
+    assert (tmp_path / "checkpoints/a/on_exception.ckpt").exists()
 
 
 @pytest.mark.slow

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 
 from atoll.protocol.checkpoint_offsets import offset_conflict, offset_of_fork
@@ -21,6 +21,7 @@ def fork_of(parent: RunConfig, highest_step: int, run_id: str) -> RunConfig:
 
 
 @given(st.booleans(), STEPS, LATER_STEPS, STEPS, LATER_STEPS, st.integers(0, 999))
+@example(False, HEADROOM - 1000, 2000, 0, 0, 37)  # This id picks the lowest offset.
 def test_a_parent_and_its_fork__take_only_their_own_checkpoints(
     is_grandchild: bool, forked_at: int, parents_later: int, forks_highest: int, unreported: int, number: int
 ) -> None:
@@ -31,7 +32,7 @@ def test_a_parent_and_its_fork__take_only_their_own_checkpoints(
     assert offset_conflict(parent, forked_at, of_parent) is None
     assert offset_conflict(fork, forks_highest, of_fork) is None
     assert "give the script an empty folder" in offset_conflict(fork, forks_highest, of_parent)
-    assert "give the script an empty folder" in offset_conflict(parent, forked_at, of_fork)
+    assert "give the script an empty folder" in offset_conflict(parent, forked_at + parents_later, of_fork)
 
 
 def test_two_forks_of_one_run__rarely_take_each_others_checkpoints() -> None:

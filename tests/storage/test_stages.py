@@ -123,7 +123,8 @@ def test_fork__holds_only_a_few_fragments_in_memory(monkeypatch) -> None:
     monkeypatch.setattr(fake_run, "SPECS", specs)
     monkeypatch.setattr(fake_run, "FRAGMENTS", fragments)
     monkeypatch.setattr("atoll.common.atomic_files._try_link", lambda source, to: False)
-    with closing((large := fake_run.FakeRun(Path("large"))).tape):
+    large = fake_run.FakeRun(Path("large"))
+    with closing(large.tape):
         large.begin(last=1)
     tracemalloc.start()
     status = main(["fork", "large", "fork"])

@@ -34,6 +34,8 @@ ENDLESS = 10**12
 """Given to a trainer as the length of an epoch, because the run decides when it ends."""
 RUN_MARK = "atoll_run"
 """Name of the file or the key in which a checkpoint or its folder holds the id of its run."""
+FORK_MARK = "atoll_fork"
+"""Name of the empty file that shows that a folder's run is a fork."""
 HOOK_NAME = re.compile(r"on_(train_)?(epoch|step|batch)_\w+")
 FREEZING = re.compile(r"LOAD_CONST False\n(LOAD.*\n)+STORE_ATTR|requires_grad_.*\nLOAD_CONST False")
 """The bytecode of `x.requires_grad = False` and of `x.requires_grad_(False)`."""
@@ -106,26 +108,30 @@ def run_of(folder: str | Path) -> str:
         return ""
 
 
-def claim_folder(folder: Path, pattern: str, settings: RunConfig) -> None:
-    """Mark a learner's folder as its run's. A fork takes no folder from another run (R54).
+def claim_folder(folder: Path, settings: RunConfig, *, has_other_checkpoints: bool) -> None:
+    """Mark a learner's folder as its run's. A fork shares its folder with no other run (R54).
 
     Args:
         folder: Where the learner saves.
-        pattern: Matches the names of its checkpoints. They reveal a folder of Atoll 0.9, which has no mark.
         settings: The settings of the run.
+        has_other_checkpoints: Whether it may hold another run's checkpoints. Atoll 0.9 has not marked its folders.
 
     Raises:
-        ConfigError: The run is a fork, and the folder is in use.
+        ConfigError: The folder is another run's, and one of the two runs is a fork.
     """
     owner = run_of(folder)
     if owner == settings.run_id:
         return
-    if settings.is_fork and (owner or any(folder.glob(pattern))):
+    if settings.is_fork and (owner or has_other_checkpoints):
         raise ConfigError(
             f"{folder} belongs to another run, and a fork must not write there; give the script an empty folder"
         )
+    if owner and os.path.exists(folder / FORK_MARK):
+        raise ConfigError(f"{folder} belongs to a fork, and no other run may write there; give the script another one")
     with contextlib.suppress(OSError):  # On some nodes, the folder may be read-only and never be used.
         folder.mkdir(parents=True, exist_ok=True)
+        if settings.is_fork:
+            (folder / FORK_MARK).touch()
         (folder / RUN_MARK).write_text(settings.run_id)
 
 

@@ -1,7 +1,7 @@
-"""Tells the checkpoints of a fork's loops from those of related runs (R54).
+"""Distinguishes the checkpoints of a fork's loops from those of related runs (R54).
 
 Atoll sees neither the folder nor the format of a loop's checkpoint, only the number that it passes as `resumed_step`.
-So the loops of a fork add an offset to their numbers. Integrations know their folders, and need none.
+So the loops of a fork add an offset to their numbers. The Trainer and Lightning mark their folders instead.
 """
 
 from __future__ import annotations
@@ -23,16 +23,17 @@ def _end_of_numbers(config: RunConfig, highest_step: int) -> int:
 
 def offset_of_fork(parent: RunConfig, highest_step: int, run_id: str) -> int:
     """Return the offset of the fork with this id. `highest_step` is the parent's, without its offset."""
-    choice = zlib.crc32(run_id.encode()) % CHOICES
-    return min(_end_of_numbers(parent, highest_step) + choice * SPACING_STEPS, STEPS_MAX)
+    spacings = 1 + zlib.crc32(run_id.encode()) % CHOICES  # At least one, because the parent trains on.
+    return min(_end_of_numbers(parent, highest_step) + spacings * SPACING_STEPS, STEPS_MAX)
 
 
 def offset_conflict(config: RunConfig, highest_step: int, resumed_step: int) -> str | None:
     """Return why the checkpoint that a loop has resumed cannot be this run's, with a remedy; None if it can."""
-    if config.checkpoint_offset <= resumed_step < _end_of_numbers(config, highest_step):
+    end = _end_of_numbers(config, highest_step)
+    if config.checkpoint_offset <= resumed_step < end:
         return None
     return (
         f"this site has resumed checkpoint {resumed_step:,}, but this run's are numbered from "
-        f"{config.checkpoint_offset:,}; it must not write beside another run's files, so give the script an empty "
-        "folder. If this run has saved the checkpoint, number checkpoints by learner.checkpoint_step"
+        f"{config.checkpoint_offset:,} to {end - 1:,}; it must not write beside another run's files, so give the "
+        "script an empty folder. If this run has saved the checkpoint, number checkpoints by learner.checkpoint_step"
     )

@@ -124,6 +124,8 @@ class AtollCallback(*_callback_classes()):  # type: ignore[misc]
             callback.dirpath = own_folder(folder, self._name)
         if stage == "fit":
             wrap(trainer._checkpoint_connector, "resume_start", partial(self._resume, trainer))
+            for callback in trainer.checkpoint_callbacks:
+                callback.on_exception = _save_nothing
 
     def _resume(self, trainer: Any, resume: Callable[..., None], path: Any = None, *args: Any, **kwargs: Any) -> None:
         """Skip a checkpoint with which an earlier start has failed."""
@@ -152,11 +154,11 @@ class AtollCallback(*_callback_classes()):  # type: ignore[misc]
         del trainer._checkpoint_connector.restore_training_state
         loop = trainer.fit_loop
         max_epochs = loop.max_epochs
+        self._patches.callback(setattr, loop, "max_epochs", max_epochs)
+        self._patches.callback(setattr, loop.epoch_loop, "max_steps", trainer.max_steps)
         loop.max_epochs = -1  # Otherwise, Lightning refuses a later epoch.
         restore()
         loop.max_epochs = max_epochs
-        self._patches.callback(setattr, loop, "max_epochs", max_epochs)
-        self._patches.callback(setattr, loop.epoch_loop, "max_steps", trainer.max_steps)
         _postpone_limits(trainer, epochs=loop.epoch_progress.current.processed + 1)
 
     def on_train_start(self, trainer: Any, module: Any) -> None:
@@ -258,9 +260,17 @@ class AtollCallback(*_callback_classes()):  # type: ignore[misc]
             check_checkpoint(trainer.ckpt_path, self._resumed_run, self.learner.settings.run_id)
         for callback in trainer.checkpoint_callbacks:
             if "://" not in callback.dirpath:
-                claim_folder(Path(callback.dirpath), "*.ckpt", self.learner.settings)
+                self._claim_folder(Path(callback.dirpath), trainer.ckpt_path)
+        for callback in trainer.checkpoint_callbacks:
+            vars(callback).pop("on_exception", None)
         if _callbacks_of_class(trainer, "StochasticWeightAveraging", "WeightAveraging"):
             note("each learner ends with its own average of the weights; the run's model file is not averaged")
+
+    def _claim_folder(self, folder: Path, resumed: str | Path | None) -> None:
+        """Mark a folder as the run's. Its files are too large to inspect, so the resumed one vouches for the rest."""
+        has_resumed_here = resumed is not None and Path(resumed).resolve().parent == folder.resolve()
+        has_others = not has_resumed_here and any(folder.glob("*.ckpt"))
+        claim_folder(folder, self.learner.settings, has_other_checkpoints=has_others)
 
     def on_train_epoch_start(self, trainer: Any, module: Any) -> None:
         """Enter the run's current epoch."""
@@ -368,6 +378,10 @@ class AtollCallback(*_callback_classes()):  # type: ignore[misc]
             self.learner.close(exception)
             if self._is_attached:
                 allow_another_training()
+
+
+def _save_nothing(*args: Any, **kwargs: Any) -> None:
+    """Replace a checkpoint callback's `on_exception` until the join, because its folder may be another run's."""
 
 
 def attach() -> None:

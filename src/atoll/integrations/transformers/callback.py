@@ -19,8 +19,8 @@ import atoll
 from atoll.common.script_state import own_folder
 from atoll.errors import ConfigError
 from atoll.integrations.transformers.checkpoints import (
-    CHECKPOINTS,
     choose_checkpoint,
+    claim_output_folder,
     highest_number,
     set_aside_broken_checkpoints,
 )
@@ -46,7 +46,6 @@ from atoll.plugin.trainers import (
     RunBatches,
     batch_size,
     check_checkpoint,
-    claim_folder,
     has_schedule,
     learner_name,
     mark_failure,
@@ -244,7 +243,7 @@ class AtollCallback(TrainerCallback):  # type: ignore[misc]
             "name": self._name,
         }
         self.learner = program.join(atoll.join, model, optimizer, **arguments)
-        claim_folder(Path(args.output_dir), CHECKPOINTS, self.learner.settings)
+        claim_output_folder(Path(args.output_dir), self.learner.settings)
         if can_divide:
             args.gradient_accumulation_steps = accumulation_of(self.learner, self._accumulation, recipe)
         if self._resumed:

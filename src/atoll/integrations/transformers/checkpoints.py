@@ -12,7 +12,8 @@ from safetensors import SafetensorError, safe_open
 from transformers.trainer_utils import get_last_checkpoint
 
 from atoll.learner.initial_weights import declare_weights, missing_weights
-from atoll.plugin.trainers import RUN_MARK, check_checkpoint, has_failed, run_of
+from atoll.plugin.trainers import RUN_MARK, check_checkpoint, claim_folder, has_failed, run_of
+from atoll.protocol.config import RunConfig
 
 _log = logging.getLogger("atoll")
 CHECKPOINTS = "checkpoint-[0-9]*"
@@ -63,8 +64,17 @@ def highest_number(folder: Path) -> int:
     return max((int(number) for number in numbers if number.isdecimal()), default=0)
 
 
+def claim_output_folder(folder: Path, settings: RunConfig) -> None:
+    """Mark the learner's folder as its run's. Raises ConfigError if a fork would share it with another run."""
+    has_others = any(run_of(checkpoint) != settings.run_id for checkpoint in folder.glob(CHECKPOINTS))
+    claim_folder(folder, settings, has_other_checkpoints=has_others)
+
+
 def set_aside_broken_checkpoints(folder: Path, run: str) -> None:
-    """Move half-written checkpoints aside, so that the learner resumes from a whole one. `run` may be empty."""
+    """Move half-written checkpoints aside, so that the learner resumes from a whole one.
+
+    This skips a folder that another run has marked. `run` is this run's id, or empty if that is unknown.
+    """
     if run and run_of(folder) not in ("", run):
         return  # The other run may still be writing them.
     aside = folder / "incomplete"
