@@ -29,6 +29,12 @@ def test_after_all_machines_are_lost_for_good__a_new_learner_is_merged() -> None
     assert any("returns to the checkpoint" in text for text in world.syncer.notices)
 
 
+def test_slow_first_checkpoint__breaks_no_law() -> None:
+    learners = tuple(equal(1, step_ns=S))
+    plan = Plan(seed=1, settings=SETTINGS, learners=learners, merge_ns=20 * S, heal_at_ns=S)
+    FaultWorld(plan).run_plan()
+
+
 def test_slots_that_close_without_merging__break_the_law(monkeypatch: pytest.MonkeyPatch) -> None:
     world = world_with()
     monkeypatch.setattr(world, "merge_is_finite", lambda: world.clock.now_ns < 20 * S)

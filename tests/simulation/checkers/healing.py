@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from atoll.storage.tape.states import Phase
+from simulator.shard import SAVE_MERGES
 from simulator.specs import LearnerSpec, S, Site
 
 if TYPE_CHECKING:
@@ -56,6 +57,7 @@ class Healing:
         transfer_ns = sum(world.fragment_bytes) / min(rates) * S if rates else 0
         step_ns = max(spec.step_ns for spec in world.plan.learners)
         round_ns = world.syncer.core.traffic.stretch * config.interval * step_ns
-        start_ns = config.start_wait_ns if not self._merged_ns else 0
+        first_save_ns = SAVE_MERGES * world.plan.merge_ns * max(world.merge_spread)  # Nobody trains before it ends.
+        start_ns = config.start_wait_ns + first_save_ns if not self._merged_ns else 0
         timeouts = TIMEOUTS + ALL_LOST_TIMEOUTS if self._has_lost_values else TIMEOUTS
         return RESTART_NS + start_ns + timeouts * config.liveness_timeout_ns + ROUNDS * max(round_ns, transfer_ns)
