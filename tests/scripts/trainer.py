@@ -5,6 +5,7 @@ import signal
 import sys
 from pathlib import Path
 
+import torch.distributed as dist
 from transformers import Trainer
 
 from atoll.integrations.transformers import AtollCallback
@@ -21,3 +22,6 @@ class Mortal(Trainer):
 
 saving = {"save_strategy": "steps", "save_steps": 40, "save_total_limit": 1}
 trainer_of(Path("out"), AtollCallback(), kind=Mortal, num_train_epochs=24, **saving).train(resume_from_checkpoint=True)
+if dist.is_initialized():  # A rank that exits with a live process group can abort (PyTorch's issue 190489).
+    dist.barrier()
+    dist.destroy_process_group()
