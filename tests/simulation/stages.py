@@ -46,32 +46,34 @@ class Owner:
             return False
         self._world.checkers.keep_only_values()
         if not is_killed:
-            self._restart_learners(for_ns, first_is_edited=False)
+            self._restart_learners(newest, for_ns, first_is_edited=False)
         return True
 
     def fork(self, target: Checkpoint, for_ns: int) -> bool:
         """Return False if the syncer cannot end now."""
         self._world.checkers.read_tape()
+        written = self._world.syncer.disk.read("tape")
         if not self._world.syncer.continue_as_fork(for_training(target), for_ns):
             return False
+        for record in written:  # A fork also sees lines whose commit has not returned yet.
+            self._world.checkers.values.read(record)
         self._world.checkers.keep_only_values()
         for agent in self._world.processes:
             agent.die()
             if agent.learner is not None:
                 agent.learner.die()
-        self._restart_learners(for_ns, first_is_edited=True)
+        self._restart_learners(target, for_ns, first_is_edited=True)
         return True
 
-    def _restart_learners(self, after_ns: int, *, first_is_edited: bool) -> None:
-        specs = self._edited_specs()
+    def _restart_learners(self, start: Checkpoint, after_ns: int, *, first_is_edited: bool) -> None:
+        specs = self._edited_specs(self._edited_length(start))
         if not first_is_edited:
             specs[0] = self._world.learners[0]
         for number, spec in enumerate(specs):
             self._world.clock.call_after(after_ns + number * RESTART_GAP_NS, partial(self._world.join, spec))
 
-    def _edited_specs(self) -> list[LearnerSpec]:
+    def _edited_specs(self, length: Length) -> list[LearnerSpec]:
         """Return the learners with another length and, in a run by tokens without a fixed batch, another batch."""
-        length = self._edited_length()
         specs = [replace(spec, length=length) for spec in self._world.learners]
         if not length.tokens or self._world.config.recipe_batch_tokens:
             return specs
@@ -82,9 +84,14 @@ class Owner:
             for spec, share in zip(specs, shares, strict=True)
         ]
 
-    def _edited_length(self) -> Length:
-        """Return a shorter or a longer length. The run may have passed it already."""
+    def _edited_length(self, start: Checkpoint) -> Length:
+        """Return a shorter or a longer length, beyond the checkpoint. An unchanged learner may still pass it first."""
         state = self._world.syncer.snapshot().run_state()
         steps, tokens, epochs = with_changes(self._world.config, state.changes).length
-        share = state.progress + self._chance.choice((0.01, 0.2, 0.5, 1.0))
-        return Length(round(share * steps), round(share * tokens), share * epochs)
+        left = self._chance.choice((0.01, 0.2, 0.5, 1.0))
+        # Progress stops at 1, but a checkpoint's tokens and epochs can exceed the length.
+        if tokens:
+            return Length(tokens=ceil(start.tokens + left * tokens))
+        if epochs:
+            return Length(epochs=start.epochs + left * epochs)
+        return Length(steps=ceil((start.progress + left) * steps))

@@ -346,3 +346,15 @@ def test_rare_ends__break_no_rule(seed: int) -> None:
 
 def test_shards_that_are_farther_than_half_an_interval__break_no_rule() -> None:
     run_plan(draw(1798870324))
+
+
+@pytest.mark.parametrize(
+    "seed",
+    [
+        pytest.param(1799057526, id="a fork of a checkpoint beyond the run's length"),
+        pytest.param(1799058151, id="a new recipe at a checkpoint beyond the run's length"),
+        pytest.param(1799058522, id="a fork of a first checkpoint whose commit has not returned"),
+    ],
+)
+def test_stages_at_either_end_of_a_run__break_no_rule(seed: int) -> None:
+    run_plan(draw(seed))
