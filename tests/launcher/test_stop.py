@@ -48,10 +48,10 @@ WRAPPERS = {
     "shell with a trap": ("bash", "-c", f"trap 'echo bye' TERM; {sys.executable} script.py"),
     "python": (*PYTHON_WRAPPER, "script.py"),
 }
-killed_by_deepspeed = pytest.mark.xfail(
+killed_by_wrapper = pytest.mark.xfail(
     strict=True,
     raises=pytest.RaisesExc(AssertionError, match="steps were lost"),
-    reason="its launcher always kills a rank 30 s after SIGTERM",
+    reason="after SIGTERM, DeepSpeed always kills its ranks after 30 s, and Accelerate a single process after 5 s",
 )
 
 
@@ -83,7 +83,8 @@ worker.kill()
     [
         pytest.param(PYTHON_WRAPPER, 1, 5, id="longer than the keeper waits for leftovers"),
         pytest.param(TORCHRUN, 1, 35, id="longer than torchrun waits by default"),
-        pytest.param((*ACCELERATE, "--cpu"), 1, 5, id="accelerate"),
+        pytest.param((*ACCELERATE, "--cpu"), 1, 2, id="accelerate"),
+        pytest.param((*ACCELERATE, "--cpu"), 1, 10, id="longer than accelerate waits", marks=killed_by_wrapper),
         pytest.param((*ACCELERATE, "--multi_gpu", "--num_processes=2"), 2, 35, id="accelerate with two ranks"),
         pytest.param((*DEEPSPEED, "--num_gpus=2"), 2, 5, id="deepspeed with two ranks", marks=needs_deepspeed),
         pytest.param(
@@ -91,7 +92,7 @@ worker.kill()
             1,
             35,
             id="longer than deepspeed waits",
-            marks=[needs_deepspeed, killed_by_deepspeed],
+            marks=[needs_deepspeed, killed_by_wrapper],
         ),
     ],
 )
