@@ -125,6 +125,13 @@ def test_state_machines_are_pure() -> None:
                 assert node.func.id not in IMPURE_CALLS, f"{path}:{node.lineno} calls {node.func.id}"
 
 
+def test_no_bytecode_is_inspected() -> None:
+    for path in modules():
+        assert not {"dis", "opcode"} & set(imports(path)), path
+        text = path.read_text()
+        assert not [name for name in ("co_code", "co_names", "co_consts", "f_lasti") if name in text], path
+
+
 def test_nothing_is_unpickled() -> None:
     banned = {"pickle", "cPickle", "dill", "cloudpickle", "shelve", "marshal"}
     for path in modules():

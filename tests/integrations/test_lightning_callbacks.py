@@ -97,9 +97,32 @@ def test_a_late_learner__unfreezes_what_the_others_have(run, tmp_path: Path) -> 
     assert min(late.seen) == max(first.seen) == (2, (0.01, 0.002), 1)
 
 
-class Hidden(Layers):
-    """Unfreezes where Atoll does not look."""
+def unfreeze_in_epoch_1(module: Layers) -> None:
+    if module.current_epoch == 1:
+        module.trainer.optimizers[0].add_param_group({"params": module.backbone.requires_grad_().parameters()})
 
+
+class Unfreezing(Layers):
+    on_train_epoch_start = unfreeze_in_epoch_1
+
+
+class Unfreezer(lightning.Callback):
+    def on_train_epoch_start(self, trainer, module):
+        unfreeze_in_epoch_1(module)
+
+
+@pytest.mark.parametrize(("kind", "others"), [(Unfreezing, []), (Layers, [Unfreezer()])], ids=["module", "callback"])
+def test_with_exchange_frozen__a_late_learner_runs_the_hooks_that_it_has_missed(run, tmp_path, kind, others) -> None:
+    run()
+    for stop_at in (2 * BATCHES + 4, -1):
+        module = kind(stop_at=stop_at)
+        module.backbone.requires_grad_(False)
+        own = AtollCallback(options=atoll.JoinOptions(exchange_frozen=True))
+        lightning.Trainer(default_root_dir=tmp_path, callbacks=[own, *others], max_epochs=4, **QUIET).fit(module)
+    assert min(module.seen) == (2, (0.01, 0.01), 1)
+
+
+class UnfreezingInStep(Layers):
     def training_step(self, batch, index):
         if self.global_step == 2:
             self.trainer.optimizers[0].add_param_group({"params": self.backbone.requires_grad_().parameters()})
@@ -107,9 +130,9 @@ class Hidden(Layers):
 
 
 @pytest.mark.parametrize("follows_the_remedy", [False, True])
-def test_unfreezing_that_atoll_misses__is_an_error_whose_remedy_works(run, tmp_path, follows_the_remedy: bool) -> None:
+def test_unfreezing_in_own_code__is_an_error_whose_remedy_works(run, tmp_path, follows_the_remedy: bool) -> None:
     run()
-    (module := Hidden()).backbone.requires_grad_(False)
+    (module := UnfreezingInStep()).backbone.requires_grad_(False)
     if follows_the_remedy:
         callback = AtollCallback(options=atoll.JoinOptions(exchange_frozen=True))
         lightning.Trainer(default_root_dir=tmp_path, callbacks=[callback], max_epochs=3, **QUIET).fit(module)
@@ -117,6 +140,14 @@ def test_unfreezing_that_atoll_misses__is_an_error_whose_remedy_works(run, tmp_p
     else:
         with pytest.raises(OptimizerError, match=r"'net.0.weight' was unfrozen .*exchange_frozen=True"):
             fit(module, tmp_path, max_epochs=3)
+
+
+def test_unfreezing_in_an_epochs_hook__is_an_error_too(run, tmp_path: Path) -> None:
+    run()
+    module = Unfreezing()
+    module.backbone.requires_grad_(False)
+    with pytest.raises(OptimizerError, match="exchange_frozen=True"):
+        fit(module, tmp_path, max_epochs=4)
 
 
 @pytest.mark.parametrize(

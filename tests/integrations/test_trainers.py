@@ -14,7 +14,7 @@ from torch import nn
 from atoll.common.script_state import own_folder
 from atoll.integrations.transformers.reference_model import ReferenceModel
 from atoll.learner.process.default_name import hold_default_name, release_name
-from atoll.plugin.trainers import batch_size, learner_name, thaws_layers
+from atoll.plugin.trainers import batch_size, learner_name
 
 IDS = torch.ones(3, 5, dtype=torch.int64)
 IMAGES = torch.rand(3, 2, 4, 4)
@@ -70,16 +70,3 @@ def test_reference__is_the_starting_model__also_for_a_late_learner(tmp_path: Pat
     assert "the reference is stale; load the starting model in the script" in caplog.text
     assert [join(tmp_path, 0, 1), join(tmp_path, 0.5, 2)] == [1, 1]
     assert "learners that join later need a copy of" in caplog.text
-
-
-def test_only_hooks_that_unfreeze__make_a_run_exchange_frozen_parameters() -> None:
-    class Freezes:
-        def on_epoch_begin(self, model):
-            model.weight.requires_grad = False
-            model.requires_grad_(False)
-
-    class Thaws(Freezes):
-        def on_step_end(self, model):
-            model.weight.requires_grad = True
-
-    assert [thaws_layers(each) for each in (Freezes(), Thaws())] == [False, True]

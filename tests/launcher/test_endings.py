@@ -25,7 +25,7 @@ def session_ends(run: Path) -> list[SessionEndLine]:
 
 
 @pytest.mark.parametrize(
-    "way", ["exit 1", "close and exit 1", "caught by the caller", "caught from Atoll", "caught and printed", "vanish"]
+    "way", ["exit 1", "close and exit 1", "caught outside with", "caught from Atoll", "caught and printed", "vanish"]
 )
 def test_an_error__restarts_the_script__even_if_it_is_swallowed(start_atoll, tmp_path: Path, way: str) -> None:
     process = start_atoll("run", *RUN, "--steps", "40", SCRIPT, way)
@@ -36,7 +36,7 @@ def test_an_error__restarts_the_script__even_if_it_is_swallowed(start_atoll, tmp
     assert fold_run(tmp_path / "run").progress.share == 1
 
 
-@pytest.mark.parametrize("way", ["break", "return 0"])
+@pytest.mark.parametrize("way", ["close", "break in with"])
 def test_early_stopping__ends_the_run(start_atoll, tmp_path: Path, way: str) -> None:
     process = start_atoll("run", *RUN, "--steps", "400", SCRIPT, way)
     out = process.communicate()[0]
@@ -45,9 +45,21 @@ def test_early_stopping__ends_the_run(start_atoll, tmp_path: Path, way: str) -> 
     assert (view.phase, view.lifecycle.was_stopped) == ("over", True)
 
 
+@pytest.mark.parametrize("way", ["break", "exit 0", "caught by the caller"])
+def test_without_close__the_run_waits__and_the_launcher_exits_with_the_remedy(start_atoll, tmp_path, way: str) -> None:
+    process = start_atoll("run", *RUN, "--steps", "400", SCRIPT, way)
+    out = process.communicate()[0]
+    assert (process.returncode, "restarting it" in out) == (0, False), out
+    [line] = [line for line in out.splitlines() if "l1 exited without learner.close()" in line]
+    assert "learner.leave()" in line
+    view = fold_run(tmp_path / "run")
+    assert (view.phase, view.lifecycle.was_stopped) == ("paused", False)
+    assert max(session_ends(tmp_path / "run")[0].lost) > 0, "the script may have changed its model since the last step"
+
+
 def test_a_chain_of_jobs__loses_no_work__and_trains_the_whole_length(start_atoll, tmp_path: Path) -> None:
     run = tmp_path / "run"
-    for way in ("leave", "exit 0", "exit 0 in with", "complete"):
+    for way in ("leave", "leave and exit 0", "exit 0 in with", "complete"):
         (tmp_path / "started-l1").unlink(missing_ok=True)
         process = start_atoll("run", *RUN, "--steps", "60", "--keep-contributions", SCRIPT, way)
         out = process.communicate()[0]
@@ -59,15 +71,17 @@ def test_a_chain_of_jobs__loses_no_work__and_trains_the_whole_length(start_atoll
     audit(run)
 
 
-def test_without_a_launcher__only_a_certain_stop_counts(start_atoll, start_python, tmp_path: Path) -> None:
+def test_without_a_launcher__only_close_counts_as_a_stop(start_atoll, start_python, tmp_path: Path) -> None:
     expected = {
         "exit 1": ReasonCode.JOB_ENDED,
-        "return 1": ReasonCode.STOPPING,
-        "caught by the caller": ReasonCode.FAILED,
+        "return 1": ReasonCode.JOB_ENDED,
+        "caught by the caller": ReasonCode.JOB_ENDED,
+        "caught outside with": ReasonCode.FAILED,
         "caught and closed": ReasonCode.FAILED,
         "caught from the data": ReasonCode.FAILED,
         "exit 0 after SIGTERM": ReasonCode.INTERRUPTED,
-        "break": ReasonCode.LEFT,
+        "break": ReasonCode.JOB_ENDED,
+        "break in with": ReasonCode.LEFT,
         "close": ReasonCode.LEFT,
     }
     run = tmp_path / "run"

@@ -32,6 +32,10 @@ TABLE = [
     (1, Ending.STOPPED, {}, Action.RESTART),
     (0, Ending.STOPPED, {"observed": Ending.FAILED}, Action.RESTART),
     (0, Ending.STOPPED, {"has_trained": False}, Action.GIVE_UP),
+    (0, Ending.UNCLOSED, {}, Action.LEAVE),
+    (1, Ending.UNCLOSED, {}, Action.RESTART),
+    (0, Ending.UNCLOSED, {"observed": Ending.FAILED}, Action.RESTART),
+    (0, Ending.UNCLOSED, {"has_trained": False}, Action.GIVE_UP),
     (0, Ending.FAILED, {}, Action.RESTART),
     (0, Ending.PREEMPTED, {}, Action.RESTART),
     (0, None, {}, Action.RESTART),
@@ -80,7 +84,7 @@ def test_decision(status: int, reported: Ending | None, facts: dict, action: Act
 def test_success__needs_both_status_0_and_a_good_report(facts: ScriptExit) -> None:
     if decide(facts).action in (Action.LEAVE, Action.STOP_RUN):
         assert facts.status == 0
-        assert facts.reported in (Ending.RUN_OVER, Ending.PLANNED, Ending.STOPPED)
+        assert facts.reported in (Ending.RUN_OVER, Ending.PLANNED, Ending.STOPPED, Ending.UNCLOSED)
 
 
 def crashed_script(folder: Path, output: str, *, has_trained: bool = False) -> Script:
@@ -150,6 +154,8 @@ def test_a_refusal__is_judged_by_its_kind__whatever_its_words(tmp_path: Path, ki
     ("events", "ending"),
     [
         ([Ended(Ending.STOPPED), Ended(Ending.FAILED), Ended(Ending.STOPPED)], Ending.FAILED),
+        ([Ended(Ending.STOPPED), Ended(Ending.UNCLOSED), Ended(Ending.STOPPED)], Ending.UNCLOSED),
+        ([Ended(Ending.UNCLOSED), Ended(Ending.FAILED)], Ending.FAILED),
         ([Ended(Ending.FAILED), Ended(Ending.PREEMPTED)], Ending.FAILED),
         ([Ended(Ending.FAILED), Joining(), Ended(Ending.RUN_OVER), Joining()], Ending.RUN_OVER),
     ],

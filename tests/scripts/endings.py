@@ -65,6 +65,15 @@ def main(way):
                 sys.exit(0)
         case "leave":
             learner.hand_over()
+        case "leave and exit 0":
+            learner.hand_over()
+            sys.exit(0)
+        case "break in with":
+            with learner:
+                pass
+        case "caught outside with":
+            with learner:
+                raise OSError("no data")
         case "close":
             learner.close()
         case "exit 1":

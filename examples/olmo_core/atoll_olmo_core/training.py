@@ -29,7 +29,7 @@ def patch_trainer():
 
 
 def fit(inner, trainer):
-    if not should_attach([trainer, *trainer.callbacks.values()]):
+    if not should_attach():
         inner(trainer)
         return
     refuse("OLMo-core", untested_modes(trainer))

@@ -29,6 +29,8 @@ class Ending(Enum):
     """The script has stopped training on purpose, as with early stopping."""
     PLANNED = "planned"
     """This job is done, as at its time limit, and another one will continue the run."""
+    UNCLOSED = "unclosed"
+    """The script has exited without closing its learner, as after a bare `break`. The run waits for it."""
     PREEMPTED = "preempted"
     SYNCER_ABSENT = "syncer absent"
     SYNCER_ABSENT_AT_END = "syncer absent at end"
@@ -44,7 +46,7 @@ class Ending(Enum):
 
     @property
     def is_voluntary(self) -> bool:
-        return self in (Ending.STOPPED, Ending.PLANNED)
+        return self in (Ending.STOPPED, Ending.PLANNED, Ending.UNCLOSED)
 
 
 class ScriptEvent(msgspec.Struct, frozen=True, tag=True):
@@ -138,13 +140,18 @@ class StartRecord:
             case RunPaused():
                 self.was_paused = True
             case Ended():
-                # Keep the first error, because it causes the other ranks' errors. Only a voluntary end is replaced.
-                if self.ending is None or self.ending.is_voluntary:
+                if self._is_replaced_by(event.ending):
                     self.ended = event
             case TrainsAlone():
                 self.advice = event.advice
             case StageDone():
                 self.stages_done = max(self.stages_done, event.stage)
+
+    def _is_replaced_by(self, ending: Ending) -> bool:
+        """Keep the first error, because it causes the other ranks' errors. An early stop needs all ranks."""
+        if self.ending is Ending.UNCLOSED:
+            return not ending.is_voluntary
+        return self.ending is None or self.ending.is_voluntary
 
 
 class EventReader:

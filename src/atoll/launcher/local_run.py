@@ -274,7 +274,7 @@ class LocalRun:
             for script in self.scripts:
                 self._end_if_run_cannot_start(script.child)
             return self._pause(EXIT_FAILED)
-        if not is_run_over and Ending.PLANNED in endings:
+        if not is_run_over and endings & {Ending.PLANNED, Ending.UNCLOSED}:
             self.show("this job has ended before the run, which waits for the next job; `atoll stop RUN` ends it")
             return self._pause(EXIT_OVER)
         if self.syncer is not None:  # The syncer ends the run, unless other learners join.

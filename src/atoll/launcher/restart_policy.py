@@ -74,7 +74,7 @@ def decide(facts: ScriptExit) -> RestartDecision:
     match ending:
         case Ending.RUN_OVER if facts.status != 0:
             return RestartDecision(Action.GIVE_UP, ending)
-        case Ending.RUN_OVER | Ending.PLANNED:
+        case Ending.RUN_OVER | Ending.PLANNED | Ending.UNCLOSED:
             return RestartDecision(Action.LEAVE, ending)
         case Ending.STOPPED:
             return RestartDecision(Action.STOP_RUN, ending)
@@ -113,7 +113,7 @@ def _actual_ending(facts: ScriptExit) -> Ending:
         return Ending.PLANNED
     if not facts.has_trained:
         return Ending.MISTAKE
-    return Ending.STOPPED if facts.observed is None else facts.observed
+    return facts.reported if facts.observed is None else facts.observed
 
 
 def _count_failures(facts: ScriptExit, ending: Ending) -> int:

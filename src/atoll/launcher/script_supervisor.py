@@ -21,6 +21,11 @@ from atoll.protocol.ticket import JOIN, source_of
 if TYPE_CHECKING:
     from atoll.monitor.remote.run_watch import RunWatch
 
+UNCLOSED_TEXT = (
+    "exited without learner.close(), so the run waits; train until step() is False, or on all ranks call "
+    "learner.close() to stop early, learner.close(error) after an error, or learner.leave() to end only this job"
+)
+
 
 class ScriptSupervisor:
     """Carries out the decisions of launcher/restart_policy.py for the scripts on this machine.
@@ -175,6 +180,8 @@ class ScriptSupervisor:
                 self.failures[child.name] = child.failure_text(script.how_it_ended())
             case Action.STOP_RUN:
                 self._confirm_stop(script)
+            case Action.LEAVE if decision.ending is Ending.UNCLOSED:
+                self._show(f"{child.name} {UNCLOSED_TEXT}")
             case Action.LEAVE:
                 if not script.record.has_joined and len(self._scripts) > 1:
                     self._show(f"the script of {child.name} ended without joining the run")

@@ -19,7 +19,7 @@ from atoll.errors import AtollError, ConfigError, DivergedError, FinishedError, 
 from atoll.learner.arguments import NO_ARGUMENTS, JoinArguments
 from atoll.learner.backend import ModelBackend
 from atoll.learner.data.plain import check_no_early_reader
-from atoll.learner.driver import Driver, Rank
+from atoll.learner.driver import Rank
 from atoll.learner.endings import (
     SESSION_ERRORS,
     ending_of_error,
@@ -31,7 +31,6 @@ from atoll.learner.endings import (
 from atoll.learner.hyperparameter_policy import HyperparameterPolicy
 from atoll.learner.machine.events import End, EndKind
 from atoll.learner.notes import with_notes
-from atoll.learner.process.loop_watch import LoopExit, LoopWatch
 from atoll.learner.process.signals import EXIT_TERMINATED
 from atoll.learner.step_values import StepValues
 from atoll.method.translation import Translation
@@ -44,9 +43,6 @@ from atoll.protocol.reasons import NO_REASON, Reason, ReasonCode
 SEED_MAX = 2**31
 ROUNDING = 1e-6
 """Tolerance in steps, for a progress that is a whole number of them."""
-SWALLOWED_ERROR_TEXT = (
-    "an exception ended the training loop, and the script caught it; to stop early on purpose, use `break`"
-)
 _learners: set[BaseLearner] = set()
 """The open learners. The exit hook must find them, even if the script has dropped them."""
 
@@ -93,7 +89,6 @@ class BaseLearner:
         """The exception that has interrupted a step, as one line."""
         self._finished = False
         """Whether the learner has ended because the run is over."""
-        self._loop = LoopWatch()
         self._error: BaseException | None = None
         """An exception that Atoll has raised or passed on since the last step. The script may have swallowed it."""
         self._error_before_join = sys.exception()
@@ -206,7 +201,6 @@ class BaseLearner:
                 self._check_epochs()
                 self._check_accumulation()
                 check_no_early_reader(self._rank.data)
-                self._loop.find_training_function()
                 report_event(Trained())
                 self._rank.data.decide_privacy()
         self._error = None
@@ -260,7 +254,8 @@ class BaseLearner:
     def close(self, error: BaseException | None = None) -> None:
         """Stop training before the run is over; does nothing afterward. Unmerged work is lost.
 
-        Without an error, this is early stopping: the run ends once all its learners have stopped.
+        Without an error, this is early stopping: the run ends once all its learners have stopped. If a script exits
+        without this call, the run waits for it.
 
         Args:
             error: The exception that ended the training loop. Default: the one that is being handled, if any. After an
@@ -273,9 +268,9 @@ class BaseLearner:
         if failure is not None:
             self._close_after_error(failure)
         elif is_clean_exit(error):
-            self._end_job(can_upload=self._holds_model)
+            self._end_job()
         else:
-            self._stop_early(is_certain=True)
+            self._stop_early()
 
     def __enter__(self) -> Self:
         return self
@@ -364,25 +359,18 @@ class BaseLearner:
         return error
 
     def _close_at_exit(self) -> None:
-        """End a learner that its script has not closed."""
+        """End a learner that its script has not closed. The run waits for it.
+
+        An exit hook sees neither the exit status nor caught exceptions. It uploads nothing, because the script may have
+        failed, or changed the model since its last step.
+        """
         if not self._is_open:
             return
         error = getattr(sys, "last_value", self._error)  # Python sets last_value for an exception that nobody caught.
         if error is not None:
             self._close_after_error(error)
-            return
-        match self._loop.how_it_ended():
-            case LoopExit.ERROR_SWALLOWED:
-                self._close_after_error(RunError(SWALLOWED_ERROR_TEXT))
-            case LoopExit.EXITED:
-                # A learner with several ranks does not upload here, because its ranks would wait for each other. A rank
-                # that exits with an error must not wait, and an exit hook cannot see the exit status.
-                is_only_rank = isinstance(self._rank, Driver)
-                self._end_job(can_upload=self._holds_model and is_only_rank)
-            case LoopExit.RETURNED_THEN_EXITED:
-                self._stop_early(is_certain=False)
-            case LoopExit.RETURNED:
-                self._stop_early(is_certain=True)
+        else:
+            self._leave_without_upload(Ending.UNCLOSED)
 
     def _close_after_error(self, error: BaseException) -> None:
         if isinstance(error, Exception) and not isinstance(error, AtollError):
@@ -390,29 +378,32 @@ class BaseLearner:
         report_end(ending_of_error(error), error)
         self._release(type(error).__name__, reason_of_error(error))
 
-    def _end_job(self, *, can_upload: bool) -> None:
+    def _end_job(self) -> None:
         """Leave so that the run waits for the next job."""
         # Nothing is uploaded after SIGTERM, because the script's handler may have exited in the middle of a step.
+        if self._holds_model and self._rank.termination.deadline_ns is None:
+            self.hand_over()
+        else:
+            self._leave_without_upload(Ending.PLANNED)
+
+    def _leave_without_upload(self, ending: Ending) -> None:
         if self._rank.termination.deadline_ns is not None:
             report_end(Ending.PREEMPTED)
             self._release("closed", Reason(ReasonCode.INTERRUPTED))
-        elif can_upload:
-            self.hand_over()
         else:
-            report_end(Ending.PLANNED)
+            report_end(ending)
             self._release("closed", Reason(ReasonCode.JOB_ENDED))
 
-    def _stop_early(self, *, is_certain: bool) -> None:
+    def _stop_early(self) -> None:
         """Leave the run without an error, as in early stopping.
 
-        `is_certain` is False if the script may still exit with an error. If there is a launcher, the stop is always
-        provisional, and the launcher confirms it once the script has succeeded.
+        If there is a launcher, the stop is provisional, and the launcher confirms it once the script has succeeded.
         """
         if self._rank.termination.deadline_ns is None:
             report_event(Ended(Ending.STOPPED, session=self._rank.status.session))
         else:
             report_end(Ending.PREEMPTED)
-        is_certain = is_certain and self.steps > 0 and not has_launcher()
+        is_certain = self.steps > 0 and not has_launcher()
         self._release("closed", reason_of_stop(is_certain=is_certain))
 
     def _finish(self, end: End) -> None:
@@ -434,7 +425,6 @@ class BaseLearner:
     def _release(self, end_reason: str, reason: Reason) -> None:
         """Free the learner's resources. `end_reason` is for later error messages, and `reason` is for the syncer."""
         self._detach()
-        self._loop.close()
         self._rank.data.retire()
         _learners.discard(self)
         self._error = None

@@ -5,12 +5,9 @@ A *stage* is one call of `train` or `fit`. If a command has several, `--stage` s
 
 from __future__ import annotations
 
-import dis
 import inspect
-import itertools
 import os
 import sys
-from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
@@ -19,8 +16,6 @@ from atoll.common.script_state import ATTACH, own_folder
 from atoll.errors import ConfigError
 from atoll.protocol.ticket import is_off
 
-CALL_DEPTH_MAX = 3
-"""Depth of nested calls down to which a trainer's methods are searched for `atoll.join`."""
 _trained_in: set[int] = set()
 """The PID of this process, once an attached trainer has trained in it. Forks inherit the set."""
 
@@ -32,19 +27,16 @@ def is_wanted() -> bool:
     return bool(os.environ.get(ATTACH)) or os.getpid() in _trained_in
 
 
-def should_attach(parts: Iterable[Any]) -> bool:
+def should_attach() -> bool:
     """Return whether to attach to a trainer that is about to train.
 
-    Args:
-        parts: The trainer, its callbacks, and any other object whose hooks it calls.
-
     Returns:
-        False outside of `atoll run`, or if the script or one of these parts calls `atoll.join` by itself.
+        False outside of `atoll run`, with `--no-attach`, or if the script has already called `atoll.join`.
 
     Raises:
         ConfigError: An attached trainer of this learner has trained before.
     """
-    if not is_wanted() or any(map(calls_join, parts)):
+    if not is_wanted():
         return False
     if os.getpid() in _trained_in or own_record().is_run_over:
         raise ConfigError(
@@ -89,43 +81,6 @@ def separate_output_dir(args: Any, name: str) -> None:
     folder = Path(args.output_dir).absolute()
     if folder.name == name:
         args.hub_model_id = args.hub_model_id or folder.parent.name
-
-
-def calls_join(part: Any) -> bool:
-    """Return whether a method of this object calls `atoll.join`, as those of AtollCallback do."""
-    members = (member for kind in type(part).__mro__ for member in vars(kind).values())
-    return any(_calls_join(member, CALL_DEPTH_MAX) for member in members)
-
-
-def _calls_join(function: Any, depth: int) -> bool:
-    """Return whether a function calls `atoll.join`, directly or through up to `depth` of the user's functions."""
-    if inspect.isfunction(function):
-        function = inspect.unwrap(function)
-    if not inspect.isfunction(function):
-        return False
-    if (function.__module__, function.__name__) == ("atoll.learner.pytorch.join", "join"):
-        return True
-    code = function.__code__
-    if {"atoll", "join"} <= set(code.co_names):
-        operands = [instruction.argval for instruction in dis.get_instructions(code)]
-        if ("atoll", "join") in itertools.pairwise(operands):
-            return True
-    if depth == 0 or "site-packages" in code.co_filename:
-        return False
-    return any(_calls_join(callee, depth - 1) for callee in _possible_callees(function))
-
-
-def _possible_callees(function: Any) -> list[Any]:
-    """Return the objects that a function may call, judging by the names in its bytecode.
-
-    For `helper()`, that is the global `helper`. For `utils.helper()`, it is an attribute of the global module `utils`.
-    Names that match nothing give None.
-    """
-    names = function.__code__.co_names
-    named_globals = [function.__globals__.get(name) for name in names]
-    modules = filter(inspect.ismodule, named_globals)
-    module_attributes = [vars(module).get(name) for module in modules for name in names]
-    return named_globals + module_attributes
 
 
 def calling_trainer(kinds: type | tuple[type, ...]) -> Any:

@@ -3,14 +3,11 @@
 from __future__ import annotations
 
 import contextlib
-import dis
 import fcntl
-import inspect
 import logging
 import os
-import re
 import zlib
-from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
+from collections.abc import Callable, Generator, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -22,7 +19,6 @@ from atoll.common.script_events import EVENTS_FILE, NOT_ON_THE_TAPE, report_warn
 from atoll.errors import AtollError, ConfigError, DivergedError
 from atoll.learner.initial_weights import declare_weights, missing_weights
 from atoll.learner.process.default_name import NAME_LENGTH_MAX, process_name
-from atoll.learner.pytorch.checks.arguments import has_peft_adapter
 from atoll.learner.pytorch.parallel import zero
 from atoll.learner.pytorch.parallel.collectives import collective_device, group_of
 from atoll.protocol.config import RunConfig
@@ -36,11 +32,6 @@ RUN_MARK = "atoll_run"
 """Name of the file or the key in which a checkpoint or its folder holds the id of its run."""
 FORK_MARK = "atoll_fork"
 """Name of the empty file that shows that a folder's run is a fork."""
-HOOK_NAME = re.compile(r"on_(train_)?(epoch|step|batch)_\w+")
-FREEZING = re.compile(r"LOAD_CONST False\n(LOAD.*\n)+STORE_ATTR|requires_grad_.*\nLOAD_CONST False")
-"""The bytecode of `x.requires_grad = False` and of `x.requires_grad_(False)`."""
-THAWING = re.compile(r"STORE_ATTR requires_grad|LOAD_(?!CONST).*(requires_grad_|unfreeze|finetune_function)")
-"""The bytecode of any other change of `requires_grad`, and of calls that Lightning's fine-tuning callbacks make."""
 
 
 def learner_name(given: str | None) -> str:
@@ -69,14 +60,6 @@ def one_writer(folder: Path | None) -> Iterator[None]:
         yield
 
 
-def may_thaw(model: Any, callbacks: Iterable[Any]) -> bool:
-    """Guess whether the script will unfreeze parameters.
-
-    With a PEFT adapter the answer is always False, because a wrong guess would exchange the whole base model.
-    """
-    return any(map(thaws_layers, [*callbacks, model])) and not has_peft_adapter(model)
-
-
 def tokenizer_in(*owners: Any) -> Any:
     """Return the `tokenizer` of one of these objects, or of a loader's data set or collator; None if there is none."""
     for owner in owners:
@@ -85,19 +68,6 @@ def tokenizer_in(*owners: Any) -> Any:
             if tokenizer is not None:
                 return tokenizer
     return None
-
-
-def thaws_layers(part: Any) -> bool:
-    """Return whether a callback or a module seems to unfreeze parameters at some epoch or step.
-
-    A run's tensors are fixed when it begins. If this guess misses, `step` raises an error that has the remedy.
-    """
-    members = [member for kind in type(part).__mro__ for member in vars(kind).values()]
-    hooks = [member for member in members if inspect.isfunction(member) and HOOK_NAME.fullmatch(member.__name__)]
-    instructions = [instruction for hook in hooks for instruction in dis.get_instructions(hook)]
-    bytecode = "\n".join(f"{instruction.opname} {instruction.argrepr}" for instruction in instructions)
-    without_freezing = FREEZING.sub("", bytecode)
-    return THAWING.search(without_freezing) is not None
 
 
 def run_of(folder: str | Path) -> str:

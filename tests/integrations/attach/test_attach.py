@@ -18,8 +18,10 @@ from transformers import AutoModelForCausalLM, Trainer, TrainerCallback
 import atoll
 from atoll.common.script_events import EVENTS_FILE
 from atoll.common.script_state import ATTACH
-from atoll.errors import ConfigError
+from atoll.errors import ConfigError, OptimizerError
+from atoll.integrations.lightning import AtollCallback as LightningCallback
 from atoll.integrations.transformers.callback import AtollCallback, attach
+from atoll.learner.api import running_learners
 from atoll.monitor.view.reader import fold_run
 from atoll.plugin import attach as attaching
 from tests.scripts.tiny_gpt2 import trainer_of
@@ -71,33 +73,81 @@ def test_trainer__joins_when_it_trains__and_only_once(attached, steps, tmp_path:
             again.train()
 
 
-def connect(model, optimizer):
-    return atoll.join(model, optimizer, steps=1000)
-
-
-def test_calls_of_join__are_found_through_helpers__and_no_others() -> None:
-    class Saves:
-        def save(self, model):
-            atoll.load(model, os.path.join("run", "file"))
-
-    assert [attaching.calls_join(each) for each in (Joins(), AtollCallback(), Saves())] == [True, True, False]
-
-
 class Joins(TrainerCallback):
     def on_train_begin(self, args, state, control, model, optimizer, **_):
-        self.learner = connect(model, optimizer)
+        self.learner = atoll.join(model, optimizer, steps=1000)
 
     def on_train_end(self, *_, **__):
         self.learner.close()
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("callback", [AtollCallback, Joins])
-def test_a_script_that_joins_by_itself__is_left_alone(attached, callback: type, tmp_path: Path, caplog) -> None:
-    attached(tmp_path, own := callback(), max_steps=8).train()
+def test_a_trainer_with_its_own_callback__is_left_alone(attached, tmp_path: Path, caplog) -> None:
+    attached(tmp_path, own := AtollCallback(), max_steps=8).train()
     assert own.learner.name == "a"
     attached(tmp_path, max_steps=1).train()
     assert "attached" not in caplog.text
+
+
+@pytest.mark.slow
+def test_a_callback_that_joins__gets_an_error_whose_remedy_works(attached, steps, tmp_path, monkeypatch) -> None:
+    with pytest.raises(ConfigError, match="pass --no-attach"):
+        attached(tmp_path, Joins(), max_steps=8).train()
+    assert not steps
+    monkeypatch.setenv(ATTACH, "")
+    attached(tmp_path, own := Joins(), max_steps=8).train()
+    assert own.learner.name == "a"
+
+
+@pytest.mark.slow
+@IGNORE_TIPS
+@pytest.mark.parametrize("hook", ["on_fit_start", "on_train_start"])
+def test_a_lightning_module_that_joins__gets_an_error_with_the_remedy(attached, steps, tmp_path, hook: str) -> None:
+    def join(module: Module) -> None:
+        atoll.join(module, module.trainer.optimizers, steps=1000)
+
+    module = type("Joining", (Module,), {hook: join})()
+    trainer = lightning.Trainer(default_root_dir=tmp_path, max_epochs=1, **QUIET)
+    with pytest.raises(ConfigError, match="pass --no-attach"):
+        trainer.fit(module, DataLoader(DATA, BATCH), DataLoader(DATA, 100))
+    assert not steps
+    for learner in running_learners():
+        learner.close()
+
+
+@pytest.mark.slow
+@IGNORE_TIPS
+def test_a_lightning_module_that_brings_the_callback__is_left_alone(attached, tmp_path: Path, caplog) -> None:
+    own = LightningCallback()
+    module = Module()
+    module.configure_callbacks = lambda: [own]
+    trainer = lightning.Trainer(default_root_dir=tmp_path, max_epochs=1, **QUIET)
+    trainer.fit(module, DataLoader(DATA, BATCH), DataLoader(DATA, 100))
+    assert own.learner.steps > 0
+    assert "attached" not in caplog.text
+
+
+class Unfreezes(TrainerCallback):
+    def on_step_end(self, args, state, control, model, optimizer, **_):
+        if state.global_step == 2:
+            optimizer.add_param_group({"params": model.transformer.wpe.requires_grad_().parameters()})
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("follows_the_remedy", [False, True])
+def test_a_trainer_that_unfreezes__gets_an_error_whose_remedy_works(attached, tmp_path, follows_the_remedy) -> None:
+    own = AtollCallback(options=atoll.JoinOptions(exchange_frozen=True))
+    callbacks = [Unfreezes(), own] if follows_the_remedy else [Unfreezes()]
+    trainer = attached(
+        tmp_path, *callbacks, max_steps=24, lr_scheduler_type="reduce_lr_on_plateau", eval_strategy="epoch"
+    )
+    trainer.model.transformer.wpe.requires_grad_(False)
+    if follows_the_remedy:
+        trainer.train()
+        assert "transformer.wpe.weight" in {spec.name for spec in own.learner._local.specs}
+    else:
+        with pytest.raises(OptimizerError, match=r"wpe.weight' was unfrozen .*exchange_frozen=True.*AtollCallback"):
+            trainer.train()
 
 
 @pytest.mark.slow

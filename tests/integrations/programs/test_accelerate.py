@@ -13,6 +13,7 @@ from accelerate.state import AcceleratorState, GradientState
 from safetensors.torch import load_file
 
 import atoll
+from atoll.common.script_events import EVENTS_FILE, Ending, own_record
 from atoll.errors import ConfigError, JoinError
 from atoll.integrations.accelerate import run_epochs
 from atoll.learner.api import running_learners
@@ -52,15 +53,32 @@ def test_a_recipes_batch__sets_the_accumulation_and_the_budget(run, steps, tmp_p
     assert len(steps) % 3 == 0
 
 
-def test_a_loop_that_accumulates_by_itself__cannot_get_another_share(run) -> None:
-    run(learners=2, start_wait_ns=0, recipe_batch_tokens=2 * 3 * BATCH)
+@pytest.mark.parametrize(("accumulation", "share"), [(ACCUMULATION, 3), (1, 1)])
+def test_a_loop_that_accumulates_by_itself__cannot_get_a_share(run, accumulation: int, share: int) -> None:
+    run(learners=2, start_wait_ns=0, recipe_batch_tokens=2 * share * BATCH)
     accelerator, model, _, loader, _ = prepare(8)
+    accelerator.gradient_accumulation_steps = accumulation
     next(epochs := run_epochs(accelerator, steps=8))
     with pytest.raises(ConfigError, match=r"accelerator\.accumulate"):
         accelerator.backward(model(next(iter(loader))).sum())
     epochs.close()
     for learner in running_learners():
         learner.close()
+
+
+def test_after_a_break__end_training_stops_early(run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    run()
+    monkeypatch.setenv(EVENTS_FILE, str(tmp_path / "a.events"))
+    accelerator, model, optimizer, loader, _ = prepare(800)
+    for _ in run_epochs(accelerator, steps=800):
+        for batch in loader:
+            accelerator.backward(model(batch).square().mean())
+            optimizer.step()
+            optimizer.zero_grad()
+        break
+    assert accelerator.learner.running
+    accelerator.end_training()
+    assert own_record().ending is Ending.STOPPED
 
 
 def test_training_on_another_loader__is_an_error_at_the_first_batch(run) -> None:

@@ -9,11 +9,9 @@ from __future__ import annotations
 import contextlib
 import math
 import os
-import sys
 from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
-from types import CodeType
 from typing import Any
 from unittest.mock import patch
 
@@ -26,14 +24,13 @@ from atoll.learner.data.streams import batch_count
 from atoll.learner.pytorch.data.adapting import copy_with
 from atoll.learner.pytorch.data.replay import replace_iter
 from atoll.learner.pytorch.optim.undone_state import expect_rollbacks
-from atoll.plugin.program import Program
+from atoll.plugin.program import Program, wrap
 from atoll.plugin.trainer_recipe import fetch_trainer_recipe
 from atoll.plugin.trainers import (
     batch_size,
     has_schedule,
     learner_name,
     mark_checkpoint_on_failure,
-    may_thaw,
     resumable,
     tokenizer_in,
 )
@@ -43,7 +40,8 @@ def run_epochs(accelerator: Any, args: Any = None, *, loader: Any = None, **argu
     """Join a run with the objects that `accelerator.prepare` returned, and yield the run's epochs until it is over.
 
     Inside this loop, the training loader yields this learner's share of the epoch, and the schedulers follow the run.
-    After it, the model holds the run's final weights.
+    After it, the model holds the run's final weights. To stop early, call `accelerator.end_training()` after your
+    `break`. The learner is `accelerator.learner`.
 
     Args:
         accelerator: The script's `Accelerator`.
@@ -58,9 +56,10 @@ def run_epochs(accelerator: Any, args: Any = None, *, loader: Any = None, **argu
     if loader is None:
         loader = next(iter(accelerator._dataloaders), None)
     steps = getattr(args, "max_train_steps", None)
-    can_divide = _can_change_accumulation(accelerator, sys._getframe(1).f_code)
-    learner, accumulation = _join(accelerator, loader, steps, arguments, can_divide=can_divide)
-    with Loop(accelerator, learner, loader, accumulation) as loop:
+    learner, share = _join(accelerator, loader, steps, arguments)
+    accelerator.learner = learner
+    wrap(accelerator, "end_training", partial(_end_training, learner))
+    with Loop(accelerator, learner, loader, share) as loop:
         if steps:
             loop.enter_context(patch.object(args, "max_train_steps", Unreachable(steps)))
         epoch = next(learner.epochs())  # From now on, each loop over batches ends with the run's epoch.
@@ -75,27 +74,26 @@ def run_epochs(accelerator: Any, args: Any = None, *, loader: Any = None, **argu
             loop.end_epoch()
 
 
-def _can_change_accumulation(accelerator: Any, loop: CodeType) -> bool:
-    """Return whether the loop leaves its accumulation to `accelerator.accumulate`. DeepSpeed keeps its own."""
-    is_used = accelerator.gradient_accumulation_steps > 1 or "accumulate" in loop.co_names
-    return is_used and accelerator.state.deepspeed_plugin is None
+def _end_training(learner: Any, end_training: Callable[[], None]) -> None:
+    """Stop early if the script has left its loop before the end of the run."""
+    learner.close()
+    end_training()
 
 
-def _join(
-    accelerator: Any, loader: Any, steps: int | None, given: dict[str, Any], *, can_divide: bool
-) -> tuple[Any, int]:
-    """Return the learner, and the batches in each of its steps."""
+def _join(accelerator: Any, loader: Any, steps: int | None, given: dict[str, Any]) -> tuple[Any, int | None]:
+    """Return the learner, and its share of the recipe's batch in batches per step; None without a recipe."""
     models = [model for model in accelerator._models if _is_trained(model)]
     if not models or not accelerator._optimizers or loader is None:
         raise ConfigError("run_epochs needs a model, an optimizer and a loader; pass them to accelerator.prepare first")
     model = nn.ModuleList(models) if len(models) > 1 else models[0]
     accumulation = accelerator.gradient_accumulation_steps
+    can_divide = accelerator.state.deepspeed_plugin is None  # DeepSpeed keeps its own accumulation.
     recipe = fetch_trainer_recipe(loader, accumulation, given) if can_divide else None
     program = Program(
         length={"steps": steps} if steps else {},
         trainer_recipe=recipe,
         tokenizer=tokenizer_in(loader),
-        options={"loss_scaling": accelerator.scaler is not None, "exchange_frozen": may_thaw(model, ())},
+        options={"loss_scaling": accelerator.scaler is not None},
     )
     steps_per_epoch = math.ceil(batch_count(loader) / accumulation)
     arguments = {"steps_per_epoch": steps_per_epoch, **given, "name": learner_name(given.get("name"))}
@@ -103,7 +101,7 @@ def _join(
     for wrapper in accelerator._schedulers:
         if has_schedule(wrapper.scheduler):
             learner.follow(wrapper)
-    return learner, accumulation if recipe is None else learner.accumulation
+    return learner, None if recipe is None else learner.accumulation
 
 
 def _is_trained(model: nn.Module) -> bool:
@@ -134,7 +132,7 @@ class Unreachable(int):
 class Loop(contextlib.ExitStack):
     """Patches the loader and the accelerator until it is closed. A batch is reported when the next one is drawn."""
 
-    def __init__(self, accelerator: Any, learner: Any, loader: Any, accumulation: int) -> None:
+    def __init__(self, accelerator: Any, learner: Any, loader: Any, share: int | None) -> None:
         super().__init__()
         self._accelerator = accelerator
         self._learner = learner
@@ -142,9 +140,10 @@ class Loop(contextlib.ExitStack):
         self._batch_size: Any = None
         self._loss: Any = None
         self._has_trained = False
-        self._must_accumulate = accumulation != accelerator.gradient_accumulation_steps
+        self._must_accumulate = share is not None
         self._first_count = accelerator.step
         """The number of calls of `accelerator.accumulate` before the loop."""
+        accumulation = share or accelerator.gradient_accumulation_steps
         self.enter_context(patch.dict(accelerator.gradient_state.plugin_kwargs, num_steps=accumulation))
         self.callback(replace_iter(loader, self._batches))
         self.enter_context(patch.object(accelerator, "backward", partial(self._backward, accelerator.backward)))
@@ -168,7 +167,7 @@ class Loop(contextlib.ExitStack):
             )
         if self._must_accumulate and self._accelerator.step == self._first_count:
             raise ConfigError(
-                "the script accumulates gradients by itself, so Atoll cannot give it its share of "
+                "Atoll cannot set this script's accumulation, which it needs for its share of "
                 "--recipe-batch-tokens; train each batch inside `with accelerator.accumulate(model):`"
             )
         self._loss = loss.detach()

@@ -19,7 +19,9 @@ from atoll.errors import ConfigError
 from atoll.learner.data.streams import batch_count
 from atoll.learner.initial_weights import declare_weights, missing_weights
 from atoll.learner.notes import note
+from atoll.learner.options import DEFAULTS
 from atoll.learner.process.default_name import process_name
+from atoll.learner.pytorch.checks.arguments import has_peft_adapter
 from atoll.learner.pytorch.data.samplers import reorder
 from atoll.learner.pytorch.optim.undone_state import expect_rollbacks
 from atoll.plugin.attach import (
@@ -43,9 +45,7 @@ from atoll.plugin.trainers import (
     has_schedule,
     learner_name,
     mark_failure,
-    may_thaw,
     resumable,
-    thaws_layers,
     tokenizer_in,
 )
 from atoll.protocol.ticket import is_off
@@ -109,7 +109,8 @@ class AtollCallback(*_callback_classes()):  # type: ignore[misc]
         """Give the learner its own folder of checkpoints."""
         if self._is_attached and stage == "fit":
             others = [callback for callback in trainer.callbacks if callback is not self]
-            if trainer.fast_dev_run or not should_attach([trainer, module, *others]):
+            has_own_callback = any(isinstance(callback, AtollCallback) for callback in others)
+            if trainer.fast_dev_run or has_own_callback or not should_attach():
                 trainer.callbacks = others
                 return
         self._early_stage = early_stage() if self._is_attached else None
@@ -248,11 +249,18 @@ class AtollCallback(*_callback_classes()):  # type: ignore[misc]
             options={
                 "accumulation": self._accumulation,
                 "loss_scaling": str(trainer.precision) == "16-mixed",
-                "exchange_frozen": may_thaw(module, trainer.callbacks),
+                "exchange_frozen": self._unfreezes(trainer, module),
             },
             title=f"Lightning's Trainer of {type(module).__name__}",
             announces=self._is_attached and trainer.is_global_zero,
         )
+
+    def _unfreezes(self, trainer: Any, module: Any) -> bool:
+        """Return whether the script unfreezes layers, according to its options or the types of its callbacks."""
+        if self._arguments.get("options", DEFAULTS).exchange_frozen:
+            return True
+        # With a PEFT adapter, only the option may make the run exchange the whole base model.
+        return bool(_callbacks_of_class(trainer, "BaseFinetuning")) and not has_peft_adapter(module)
 
     def _check_after_join(self, trainer: Any) -> None:
         """Refuse a checkpoint or a folder of another run, and warn about callbacks that average the weights."""
@@ -280,7 +288,8 @@ class AtollCallback(*_callback_classes()):  # type: ignore[misc]
         progress = trainer.fit_loop.epoch_progress.current
         for skipped in range(trainer.current_epoch, self._epoch()):
             progress.completed = skipped
-            _replay_thawing(trainer, module)
+            if self._unfreezes(trainer, module):
+                _replay_epoch_start(trainer, module)
         progress.processed = self._epoch()
         progress.completed = self._epoch()
         if not any(isinstance(loader, RunBatches) for loader in trainer.fit_loop._combined_loader.flattened):
@@ -479,12 +488,13 @@ def _continue_numbers(trainer: Any, step: int) -> None:
     counts.completed += skipped
 
 
-def _replay_thawing(trainer: Any, module: Any) -> None:
-    """Run the hooks that unfreeze layers, for an epoch that this learner has missed."""
-    for callback in filter(thaws_layers, trainer.callbacks):
-        callback.on_train_epoch_start(trainer, module)
-    if thaws_layers(module):
-        module.on_train_epoch_start()
+def _replay_epoch_start(trainer: Any, module: Any) -> None:
+    """Run the hooks that can unfreeze layers, for an epoch that this learner has missed."""
+    for callback in trainer.callbacks:
+        is_built_in = type(callback).__module__.startswith(PACKAGES) or isinstance(callback, AtollCallback)
+        if _is_a(callback, "BaseFinetuning") or not is_built_in:
+            callback.on_train_epoch_start(trainer, module)
+    module.on_train_epoch_start()
 
 
 def _timers(trainer: Any) -> list[Any]:

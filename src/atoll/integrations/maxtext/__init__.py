@@ -14,6 +14,7 @@ INTERFACE = {
     "maxtext.utils.train_utils:prepare_before_run_start": "config state learning_rate_schedule start_step",
     "maxtext.common.data_loader:loader_exception_guard": "config",
     "maxtext.common.checkpointing:_handle_post_checkpoint_preemption": "checkpoint_manager step",
+    "maxtext.common.metric_logger:MetricLogger._finalize_eval_metrics": "train_step",
     "maxtext.optimizers.optimizers:get_adamw_mask": "config",
     "maxtext.input_pipeline.input_pipeline_interface:make_grain_train_iterator": "config global_mesh process_indices",
     "maxtext.input_pipeline.grain_data_processing:_parse_arrayrecord_patterns": "data_file_pattern mixture_config_path",

@@ -194,18 +194,30 @@ class MaxTextLoop:
         device["p_train_step"] = partial(self._step, device["p_train_step"])
         self._allow_iterations(1)
         wrap(checkpointing, "_handle_post_checkpoint_preemption", self._leave_if_preempted)
+        wrap(counters["metric_logger_instance"], "_finalize_eval_metrics", self._stop_at_target_loss)
 
     def _allow_iterations(self, count: int) -> None:
         """Let the loop end after this many iterations, including the current one."""
         self._limits["steps"] = self._counters["step"] + count
 
     def _leave_if_preempted(self, check: Callable[..., None], *args: Any, **kwargs: Any) -> None:
-        """Turn a preemption into a planned exit. MaxText signals it like early stopping, which would end the run."""
+        """Turn a preemption into a planned exit."""
         try:
             check(*args, **kwargs)
         except exceptions.StopTraining:
             self._learner.leave(_params_of(self._state))
             raise
+
+    def _stop_at_target_loss(self, finalize: Callable[..., None], *args: Any, **kwargs: Any) -> None:
+        """Turn `target_eval_loss` into an early stop."""
+        try:
+            finalize(*args, **kwargs)
+        except exceptions.StopTraining as error:
+            stop = error
+        else:
+            return
+        self._learner.close()  # Inside the `except` block, this would report a failure.
+        raise stop
 
     def _step(self, train_step: Callable[..., Any], state: Any, *batch: Any) -> tuple[Any, Any]:
         """Train one step and exchange work.

@@ -63,7 +63,7 @@ def patch_pretrain() -> None:
     """Make each call of `pretrain` a learner."""
 
     def pretrain(inner: Callable[..., Any], cfg_container: Any, *args: Any, **kwargs: Any) -> Any:
-        if cfg_container.validation.skip_train or not should_attach([]):
+        if cfg_container.validation.skip_train or not should_attach():
             return inner(cfg_container, *args, **kwargs)
         call = inspect.signature(inner).bind(cfg_container, *args, **kwargs)
         with TorchJob("Megatron") as job:

@@ -23,12 +23,12 @@ from atoll.plugin import TorchJob, random_weights, should_attach, wrap
 
 
 def patch_trainer() -> None:
-    """Make each new Trainer a learner, unless it calls `atoll.join` by itself."""
+    """Make each new Trainer a learner."""
     wrap(Trainer, "__init__", _create_learner)
 
 
 def _create_learner(create: Callable[[Any, Any], None], trainer: Any, config: Any) -> None:
-    if config.create_seed_checkpoint or not should_attach([trainer]):
+    if config.create_seed_checkpoint or not should_attach():
         create(trainer, config)
         return
     if config.optim.enable_cuda_graph:

@@ -30,7 +30,6 @@ from atoll.learner.pytorch.optim.undone_state import expect_rollbacks
 from atoll.plugin.attach import (
     allow_another_training,
     calling_trainer,
-    calls_join,
     early_stage,
     end_early_stage,
     is_wanted,
@@ -49,7 +48,6 @@ from atoll.plugin.trainers import (
     has_schedule,
     learner_name,
     mark_failure,
-    may_thaw,
     one_writer,
     resumable,
     run_of,
@@ -263,14 +261,12 @@ class AtollCallback(TrainerCallback):  # type: ignore[misc]
 
     def _infer_options(self, args: TrainingArguments, model: Any, *, can_divide: bool) -> dict[str, Any]:
         """Return the fields of `JoinOptions` that follow from the Trainer's settings."""
-        callbacks = [] if args.deepspeed else self._trainer.callback_handler.callbacks
         is_bf16 = args.bf16 or any(parameter.dtype == torch.bfloat16 for parameter in model.parameters())
         return {
             "accumulation": self._accumulation if can_divide else 1,
             "keep_lr": _generates_text(args),
             "tiny_steps": args.learning_rate <= TINY_LR and not is_bf16,  # bf16 loses such steps without Atoll too.
             "loss_scaling": args.fp16 or self._trainer.accelerator.scaler is not None,
-            "exchange_frozen": may_thaw(model, callbacks),
         }
 
     def _follow_schedule(self, script_steps: int) -> None:
@@ -374,15 +370,16 @@ class AtollCallback(TrainerCallback):  # type: ignore[misc]
 
 
 def attach(trainer: Any) -> None:
-    """Let a new Trainer join the run when it begins to train, unless the script joins by itself."""
+    """Let a new Trainer join the run when it begins to train, unless it has an AtollCallback."""
     callback = AtollCallback()
     callback._is_attached = True
 
-    def script_objects() -> list[Any]:
-        return [trainer, *(other for other in trainer.callback_handler.callbacks if other is not callback)]
+    def has_own_callback() -> bool:
+        others = [other for other in trainer.callback_handler.callbacks if other is not callback]
+        return any(isinstance(other, AtollCallback) for other in others)
 
     def train(inner: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        if not should_attach(script_objects()):
+        if has_own_callback() or not should_attach():
             return inner(*args, **kwargs)
         stage = early_stage()
         if stage is not None:
@@ -407,7 +404,7 @@ def attach(trainer: Any) -> None:
         record_training_done()
         return result
 
-    if is_wanted() and not any(map(calls_join, script_objects())):
+    if is_wanted() and not has_own_callback():
         # The folder changes now, because a subclass's constructor may write to it. An early stage keeps the script's
         # folder, where the next stage will look for its result.
         if trainer.train_dataset is not None and early_stage() is None:

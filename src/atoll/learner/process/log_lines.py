@@ -271,7 +271,7 @@ def warn_of_leaving(
     if reason in (ReasonCode.LEFT, ReasonCode.STOPPING):
         remedy = "; to take part to the end, go over the data again until step() is False"
     elif reason is ReasonCode.JOB_ENDED:
-        remedy = "; to upload them, end the job with learner.leave()"
+        remedy = "; to upload them, end the job with learner.leave(); to end the run early, call learner.close()"
     _log.warning(
         "learner %s leaves at %.0f%% of the run: of its %s tokens the last %s are not merged yet; complete uploads "
         "are still merged, the rest is lost%s",

@@ -1,4 +1,4 @@
-"""A moving average that a script made before `join` continues from the run's weights; other copies stay as they are."""
+"""A moving average that a script made before `join` gets a warning. No copy is ever changed."""
 
 from __future__ import annotations
 
@@ -12,9 +12,11 @@ from typing import Any
 import pytest
 import torch
 from torch import Tensor, nn
-from torch.optim.swa_utils import AveragedModel
+from torch.optim.swa_utils import AveragedModel, get_ema_multi_avg_fn
 
 from atoll.learner.pytorch.checks.early_copies import CHECK_EVERY_STEPS, FROZEN_STEPS, EarlyCopies
+
+WARNING = "a moving average that the script made before atoll.join"
 
 
 def network(seed: int) -> nn.Sequential:
@@ -59,21 +61,37 @@ def distance(kept: list[Tensor], model: nn.Module) -> float:
     ids=["module", "wrapped", "other dtype", "part", "list", "state"],
 )
 @pytest.mark.parametrize("delay", [0, 50])
-def test_a_moving_average__continues_from_the_runs_weights(make: Callable[[Any], Any], delay: int) -> None:
-    kept = make(model := network(0))
+def test_a_moving_average__gets_one_warning__and_is_not_changed(make: Callable[[Any], Any], delay: int, caplog) -> None:
+    model = network(0)
+    container = make(model)
+    kept = tensors_of(container)
     copies = join(model, model)
-    for step in range(1, delay + 2 * CHECK_EVERY_STEPS):
-        follow(tensors_of(kept), model, 0.001 * (step > delay))
+    for step in range(1, delay + 3 * CHECK_EVERY_STEPS):
+        follow(kept, model, 0.001 * (step > delay))
+        before = [tensor.clone() for tensor in kept]
         copies.after_step(step)
-    assert distance(tensors_of(kept), model) < 1e-6
+        torch.testing.assert_close(kept, before, rtol=0, atol=0)
+    assert caplog.text.count(WARNING) == 1
+    assert "create it after join" in caplog.text
 
 
-def test_a_moving_average_inside_the_model() -> None:
+def test_a_moving_average_inside_the_model(caplog) -> None:
     model = nn.ModuleDict({"net": (net := network(0)), "ema": copy.deepcopy(net).requires_grad_(False)})
     copies = join(model, net)
     follow(tensors_of(model.ema), net, 0.01)
     copies.after_step(0)
-    assert distance(tensors_of(model.ema), net) == 0
+    assert WARNING in caplog.text
+
+
+def test_pytorchs_own_average__starts_from_the_runs_weights__and_gets_no_warning(caplog) -> None:
+    model = network(0)
+    average = AveragedModel(model, multi_avg_fn=get_ema_multi_avg_fn(0.999))
+    copies = join(model, model)
+    for step in range(1, 3 * CHECK_EVERY_STEPS):
+        average.update_parameters(model)
+        copies.after_step(step)
+    assert distance(tensors_of(average), model) < 1e-6
+    assert WARNING not in caplog.text
 
 
 @pytest.mark.parametrize("at_the_start", [False, True])
@@ -95,7 +113,7 @@ def test_a_copy_that_the_script_drops__is_freed() -> None:
     assert weight() is None
 
 
-def test_other_tensors__are_never_overwritten() -> None:
+def test_other_tensors__get_no_warning__and_are_not_changed(caplog) -> None:
     model = network(0)
     twin, best, cast, norm = *(copy.deepcopy(model) for _ in range(3)), nn.BatchNorm1d(8)
     copies = join(model, model)
@@ -107,6 +125,7 @@ def test_other_tensors__are_never_overwritten() -> None:
     before = copy.deepcopy(others := [each.detach() for part in (twin, best, cast, norm) for each in part.parameters()])
     copies.after_step(0)
     torch.testing.assert_close(others, before, rtol=0, atol=0)
+    assert WARNING not in caplog.text
 
 
 def test_scan__does_not_disturb_a_thread_that_is_building_a_tuple(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,7 +1,7 @@
-"""Finds copies of the weights that a script made before `atoll.join`, and restarts those that are moving averages.
+"""Finds copies of the weights that a script made before `atoll.join`, and warns about them. It changes no tensor.
 
-A moving average of the replaced weights would pull toward them for a long time. A reference model looks the same at
-first, but must keep its weights. So a copy is overwritten only once the script moves it toward the model.
+A moving average of the replaced weights pulls toward them for a long time. A reference model looks the same at first,
+so a copy counts as a moving average only once the script moves it toward the model.
 """
 
 from __future__ import annotations
@@ -43,23 +43,22 @@ Pairs = list[tuple[Tensor, Tensor]]
 class _Copy:
     """A copy of the model. Only one of its tensors, the *probe*, is watched."""
 
-    pairs: list[tuple[weakref.ref[Tensor], Tensor]]
-    """(Tensor of the copy, tensor of the model) pairs. The references are weak, so the script can free its copy."""
-    probe: int
-    """Index of the probe in `pairs`."""
+    probe: weakref.ref[Tensor]
+    """The reference is weak, so the script can free its copy."""
+    original: Tensor
+    """The model's tensor from which the probe was made."""
     before: Tensor
     """Values of the probe at the last check."""
     pending: tuple[AsyncHostCopy, AsyncHostCopy] | None = None
     """Samples of the probe and of the model's tensor that are on their way to the host."""
 
     def check(self) -> bool:
-        """Overwrite the copy if it has turned out to be a moving average. Returns whether it needs no more checks."""
-        probe_ref, original = self.pairs[self.probe]
-        probe = probe_ref()
+        """Warn if the copy has turned out to be a moving average. Returns whether it needs no more checks."""
+        probe = self.probe()
         if probe is None:
             return True
         if self.pending is None:
-            self.pending = (AsyncHostCopy(_sample_values(probe)), AsyncHostCopy(_sample_values(original)))
+            self.pending = (AsyncHostCopy(_sample_values(probe)), AsyncHostCopy(_sample_values(self.original)))
         probe_sample, model_sample = self.pending
         if not (probe_sample.ready and model_sample.ready):
             return False
@@ -70,19 +69,14 @@ class _Copy:
         self.before = now
         if torch.cosine_similarity(now - before, model - before, dim=0, eps=1e-20) < COSINE_MIN:
             return False  # It has not changed, or it was cast or trained.
-        # A copy that has moved most of the way to the model needs no reset.
+        # A copy that has moved most of the way to the model is harmless.
         is_nearer_to_old_weights = (now - before).norm() < (now - model).norm()
         if is_nearer_to_old_weights:
-            self._overwrite()
+            note(
+                "a moving average that the script made before atoll.join still holds the weights that the run "
+                "replaced; create it after join, or in a Trainer's on_train_begin or Lightning's on_train_start"
+            )
         return True
-
-    def _overwrite(self) -> None:
-        with torch.no_grad():
-            for tensor_ref, original in self.pairs:
-                tensor = tensor_ref()
-                if tensor is not None:
-                    local_of(tensor).copy_(local_of(original))
-        note("a moving average that the script made before atoll.join now continues from the run's weights")
 
 
 class EarlyCopies:
@@ -98,10 +92,8 @@ class EarlyCopies:
         for pairs in self._found:
             distances = [_matrix_distance(copy, original) for copy, original in pairs]
             if any(distances):
-                probe = distances.index(max(distances))
-                probe_tensor, _ = pairs[probe]
-                weak_pairs = [(weakref.ref(copy), original) for copy, original in pairs]
-                self._copies.append(_Copy(weak_pairs, probe, _sample_values(probe_tensor).cpu().clone()))
+                probe, original = pairs[distances.index(max(distances))]
+                self._copies.append(_Copy(weakref.ref(probe), original, _sample_values(probe).cpu().clone()))
         self._found = []
         self._reports_frozen = at_the_start
 
