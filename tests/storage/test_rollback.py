@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import itertools
 import os
 import shutil
 import subprocess
@@ -30,18 +29,29 @@ from atoll.storage.tape.records import PhaseLine
 from tests.support.checkpointed_run import Run
 from tests.support.fake_run import spoil
 
-CRASHING_ROLLBACK = """
-import itertools, os, sys
+CRASHING_ROLLBACKS = """
+import itertools, os, shutil, sys
 import atoll.cli.main, atoll.cli.rollback
-run, crash_at = sys.argv[1:]
+original, copies = sys.argv[1:]
 atoll.cli.rollback.refresh_summary = lambda run: None
 os.fsync = lambda fd: None
-calls = itertools.count()
-for name in ("write", "link", "rename", "replace", "fdatasync"):
-    real = getattr(os, name)
-    setattr(os, name, lambda *args, real=real: os._exit(9) if next(calls) == int(crash_at) else real(*args))
-sys.exit(atoll.cli.main.main(["rollback", run, "--to", "6"]))
+
+def roll_back(run, crash_at):
+    calls = itertools.count()
+    for name in ("write", "link", "rename", "replace", "fdatasync"):
+        real = getattr(os, name)
+        setattr(os, name, lambda *args, real=real: os._exit(9) if next(calls) == crash_at else real(*args))
+    return atoll.cli.main.main(["rollback", run, "--to", "6"])
+
+for crash_at in itertools.count():
+    run = shutil.copytree(original, f"{copies}/{crash_at}")
+    if os.fork() == 0:
+        sys.exit(roll_back(run, crash_at))
+    status = os.waitstatus_to_exitcode(os.wait()[1])
+    if status != 9:
+        sys.exit(status)
 """
+"""Crashes a rollback at each of its writes, in a copy of the run. Forks spare it the imports."""
 
 
 @pytest.fixture
@@ -85,19 +95,17 @@ def test_rollback__can_skip_the_undone_data__and_lower_the_learning_rate(run, ca
 
 
 def test_rollback__crashed_at_any_write__is_complete_or_void__and_can_be_repeated(run, tmp_path, monkeypatch) -> None:
-    original = run.path
-    outcomes = set()
+    copies = tmp_path / "copies"
+    # Forking here could hang, because earlier tests may have left threads of gRPC in this process.
+    subprocess.check_call([sys.executable, "-c", CRASHING_ROLLBACKS, str(run.path), str(copies)])
     monkeypatch.setattr(os, "fsync", lambda fd: None)
-    for crash_at in itertools.count():
-        run.path = shutil.copytree(original, tmp_path / f"copy{crash_at}")
-        # Forking could hang, because earlier tests may have left threads of gRPC in this process.
-        code = subprocess.call([sys.executable, "-c", CRASHING_ROLLBACK, str(run.path), str(crash_at)])
+    outcomes = set()
+    for copy in copies.iterdir():
+        run.path = copy
         outcomes.add((*run.slots(), run.state().progress))
         assert (rollback(run, "--to", "6"), run.slots()) == (0, [6, 4, 5])
         assert (rollback(run, "--to", "undo"), run.slots()) == (0, [15, 13, 14])
-        if code != 9:
-            break
-    assert (code, outcomes) == (0, {(15, 13, 14, 0.5), (6, 4, 5, 0.2)})
+    assert outcomes == {(15, 13, 14, 0.5), (6, 4, 5, 0.2)}
 
 
 @pytest.mark.parametrize("how", ["damaged", "gone"])
