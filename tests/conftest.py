@@ -1,6 +1,7 @@
 """For all tests: one thread of torch per process, busy machines fail nothing, and long files go first."""
 
 import gc
+import itertools
 import os
 import subprocess
 import sys
@@ -13,6 +14,7 @@ from hypothesis import HealthCheck, settings
 
 from atoll.common.script_events import EVENTS_FILE
 from tests.groups import GROUPS, group_of
+from tests.support.durations import load_durations, store_durations
 from tests.support.processes.child import Process, Start
 
 # Several processes with several threads each wait for one another.
@@ -25,31 +27,6 @@ settings.register_profile("nightly", settings.get_profile("atoll"), max_examples
 settings.load_profile("atoll")
 
 TESTS = Path(__file__).parent
-LONG = (
-    "integrations/contract/test_contract.py",
-    "launcher/test_service.py",
-    "launcher/test_endings.py",
-    "integrations/attach/test_slow_sites.py",
-    "learner/pytorch/gpu/test_trainer.py",
-    "end_to_end/wan/test_internet.py",
-    "end_to_end/ranks/test_ranks.py",
-    "integrations/test_transformers.py",
-    "launcher/buckets/test_bucket.py",
-    "launcher/test_extend_and_roll_back.py",
-    "integrations/attach/test_libraries.py",
-    "end_to_end/test_restart.py",
-    "end_to_end/test_attacks.py",
-    "end_to_end/test_shards.py",
-    "launcher/test_damaged_runs.py",
-    "examples/clusters/test_slurm.py",
-    "examples/clusters/test_ray.py",
-    "benchmarks/test_goodput_slots.py",
-    "simulation/test_scenarios.py",
-    "simulation/test_found_by_search.py",
-    "audit/test_audit.py",
-    "learner/jax/test_jax_learners.py",
-)
-"""The files that take longest. Started first, they leave no worker alone at the end."""
 
 
 @pytest.fixture
@@ -122,6 +99,7 @@ def s3(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[subprocess.P
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--group", choices=list(GROUPS), help="collect only the files of this group of tests/groups.py")
+    parser.addoption("--store-durations", action="store_true", help="update tests/durations.json from this run")
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
@@ -136,12 +114,15 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
 @pytest.hookimpl(trylast=True)  # this hook must run after -m and -k
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Start with the longest files; the tests of a file stay in their order."""
+    durations = load_durations()
+    items.sort(key=lambda item: -durations.get(item.nodeid.partition("::")[0], 0))
 
-    def rank(item: pytest.Item) -> int:
-        file = item.path.relative_to(TESTS).as_posix()
-        return LONG.index(file) if file in LONG else len(LONG)
 
-    items.sort(key=rank)
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: pytest.Config) -> None:
+    """Store the durations if asked to. With several workers, only their controller has all reports."""
+    if config.getoption("store_durations") and not hasattr(config, "workerinput"):
+        results = itertools.chain.from_iterable(terminalreporter.stats.values())
+        store_durations(result for result in results if isinstance(result, pytest.TestReport))
 
 
 def pytest_collection() -> None:

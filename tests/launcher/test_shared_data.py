@@ -75,6 +75,7 @@ def test_textbook_loop__reads_its_epochs_once__and_ends_its_schedule(start_atoll
     launcher = start_atoll("run", "--run", "run", f"--learners={learners}", *FAST, "--", *command)
     output = launcher.communicate()[0]
     assert launcher.returncode == 0, output
+    assert "exited without learner.close()" not in output, "the last epoch lasts until the run is over"
     logs = [file.read_text().splitlines() for file in sorted(tmp_path.glob("run/logs/l?.log"))]
     results = [[json.loads(line) for line in lines if line.startswith("[{")] for lines in logs]
     assert [len(each) for each in results] == [ranks] * learners
