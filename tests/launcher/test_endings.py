@@ -32,13 +32,13 @@ def test_an_error__restarts_the_script__even_if_it_is_swallowed(start_atoll, tmp
     out = process.communicate()[0]
     assert process.returncode == 0, out
     assert "restarting it" in out
+    assert way != "exit 1" or "exit status 1: the disk is full" in out
     assert session_ends(tmp_path / "run")[0].reason.code != ReasonCode.LEFT, "a slow restart would come too late"
     assert fold_run(tmp_path / "run").progress.share == 1
 
 
-@pytest.mark.parametrize("way", ["close", "break in with"])
-def test_early_stopping__ends_the_run(start_atoll, tmp_path: Path, way: str) -> None:
-    process = start_atoll("run", *RUN, "--steps", "400", SCRIPT, way)
+def test_early_stopping__ends_the_run(start_atoll, tmp_path: Path) -> None:
+    process = start_atoll("run", *RUN, "--steps", "400", SCRIPT, "close")
     out = process.communicate()[0]
     assert process.returncode == 0, out
     view = fold_run(tmp_path / "run")

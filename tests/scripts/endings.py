@@ -77,7 +77,7 @@ def main(way):
         case "close":
             learner.close()
         case "exit 1":
-            sys.exit(1)
+            sys.exit("the disk is full")
         case "return 1":
             return 1
         case "close and exit 1":

@@ -39,6 +39,8 @@ KILLED_RANK = re.compile(r"traceback : Signal \d+ \((\w+)\)")
 """The line in which torchrun reports a rank that a signal has ended."""
 FILLER = re.compile(r"To enable traceback see|error_file: <N/A>")
 """The last lines of torchrun, after the exit status of a rank."""
+LEAVING = re.compile(r"learner \S+ leaves at \d+% of the run")
+"""The warning of a learner's exit hook, which follows the cause of the exit."""
 
 
 def read_tail(log: Path, start_bytes: int, stop_bytes: int) -> list[str]:
@@ -54,6 +56,7 @@ def read_tail(log: Path, start_bytes: int, stop_bytes: int) -> list[str]:
 
 def last_error(lines: Sequence[str]) -> str:
     """Return the line that best explains a failure to a person, or else the last line with a word."""
+    lines = [line for line in lines if not LEAVING.search(line)]
     errors = []
     for line in lines:
         exception = EXCEPTION.match(line)
