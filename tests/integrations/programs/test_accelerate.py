@@ -17,6 +17,7 @@ from atoll.common.script_events import EVENTS_FILE, Ending, own_record
 from atoll.errors import ConfigError, JoinError
 from atoll.integrations.accelerate import run_epochs
 from atoll.learner.api import running_learners
+from atoll.learner.driver import Driver
 from tests.scripts import no_trainer
 from tests.scripts.no_trainer import ACCUMULATION, BATCH, LR, prepare, train
 
@@ -119,12 +120,15 @@ def test_a_half_written_checkpoint__fails_only_one_start(run, steps, tmp_path: P
     assert steps
 
 
-def test_a_start_that_skips_its_checkpoint__does_not_supply_the_first_model(run, tmp_path: Path, caplog) -> None:
+def test_a_start_that_skips_its_checkpoint__does_not_supply_the_first_model(run, tmp_path, caplog, monkeypatch) -> None:
     run()
+    start = Driver.start
+    # Shorten only the wait for the parameters. Connecting takes long on a busy machine.
+    monkeypatch.setattr(Driver, "start", lambda driver, _: start(driver, 3.0))
     (tmp_path / "a/step_20").mkdir(parents=True)
     args = Namespace(max_train_steps=8, output_dir=tmp_path / "a", kill_at=0)
     with pytest.raises(FileNotFoundError):
         train(args)
     with pytest.raises(JoinError, match="no first parameters"):
-        train(args, timeout_s=15)
+        train(args)
     assert "has not loaded the checkpoint" in caplog.text
