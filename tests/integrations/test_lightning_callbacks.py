@@ -97,18 +97,15 @@ def test_a_late_learner__unfreezes_what_the_others_have(run, tmp_path: Path) -> 
     assert min(late.seen) == max(first.seen) == (2, (0.01, 0.002), 1)
 
 
-def unfreeze_in_epoch_1(module: Layers) -> None:
-    if module.current_epoch == 1:
-        module.trainer.optimizers[0].add_param_group({"params": module.backbone.requires_grad_().parameters()})
-
-
 class Unfreezing(Layers):
-    on_train_epoch_start = unfreeze_in_epoch_1
+    def on_train_epoch_start(self):
+        if self.current_epoch == 1:
+            self.trainer.optimizers[0].add_param_group({"params": self.backbone.requires_grad_().parameters()})
 
 
 class Unfreezer(lightning.Callback):
     def on_train_epoch_start(self, trainer, module):
-        unfreeze_in_epoch_1(module)
+        Unfreezing.on_train_epoch_start(module)
 
 
 @pytest.mark.parametrize(("kind", "others"), [(Unfreezing, []), (Layers, [Unfreezer()])], ids=["module", "callback"])
