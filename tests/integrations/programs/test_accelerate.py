@@ -13,9 +13,11 @@ from accelerate.state import AcceleratorState, GradientState
 from safetensors.torch import load_file
 
 import atoll
+from atoll.common.script_events import EVENTS_FILE, Ending, own_record
 from atoll.errors import ConfigError, JoinError
 from atoll.integrations.accelerate import run_epochs
 from atoll.learner.api import running_learners
+from atoll.learner.driver import Driver
 from tests.scripts import no_trainer
 from tests.scripts.no_trainer import ACCUMULATION, BATCH, LR, prepare, train
 
@@ -52,15 +54,32 @@ def test_a_recipes_batch__sets_the_accumulation_and_the_budget(run, steps, tmp_p
     assert len(steps) % 3 == 0
 
 
-def test_a_loop_that_accumulates_by_itself__cannot_get_another_share(run) -> None:
-    run(learners=2, start_wait_ns=0, recipe_batch_tokens=2 * 3 * BATCH)
+@pytest.mark.parametrize(("accumulation", "share"), [(ACCUMULATION, 3), (1, 1)])
+def test_a_loop_that_accumulates_by_itself__cannot_get_a_share(run, accumulation: int, share: int) -> None:
+    run(learners=2, start_wait_ns=0, recipe_batch_tokens=2 * share * BATCH)
     accelerator, model, _, loader, _ = prepare(8)
+    accelerator.gradient_accumulation_steps = accumulation
     next(epochs := run_epochs(accelerator, steps=8))
     with pytest.raises(ConfigError, match=r"accelerator\.accumulate"):
         accelerator.backward(model(next(iter(loader))).sum())
     epochs.close()
     for learner in running_learners():
         learner.close()
+
+
+def test_after_a_break__end_training_stops_early(run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    run()
+    monkeypatch.setenv(EVENTS_FILE, str(tmp_path / "a.events"))
+    accelerator, model, optimizer, loader, _ = prepare(800)
+    for _ in run_epochs(accelerator, steps=800):
+        for batch in loader:
+            accelerator.backward(model(batch).square().mean())
+            optimizer.step()
+            optimizer.zero_grad()
+        break
+    assert accelerator.learner.running
+    accelerator.end_training()
+    assert own_record().ending is Ending.STOPPED
 
 
 def test_training_on_another_loader__is_an_error_at_the_first_batch(run) -> None:
@@ -101,12 +120,15 @@ def test_a_half_written_checkpoint__fails_only_one_start(run, steps, tmp_path: P
     assert steps
 
 
-def test_a_start_that_skips_its_checkpoint__does_not_supply_the_first_model(run, tmp_path: Path, caplog) -> None:
+def test_a_start_that_skips_its_checkpoint__does_not_supply_the_first_model(run, tmp_path, caplog, monkeypatch) -> None:
     run()
+    start = Driver.start
+    # Shorten only the wait for the parameters. Connecting takes long on a busy machine.
+    monkeypatch.setattr(Driver, "start", lambda driver, _: start(driver, 3.0))
     (tmp_path / "a/step_20").mkdir(parents=True)
     args = Namespace(max_train_steps=8, output_dir=tmp_path / "a", kill_at=0)
     with pytest.raises(FileNotFoundError):
         train(args)
     with pytest.raises(JoinError, match="no first parameters"):
-        train(args, timeout_s=15)
+        train(args)
     assert "has not loaded the checkpoint" in caplog.text
