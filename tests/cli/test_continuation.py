@@ -15,7 +15,7 @@ from tests.support.paths import ROOT
 
 @pytest.fixture
 def run(tmp_path: Path) -> Path:
-    return shutil.copytree(ROOT / "tests/stored_runs/0.9/paused/run", tmp_path / "run")
+    return shutil.copytree(ROOT / "tests/stored_runs/0.10/paused/run", tmp_path / "run")
 
 
 @pytest.mark.parametrize(

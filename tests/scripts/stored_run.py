@@ -1,6 +1,6 @@
-"""The learner of the runs in tests/stored_runs/: stored_run.py files|rows LOG. It appends the data it reads to LOG.
+"""The learner of the runs in tests/stored_runs/: stored_run.py files|rows|epochs LOG.
 
-Stored runs depend on this model and this data, so neither may change.
+It appends the data it reads to LOG. Stored runs depend on this model and this data, so neither may change.
 """
 
 import sys
@@ -25,6 +25,10 @@ if kind == "files":
     learner = atoll.join(model, optimizer, tokens=recipe.tokens, options=atoll.JoinOptions(recipe=recipe))
     paths = atoll.files([f"part-{number}" for number in range(200)])
     batches = ([f"{path}:{offset}"] for path in paths for offset in range(10))
+elif kind == "epochs":
+    learner = atoll.join(model, optimizer, epochs=3)
+    loader = torch.utils.data.DataLoader(range(640), batch_size=BATCH, shuffle=True)
+    batches = (batch.tolist() for _ in learner.epochs() for batch in learner.batches(loader))
 else:
     learner = atoll.join(model, optimizer)
     loader = torch.utils.data.DataLoader(range(8000), batch_size=BATCH, shuffle=True)

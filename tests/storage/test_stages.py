@@ -43,7 +43,7 @@ def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(os, "fsync", lambda fd: None)
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
-    return Path(shutil.copytree(ROOT / "tests/stored_runs/0.9/paused/run", "run"))
+    return Path(shutil.copytree(ROOT / "tests/stored_runs/0.10/paused/run", "run"))
 
 
 def files_of(folder: Path) -> dict[Path, bytes]:
@@ -168,7 +168,7 @@ def test_fork__that_is_overtaken_during_its_copy__leaves_the_other_intact(
     def copy_slowly(*arguments):
         monkeypatch.setattr(fork, "copy_checkpoint", copy_checkpoint)
         copy = copy_checkpoint(*arguments) if has_copied else None
-        assert main(["fork", "run", "fork", "--at", "11"]) == 0
+        assert main(["fork", "run", "fork", "--at", str(checkpoints_of(run)[-2].slot)]) == 0
         finished.update(files_of(Path("fork")))
         return copy or copy_checkpoint(*arguments)
 
@@ -254,7 +254,7 @@ def test_impossible_new_recipe__changes_nothing(run: Path, capsys, words: list[s
 
 
 def test_new_recipe_after_a_crash__drops_no_merges_unasked(capsys, monkeypatch) -> None:
-    crashed = Path(shutil.copytree(ROOT / "tests/stored_runs/0.9/killed/run", "crashed"))
+    crashed = Path(shutil.copytree(ROOT / "tests/stored_runs/0.10/killed/run", "crashed"))
     poll = TermWatch.poll
     monkeypatch.setattr(TermWatch, "poll", lambda watch: poll(watch) or True)
     assert main(["resume", "crashed", "--new-recipe"]) == 2
@@ -335,7 +335,8 @@ def test_rollback__undoes_a_new_recipe(run: Path, capsys) -> None:
 )
 def test_store_of_a_newer_version__is_refused_before_anything_is_written(run: Path, capsys, command: str) -> None:
     [tape] = (run / "tape").iterdir()
-    tape.write_text(tape.read_text().replace('"schema":15', f'"schema":{TAPE_SCHEMA + 1},"version":"0.99.0"', 1))
+    newer = f'"schema":{TAPE_SCHEMA + 1}'
+    tape.write_text(tape.read_text().replace('"schema":16', newer, 1).replace('"0.10.0"', '"0.99.0"'))
     before = files_of(run)
     assert main(command.split()) == 2
     assert "install version 0.99.0" in capsys.readouterr().err

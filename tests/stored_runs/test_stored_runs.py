@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import json
 import shutil
+from collections import Counter
 from dataclasses import replace
 from pathlib import Path
 from statistics import fmean
 
 import pytest
 
+from atoll.cli.main import main
+from atoll.cli.rollback import checkpoints_of
 from atoll.errors import RunError
 from atoll.protocol.sites import site_token
 from atoll.storage.directory import run_directory
@@ -22,9 +25,11 @@ from atoll.tensors.shard_parts import hash_of_cut
 from atoll.testing.ports import free_port
 from benchmarks.speed.rehearsal.jobs import MODELS, tensors_of
 from tests.support.real_runs import assert_nothing_counts_twice, lines_of
-from tests.support.record_runs import READ_LOG, SCRIPT, SITES, read_steps
+from tests.support.record_runs import LOOP, READ_LOG, SCRIPT, SITES, read_positions, read_steps
 
 VERSIONS = sorted(Path(__file__).parent.glob("[0-9]*"))
+UNMERGED_ROWS = 160
+"""Most rows that a site trains after its last merge, at a pause and at the end together."""
 each_version = pytest.mark.parametrize("version", VERSIONS, ids=lambda path: path.name)
 
 
@@ -51,6 +56,41 @@ def check_finished(folder: Path) -> dict:
     return summary
 
 
+@pytest.fixture
+def finish(start_atoll, tmp_path: Path):
+    """A function that trains the run in `tmp_path` to its end with one site, and returns its summary."""
+
+    def finish_with(*command: str) -> dict:
+        address = f"127.0.0.1:{free_port()}"
+        add_credentials(tmp_path / "run", address)
+        syncer = start_atoll("syncer", "--run", "run", "--listen", address)
+        site = start_atoll("run", *command, "new.txt", ATOLL_JOIN="./run", ATOLL_NAME="a")
+        for process in (site, syncer):
+            output, _ = process.communicate()
+            assert process.returncode == 0, output
+        return check_finished(tmp_path)
+
+    return finish_with
+
+
+def check_loop(folder: Path, summary: dict, *, progress: float, tokens: int, batch: int) -> list[dict]:
+    """Check that stored_loop.py has trained its recipe from `progress` to the end, and return its new positions."""
+    positions = read_positions(folder / "new.txt")
+    _, new_rows = read_steps(folder / "new.txt")
+    assert positions[0]["progress"] == pytest.approx(progress, abs=0.03)
+    assert len(new_rows) == batch * len(positions)
+    assert len(new_rows) == pytest.approx((1 - progress) * tokens, abs=0.1 * tokens)
+    assert (summary["recipe"]["tokens"], summary["recipe"]["batch_tokens"]) == (tokens, batch)
+    assert summary["recipe"]["trained_tokens"] == pytest.approx(tokens, rel=0.05)
+    return positions
+
+
+def repeated_rows(folder: Path) -> set[str]:
+    _, old_rows = read_steps(folder / READ_LOG)
+    _, new_rows = read_steps(folder / "new.txt")
+    return set(old_rows) & set(new_rows)
+
+
 @each_version
 def test_paused_run__finishes_with_its_sites(version: Path, start_atoll, start_python, tmp_path: Path) -> None:
     shutil.copytree(version / "paused", tmp_path, dirs_exist_ok=True)
@@ -69,22 +109,68 @@ def test_paused_run__finishes_with_its_sites(version: Path, start_atoll, start_p
 
 
 @each_version
-def test_killed_run__finishes_from_its_checkpoint(version: Path, start_atoll, tmp_path: Path) -> None:
+def test_killed_run__finishes_from_its_checkpoint(version: Path, finish, tmp_path: Path) -> None:
     shutil.copytree(version / "killed", tmp_path, dirs_exist_ok=True)
-    address = f"127.0.0.1:{free_port()}"
-    add_credentials(tmp_path / "run", address)
-    syncer = start_atoll("syncer", "--run", "run", "--listen", address)
-    site = start_atoll("run", SCRIPT, "rows", "new.txt", ATOLL_JOIN="./run", ATOLL_NAME="a")
-    for process in (site, syncer):
-        output, _ = process.communicate()
-        assert process.returncode == 0, output
-    assert check_finished(tmp_path)["steps"] == pytest.approx(240, abs=8)
+    assert finish(SCRIPT, "rows")["steps"] == pytest.approx(240, abs=8)
     [reopened] = lines_of(tmp_path / "run", ReopenedLine)
     _, old_rows = read_steps(tmp_path / READ_LOG)
     _, new_rows = read_steps(tmp_path / "new.txt")
     saved_rows = old_rows[: int(reopened.ended_tokens)]
     assert saved_rows
     assert not set(saved_rows) & set(new_rows)
+
+
+@each_version
+def test_run_by_epochs__reads_each_row_three_times(version: Path, finish, tmp_path: Path) -> None:
+    shutil.copytree(version / "epochs", tmp_path, dirs_exist_ok=True)
+    finish(SCRIPT, "epochs")
+    _, old_rows = read_steps(tmp_path / READ_LOG)
+    _, new_rows = read_steps(tmp_path / "new.txt")
+    readings = Counter(old_rows + new_rows)
+    assert len(readings) == 640
+    assert min(readings.values()) == 3
+    assert readings.total() <= 3 * 640 + UNMERGED_ROWS
+
+
+@each_version
+def test_run_with_two_stages__finishes_the_second(version: Path, finish, tmp_path: Path) -> None:
+    shutil.copytree(version / "two_stages", tmp_path, dirs_exist_ok=True)
+    summary = finish(LOOP, "200", "16")
+    positions = check_loop(tmp_path, summary, progress=0.58, tokens=3200, batch=16)
+    assert {step["lr_factor"] for step in positions} == {0.5}
+    assert positions[0]["adam"] >= 200
+    assert len(repeated_rows(tmp_path)) <= UNMERGED_ROWS
+
+
+@each_version
+def test_run_with_two_stages__rolls_back_to_the_first(version: Path, finish, tmp_path: Path) -> None:
+    shutil.copytree(version / "two_stages", tmp_path, dirs_exist_ok=True)
+    run = tmp_path / "run"
+    first_stage_checkpoint = checkpoints_of(run)[1]
+    assert main(["rollback", str(run), "--to", str(first_stage_checkpoint.slot)]) == 0
+    summary = finish(LOOP, "400", "8")
+    positions = check_loop(tmp_path, summary, progress=0.2, tokens=3200, batch=8)
+    assert positions[0]["adam"] == 0
+    assert positions[-1]["lr_factor"] == 0.5
+
+
+@each_version
+def test_new_fork__finishes_its_parents_recipe(version: Path, finish, tmp_path: Path) -> None:
+    shutil.copytree(version / "new_fork", tmp_path, dirs_exist_ok=True)
+    summary = finish(LOOP, "400", "8")
+    check_loop(tmp_path, summary, progress=0.3, tokens=3200, batch=8)
+    assert len(repeated_rows(tmp_path)) <= UNMERGED_ROWS
+
+
+@each_version
+def test_trained_fork__finishes_its_own_recipe__above_its_checkpoints(version: Path, finish, tmp_path: Path) -> None:
+    shutil.copytree(version / "trained_fork", tmp_path, dirs_exist_ok=True)
+    [checkpoint] = tmp_path.glob("checkpoints/**/*.pt")
+    summary = finish(LOOP, "300", "8")
+    positions = check_loop(tmp_path, summary, progress=0.59, tokens=2400, batch=8)
+    assert positions[0]["adam"] >= 50
+    assert positions[0]["number"] >= int(checkpoint.stem)
+    assert len(repeated_rows(tmp_path)) <= UNMERGED_ROWS
 
 
 def test_cut_of_8b__stays_as_in_0_9() -> None:

@@ -1,4 +1,4 @@
-"""An upgrade from the real Atoll 0.9, which the clone's history provides."""
+"""An upgrade from the real Atoll 0.10, which the clone's history provides."""
 
 from __future__ import annotations
 
@@ -18,26 +18,27 @@ from tests.support.paths import ROOT
 from tests.support.real_runs import assert_nothing_counts_twice
 from tests.support.record_runs import SCRIPT, read_steps
 
-VERSION_0_9 = "3d93295b73a160995a0530fb9a5c79990a66fe4c"
+VERSION_0_10 = "53ecbac94158cd41b808f4a3079ac9f72cf29ba7"
 
 
 @pytest.fixture
 def old(tmp_path: Path) -> dict[str, str]:
-    """The environment in which Python imports version 0.9."""
-    archive = subprocess.run(["git", "archive", VERSION_0_9, "src/atoll"], cwd=ROOT, capture_output=True, check=False)
+    """The environment in which Python imports version 0.10."""
+    archive = subprocess.run(["git", "archive", VERSION_0_10, "src/atoll"], cwd=ROOT, capture_output=True, check=False)
     if archive.returncode:
-        pytest.skip("this clone lacks the history of version 0.9")
+        pytest.skip("this clone lacks the history of version 0.10")
     subprocess.run(["tar", "-x"], input=archive.stdout, cwd=tmp_path, check=True)
     return {"PYTHONPATH": os.pathsep.join([str(tmp_path / "src"), str(ROOT / "tests/support/startup")])}
 
 
 def names_both_versions(text: str) -> bool:
-    return any("0.9" in line and __version__ in line for line in text.splitlines())
+    return any("0.10" in line and __version__ in line for line in text.splitlines())
 
 
 @pytest.mark.slow
+@pytest.mark.skipif(__version__.startswith("0.10."), reason="this is still version 0.10")
 @pytest.mark.parametrize("end", ["terminate", "kill"])
-def test_run_of_0_9__continues_after_an_upgrade(old, start_atoll, tmp_path: Path, end: str) -> None:
+def test_run_of_0_10__continues_after_an_upgrade(old, start_atoll, tmp_path: Path, end: str) -> None:
     run = tmp_path / "run"
     syncer_command = ("syncer", "--run", "run", "--listen", f"127.0.0.1:{free_port()}", "--steps", "900", *FAST)
 
@@ -77,9 +78,9 @@ def test_run_of_0_9__continues_after_an_upgrade(old, start_atoll, tmp_path: Path
     console, _ = syncer.communicate(timeout=60)
     assert (syncer.returncode, names_both_versions(console)) == (0, True)
     assert_nothing_counts_twice(run)
-    assert json.loads((run / "summary.json").read_text())["versions"]["atoll"].startswith("0.9")
+    assert json.loads((run / "summary.json").read_text())["versions"]["atoll"].startswith("0.10")
     old_losses, old_rows = read_steps(tmp_path / "old.txt")
     new_losses, new_rows = read_steps(tmp_path / "new.txt")
     assert len(new_losses) <= 800
-    assert new_losses[0] < 0.25 * old_losses[0]  # Version 0.9 may still be at a saddle, with a loss of 1/8.
+    assert new_losses[0] < 0.25 * old_losses[0]  # The model may still be at a saddle, with a loss of 1/8.
     assert not set(old_rows[:800]) & set(new_rows)

@@ -1,4 +1,4 @@
-"""Records a paused and a killed run with the installed Atoll: `python -m tests.support.record_runs FOLDER`.
+"""Records runs in several states with the installed Atoll: `python -m tests.support.record_runs FOLDER`.
 
 Run it once for each release, and never edit its results.
 """
@@ -6,6 +6,7 @@ Run it once for each release, and never edit its results.
 from __future__ import annotations
 
 import atexit
+import json
 import os
 import shutil
 import socket
@@ -21,6 +22,7 @@ from tests.support.launched_runs import FAST, merges
 from tests.support.paths import SCRIPTS
 
 SCRIPT = str(SCRIPTS / "stored_run.py")
+LOOP = str(SCRIPTS / "stored_loop.py")
 SITES = ("berlin", "paris")
 READ_LOG = "read.txt"
 """One line per step: its loss, and then its data."""
@@ -34,6 +36,17 @@ def read_steps(log: Path) -> tuple[list[float], list[str]]:
     return [float(line[0]) for line in lines], [item for line in lines for item in line[1:]]
 
 
+def read_positions(log: Path) -> list[dict]:
+    """Return the position of each step that stored_loop.py has appended to this log."""
+    file = Path(f"{log}.jsonl")
+    complete_lines = file.read_text().split("\n")[:-1] if file.exists() else []
+    return [json.loads(line) for line in complete_lines]
+
+
+def run_atoll(folder: Path, *words: str) -> None:
+    subprocess.run(atoll_command(*words), cwd=folder, check=True)
+
+
 def start_syncer(folder: Path, *options: str) -> subprocess.Popen[bytes]:
     command = atoll_command("syncer", "--run", "run", "--listen", "127.0.0.1:0", *FAST, *options)
     syncer = subprocess.Popen(command, cwd=folder)
@@ -42,9 +55,27 @@ def start_syncer(folder: Path, *options: str) -> subprocess.Popen[bytes]:
     return syncer
 
 
-def start_learner(folder: Path, data: str, ticket: str) -> subprocess.Popen[bytes]:
+def start_learner(folder: Path, ticket: str, *command: str) -> subprocess.Popen[bytes]:
     environ = os.environ | {"ATOLL_JOIN": ticket, "ATOLL_NAME": "a"}
-    return subprocess.Popen([sys.executable, SCRIPT, data, READ_LOG], cwd=folder, env=environ)
+    return subprocess.Popen([sys.executable, *command, READ_LOG], cwd=folder, env=environ)
+
+
+def start_loop(folder: Path, steps: int, batch: int) -> subprocess.Popen[bytes]:
+    return start_learner(folder, str(folder / "run"), LOOP, str(steps), str(batch))
+
+
+def wait_for_progress(folder: Path, progress: float, loop: subprocess.Popen[bytes]) -> None:
+    def has_arrived() -> bool:
+        return any(step["progress"] >= progress for step in read_positions(folder / READ_LOG))
+
+    wait_for(has_arrived, f"a progress of {progress:.0%}", of=loop)
+
+
+def pause(syncer: subprocess.Popen[bytes], *learners: subprocess.Popen[bytes]) -> None:
+    syncer.terminate()
+    for learner in learners:
+        learner.kill()
+    syncer.wait()
 
 
 def record_paused(folder: Path) -> None:
@@ -53,24 +84,75 @@ def record_paused(folder: Path) -> None:
     learners = []
     for site in SITES:
         ticket = subprocess.check_output(atoll_command("ticket", "add", "run", site), cwd=folder, text=True)
-        learners.append(start_learner(folder, "files", ticket))
+        learners.append(start_learner(folder, ticket, SCRIPT, "files"))
     wait_for(lambda: len(merges(folder / "run")) >= 16, "some merges", of=syncer)
-    syncer.terminate()
-    for process in learners:
-        process.kill()
-    syncer.wait()
+    pause(syncer, *learners)
 
 
 def record_killed(folder: Path) -> None:
     """Record row leases, quantized updates, and merges that are newer than the last checkpoint."""
     run = folder / "run"
     syncer = start_syncer(folder, "--steps", "240", "--set", "bits=4")
-    learner = start_learner(folder, "rows", str(run))
+    learner = start_learner(folder, str(run), SCRIPT, "rows")
     wait_for(lambda: merges(run) and checkpoints_of(run)[-1].slot >= 8, "a checkpoint", of=syncer)
     wait_for(lambda: merges(run)[-1].slot > checkpoints_of(run)[-1].slot + 1, "later merges", of=syncer)
     for process in (syncer, learner):
         process.kill()
         process.wait()
+
+
+def record_epochs(folder: Path) -> None:
+    """Record a run of three epochs, paused in its second."""
+    syncer = start_syncer(folder)
+    learner = start_learner(folder, str(folder / "run"), SCRIPT, "epochs")
+    wait_for(lambda: len(merges(folder / "run")) >= 24, "the second epoch", of=syncer)
+    pause(syncer, learner)
+
+
+def record_two_stages(folder: Path) -> None:
+    """Record 400 steps of 8 rows with a halved learning rate, which then become 200 steps of 16 rows."""
+    syncer = start_syncer(folder)
+    loop = start_loop(folder, 400, 8)
+    wait_for_progress(folder, 0.1, loop)
+    run_atoll(folder, "set", "run", "lr-scale=0.5")
+    wait_for_progress(folder, 0.2, loop)
+    run_atoll(folder, "resume", "run", "--new-recipe")
+    loop.wait()
+    loop = start_loop(folder, 200, 16)
+    wait_for_progress(folder, 0.6, loop)
+    pause(syncer, loop)
+
+
+def record_new_fork(folder: Path) -> None:
+    """Record a fork that was never started. Its parent had trained 30% of 400 steps of 8 rows."""
+    with TemporaryDirectory() as name:
+        parent = Path(name)
+        syncer = start_syncer(parent)
+        loop = start_loop(parent, 400, 8)
+        wait_for_progress(parent, 0.3, loop)
+        pause(syncer, loop)
+        run_atoll(parent, "fork", "run", str(folder / "run"))
+        for log in parent.glob(f"{READ_LOG}*"):
+            shutil.copy(log, folder)
+
+
+def record_trained_fork(folder: Path) -> None:
+    """Record a fork that its loop has shortened to 300 steps, and trained to 60%."""
+    record_new_fork(folder)
+    syncer = start_syncer(folder)
+    loop = start_loop(folder, 300, 8)
+    wait_for_progress(folder, 0.6, loop)
+    pause(syncer, loop)
+
+
+RECORDERS = {
+    "paused": record_paused,
+    "killed": record_killed,
+    "epochs": record_epochs,
+    "two_stages": record_two_stages,
+    "new_fork": record_new_fork,
+    "trained_fork": record_trained_fork,
+}
 
 
 def publish(folder: Path, target: Path) -> None:
@@ -80,7 +162,7 @@ def publish(folder: Path, target: Path) -> None:
 
 
 def main() -> None:
-    for name, record in {"paused": record_paused, "killed": record_killed}.items():
+    for name, record in RECORDERS.items():
         with TemporaryDirectory() as folder:
             record(Path(folder))
             publish(Path(folder), Path(sys.argv[1]) / name)
