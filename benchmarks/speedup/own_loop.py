@@ -73,7 +73,7 @@ def kill_first_rank(launcher_pid: int, site: str) -> None:
 
 
 def held_out_loss(lr: float, seed: int, *, with_atoll: bool) -> float:
-    """Train, and evaluate the checkpoint with the highest number."""
+    """Train, and evaluate the last checkpoint."""
     with tempfile.TemporaryDirectory(prefix="atoll-benchmark-") as name:
         folder = Path(name)
         python(folder, EXAMPLE / "shards.py", "data", "--seed", str(seed))

@@ -32,7 +32,7 @@ def save(folder: Path, step: int, model: nn.Module, optimizer: torch.optim.Optim
 def resume(folder: Path, model: nn.Module, optimizer: torch.optim.Optimizer) -> int:
     """Give all ranks the newest checkpoint, and return its step; 0 if there is none.
 
-    Only rank 0 reads the folder. Another site may be saving there, so two ranks could find different checkpoints.
+    Only rank 0 reads the folder. A fork's parent may be saving there, so two ranks could find different checkpoints.
     """
     is_distributed = dist.is_initialized()
     is_reader = not is_distributed or dist.get_rank() == 0

@@ -1,19 +1,20 @@
 """Print the loss of a model on held-out text, in nats per byte: python evaluate.py model.safetensors"""
 
 import argparse
+import os
 from pathlib import Path
 
 import torch
 import torch.nn.functional as F
 
-from checkpoints import newest
 from data import LENGTH, existing_file, read_text, windows
 from model import load_model
 
 
 def model_file(name: str) -> Path:
-    """Return the newest checkpoint in a folder, or else the file of this name."""
-    return newest(Path(name)) or existing_file(name)
+    """Return the checkpoint that was saved last in a folder or its subfolders, or else the file of this name."""
+    files = Path(name).rglob("step_*.safetensors")
+    return max(files, key=os.path.getmtime, default=None) or existing_file(name)
 
 
 parser = argparse.ArgumentParser(description="Print the loss of a model on held-out text, in nats per byte.")

@@ -1,4 +1,4 @@
-"""Pretrain with a data-parallel recipe, in the manner of nanochat. Atoll takes eight lines, and README.md has the diff.
+"""Pretrain with a data-parallel recipe, in the manner of nanochat. Atoll takes nine lines, and README.md has the diff.
 
 python shards.py data
 atoll run --learners 2 -- torchrun --nproc-per-node 2 pretrain.py data      two sites of two ranks each
@@ -58,7 +58,8 @@ optimizer = MuonAdamW(model, peak_lr)
 if ranks > 1:
     dist.init_process_group("nccl" if on_gpu else "gloo")
     model = DistributedDataParallel(model)
-step = resume(args.out, plain_model, optimizer)
+load_folder, save_folder = atoll.checkpoint_folders(args.out)
+step = resume(load_folder, plain_model, optimizer)
 
 
 def set_lr(position: int) -> None:
@@ -84,7 +85,7 @@ def train_step(accumulation: int) -> torch.Tensor:
 
 def save_checkpoint(step: int) -> None:
     if rank == 0:
-        print(f"saved {save(args.out, step, plain_model, optimizer)}", flush=True)
+        print(f"saved {save(save_folder, step, plain_model, optimizer)}", flush=True)
 
 
 learner = atoll.join(model, optimizer, steps=steps, batch_tokens=batch, micro_batch_tokens=micro, resumed_step=step)

@@ -16,12 +16,14 @@ if TYPE_CHECKING:
     from atoll.learner.data.sampler import Sampler
     from atoll.learner.options import JoinOptions
     from atoll.learner.pytorch.api import Learner
+    from atoll.learner.pytorch.checkpoint_folders import checkpoint_folders
     from atoll.learner.pytorch.join import join
     from atoll.learner.pytorch.load import load
 
-__all__ = ["JoinOptions", "Learner", "Sampler", "__version__", "files", "join", "load"]
+__all__ = ["JoinOptions", "Learner", "Sampler", "__version__", "checkpoint_folders", "files", "join", "load"]
 _MODULES = {
     "join": "pytorch.join",
+    "checkpoint_folders": "pytorch.checkpoint_folders",
     "load": "pytorch.load",
     "Learner": "pytorch.api",
     "JoinOptions": "options",

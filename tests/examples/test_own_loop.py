@@ -51,8 +51,8 @@ def data(tmp_path: Path) -> None:
         (tmp_path / f"data/shard_{file:04}.bin").write_bytes(b"".join(rows))
 
 
-def test_it_changes_at_most_eight_lines__and_the_pages_show_them() -> None:
-    assert sum(line.startswith("+") for line in DIFF.splitlines()) <= 8
+def test_it_changes_at_most_nine_lines__and_the_pages_show_them() -> None:
+    assert sum(line.startswith("+") for line in DIFF.splitlines()) <= 9
     assert "learner" not in without_atoll().split('"""', 2)[2]
     assert DIFF in (ROOT / "docs/guide/pretraining.md").read_text()
     [loop] = re.findall(r"```python\n(.*?)```", (ROOT / "README.md").read_text(), flags=re.DOTALL)
@@ -113,11 +113,12 @@ def test_two_sites_of_two_ranks__with_a_kill__train_the_recipe__and_skip_no_data
     assert repeated_files <= last_files, "only the files that the killed ranks had open are read again"
 
     merged = load_file(tmp_path / "run/model/model.safetensors")
-    newest = load_file(max((tmp_path / "checkpoints").glob("step_*.safetensors")))
-    assert all(torch.equal(newest[name], merged[name]) for name in merged)
     for site in ("l1", "l2"):
+        folder = f"checkpoints/{site}/{summary['run_id']}"
+        newest = load_file(max((tmp_path / folder).glob("step_*.safetensors")))
+        assert all(torch.equal(newest[name], merged[name]) for name in merged)
         log = (tmp_path / f"run/logs/{site}.log").read_text()
-        numbers = [int(number) for number in re.findall(r"saved checkpoints/step_(\d+)", log)]
+        numbers = [int(number) for number in re.findall(rf"saved {folder}/step_(\d+)", log)]
         assert len(numbers) > 5
         assert numbers == sorted(numbers)
         assert "Exception ignored" not in log

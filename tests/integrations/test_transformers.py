@@ -90,7 +90,7 @@ def test_learner_that_returns__skips_a_broken_checkpoint__and_joins_the_current_
 
 
 def test_learner_of_a_fork__resumes_its_own_folder__and_leaves_its_parents_alone(run, steps, tmp_path, monkeypatch):
-    run(first_run_id="parent", checkpoint_offset=10_000_000)
+    run(first_run_id="parent")
     arguments = {"num_train_epochs": 2, "save_strategy": "steps", "save_steps": 10, "logging_steps": 1}
     train_one_job(trainer_of(tmp_path, AtollCallback(), **arguments), steps=12)
     run_id = (tmp_path / "a/atoll_run").read_text()
@@ -106,7 +106,6 @@ def test_learner_of_a_fork__resumes_its_own_folder__and_leaves_its_parents_alone
     trainer.train(resume_from_checkpoint=True)
     assert logged(trainer, "loss", "step")[:10] == list(range(1, 11)), "the first job's log is in its checkpoint"
     assert len(steps) >= 2 * EPOCH_STEPS
-    assert trainer.state.global_step < 1000, "only loops count from the offset"
 
 
 @pytest.mark.slow

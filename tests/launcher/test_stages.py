@@ -9,7 +9,6 @@ from pathlib import Path
 from statistics import fmean
 
 import pytest
-import torch
 
 from atoll.launcher.handles.stored_run import StoredRun
 from atoll.learner.pytorch.optim.schedules import OBSERVED_STEPS
@@ -87,24 +86,26 @@ def test_adopted_run__doubles_its_batch__and_forks_a_cooldown(start_atoll, start
     before_the_fork = steps_in(main)
     (tmp_path / "hold").unlink()
     output_of(start_atoll("resume", "run"))
-    shutil.copytree(main, tmp_path / "parents")
-    cooldown = ("run", "--run", "cooldown", *LISTEN, "--", *LOOP)
-    assert "must not write beside" in output_of(start_atoll(*cooldown, "parents", "400", "16"), code=1)
     output_of(second)
     console = output_of(syncer)
     shutil.rmtree(tmp_path / "run/checkpoints")
-    output_of(start_atoll(*cooldown, "branch", "300", "16", "0.03", "longer context"))
+    doubled = take_steps(main)
+    parents_files = {file: file.read_bytes() for file in main.rglob("state")}
+    cooldown = ("run", "--run", "cooldown", *LISTEN, "--", *LOOP)
+    output_of(start_atoll(*cooldown, "main", "300", "16", "0.04", "longer context"))
 
-    doubled = steps_in(main)
-    branch = steps_in(tmp_path / "branch")
+    branch = steps_in(main)
+    assert parents_files == {file: file.read_bytes() for file in parents_files}
+    assert branch[0]["adam"] >= doubled[-1]["adam"] - 10, "the fork starts with its parent's newest moments"
+    assert {step["decay"] for step in branch} == {0.04}
     assert {(len(step["rows"]), step["decay"]) for step in doubled} == {(16, 0.03)}
     assert doubled[0]["adam"] >= 310
     assert doubled[0]["progress"] == pytest.approx(0.4, abs=0.03)
     assert branch[0]["progress"] == pytest.approx(before_the_fork[-1]["progress"] * 400 / 300, abs=0.06)
     assert follows_schedule(doubled, 0.03)
-    assert follows_schedule(branch, 0.03)
-    number, *_ = torch.load(tmp_path / "branch/state", weights_only=False)
-    assert number - StoredRun(tmp_path / "cooldown").config().checkpoint_offset == pytest.approx(len(branch), abs=40)
+    assert follows_schedule(branch, 0.04)
+    fork_id = StoredRun(tmp_path / "cooldown").config().run_id
+    assert len(list(main.glob(f"*/{fork_id}/state"))) == 1
     for run, later, tokens in (("run", doubled, TOKENS), ("cooldown", before_the_fork + branch, TOKENS * 3 / 4)):
         rows = rows_of(adopted + later)
         assert len(rows) - len(set(rows)) <= 2 * 4 * 16, "only the unreported steps at each boundary repeat"

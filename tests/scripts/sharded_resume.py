@@ -13,7 +13,8 @@ from torch.distributed.fsdp import fully_shard
 from torch.optim.optimizer import register_optimizer_step_post_hook
 from torch.utils.data import DataLoader
 
-from atoll.learner.pytorch.optim.undone_state import ROLLBACKS, UndoneState
+from atoll.learner.pytorch.optim.state_origin import StateOrigin, read_origin, write_origin
+from atoll.learner.pytorch.optim.undone_state import UndoneState
 
 IS_RESTART = Path("crashed").exists()
 STEPS = 12
@@ -22,9 +23,8 @@ CRASH_STEP = 5
 
 def record_count(_, optimizer) -> None:
     if IS_RESTART and not Path("loaded").exists():
-        Path("loaded").write_text(str(optimizer.param_groups[0].get(ROLLBACKS)))
-    for group in optimizer.param_groups:
-        group[ROLLBACKS] = 1
+        Path("loaded").write_text(str(read_origin(optimizer.param_groups).rollbacks))
+    write_origin(optimizer.param_groups, StateOrigin(1, "run 0"))
 
 
 def crash_once(optimizer, *_) -> None:

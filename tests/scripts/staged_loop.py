@@ -22,10 +22,10 @@ torch.manual_seed(0)
 model = torch.nn.Sequential(torch.nn.Linear(8, 8), torch.nn.Linear(8, 8))
 optimizer = torch.optim.AdamW(model.parameters(), lr, weight_decay=lr)
 scheduler = torch.optim.lr_scheduler.LinearLR(optimizer, 1.0, 0.0, total_iters=steps)
-folder.mkdir(exist_ok=True)
+load_folder, save_folder = atoll.checkpoint_folders(folder)
 step = 0
-if (folder / "state").exists():
-    step, *states = torch.load(folder / "state", weights_only=False)
+if (load_folder / "state").exists():
+    step, *states = torch.load(load_folder / "state", weights_only=False)
     for part, state in zip((model, optimizer, scheduler), states, strict=True):
         part.load_state_dict(state)
 
@@ -51,5 +51,5 @@ while learner.running:
     learner.step(loss=loss)
     if learner.checkpoint_step % 10 == 0:
         states = [part.state_dict() for part in (model, optimizer, scheduler)]
-        torch.save([learner.checkpoint_step, *states], folder / "unfinished")
-        (folder / "unfinished").replace(folder / "state")
+        torch.save([learner.checkpoint_step, *states], save_folder / "unfinished")
+        (save_folder / "unfinished").replace(save_folder / "state")

@@ -31,5 +31,5 @@ def oldest(folder):
 
 shards.read_rows = recorded_rows
 if os.environ["RANK"] == "1":
-    checkpoints.newest = oldest  # As if the other site had saved before rank 0 looked.
+    checkpoints.newest = oldest  # As if another process had saved before rank 0 looked.
 runpy.run_path(str(EXAMPLE / "pretrain.py"), run_name="__main__")

@@ -26,7 +26,7 @@ from atoll.protocol.stages import (
     requested_config,
     settings_of_stage,
 )
-from atoll.storage.tape.records import Checkpoint, SlotLine, StageLine, StartLine
+from atoll.storage.tape.records import Checkpoint, ProblemsLine, SlotLine, StageLine, StartLine
 from atoll.syncer.persistence.bootstrap import run_line
 from simulator.agent import SimAgent
 from simulator.specs import LearnerSpec, S
@@ -319,6 +319,30 @@ def test_adopting_run__waits_for_the_checkpoint__and_trains_the_rest(dies_at_s: 
     world.run()
     assert tokens_in_the_model(world) == pytest.approx(TOKENS / 3, abs=0.02 * TOKENS)
     assert compare_with_recipe(view_of(world)).trained_tokens == pytest.approx(TOKENS, rel=0.02)
+
+
+def site_at(name: str, step: int, joins_at_s: int = 0) -> LearnerSpec:
+    """Return a site that has resumed plain training at `step`."""
+    weights = half_trained(loaded_weights(f"step-{step}"), step, 600, "")
+    return replace(site(name), weights=weights, joins_at_ns=joins_at_s * S)
+
+
+@pytest.mark.parametrize("steps", [(100, 400), (400, 100)])
+@pytest.mark.parametrize("second_joins_at_s", [0, 100])
+def test_adopting_run__waits_for_all_sites__and_takes_the_newest_checkpoint(steps, second_joins_at_s: int) -> None:
+    world = new_world(site_at("a", steps[0]), site_at("b", steps[1], second_joins_at_s), adopt=1)
+    world.run_until(lambda: bool(world.records(StageLine)), limit_s=200)
+    [adopted] = world.records(StageLine)
+    assert adopted.progress == pytest.approx(2 / 3)
+
+
+def test_adopting_run__names_a_newer_checkpoint_that_comes_too_late() -> None:
+    late_sites = site_at("c", 100, joins_at_s=5), site_at("d", 400, joins_at_s=6)
+    world = new_world(site_at("a", 100), site("b"), *late_sites, adopt=1)
+    wait(world, 5.5)
+    assert "is not used" not in str(world.records(ProblemsLine))
+    wait(world, 2)
+    assert "checkpoint step-400 of learner d is not used" in str(world.records(ProblemsLine))
 
 
 def test_half_finished_training__is_refused_by_a_run_that_does_not_adopt() -> None:

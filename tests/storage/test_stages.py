@@ -23,6 +23,7 @@ from atoll.common import bucket
 from atoll.common.bucket import Location, parse_location
 from atoll.errors import RunError
 from atoll.launcher.handles.stored_run import StoredRun
+from atoll.learner.pytorch.optim.state_origin import current_stage
 from atoll.monitor.display.page_data import page_data
 from atoll.monitor.view.reader import fold_run
 from atoll.storage.checkpoints import fork
@@ -107,7 +108,7 @@ def test_fork__has_the_position_of_its_checkpoint__and_outlives_its_parent(run: 
     assert main(["fork", "fork", "grandchild"]) == 0
     grandchild = StoredRun(Path("grandchild")).config()
     assert grandchild.order_id == parent.run_id
-    assert 0 == parent.checkpoint_offset < config.checkpoint_offset < grandchild.checkpoint_offset
+    assert (config.parent_run_id, grandchild.parent_run_id) == (parent.run_id, config.run_id)
     capsys.readouterr()
     assert main(["status", "fork"]) == 0
     status = " ".join(capsys.readouterr().out.split())
@@ -310,7 +311,11 @@ def test_rollback__undoes_a_new_recipe(run: Path, capsys) -> None:
     assert main(["rollback", "run", "--to", str(checkpoints_of(run)[-1].slot)]) == 0
     assert "restored its checkpoint's recipe" in capsys.readouterr().out
     restored = StoredRun(run).config()
-    assert (restored.length, restored.learners, restored.config_wins) == (first.length, first.learners, True)
+    assert (restored.length, restored.learners, current_stage(restored).is_first) == (
+        first.length,
+        first.learners,
+        False,
+    )
     assert state_of(run).stage.permission is None
 
 

@@ -62,7 +62,7 @@ def main(options: ForkCommand) -> int:
     print(f"or with other sites:   atoll syncer --run {options.new} --expected-learners N")
     if first_line.progress >= 1:
         print("its config must be longer than the first run's, because a length is always the total")
-    print("give a Trainer or a loop of your own an empty folder for its checkpoints")
+    print("a loop of your own must get its folders from atoll.checkpoint_folders, or it saves among the first run's")
     return 0
 
 

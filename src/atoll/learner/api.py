@@ -135,8 +135,7 @@ class BaseLearner:
         """Number for your checkpoints and logs. It grows by one with each step, and never decreases.
 
         A site that restarts continues above all numbers of the run, also after a rollback. The run's end has the
-        highest number. Without restarts, it is this learner's step count until then. In a fork, a loop counts from a
-        multiple of 10,000,000.
+        highest number. Without restarts, it is this learner's step count until then.
         """
         return self._checkpoint_step
 
@@ -309,8 +308,7 @@ class BaseLearner:
         return batch.micro_tokens * (self._rank.accumulation or 1)
 
     def _add_checkpoint_step(self, report: Report) -> Report:
-        step = self._checkpoint_step - self._rank.status.checkpoint_offset
-        return replace(report, checkpoint_step=min(step, STEPS_MAX))
+        return replace(report, checkpoint_step=min(self._checkpoint_step, STEPS_MAX))
 
     def _check_accumulation(self) -> None:
         """Refuse a script that has kept its own accumulation. It would train more tokens than the run counts."""

@@ -81,8 +81,6 @@ class BoundaryStatus(NamedTuple):
     rollbacks: int = 0
     checkpoint_step: int = 0
     """The highest checkpoint number that this or another learner of the run may have used."""
-    checkpoint_offset: int = 0
-    """The part of that number that marks a fork. The syncer counts without it."""
 
 
 class Rank(Protocol):
@@ -140,7 +138,6 @@ class Driver:
         self.fixed_tokens: int | None = None
         """Tokens that each step counts; None if it counts what the script reports."""
         self.resumed_step = 0
-        self.checkpoint_offset = 0
         self._connection = connection
         self._step_logs = logs
         self._user_log = LearnerLog(connection.setup.address, self.client)
@@ -191,8 +188,7 @@ class Driver:
             has_merged=self._user_log.has_merged,
             lr_scale=run.lr_scale,
             rollbacks=run.rollbacks,
-            checkpoint_step=max(self.checkpoint_offset + run.checkpoint_step, self.resumed_step),
-            checkpoint_offset=self.checkpoint_offset,
+            checkpoint_step=max(run.checkpoint_step, self.resumed_step),
         )
 
     def start(self, timeout_s: float) -> None:

@@ -49,11 +49,6 @@ def declare_default_weights() -> None:
     _declared.insert(0, UNKNOWN_WEIGHTS)
 
 
-def is_loop_joining() -> bool:
-    """Return whether the next `join` comes from a loop, and not from a program's integration."""
-    return not _declared
-
-
 def declare_weights(weights: InitialWeights) -> None:
     """Record the origin for the next `join`. Raises ConfigError for a value of another type."""
     if not isinstance(weights, InitialWeights):

@@ -25,7 +25,7 @@ from atoll.learner.arguments import SCRIPT_OPTIMIZER, JoinArguments, OptimizerTr
 from atoll.learner.backend import ModelBackend
 from atoll.learner.data.leases import DataChoice, data_choice_of
 from atoll.learner.driver import Driver
-from atoll.learner.initial_weights import is_loop_joining, take_declared_weights
+from atoll.learner.initial_weights import take_declared_weights
 from atoll.learner.model_fragments import FastCopies, ModelFragments
 from atoll.learner.notes import forget_notes, note
 from atoll.learner.options import JoinOptions, check_waits
@@ -73,7 +73,6 @@ class PreparedJoin(NamedTuple):
     data_choice: DataChoice
     share: LoopShare
     resumed_step: int
-    is_loop: bool
 
 
 def join_run(
@@ -166,7 +165,6 @@ def prepare_join(
         has_adam=optimizer.has_adam,
         scales_decay=optimizer.scales_decay,
     )
-    is_loop = is_loop_joining()
     setup = Setup(
         address=access.address,
         run_id=options.run_id or access.run_id,
@@ -186,7 +184,7 @@ def prepare_join(
     )
     logs = SessionLogs(step_log_folder, setup.name)
     timeout_s = arguments.timeout_s + name_wait_s
-    return PreparedJoin(setup, timeout_s, logs, options, data_choice, share, arguments.resumed_step, is_loop)
+    return PreparedJoin(setup, timeout_s, logs, options, data_choice, share, arguments.resumed_step)
 
 
 def _name_wait_s(options: JoinOptions) -> float:
@@ -213,8 +211,6 @@ def start_driver(
         driver.data.choice = prepared.data_choice
         driver.accumulation = prepared.share.accumulation
         driver.resumed_step = prepared.resumed_step
-        if prepared.is_loop:
-            driver.checkpoint_offset = connection.settings.checkpoint_offset
         if prepared.share.recipe is not None and not prepared.options.batch_varies:
             driver.fixed_tokens = prepared.share.recipe.own_batch_tokens
         driver.start(prepared.timeout_s)  # The timeout starts again: a link that connected slowly is slow here too.

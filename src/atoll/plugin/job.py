@@ -9,6 +9,7 @@ from typing import Any, ClassVar
 
 from atoll.common.script_state import own_folder, shares_data
 from atoll.errors import ConfigError
+from atoll.learner.checkpoint_folders import run_folder, sibling_folder
 from atoll.learner.recipe_share import BatchShare, ConfigRecipe, fetch_options, fetch_share
 from atoll.method.batch_share import SiteBatch
 from atoll.plugin.program import Program, expected_run, name_tracker_runs, own_name
@@ -30,6 +31,7 @@ class Job(ABC):
         self._title = title
         self._share: BatchShare | None = None
         self._has_joined = False
+        self._parent_folder: str | None = None
 
     @property
     def run_id(self) -> str:
@@ -56,7 +58,23 @@ class Job(ABC):
 
     def checkpoint_folder(self, folder: str | os.PathLike[str]) -> str:
         """Return a subfolder for this learner and this run, so that no checkpoint of another run is resumed."""
-        return os.path.join(self.own_folder(folder), self.run_id)
+        return run_folder(folder, self.name, self.run_id)
+
+    def parent_folder(self, folder: str | os.PathLike[str]) -> str | None:
+        """Return the parent run's `checkpoint_folder` if this run is a fork, or else None. Call this on all ranks.
+
+        A learner without a checkpoint of its own resumes the newest one there. It must not write there.
+
+        Args:
+            folder: This run's `checkpoint_folder`.
+
+        Raises:
+            JoinError: The syncer does not answer, or refuses this site.
+        """
+        parent_run_id = fetch_options(self._rank(), self._all_gather).parent_run_id
+        if parent_run_id:
+            self._parent_folder = sibling_folder(folder, self.name, parent_run_id)
+        return self._parent_folder
 
     def divide_batch(
         self, configured: SiteBatch, *, batch_tokens: int | None, steps: int = 0, tokens: int = 0

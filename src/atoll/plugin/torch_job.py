@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from pathlib import Path
 from types import TracebackType
 from typing import Any, Self
 
@@ -17,7 +18,7 @@ from atoll.learner.pytorch.api import Learner
 from atoll.learner.pytorch.optim.undone_state import expect_rollbacks
 from atoll.plugin.attach import record_training_done
 from atoll.plugin.job import Job
-from atoll.plugin.trainers import all_gather, learner_name, mark_checkpoint_on_failure, resumable
+from atoll.plugin.trainers import ParentCheckpoint, all_gather, learner_name, mark_checkpoint_on_failure, resumable
 from atoll.protocol.initial_weights import InitialWeights
 
 
@@ -73,12 +74,14 @@ class TorchJob(Job):
         costs only the optimizer's state. The next checkpoint must then still become the newest.
 
         Args:
-            checkpoint: The newest one in the `checkpoint_folder`; None if there is none.
+            checkpoint: The newest one in the `checkpoint_folder`, or else in the `parent_folder`, or else None.
             optimizers: The optimizers that will load it. Without this preparation, a distributed checkpoint would lose
                 their state at every restart after a rollback.
         """
         self._check_entered("should_resume")
         self._check_not_joined("should_resume")
+        if checkpoint is not None and self._is_parents(checkpoint):
+            checkpoint = ParentCheckpoint(checkpoint)
         self._resumed = resumable(checkpoint)
         if self._resumed is None:
             self._has_skipped_checkpoint = checkpoint is not None
@@ -86,6 +89,9 @@ class TorchJob(Job):
         self._watch_checkpoint()
         expect_rollbacks(optimizers, self._resumed)
         return True
+
+    def _is_parents(self, checkpoint: str | os.PathLike[str]) -> bool:
+        return self._parent_folder is not None and Path(checkpoint).is_relative_to(self._parent_folder)
 
     def _watch_checkpoint(self) -> None:
         self._cleanup.enter_context(mark_checkpoint_on_failure(self._resumed, lambda: self._learner))

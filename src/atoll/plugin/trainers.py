@@ -43,6 +43,12 @@ THAWING = re.compile(r"STORE_ATTR requires_grad|LOAD_(?!CONST).*(requires_grad_|
 """The bytecode of any other change of `requires_grad`, and of calls that Lightning's fine-tuning callbacks make."""
 
 
+class ParentCheckpoint(str):
+    """The path of a checkpoint of a fork's parent. Nothing is written beside it, not even the mark of a failure."""
+
+    __slots__ = ()
+
+
 def learner_name(given: str | None) -> str:
     """Return the name that this learner will join with. Call on all ranks."""
     name = given or os.environ.get("ATOLL_NAME")
@@ -219,8 +225,9 @@ def highest(*numbers: int) -> list[int]:
 
 
 def _failure_mark(checkpoint: Any) -> Path:
-    """Return the hidden file that marks a checkpoint: beside it or, for one in a bucket, among the learner's logs."""
-    neighbor = os.environ.get(EVENTS_FILE, "") if "://" in str(checkpoint) else checkpoint
+    """Return the hidden file that marks a checkpoint: beside it if allowed, or else among the learner's logs."""
+    is_read_only = isinstance(checkpoint, ParentCheckpoint) or "://" in str(checkpoint)
+    neighbor = os.environ.get(EVENTS_FILE, "") if is_read_only else checkpoint
     path_hash = zlib.crc32(os.fsencode(os.path.abspath(checkpoint)))
     return Path(neighbor).parent / f".atoll-failed-{path_hash:08x}"
 

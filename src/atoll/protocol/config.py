@@ -296,8 +296,8 @@ class RunConfig(Method):
     """Switch (0 or 1) to begin with a checkpoint of plain training, at its position. A fork inherits it."""
     first_run_id: str = ""
     """In a fork, the id of the run with which its training began."""
-    checkpoint_offset: int = 0
-    """In a fork, the number from which loops count their checkpoints (protocol/checkpoint_offsets.py)."""
+    parent_run_id: str = ""
+    """In a fork, the id of the run from which it was copied. Atoll 0.10 did not store it."""
     has_muon: int = 0
     """Whether (0 or 1) Muon trains some of the first learner's parameters."""
     steps_per_epoch: int = 0
@@ -359,7 +359,6 @@ class RunConfig(Method):
         check_between("declared_tokens", self.declared_tokens, 0, COUNT_MAX)
         check_between("script_length", self.script_length, 0, COUNT_MAX)
         check_between("newest_stage", self.newest_stage, 0, COUNT_MAX)
-        check_between("checkpoint_offset", self.checkpoint_offset, 0, STEPS_MAX)
         check_between("seed", self.seed, -SEED_MAX, SEED_MAX)
         check_between("fragments", self.fragments, 1, FRAGMENTS_MAX)
         if self.interval < 1 or self.interval % self.fragments:
@@ -438,11 +437,6 @@ class RunConfig(Method):
     def order_id(self) -> str:
         """The name from which the order of the data follows. A fork keeps that of its parent."""
         return self.first_run_id if self.is_fork else self.run_id
-
-    @property
-    def config_wins(self) -> bool:
-        """Whether a site's checkpoint may be from another recipe, so that its hyperparameters must not be resumed."""
-        return self.newest_stage > 0 or self.adopt == 1
 
     @property
     def tuned_batch_tokens(self) -> int:
@@ -557,6 +551,7 @@ class RunConfig(Method):
     @classmethod
     def from_dict(cls, values: dict[str, Any]) -> RunConfig:
         """Read the result of `to_dict`. Raises ConfigError for an unknown or ill-typed key."""
+        values = {name: value for name, value in values.items() if name != "checkpoint_offset"}  # Atoll 0.10 had it.
         known = {field.name: field for field in fields(cls)}
         kinds: dict[str, type | tuple[type, ...]] = {"str": str, "int": int, "float": (int, float)}
         for name, value in values.items():

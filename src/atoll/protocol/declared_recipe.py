@@ -13,17 +13,18 @@ from typing import Annotated, NamedTuple
 
 from msgspec import Meta
 
-from atoll.common.limits import COUNT_MAX, Count
+from atoll.common.limits import COUNT_MAX, NAME_PATTERN, Count
 from atoll.protocol.config import LEARNERS_MAX, Length, RunConfig
 
 Tokens = Annotated[int, Meta(ge=1, le=COUNT_MAX)]
+RunId = Annotated[str, Meta(pattern=f"^({NAME_PATTERN})?$")]
 NEW_RECIPE_COMMAND = "`atoll resume RUN --new-recipe`"
 OTHER_RECIPE = f"give this site the run's value, or first permit the change with {NEW_RECIPE_COMMAND}"
 OUTDATED_SHARE = "the run's options have changed since this site started; restart the site"
 
 
 class RecipeOptions(NamedTuple):
-    """[divides, learners, batch_tokens, awaits_checkpoint]: the options that a site needs before it joins."""
+    """The options that a site needs before it joins, as an array of these fields."""
 
     divides: bool = False
     """Whether sites divide their batch. They do not with `--keep-recipe`, or by epochs without a stated batch."""
@@ -33,6 +34,9 @@ class RecipeOptions(NamedTuple):
     """The value of `--recipe-batch-tokens`, or 0 if it was not given."""
     awaits_checkpoint: bool = False
     """Whether the run has `--adopt`, and no model yet."""
+    run_id: RunId = ""
+    parent_run_id: RunId = ""
+    """Empty unless the run is a fork."""
 
 
 KEEP_BATCH = RecipeOptions()
@@ -63,7 +67,8 @@ def recipe_options_of(config: RunConfig, *, has_model: bool = False) -> RecipeOp
     divides_epochs_instead = config.epochs and not config.recipe_batch_tokens
     divides = not config.keep_recipe and not divides_epochs_instead
     awaits_checkpoint = config.adopt == 1 and not has_model
-    return RecipeOptions(divides, config.learners, config.recipe_batch_tokens, awaits_checkpoint)
+    parent = config.parent_run_id or config.first_run_id
+    return RecipeOptions(divides, config.learners, config.recipe_batch_tokens, awaits_checkpoint, parent_run_id=parent)
 
 
 def is_share_outdated(config: RunConfig, recipe: DeclaredRecipe | None) -> bool:

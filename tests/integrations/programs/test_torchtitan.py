@@ -283,6 +283,7 @@ def test_plain_training__is_adopted__doubles_its_batch__forks_a_cooldown__and_re
         output_of(process)
     branch = take_steps("a", "b")
     assert parents_files == {path: path.stat().st_mtime_ns for path in parents_files}
+    assert all(steps[0]["adam_steps"] >= 40 for steps in branch), "the fork starts with its parent's moments"
 
     shared = [[step for step in steps if step["position"] < forked_at - 2] for steps in main]
     for run, recipe, stages in (("run", doubled, adopted + main), ("cooldown", cooldown, adopted + shared + branch)):

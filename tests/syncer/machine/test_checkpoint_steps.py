@@ -1,4 +1,4 @@
-"""A new session's checkpoints get numbers above all that any learner may have used (R52), also in a fork (R54)."""
+"""A new session's checkpoints get numbers above all that any learner may have used (R52)."""
 
 from __future__ import annotations
 
@@ -8,9 +8,6 @@ from atoll.protocol.initial_weights import InitialWeights, WeightsOrigin
 from atoll.protocol.messages import Refuse, Report, Welcome
 from atoll.syncer.machine.events import StreamClosed
 from tests.support.syncer_bench import Bench, restarted
-
-OFFSET = 10_000_000
-FORK = {"first_run_id": "parent", "checkpoint_offset": OFFSET}
 
 
 def fleet_at(step: int, **settings: object) -> Bench:
@@ -57,19 +54,8 @@ def answer_to_loop(bench: Bench, name: str, step: int) -> Welcome | Refuse:
     return bench.hello(name, resumed_step=step, weights=InitialWeights(WeightsOrigin.RESUMED, step=step))
 
 
-@pytest.mark.parametrize("name", ["a", "late"])
-@pytest.mark.parametrize("parents_step", [1, 50, 5000])
-def test_a_fork__refuses_its_parents_checkpoint__also_after_a_crash(name: str, parents_step: int) -> None:
-    bench = fleet_at(100, **FORK)
+@pytest.mark.parametrize("step", [50, 5000, 280_000_060], ids=["own", "of the parent", "of a fork of 0.10"])
+def test_a_fork__takes_a_loop_with_any_number__also_after_a_crash(step: int) -> None:
+    bench = fleet_at(100, first_run_id="parent")
     restarted(bench)
-    assert "must not write beside" in answer_to_loop(bench, name, parents_step).message
-
-
-def test_a_parent__refuses_its_forks_checkpoint() -> None:
-    assert "must not write beside" in answer_to_loop(fleet_at(100), "c", OFFSET + 50).message
-
-
-def test_a_fork__takes_a_renamed_site__that_has_trained_on_while_offline() -> None:
-    bench = fleet_at(100, **FORK)
-    restarted(bench)
-    assert isinstance(answer_to_loop(bench, "renamed", OFFSET + 5000), Welcome)
+    assert isinstance(answer_to_loop(bench, "late", step), Welcome)

@@ -202,17 +202,26 @@ class MegatronCallback(Callback):  # type: ignore[misc]
     def _resume(self) -> None:
         """Resume the learner's newest checkpoint, unless an earlier start has failed with it."""
         checkpointing = self._config.checkpoint
-        iteration = _newest_iteration(checkpointing.save)
+        folder = self._folder_to_resume()
+        iteration = _newest_iteration(folder)
         [self._newest_iteration] = highest(iteration or 0)
-        newest = None if iteration is None else Path(checkpointing.save, f"iter_{iteration:07}")
+        newest = None if iteration is None else Path(folder, f"iter_{iteration:07}")
         # The optimizers do not exist yet. They need no preparation, because Megatron loads whole parameter groups.
         if self._job.should_resume(newest, optimizers=[]):
-            checkpointing.load = checkpointing.save
+            checkpointing.load = folder
             checkpointing.finetune = False
             checkpointing.load_optim = checkpointing.save_optim
             checkpointing.ckpt_step = None
         else:
             self._offer_plain_checkpoint()
+
+    def _folder_to_resume(self) -> Any:
+        """Return the learner's own folder or, in a fork that has not saved yet, its parent's. None without `--save`."""
+        own_folder = self._config.checkpoint.save
+        [own_iteration] = highest(_newest_iteration(own_folder) or 0)
+        if own_iteration or not own_folder:
+            return own_folder
+        return self._job.parent_folder(own_folder) or own_folder
 
     def _offer_plain_checkpoint(self) -> None:
         """Resume the checkpoint in `--load` if the run waits for it, and describe it to the syncer in any case."""

@@ -20,6 +20,7 @@ from atoll.integrations.torchtitan.data import shared_loader
 from atoll.integrations.torchtitan.first_load import load_first_checkpoint
 from atoll.integrations.torchtitan.settings import settings_of
 from atoll.plugin import TorchJob, random_weights, should_attach, wrap
+from atoll.plugin.trainers import highest
 
 
 def patch_trainer() -> None:
@@ -92,7 +93,8 @@ class TitanLoop:
         self._engine = engine
         self._learner: Any = None
         self._loader = trainer.dataloader
-        self._is_resumed = False
+        self._has_own_average = False
+        """Whether a checkpoint of this run was loaded. A parent's moving average may be from after the fork."""
         self._newest_step = 0
         """Number of the newest checkpoint, whether or not it is loaded."""
         wrap(trainer, "train", self._train)
@@ -142,7 +144,7 @@ class TitanLoop:
         for scheduler in optim.lr_schedulers:
             self._learner.follow(scheduler, steps)
         wrap(optim.lr_schedulers, "get_metrics", self._real_lrs)
-        if optim.ema is not None and not self._is_resumed:
+        if optim.ema is not None and not self._has_own_average:
             optim.ema.load_state_dict({})  # An empty state restarts the average from the model, which is the run's now.
         return loaded
 
@@ -154,17 +156,28 @@ class TitanLoop:
         checkpointer = self._engine.checkpointer
         if self._job.shares_data:  # The run stores the position in shared data.
             checkpointer.states[DATALOADER] = {}
-        step = checkpointer._find_load_step()
+        folder = self._folder_to_resume()
+        step = checkpointer._find_load_step(folder)
         self._newest_step = max(0, step)
-        newest = os.path.join(checkpointer.folder, f"step-{step}") if step >= 0 else None
-        self._is_resumed = self._job.should_resume(newest, list(self._engine.optim.optimizers))
-        if self._is_resumed:
-            return load()
+        newest = os.path.join(folder, f"step-{step}") if step >= 0 else None
+        if self._job.should_resume(newest, list(self._engine.optim.optimizers)):
+            self._has_own_average = folder == checkpointer.folder
+            with patch.object(checkpointer, "folder", folder):
+                return load()
         assert self._plain_folder is not None
         self._weights, has_loaded = load_first_checkpoint(self._job, self._trainer, self._plain_folder, load)
         if self._weights.can_be_adopted and self._job.should_adopt():
             self._newest_step = max(self._newest_step, self._weights.step)
         return has_loaded
+
+    def _folder_to_resume(self) -> str:
+        """Return the learner's own folder or, in a fork that has not saved yet, its parent's."""
+        checkpointer = self._engine.checkpointer
+        own_folder: str = checkpointer.folder
+        [own_step] = highest(checkpointer._find_load_step())
+        if own_step >= 0:
+            return own_folder
+        return self._job.parent_folder(own_folder) or own_folder
 
     def _save(self, save: Callable[..., bool], **_: Any) -> bool:
         """Save if it is due. The last checkpoint keeps the optimizer, because any run may be continued."""

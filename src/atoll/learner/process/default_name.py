@@ -18,10 +18,14 @@ HOST_LENGTH_MAX = 24
 """Leaves room for a number and a site."""
 TRIES = 1000
 _held: dict[str, socket.socket] = {}
+_reserved: list[str] = []
+"""The held name that the next learner of this process gets, if any."""
 
 
 def hold_default_name() -> str:
-    """Return a free name of this machine, and hold it until `release_name`."""
+    """Return a free name of this machine, and hold it until `release_name`. A reserved name comes first."""
+    if _reserved:
+        return _reserved.pop()
     host = re.sub(r"[^A-Za-z0-9._-]", "-", socket.gethostname())[:HOST_LENGTH_MAX] or "learner"
     # Machines often have equal host names, such as "localhost", but hardly ever equal network cards.
     card = blake2b(uuid.getnode().to_bytes(8), digest_size=2).hexdigest()
@@ -32,6 +36,13 @@ def hold_default_name() -> str:
             if _try_to_hold(name):
                 return name
     return f"{host}-{os.getpid()}"
+
+
+def reserve_default_name() -> str:
+    """Return the name that the next call of `hold_default_name` will return."""
+    name = hold_default_name()
+    _reserved.append(name)
+    return name
 
 
 def _try_to_hold(name: str) -> bool:

@@ -26,6 +26,7 @@ from atoll.learner.pytorch.optim.hyperparameters import Hyperparameters
 from atoll.learner.pytorch.optim.loss_scaling import ScalerSkips
 from atoll.learner.pytorch.optim.schedules import Schedules, torch_scheduler
 from atoll.learner.pytorch.optim.script_values import ScriptValues
+from atoll.learner.pytorch.optim.state_origin import StateOrigin, current_stage
 from atoll.learner.pytorch.optim.undone_state import UndoneState
 from atoll.protocol.config import check_between
 from atoll.protocol.recipe import ACCUMULATION_MAX, SHORT_STEPS
@@ -41,7 +42,8 @@ class Learner(TorchLearner):
         self._local = local
         self._policy.may_raise_lr = local.traits.scales_lr and not arguments.options.keep_lr
         self._lr_scale = 1.0
-        self._config_values = ConfigValues(local.optimizers) if self.settings.config_wins else None
+        self._stage = current_stage(self.settings)
+        self._config_values = ConfigValues(local.optimizers, self._stage, rank.status.rollbacks)
         self._hyperparameters = Hyperparameters(local.optimizers)
         self._decay = DecayReader(local.optimizers, local.reported_parameters())
         self._scaler_skips = ScalerSkips(local.optimizers, local.backend.scalar)
@@ -50,7 +52,7 @@ class Learner(TorchLearner):
         """Whether `batches` has yielded a batch after the end of the run."""
         self._warned_of_epochs = False
         self._schedules = Schedules(local.optimizers, arguments.recipe_length, self._data_order, lambda: rank.status)
-        self._undone = UndoneState(local.optimizers, lambda: rank.status.rollbacks, self._warm_up_again)
+        self._undone = UndoneState(local.optimizers, self._state_origin, self._warm_up_again)
         self._undone.check()
         self._adjust_hyperparameters()
         script_values = ScriptValues(local.optimizers, self._decay.names)
@@ -126,6 +128,9 @@ class Learner(TorchLearner):
         else:
             self._hyperparameters.follow(short_run_factor * translation.lr_factor, warmup, translation)
 
+    def _state_origin(self) -> StateOrigin:
+        return StateOrigin(self._rank.status.rollbacks, self._stage.id)
+
     def _warm_up_again(self) -> None:
         self._policy.restart_warmup()
         self._hyperparameters.mark_fresh()
@@ -151,8 +156,7 @@ class Learner(TorchLearner):
         Raises:
             ConfigError: An argument is invalid.
         """
-        if self._config_values is not None:
-            self._config_values.restore_scheduler(torch_scheduler(scheduler))
+        self._config_values.restore_scheduler(torch_scheduler(scheduler))
         self._schedules.follow(scheduler, total)
         self._adjust_hyperparameters()
 
@@ -244,8 +248,7 @@ class Learner(TorchLearner):
         self._local.diagnostics.close()
         self._hyperparameters.close()
         self._undone.close()
-        if self._config_values is not None:
-            self._config_values.close()
+        self._config_values.close()
         self._data_order.close_files()
         self._decay.close()
 

@@ -20,7 +20,7 @@ class TorchLearner(BaseLearner):
         super().__init__(local.backend, rank, arguments)
         self._values.loss_scaling = arguments.options.loss_scaling
         self._optimizer_steps = OptimizerSteps(local.optimizers)
-        self._state = OptimizerState(local.backend.model, self._optimizer_steps, self.name, self.settings.run_id)
+        self._state = OptimizerState(local.backend.model, self._optimizer_steps, self.name, self.settings)
         self._by_epoch = bool(arguments.length.epochs)
 
     def epochs(self) -> Iterator[int]:
@@ -44,7 +44,10 @@ class TorchLearner(BaseLearner):
         return self._state.state_dict()
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Load the result of `state_dict`. Call on all ranks. The state of another run is skipped, with a warning."""
+        """Load the result of `state_dict`. Call on all ranks.
+
+        A fork accepts its parent's state. That of any other run is skipped, with a warning.
+        """
         self._state.load_state_dict(state)
 
     def leave(self) -> None:

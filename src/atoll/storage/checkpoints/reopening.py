@@ -10,7 +10,6 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
-from atoll.protocol.checkpoint_offsets import offset_of_fork
 from atoll.protocol.config import RunConfig, with_changes
 from atoll.protocol.messages import GENERATION_SHIFT, Version
 from atoll.protocol.reasons import Reason, ReasonCode
@@ -83,8 +82,7 @@ class Reopening:
     def fork_config(self, run_id: str) -> RunConfig:
         """Return the first settings of a fork: the present ones, with the checkpoint's recipe."""
         config = self._position.config if self._is_other_stage else self._present
-        offset = offset_of_fork(config, self._state.checkpoint_step, run_id)
-        return replace(config, run_id=run_id, first_run_id=config.order_id, checkpoint_offset=offset)
+        return replace(config, run_id=run_id, first_run_id=config.order_id, parent_run_id=config.run_id)
 
     def fork(self, config: RunConfig) -> list[Record]:
         """Return the lines that follow the RunLine of a fork with these settings."""

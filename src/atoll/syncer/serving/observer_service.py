@@ -191,7 +191,8 @@ class Observers:
             await context.write(encode(self._watched()))
 
     def _watched(self) -> Watched:
-        return Watched(self._over, self._run.recipe_options(), is_untrained=self._run.progress() == 0)
+        options = self._run.recipe_options()._replace(run_id=self._run.run_id)
+        return Watched(self._over, options, is_untrained=self._run.progress() == 0)
 
     async def fetch(self, data: bytes, context: Any) -> None:
         """Wait as long as the observer requests, then send the fragments that it lacks, all from one instant."""

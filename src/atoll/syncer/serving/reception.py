@@ -59,6 +59,10 @@ class Reception:
     status: Callable[[], Awaitable[bytes]]
     warn: Callable[[str], None]
 
+    @property
+    def _is_over(self) -> bool:
+        return self.answer.kind is RefusalKind.FINISHED
+
     @contextmanager
     def opened(self) -> Iterator[None]:
         """Serve in a thread during this block. Raises RunError if a port is in use, and OSError if the store fails."""
@@ -102,14 +106,16 @@ class Reception:
 
     def _make_observers(self) -> Observers:
         observers = Observers(_RefusingRun(self))
-        if self.answer.kind is RefusalKind.FINISHED:
+        if self._is_over:
             observers.end(over=True)
         return observers
 
     def _make_server(self, access_control: AccessControl, observers: Observers) -> grpc.aio.Server:
         refusals = RefusalLog(_ignore, lambda: 0, ThrottledLog(_ignore))
         control = ControlService(_RefusingRun(self), STREAMS_MAX, TapeQuota(lambda: 0, _ignore), refusals)
-        reports = Reports(self.run, self.listening.run_id, self.status, lambda: self.newest_slot)
+        reports = Reports(
+            self.run, self.listening.run_id, self.status, lambda: self.newest_slot, is_closed=self._is_over
+        )
         return grpc.aio.server(
             handlers=(control.handlers(), observers.control_handlers(), reports.handlers(), _Unavailable()),
             interceptors=(access_control,),

@@ -33,15 +33,23 @@ class Reports:
         run_id: The run that results must belong to.
         status: Returns the status as JSON.
         reached: Returns the slot of the newest model.
+        is_closed: Whether to refuse all results, because the run is over and its tickets have expired.
     """
 
     def __init__(
-        self, run: Location, run_id: str, status: Callable[[], Awaitable[bytes]] | None, reached: Callable[[], int]
+        self,
+        run: Location,
+        run_id: str,
+        status: Callable[[], Awaitable[bytes]] | None,
+        reached: Callable[[], int],
+        *,
+        is_closed: bool = False,
     ) -> None:
         self._run = run
         self._run_id = run_id
         self._status = status
         self._reached = reached
+        self._is_closed = is_closed
         self._calls = CallLimit(CALLS_MAX, "open calls")
         self._evals = EvalLog(run)
         self._reading = asyncio.Lock()
@@ -86,6 +94,8 @@ class Reports:
         return b""
 
     async def _record(self, run_id: str, outcome: EvalLine | EvalFault, context: Any) -> None:
+        if self._is_closed:
+            await context.abort(grpc.StatusCode.FAILED_PRECONDITION, "the run is over, so it stores no more results")
         if run_id != self._run_id or outcome.slot > self._reached():
             await context.abort(grpc.StatusCode.FAILED_PRECONDITION, "this run has no such model")
         if self._lines_by_slot[outcome.slot] >= SLOT_LINES_MAX:

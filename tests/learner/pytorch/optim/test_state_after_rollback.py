@@ -11,6 +11,7 @@ import torch
 import atoll
 from atoll.cli.main import main
 from atoll.cli.rollback import checkpoints_of
+from atoll.learner.pytorch.optim.state_origin import StateOrigin
 from atoll.learner.pytorch.optim.undone_state import UndoneState, expect_rollbacks
 from atoll.testing.ports import free_port
 from tests.support.processes.child import Start
@@ -41,7 +42,7 @@ def test_older_state__acts_like_a_fresh_one__and_newer_state_is_resumed(kind: st
     resets = []
     stepped(spiked, 1e4 * torch.randn(4, 4))
     old = copy.deepcopy(spiked.state_dict())
-    UndoneState([spiked, resumed], lambda: 1, lambda: resets.append(1)).check()
+    UndoneState([spiked, resumed], lambda: StateOrigin(1, "run 0"), lambda: resets.append(1)).check()
     resumed.load_state_dict(old)
     first = stepped(fresh, gradient)
     assert [torch.equal(stepped(each, gradient), first) for each in (spiked, resumed)] == [True, True]
@@ -53,7 +54,7 @@ def test_checkpoints_from_before_and_after_a_rollback__have_the_same_keys() -> N
     optimizer = KINDS["AdamW"]([torch.nn.Parameter(torch.zeros(2))])
     count = [0]
     keys = []
-    undone = UndoneState([optimizer], lambda: count[0], pytest.fail)
+    undone = UndoneState([optimizer], lambda: StateOrigin(count[0], "run 0"), pytest.fail)
     for count[0] in (0, 1):
         undone.check()
         keys.append(set(optimizer.state_dict()["param_groups"][0]))
@@ -72,7 +73,7 @@ def test_distributed_checkpoint__loaded_before_join(tmp_path, caplog, saved_roll
     model = torch.nn.Linear(2, 2, bias=False)
     saved = torch.optim.Adam(model.parameters())
     if saved_rollbacks is not None:
-        UndoneState([saved], lambda: saved_rollbacks, pytest.fail).check()
+        UndoneState([saved], lambda: StateOrigin(saved_rollbacks, "run 0"), pytest.fail).check()
     stepped(saved, torch.ones(2, 2))
     model.zero_grad()
     checkpoint.save(get_optimizer_state_dict(model, saved), checkpoint_id=tmp_path)
@@ -83,14 +84,14 @@ def test_distributed_checkpoint__loaded_before_join(tmp_path, caplog, saved_roll
     state = get_optimizer_state_dict(model, resumed)
     checkpoint.load(state, checkpoint_id=tmp_path)
     set_optimizer_state_dict(model, resumed, state)
-    UndoneState([resumed], lambda: 1, lambda: None).check()
+    UndoneState([resumed], lambda: StateOrigin(1, "run 0"), lambda: None).check()
     assert resumed.state[model.weight]["exp_avg"].any() == (warning is None)
     assert warning is None or warning in caplog.text
 
 
 def test_unknown_state__is_left_alone__with_a_remedy(caplog) -> None:
     stepped(optimizer := torch.optim.Adagrad([torch.nn.Parameter(torch.zeros(2))]), torch.ones(2))
-    UndoneState([optimizer], lambda: 1, pytest.fail).check()
+    UndoneState([optimizer], lambda: StateOrigin(1, "run 0"), pytest.fail).check()
     assert "cannot reset the state of Adagrad" in caplog.text
 
 

@@ -1,7 +1,8 @@
-"""Lets the script's hyperparameters win over those in its checkpoint, once the run's recipe may have changed (R53).
+"""Lets the script's hyperparameters win over those in a checkpoint from another stage or run (R53).
 
 PyTorch's `load_state_dict` replaces an optimizer's hyperparameters and a scheduler's shape along with their state. So
-an edited config would have no effect at a site that resumes, but full effect at a site with an empty disk.
+an edited config would have no effect at a site that resumes, but full effect at a site with an empty disk. Within a
+stage, the checkpoint wins, so that a restart keeps changes such as the cuts of `ReduceLROnPlateau`.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ import torch
 
 from atoll.learner.notes import note_waste
 from atoll.learner.pytorch.optim.optimizers import assign_to_group, unwrapped, with_hooks
+from atoll.learner.pytorch.optim.state_origin import CurrentStage, StateOrigin, read_origin
 
 HYPERPARAMETERS = re.compile(
     r"(\w+_)?(lr|momentum|decay|wd)|(lr|wd)_(mult|scale)|betas|beta\d|eps|alpha|dampening|nesterov"
@@ -23,15 +25,40 @@ HYPERPARAMETERS = re.compile(
 
 
 class ConfigValues:
-    """Undoes the loads before `join`, and keeps later ones from changing any hyperparameter."""
+    """Undoes what outdated checkpoints have changed before `join`, and keeps later ones from changing anything.
 
-    def __init__(self, optimizers: Sequence[Any]) -> None:
+    Args:
+        optimizers: The script's optimizers, which still have the origin that they have loaded.
+        stage: The run's stage.
+        rollbacks: How often the run was rolled back.
+    """
+
+    def __init__(self, optimizers: Sequence[Any], stage: CurrentStage, rollbacks: int) -> None:
         hooked = with_hooks(optimizers)
+        self._stage = stage
+        self._rollbacks = rollbacks
         self._loads: Mapping[Any, tuple[Any, Any]] | None = getattr(torch.optim.Optimizer, "_atoll_loads", None)
         """The values of each object before and after its loads, from launcher/hook/sitecustomize.py."""
-        for optimizer in hooked:
-            self._restore_optimizer(optimizer)
-        self._hooks = [optimizer.register_load_state_dict_pre_hook(_with_present_values) for optimizer in hooked]
+        groups = [group for optimizer in hooked for group in optimizer.param_groups]
+        self._config_wins = self._is_outdated(read_origin(groups))
+        """Whether the last checkpoint that was loaded is outdated."""
+        if self._config_wins:
+            for optimizer in hooked:
+                self._restore_optimizer(optimizer)
+        self._hooks = [optimizer.register_load_state_dict_pre_hook(self._before_load) for optimizer in hooked]
+
+    def _is_outdated(self, origin: StateOrigin) -> bool:
+        """Return whether a checkpoint with this origin may have been trained under another recipe."""
+        if origin.stage_id not in ("", self._stage.id):
+            return True
+        if self._stage.is_first:
+            return False
+        # A rollback may restore an earlier recipe, and keeps the stage's id.
+        return origin != StateOrigin(self._rollbacks, self._stage.id)
+
+    def _before_load(self, optimizer: Any, state: dict[str, Any]) -> dict[str, Any]:
+        self._config_wins = self._is_outdated(read_origin(state["param_groups"]))
+        return _with_present_values(optimizer, state) if self._config_wins else state
 
     def _restore_optimizer(self, optimizer: Any) -> None:
         if self._loads is None and optimizer.state:
@@ -46,6 +73,8 @@ class ConfigValues:
 
     def restore_scheduler(self, scheduler: Any) -> None:
         """Give a scheduler the shape and the base rates of the config. The run then sets its position."""
+        if not self._config_wins:
+            return
         if self._loads is not None and scheduler in self._loads:
             before, _ = self._loads[scheduler]
             vars(scheduler).update(before)

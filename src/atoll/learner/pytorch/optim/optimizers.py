@@ -13,6 +13,7 @@ from torch import Tensor, nn
 from atoll.errors import ConfigError
 from atoll.learner.notes import note
 from atoll.learner.pytorch.parallel.zero import is_deepspeed
+from atoll.protocol.config import RunConfig
 
 _log = logging.getLogger("atoll")
 ACCUMULATION_MAX = 256
@@ -145,11 +146,12 @@ class OptimizerState:
     The methods import that package themselves, because it takes most of a second, and few scripts need it.
     """
 
-    def __init__(self, model: nn.Module, optimizer_steps: OptimizerSteps, name: str, run_id: str) -> None:
+    def __init__(self, model: nn.Module, optimizer_steps: OptimizerSteps, name: str, settings: RunConfig) -> None:
         self._model = model
         self._optimizer_steps = optimizer_steps
         self._name = name
-        self._run_id = run_id
+        self._run_id = settings.run_id
+        self._ancestor_ids = settings.parent_run_id, settings.first_run_id
 
     def state_dict(self) -> dict[str, Any]:
         from torch.distributed.checkpoint.state_dict import get_optimizer_state_dict
@@ -163,10 +165,10 @@ class OptimizerState:
 
         if state.keys() != {"optimizer", "learner", "run"}:
             raise ConfigError("this is no state of a learner; load what learner.state_dict() returned")
-        if state["run"] != self._run_id:
+        if state["run"] not in (self._run_id, *self._ancestor_ids):
             _log.warning("the optimizer's state is from another run (%s), so it is not loaded", state["run"])
             return
-        if state["learner"] != self._name:
+        if state["run"] == self._run_id and state["learner"] != self._name:
             _log.warning("the optimizer's state is that of learner %s; save one file per learner", state["learner"])
         optimizer = state["optimizer"]
         names = (name for group in optimizer["param_groups"] for name in group["params"])

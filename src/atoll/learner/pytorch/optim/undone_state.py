@@ -1,7 +1,6 @@
 """Resets optimizer state from before a rollback, because it may hold the gradients that made the loss spike (R40).
 
-The parameter groups carry the number of rollbacks that their state has seen. Every kind of checkpoint saves them, so a
-resumed state is recognized just like that of a learner that kept training.
+state_origin.py stores the number of rollbacks that a state has seen.
 """
 
 from __future__ import annotations
@@ -16,10 +15,9 @@ from torch import Tensor
 
 from atoll.learner.notes import note, note_waste
 from atoll.learner.pytorch.optim.optimizers import with_hooks
+from atoll.learner.pytorch.optim.state_origin import ORIGIN_KEY, StateOrigin, read_origin, write_origin
 
 _log = logging.getLogger("atoll")
-ROLLBACKS = "atoll_rollbacks"
-"""Key in a parameter group. It is there from the start, because distributed checkpoints need the same keys."""
 MOMENTS = frozenset({"exp_avg", "exp_avg_sq", "max_exp_avg_sq", "momentum_buffer", "square_avg", "step"})
 """State that starts at zero. It is zeroed in place, because CUDA graphs and ZeRO keep references to it."""
 
@@ -27,15 +25,15 @@ MOMENTS = frozenset({"exp_avg", "exp_avg_sq", "max_exp_avg_sq", "momentum_buffer
 def expect_rollbacks(optimizers: Sequence[Any], checkpoint: str | os.PathLike[str]) -> None:
     """Prepare optimizers to load a checkpoint before `atoll.join`.
 
-    A distributed checkpoint loads only the keys that an optimizer already has. Without the number of rollbacks, every
-    resumed state would count as older than the run's first rollback.
+    A distributed checkpoint loads only the keys that an optimizer already has. Without its origin, every resumed
+    state would count as older than the run's first rollback, and as that of another stage.
     """
     indexes = list(Path(checkpoint).rglob(".metadata"))
-    if indexes and not any(ROLLBACKS.encode() in index.read_bytes() for index in indexes):
+    if indexes and not any(ORIGIN_KEY.encode() in index.read_bytes() for index in indexes):
         return  # It was saved outside a run, and asking for a missing key would be an error.
     for optimizer in with_hooks(optimizers):
         for group in optimizer.param_groups:
-            group.setdefault(ROLLBACKS, 0)
+            group.setdefault(ORIGIN_KEY, 0)
 
 
 class UndoneState:
@@ -43,13 +41,15 @@ class UndoneState:
 
     Args:
         optimizers: The script's optimizers.
-        rollbacks: Returns how often the run was rolled back.
+        origin: Returns the origin of state that is trained now.
         on_reset: Is called after each reset.
     """
 
-    def __init__(self, optimizers: Sequence[Any], rollbacks: Callable[[], int], on_reset: Callable[[], None]) -> None:
+    def __init__(
+        self, optimizers: Sequence[Any], origin: Callable[[], StateOrigin], on_reset: Callable[[], None]
+    ) -> None:
         self._optimizers = with_hooks(optimizers)
-        self._rollbacks = rollbacks
+        self._origin = origin
         self._on_reset = on_reset
         self._hooks = [optimizer.register_load_state_dict_post_hook(self._check) for optimizer in self._optimizers]
 
@@ -59,13 +59,12 @@ class UndoneState:
             self._check(optimizer)
 
     def _check(self, optimizer: Any) -> None:
-        """Reset an optimizer whose state is older than the newest rollback, and store the count of rollbacks."""
-        rollbacks = self._rollbacks()
-        has_count = any(ROLLBACKS in group for group in optimizer.param_groups)
-        rollbacks_in_state = max((group.get(ROLLBACKS, 0) for group in optimizer.param_groups), default=0)
-        for group in optimizer.param_groups:
-            group[ROLLBACKS] = rollbacks
-        if rollbacks_in_state >= rollbacks:
+        """Reset an optimizer whose state is older than the newest rollback, and store the present origin."""
+        origin = self._origin()
+        has_count = any(ORIGIN_KEY in group for group in optimizer.param_groups)
+        loaded = read_origin(optimizer.param_groups)
+        write_origin(optimizer.param_groups, origin)
+        if loaded.rollbacks >= origin.rollbacks:
             return
         name = type(optimizer).__name__
         states = [state for state in optimizer.state.values() if state]

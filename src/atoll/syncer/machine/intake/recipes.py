@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from atoll.errors import ConfigError
 from atoll.protocol.adoption import REPEATS, adopted_position, checkpoint_conflict
-from atoll.protocol.checkpoint_offsets import offset_conflict
 from atoll.protocol.config import RunConfig, with_changes
 from atoll.protocol.declared_recipe import OTHER_RECIPE, OUTDATED_SHARE, is_share_outdated, recipe_conflict
 from atoll.protocol.initial_weights import InitialWeights, WeightsOrigin
@@ -141,8 +140,6 @@ class Recipes:
         config = self._ctx.live_config
         is_resumed_loop = hello.weights.origin is WeightsOrigin.RESUMED
         has_begun = config.is_fork or self._finish.phase is not Phase.WAITING
-        if has_begun and is_resumed_loop:
-            return offset_conflict(config, self._roster.checkpoint_steps.highest, hello.resumed_step)
         if has_begun:
             return None  # Its position is fixed, so it adopts nothing.
         may_be_own = is_resumed_loop and not self._has_foreign_checkpoint(hello)

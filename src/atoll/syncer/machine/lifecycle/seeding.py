@@ -4,7 +4,7 @@ The learner that is asked for it, the *seeder*, is replaced if it sends nothing 
 time, or two slow learners that are asked in turn could keep each other from finishing.
 
 A learner that has loaded a checkpoint is preferred. One that was meant to load a checkpoint but did not is never asked.
-With `--adopt`, only a learner that has resumed plain training is asked (R55).
+With `--adopt`, the expected learners must be online, and the one with the newest plain checkpoint is asked (R55).
 """
 
 from __future__ import annotations
@@ -27,6 +27,13 @@ STALLS_MAX = 10
 PROGRESS_NS = 1_000_000_000
 COPY_NS_PER_VALUE = 100
 """Ample time to copy a model that is still being read from a slow disk: 13 minutes for 8B parameters."""
+
+
+def _with_newest_checkpoint(members: list[Member]) -> list[Member]:
+    """Return the learners that have resumed the highest step of plain training."""
+    resumed = [member for member in members if member.setup.weights.can_be_adopted]
+    newest_step = max((member.setup.weights.step for member in resumed), default=0)
+    return [member for member in resumed if member.setup.weights.step == newest_step]
 
 
 class Seeding:
@@ -63,6 +70,7 @@ class Seeding:
         self._progress_ns = 0
         """Time of the last progress message to the waiting learners."""
         self._stalls = 0
+        self._known_names: set[str] = set()
 
     @property
     def _complete(self) -> bool:
@@ -96,17 +104,28 @@ class Seeding:
         """Return the learners whose weights may become version 0."""
         present = self._roster.present()
         if self._ctx.config.adopt:
-            return [member for member in present if member.setup.weights.can_be_adopted]
+            return [] if self._awaits_learners() else _with_newest_checkpoint(present)
         loaded = [member for member in present if member.setup.weights.origin is WeightsOrigin.LOADED]
         if loaded:
             return loaded
         return [member for member in present if member.setup.weights.origin is not WeightsOrigin.MISSING]
+
+    def _awaits_learners(self) -> bool:
+        """Return whether an expected learner is missing, which may have a newer checkpoint to adopt."""
+        present = self._roster.present()
+        has_seeder = any(member.session == self._seeder for member in present)
+        return not has_seeder and len(present) < self._ctx.live_config.learners
 
     def _missing_weights(self) -> Problem | None:
         """Explain why none of the learners that are online is asked."""
         present = self._roster.present()
         if not present:
             return None
+        if self._ctx.config.adopt and self._awaits_learners():
+            expected = self._ctx.live_config.learners
+            cause = f"the run adopts the newest checkpoint of {expected} learners, and has only {len(present)} online"
+            remedy = "start the other sites, or start a new run with fewer --expected-learners"
+            return Problem(cause, remedy, is_blocking=True)
         if self._ctx.config.adopt:
             cause = "the run has --adopt, but no learner has loaded a checkpoint of plain training"
             remedy = "start or restart the site that has it; a loop must pass resumed_step= to atoll.join"
@@ -118,6 +137,8 @@ class Seeding:
 
     def check_for_unused_checkpoint(self, member: Member) -> None:
         """Report a learner that brings a checkpoint after the run has begun with another's random weights."""
+        if self._ctx.config.adopt:
+            self._check_for_newer_checkpoint(member)
         seeder = self._ctx.fleet.random_seeder
         is_decided = self._complete or bool(self._ctx.committed.model())
         weights = member.setup.weights
@@ -129,6 +150,22 @@ class Seeding:
             )
             how = " with --adopt" if weights.step else ", and let that learner join first"
             remedy = f"to continue from that checkpoint, start a new run{how}"
+            problem = Problem(cause, remedy, kind=ProblemKind.UNUSED_CHECKPOINT)
+            self._ctx.set_problem(problem.kind, problem)
+
+    def _check_for_newer_checkpoint(self, member: Member) -> None:
+        """Report a learner that first joins after the adoption, with a checkpoint beyond the adopted one."""
+        name = member.session.name
+        weights = member.setup.weights
+        is_new = name not in self._known_names  # A restarted loop resumes this run's own checkpoint.
+        self._known_names.add(name)
+        adopted_step = self._seeder_weights.step
+        if is_new and self._complete and 0 < adopted_step < weights.step:
+            cause = (
+                f"the run has adopted step {adopted_step:,}, so the newer checkpoint {weights.checkpoint} of learner "
+                f"{name} is not used"
+            )
+            remedy = "to continue from that checkpoint, start a new run with --adopt, and start that site first"
             problem = Problem(cause, remedy, kind=ProblemKind.UNUSED_CHECKPOINT)
             self._ctx.set_problem(problem.kind, problem)
 

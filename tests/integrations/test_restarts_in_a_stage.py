@@ -1,0 +1,35 @@
+"""A restart within a stage keeps what a script has done to its learning rate, and any other takes the config (R53)."""
+
+from __future__ import annotations
+
+import copy
+from typing import Any
+
+import pytest
+import torch
+
+import atoll
+
+LR = 1e-3
+CUT_LR = 1e-5
+
+
+def start_script(checkpoint: dict[str, Any] | None = None) -> tuple[atoll.Learner, torch.optim.AdamW]:
+    model = torch.nn.Sequential(torch.nn.Linear(4, 4), torch.nn.Linear(4, 4))
+    optimizer = torch.optim.AdamW(model.parameters(), LR)
+    learner = atoll.join(model, optimizer, steps=400)
+    if checkpoint is not None:
+        optimizer.load_state_dict(checkpoint)
+    return learner, optimizer
+
+
+@pytest.mark.parametrize("settings", [{}, {"newest_stage": 2}])
+def test_restart__keeps_the_cuts_of_a_plateau(run, settings: dict[str, int]) -> None:
+    run(**settings)
+    learner, optimizer = start_script()
+    optimizer.param_groups[0]["lr"] = CUT_LR
+    checkpoint = copy.deepcopy(optimizer.state_dict())
+    learner.leave()
+    learner, optimizer = start_script(checkpoint)
+    learner.leave()
+    assert optimizer.param_groups[0]["lr"] == CUT_LR
