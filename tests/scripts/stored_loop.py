@@ -5,6 +5,7 @@ this data and this folder, so none of them may change.
 """
 
 import json
+import os
 import sys
 import time
 from pathlib import Path
@@ -23,11 +24,13 @@ torch.manual_seed(0)
 model = nn.Sequential(*(nn.Linear(8, 8, bias=False) for _ in range(4)))
 optimizer = torch.optim.AdamW(model.parameters(), lr=0.02)
 
-folder = Path("checkpoints")
-folder.mkdir(parents=True, exist_ok=True)
-step = max((int(file.stem) for file in folder.glob("*.pt")), default=0)
+load_folder = folder = Path("checkpoints")
+folder.mkdir(exist_ok=True)
+if "ASKS_FOR_FOLDERS" in os.environ:
+    load_folder, folder = atoll.checkpoint_folders(folder)
+step = max((int(file.stem) for file in load_folder.glob("*.pt")), default=0)
 if step:
-    optimizer.load_state_dict(torch.load(folder / f"{step}.pt"))
+    optimizer.load_state_dict(torch.load(load_folder / f"{step}.pt"))
 
 
 def save_checkpoint(number: int) -> None:

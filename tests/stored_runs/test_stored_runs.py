@@ -163,13 +163,19 @@ def test_new_fork__finishes_its_parents_recipe(version: Path, finish, tmp_path: 
 
 
 @each_version
-def test_trained_fork__finishes_its_own_recipe__above_its_checkpoints(version: Path, finish, tmp_path: Path) -> None:
+@pytest.mark.parametrize("asks_for_folders", [False, True])
+def test_trained_fork__finishes_its_own_recipe__above_its_checkpoints(
+    version: Path, finish, tmp_path: Path, monkeypatch, asks_for_folders: bool
+) -> None:
+    if asks_for_folders:
+        monkeypatch.setenv("ASKS_FOR_FOLDERS", "1")
     shutil.copytree(version / "trained_fork", tmp_path, dirs_exist_ok=True)
     [checkpoint] = tmp_path.glob("checkpoints/**/*.pt")
     summary = finish(LOOP, "300", "8")
     positions = check_loop(tmp_path, summary, progress=0.59, tokens=2400, batch=8)
     assert positions[0]["adam"] >= 50
     assert positions[0]["number"] >= int(checkpoint.stem)
+    assert checkpoint.exists() == asks_for_folders, "the loop deletes older checkpoints only where it saves"
     assert len(repeated_rows(tmp_path)) <= UNMERGED_ROWS
 
 

@@ -62,7 +62,7 @@ def main(options: ForkCommand) -> int:
     print(f"or with other sites:   atoll syncer --run {options.new} --expected-learners N")
     if first_line.progress >= 1:
         print("its config must be longer than the first run's, because a length is always the total")
-    print("a loop of your own must get its folders from atoll.checkpoint_folders, or it saves among the first run's")
+    print("a loop of your own needs atoll.checkpoint_folders, or an empty folder for its checkpoints")
     return 0
 
 

@@ -310,7 +310,7 @@ def test_plain_training__is_adopted__doubles_its_batch__forks_a_cooldown__and_re
     output_of(titan("staged", ATOLL_JOIN="off", ATOLL_NAME="back", CONTINUE=str(newest), **longer))
     [back] = take_steps("back")
     assert back[0]["position"] == pytest.approx(last_steps[-1]["position"], abs=2)
-    assert (back[-1]["position"], back[0]["adam_steps"]) == (199, len(last_steps))
+    assert (back[-1]["position"], back[0]["adam_steps"]) == (199, last_steps[0]["adam_steps"] + len(last_steps))
     assert back[0]["lr"] == pytest.approx(last_steps[-1]["lr"], rel=0.1)
     assert back[0]["loss"] < last_steps[-1]["loss"] + 0.5
 

@@ -16,6 +16,7 @@ from typing import Any
 import atoll
 from atoll.common.script_state import own_folder
 from atoll.errors import ConfigError
+from atoll.integrations.lightning.forks import load_parents_optimizers
 from atoll.learner.data.streams import batch_count
 from atoll.learner.initial_weights import declare_weights, missing_weights
 from atoll.learner.notes import note
@@ -32,6 +33,7 @@ from atoll.plugin.attach import (
     should_attach,
 )
 from atoll.plugin.program import Program, expected_run, name_tracker_runs, own_name, wrap
+from atoll.plugin.trainer_folders import ForkFolders, fork_folders
 from atoll.plugin.trainer_recipe import TrainerRecipe, accumulation_of, fetch_trainer_recipe
 from atoll.plugin.trainers import (
     ENDLESS,
@@ -98,6 +100,8 @@ class AtollCallback(*_callback_classes()):  # type: ignore[misc]
         """Closing it undoes all changes to the Trainer."""
         self._loader_patches = contextlib.ExitStack()
         """Closing it undoes only the changes to the Trainer's loaders."""
+        self._forks: list[ForkFolders] = []
+        """The folders of each `ModelCheckpoint` whose usual one belongs to another run."""
         self._is_attached = False
         """Whether `atoll run` has added this callback."""
 
@@ -122,6 +126,10 @@ class AtollCallback(*_callback_classes()):  # type: ignore[misc]
         for callback in trainer.checkpoint_callbacks:
             folder = getattr(callback, "dirpath", None) or os.path.join(trainer.default_root_dir, "checkpoints")
             callback.dirpath = own_folder(folder, self._name)
+            fork = fork_folders(Path(callback.dirpath), self._arguments) if stage == "fit" else None
+            if fork is not None:
+                callback.dirpath = str(fork.own)
+                self._forks.append(fork)
         if stage == "fit":
             wrap(trainer._checkpoint_connector, "resume_start", partial(self._resume, trainer))
             for callback in trainer.checkpoint_callbacks:
@@ -170,6 +178,7 @@ class AtollCallback(*_callback_classes()):  # type: ignore[misc]
         has_swa = bool(_callbacks_of_class(trainer, "StochasticWeightAveraging"))
         self._epochs_after_run = trainer.max_epochs - self._max_epochs if has_swa else 0
         trainer.fit_loop.max_epochs -= self._epochs_after_run
+        load_parents_optimizers(trainer, self._forks)
         self._join(trainer, module)
         self._check_after_join(trainer)
         self._followed_schedulers = [

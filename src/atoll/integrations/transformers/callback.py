@@ -22,6 +22,7 @@ from atoll.integrations.transformers.checkpoints import (
     choose_checkpoint,
     claim_output_folder,
     highest_number,
+    parents_checkpoint,
     set_aside_broken_checkpoints,
 )
 from atoll.integrations.transformers.reference_model import ReferenceModel
@@ -39,6 +40,7 @@ from atoll.plugin.attach import (
     should_attach,
 )
 from atoll.plugin.program import Program, expected_run, name_tracker_runs, own_name, wrap
+from atoll.plugin.trainer_folders import ForkFolders, fork_folders
 from atoll.plugin.trainer_recipe import accumulation_of, fetch_trainer_recipe
 from atoll.plugin.trainers import (
     ENDLESS,
@@ -117,7 +119,7 @@ class AtollCallback(TrainerCallback):  # type: ignore[misc]
         self._trainer = trainer
         args = trainer.args
         self._name = learner_name(self._arguments.get("name"))
-        _separate_outputs(trainer, self._name)
+        self._fork = _separate_outputs(trainer, self._name, self._arguments)
         args.ignore_data_skip = True  # The run stores the position in the data.
         if args.should_save:
             set_aside_broken_checkpoints(Path(args.output_dir), expected_run(self._arguments))
@@ -149,6 +151,7 @@ class AtollCallback(TrainerCallback):  # type: ignore[misc]
     def _train(self, train: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         """Resume only a checkpoint of this run, if there is one. Leave the run after an error."""
         self._resumed = None
+        self._inherited = None
         self._accumulation = self._trainer.args.gradient_accumulation_steps
         if args and args[0] is not False:
             self._resumed = self._checkpoint_to_resume(args[0])
@@ -159,7 +162,7 @@ class AtollCallback(TrainerCallback):  # type: ignore[misc]
         try:
             return train(*args, **kwargs)
         except BaseException as error:
-            mark_failure(self._resumed, self.learner, error)
+            mark_failure(self._resumed or self._inherited, self.learner, error)
             if self.learner is not None:
                 self.learner.close(error)
             raise
@@ -168,6 +171,8 @@ class AtollCallback(TrainerCallback):  # type: ignore[misc]
 
     def _checkpoint_to_resume(self, wanted: Any) -> str | None:
         folder = Path(self._trainer.args.output_dir)
+        if self._fork is not None and _is_inside(wanted, self._fork.usual):
+            wanted = True  # The script has searched its usual folder.
         checkpoint: str | None = resumable(choose_checkpoint(wanted, folder, expected_run(self._arguments)))
         return checkpoint
 
@@ -206,6 +211,7 @@ class AtollCallback(TrainerCallback):  # type: ignore[misc]
             return
         loader = objects["train_dataloader"]
         epoch_steps = math.ceil(batch_count(loader) / self._accumulation)
+        self._load_parents_optimizer()
         learner = self._join(args, objects["model"], objects["optimizer"], loader, epoch_steps)
         self._continue_numbers(state)
         self._batches = RunBatches(learner, loader, args.gradient_accumulation_steps)
@@ -217,6 +223,14 @@ class AtollCallback(TrainerCallback):  # type: ignore[misc]
         self._position: int = round(self._run_steps * learner.progress)
         """The step at which one learner would be, at the run's progress."""
         self._show_progress(state)
+
+    def _load_parents_optimizer(self) -> None:
+        """Give a fork that has not saved yet its parent's optimizer, but not its best checkpoint or its patience."""
+        if self._fork is None or self._trainer.is_deepspeed_enabled:  # DeepSpeed loads only whole checkpoints.
+            return
+        self._inherited = resumable(parents_checkpoint(self._fork))
+        if self._inherited is not None:
+            self._trainer._load_optimizer_and_scheduler(self._inherited)
 
     def _join(self, args: TrainingArguments, model: Any, optimizer: Any, loader: Any, epoch_steps: int) -> Any:
         if self.learner is not None:  # The Trainer starts again, for example with a smaller batch.
@@ -415,11 +429,17 @@ def attach(trainer: Any) -> None:
         wrap(trainer, "train", train)
 
 
-def _separate_outputs(trainer: Any, name: str) -> None:
-    """Give the learner its own folders, and its own runs in trackers."""
+def _separate_outputs(trainer: Any, name: str, given: Mapping[str, Any]) -> ForkFolders | None:
+    """Give the learner its own folders, and its own runs in trackers.
+
+    Returns the folders of a fork that has found another run in its usual one.
+    """
     args = trainer.args
     before = Path(trainer.args.output_dir)
     separate_output_dir(args, name)
+    fork = fork_folders(Path(args.output_dir), given)
+    if fork is not None:
+        args.output_dir = str(fork.own)
     if args.run_name:
         args.run_name = own_name(args.run_name, name)
     Path(args.output_dir).mkdir(parents=True, exist_ok=True)
@@ -429,6 +449,11 @@ def _separate_outputs(trainer: Any, name: str) -> None:
     for callback in trainer.callback_handler.callbacks:
         if getattr(callback, "logging_dir", None):  # TensorBoard's callback has read its folder from the environment.
             callback.logging_dir = own_folder(callback.logging_dir, name)
+    return fork
+
+
+def _is_inside(checkpoint: Any, folder: Path) -> bool:
+    return isinstance(checkpoint, str | Path) and Path(checkpoint).resolve().parent == folder.resolve()
 
 
 def _generates_text(args: TrainingArguments) -> bool:

@@ -12,7 +12,8 @@ from safetensors import SafetensorError, safe_open
 from transformers.trainer_utils import get_last_checkpoint
 
 from atoll.learner.initial_weights import declare_weights, missing_weights
-from atoll.plugin.trainers import RUN_MARK, check_checkpoint, claim_folder, has_failed, run_of
+from atoll.plugin.trainer_folders import ForkFolders
+from atoll.plugin.trainers import RUN_MARK, ParentCheckpoint, check_checkpoint, claim_folder, has_failed, run_of
 from atoll.protocol.config import RunConfig
 
 _log = logging.getLogger("atoll")
@@ -56,6 +57,14 @@ def _newest_own_checkpoint(folder: Path, run: str, *, is_requested: bool) -> str
     if is_requested and newest_first and not candidates:
         _log.warning("the checkpoints in %s are from another run, so none is resumed", folder)
     return next((str(checkpoint) for checkpoint in candidates if _is_complete(checkpoint)), None)
+
+
+def parents_checkpoint(fork: ForkFolders) -> ParentCheckpoint | None:
+    """Return the parent's newest complete checkpoint; None if there is none, or if the fork has its own."""
+    if highest_number(fork.own):
+        return None
+    newest = _newest_own_checkpoint(fork.usual, fork.parent_run_id, is_requested=False)
+    return None if newest is None else ParentCheckpoint(newest)
 
 
 def highest_number(folder: Path) -> int:

@@ -1,0 +1,40 @@
+"""Keeps a fork's trainer out of the checkpoints of its parent (R54)."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import torch
+
+from atoll.learner.recipe_share import fetch_options
+from atoll.plugin.program import expected_run
+from atoll.plugin.trainers import all_gather, highest, run_of
+
+
+class ForkFolders(NamedTuple):
+    """The folders of a fork's learner whose usual folder belongs to another run."""
+
+    own: Path
+    """A subfolder of the usual one, named after the fork."""
+    usual: Path
+    parent_run_id: str
+    """The run whose checkpoints in the usual folder supply the first state of the optimizer."""
+
+
+def fork_folders(folder: Path, given: Mapping[str, Any]) -> ForkFolders | None:
+    """Return None if a learner can save in its usual `folder`. Call on all ranks, with the arguments of `join`.
+
+    Raises:
+        JoinError: The syncer does not answer, or refuses this site.
+    """
+    owner = run_of(folder)
+    [may_be_foreign] = highest(owner not in ("", expected_run(given)))
+    if not may_be_foreign:
+        return None
+    rank = torch.distributed.get_rank() if torch.distributed.is_initialized() else 0
+    options = fetch_options(rank, all_gather, given.get("address"))
+    if not options.parent_run_id or owner == options.run_id:
+        return None
+    return ForkFolders(own=folder / options.run_id, usual=folder, parent_run_id=options.parent_run_id)
