@@ -27,11 +27,11 @@ class Step(NamedTuple):
 
 
 @pytest.fixture
-def run(start: Start, monkeypatch: pytest.MonkeyPatch) -> Callable[..., None]:
+def run(start: Start, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., None]:
     """run(SETTING=...): start the syncer that learners in this process join, under the name "a"."""
 
-    def begin(**settings: Any) -> None:
-        syncer = start("syncer", settings={"interval": 4, "fragments": 2} | settings)
+    def begin(directory: str = "run", **settings: Any) -> None:
+        syncer = start("syncer", run_dir=str(tmp_path / directory), settings={"interval": 4, "fragments": 2} | settings)
         monkeypatch.setenv("ATOLL_JOIN", address_of(syncer))
         monkeypatch.setenv("ATOLL_NAME", "a")
         monkeypatch.setattr("atoll.learner.process.connection.QUIET_S", 60.0)  # a slow start would log a warning

@@ -16,10 +16,12 @@ import torch
 
 from atoll.common.script_state import ATTACH
 from atoll.errors import ConfigError, RefusedError
+from atoll.learner.initial_weights import take_declared_weights
 from atoll.plugin import SiteBatch, TorchJob, random_weights, settings_named, wrap
 from atoll.plugin.trainers import claim_folder, has_failed, run_of
 from atoll.protocol.agent_pipe import Setup
 from atoll.protocol.config import RunConfig
+from atoll.protocol.declared_recipe import RecipeOptions
 from atoll.protocol.model_settings import with_settings
 from atoll.testing.waiting import wait_for
 from tests.support.tapes import tape_lines
@@ -119,6 +121,26 @@ def test_folder_of_a_fork__is_refused_to_its_parent__but_other_runs_take_turns(t
     for settings in (parent, replace(parent, run_id="next")):
         claim_folder(tmp_path / "plain", settings, has_other_checkpoints=True)
     assert run_of(tmp_path / "plain") == "next"
+
+
+def test_failure_with_the_parents_checkpoint__is_marked_outside_its_folder(tmp_path: Path, monkeypatch) -> None:
+    checkpoint = tmp_path / "out/a/parent/step-20"
+    checkpoint.mkdir(parents=True)
+    monkeypatch.setenv("ATOLL_NAME", "a")
+    monkeypatch.setenv("ATOLL_EVENTS_FILE", str(tmp_path / "events"))
+    monkeypatch.setattr("atoll.plugin.job.fetch_options", lambda *_: RecipeOptions(parent_run_id="parent"))
+
+    def start_site() -> None:
+        with TorchJob("tool") as job:
+            assert job.parent_folder(tmp_path / "out/a/fork") == str(checkpoint.parent)
+            raise OSError(f"resumes: {job.should_resume(checkpoint, [])}")
+
+    for resumes in (True, False):
+        with pytest.raises(OSError, match=f"resumes: {resumes}"):
+            start_site()
+    take_declared_weights()
+    assert list(checkpoint.parent.iterdir()) == [checkpoint]
+    assert not has_failed(checkpoint), "the parent still resumes it"
 
 
 class Tool:

@@ -94,15 +94,35 @@ def test_checkpoint_beyond_the_scripts_limit__is_resumed__until_the_run_ends(run
 
 
 @IGNORE_TIPS
-@pytest.mark.parametrize("file", ["atoll_run", "last.ckpt"])
-def test_learner_of_a_fork__refuses_its_parents_folder(run, tmp_path: Path, file: str) -> None:
+def test_learner_of_a_fork__refuses_an_unmarked_folder_with_checkpoints(run, tmp_path: Path) -> None:
     run(first_run_id="parent")
     folder = tmp_path / "checkpoints/a"
     folder.mkdir(parents=True)
-    (folder / file).write_text("parent")
+    (folder / "last.ckpt").write_text("parent")
     with pytest.raises(ConfigError, match="a fork must not write there"):
         fit(Module(), tmp_path, max_epochs=1, callbacks=[OnExceptionCheckpoint(folder.parent)])
-    assert [path.name for path in folder.iterdir()] == [file]
+    assert [path.name for path in folder.iterdir()] == ["last.ckpt"]
+
+
+@IGNORE_TIPS
+def test_learner_of_a_fork__starts_with_its_parents_optimizer__and_saves_in_a_subfolder(run, tmp_path: Path) -> None:
+    class WithAdam(Module):
+        def configure_optimizers(self) -> Any:
+            return torch.optim.Adam(self.parameters(), 0.01)
+
+    def adam_steps(module: Module) -> set[int]:
+        return {int(state["step"]) for state in module.trainer.optimizers[0].state.values()}
+
+    run()
+    [parents_steps] = adam_steps(fit(WithAdam(), tmp_path, max_epochs=1))
+    folder = tmp_path / "checkpoints/a"
+    parents_files = {path: path.read_bytes() for path in folder.iterdir()}
+    run("fork", first_run_id="first", parent_run_id=(folder / "atoll_run").read_text())
+    module = fit(WithAdam(), tmp_path, max_epochs=1)
+    learner = module.trainer.callbacks[0].learner
+    assert adam_steps(module) == {parents_steps + learner.steps}
+    assert list(folder.glob(f"{learner.settings.run_id}/*.ckpt"))
+    assert {path: path.read_bytes() for path in folder.iterdir() if path.is_file()} == parents_files
 
 
 @IGNORE_TIPS

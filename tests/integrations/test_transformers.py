@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import shutil
 import sys
 from pathlib import Path
 
@@ -95,17 +96,42 @@ def test_learner_of_a_fork__resumes_its_own_folder__and_leaves_its_parents_alone
     train_one_job(trainer_of(tmp_path, AtollCallback(), **arguments), steps=12)
     run_id = (tmp_path / "a/atoll_run").read_text()
     monkeypatch.setattr("atoll.integrations.transformers.callback.expected_run", lambda _: run_id)
-    (tmp_path / "parent/a/checkpoint-70").mkdir(parents=True)
-    (tmp_path / "parent/a/atoll_run").write_text("parent")
+    shutil.copytree(tmp_path / "a/checkpoint-10", tmp_path / "parent/a/checkpoint-70")
+    (tmp_path / "parent/a/checkpoint-70/atoll_run").write_text("parent")  # The folder itself has lost its mark.
     before = sorted((tmp_path / "parent").rglob("*"))
     with pytest.raises(ConfigError, match="a fork must not write there"):
         trainer_of(tmp_path / "parent", AtollCallback(), num_train_epochs=2).train()
-    assert sorted((tmp_path / "parent").rglob("*")) == before, "its half-written checkpoint stays too"
+    assert sorted((tmp_path / "parent").rglob("*")) == before
     (tmp_path / "a/atoll_run").unlink()  # As on a new disk, which has only the checkpoints.
     trainer = trainer_of(tmp_path, AtollCallback(), **arguments)
     trainer.train(resume_from_checkpoint=True)
     assert logged(trainer, "loss", "step")[:10] == list(range(1, 11)), "the first job's log is in its checkpoint"
     assert len(steps) >= 2 * EPOCH_STEPS
+
+
+def test_learner_of_a_fork__starts_with_its_parents_optimizer__and_saves_in_a_subfolder(run, tmp_path: Path) -> None:
+    def adam_steps(trainer: Trainer) -> set[int]:
+        return {int(state["step"]) for state in trainer.optimizer.state.values()}
+
+    def new_trainer(callback: AtollCallback) -> Trainer:
+        return trainer_of(tmp_path, callback, num_train_epochs=2, save_strategy="steps", save_steps=10)
+
+    run()
+    train_one_job(new_trainer(AtollCallback()), steps=12)
+    (tmp_path / "a/checkpoint-70").mkdir()  # The parent is still writing this one.
+    parents_files = {path: path.stat().st_mtime_ns for path in (tmp_path / "a").rglob("*")}
+    run("fork", first_run_id="first", parent_run_id=(tmp_path / "a/atoll_run").read_text())
+    first = new_trainer(AtollCallback())
+    train_one_job(first, steps=12, resume_from_checkpoint=str(tmp_path / "a/checkpoint-10"))
+    assert adam_steps(first) == {10 + 12}
+    callback = AtollCallback()
+    second = new_trainer(callback)
+    second.train(resume_from_checkpoint=True)
+    assert adam_steps(second) == {10 + 10 + callback.learner.steps}
+    own_folder = tmp_path / "a" / callback.learner.settings.run_id
+    assert (own_folder / "checkpoint-10").exists()
+    others = [path for path in (tmp_path / "a").rglob("*") if not path.is_relative_to(own_folder)]
+    assert {path: path.stat().st_mtime_ns for path in others} == parents_files
 
 
 @pytest.mark.slow

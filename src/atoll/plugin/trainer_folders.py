@@ -29,8 +29,11 @@ def fork_folders(folder: Path, given: Mapping[str, Any]) -> ForkFolders | None:
     Raises:
         JoinError: The syncer does not answer, or refuses this site.
     """
+    run_id = expected_run(given)
+    if run_id and folder.name == run_id:  # An earlier call has chosen this subfolder.
+        folder = folder.parent
     owner = run_of(folder)
-    [may_be_foreign] = highest(owner not in ("", expected_run(given)))
+    [may_be_foreign] = highest(owner not in ("", run_id))
     if not may_be_foreign:
         return None
     rank = torch.distributed.get_rank() if torch.distributed.is_initialized() else 0

@@ -425,7 +425,7 @@ def attach(trainer: Any) -> None:
         # The folder changes now, because a subclass's constructor may write to it. An early stage keeps the script's
         # folder, where the next stage will look for its result.
         if trainer.train_dataset is not None and early_stage() is None:
-            _separate_outputs(trainer, learner_name(None))
+            _separate_outputs(trainer, learner_name(None), {})
         wrap(trainer, "train", train)
 
 
