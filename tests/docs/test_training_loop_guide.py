@@ -98,7 +98,8 @@ def test_saved_state__goes_on_after_another_join(start: Start, tmp_path: Path, m
     space = names() | {"address": f"127.0.0.1:{served.expect('listening')['port']}", "atoll": atoll}
     space["optimizer"] = torch.optim.Adam(space["model"].parameters(), lr=0.1)
     with atoll.join(space["model"], space["optimizer"], address=space["address"], name="berlin") as learner:
-        space |= {"learner": learner, "os": os}
+        _, save_folder = atoll.checkpoint_folders("checkpoints", space["address"], name="berlin")
+        space |= {"learner": learner, "os": os, "save_folder": save_folder}
         space["model"](space["inputs"]).sum().backward()
         space["optimizer"].step()
         learner.step(tokens=8)

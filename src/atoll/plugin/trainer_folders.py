@@ -16,11 +16,15 @@ from atoll.plugin.trainers import all_gather, highest, run_of
 class ForkFolders(NamedTuple):
     """The folders of a fork's learner whose usual folder belongs to another run."""
 
-    own: Path
-    """A subfolder of the usual one, named after the fork."""
+    run_id: str
     usual: Path
     parent_run_id: str
     """The run whose checkpoints in the usual folder supply the first state of the optimizer."""
+
+    @property
+    def own(self) -> Path:
+        """The folder in which the fork saves."""
+        return self.usual / self.run_id
 
 
 def fork_folders(folder: Path, given: Mapping[str, Any]) -> ForkFolders | None:
@@ -40,4 +44,4 @@ def fork_folders(folder: Path, given: Mapping[str, Any]) -> ForkFolders | None:
     options = fetch_options(rank, all_gather, given.get("address"))
     if not options.parent_run_id or owner == options.run_id:
         return None
-    return ForkFolders(own=folder / options.run_id, usual=folder, parent_run_id=options.parent_run_id)
+    return ForkFolders(run_id=options.run_id, usual=folder, parent_run_id=options.parent_run_id)

@@ -24,7 +24,7 @@ OUTDATED_SHARE = "the run's options have changed since this site started; restar
 
 
 class RecipeOptions(NamedTuple):
-    """The options that a site needs before it joins, as an array of these fields."""
+    """[divides, learners, batch_tokens, awaits_checkpoint, run_id, parent_run_id]: what a site needs before joining."""
 
     divides: bool = False
     """Whether sites divide their batch. They do not with `--keep-recipe`, or by epochs without a stated batch."""

@@ -9,6 +9,8 @@ from statistics import fmean
 
 import pytest
 
+from atoll.cli.main import main
+from atoll.launcher.handles.stored_run import StoredRun
 from atoll.monitor.view.reader import fold_run
 from atoll.testing.lab import Lab
 from tests.support.programs import PROGRAMS, lab_of
@@ -97,6 +99,24 @@ def test_half_finished_training__is_refused_with_both_choices__or_adopted(tmp_pa
         assert len(adopted) == pytest.approx(20, abs=1)
         assert (adopted[0]["count"], adopted[0]["lr"]) == (40, pytest.approx(before["lr"], rel=0.06))
         assert lab.events("batch", "a.*")[0]["loss"] < lab.events("batch", "alone.*")[-1]["loss"] + 0.5
+
+
+def test_megatron__starts_a_fork_with_its_parents_optimizer__and_leaves_its_files_alone(tmp_path: Path) -> None:
+    run = tmp_path / "run"
+    with lab_of("megatron", tmp_path, 40, RECIPE_BATCH_TOKENS="64") as lab:
+        lab.set_pace(0.05)
+        syncer = lab.syncer(*SYNCER)
+        lab.finish(*lab.site("a"), syncer)
+        parents_steps = len(lab.events("adam", "a.*"))
+        parents_id = StoredRun(run).config().run_id
+        [parents_folder] = tmp_path.rglob(parents_id)
+        parents_files = {path: path.stat().st_mtime_ns for path in parents_folder.rglob("*")}
+        parent = run.rename(tmp_path / "parent")
+        assert main(["fork", str(parent), str(run), "--at", "0"]) == 0
+        syncer = lab.syncer()
+        lab.finish(*lab.site("b"), syncer)
+        assert lab.events("adam", "b.*")[0]["count"] == parents_steps
+        assert {path: path.stat().st_mtime_ns for path in parents_folder.rglob("*")} == parents_files
 
 
 def test_maxtext__that_would_resume_without_atoll__does_not_start_from_random_weights(tmp_path: Path) -> None:

@@ -171,9 +171,12 @@ class AtollCallback(TrainerCallback):  # type: ignore[misc]
 
     def _checkpoint_to_resume(self, wanted: Any) -> str | None:
         folder = Path(self._trainer.args.output_dir)
-        if self._fork is not None and _is_inside(wanted, self._fork.usual):
-            wanted = True  # The script has searched its usual folder.
-        checkpoint: str | None = resumable(choose_checkpoint(wanted, folder, expected_run(self._arguments)))
+        run = expected_run(self._arguments)
+        if self._fork is not None:
+            run = self._fork.run_id
+            if wanted is True or _is_inside(wanted, self._fork.usual):
+                wanted = None  # The usual folder has only the parent's checkpoints, so take the fork's newest.
+        checkpoint: str | None = resumable(choose_checkpoint(wanted, folder, run))
         return checkpoint
 
     def _remove_limits(self, compute: Callable[..., Any], *args: Any, **kwargs: Any) -> tuple[Any, ...]:
