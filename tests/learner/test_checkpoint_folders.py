@@ -71,6 +71,12 @@ def test_ranks_without_checkpoints__follow_the_first(serve, tmp_path: Path, monk
     assert len(sent[0]) == len(sent[1])
 
 
+def test_jax__gets_the_same_folders(serve, tmp_path: Path) -> None:
+    serve(FORK)
+    save_in(tmp_path, "b/parent")
+    assert atoll.jax.checkpoint_folders(tmp_path) == (tmp_path / "b/parent", tmp_path / "b/run")
+
+
 def test_alone__it_keeps_the_scripts_folder(tmp_path: Path, monkeypatch) -> None:
     monkeypatch.setenv("ATOLL_JOIN", "off")
     assert atoll.checkpoint_folders(tmp_path / "out") == (tmp_path / "out", tmp_path / "out")

@@ -26,7 +26,7 @@ optimizer = torch.optim.AdamW(model.parameters(), lr=0.02)
 
 load_folder = folder = Path("checkpoints")
 folder.mkdir(exist_ok=True)
-if "ASKS_FOR_FOLDERS" in os.environ:
+if os.environ.get("ASKS_FOR_FOLDERS"):
     load_folder, folder = atoll.checkpoint_folders(folder)
 step = max((int(file.stem) for file in load_folder.glob("*.pt")), default=0)
 if step:

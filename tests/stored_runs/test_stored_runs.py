@@ -60,11 +60,11 @@ def check_finished(folder: Path) -> dict:
 def finish(start_atoll, tmp_path: Path):
     """A function that trains the run in `tmp_path` to its end with one site, and returns its summary."""
 
-    def finish_with(*command: str) -> dict:
+    def finish_with(*command: str, **environ: str) -> dict:
         address = f"127.0.0.1:{free_port()}"
         add_credentials(tmp_path / "run", address)
         syncer = start_atoll("syncer", "--run", "run", "--listen", address)
-        site = start_atoll("run", *command, "new.txt", ATOLL_JOIN="./run", ATOLL_NAME="a")
+        site = start_atoll("run", *command, "new.txt", ATOLL_JOIN="./run", ATOLL_NAME="a", **environ)
         for process in (site, syncer):
             output, _ = process.communicate()
             assert process.returncode == 0, output
@@ -165,13 +165,11 @@ def test_new_fork__finishes_its_parents_recipe(version: Path, finish, tmp_path: 
 @each_version
 @pytest.mark.parametrize("asks_for_folders", [False, True])
 def test_trained_fork__finishes_its_own_recipe__above_its_checkpoints(
-    version: Path, finish, tmp_path: Path, monkeypatch, asks_for_folders: bool
+    version: Path, finish, tmp_path: Path, asks_for_folders: bool
 ) -> None:
-    if asks_for_folders:
-        monkeypatch.setenv("ASKS_FOR_FOLDERS", "1")
     shutil.copytree(version / "trained_fork", tmp_path, dirs_exist_ok=True)
     [checkpoint] = tmp_path.glob("checkpoints/**/*.pt")
-    summary = finish(LOOP, "300", "8")
+    summary = finish(LOOP, "300", "8", ASKS_FOR_FOLDERS="1" if asks_for_folders else "")
     positions = check_loop(tmp_path, summary, progress=0.59, tokens=2400, batch=8)
     assert positions[0]["adam"] >= 50
     assert positions[0]["number"] >= int(checkpoint.stem)
