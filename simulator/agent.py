@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 from collections import deque
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import assert_never
 
 from atoll.agent.machine.agent import Agent
@@ -33,8 +33,6 @@ from atoll.learner.machine.events import LearnerEvent
 from atoll.protocol.agent_messages import AgentHistory, InboxFreed, MessageReceived
 from atoll.protocol.config import RunConfig
 from atoll.protocol.messages import Admitted, AnchorQuery, Hello, Refuse, SessionId, SyncerMessage, UpdateReady, Welcome
-from atoll.protocol.recipe import Recipe
-from atoll.protocol.versions import PROTOCOL_VERSION
 from atoll.syncer.machine.events import BulkProgress
 from simulator.clock import Timer
 from simulator.environment import Environment
@@ -264,20 +262,8 @@ class SimAgent:
 
     def _hello(self, generation: int) -> Hello:
         layout = self._world.layout
-        name = self.spec.name
-        leaving = self.core.is_leaving
-        return Hello(
-            PROTOCOL_VERSION,
-            "",
-            name,
-            generation,
-            layout.fingerprint,
-            layout.tensors(),
-            length=self.spec.length,
-            weights=self.spec.weights,
-            resume_only=leaving,
-            recipe=Recipe(declared=self.spec.recipe),
-        )
+        hello = self.spec.hello(layout.tensors(), layout.fingerprint)
+        return replace(hello, generation=generation, resume_only=self.core.is_leaving)
 
     def receive(self, stream: int, message: SyncerMessage) -> None:
         """Receive a message from the syncer."""

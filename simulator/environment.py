@@ -7,11 +7,10 @@ from math import sqrt
 from typing import Any
 
 from atoll.protocol.agent_messages import AgentHistory
-from atoll.protocol.config import RunConfig
 from atoll.protocol.messages import Announce, ContributionId, LearnerMessage, SessionId, SyncerMessage
+from atoll.syncer.first_join import NewRun
 from atoll.syncer.machine.events import SyncerEvent
 from atoll.tensors.bits import wire_bytes
-from atoll.tensors.layout import Layout
 from simulator.clock import Clock
 from simulator.links import Rate
 from simulator.specs import LearnerSpec, Site
@@ -49,10 +48,14 @@ class Environment:
     merge_spread = (0.5, 4.0)
     """Least and greatest factor on the time of a merge, if there are several shards."""
 
-    def __init__(self, seed: int, config: RunConfig, layout: Layout, sites: Sequence[Site]) -> None:
+    def __init__(self, seed: int, run: NewRun, sites: Sequence[Site]) -> None:
         self.seed = seed
-        self.config = config
-        self.layout = layout
+        self.config = run.config
+        self.first_plan = run.plan
+        self.length = run.config.in_whole_slots(run.plan.length)
+        """The length with which the run begins."""
+        self.slots = run.config.slots_in(run.plan.length)
+        self.layout = run.layout
         self.fragment_bytes = list(self.layout.payload_sizes(self.config.payload))
         self.clock = Clock()
         self.sessions: list[Any] = []

@@ -7,6 +7,10 @@ from dataclasses import dataclass
 from atoll.protocol.config import NO_LENGTH, Length
 from atoll.protocol.declared_recipe import DeclaredRecipe
 from atoll.protocol.initial_weights import UNKNOWN_WEIGHTS, InitialWeights
+from atoll.protocol.messages import Hello
+from atoll.protocol.recipe import FIXED_RECIPE, Recipe
+from atoll.protocol.versions import PROTOCOL_VERSION
+from atoll.tensors.layout import TensorSpec
 
 MS = 1_000_000
 
@@ -31,6 +35,8 @@ class LearnerSpec:
     """The recipe that its program declares."""
     length: Length = NO_LENGTH
     """The length that a script without a recipe asks for."""
+    script: Recipe = FIXED_RECIPE
+    """The other properties of its script, such as its accumulation and its optimizer."""
     weights: InitialWeights = UNKNOWN_WEIGHTS
     uneven: bool = False
     """Whether its batches may not be a fair sample of the data, as with a stream or unshuffled rows."""
@@ -54,6 +60,21 @@ class LearnerSpec:
     """Its initial weights are the run's, so it does not download them."""
     copy_ns: int = 0
     """Mean time of a copy between the model and the buffers. Each copy takes 50% to 150% of this time."""
+
+    def hello(self, tensors: tuple[TensorSpec, ...], fingerprint: str = "") -> Hello:
+        """Return the first message of this learner, for a model with these tensors."""
+        recipe = self.script._replace(declared=self.recipe, private=self.private)
+        return Hello(
+            PROTOCOL_VERSION,
+            "",
+            self.name,
+            0,
+            fingerprint,
+            tensors,
+            length=self.length,
+            weights=self.weights,
+            recipe=recipe,
+        )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

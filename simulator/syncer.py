@@ -10,7 +10,7 @@ from atoll.common.state_machine import SetTimer, Wake
 from atoll.protocol.messages import RUN_PAUSED, Announce, ContributionId, Hello, SyncerMessage
 from atoll.protocol.reasons import ReasonCode
 from atoll.storage.checkpoints.reopening import Reopening
-from atoll.storage.tape.records import Checkpoint, Record
+from atoll.storage.tape.records import Checkpoint, Record, RunLine
 from atoll.storage.tape.run_snapshot import RunSnapshot
 from atoll.syncer.machine.events import (
     ClockJumped,
@@ -116,6 +116,7 @@ class SimSyncer:
     def _make_machine(self, shards: int) -> Syncer:
         return Syncer(
             self._world.config,
+            self._world.first_plan,
             self._world.layout,
             memory_bytes=self.memory_bytes,
             cores=self._world.cores,
@@ -205,8 +206,9 @@ class SimSyncer:
         self.die(for_ns)
         reopening = self._reopening(target, term)
         self._world.config = reopening.fork_config(f"{self._world.config.run_id}-fork")
+        self._world.first_plan = reopening.fork_plan()
         self.disk.remove("tape")
-        for line in reopening.fork(self._world.config):
+        for line in reopening.fork():
             self.disk.append("tape", line)
         self.disk.sync_now("tape")
         return True
@@ -220,6 +222,7 @@ class SimSyncer:
         Unsynced lines count, because they survive a killed process.
         """
         snapshot = RunSnapshot(self._world.config.norm_steps_max)
+        snapshot.feed(RunLine(0, "", {}, "", (), {}, (), plan=self._world.first_plan))
         for record in self.disk.read("tape"):
             snapshot.feed(record)
         return snapshot

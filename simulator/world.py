@@ -12,8 +12,9 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, TypeVar
 
-from atoll.protocol.config import RunConfig
+from atoll.protocol.config import INBOXES
 from atoll.protocol.messages import SessionId
+from atoll.syncer.first_join import NewRun, decide_run
 from atoll.tensors.layout import Layout, TensorSpec, make_layout
 from simulator.agent import SimAgent
 from simulator.environment import Environment, Unchecked
@@ -35,7 +36,11 @@ Line = TypeVar("Line")
 
 
 class World(Environment):
-    """Build it, schedule faults with `at`, then `run`."""
+    """Build it, schedule faults with `at`, then `run`.
+
+    Its settings are the owner's options for a real first join of its first learner. Pass `new_run` instead, if Atoll
+    should also choose the interval and the fragments.
+    """
 
     sessions: list[SimLearner]
     agents: dict[str, SimAgent]
@@ -64,6 +69,7 @@ class World(Environment):
         linger_ns: int = 0,
         lossy: bool = False,
         layout: Layout | None = None,
+        new_run: NewRun | None = None,
         make_body: Callable[[World, SessionId], SimulatedModel] = FakeModel,
         make_merger: Callable[[World], Merger] = FakeMerger,
         **settings: Any,
@@ -79,17 +85,14 @@ class World(Environment):
             self.merge_path_ns += 2 * merge_ns + 8 * shard_link_ns
         self.lossy = lossy
         self.dataset_rows = dataset_rows
-        self.asked_steps = steps
-        config = RunConfig(
-            run_id=f"sim-{seed}",
-            steps=steps,
-            fragments=fragments,
-            interval=interval,
-            shards=shards,
-            learners=len(learners) if expected is None else expected,
-            **settings,
-        )
-        super().__init__(seed, config, layout or even_layout(fragments, fragment_values), sites)
+        if new_run is None:
+            layout = layout or even_layout(fragments, fragment_values)
+            shape = {"fragments": fragments, "interval": interval, "shards": shards, "downloads_max": INBOXES}
+            plan = {"steps": steps, "learners": len(learners) if expected is None else expected}
+            first = learners[0] if learners else LearnerSpec(name="first")
+            options = {"run_id": f"sim-{seed}", **shape, **plan, **settings}
+            new_run = decide_run(options, first.hello(layout.tensors()))._replace(layout=layout)
+        super().__init__(seed, new_run, sites)
         self.checkers = self.checkers_type(self)
         self.syncer = SimSyncer(
             self,

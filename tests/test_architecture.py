@@ -4,16 +4,21 @@ from __future__ import annotations
 
 import ast
 import graphlib
+import importlib
 import re
 import subprocess
 import sys
+from dataclasses import fields
 from functools import cache
 from pathlib import Path
+from typing import get_args
 
 import pytest
 
 import atoll.plugin
 from atoll.cli.main import COMMANDS
+from atoll.protocol.config import RunConfig
+from atoll.storage.tape.records import Record
 from tests.support.paths import ROOT
 
 SOURCE = ROOT / "src" / "atoll"
@@ -123,6 +128,20 @@ def test_state_machines_are_pure() -> None:
         for node in ast.walk(ast.parse(path.read_text())):
             if isinstance(node, ast.Call) and isinstance(node.func, ast.Name):
                 assert node.func.id not in IMPURE_CALLS, f"{path}:{node.lineno} calls {node.func.id}"
+
+
+def test_numbers_of_concepts() -> None:
+    """Users and readers must learn each of these. Before you raise a number, look for one that can go."""
+    commands = [importlib.import_module(f"atoll.cli.{name}").main for name in COMMANDS]
+    commands += [command for group in commands for command in getattr(group, "commands", {}).values()]
+    options = {name for command in commands for option in command.params for name in option.opts if name[:2] == "--"}
+    numbers = {
+        "commands": len(COMMANDS),
+        "options": len(options),
+        "settings": len(fields(RunConfig)),
+        "tape lines": len(get_args(Record)),
+    }
+    assert numbers == {"commands": 18, "options": 65, "settings": 34, "tape lines": 37}
 
 
 def test_no_bytecode_is_inspected() -> None:

@@ -16,7 +16,7 @@ import time
 from pathlib import Path
 
 from atoll.common.atomic_files import is_locked
-from atoll.storage.directory.run_directory import read_settings
+from atoll.launcher.handles.stored_run import StoredRun
 from atoll.storage.logs.evaluations import read_evals
 from atoll.storage.tape.files import newest_file, read_tape
 from atoll.storage.tape.records import SlotLine
@@ -40,8 +40,8 @@ def merged(run: Path) -> int:
 def kill_a_learner(run: Path, launcher: subprocess.Popen[bytes]) -> None:
     """Send SIGKILL to a learner once a third of the run is done."""
     while launcher.poll() is None:
-        settings = run / "layout.json"
-        if settings.exists() and merged(run) >= KILL_AT * slots_of(run):
+        newest_slot = merged(run)
+        if newest_slot and newest_slot >= KILL_AT * slots_of(run):
             pid = json.loads((run / "processes.json").read_text())[VICTIM]["pid"]
             print(f"--- demo: kill -9 {pid}, which is learner {VICTIM}", flush=True)
             os.kill(pid, signal.SIGKILL)
@@ -51,8 +51,10 @@ def kill_a_learner(run: Path, launcher: subprocess.Popen[bytes]) -> None:
 
 def slots_of(run: Path) -> int:
     """Return the number of slots of a run."""
-    settings = read_settings(run)
-    return int(settings["steps"]) * int(settings["fragments"]) // int(settings["interval"])
+    stored = StoredRun(run)
+    config = stored.config()
+    assert config is not None
+    return config.slots_in(stored.plan().length)
 
 
 def keep_aside(run: Path) -> Path | None:

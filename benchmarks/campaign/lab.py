@@ -142,8 +142,7 @@ class BranchRun:
             self._tape = TapeFollower(self._store.location)
         view = self._view
         self._tape.follow_into(view.feed, view)
-        assert view.config is not None
-        return round(view.progress.share * view.config.declared_tokens)
+        return round(view.progress.share * view.plan.length.tokens)
 
     def preempt(self, site: int, kind: EventKind, replacement_s: float) -> None:
         if kind is not EventKind.TERMINATION:

@@ -73,10 +73,10 @@ class Campaign:
 
     def _double_batch(self) -> None:
         self._record(EventKind.BATCH_DOUBLING)
-        self._lab.atoll("resume", self._main.url, "--new-recipe")
         for job in self._main.jobs:
             job.stop()
             job.start(self._plan.recipe(Branch.MAIN, self._lr, DOUBLED_BATCH_TOKENS))
+        self._lab.atoll("resume", self._main.url, "--new-recipe", "--yes")
 
     def _roll_back(self) -> list[Step]:
         """Return to an earlier checkpoint of the present recipe, and return the steps that this undoes."""
@@ -85,7 +85,7 @@ class Campaign:
         self._lab.atoll("pause", main.url)
         main.export()
         *older, newest = main.checkpoints()
-        same_recipe = [checkpoint for checkpoint in older if checkpoint.stage.number == newest.stage.number]
+        same_recipe = [checkpoint for checkpoint in older if checkpoint.plan.stage == newest.plan.stage]
         target = min(same_recipe, key=lambda checkpoint: abs(checkpoint.progress - ROLLBACK_TARGET))
         self._lab.atoll("rollback", main.url, "--to", target.slot)
         main.export()
@@ -102,6 +102,7 @@ class Campaign:
         self._cooldown.export()
         self._main.models.append(self._cooldown.models[0]._replace(branch=Branch.MAIN))
         self._cooldown.start(self._plan.recipe(Branch.COOLDOWN, self._lr, DOUBLED_BATCH_TOKENS))
+        self._lab.atoll("resume", self._cooldown.url, "--new-recipe", "--yes")
         return shared.time_s
 
     # ------------------------------------------------------------ meanwhile

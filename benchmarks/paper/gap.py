@@ -21,7 +21,8 @@ from statistics import fmean
 from typing import Any, NamedTuple
 
 from atoll.common.options import option
-from atoll.protocol.config import RunConfig, check_between, check_choice
+from atoll.protocol.config import check_between, check_choice
+from atoll.syncer.first_join import config_in
 from benchmarks import charts
 from benchmarks.cli import run_module
 from benchmarks.common import OUT, ROOT
@@ -267,7 +268,7 @@ def draw(options: Options, results: Results, path: Path) -> None:
 def main(options: Options) -> int:
     """Train, print and draw."""
     check_between("seeds", options.seeds, 0, 100)
-    RunConfig(run_id="check", steps=1, fragments=1, **{"interval": 24} | dict(map(setting_of, options.settings)))
+    config_in({"run_id": "check", "interval": 24} | dict(map(setting_of, options.settings)))
     rows = [ROWS[check_choice("row", name, tuple(ROWS))] for name in options.rows or ROWS]
     with stored_trials(options.results, again=options.again) as results:
         for row in rows:

@@ -62,7 +62,7 @@ class Bench:
 
     def __init__(self, specs: list[TensorSpec], threads: int, rule: str) -> None:
         values = sum(spec.size for spec in specs)
-        settings = {"run_id": "bench", "steps": 1, "fragments": 1, "interval": 1, "merge": rule, "update_ratio_gate": 0}
+        settings = {"run_id": "bench", "fragments": 1, "interval": 1, "merge": rule, "update_ratio_gate": 0}
         self.pool = ThreadPool(threads)
         self.values = values
         self.merger = Merger(RunConfig.from_dict(settings), make_layout(specs, 1), self.pool)

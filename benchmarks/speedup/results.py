@@ -193,7 +193,7 @@ SETTING_NAMES = (
     "spectral_power",
     "update_ratio_gate",
     "keep_recipe",
-    "lr_factor_max",
+    "purpose",
 )
 
 

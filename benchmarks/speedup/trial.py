@@ -23,11 +23,12 @@ from atoll.learner.pytorch.optim.hyperparameters import Hyperparameters, has_muo
 from atoll.method.inner_lr import warmup_factor
 from atoll.method.translation import Translation
 from atoll.method.weight_decay import StepDecay
-from atoll.protocol.config import INTERVAL, STRETCH_MAX, Length, RunConfig
+from atoll.protocol.config import INTERVAL, Length, Method, settings_of
 from atoll.protocol.messages import Announce, SessionId
-from atoll.protocol.recipe import TINY_LR, Recipe, adapt_to_recipe
+from atoll.protocol.recipe import TINY_LR, Recipe
+from atoll.protocol.site_changes import site_changes
 from atoll.storage.tape.records import FleetLine, QuorumLine, SessionEndLine, SimilarityLine, SlotLine
-from atoll.tensors.layout import Layout, TensorSpec, fragments_of, make_layout
+from atoll.syncer.first_join import NewRun, decide_run
 from benchmarks.recipe.schedule import rate_factor
 from benchmarks.recipe.training import WARMUP, set_rate
 from benchmarks.speedup.faults import Fault
@@ -95,7 +96,7 @@ class Trial:
     outage_rounds: int = 0
     """Length of one period in which nothing is merged, because the syncer's store is full."""
     settings: dict[str, Any] = field(default_factory=dict)
-    """Fields of RunConfig that differ from the defaults."""
+    """The owner's options that differ from the defaults."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -200,24 +201,16 @@ class TraineeBody(ModelBody):
 
 def decoupled(trial: Trial, task: Task) -> Outcome:
     """Train with Atoll."""
-    tensors = specs_of(task.build(trial.seed))
-    settings = _settings(trial, task, tensors)
-    layout = make_layout(tensors, settings["fragments"])
-    merger = functools.cache(lambda world: TensorMerger(world.config, layout))
+    run = first_join(trial, task)
+    merger = functools.cache(lambda world: TensorMerger(run.config, run.layout))
     bodies: dict[SessionId, TraineeBody] = {}
-    divisor = settings["batch_divisor"]
-    machines = [
-        replace(machine, batch=machine.batch / divisor, speed=machine.speed * divisor) for machine in trial.machines
-    ]
-    specs = {_spec(trial, index, machine, task, layout): machine for index, machine in enumerate(machines)}
+    specs = {_spec(trial, index, machine, task, run): machine for index, machine in enumerate(trial.machines)}
     world = World(
         seed=trial.seed,
         learners=[spec for spec, machine in specs.items() if not machine.borrowed],
-        expected=settings.pop("learners"),
-        layout=layout,
+        new_run=run,
         make_body=lambda world, session: bodies.setdefault(session, TraineeBody(trial, task, world, session)),
         make_merger=merger,
-        **settings,
     )
     _schedule_kills(world, trial)
     _schedule_outage(world, trial)
@@ -257,43 +250,31 @@ def _schedule_outage(world: World, trial: Trial) -> None:
         world.at((begin + steps) * STEP_NS, lambda: setattr(world.syncer.disk, "full", False))
 
 
-def _settings(trial: Trial, task: Task, tensors: tuple[TensorSpec, ...]) -> dict[str, Any]:
-    """Return the settings that a real syncer would choose."""
+def first_join(trial: Trial, task: Task) -> NewRun:
+    """Return the run that a real syncer begins with the trial's first machine."""
     tokens = trial.batches * task.rows * task.row_tokens
     length = Length(tokens=tokens) if tokens else Length(trial.steps)
     if trial.by_epochs:
         length = Length(epochs=1)
-    is_given = bool({"interval", "mode"} & trial.settings.keys())
-    settings = {"interval": INTERVAL, "stretch_max": 1 if is_given else STRETCH_MAX, **trial.settings}
     learners = sum(not (machine.borrowed or machine.joins_at) for machine in trial.machines)
-    config = RunConfig(run_id="trial", **length._asdict(), **{"learners": learners, "fragments": 1} | settings)
+    method = Method(**{name: value for name, value in trial.settings.items() if name in Method.__dataclass_fields__})
+    options = settings_of(method, learners=trial.settings.get("learners", learners)) | trial.settings
+    first = trial.machines[0]
+    script = LearnerSpec(name="l0", length=length, script=_script(trial, first, task), private=first.site is not None)
+    return decide_run({"run_id": f"sim-{trial.seed}", **options}, script.hello(specs_of(task.build(trial.seed))))
+
+
+def _script(trial: Trial, machine: Machine, task: Task) -> Recipe:
+    """Return the properties that a machine's script states when it joins."""
     optimizers = [Trainee(trial, task).optimizer]
-    recipe = Recipe(
+    return Recipe(
         accumulation=trial.accumulation,
         scales_lr=is_scalable(optimizers),
         tiny_steps=trial.lr <= TINY_LR,
-        steps_per_epoch=trial.steps,
-        private=trial.machines[0].site is not None,
+        steps_per_epoch=round(trial.steps / machine.batch),
+        private=machine.site is not None,
         has_muon=has_muon(optimizers),
     )
-    config = adapt_to_recipe(config, length, recipe, tensors, keeps_interval=is_given or "fragments" in settings)
-    names = (
-        "interval",
-        "stretch_max",
-        "batch_divisor",
-        "lr_factor_max",
-        "payload",
-        "update_ratio_gate",
-        "spectral_power",
-    )
-    chosen = {name: getattr(config, name) for name in names}
-    return {
-        "fragments": fragments_of(tensors, config.interval),
-        **length._asdict(),
-        "learners": learners,
-        **chosen,
-        **trial.settings,
-    }
 
 
 def _first_fault_rounds(world: World) -> dict[str, float]:
@@ -324,10 +305,14 @@ def _follow_days(world: World, borrowed: Sequence[LearnerSpec], *, lent: bool) -
     world.clock.call_after(STEP_NS, lambda: _follow_days(world, borrowed, lent=by_day))
 
 
-def _spec(trial: Trial, index: int, machine: Machine, task: Task, layout: Layout) -> LearnerSpec:
-    default_bytes_per_s = sum(layout.payload_sizes("bf16")) / (INTERVAL * STEP_NS / S)
+def _spec(trial: Trial, index: int, machine: Machine, task: Task, run: NewRun) -> LearnerSpec:
+    script = _script(trial, machine, task)
+    divisor = site_changes(run.config, run.plan, script.own_batch).batch_divisor
+    machine = replace(machine, batch=machine.batch / divisor, speed=machine.speed * divisor)
+    default_bytes_per_s = sum(run.layout.payload_sizes("bf16")) / (INTERVAL * STEP_NS / S)
     return LearnerSpec(
         name=f"l{index}",
+        script=script,
         step_ns=round(STEP_NS / machine.speed),
         tokens=round(task.rows * machine.batch) * task.row_tokens,
         batches=round(trial.steps / machine.batch) if trial.by_epochs else 0,

@@ -67,6 +67,18 @@ class RunOverError(JoinError, SystemExit):
     """The run had ended before this learner joined. Uncaught, this ends the script with status 0."""
 
 
+class PlanError(RefusedError, SystemExit):
+    """Raised by `join` or `step`: the script must restart. Uncaught, this ends it without a traceback."""
+
+
+class NewPlanError(PlanError):
+    """The run's owner changes its plan, so the script must read its config again."""
+
+
+class OtherPlanError(PlanError):
+    """The script's length, batch or model settings differ from the run's plan."""
+
+
 class SyncerLostError(AtollError):
     """Raised by `step` after `offline_timeout_s` without a syncer, or if the learner finishes the run offline.
 

@@ -125,7 +125,7 @@ def test_a_run_that_broke_off_cannot_be_audited__status_2__but_a_tape_without_it
 
 
 def test_a_run_with_a_new_recipe_cannot_be_audited__status_2(copy: Path) -> None:
-    assert main(["resume", str(copy), "--new-recipe", "--steps", "128"]) == 0
+    assert main(["resume", str(copy), "--new-recipe", "--steps", "128", "--yes"]) == 0
     done = command(copy)
     assert done.returncode == 2
     assert "cannot follow a new recipe" in done.stdout

@@ -74,7 +74,7 @@ class Schedule:
     def __init__(self, seed: int) -> None:
         # The goodput simulator models the paper: a given quorum, a fixed interval, equal batches and a length in steps.
         plan = draw(seed)
-        settings = plan.settings | {"tokens": 0, "epochs": 0, "batch_tokens": 1, "steps": plan.settings["steps"] or 240}
+        settings = plan.settings | {"tokens": 0, "epochs": 0, "steps": plan.settings["steps"] or 240}
         settings["quorum"] = settings.get("quorum") or (settings["learners"] + 1) // 2
         settings |= {"stretch_max": 1, "start_wait_ns": 0}
         # That simulator has no handovers, no restarts of syncer or shards, and no `atoll set`.

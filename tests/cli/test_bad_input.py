@@ -55,7 +55,7 @@ SYNCER = [
     (["--tokens", "0.2"], "tokens=0.2 must be between 1 and"),
     (["--tokens", "1e30"], "tokens=1e+30 must be between 1 and"),
     (["--tokens", "2GB"], "unit 'GB' is not a count unit"),
-    (["--set", "batch-tokens=-1"], "batch-tokens=-1 must be between 0 and"),
+    (["--set", "batch-tokens=64"], "batch-tokens was removed; state the recipe's batch with --recipe-batch-tokens"),
     (["--recipe-batch-tokens", "0"], "must be above 0"),
     (["--recipe-batch-tokens", "4MB"], "unit 'MB' is not a count unit"),
     (["--recipe-batch-tokens", "1e30"], "must be between 0 and"),
@@ -234,7 +234,7 @@ def test_joining_the_directory_of_an_older_run__says_so_at_once(here, capsys, mo
     Path("old").mkdir(parents=True)
     Path("old/run.toml").write_text('run_id = "old"\nstale_max = 6\nbatch_divisor = 1\n')
     monkeypatch.setenv("ATOLL_JOIN", "old")
-    assert "is from Atoll 0.7 or older" in refused(capsys, "run", "--", "true")
+    assert "is from Atoll 0.9 or older" in refused(capsys, "run", "--", "true")
 
 
 def test_init__with_the_directory_of_a_run__names_its_model(here, capsys) -> None:

@@ -51,8 +51,8 @@ def test_set__changes_a_paused_run__and_leaves_it_paused(run: Path, capsys) -> N
     assert "atoll resume" in capsys.readouterr().out.splitlines()[-1]
     assert main(["set", str(run), "tokens=24000"]) == 2
     assert pending_request(run) is None, "an unanswered request must not override a newer change"
-    config = StoredRun(run).config()
-    assert (config.tokens, config.outer_lr) == (48_000, 0.25)
+    stored = StoredRun(run)
+    assert (stored.plan().length.tokens, stored.config().outer_lr) == (48_000, 0.25)
     assert main(["resume", str(run)]) == 0
     assert "has no syncer" in capsys.readouterr().out
 

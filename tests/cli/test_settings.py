@@ -37,16 +37,16 @@ def refusal(tmp_path: Path, monkeypatch, capsys):
 
 
 def test_set__gives_each_setting_its_type__and_the_last_value_counts() -> None:
-    words = "--set merge=rda --set=outer-lr=0.5 --set batch-tokens=4M --set bits=4 --set bits=2 train.py --set x=1"
+    words = "--set merge=rda --set=outer-lr=0.5 --set interval=4M --set bits=4 --set bits=2 train.py --set x=1"
     options = parse(Run, "run", words.replace("train.py", "-- train.py").split())
-    assert (options.merge, options.outer_lr, options.batch_tokens, options.bits) == ("rda", 0.5, 4_000_000, 2)
+    assert (options.merge, options.outer_lr, options.interval, options.bits) == ("rda", 0.5, 4_000_000, 2)
     assert options.script == ("train.py", "--set", "x=1")
 
 
 def test_set__and_atoll_set__accept_the_same_words() -> None:
-    words = ["outer-lr=0.5", "outer_momentum=0", "quorum=2", "batch-tokens=4.1M"]
+    words = ["outer-lr=0.5", "outer_momentum=0", "quorum=4.1k"]
     options = parse(Run, "run", [f"--set={word}" for word in words])
-    expected = {"outer_lr": 0.5, "outer_momentum": 0.0, "quorum": 2, "batch_tokens": 4_100_000}
+    expected = {"outer_lr": 0.5, "outer_momentum": 0.0, "quorum": 4100}
     assert changes_of(words) == {name: getattr(options, name) for name in expected} == expected
 
 
@@ -91,7 +91,10 @@ def test_numbers__may_have_a_suffix(words: str, value: float) -> None:
         (f"{SYNCER} --set interval=1.5", "interval='1.5' must be a whole number"),
         (f"{SYNCER} --set interval=1e999999999", "interval='1e999999999' must be a whole number"),
         (f"{SYNCER} --set interval=nan", "interval='nan' must be a whole number"),
-        (f"{SYNCER} --set batch-tokens=4MB", "batch-tokens='4MB' must be a whole number"),
+        (f"{SYNCER} --set interval=4MB", "interval='4MB' must be a whole number"),
+        (f"{SYNCER} --set batch-tokens=4M", "batch-tokens was removed; state the recipe's batch"),
+        ("set run batch-tokens=4M", "batch-tokens was removed; state the recipe's batch"),
+        ("set run expected-learners=4", "expected-learners belongs to the run's plan"),
         (f"{SYNCER} --set outer-lr=0,5", "outer-lr='0,5' must be a number"),
         (f"{SYNCER} --set intervall=8", "'intervall' is not a setting; did you mean 'interval'?"),
         (f"{SYNCER} --set steps=8", "steps has an option of its own; use --steps"),

@@ -174,4 +174,4 @@ def test_first_learner__is_refused_or_opens_a_run_that_can_begin(tmp_path: Path,
             if isinstance(opened, Opened):
                 assert sum(opened.layout.fragment_sizes) < 2**40, f"no disk holds the model of {lie}"
                 bootstrap.first_line(opened, 0)
-                Syncer(opened.config, opened.layout, shards=shards)
+                Syncer(opened.config, bootstrap.plan, opened.layout, shards=shards)

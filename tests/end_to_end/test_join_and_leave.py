@@ -9,7 +9,7 @@ import torch
 from torch import nn
 
 import atoll
-from atoll.errors import ConfigError, RefusedError, RunError
+from atoll.errors import ConfigError, OtherPlanError, RunError
 from atoll.learner.process.connection import Connection, connect
 from atoll.protocol.agent_pipe import Setup
 from atoll.protocol.declared_recipe import DeclaredRecipe
@@ -164,8 +164,9 @@ def test_join__of_a_run_in_progress__warms_up_only_a_fresh_optimizer(start: Star
     assert learning_rates("restored", restores=True) == [0.01] * 12
 
 
-def test_join__of_a_run_that_translates__changes_adamw_once__and_refuses_sgd(start: Start) -> None:
-    syncer = start("syncer", settings=SETTINGS | {"recipe_batch_tokens": 800})
+@pytest.mark.parametrize("sites", [1, 8], ids=["measured batch", "equal share"])
+def test_join__of_a_run_that_translates__changes_adamw_once__and_refuses_sgd(start: Start, sites: int) -> None:
+    syncer = start("syncer", settings=SETTINGS | {"recipe_batch_tokens": 800, "learners": sites, "start_wait_ns": 0})
     address = f"127.0.0.1:{syncer.expect('listening')['port']}"
     (model, sgd) = small_model()
     states = []
@@ -183,7 +184,7 @@ def test_join__of_a_run_that_translates__changes_adamw_once__and_refuses_sgd(sta
                 optimizer.step()
                 learner.step(100)
             assert learner.lr_factor == learner.translation.lr_factor == 0.5
-            assert name == "first" or learner.steps == 1
+            assert sites == 1 or learner.steps == 1, "an equal share stands in for a batch that is not yet measured"
         assert (used["lr"], used["weight_decay"], used["betas"]) == (0.005, 0.2, (0.9, 0.95**0.125))
         states.append(optimizer.state_dict())
 
@@ -201,8 +202,10 @@ def test_join__with_a_declared_recipe__translates_from_the_first_step__and_refus
 
     with join("first", DeclaredRecipe(80_000, 800, 100)) as learner:
         assert learner.lr_factor == 0.5
-        assert learner.length.steps, "the length on the command line wins"
-    with pytest.raises(RefusedError, match="batch is 800 tokens in the run and 400 in the learner"):
+        assert learner.length.tokens == SETTINGS["steps"] * 800, "the length on the command line wins"
+    with pytest.raises(
+        OtherPlanError, match="steps of 800 tokens in the run and 200 steps of 400 tokens in the learner"
+    ):
         join("other", DeclaredRecipe(80_000, 400, 100))
 
 

@@ -358,7 +358,7 @@ def test_export__of_a_syncer_that_is_lost__waits_for_the_next(start, tmp_path, c
 
 def test_what_observers_are_told__is_checked() -> None:
     layout = make_layout((TensorSpec("a", (2, 3), "float32"), TensorSpec("b", (4,), "float32")), 2)
-    config = RunConfig(run_id="r", steps=8, fragments=2, interval=4)
+    config = RunConfig(run_id="r", fragments=2, interval=4)
     opened = Opened(config, layout, ())
     served = observer_service.Observers(SimpleNamespace(describe=lambda: describe_model("r", opened)))
     observed = OBSERVED.read(asyncio.run(served.observe(encode(ObserveQuery(PROTOCOL_VERSION)), Context())))

@@ -169,7 +169,7 @@ def test_refusals(start, tmp_path, monkeypatch) -> None:
             model, optimizer, address=address, name="a", timeout_s=30.0, options=atoll.JoinOptions(run_id="other")
         )
     with atoll.join(model, optimizer, address=address, name="a", timeout_s=30.0) as learner:
-        assert learner.settings.learners == 2
+        assert learner.plan.sites == 2
         with pytest.raises(JoinError, match="in use"):
             atoll.join(*small_model(), address=address, name="a", timeout_s=30.0)
         other = torch.nn.Sequential(torch.nn.Linear(8, 9), torch.nn.Linear(9, 8))

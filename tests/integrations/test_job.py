@@ -112,7 +112,7 @@ def test_a_site_of_another_version__keeps_its_checkpoint(run, tmp_path: Path, mo
 
 
 def test_folder_of_a_fork__is_refused_to_its_parent__but_other_runs_take_turns(tmp_path: Path) -> None:
-    parent = RunConfig(run_id="parent", steps=24, fragments=8, interval=24)
+    parent = RunConfig(run_id="parent", fragments=8, interval=24)
     fork = replace(parent, run_id="fork", first_run_id="parent")
     claim_folder(tmp_path / "forks", fork, has_other_checkpoints=False)
     with pytest.raises(ConfigError, match="belongs to a fork"):

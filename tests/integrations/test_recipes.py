@@ -91,18 +91,28 @@ def test_with_the_run_off__the_callbacks_do_nothing(monkeypatch: pytest.MonkeyPa
     assert len(fit(Module(), tmp_path, max_epochs=2).losses) == 2 * BATCHES
 
 
-@pytest.mark.parametrize("case", ["steps", "private", "grpo"])
+@pytest.mark.parametrize("case", ["steps", "grpo"])
 def test_other_runs__keep_batch_and_rate(rates, steps, tmp_path: Path, case: str) -> None:
     settings = {
         "gradient_accumulation_steps": 4,
         "lr_scheduler_type": "constant",
         "max_steps": 8 if case == "steps" else -1,
     }
-    trainer = trainer_of(tmp_path, AtollCallback(shared=case != "private"), **settings)
+    trainer = trainer_of(tmp_path, AtollCallback(), **settings)
     if case == "grpo":
         trainer.args.num_generations = 4
     trainer.train()
     assert (steps[0].tokens, set(rates)) == (4 * 4 * LENGTH, {0.01})
+
+
+@pytest.mark.parametrize(("shared", "accumulation", "rate"), [(True, 1, 0.02), (False, 4, 0.01)])
+def test_private_data__keeps_batch_and_rate(
+    run, real_rates, steps, tmp_path: Path, shared: bool, accumulation: int, rate: float
+) -> None:
+    run(learners=8, start_wait_ns=0)
+    settings = {"gradient_accumulation_steps": 4, "lr_scheduler_type": "constant"}
+    trainer_of(tmp_path, AtollCallback(shared=shared), **settings).train()
+    assert (steps[0].tokens, set(real_rates)) == (accumulation * 4 * LENGTH, {rate})
 
 
 @IGNORE_TIPS

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import copy
+from dataclasses import replace
 from typing import Any
 
 import pytest
 import torch
 
 import atoll
+from atoll.learner.pytorch import api
+from atoll.learner.pytorch.optim.state_origin import current_stage
 
 LR = 1e-3
 CUT_LR = 1e-5
@@ -23,9 +26,10 @@ def start_script(checkpoint: dict[str, Any] | None = None) -> tuple[atoll.Learne
     return learner, optimizer
 
 
-@pytest.mark.parametrize("settings", [{}, {"newest_stage": 2}])
-def test_restart__keeps_the_cuts_of_a_plateau(run, settings: dict[str, int]) -> None:
-    run(**settings)
+@pytest.mark.parametrize("stage", [0, 2])
+def test_restart__keeps_the_cuts_of_a_plateau(run, monkeypatch: pytest.MonkeyPatch, stage: int) -> None:
+    run()
+    monkeypatch.setattr(api, "current_stage", lambda config, plan: current_stage(config, replace(plan, stage=stage)))
     learner, optimizer = start_script()
     optimizer.param_groups[0]["lr"] = CUT_LR
     checkpoint = copy.deepcopy(optimizer.state_dict())

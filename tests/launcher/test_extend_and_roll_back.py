@@ -65,7 +65,7 @@ def test_run__is_extended__while_running_paused_and_finished(start_atoll, atoll,
     first = start_atoll(*words, "--steps", "400", str(SCRIPT), "--step-s", "0.05")
     wait_for(lambda: len(merges(run)) >= 4, "four merges", of=first)
     assert "schedules that follow the run move back" in atoll("set", "run", "steps=439")
-    assert "shorter than the run's 440 steps" in atoll("set", "run", "steps=420", code=2)
+    assert "shorter than the run's 439 steps" in atoll("set", "run", "steps=420", code=2)
     pause(first)
     assert "give its length in steps" in atoll("set", "run", "tokens=2B", code=2)
     atoll("set", "run", "steps=480")

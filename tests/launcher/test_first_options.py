@@ -8,7 +8,9 @@ import pytest
 
 from atoll.errors import RunError
 from atoll.launcher.first_options import store_options, with_stored_options
+from atoll.launcher.handles.stored_run import StoredRun
 from atoll.launcher.options import RunOptions
+from atoll.protocol.plan import NO_PLAN
 from atoll.storage.directory.run_directory import OPTIONS_FILE, layout_file, read_settings
 from atoll.testing.waiting import wait_for
 from tests.support.paths import SCRIPTS
@@ -31,9 +33,11 @@ def test_a_restart_with_only_the_directory__begins_the_same_run(start_atoll, sta
     else:
         second = start_atoll("syncer", *RUN)
         start_python(SCRIPT, "complete", ATOLL_JOIN=str(run), ATOLL_NAME="a")
-    wait_for(layout_file(run).exists, "the first learner", of=second)
-    expected = {"shards": 2, "learners": 3, "tokens": 200 * 10**9, "recipe_batch_tokens": 4 * 10**6}
-    assert read_settings(run).items() >= expected.items()
+    stored = StoredRun(run)
+    wait_for(lambda: stored.plan() != NO_PLAN, "the first learner", of=second)
+    plan = stored.plan()
+    assert (plan.sites, plan.length.tokens, plan.batch_tokens) == (3, 200 * 10**9, 4 * 10**6)
+    assert read_settings(run)["shards"] == 2
 
 
 def test_before_the_first_learner__a_given_option_corrects_the_stored_one(tmp_path: Path) -> None:

@@ -43,6 +43,9 @@ TABLE = [
     (0, None, {"has_joined": False}, Action.RESTART),
     (0, Ending.REFUSED, {}, Action.GIVE_UP),
     (1, Ending.REFUSED, {"was_merged": True}, Action.GIVE_UP),
+    (0, Ending.NEW_PLAN, {"earlier_failures": 99, "unmerged_s": 9999}, Action.RESTART),
+    (0, Ending.OTHER_PLAN, {"earlier_failures": 99, "unmerged_s": 7199}, Action.RESTART),
+    (0, Ending.OTHER_PLAN, {"unmerged_s": 7200}, Action.GIVE_UP),
     (1, Ending.CANNOT_START, {}, Action.GIVE_UP),
     (1, Ending.MISTAKE, {"has_trained": False}, Action.GIVE_UP),
     (1, Ending.MISTAKE, {}, Action.RESTART),
@@ -85,6 +88,10 @@ def test_success__needs_both_status_0_and_a_good_report(facts: ScriptExit) -> No
     if decide(facts).action in (Action.LEAVE, Action.STOP_RUN):
         assert facts.status == 0
         assert facts.reported in (Ending.RUN_OVER, Ending.PLANNED, Ending.STOPPED, Ending.UNCLOSED)
+
+
+def test_waiting_for_another_config__uses_up_no_retries() -> None:
+    assert decide(ScriptExit(status=0, reported=Ending.OTHER_PLAN, earlier_failures=1)).failures == 1
 
 
 def crashed_script(folder: Path, output: str, *, has_trained: bool = False) -> Script:

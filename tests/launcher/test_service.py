@@ -120,7 +120,7 @@ def test_two_machines__need_no_manual_step__from_the_start_to_a_late_site(fleet:
     fleet.command("stop")
     assert (site.wait(), newcomer.wait()) == (0, 0)
     assert len(set(fleet.steps("a"))) == 1, "its script was never restarted"
-    assert StoredRun(fleet.run).config().steps == 200_000
+    assert StoredRun(fleet.run).plan().length.steps == 200_000
     assert_nothing_counts_twice(fleet.run)
 
     for machine in machines.values():

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import shutil
-import sys
 from pathlib import Path
 from statistics import fmean
 
@@ -15,9 +14,8 @@ from atoll.learner.pytorch.optim.schedules import OBSERVED_STEPS
 from atoll.storage.models.weight_files import open_weights
 from atoll.testing.waiting import wait_for
 from tests.support.launched_runs import FAST
-from tests.support.paths import SCRIPTS
+from tests.support.staged_runs import LOOP, configured_loop, output_of, steps_in
 
-LOOP = (sys.executable, str(SCRIPTS / "staged_loop.py"))
 LISTEN = ("--listen", "127.0.0.1:0")
 TOKENS = 800 * 8
 """A run ends up to five steps late, so 2% of the cooldown must be more than that."""
@@ -30,11 +28,6 @@ def take_steps(folder: Path) -> list[dict]:
     return steps
 
 
-def steps_in(folder: Path) -> list[dict]:
-    file = folder / "steps"
-    return [json.loads(line) for line in file.read_text().split("\n")[:-1]] if file.exists() else []
-
-
 def rows_of(steps: list[dict]) -> list[int]:
     return [row for step in steps for row in step["rows"]]
 
@@ -45,17 +38,9 @@ def follows_schedule(steps: list[dict], lr: float) -> bool:
 
 
 def test_adopted_run__doubles_its_batch__and_forks_a_cooldown(start_atoll, start_python, tmp_path: Path) -> None:
-    def output_of(process, code: int = 0) -> str:
-        output, _ = process.communicate(timeout=150)
-        assert process.returncode == code, output
-        return output
-
     def train_to(progress: float, process) -> None:
         (tmp_path / "hold").write_text(str(progress))
         wait_for(lambda: any(step["progress"] >= progress for step in steps_in(main)), "progress", of=process)
-
-    def site(*recipe: str):
-        return start_atoll("run", "--", *LOOP, "main", *recipe, ATOLL_JOIN=first_ticket, ATOLL_NAME="a")
 
     main = tmp_path / "main"
     plain = start_python(*LOOP[1:], "main", "800", "8", ATOLL_JOIN="off")
@@ -68,31 +53,32 @@ def test_adopted_run__doubles_its_batch__and_forks_a_cooldown(start_atoll, start
     assert "start the run with --adopt; to start at step 0, give the script an empty folder" in refusal
     syncer = start_atoll("syncer", "--run", "run", *LISTEN, *FAST, "--adopt")
     wait_for((tmp_path / "run/ticket").exists, "the syncer", of=syncer)
-    first_ticket = (tmp_path / "run/ticket").read_text()
-    first = site("800", "8")
-    train_to(0.4, first)
-    assert "now restart every site" in output_of(start_atoll("resume", "run", "--new-recipe"))
-    assert "restart this site with the edited config" in output_of(first, code=1)
-    adopted = take_steps(main)
+    config = tmp_path / "main.config"
+    config.write_text("800 8")
+    site = start_atoll("run", "--", *configured_loop("main"), ATOLL_JOIN="./run", ATOLL_NAME="a")
+    train_to(0.4, site)
+    config.write_text("400 16 0.03 longer-context")
+    output_of(start_atoll("resume", "run", "--new-recipe", "--yes"))
+    adopted = [step for step in steps_in(main) if len(step["rows"]) == 8]
     assert (adopted[0]["progress"], adopted[0]["adam"]) == (0.25, 200)
     assert fmean(step["loss"] for step in adopted[:8]) < 0.2 * plain_steps[0]["loss"]
     assert follows_schedule(adopted, 0.02)
 
-    second = site("400", "16", "0.03", "longer context")
-    train_to(0.6, second)
+    train_to(0.6, site)
     (tmp_path / "hold").write_text("0")
     output_of(start_atoll("pause", "run"))
     output_of(start_atoll("fork", "run", "cooldown"))
-    before_the_fork = steps_in(main)
+    before_the_fork = steps_in(main)[len(adopted) :]
     (tmp_path / "hold").unlink()
     output_of(start_atoll("resume", "run"))
-    output_of(second)
+    output_of(site)
     console = output_of(syncer)
     shutil.rmtree(tmp_path / "run/checkpoints")
-    doubled = take_steps(main)
+    doubled = take_steps(main)[len(adopted) :]
     parents_files = {file: file.read_bytes() for file in main.rglob("state")}
-    cooldown = ("run", "--run", "cooldown", *LISTEN, "--", *LOOP)
-    output_of(start_atoll(*cooldown, "main", "300", "16", "0.04", "longer context"))
+    config.write_text("300 16 0.04 longer-context")
+    cooldown = ("run", "--run", "cooldown", "--tokens", str(300 * 16), *LISTEN, "--", *configured_loop("main"))
+    output_of(start_atoll(*cooldown))
 
     branch = steps_in(main)
     assert parents_files == {file: file.read_bytes() for file in parents_files}
@@ -114,6 +100,6 @@ def test_adopted_run__doubles_its_batch__and_forks_a_cooldown(start_atoll, start
         assert summary["recipe"]["trained_tokens"] == pytest.approx(tokens, rel=0.02)
         assert summary["problems"] == []
         with open_weights(tmp_path / run / "model/model.safetensors") as weights:
-            assert weights.metadata["settings"] == "longer context"
+            assert weights.metadata["settings"] == "longer-context"
     assert "400 steps of 16 tokens instead of 800 steps of 8 tokens" in console
     assert "the config's learning rate was 0.01" in console

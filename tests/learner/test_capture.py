@@ -9,13 +9,13 @@ from hypothesis import strategies as st
 
 from atoll.learner.machine.capture import CapturePlanner, FragmentView
 from atoll.learner.machine.slot_forecast import Horizon
-from atoll.protocol.config import RunConfig
+from atoll.protocol.config import Length, RunConfig
 
 MS = 1_000_000
 P = 8
 T = 80
 """Fragments; slots that have closed."""
-CONFIG = RunConfig(run_id="r", steps=2400, fragments=P, interval=24)
+CONFIG = RunConfig(run_id="r", fragments=P, interval=24)
 
 
 def ms(most: int, least: float = 0.0) -> st.SearchStrategy[int]:
@@ -37,7 +37,7 @@ def horizons(draw: st.DrawFn) -> Horizon:
         delay_ns=draw(ms(4000)),
         prediction_error_ns=draw(ms(3000)),
         own_steps=0,
-        last_slot=CONFIG.slots,
+        last_slot=CONFIG.slots_in(Length(steps=2400)),
         joined_slot=0,
         announce_margin_ns=draw(st.floats(0, 0.5)) * P * interval_ns,
         bytes_margin_ns=draw(st.floats(0, 0.5)) * P * interval_ns,

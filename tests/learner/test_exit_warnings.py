@@ -26,7 +26,9 @@ def said(caplog: pytest.LogCaptureFixture) -> list[str]:
     return [record.getMessage() for record in caplog.records if record.levelno == logging.WARNING]
 
 
-@pytest.mark.parametrize(("reason", "advised"), [(ReasonCode.LEFT, True), (ReasonCode.INTERRUPTED, False)])
+@pytest.mark.parametrize(
+    ("reason", "advised"), [(ReasonCode.LEFT, True), (ReasonCode.STOPPING, False), (ReasonCode.INTERRUPTED, False)]
+)
 def test_leaving__says_how_much__and_what_to_do_where_the_loop_just_ended(reason, advised, caplog) -> None:
     warn_of_leaving("a", SIZES, book_of(200, lost=50), 0.25, reason)
     (line,) = said(caplog)

@@ -2,17 +2,16 @@
 
 from __future__ import annotations
 
+import json
 import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-import jax.numpy as jnp
 import pytest
 import torch
 
 import atoll
-import atoll.jax
 from atoll.learner import recipe_share
 from atoll.learner.arguments import JoinArguments, LoopBatch
 from atoll.learner.options import JoinOptions
@@ -35,8 +34,8 @@ STEP_S = 0.01
         ({"batch": LoopBatch(32, 8)}, RecipeOptions(True, 2, 64), 2, Length(tokens=2560), (2560, 64, 32)),
         ({"batch": LoopBatch(64, 8, False)}, RecipeOptions(True, 2), 4, Length(tokens=2560), (2560, 64, 32)),
         ({}, RecipeOptions(False, 2), 4, Length(steps=40), None),
-        ({"length": Length(epochs=2)}, RecipeOptions(True, 2), 4, Length(epochs=2), None),
-        ({"length": Length(epochs=2)}, RecipeOptions(True, 2, 64), 2, Length(epochs=2), None),
+        ({"length": Length(epochs=2)}, RecipeOptions(True, 2), 2, Length(epochs=2), (0, 64, 32)),
+        ({"length": Length(epochs=2)}, RecipeOptions(True, 2, 64), 2, Length(epochs=2), (0, 64, 32)),
     ],
     ids=["steps", "tokens", "too large", "divided already", "jax", "kept", "epochs", "stated epochs"],
 )
@@ -88,22 +87,17 @@ def test_a_batch_that_varies__counts_the_reported_tokens(address) -> None:
     assert 40 <= learner.steps <= 48
 
 
-def train_in_jax(*address: str) -> tuple[Any, list[float]]:
-    learner, params = atoll.jax.join({"w": jnp.ones(4), "b": jnp.ones(4)}, *address, name="a", **RECIPE)
-    rates = []
-    while learner.running:
-        rates.append(learner.adamw_hyperparams(1.0, 0.95, 0.1)["learning_rate"])
-        assert learner.accumulation
-        time.sleep(STEP_S)
-        params = learner.step({name: 0.99 * value for name, value in params.items()})
-    return learner, rates
+def test_jax__gets_the_same_share__or_alone_the_whole_batch(address, start_python, tmp_path: Path) -> None:
+    def train(join: str) -> dict[str, Any]:
+        file = tmp_path / "result.json"
+        process = start_python("-m", "tests.learner.jax.jax_recipe", json.dumps(RECIPE), str(file), ATOLL_JOIN=join)
+        output = process.communicate()[0]
+        assert process.returncode == 0, output
+        return json.loads(file.read_text())
 
-
-def test_jax__gets_the_same_share__or_alone_the_whole_batch(address, monkeypatch: pytest.MonkeyPatch) -> None:
-    learner, rates = train_in_jax(address())
-    assert learner.accumulation == 4
+    joined = train(address())
+    rates = joined["rates"]
+    assert joined["accumulation"] == 4
     assert 80 <= len(rates) <= 88
     assert rates == pytest.approx([2 ** (-1 / 3)] * len(rates))
-    monkeypatch.setenv("ATOLL_JOIN", "off")
-    learner, rates = train_in_jax()
-    assert (learner.accumulation, learner.checkpoint_step, rates) == (8, 40, [1.0] * 40)
+    assert train("off") == {"accumulation": 8, "checkpoint_step": 40, "rates": [1.0] * 40}

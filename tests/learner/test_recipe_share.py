@@ -5,7 +5,6 @@ from __future__ import annotations
 from dataclasses import replace
 from itertools import product
 from pathlib import Path
-from typing import Any
 
 import pytest
 from hypothesis import given
@@ -16,19 +15,20 @@ from atoll.errors import ConfigError, RefusedError, SyncerGoneError
 from atoll.learner import recipe_share
 from atoll.learner.recipe_share import ConfigRecipe, compute_share, fetch_share
 from atoll.method.batch_share import SiteBatch, nearest_batch
-from atoll.protocol.config import Length, RunConfig
-from atoll.protocol.declared_recipe import DeclaredRecipe, RecipeOptions, recipe_conflict, recipe_options_of
-from atoll.protocol.recipe import Recipe, adapt_to_recipe
+from atoll.protocol.config import Length, Method, settings_of
+from atoll.protocol.declared_recipe import DeclaredRecipe, RecipeOptions, recipe_options_of
+from atoll.protocol.initial_weights import InitialWeights, WeightsOrigin
+from atoll.protocol.plan import Proposal, plan_conflict
+from atoll.protocol.recipe import Recipe
+from atoll.syncer.first_join import config_in, decide_run, plan_options_in
 from atoll.tensors.layout import TensorSpec
 from atoll.testing.waiting import wait_for
+from simulator.specs import LearnerSpec
+from tests.support.first_join import first_join
 
 SITE = SiteBatch(row_tokens=16, replicas=2, micro_rows=4)
 RECIPE = ConfigRecipe(site_batch=SITE, batch_tokens=1024, length=Length(steps=240))
 DECLARED = DeclaredRecipe(240 * 1024, 1024, 512, learners=2)
-
-
-def config_of(**settings: Any) -> RunConfig:
-    return RunConfig(**{"run_id": "r", "steps": 0, "fragments": 8, "interval": 24} | settings)
 
 
 @pytest.mark.parametrize(
@@ -86,46 +86,52 @@ def test_an_option_in_the_wrong_unit__is_refused(tokens: int, stated_tokens: int
 
 
 @pytest.mark.parametrize(
-    ("settings", "divides"), [({"steps": 9}, True), ({"steps": 9, "keep_recipe": 1}, False), ({"epochs": 1}, False)]
+    ("settings", "divides"), [({"steps": 9}, True), ({"steps": 9, "keep_recipe": 1}, False), ({"epochs": 1}, True)]
 )
-def test_keep_recipe_and_epochs__keep_the_batch(settings: dict[str, int], divides: bool) -> None:
-    assert recipe_options_of(config_of(**settings)).divides == divides
+def test_only_keep_recipe__keeps_the_batch(settings: dict[str, int], divides: bool) -> None:
+    config = config_in({"run_id": "r", "interval": 24} | settings)
+    assert recipe_options_of(config, plan_options_in(settings)).divides == divides
 
 
 @pytest.mark.parametrize(
-    ("length", "changes", "conflict"),
+    ("owners_length", "steps", "batch_tokens", "conflict"),
     [
-        ({"tokens": 240 * 1024}, {"own_batch_tokens": 64}, None),
-        ({"steps": 24}, {}, None),
-        ({"tokens": 240 * 1024}, {"batch_tokens": 512}, "1,024 tokens in the run and 512 in the learner"),
-        ({"tokens": 240 * 1024}, {"tokens": 100 * 1024}, "100 steps of 1,024 tokens in the learner"),
-        ({"tokens": 240 * 1024}, {"tokens": 500 * 1024}, "atoll resume RUN --new-recipe"),
-        ({"tokens": 500 * 1024}, {"tokens": 500 * 1024}, None),
-        ({"tokens": 520_000}, {"tokens": 500 * 1024}, None),
-        ({"steps": 500}, {"tokens": 500 * 1024}, None),
+        (None, 240, 1024, None),
+        (None, 480, 512, "240 steps of 1,024 tokens in the run and 480 steps of 512 tokens in the learner"),
+        (None, 100, 1024, "100 steps of 1,024 tokens in the learner"),
+        (None, 500, 1024, "500 steps of 1,024 tokens in the learner"),
+        (Length(steps=24), 240, 1024, None),
+        (Length(tokens=500 * 1024), 240, 1024, None),
+        (Length(tokens=500 * 1024), 500, 1024, None),
+        (Length(tokens=520_000), 500, 1024, None),
+        (Length(steps=500), 500, 1024, None),
+        (Length(steps=500), 500, 512, "500 steps of 512 tokens in the learner"),
     ],
 )
-def test_recipes__must_agree__unless_the_run_was_extended(length: dict, changes: dict, conflict: str | None) -> None:
-    config = config_of(**length, declared_tokens=DECLARED.tokens, declared_batch_tokens=1024)
-    text = recipe_conflict(config, DECLARED._replace(**changes))
+def test_recipes__must_agree__unless_the_owner_has_set_the_length(
+    owners_length: Length | None, steps: int, batch_tokens: int, conflict: str | None
+) -> None:
+    plan = first_join(script=Recipe(declared=DECLARED), learners=2).plan
+    if owners_length is not None:
+        plan = plan.with_length(owners_length)
+    text = plan_conflict(plan, Proposal(Length(tokens=steps * batch_tokens), batch_tokens))
     assert text is None if conflict is None else conflict in text
 
 
 def test_a_divided_batch__cannot_join_a_run_that_would_not_translate_it() -> None:
-    assert "the run began without a recipe" in recipe_conflict(config_of(steps=240), DECLARED)
+    plan = first_join(Length(steps=240), learners=2).plan
+    proposal = Proposal(Length(tokens=DECLARED.tokens), DECLARED.batch_tokens)
+    assert "each site of this run keeps its own" in plan_conflict(plan, proposal)
 
 
-@pytest.mark.parametrize("is_from_scratch", [True, False])
-def test_a_short_recipe__merges_more_often__and_a_checkpoint_keeps_the_gate(is_from_scratch: bool) -> None:
-    config = adapt_to_recipe(
-        config_of(steps=1, fragments=1, learners=2),
-        Length(tokens=DECLARED.tokens),
-        Recipe(declared=DECLARED),
-        [TensorSpec("w", (10,), "float32")],
-        keeps_interval=False,
-        is_from_scratch=is_from_scratch,
-    )
-    assert (config.interval, config.tuned_batch_tokens, config.update_ratio_gate) == (6, 1024, not is_from_scratch)
+@pytest.mark.parametrize(("origin", "is_from_scratch"), [(WeightsOrigin.RANDOM, True), (WeightsOrigin.LOADED, False)])
+def test_a_short_recipe__merges_more_often__and_a_checkpoint_keeps_the_gate(
+    origin: WeightsOrigin, is_from_scratch: bool
+) -> None:
+    site = LearnerSpec(name="first", recipe=DECLARED)
+    hello = replace(site.hello((TensorSpec("w", (10,), "float32"),)), weights=InitialWeights(origin))
+    config, plan, _ = decide_run({"run_id": "r", **settings_of(Method(), learners=2)}, hello)
+    assert (config.interval, plan.batch_tokens, config.update_ratio_gate) == (6, 1024, not is_from_scratch)
     assert config.saves_traffic == is_from_scratch
 
 

@@ -14,8 +14,9 @@ from atoll.monitor.analysis.diagnostics import advice, findings
 from atoll.monitor.analysis.status import status
 from atoll.monitor.analysis.summary import fold
 from atoll.monitor.display.page_data import page_data
-from atoll.protocol.config import Method, RunConfig, settings_of
+from atoll.protocol.config import Length, Method, RunConfig, settings_of
 from atoll.protocol.messages import Heartbeat, Hello, SessionId
+from atoll.protocol.plan import Plan
 from atoll.protocol.reasons import Reason, ReasonCode
 from atoll.protocol.versions import PROTOCOL_VERSION
 from atoll.storage.tape.records import (
@@ -104,7 +105,7 @@ TOLD = {
     r"far above the usual for its fragment \(31\); its gradients spike: clip them; or its learning ",
     missed_round: r"none of l1's work was merged for a whole round, because it came "
     r"too late for the merge \(slot 9\); its round trip is too long",
-    other_units: r"l1 reports 128,000 tokens per step, but the run's batch is 1,000, so each of its steps counts as",
+    other_units: r"l1 reports 128,000 tokens per step, but the run's batch is 1,000, so it outweighs all other",
     disagrees: r"learner l1 disagrees with the other sites .similarity -0.30, expected 0.20., and its work may harm",
     too_long: r"learner l1 changes the model 4.2 times as much as the other sites do; check that it has their learning",
     left: r"l1 ended early \(its script ended before the run\) with 50\.0% of its work not merged: [\d,]+ ",
@@ -229,7 +230,7 @@ def test_status__says_who_is_to_hand_in_version_0(tape: list[Record]) -> None:
 def test_status__of_a_seeder_that_hands_nothing_in_says_what_the_syncer_says(tape: list[Record]) -> None:
     specs = [TensorSpec("t", (10,), "float32")]
     layout = make_layout(specs, 1)
-    core = Syncer(RunConfig(run_id="r", steps=8, fragments=1, interval=4, learners=2), layout)
+    core = Syncer(RunConfig(run_id="r", fragments=1, interval=4), Plan(length=Length(steps=8), sites=2), layout)
     core.handle(Started(1, has_init=False), now_ns=0)
     for stream, name in ((1, "a"), (2, "b")):
         hello = Hello(PROTOCOL_VERSION, "", name, 0, layout.fingerprint, layout.tensors())

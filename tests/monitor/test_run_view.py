@@ -75,7 +75,7 @@ def test_view__incremental_and_whole_are_the_same() -> None:
 def test_history__adds_up_to_the_tape() -> None:
     found = world([*equal(2), LearnerSpec(name="slow", step_ns=400 * MS)])
     view = fold(tape_of(found))
-    slots = [line for line in found.records(SlotLine) if line.slot <= found.config.slots]
+    slots = [line for line in found.records(SlotLine) if line.slot <= found.slots]
     rows = [row for row in view.history.slots.values() if view.is_regular(row.slot)]
     assert len(rows) == len(slots)
     assert sum(len(row.merged) for row in rows) == sum(len(line.merged) for line in slots)

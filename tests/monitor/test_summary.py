@@ -13,8 +13,9 @@ from atoll.monitor.analysis.summary import fold, summarise
 from atoll.monitor.display.console_lines import ConsoleLines
 from atoll.monitor.view.counters import IntervalUnion, RecentLoss
 from atoll.monitor.view.run_view import RunView
-from atoll.protocol.config import RunConfig
+from atoll.protocol.config import Length, RunConfig
 from atoll.protocol.messages import SessionId, Version
+from atoll.protocol.plan import Plan
 from atoll.protocol.reasons import Reason, ReasonCode
 from atoll.storage.logs.evaluations import EvalLine
 from atoll.storage.tape.files import read_tape
@@ -74,8 +75,10 @@ def end(now, name, generation, steps, tokens, loss_sum, merged, overwritten, los
 
 def tape():
     """Two fragments of 30 and 10 values, 4 regular slots of one step, learners a and b; b goes idle after slot 2."""
-    config = RunConfig(run_id="r", steps=4, fragments=2, interval=2, learners=2, seed=9)
-    yield RunLine(0, "now", config.to_dict(), "f", (30, 10), {"atoll": "0"}, ())
+    config = RunConfig(run_id="r", fragments=2, interval=2, seed=9)
+    yield RunLine(
+        0, "now", config.to_dict(), "f", (30, 10), {"atoll": "0"}, (), plan=Plan(length=Length(steps=4), sites=2)
+    )
     yield ready(1, "a", A)
     yield report(1, "a", A, 0, 0, 0.0)
     yield ready(1, "b", B)
@@ -291,10 +294,10 @@ def test_console__a_session_that_ends_is_said_at_once_and_that_nobody_is_left():
 
 
 def test_console__learners_that_nobody_expected_count_and_an_empty_interval_has_no_loss():
-    config = RunConfig(run_id="r", steps=2, fragments=1, interval=1, learners=1)
+    config = RunConfig(run_id="r", fragments=1, interval=1)
     console = ConsoleLines()
     lines = [
-        RunLine(0, "now", config.to_dict(), "f", (30,), {}, ()),
+        RunLine(0, "now", config.to_dict(), "f", (30,), {}, (), plan=Plan(length=Length(steps=2))),
         ready(1, "a", A),
         StartLine(1 * SECOND, ("a",), Reason(ReasonCode.ALL_READY)),
         PhaseLine(1 * SECOND, "running", 0, Reason(ReasonCode.ALL_READY)),

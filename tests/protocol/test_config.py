@@ -10,12 +10,13 @@ from hypothesis import strategies as st
 
 from atoll.errors import ConfigError
 from atoll.protocol.channel import AGENT_CONTROL_OPTIONS
-from atoll.protocol.config import RunConfig
+from atoll.protocol.config import Length, RunConfig
 from atoll.syncer.machine.recovery.holders import ABSENT_TIMEOUTS
+from tests.support.first_join import first_join
 
 
 def config(**kw: object) -> RunConfig:
-    values: dict[str, object] = {"run_id": "r", "steps": 240, "fragments": 8, "interval": 24, "learners": 4}
+    values: dict[str, object] = {"run_id": "r", "fragments": 8, "interval": 24}
     return RunConfig(**{**values, **kw})  # type: ignore[arg-type]
 
 
@@ -23,7 +24,6 @@ def config(**kw: object) -> RunConfig:
     ("fields", "words"),
     [
         ({"interval": 25}, "interval=25 must be a multiple of fragments=8; try 24"),
-        ({"quorum": 5}, "quorum=5 must be between 1 and learners=4"),
         ({"quorum": -1}, "quorum=-1"),
         ({"mode": "async"}, "mode='async' is unknown; choose one of decoupled"),
         ({"merge": "sum"}, "merge='sum'"),
@@ -32,10 +32,8 @@ def config(**kw: object) -> RunConfig:
         ({"bits": 8}, "bits=8 is not available; choose one of 16, 4, 3, 2, 1"),
         ({"bits": 2, "apply": "overwrite"}, "bits=2 needs apply=rebase"),
         ({"bits": 2, "payload": "fp32"}, "bits=2 needs apply=rebase and payload=bf16"),
-        ({"steps": 0}, "steps=0"),
         ({"fragments": 0}, "fragments=0"),
         ({"overlap": -1}, "overlap=-1"),
-        ({"learners": 0}, "learners=0"),
         ({"mode": "diloco"}, "fragments=1 and overlap=0"),
         ({"mode": "streaming", "overlap": 24}, "overlap=24 must be below interval=24"),
         ({"outer_lr": float("nan")}, "outer_lr=nan"),
@@ -57,6 +55,21 @@ def test_settings_that_cannot_work_are_named_with_value_and_remedy(fields: dict[
         config(**fields)
     assert words in str(error.value)
     assert "\n" not in str(error.value)
+
+
+@pytest.mark.parametrize(
+    ("options", "words"),
+    [
+        ({"steps": 240, "learners": 4, "quorum": 5}, "quorum=5 must be between 1 and learners=4"),
+        ({"steps": 0}, "the run has no length"),
+        ({"steps": 240, "learners": -1}, "learners=-1"),
+        *(({"steps": 240, name: 2**64}, f"{name}=") for name in ("steps", "learners", "recipe_batch_tokens")),
+        *(({name: 2**64}, f"{name}=") for name in ("tokens", "epochs")),
+    ],
+)
+def test_plan_that_cannot_work__is_named(options: dict[str, int], words: str) -> None:
+    with pytest.raises(ConfigError, match=words):
+        first_join(**options)
 
 
 def test_no_number_is_without_bound() -> None:
@@ -87,8 +100,9 @@ def test_quorum_is_never_more_than_the_ready_nor_less_than_1(ready: int, quorum:
 
 
 def test_steps_are_rounded_up_to_whole_slots() -> None:
-    run = config(steps=100)
-    assert (run.slot_steps, run.slots, run.steps) == (3, 34, 102)
+    run = config()
+    length = Length(steps=100)
+    assert (run.slot_steps, run.slots_in(length), run.in_whole_slots(length).steps) == (3, 34, 102)
 
 
 def test_settings_survive_the_trip_to_a_learner() -> None:
@@ -96,10 +110,10 @@ def test_settings_survive_the_trip_to_a_learner() -> None:
     assert RunConfig.from_dict(run.to_dict()) == run
     with pytest.raises(ConfigError, match="'colour' is unknown"):
         RunConfig.from_dict({**run.to_dict(), "colour": 1})
-    with pytest.raises(ConfigError, match="steps='x' must be of type int"):
-        RunConfig.from_dict({**run.to_dict(), "steps": "x"})
+    with pytest.raises(ConfigError, match="overlap='x' must be of type int"):
+        RunConfig.from_dict({**run.to_dict(), "overlap": "x"})
     with pytest.raises(ConfigError, match="'interval' is missing"):
-        RunConfig.from_dict({"run_id": "r", "steps": 1, "fragments": 1})
+        RunConfig.from_dict({"run_id": "r", "fragments": 1})
 
 
 def test_a_recovery__outwaits_the_last_learner_that_notices_a_silent_syncer() -> None:

@@ -12,7 +12,6 @@ from math import sqrt
 import numpy as np
 
 from atoll.protocol.agent_messages import AnchorOffered
-from atoll.protocol.config import Length
 from atoll.protocol.messages import (
     AnchorQuery,
     AnchorRequest,
@@ -74,7 +73,7 @@ class FaultWorld(World):
         self.strangers: list[Stranger] = []
         self._chance = random.Random(f"faults/{plan.seed}")
         self._healing = Healing(self)
-        self._owner = Owner(self, random.Random(f"owner/{plan.seed}"))
+        self._owner = Owner(self, random.Random(f"owner/{plan.seed}"), lambda saved: saved.name not in self._damaged)
         self._joined = 0
         self._armed: list[Fault] = []
         self._undo: dict[int, Callable[[], None]] = {}
@@ -87,8 +86,6 @@ class FaultWorld(World):
         self._disagreeing: list[str] = []
         self._has_sketches = any(fault.kind == "disagrees" for fault in plan.faults)
         settings = dict(plan.settings)
-        # Only a run that knows its scripts' first length can see an edit of it.
-        settings["script_length"] = float(max(settings.get(unit, 0) for unit in Length._fields))
         super().__init__(
             seed=plan.seed,
             learners=plan.learners,
@@ -281,7 +278,7 @@ class FaultWorld(World):
             return self._owner.fork(self._chance.choice(intact), fault.for_ns)
         if fault.kind == "new recipe":
             newest = syncer.snapshot().committed.ancestors()[-1]
-            return newest in intact and self._owner.permit_new_recipe(newest, fault.for_ns, is_killed=fault.factor == 2)
+            return newest in intact and self._owner.change_plan(newest, fault.for_ns, is_killed=fault.factor == 2)
         self._damaged.add(intact[-1].name)
         syncer.disk.remove(f"{intact[-1].name}/{self._chance.randrange(len(syncer.shards))}")
         return True
@@ -448,7 +445,8 @@ class FaultWorld(World):
             return
         excluded = self.syncer.core._ctx.fleet.excluded
         if not any(agent.alive and agent.name not in excluded for agent in self.processes):
-            self._join_new(self.plan.learners[0].name)
+            self._joined += 1
+            self.join(replace(self._owner.spec_for_plan(self.plan.learners[0]), name=f"n{self._joined}"))
         self.clock.call_after(KEEP_ALIVE_NS, self._keep_alive)
 
 

@@ -16,7 +16,7 @@ def equal(count: int, **spec: Any) -> list[LearnerSpec]:
 
 
 def regular(world: World) -> list[SlotLine]:
-    return [s for s in world.records(SlotLine) if s.slot <= world.config.slots]
+    return [s for s in world.records(SlotLine) if s.slot <= world.slots]
 
 
 def merged_slots(world: World) -> dict[tuple[str, int], list[int]]:

@@ -46,7 +46,7 @@ FAULTS = {
     "checkpoint damaged": "a file of the newest checkpoint is lost",
     "rollback": "an operator returns the run to a checkpoint, and starts the syncer after for_ms",
     "new recipe": "`atoll resume --new-recipe`, which is killed before its commit if the factor is 2; after for_ms, "
-    "the syncer starts and learners restart one by one, the first with the old length",
+    "the syncer starts and learners restart one by one, the first with its old config at first",
     "fork": "the simulation follows a fork of any checkpoint, whose syncer and learners start after for_ms",
     "lies": "for for_ms the learner claims the newest versions; it uploads wrong values if the factor is 2, else none",
     "shard dies": "kill -9 of a shard (its number is the factor); after for_ms another one replaces it",
@@ -121,7 +121,7 @@ class Plan:
     seed: int
     """Of all chance within the run: jitter, which contributions are bad."""
     settings: dict[str, Any]
-    """Of RunConfig, without run_id."""
+    """The owner's options, as `decide_run` takes them, without run_id."""
     learners: tuple[LearnerSpec, ...]
     sites: tuple[Site, ...] = ()
     faults: tuple[Fault, ...] = ()

@@ -6,6 +6,7 @@ import random
 from dataclasses import replace
 from typing import Any
 
+from atoll.protocol.recipe import Recipe
 from simulator.specs import MS, LearnerSpec, S, Site
 from tests.simulation.plan import CHANGES, FAULTS, SYNCER_FAULTS, Fault, Plan
 from tests.simulation.rogue_peers import LIES, STRANGERS
@@ -70,8 +71,8 @@ def draw(seed: int) -> Plan:
     plan = _draw(seed)
     chance = random.Random(f"standbys/{seed}")
     if plan.settings.get("epochs"):
-        plan = replace(plan, settings=plan.settings | {"lr_factor_max": 2.0})
-    else:
+        plan = replace(plan, learners=tuple(replace(spec, script=Recipe(scales_lr=True)) for spec in plan.learners))
+    elif plan.settings.get("tokens", 0) >= 4096:
         plan = replace(plan, settings=plan.settings | {"recipe_batch_tokens": 4096 * (seed % 2)})
     stages = random.Random(f"stages/{seed}")
     if seed in STAGE_SEEDS or (seed >= STAGED_FROM and stages.random() < STAGED):
@@ -202,7 +203,6 @@ def _unequal(
         )
         settings |= {"steps": 0, "epochs": 4.5}
     if chance.random() < 0.1:
-        settings["batch_tokens"] = 2 * batch
         learners = (*learners[:-1], replace(learners[-1], tokens=500 * batch))
     kind = chance.choice(("shared",) * 5 + ("paper", "private", "weighted"))
     if kind == "paper":

@@ -71,7 +71,7 @@ class Stranger:
             self._world.syncer.stream_closed(stream)
             return
         assert isinstance(message, Refuse), f"a stranger was told {message}"
-        if self.kind == "replaced" and message.kind in ("finished", "settings", "recipe"):
+        if self.kind == "replaced" and message.kind in ("finished", "settings", "other_plan", "new_plan"):
             self.answer = message.kind  # a restarted syncer may also be finished, full, or in a later stage
             return
         if self.kind in ("layout", "replaced") and message.kind == "paused" and self._world.syncer.is_paused:

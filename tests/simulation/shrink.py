@@ -13,7 +13,9 @@ from dataclasses import fields, replace
 from typing import Any, TypeVar
 
 from atoll.errors import ConfigError
-from atoll.protocol.config import RunConfig
+from atoll.protocol.config import Length, RunConfig
+from atoll.protocol.plan import Proposal, plan_of
+from atoll.syncer.first_join import config_in, plan_options_in
 from simulator.specs import MS, LearnerSpec
 from tests.simulation.plan import Fault, Plan
 from tests.simulation.search import Outcome, outcome_of
@@ -160,10 +162,11 @@ class _Shrinker:
 
     def _shorter(self) -> Iterator[Plan]:
         config = config_of(self.plan)
-        slots = config.tokens or config.steps // config.slot_steps
+        tokens = length_of(self.plan).tokens
+        slots = tokens or slots_of(self.plan)
         for fewer in dict.fromkeys((slots // 4, slots // 2, slots * 3 // 4, slots * 7 // 8, slots - 1)):
             if 0 < fewer < slots:
-                length = {"tokens": fewer} if config.tokens else {"steps": fewer * config.slot_steps}
+                length = {"tokens": fewer} if tokens else {"steps": fewer * config.slot_steps}
                 yield self._with_settings(**length)
 
     # ------------------------------------------------------------ plainer ones
@@ -187,7 +190,7 @@ class _Shrinker:
     def _fewer_fragments(self) -> None:
         """P and s towards 1; the number of slots stays."""
         config = config_of(self.plan)
-        slots = config.steps // config.slot_steps  # 0 with a token budget
+        slots = slots_of(self.plan)
 
         def with_shape(fragments: int, slot_steps: int) -> Plan:
             return self._with_settings(fragments=fragments, interval=fragments * slot_steps, steps=slots * slot_steps)
@@ -263,12 +266,24 @@ def _smaller(value: int, first: int = 0) -> Iterator[int]:
 
 def config_of(plan: Plan) -> RunConfig:
     """Return the settings of the run. Raises ConfigError if they cannot work."""
-    return RunConfig.from_dict({"run_id": "shrunk", "learners": len(plan.learners), **plan.settings})
+    return config_in({"run_id": "shrunk", **plan.settings})
+
+
+def length_of(plan: Plan) -> Length:
+    """Return the run's length. Raises ConfigError if it cannot work."""
+    return plan_of(Proposal(), plan_options_in(plan.settings)).length
+
+
+def slots_of(plan: Plan) -> int:
+    """Return the run's slots; 0 unless steps set its length."""
+    length = length_of(plan)
+    return config_of(plan).slots_in(length) if length.steps else 0
 
 
 def _valid(plan: Plan) -> bool:
     try:
         config_of(plan)
+        length_of(plan)
     except ConfigError:
         return False
     return bool(plan.learners)

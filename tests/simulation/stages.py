@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import random
+from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 from math import ceil
 from typing import TYPE_CHECKING
 
-from atoll.protocol.config import Length, with_changes
+from atoll.errors import ConfigError
+from atoll.protocol.config import Length
 from atoll.protocol.declared_recipe import DeclaredRecipe
-from atoll.protocol.stages import StageRequest
+from atoll.protocol.plan import PlanOptions
+from atoll.protocol.stages import next_plan
 from atoll.storage.checkpoints.reopening import Reopening
 from atoll.storage.tape.records import Checkpoint, Record
 from simulator.specs import MS, LearnerSpec
@@ -18,8 +21,9 @@ from simulator.specs import MS, LearnerSpec
 if TYPE_CHECKING:
     from tests.simulation.world import World
 
+EDITED_FORKS = 0.7
 RESTART_GAP_NS = 700 * MS
-"""Time between the restarts of two learners, so that an unchanged one trains for a while."""
+"""Time between the restarts of two learners, so that the others train without it for a while."""
 
 
 def for_training(checkpoint: Checkpoint) -> Checkpoint:
@@ -30,23 +34,34 @@ def for_training(checkpoint: Checkpoint) -> Checkpoint:
 class Owner:
     """Gives the commands, and restarts the learners with their edited scripts."""
 
-    def __init__(self, world: World, chance: random.Random) -> None:
+    def __init__(self, world: World, chance: random.Random, is_intact: Callable[[Checkpoint], bool]) -> None:
+        self._is_intact = is_intact
         self._world = world
         self._chance = chance
+        self._configs: dict[tuple[Length, int], list[LearnerSpec]] = {}
+        """The edited scripts, by the length and the batch of their plan."""
 
-    def permit_new_recipe(self, newest: Checkpoint, for_ns: int, *, is_killed: bool) -> bool:
-        """Return False if the syncer cannot end now."""
-        request = StageRequest(learners=self._chance.randint(1, len(self._world.learners)))
+    def change_plan(self, newest: Checkpoint, for_ns: int, *, is_killed: bool) -> bool:
+        """Edit all scripts, and confirm the last one's proposal. Return False if the syncer cannot end now."""
+        length = self._edited_length(newest)
+        specs = self._edited_specs(length)
+        present = self._world.syncer.snapshot().run_state().plan
+        given = PlanOptions(length, sites=self._chance.randint(1, len(specs)))
+        try:
+            plan = next_plan(present, specs[-1].hello(()).proposal, given)
+        except ConfigError:  # The length is below the batch.
+            return False
 
         def lines_of(reopening: Reopening) -> list[Record]:
-            lines = reopening.permit_new_recipe(request)
+            lines = reopening.change_plan(plan)
             return lines[: self._chance.randrange(len(lines))] if is_killed else lines
 
         if not self._world.syncer.reopen(for_training(newest), lines_of, for_ns):
             return False
         self._world.checkers.keep_only_values()
         if not is_killed:
-            self._restart_learners(newest, for_ns, first_is_edited=False)
+            self._configs[plan.length, plan.batch_tokens] = specs
+            self._restart_learners(for_ns)
         return True
 
     def fork(self, target: Checkpoint, for_ns: int) -> bool:
@@ -62,20 +77,38 @@ class Owner:
             agent.die()
             if agent.learner is not None:
                 agent.learner.die()
-        self._restart_learners(target, for_ns, first_is_edited=True)
+        self._restart_learners(for_ns)
+        if self._world.syncer.snapshot().run_state().progress >= 1 or self._chance.random() < EDITED_FORKS:
+            self._world.clock.call_after(for_ns + RESTART_GAP_NS, self._edit_fork)
         return True
 
-    def _restart_learners(self, start: Checkpoint, after_ns: int, *, first_is_edited: bool) -> None:
-        specs = self._edited_specs(self._edited_length(start))
-        if not first_is_edited:
-            specs[0] = self._world.learners[0]
-        for number, spec in enumerate(specs):
-            self._world.clock.call_after(after_ns + number * RESTART_GAP_NS, partial(self._world.join, spec))
+    def _edit_fork(self) -> None:
+        """Give a fork its own plan, as soon as that is possible."""
+        syncer = self._world.syncer
+        newest = syncer.snapshot().committed.ancestors()[-1]
+        if not syncer.over and not (self._is_intact(newest) and self.change_plan(newest, MS, is_killed=False)):
+            self._world.clock.call_after(RESTART_GAP_NS, self._edit_fork)
+
+    def spec_for_plan(self, spec: LearnerSpec) -> LearnerSpec:
+        """Return a learner with the config that fits the run's present plan."""
+        plan = self._world.syncer.snapshot().run_state().plan
+        specs = self._configs.get((plan.length, plan.batch_tokens), self._world.learners)
+        return next((edited for edited in specs if edited.name == spec.name), spec)
+
+    def _restart_learners(self, after_ns: int) -> None:
+        """Start the first learner with its old config, and then all with the right one."""
+        learners = self._world.learners
+        self._world.clock.call_after(after_ns, partial(self._world.join, learners[0]))
+        for number, spec in enumerate(learners, 1):
+            self._world.clock.call_after(after_ns + number * RESTART_GAP_NS, partial(self._restart, spec))
+
+    def _restart(self, spec: LearnerSpec) -> None:
+        self._world.join(self.spec_for_plan(spec))
 
     def _edited_specs(self, length: Length) -> list[LearnerSpec]:
         """Return the learners with another length and, in a run by tokens without a fixed batch, another batch."""
         specs = [replace(spec, length=length) for spec in self._world.learners]
-        if not length.tokens or self._world.config.recipe_batch_tokens:
+        if not length.tokens or self._world.first_plan.has_owners_batch:
             return specs
         factor = self._chance.choice((0.5, 1, 2))
         shares = [ceil(factor * spec.tokens) for spec in specs]
@@ -85,13 +118,12 @@ class Owner:
         ]
 
     def _edited_length(self, start: Checkpoint) -> Length:
-        """Return a shorter or a longer length, beyond the checkpoint. An unchanged learner may still pass it first."""
-        state = self._world.syncer.snapshot().run_state()
-        steps, tokens, epochs = with_changes(self._world.config, state.changes).length
+        """Return a shorter or a longer length, beyond the checkpoint."""
+        steps, tokens, epochs = self._world.syncer.snapshot().run_state().plan.length
         left = self._chance.choice((0.01, 0.2, 0.5, 1.0))
         # Progress stops at 1, but a checkpoint's tokens and epochs can exceed the length.
         if tokens:
             return Length(tokens=ceil(start.tokens + left * tokens))
         if epochs:
             return Length(epochs=start.epochs + left * epochs)
-        return Length(steps=ceil((start.progress + left) * steps))
+        return Length(steps=ceil(start.progress * start.plan.length.steps + left * steps))

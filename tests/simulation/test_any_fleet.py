@@ -31,8 +31,7 @@ RECIPE_TOKENS = 240 * BATCH_TOKENS
 def recipe_world(sites: Sequence[LearnerSpec], seed: int = 1, kind: Any = World, **settings: Any) -> World:
     """Return a run whose sites declare a recipe of 240 steps."""
     learners = [replace(site, recipe=DeclaredRecipe(RECIPE_TOKENS, BATCH_TOKENS, site.tokens)) for site in sites]
-    recipe = {"tokens": RECIPE_TOKENS, "declared_tokens": RECIPE_TOKENS, "declared_batch_tokens": BATCH_TOKENS}
-    return kind(seed=seed, learners=learners, steps=0, start_wait_ns=S // 2, **recipe, **settings)
+    return kind(seed=seed, learners=learners, steps=0, start_wait_ns=S // 2, **settings)
 
 
 def merged_tokens(world: World, slots: range = range(10**6)) -> float:
@@ -86,7 +85,7 @@ def random_world(seed: int) -> World:
             up_bytes_per_s=draw.choice([0, 0, 80_000]),
         )
         sites.append(site)
-    # A syncer chooses this interval for so short a recipe (protocol/recipe.py).
+    # A syncer chooses this interval for so short a recipe (syncer/first_join.py).
     world = recipe_world(sites, seed, expected=expected, interval=6, fragments=6, stretch_max=4 * STRETCH_MAX)
     for site in draw.sample(sites, draw.randint(0, len(sites))):
         kill = partial(world.crash, site.name, back_after_ns=draw.randint(1, 8) * S)
@@ -151,13 +150,9 @@ def test_a_loop_that_miscounts_its_tokens__cannot_use_up_the_budget(joins_at_ns:
         LearnerSpec(name="wrong", tokens=3200 * 2048, joins_at_ns=joins_at_ns),
     ]
     settings = {"tokens": RECIPE_TOKENS, "recipe_batch_tokens": BATCH_TOKENS, "start_wait_ns": S}
-    world = World(seed=1, learners=sites, steps=0, **settings)
+    world = UncheckedWorld(seed=1, learners=sites, steps=0, **settings)
     world.run()
-    assert sum(learner.machine.ledger.steps for learner in world.sessions) == pytest.approx(480, rel=0.02)
+    endings = {learner.session.name: learner.machine.ended.kind for learner in world.sessions}
+    assert endings == {"right": "finished", "wrong": "refused"}
+    assert world.agents["right"].learner.machine.ledger.steps == pytest.approx(480, rel=0.02)
     assert "learner wrong reports 6,553,600 tokens per step" in notices(world)
-
-
-def test_the_status__has_the_batch_of_the_syncer__even_if_every_learner_miscounts() -> None:
-    world = World(seed=1, learners=[LearnerSpec(name="wrong", tokens=10**7)], steps=24, recipe_batch_tokens=6400)
-    world.run()
-    assert fold(tape_of(world)).batch_tokens == world.records(SlotLine)[0].batch_tokens == 6400

@@ -12,7 +12,6 @@ from atoll.monitor.analysis.status import status
 from atoll.monitor.analysis.summary import fold
 from atoll.monitor.display.page_data import page_data
 from atoll.storage.tape.records import (
-    FleetLine,
     MemberLine,
     Record,
     ReportLine,
@@ -148,13 +147,6 @@ def test_two_sites_with_opposed_deltas__are_not_blamed(monkeypatch) -> None:
     monkeypatch.setattr(FaultWorld, "sketch_of", lambda _, key: directions[key.session.name])
     world = run([LearnerSpec(name="l0", tokens=3000), LearnerSpec(name="l1")], quorum=2)
     assert not named(world)
-
-
-def test_the_lead_is_replaced() -> None:
-    world = run([LearnerSpec(name="l3", step_ns=90 * MS), *equal(3)], disagrees())
-    leads = [line.lead for line in world.records(FleetLine)]
-    assert "l3" in leads
-    assert leads[-1] in ("l0", "l1", "l2")
 
 
 @pytest.mark.parametrize("apply", ["rebase", "overwrite"])

@@ -27,9 +27,7 @@ def merged_slots(world: World, name: str, fragment: int | None = None) -> list[i
     return [
         s.slot
         for s in world.records(SlotLine)
-        if s.slot <= world.config.slots
-        and fragment in (None, s.fragment)
-        and name in {m.id.session.name for m in s.merged}
+        if s.slot <= world.slots and fragment in (None, s.fragment) and name in {m.id.session.name for m in s.merged}
     ]
 
 
@@ -77,7 +75,7 @@ def test_empty_slots__with_stale_max_0_an_outage_does_not_end_all_merging() -> N
         world.at(10 * S, agent.bulk.cut)
         world.at(16 * S, agent.bulk.mend)
     world.run()
-    late = [s for s in world.records(SlotLine) if s.now_ns > 20 * S and s.slot <= world.config.slots]
+    late = [s for s in world.records(SlotLine) if s.now_ns > 20 * S and s.slot <= world.slots]
     assert sum(bool(s.merged) for s in late) > 0.9 * len(late)
 
 
@@ -86,7 +84,7 @@ def test_far_away__the_control_delay_is_measured_and_announcements_come_in_time(
     far = LearnerSpec(name="far", step_ns=200 * MS, jitter=0.2, latency_ns=80 * MS)
     world = World(seed=4, learners=[*equal(2), far], fragments=2, interval=12, steps=600)
     world.run()
-    assert len(merged_slots(world, "far")) > 0.8 * world.config.slots
+    assert len(merged_slots(world, "far")) > 0.8 * world.slots
 
 
 def outcomes(world: World, name: str, reason: ReasonCode) -> int:
@@ -107,7 +105,7 @@ def test_far_away__a_slot_that_is_about_to_close_is_left_for_the_next() -> None:
 
 
 def longest_gap_rounds(world: World, name: str, fragment: int) -> float:
-    slots = [world.config.fragments * 4, *merged_slots(world, name, fragment), world.config.slots]
+    slots = [world.config.fragments * 4, *merged_slots(world, name, fragment), world.slots]
     return max(b - a for a, b in pairwise(slots)) / world.config.fragments
 
 
@@ -146,7 +144,7 @@ def test_one_slow_step__a_slot_that_was_missed_by_a_moment_costs_no_round(
     settings = {"steps": 120, "fragments": 8, "interval": 24, "learners": 1}  # they start out of phase
     world = run_plan(Plan(seed=slow_at_ms, settings=settings, learners=tuple(learners), faults=(slow,)))
     assert outcomes(world, "l0", ReasonCode.SLOT_CLOSED) == 1, "the step was slow at another time than when it matters"
-    merged = [0, *merged_slots(world, "l0"), world.config.slots + 1]
+    merged = [0, *merged_slots(world, "l0"), world.slots + 1]
     assert max(b - a for a, b in pairwise(merged)) <= 2
 
 
@@ -217,7 +215,7 @@ def test_short_rounds__bytes_are_waited_for_at_most_half_a_round() -> None:
     thin = LearnerSpec(name="thin", up_bytes_per_s=50_000 * 2 / 0.265)
     world = World(seed=5, learners=[*equal(2), thin], fragments=1, interval=3, overlap=4, steps=360)
     world.run()
-    assert len(merged_slots(world, "thin")) > 0.3 * world.config.slots
+    assert len(merged_slots(world, "thin")) > 0.3 * world.slots
 
 
 @pytest.mark.slow

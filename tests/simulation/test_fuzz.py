@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from atoll.storage.tape.records import StageLine
+from atoll.storage.tape.records import ReopenedLine
 from tests.simulation.plan import Plan
 from tests.simulation.random_plans import STAGE_SEEDS, draw
 from tests.simulation.search import run_plan
@@ -32,7 +32,8 @@ def test_search__with_merges_that_queue_like_a_large_models(seeds: range, monkey
 @pytest.mark.parametrize("seeds", [range(5), pytest.param(range(5, 120), marks=pytest.mark.slow)], ids=str)
 def test_search__with_new_recipes_and_forks(seeds: range) -> None:
     tapes = [run_plan(draw(STAGE_SEEDS[seed])).syncer.tape for seed in seeds]
-    assert any(isinstance(line, StageLine) for tape in tapes for line in tape), "no learner has changed a recipe"
+    stages = [line.stage for tape in tapes for line in tape if isinstance(line, ReopenedLine) and line.stage]
+    assert any("the owner changed the plan" in stage.text for stage in stages)
 
 
 def test_saved_plans__load_unchanged(tmp_path: Path) -> None:

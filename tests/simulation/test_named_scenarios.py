@@ -31,7 +31,7 @@ def run(seed: int, fleet: list[LearnerSpec], *faults: Fault, sites: Sequence[Sit
     world = run_plan(Plan(seed=seed, settings=settings, learners=tuple(fleet), sites=tuple(sites), faults=faults))
     assert len(world.struck) == len(faults)
     times_ns = [line.now_ns for line in world.records(QuorumLine)]
-    assert world.records(QuorumLine)[-1].steps == world.config.steps
+    assert world.records(QuorumLine)[-1].steps == world.length.steps
     slot_ns = world.config.slot_steps * 100 * MS
     assert all(third - first >= slot_ns for first, third in zip(times_ns, times_ns[2:], strict=False))
     return world

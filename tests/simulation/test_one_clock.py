@@ -11,50 +11,41 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from atoll.protocol.config import Length, RunConfig
-from atoll.protocol.recipe import Recipe, adapt_to_recipe, unmet_requests
-from atoll.storage.tape.records import NoticeLine, SlotLine, TrafficLine
-from atoll.tensors.layout import TensorSpec
+from atoll.protocol.config import Length
+from atoll.protocol.recipe import Recipe, unmet_requests
+from atoll.storage.tape.records import NoticeLine, SlotLine
 from simulator.specs import MS, LearnerSpec, S
 from simulator.world import World
 from tests.simulation.plan import Fault, Plan
 from tests.simulation.search import run_plan
+from tests.support.first_join import first_join
 from tests.support.world_tapes import equal
 
 FEW = settings(max_examples=settings.default.max_examples // 20, derandomize=True)
 """Each example simulates whole runs."""
-SHORT = {"steps": 0, "epochs": 1.0, "interval": 6, "fragments": 2, "stretch_max": 64, "lr_factor_max": 2.0}
-
-
-def opened(length: Length, recipe: Recipe, learners: int = 1, values: int = 10**7) -> RunConfig:
-    config = RunConfig(run_id="r", steps=1, fragments=1, interval=24, stretch_max=16, learners=learners, batch_tokens=8)
-    return adapt_to_recipe(config, length, recipe, [TensorSpec("w", (values,), "float32")], keeps_interval=False)
-
-
-def factors(world: World, from_s: float = 0) -> list[float]:
-    """Run, and return the factors on the learning rate that were in force from this time on."""
-    world.run()
-    lines = world.records(TrafficLine)
-    return [1.0, *(line.lr_factor for line in lines)][sum(line.now_ns < from_s * S for line in lines) :]
+SHORT = {"steps": 0, "epochs": 1.0, "interval": 6, "fragments": 2, "stretch_max": 64}
 
 
 @given(st.integers(1, 4000), st.integers(1, 64), st.integers(1, 64), st.integers(1, 10**10))
 def test_unit_of_the_length__changes_no_setting(steps: int, learners: int, accumulation: int, values: int) -> None:
-    recipe = Recipe(accumulation if steps > 768 else 1, steps_per_epoch=steps * learners)
-    lengths = Length(steps), Length(epochs=1), Length(tokens=8 * steps * learners)
-    assert len({opened(length, recipe, learners, values) for length in lengths}) == 1
+    script = Recipe(accumulation if steps > 768 else 1, steps_per_epoch=steps * learners)
+    runs = [
+        first_join(length, script, learners=learners, values=values) for length in (Length(steps), Length(epochs=1))
+    ]
+    runs.append(first_join(Length(tokens=8 * steps), script, learners=learners, values=values, recipe_batch_tokens=8))
+    assert len({(config.interval, config.fragments, config.stretch_max) for config, _, _ in runs}) == 1
 
 
 @pytest.mark.slow
 def test_long_run_by_epochs__exchanges_like_one_by_steps() -> None:
     def merges(length: Length) -> list[tuple[Any, ...]]:
-        config = opened(length, Recipe(scales_lr=True, steps_per_epoch=3200), learners=2)
-        chosen = {name: getattr(config, name) for name in ("interval", "stretch_max", "lr_factor_max")}
+        script = Recipe(scales_lr=True, steps_per_epoch=3200)
         links = {"up_bytes_per_s": 3.3e6, "down_bytes_per_s": 3.3e6}
-        learners = equal(2, batches=3200, **links)
-        chosen["fragments"] = config.interval
-        world = World(seed=1, learners=learners, merge_ns=45 * MS, **chosen, **length._asdict())
-        assert set(factors(world)) == {1}
+        learners = equal(2, batches=3200, script=script, **links)
+        run = first_join(length, script, learners=2, values=1_200_000)
+        world = World(seed=1, learners=learners, merge_ns=45 * MS, new_run=run)
+        world.run()
+        assert {learner.machine.run_progress.lr_factor for learner in world.sessions} == {1}
         return [(line.now_ns, line.bits, line.scale, line.merged) for line in world.records(SlotLine)[:1500]]
 
     assert merges(Length(epochs=1)) == merges(Length(1600))
@@ -202,7 +193,7 @@ def test_brief_partitions__do_not_shorten_the_run() -> None:
 def test_fast_site__does_not_use_the_run_up_while_the_others_merge_without_it() -> None:
     learners = [LearnerSpec(name="fast"), *equal(2, step_ns=300 * MS)]
     world = disturbed(learners, 300, ("cut control", "fast", 3, 24))
-    assert len(world.records(SlotLine)) >= world.config.slots
+    assert len(world.records(SlotLine)) >= world.slots
 
 
 @pytest.mark.parametrize("restart_s", [3, 28])
@@ -214,49 +205,6 @@ def test_restart__does_not_make_old_work_fresh(restart_s: int) -> None:
 def test_private_site__that_returns_late_from_an_outage__keeps_its_share() -> None:
     world = disturbed(equal(2, private=True), 300, ("cut control", "l0", 3, 12), ("cut control", "l1", 3, 16))
     assert [*shares_of_long_work(world, "l0"), *shares_of_long_work(world, "l1")] == pytest.approx([0.5] * 8)
-
-
-@FEW
-@given(
-    st.sampled_from(["crash", "hang", "syncer"]), st.integers(4, 9), st.lists(st.integers(1, 6), min_size=1, max_size=3)
-)
-@example("hang", 4, [6, 6, 6])
-@example("syncer", 4, [2])
-def test_restart_or_hang__never_raises_the_rate(kind: str, at_s: int, slower: list[int]) -> None:
-    paces = enumerate([1, *slower])
-    learners = [LearnerSpec(name=f"l{i}", step_ns=pace * 100 * MS, jitter=0, batches=400) for i, pace in paces]
-    calm, world = (World(seed=1, learners=learners, **SHORT) for _ in range(2))
-    faults = {
-        "crash": lambda: world.crash("l0", back_after_ns=8 * S),
-        "hang": lambda: world.hang("l0", 12 * S),
-        "syncer": lambda: world.syncer.die(2 * S),
-    }
-    world.at(at_s * S, faults[kind])
-    assert max(factors(world)) <= max(factors(calm))
-
-
-@pytest.mark.parametrize("who", ["learner", "syncer"])
-def test_restart__does_not_make_a_long_run_a_short_one(who: str) -> None:
-    first, *late = equal(8, batches=1200, joins_at_ns=85 * S)
-    world = World(seed=1, learners=[replace(first, joins_at_ns=0), *late], expected=1, **SHORT)
-    world.at(80 * S, lambda: world.crash("l0", back_after_ns=S))
-    if who == "syncer":
-        world.at(82 * S, lambda: world.syncer.die(S))
-    assert set(factors(world)) == {1}
-
-
-def test_hung_learner__leaves_the_survivor_its_own_rate() -> None:
-    world = World(seed=1, learners=equal(2, batches=360), **SHORT)
-    world.at(3 * S, lambda: world.hang("l1", 100 * S))
-    assert factors(world, from_s=9) == [1]
-
-
-def test_rate__follows_recent_speeds() -> None:
-    world = World(seed=1, learners=equal(2, batches=360), **SHORT)
-    for at_s, slow in ((0.1, 4), (10, 1)):
-        world.at(int(at_s * S), lambda slow=slow: setattr(world.agents["l1"].learner, "slow", slow))
-    assert factors(world, from_s=9)[0] < 1.4
-    assert factors(world, from_s=16)[0] > 1.8
 
 
 @FEW
@@ -283,6 +231,6 @@ def test_late_learner__finds_the_same_run__declared_or_not(late_s: int) -> None:
     ],
 )
 def test_request_that_the_run_ignores__gets_a_remedy(asked: Length, tiny_steps: bool, remedy: str) -> None:
-    length = Length(epochs=3)
-    [text] = unmet_requests(opened(length, Recipe()), length, asked, Recipe(tiny_steps=tiny_steps))
+    config, plan, _ = first_join(Length(epochs=3))
+    [text] = unmet_requests(config, plan, asked, Recipe(tiny_steps=tiny_steps))
     assert remedy in text

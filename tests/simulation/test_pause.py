@@ -70,7 +70,7 @@ def test_learners__wait_until_the_next_syncer_has_loaded_the_model() -> None:
 
 def test_waiting_learner__gives_up_only_if_it_is_refused() -> None:
     week_ns = 7 * 86_400 * S
-    offline = OfflineProgress(RunConfig(run_id="r", steps=8, fragments=1, interval=8))
+    offline = OfflineProgress(RunConfig(run_id="r", fragments=1, interval=8))
     offline.pause()
     offline.disconnect(0)
     assert offline.reason_to_give_up(week_ns) is None

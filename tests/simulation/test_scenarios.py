@@ -38,7 +38,7 @@ def test_equal_learners__everyone_is_in_every_slot(apply: str) -> None:
     world = World(seed=1, learners=equal(4), apply=apply)
     world.run()
     assert all(len(slot.merged) == 4 for slot in regular(world))
-    assert len(regular(world)) == world.config.slots
+    assert len(regular(world)) == world.slots
     assert yield_of(world) > (0.999 if apply == "rebase" else 0.93)
 
 
@@ -57,7 +57,7 @@ def test_speeds_1_to_7__everyone_takes_part_in_every_fragment(seed: int) -> None
     world = World(seed=seed, learners=learners)
     world.run()
     for k in factors:
-        assert merges_of(world, f"x{k}") >= 0.95 * world.config.slots
+        assert merges_of(world, f"x{k}") >= 0.95 * world.slots
         assert longest_gap_rounds(world, f"x{k}") <= 2
     assert yield_of(world) > 0.999
 
@@ -69,7 +69,7 @@ def test_a_step_that_spans_many_slots__its_learner_still_reaches_every_fragment(
     world = World(seed=3, learners=[*equal(3), slow], steps=720)
     world.run()
     assert longest_gap_rounds(world, "slow", first=17) <= 2 + 1
-    assert merges_of(world, "slow") >= 0.4 * world.config.slots
+    assert merges_of(world, "slow") >= 0.4 * world.slots
 
 
 # ---------------------------------------------------------------- pace (R2)
@@ -226,9 +226,9 @@ def test_thin_uplink__every_fragment_is_merged_within_the_bound(share: float) ->
     mean = sum(counts) / len(counts)
     assert longest_gap_rounds(world, "thin", first=33) <= 2 * ceil(1 / share) + 2
     assert min(counts) >= mean / 2, f"all fragments alike: {counts}"
-    assert mean * world.config.fragments >= 0.7 * share * world.config.slots
+    assert mean * world.config.fragments >= 0.7 * share * world.slots
     for name in ("l0", "l1", "l2"):
-        assert merges_of(world, name) >= 0.95 * world.config.slots, "a thin link costs the others nothing"
+        assert merges_of(world, name) >= 0.95 * world.slots, "a thin link costs the others nothing"
     assert yield_of(world) > 0.999, "with private data, the final round waits for its last work (R22)"
 
 
@@ -280,7 +280,7 @@ def test_finish__all_work_is_merged_and_all_hold_the_final_version() -> None:
     world = World(seed=21, learners=[*equal(2), LearnerSpec(name="slow", step_ns=700 * MS)])
     world.run()
     assert yield_of(world) == 1.0
-    finals = [s for s in world.records(SlotLine) if s.slot > world.config.slots]
+    finals = [s for s in world.records(SlotLine) if s.slot > world.slots]
     assert [s.slot for s in sorted(finals, key=lambda s: s.slot)] == list(range(81, 89))
     assert all(e.reason.code == ReasonCode.FINISHED for e in ends(world))
 
@@ -326,7 +326,7 @@ def test_pause__the_run_continues_after_it_with_the_same_learners_and_nothing_is
     world.at(9 * S + 50 * MS, lambda: world.syncer.feed(PauseRequested()))
     world.run()
     assert len(world.records(ResumedLine)) == 1
-    assert len(regular(world)) == world.config.slots
+    assert len(regular(world)) == world.slots
     assert all(slot.merged for slot in regular(world)), "no slot was cut off"
     assert yield_of(world) == 1.0
 
@@ -372,7 +372,7 @@ def test_quorum_counts_ready__participation_is_reported_apart() -> None:
     world.at(5 * S, lambda: world.hang("l3", 100 * S))
     world.run()
     hung_ns = 5 * S + world.config.liveness_timeout_ns + 3 * S
-    late = [c for c in world.records(ClosedLine) if c.now_ns > hung_ns and c.slot <= world.config.slots]
+    late = [c for c in world.records(ClosedLine) if c.now_ns > hung_ns and c.slot <= world.slots]
     assert late
     assert all((c.ready, c.live, len(c.participants)) == (3, 4, 3) for c in late)
 

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from simulator.specs import MS, LearnerSpec, S, Site
 from tests.simulation.plan import Fault, Plan
 from tests.simulation.search import Outcome
-from tests.simulation.shrink import config_of, shrink
+from tests.simulation.shrink import config_of, length_of, shrink
 
 LARGE = Plan(
     seed=7,
@@ -96,8 +96,8 @@ def test_what_matters_stays() -> None:
     def fails(plan: Plan) -> bool:
         kinds = [(fault.kind, fault.when) for fault in plan.faults]
         thin = any(spec.up_bytes_per_s and spec.site == "home" for spec in plan.learners)
-        config = config_of(plan)
-        return ("crash", "grace") in kinds and thin and config.fragments > 2 and config.steps > 100 and plan.lossy
+        is_large = config_of(plan).fragments > 2 and length_of(plan).steps > 100
+        return ("crash", "grace") in kinds and thin and is_large and plan.lossy
 
     small = shrink(LARGE, "safety", outcome=Fake(fails))
     assert fails(small)

@@ -1,4 +1,4 @@
-"""A run changes its recipe, is forked, or adopts plain training, at the same token count (R53 to R55)."""
+"""A run changes its plan, is forked, or adopts plain training, at the same token count (R53 to R55)."""
 
 from __future__ import annotations
 
@@ -14,19 +14,11 @@ from atoll.protocol.adoption import adopted_position
 from atoll.protocol.config import Length, RunConfig
 from atoll.protocol.declared_recipe import DeclaredRecipe
 from atoll.protocol.messages import RefusalKind
+from atoll.protocol.plan import NO_OPTIONS, Plan, PlanOptions
 from atoll.protocol.reasons import ReasonCode
-from atoll.protocol.stages import (
-    FIRST_STAGE,
-    PERMISSION_NS,
-    Stage,
-    StageRequest,
-    config_at,
-    edited_config,
-    length_conflict,
-    requested_config,
-    settings_of_stage,
-)
+from atoll.protocol.stages import next_plan, plan_with_options
 from atoll.storage.tape.records import Checkpoint, ProblemsLine, SlotLine, StageLine, StartLine
+from atoll.syncer.machine.events import SettingsRequested
 from atoll.syncer.persistence.bootstrap import run_line
 from simulator.agent import SimAgent
 from simulator.specs import LearnerSpec, S
@@ -35,7 +27,6 @@ from tests.simulation.stages import for_training
 
 BATCH = 2000
 TOKENS = 600 * BATCH
-NO_OPTIONS = StageRequest()
 
 
 def site(name: str, tokens: int = TOKENS, batch: int = BATCH, learners: int = 2) -> LearnerSpec:
@@ -44,9 +35,8 @@ def site(name: str, tokens: int = TOKENS, batch: int = BATCH, learners: int = 2)
 
 
 def new_world(*learners: LearnerSpec, **settings: int) -> World:
-    recipe = {"tokens": TOKENS, "declared_tokens": TOKENS, "declared_batch_tokens": BATCH}
     sites = learners or (site("a"), site("b"))
-    return World(seed=1, learners=sites, expected=2, fragments=4, steps=0, dataset_rows=10**5, **recipe, **settings)
+    return World(seed=1, learners=sites, expected=2, fragments=4, steps=0, dataset_rows=10**5, **settings)
 
 
 def wait(world: World, seconds: float) -> None:
@@ -63,10 +53,12 @@ def newest_checkpoint(world: World) -> Checkpoint:
     return world.syncer.snapshot().committed.ancestors()[-1]
 
 
-def permit(world: World, request: StageRequest = NO_OPTIONS) -> Checkpoint:
-    """Give the owner's command, and return the checkpoint at the boundary."""
+def change_plan(world: World, edited: LearnerSpec | None, given: PlanOptions = NO_OPTIONS) -> Checkpoint:
+    """Confirm the proposal of an edited site, or only options. Return the checkpoint at the boundary."""
     target = newest_checkpoint(world)
-    assert world.syncer.reopen(target, lambda reopening: reopening.permit_new_recipe(request))
+    present = world.syncer.core.plan
+    plan = plan_with_options(present, given) if edited is None else next_plan(present, edited.hello(()).proposal, given)
+    assert world.syncer.reopen(target, lambda reopening: reopening.change_plan(plan))
     wait(world, 3)
     return target
 
@@ -89,7 +81,7 @@ def tokens_in_the_model(world: World) -> float:
 
 def view_of(world: World) -> RunView:
     view = RunView()
-    for line in (run_line(world.config, world.layout), *world.syncer.tape):
+    for line in (run_line(world.config, world.first_plan, world.layout), *world.syncer.tape):
         view.feed(line)
     return view
 
@@ -107,8 +99,8 @@ def world() -> World:
 )
 def test_edited_recipe__continues_at_the_same_tokens__and_lasts_for_its_own(world, tokens, batch) -> None:
     old_agents = list(world.agents.values())
-    boundary = permit(world)
-    assert all(has_ended(agent, "restart this site with the edited config") for agent in old_agents)
+    boundary = change_plan(world, site("a", tokens, batch))
+    assert all(has_ended(agent, "Restart this site with the run's config") for agent in old_agents)
     first_new_line = len(world.syncer.tape)
     agents = [world.join(site(name, tokens, batch)) for name in "ab"]
     world.run_until(lambda: agents[0].learner is not None, limit_s=5)
@@ -125,7 +117,7 @@ def test_edited_recipe__continues_at_the_same_tokens__and_lasts_for_its_own(worl
 
 
 def test_one_restarted_site_of_two__is_no_reason_for_a_larger_batch(world) -> None:
-    permit(world)
+    change_plan(world, site("a", batch=2 * BATCH))
     world.join(site("a", batch=2 * BATCH))
     wait(world, 4)
     [finding] = find_far_batch(view_of(world))
@@ -133,134 +125,99 @@ def test_one_restarted_site_of_two__is_no_reason_for_a_larger_batch(world) -> No
 
 
 def test_another_recipe__is_refused_without_the_command(world) -> None:
-    assert refusals_of(world, site("c", batch=2 * BATCH)) == [RefusalKind.RECIPE]
+    assert refusals_of(world, site("c", batch=2 * BATCH)) == [RefusalKind.OTHER_PLAN]
     assert not world.records(StageLine)
 
 
-def test_old_config__trains_until_an_edited_one_arrives__and_is_then_told(world) -> None:
-    permit(world)
-    unchanged = world.join(site("a"))
-    before = world.syncer.core.slots.reached
-    wait(world, 4)
-    assert world.syncer.core.slots.reached > before
-    world.join(site("b", batch=2 * BATCH))
-    wait(world, 1)
-    assert has_ended(unchanged, "300 steps of 4,000 tokens")
-    assert refusals_of(world, site("a")) == [RefusalKind.RECIPE]
-    assert refusals_of(world, site("a", batch=4 * BATCH)) == [RefusalKind.RECIPE], "the permission is used"
+def test_a_stale_site__changes_nothing__even_after_an_edit_of_only_the_optimizer(world) -> None:
+    """In 0.10, this site reverted the plan, evicted the others, and ended the run at half its tokens."""
+    edited = [site(name, 2 * TOKENS, 2 * BATCH) for name in "ab"]
+    change_plan(world, edited[0])
+    change_plan(world, edited[0])
+    assert refusals_of(world, site("stale")) == [RefusalKind.OTHER_PLAN]
+    agents = [world.join(spec) for spec in edited]
+    wait(world, 2)
+    assert refusals_of(world, site("stale")) == [RefusalKind.OTHER_PLAN]
     world.run()
-    assert tokens_in_the_model(world) == pytest.approx(TOKENS, rel=0.02)
+    assert [agent.learner.machine.ended.kind for agent in agents] == ["finished"] * 2
+    assert tokens_in_the_model(world) == pytest.approx(2 * TOKENS, rel=0.02)
+
+
+def test_an_unchanged_config__does_not_shorten_an_extended_run(world) -> None:
+    for times in (2, 3):
+        world.syncer.feed(SettingsRequested(str(times), (("tokens", times * TOKENS),)))
+    change_plan(world, site("a", 2 * TOKENS))
+    assert refusals_of(world, site("a", 2 * TOKENS)) == []
+    assert world.syncer.core.plan.length == Length(tokens=3 * TOKENS)
 
 
 def test_site_that_was_offline_during_the_change__is_never_merged_again(world) -> None:
     away = world.agents["a"]
     away.cut_control()
-    permit(world)
+    change_plan(world, site("b"))
     world.join(site("b"))
     wait(world, 1)
     assert world.syncer.die(S)
     away.mend_control()
     wait(world, 5)
-    assert has_ended(away, "restart this site")
+    assert has_ended(away, "Restart this site")
 
 
-def test_length_below_the_position__is_refused__and_keeps_the_permission(world) -> None:
-    permit(world)
-    assert refusals_of(world, site("a", TOKENS // 4)) == [RefusalKind.RECIPE]
-    assert refusals_of(world, site("a", TOKENS * 3 // 4)) == []
-    assert world.records(StageLine)
-
-
-def test_permission__expires(world) -> None:
-    permit(world)
-    world.syncer.die(PERMISSION_NS)
-    wait(world, PERMISSION_NS / S + 1)
-    assert refusals_of(world, site("a", batch=2 * BATCH)) == [RefusalKind.RECIPE]
+def test_length_below_the_position__is_no_plan(world) -> None:
+    with pytest.raises(ConfigError, match="leaves nothing to train"):
+        change_plan(world, site("a", TOKENS // 4))
 
 
 def test_other_number_of_learners__refuses_a_share_for_the_old_one(world) -> None:
-    permit(world, StageRequest(learners=1))
+    change_plan(world, None, PlanOptions(sites=1))
     assert world.syncer.core.recipe_options.learners == 1
-    assert refusals_of(world, site("a")) == [RefusalKind.SETTINGS]
+    assert refusals_of(world, site("a")) == [RefusalKind.OTHER_PLAN]
     agent = world.join(site("a", learners=1))
     world.run()
     assert agent.learner.machine.run_progress.batch_ratio == 1
     assert tokens_in_the_model(world) == pytest.approx(TOKENS, rel=0.02)
 
 
-@pytest.mark.parametrize(("learners", "divisor"), [(1, 1), (3, 2), (4, 4), (8, 4)])
-def test_fewer_learners__divide_the_accumulation_less__until_a_rollback(learners: int, divisor: int) -> None:
-    first = RunConfig(run_id="r", steps=0, epochs=2, fragments=8, interval=24, learners=4, batch_divisor=4)
-    changed = requested_config(first, StageRequest(learners=learners))
-    assert config_at(first, first, Stage(1, settings_of_stage(changed))).batch_divisor == divisor
-    assert config_at(first, changed, FIRST_STAGE).batch_divisor == 4
-
-
 def test_length_of_the_command__wins_over_the_scripts(world) -> None:
-    permit(world, StageRequest(length=Length(tokens=TOKENS * 3 // 4)))
+    change_plan(world, None, PlanOptions(Length(tokens=TOKENS * 3 // 4)))
     world.join(site("a", 2 * TOKENS))
     world.run()
     assert tokens_in_the_model(world) == pytest.approx(TOKENS * 3 / 4, rel=0.02)
 
 
 def test_length_in_both_the_command_and_the_config(world) -> None:
-    permit(world, StageRequest(length=Length(tokens=TOKENS * 3 // 4)))
+    change_plan(world, site("a", TOKENS * 3 // 4), PlanOptions(Length(tokens=TOKENS * 3 // 4)))
     assert refusals_of(world, site("a", TOKENS * 3 // 4)) == []
-    assert refusals_of(world, site("b")) == [RefusalKind.RECIPE]
-
-
-@pytest.mark.parametrize(
-    ("owners_length", "edited_steps", "length"),
-    [
-        (Length(tokens=6400), 100, Length(tokens=6400)),
-        (Length(tokens=6400), 50, Length(tokens=6400)),
-        (Length(steps=400), 100, Length(steps=200)),
-        (Length(tokens=6400), 150, Length(tokens=4800)),
-        (Length(tokens=1600), 100, Length(tokens=3200)),
-    ],
-)
-def test_doubled_batch__keeps_the_owners_length__unless_the_configs_length_is_edited(
-    owners_length: Length, edited_steps: int, length: Length
-) -> None:
-    config = RunConfig(run_id="r", steps=1, fragments=2, interval=2, declared_batch_tokens=16, declared_tokens=100 * 16)
-    edited = DeclaredRecipe(edited_steps * 32, 32, 32)
-    new = edited_config(config.with_length(owners_length), edited, Length(tokens=edited.tokens), keeps_length=False)
-    assert new.length == length
-
-
-@pytest.mark.parametrize(("script_length", "asked", "steps"), [(100, 100, 900), (100, 600, 600), (0, 100, 900)])
-def test_script_without_a_batch__changes_an_extended_run__only_by_an_edit(script_length, asked, steps) -> None:
-    config = RunConfig(run_id="r", steps=900, fragments=8, interval=24, script_length=script_length)
-    assert edited_config(config, None, Length(steps=asked), keeps_length=False).steps == steps
+    assert refusals_of(world, site("b")) == [RefusalKind.OTHER_PLAN]
 
 
 def test_rollback__restores_the_earlier_recipe__also_after_many_checkpoints(world) -> None:
-    boundary = permit(world)
+    boundary = change_plan(world, site("a", 2 * TOKENS, 2 * BATCH))
     edited = [world.join(site(name, 2 * TOKENS, 2 * BATCH)) for name in "ab"]
     train_to(world, 0.9)
     [target] = (each for each in world.syncer.snapshot().committed.checkpoints if each.name == boundary.name)
     world.syncer.roll_back(target, ReasonCode.ROLLED_BACK)
     wait(world, 3)
     assert all(has_ended(agent, "600 steps of 2,000 tokens") for agent in edited)
-    assert refusals_of(world, site("a", 2 * TOKENS, 2 * BATCH)) == [RefusalKind.RECIPE]
+    assert refusals_of(world, site("a", 2 * TOKENS, 2 * BATCH)) == [RefusalKind.OTHER_PLAN]
     world.join(site("a"))
     world.run()
     assert tokens_in_the_model(world) == pytest.approx(TOKENS, rel=0.02)
 
 
 def test_correction_of_a_change__keeps_the_checkpoint_from_before_the_mistake(world) -> None:
-    boundary = permit(world)
+    boundary = change_plan(world, site("a", 2 * TOKENS, 2 * BATCH))
     world.join(site("a", 2 * TOKENS, 2 * BATCH))
     train_to(world, 0.4)
-    permit(world)
+    change_plan(world, site("b", 3 * TOKENS))
     world.join(site("b", 3 * TOKENS))
     train_to(world, 0.7)
     assert boundary.name in [checkpoint.name for checkpoint in world.syncer.snapshot().committed.checkpoints]
 
 
 def test_loss_of_everything_after_a_change__keeps_the_new_recipe(world) -> None:
-    boundary = permit(world)
     edited = site("a", TOKENS * 3 // 4, 2 * BATCH)
+    boundary = change_plan(world, edited)
     world.join(edited)
     world.run_until(lambda: world.syncer.snapshot().committed.merges_since(boundary) > 0, limit_s=5)
     assert newest_checkpoint(world).name == boundary.name
@@ -282,6 +239,8 @@ def test_fork__cools_down_on_unread_rows() -> None:
     assert (world.config.run_id, world.config.order_id) == ("sim-1-fork", "sim-1")
     wait(world, 2)
     assert world.syncer.core.data.ledger.sources[source.number].next == source.next
+    assert refusals_of(world, site("a", TOKENS * 2 // 3)) == [RefusalKind.OTHER_PLAN], "no site changes a fork either"
+    change_plan(world, site("a", TOKENS * 2 // 3))
     for name in "ab":
         world.join(site(name, TOKENS * 2 // 3))
     world.run()
@@ -297,8 +256,12 @@ def test_fork_at_the_end__waits_for_a_longer_recipe(world) -> None:
         world.crash(name)
     assert world.syncer.continue_as_fork(for_training(final), S)
     wait(world, 60)
-    assert refusals_of(world, site("a")) == [RefusalKind.RECIPE]
-    world.join(site("a", TOKENS * 3 // 2))
+    assert refusals_of(world, site("a")) == [RefusalKind.OTHER_PLAN]
+    change_plan(world, None, PlanOptions(sites=1))
+    assert refusals_of(world, site("a", learners=1)) == [RefusalKind.OTHER_PLAN]
+    longer = site("a", TOKENS * 3 // 2, learners=1)
+    change_plan(world, longer)
+    world.join(longer)
     world.run()
     assert tokens_in_the_model(world) == pytest.approx(TOKENS * 3 / 2, rel=0.02)
 
@@ -348,7 +311,7 @@ def test_adopting_run__names_a_newer_checkpoint_that_comes_too_late() -> None:
 def test_half_finished_training__is_refused_by_a_run_that_does_not_adopt() -> None:
     world = new_world(site("a"))
     resumed = half_trained(loaded_weights("step-400"), 400, 600, "")
-    assert refusals_of(world, replace(site("b"), weights=resumed)) == [RefusalKind.RECIPE]
+    assert refusals_of(world, replace(site("b"), weights=resumed)) == [RefusalKind.CHECKPOINT]
     assert refusals_of(world, replace(site("b"), weights=loaded_weights("step-400"))) == []
 
 
@@ -358,17 +321,17 @@ def script(name: str, steps: int, step: int = 0) -> LearnerSpec:
     return replace(spec, weights=half_trained(loaded_weights("plain"), step, steps, "")) if step else spec
 
 
-def world_in_steps(*learners: LearnerSpec, steps: int = 600, **settings: int) -> World:
-    return World(seed=1, learners=learners, expected=2, fragments=4, steps=steps, script_length=600.0, **settings)
+def world_in_steps(*learners: LearnerSpec, steps: int = 0, **settings: int) -> World:
+    return World(seed=1, learners=learners, expected=2, fragments=4, steps=steps, **settings)
 
 
 def test_script_without_a_batch__is_refused_with_its_old_length__but_only_after_a_change() -> None:
     world = world_in_steps(script("a", 600), script("b", 500))
     train_to(world, 0.5)
     assert world.agents["b"].refusals == []
-    permit(world)
+    change_plan(world, script("a", 400))
     assert refusals_of(world, script("a", 400)) == []
-    assert refusals_of(world, script("b", 600)) == [RefusalKind.RECIPE]
+    assert refusals_of(world, script("b", 600)) == [RefusalKind.OTHER_PLAN]
     assert refusals_of(world, script("c", 400)) == []
 
 
@@ -379,35 +342,16 @@ def test_adopted_steps__count_toward_the_runs_length(steps: int, progress: float
     assert world.records(StageLine)[0].progress == pytest.approx(progress)
 
 
-@pytest.mark.parametrize(
-    "request_", [StageRequest(length=Length(tokens=TOKENS)), StageRequest(recipe_batch_tokens=BATCH)]
-)
-def test_run_that_adopted_steps_of_an_unknown_batch__never_counts_in_tokens(request_: StageRequest) -> None:
+@pytest.mark.parametrize("given", [PlanOptions(Length(tokens=TOKENS)), PlanOptions(batch_tokens=BATCH)])
+def test_run_that_adopted_steps_of_an_unknown_batch__never_counts_in_tokens(given: PlanOptions) -> None:
     world = world_in_steps(script("a", 600, step=400), script("b", 600), adopt=1)
     train_to(world, 0.75)
-    permit(world)
-    assert refusals_of(world, site("a")) == [RefusalKind.RECIPE]
+    assert refusals_of(world, site("c")) == [RefusalKind.OTHER_PLAN]
     with pytest.raises(ConfigError, match="keep its length in steps"):
-        permit(world, request_)
+        change_plan(world, None, given)
 
 
 def test_adopted_steps__count_with_the_stated_batch() -> None:
-    config = RunConfig(run_id="r", steps=0, tokens=2 * TOKENS, recipe_batch_tokens=BATCH, fragments=8, interval=24)
-    assert adopted_position(config, script("a", 600, step=400).weights).progress == pytest.approx(1 / 3)
-
-
-@pytest.mark.parametrize(
-    ("length", "asked", "is_refused"),
-    [
-        (Length(steps=400), 600, True),
-        (Length(steps=400), 400, False),
-        (Length(steps=400), 401, False),
-        (Length(steps=1001), 1001, False),
-        (Length(steps=2000), 1000, False),
-        (Length(tokens=TOKENS), 800, False),
-    ],
-)
-def test_old_length__is_refused_only_while_the_edited_one_holds(length: Length, asked: int, is_refused: bool) -> None:
-    first = RunConfig(run_id="r", steps=600, fragments=8, interval=24, script_length=600.0)
-    present = replace(first.with_length(length), script_length=400.0)
-    assert (length_conflict(first, present, Length(steps=asked)) is not None) == is_refused
+    config = RunConfig(run_id="r", fragments=8, interval=24)
+    plan = Plan(length=Length(tokens=2 * TOKENS), batch_tokens=BATCH)
+    assert adopted_position(config, plan, script("a", 600, step=400).weights).progress == pytest.approx(1 / 3)

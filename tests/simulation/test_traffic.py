@@ -13,7 +13,7 @@ from atoll.monitor.analysis.status import status
 from atoll.monitor.display.console_lines import ConsoleLines
 from atoll.protocol.link_fit import LinkFit
 from atoll.protocol.messages import LinkSpeed
-from atoll.storage.tape.records import PhaseLine, QuorumLine, RunLine, SlotLine, TrafficLine
+from atoll.storage.tape.records import PhaseLine, QuorumLine, SlotLine, TrafficLine
 from atoll.storage.tape.run_snapshot import RunSnapshot
 from atoll.syncer.machine.events import PauseRequested
 from atoll.syncer.machine.slots.hysteresis import Hysteresis
@@ -21,6 +21,7 @@ from simulator.fake_models import FakeModel
 from simulator.specs import MS, LearnerSpec, S, Site
 from simulator.world import Unchecked
 from tests.simulation.world import World
+from tests.support.world_tapes import tape_of
 
 VALUES = 50_000
 BIT = 8 * VALUES / 8 / 2.4
@@ -168,8 +169,7 @@ def test_final_round__waits_for_a_weak_learner_no_longer_than_its_work_is_worth(
 def test_console_and_status__explain_the_traffic() -> None:
     world = ran(line("a", 0, 1.8), steps=480)
     console = ConsoleLines(with_progress=False)
-    run = RunLine(0, "", world.config.to_dict(), "", world.layout.fragment_sizes, {}, ())
-    lines = [text for record in (run, *world.syncer.tape) for text in console.feed(record)]
+    lines = [text for record in tape_of(world) for text in console.feed(record)]
     assert any(
         "exchange: 2-bit downloads (a has a downlink of 0.3 Mbit/s), interval 48 (a has" in text for text in lines
     )

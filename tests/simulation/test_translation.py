@@ -6,21 +6,19 @@ from typing import Any
 
 import pytest
 
-from atoll.protocol.config import Length, RunConfig
-from atoll.protocol.recipe import Recipe, adapt_to_recipe
-from atoll.storage.tape.records import FleetLine
-from atoll.syncer.machine.events import SettingsRequested
-from atoll.tensors.layout import TensorSpec
+from atoll.protocol.config import Length
+from atoll.protocol.recipe import Recipe
 from simulator.specs import MS, LearnerSpec, S
 from simulator.world import World as UncheckedWorld
 from tests.simulation.helpers import notices
 from tests.simulation.world import World
+from tests.support.first_join import first_join
 
 
 def world_of(*others: LearnerSpec, **settings: Any) -> World:
     """Learner a has an eighth of the recipe's batch."""
     learners = [LearnerSpec(name="a", tokens=1000), *others]
-    return World(seed=1, learners=learners, **{"recipe_batch_tokens": 8000} | settings)
+    return World(seed=1, learners=learners, **{"recipe_batch_tokens": 8000, "steps": 0, "tokens": 480_000} | settings)
 
 
 def ratios(world: World) -> set[float]:
@@ -42,16 +40,16 @@ def test_learners_that_come_and_go_and_a_new_syncer__change_nothing() -> None:
     world.run()
     factors = {(learner.session.name, learner.machine.run_progress.batch_ratio) for learner in world.sessions}
     assert factors == {("a", 8), ("late", 2)}
-    assert notices(world).count("a learner's 4,000") == 1
+    assert notices(world).count("a site with 4,000") == 1
 
 
 @pytest.mark.parametrize(("tokens", "is_announced"), [(900, False), (500, True)])
 def test_a_first_batch_that_is_not_typical__is_corrected__in_silence_if_close(tokens: int, is_announced: bool) -> None:
     # The checkers assume a constant batch.
-    world = UncheckedWorld(seed=1, learners=[LearnerSpec(name="a")], recipe_batch_tokens=8000)
+    world = UncheckedWorld(seed=1, learners=[LearnerSpec(name="a")], steps=30, recipe_batch_tokens=8000)
     world.at(500 * MS, lambda: object.__setattr__(world.learners[0], "tokens", tokens))
     assert ratios(world) == {round(8000 / tokens, 1)}
-    assert (notices(world).count("the recipe's batch") > 1) == is_announced
+    assert (notices(world).count("for a site with") > 1) == is_announced
 
 
 def test_more_sites_than_expected__do_not_lengthen_the_run() -> None:
@@ -60,51 +58,25 @@ def test_more_sites_than_expected__do_not_lengthen_the_run() -> None:
     assert [learner.machine.ledger.steps for learner in world.sessions] == pytest.approx([240, 240], abs=4)
 
 
-@pytest.mark.parametrize("joins_at_ns", [0, 3 * S])
-def test_a_learner_that_miscounts__does_not_set_the_batch_of_the_run(joins_at_ns: int) -> None:
-    wrong = LearnerSpec(name="wrong", tokens=2_048_000, joins_at_ns=joins_at_ns)
-    right = LearnerSpec(name="right", tokens=1000, joins_at_ns=3 * S - joins_at_ns)
-    world = World(seed=1, learners=[wrong, right], expected=1, recipe_batch_tokens=8000)
-    world.run()
-    assert world.records(FleetLine)[-1].batch_tokens == 1000
-
-
-def test_the_first_step__expects_equal_parts__unless_the_batch_is_given() -> None:
-    for settings, ratio in (({}, 2), ({"batch_tokens": 2000}, 4)):
-        world = world_of(LearnerSpec(name="b"), **settings)
-        world.run_until(lambda world=world: any(m.pace.reported_steps for m in world.syncer.core.roster), limit_s=10)
-        assert {each.machine.run_progress.batch_ratio for each in world.sessions} == {ratio}
-
-
-def test_the_operator__can_correct_the_batch() -> None:
-    world = world_of()
-    world.at(10 * S, lambda: world.syncer.feed(SettingsRequested("r", (("batch_tokens", 1200),))))
-    assert ratios(world) == {6.7}
+def test_the_first_step__expects_equal_parts() -> None:
+    world = world_of(LearnerSpec(name="b"))
+    world.run_until(lambda: any(member.pace.reported_steps for member in world.syncer.core.roster), limit_s=10)
+    assert {each.machine.run_progress.batch_ratio for each in world.sessions} == {2}
 
 
 @pytest.mark.parametrize(
-    ("tokens", "ratio", "text"), [(0, 1, ""), (500, 1, "a loop must pass batch_tokens="), (4_000_000, 128, "not rows")]
+    ("tokens", "ratio", "text"), [(0, 1, ""), (500, 1, "a loop must pass batch_tokens="), (400_000, 128, "not rows")]
 )
 def test_no_option_and_unlikely_batches(tokens: int, ratio: float, text: str) -> None:
     world = world_of(LearnerSpec(name="b", tokens=1000), recipe_batch_tokens=tokens)
     assert ratios(world) == {ratio}
     assert text in notices(world)
-    assert ("the recipe's batch" in notices(world)) == bool(tokens)
-
-
-@pytest.mark.parametrize(("tokens", "expected"), [(0, (4, 2, 1)), (8000, (1, 1, 0))])
-def test_the_option__replaces_the_raise_and_the_gate_of_short_runs(tokens: int, expected: tuple) -> None:
-    config = RunConfig(run_id="r", steps=1, fragments=1, interval=24, learners=4, recipe_batch_tokens=tokens)
-    recipe = Recipe(8, True, steps_per_epoch=400)
-    tensors = [TensorSpec("w", (10,), "float32")]
-    config = adapt_to_recipe(config, Length(epochs=1), recipe, tensors, keeps_interval=False)
-    assert (config.batch_divisor, config.lr_factor_max, config.update_ratio_gate) == expected
+    assert ("the recipe has" in notices(world)) == bool(tokens)
 
 
 @pytest.mark.parametrize(("tokens", "has_muon", "power"), [(8000, True, 0), (8000, False, 1), (0, True, 1)])
 def test_a_translated_recipe_with_muon__is_not_orthogonalized_again(tokens: int, has_muon: bool, power: int) -> None:
-    config = RunConfig(run_id="r", steps=1, fragments=1, interval=24, recipe_batch_tokens=tokens)
-    config = adapt_to_recipe(config, Length(steps=9), Recipe(has_muon=has_muon), [], keeps_interval=True)
+    config, _, _ = first_join(Length(steps=9), Recipe(has_muon=has_muon), recipe_batch_tokens=tokens)
     assert config.spectral_power == power
 
 

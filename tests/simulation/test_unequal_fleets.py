@@ -11,7 +11,6 @@ import pytest
 from atoll.monitor.analysis.status import status
 from atoll.monitor.analysis.summary import fold
 from atoll.storage.tape.records import FleetLine, QuorumLine, SessionEndLine, SlotLine
-from atoll.syncer.machine.events import SettingsRequested
 from simulator.specs import MS, LearnerSpec, S
 from tests.simulation.helpers import training_s
 from tests.simulation.world import World
@@ -33,7 +32,7 @@ ADDED: dict[str, dict[str, Any]] = {
 def world_of(*learners: LearnerSpec, **settings: Any) -> World:
     length = {"steps": 0 if "tokens" in settings else 480}
     return World(
-        seed=1, learners=learners, expected=1, **{"fragments": 4, "fragment_values": 100_000, **length, **settings}
+        seed=1, learners=learners, **{"expected": 1, "fragments": 4, "fragment_values": 100_000, **length, **settings}
     )
 
 
@@ -48,7 +47,7 @@ def test_added_machines__neither_lengthen_nor_shorten_a_run(added: str, joins_at
     others = [LearnerSpec(name=name, joins_at_ns=joins_at_s * S, **ADDED[added]) for name in "xy"]
     world = world_of(STRONG, *others, fragments=8, fragment_values=50_000)
     assert training_s(world) == pytest.approx(48, rel=0.05)
-    assert all(line.now_ns < 3 * S for line in world.records(FleetLine)), "the lead does not flap"
+    assert all(line.now_ns < 3 * S for line in world.records(FleetLine)), "the batch is measured once"
 
 
 def test_a_much_stronger_machine_with_slow_steps__does_not_lengthen_a_run_that_has_begun() -> None:
@@ -56,7 +55,7 @@ def test_a_much_stronger_machine_with_slow_steps__does_not_lengthen_a_run_that_h
     assert training_s(world_of(STRONG, large)) == pytest.approx(48, rel=0.05)
 
 
-def test_tiny_steps__do_not_spend_the_run__while_the_lead_and_the_syncer_restart() -> None:
+def test_tiny_steps__do_not_spend_the_run__while_the_strong_site_and_the_syncer_restart() -> None:
     world = world_of(STRONG, LearnerSpec(name="tiny", **ADDED["tiny, quick steps"]))
     world.at(10 * S, lambda: world.crash("strong", back_after_ns=10 * S))
     world.at(12 * S, lambda: world.syncer.die(300 * MS))
@@ -131,10 +130,13 @@ def test_budget__an_offline_learner_counts_only_its_own_tokens() -> None:
     assert world.sessions[0].machine.progress == pytest.approx(0.2, abs=0.02)
 
 
-def test_budget__is_not_spent_by_another_unit_while_the_others_compile() -> None:
-    world = world_of(OTHER_UNIT, STRONG, tokens=BUDGET)
-    world.at(50 * MS, lambda: world.hang("strong", 8 * S))
-    assert training_s(world) == pytest.approx(34, rel=0.05)
+@pytest.mark.parametrize("joins_at_s", [0, 3])
+def test_a_weak_first_site__does_not_shorten_the_run(joins_at_s: int) -> None:
+    """Alone, its quick steps would end the run after 10 s."""
+    weak = LearnerSpec(name="weak", **ADDED["tiny, quick steps"])
+    world = world_of(weak, replace(STRONG, joins_at_ns=joins_at_s * S), expected=2, start_wait_ns=2 * S)
+    world.run()
+    assert world.agents["strong"].learner.machine.ledger.steps > 0.8 * 480
 
 
 def test_an_explicit_quorum__counts_steps_of_any_batch() -> None:
@@ -142,14 +144,14 @@ def test_an_explicit_quorum__counts_steps_of_any_batch() -> None:
     assert training_s(world) == pytest.approx(24, rel=0.05)
 
 
-@pytest.mark.parametrize("lead_leaves", [False, True])
-def test_a_batch_that_does_not_fit_the_strongest_learner__is_reported(lead_leaves: bool) -> None:
-    lead = LearnerSpec(name="lead", **ADDED["eight times the batch" if lead_leaves else "tiny, quick steps"])
-    world = world_of(lead, replace(STRONG, joins_at_ns=5 * S), steps=2400)
-    if lead_leaves:
-        world.at(6 * S, lambda: world.crash("lead"))
-    world.run_until(lambda: world.clock.now_ns > 10 * S, limit_s=60)
-    assert any("batch-tokens=1000`" in text for text in status(fold(tape_of(world))).warnings)
+@pytest.mark.parametrize("first_leaves", [False, True])
+def test_a_batch_that_does_not_fit_the_strongest_learner__is_reported(first_leaves: bool) -> None:
+    first = LearnerSpec(name="first", **ADDED["eight times the batch" if first_leaves else "tiny, quick steps"])
+    world = world_of(first, replace(STRONG, joins_at_ns=20 * S), steps=2400)
+    if first_leaves:
+        world.at(21 * S, lambda: world.crash("first"))
+    world.run_until(lambda: world.clock.now_ns > 25 * S, limit_s=60)
+    assert any("--new-recipe --tokens" in text for text in status(fold(tape_of(world))).warnings)
 
 
 def test_budget__a_syncer_that_dies_in_the_last_slot__ends_with_that_slot() -> None:
@@ -162,22 +164,11 @@ def test_budget__a_syncer_that_dies_in_the_last_slot__ends_with_that_slot() -> N
     assert (view.progress.last_regular_slot, view.lifecycle.was_stopped, view.progress.share) == (last, False, 1)
 
 
-@pytest.mark.parametrize("joins_at_s", [0, 2])
-@pytest.mark.parametrize("length", [{"steps": 300}, {"tokens": BUDGET}])
-def test_another_unit__takes_over_neither_weight_nor_pace_nor_budget(length: dict[str, int], joins_at_s: int) -> None:
-    world = world_of(replace(OTHER_UNIT, joins_at_ns=joins_at_s * S), STRONG, **length)
-    assert training_s(world) == pytest.approx(30.5, rel=0.05)
-    now = status(fold(tape_of(world)))
-    assert [learner.weight_share for learner in now.learners] == pytest.approx([0.5, 0.5], abs=0.07)
-    assert any("`atoll set RUN batch-tokens=500000`" in text for text in now.warnings)
-
-
-def test_a_very_large_batch__counts_with_the_operators_consent() -> None:
-    world = world_of(OTHER_UNIT, STRONG, tokens=100 * BUDGET)
-    world.at(5 * S, lambda: world.syncer.feed(SettingsRequested("r", (("batch_tokens", 500_000),))))
-    assert training_s(world) == pytest.approx(12, rel=0.1)
-    other, strong = world.records(SlotLine)[-6].merged
-    assert other.weight > 400 * strong.weight
+@pytest.mark.parametrize("joins_at_s", [0, 3])
+def test_a_very_large_batch__counts_as_reported__with_a_warning(joins_at_s: int) -> None:
+    world = world_of(replace(OTHER_UNIT, joins_at_ns=joins_at_s * S), STRONG, tokens=100 * BUDGET)
+    assert training_s(world) == pytest.approx(12 + joins_at_s, rel=0.1)
+    assert any("check that all learners pass the same unit" in text for text in status(fold(tape_of(world))).warnings)
 
 
 KINDS: list[dict[str, Any]] = [{}, {"private": True}, {"private": True, "data_weight": 3.0}]

@@ -19,6 +19,7 @@ from atoll.monitor.view.evaluations import EvaluationView
 from atoll.monitor.view.run_view import RunView
 from atoll.protocol.config import Length
 from atoll.protocol.messages import RowRange
+from atoll.protocol.plan import Plan
 from atoll.protocol.reasons import NO_REASON
 from atoll.storage.checkpoints.merged_model import MergedReader
 from atoll.storage.checkpoints.reader import candidate_for_best, keep_best, read_best
@@ -132,7 +133,7 @@ def test_finished_run__is_extended__and_checkpoints_follow_the_new_length(run) -
         tape.append(PhaseLine(99, "over", 15, NO_REASON))
     assert run.idle().change({"steps": 60}).progress == 0.25
     state = run.state()
-    assert (state.phase, state.last, state.changes, run.slots()) == ("running", -1, (("steps", 60),), [15, 13, 14])
+    assert (state.phase, state.last, state.plan.length, run.slots()) == ("running", -1, Length(steps=60), [15, 13, 14])
     assert run.idle().roll_back(checkpoints_of(run.path)[2]).progress == 0.1
 
 
@@ -187,7 +188,8 @@ def test_evaluation__keeps_its_point__when_the_run_is_extended(run) -> None:
     reader = MergedReader(run.path)
     evaluator = evaluation.Evaluator(["sh", "-c", "echo 1"])
     evaluation.evaluate_checkpoint(run.path, reader, reader.checkpoints()[-1], evaluator, is_final=False)
-    view = RunView(evaluations=EvaluationView(read_evals(run.path)), config=run.config.with_length(Length(steps=60)))
+    plan = Plan(length=Length(steps=60))
+    view = RunView(evaluations=EvaluationView(read_evals(run.path)), config=run.config, plan=plan)
     assert str(view.evaluations.results[0]) == "1 for the model at 50% of 30 steps (slot 15)"
     assert str(view.evaluated) == "1 for the model at 25% of 60 steps (slot 15)"
 

@@ -23,7 +23,6 @@ from atoll.common import bucket
 from atoll.common.bucket import Location, parse_location
 from atoll.errors import RunError
 from atoll.launcher.handles.stored_run import StoredRun
-from atoll.learner.pytorch.optim.state_origin import current_stage
 from atoll.monitor.display.page_data import page_data
 from atoll.monitor.view.reader import fold_run
 from atoll.storage.checkpoints import fork
@@ -37,6 +36,8 @@ from atoll.tensors.layout import TensorSpec
 from tests.support import fake_run
 from tests.support.fake_run import exported, spoil
 from tests.support.paths import ROOT
+
+NEW_RECIPE = ("--new-recipe", "--yes")
 
 
 @pytest.fixture(autouse=True)
@@ -98,7 +99,7 @@ def test_fork__has_the_position_of_its_checkpoint__and_outlives_its_parent(run: 
     assert f"it has trained {newest.tokens:,.0f} tokens" in capsys.readouterr().out
     state = state_of(Path("fork"))
     config = StoredRun(Path("fork")).config()
-    assert (config.order_id, config.length) == (parent.run_id, parent.length)
+    assert (config.order_id, state.plan.length) == (parent.run_id, state_of(run).plan.length)
     assert config.run_id != parent.run_id
     assert (state.ended_tokens, state.data.files) == (newest.tokens, newest.data.files)
     assert state.data.catalog == state_of(run).data.catalog
@@ -224,27 +225,29 @@ def test_fork__between_directories_and_buckets(run: Path, monkeypatch) -> None:
 
 
 def test_new_recipe__killed_at_any_write__is_complete_or_void__and_can_be_repeated(run: Path, monkeypatch) -> None:
-    command = ["--new-recipe", "--expected-learners", "3"]
+    command = [*NEW_RECIPE, "--expected-learners", "3"]
     with copies_at_each_write(run, monkeypatch) as copies:
         assert main(["resume", "run", *command]) == 0
-    outcomes = {(StoredRun(copy).config().learners, state_of(copy).stage.permission is not None) for copy in copies}
+    outcomes = {(state_of(copy).plan.sites, state_of(copy).plan.stage > 0) for copy in copies}
     assert outcomes == {(2, False), (3, True)}
     poll = TermWatch.poll  # This skips the seconds of silence after which a killed holder of the term counts as gone.
     monkeypatch.setattr(TermWatch, "poll", lambda watch: poll(watch) or True)
     for copy in copies[::4]:
         assert main(["resume", str(copy), *command]) == 0
-        assert (StoredRun(copy).config().learners, has_same_model(run, copy)) == (3, True)
+        assert (state_of(copy).plan.sites, has_same_model(run, copy)) == (3, True)
 
 
 @pytest.mark.parametrize(
     ("words", "error"),
     [
         (["--expected-learners", "3"], "add --new-recipe"),
-        (["--new-recipe", "--expected-learners", "0"], "must be between 1"),
-        (["--new-recipe", "--recipe-batch-tokens", "1e15"], "exceeds the run's length"),
-        (["--new-recipe", "--tokens", "10"], "a length is always the total"),
-        (["--new-recipe", "--steps", "5000"], "give --tokens instead"),
-        (["--new-recipe", "--steps", "5000", "--tokens", "9M"], "give only one"),
+        ([*NEW_RECIPE, "--expected-learners", "0"], "must be between 1"),
+        ([*NEW_RECIPE, "--recipe-batch-tokens", "1e15"], "exceeds the run's length"),
+        ([*NEW_RECIPE, "--tokens", "10"], "a length is always the total"),
+        ([*NEW_RECIPE, "--epochs", "3"], "give the length in tokens"),
+        (["--new-recipe", "--tokens", "2000"], "add --yes"),
+        (["--yes"], "add --new-recipe"),
+        ([*NEW_RECIPE, "--steps", "5000", "--tokens", "9M"], "give only one"),
     ],
 )
 def test_impossible_new_recipe__changes_nothing(run: Path, capsys, words: list[str], error: str) -> None:
@@ -254,34 +257,64 @@ def test_impossible_new_recipe__changes_nothing(run: Path, capsys, words: list[s
     assert files_of(run) == before
 
 
+@pytest.mark.parametrize(
+    ("words", "error"), [([], "no site has answered"), (["--from-site", "rome"], "site 'rome' has proposed nothing")]
+)
+def test_new_recipe__without_any_proposal__keeps_the_plan(run: Path, capsys, words: list[str], error: str) -> None:
+    before = state_of(run)
+    assert main(["resume", "run", *NEW_RECIPE, *words]) == 2
+    message = capsys.readouterr().err
+    assert error in message
+    assert "The plan is unchanged" in message
+    assert state_of(run) == before
+    assert not (run / "review").exists()
+
+
+def test_a_run_that_keeps_its_recipe__gets_no_batch(run: Path, capsys) -> None:
+    settings = run / "run.toml"
+    settings.write_text(settings.read_text().replace("keep_recipe = 0", "keep_recipe = 1"))
+    assert main(["fork", "run", "fork"]) == 0
+    for command in (["resume", "run", *NEW_RECIPE], ["syncer", "--run", "fork"]):
+        assert main([*command, "--recipe-batch-tokens", "32"]) == 2
+        assert "--keep-recipe keeps it" in capsys.readouterr().err
+
+
 def test_new_recipe_after_a_crash__drops_no_merges_unasked(capsys, monkeypatch) -> None:
     crashed = Path(shutil.copytree(ROOT / "tests/stored_runs/0.10/killed/run", "crashed"))
     poll = TermWatch.poll
     monkeypatch.setattr(TermWatch, "poll", lambda watch: poll(watch) or True)
-    assert main(["resume", "crashed", "--new-recipe"]) == 2
-    assert state_of(crashed).stage.permission is None
+    command = ["resume", "crashed", *NEW_RECIPE, "--expected-learners", "3"]
+    assert main(command) == 2
+    assert state_of(crashed).plan.stage == 0
     remedy = capsys.readouterr().err.split("`")[-2]
     assert main(remedy.split()[1:]) == 0
-    assert main(["resume", "crashed", "--new-recipe"]) == 0
+    assert main(command) == 0
 
 
 def test_fork_and_new_recipe__keep_the_outer_momentum(run: Path) -> None:
     momentum = outer_momentum(run)
     assert any(momentum)
     assert main(["fork", "run", "fork"]) == 0
-    assert main(["resume", "run", "--new-recipe", "--tokens", "2000"]) == 0
+    assert main(["resume", "run", *NEW_RECIPE, "--tokens", "2000"]) == 0
     assert outer_momentum(Path("fork")) == outer_momentum(run) == momentum
 
 
 def test_new_recipe__is_in_the_status__the_dashboard__and_the_summary(run: Path, capsys) -> None:
     change = "expected-learners=3 instead of 2"
-    assert main(["resume", "run", "--new-recipe", "--expected-learners", "3"]) == 0
+    assert main(["resume", "run", *NEW_RECIPE, "--expected-learners", "3"]) == 0
     capsys.readouterr()
     assert main(["status", "run"]) == 0
     assert change in " ".join(capsys.readouterr().out.split())
     assert change in json.dumps(page_data(fold_run(run)))
     [stage] = json.loads((run / "summary.json").read_text())["stages"]
     assert change in stage["text"]
+
+
+def test_options_of_a_fork__apply_until_a_site_has_joined(run: Path) -> None:
+    assert main(["fork", "run", "fork"]) == 0
+    for steps in (150, 180):
+        main(["run", "--run", "fork", "--listen", "127.0.0.1:0", "--steps", str(steps), "--", "true"])
+        assert state_of(Path("fork")).plan.length.tokens == steps * 16
 
 
 def test_rejected_start_of_a_fork__changes_nothing(run: Path) -> None:
@@ -292,10 +325,10 @@ def test_rejected_start_of_a_fork__changes_nothing(run: Path) -> None:
 
 
 def test_standby__checks_its_memory_for_the_present_number_of_learners(run: Path, monkeypatch, capsys) -> None:
-    def refuse(config, *_) -> None:
-        raise RunError(f"no memory for {config.learners} learners")
+    def refuse(_config, _layout, sites, *_) -> None:
+        raise RunError(f"no memory for {sites} learners")
 
-    assert main(["resume", "run", "--new-recipe", "--expected-learners", "5"]) == 0
+    assert main(["resume", "run", *NEW_RECIPE, "--expected-learners", "5"]) == 0
     monkeypatch.setattr(syncer, "check_memory", refuse)
     take_term(run, newest_number(run) + 1)
     assert main(["syncer", "--run", "run", "--listen", "127.0.0.1:0"]) == 2
@@ -303,20 +336,15 @@ def test_standby__checks_its_memory_for_the_present_number_of_learners(run: Path
 
 
 def test_rollback__undoes_a_new_recipe(run: Path, capsys) -> None:
-    first = StoredRun(run).config()
-    assert main(["resume", "run", "--new-recipe", "--tokens", "2000", "--expected-learners", "1"]) == 0
-    assert (StoredRun(run).config().tokens, StoredRun(run).config().learners) == (2000, 1)
+    first = state_of(run).plan
+    assert main(["resume", "run", *NEW_RECIPE, "--tokens", "2000", "--expected-learners", "1"]) == 0
+    assert (state_of(run).plan.length.tokens, state_of(run).plan.sites) == (2000, 1)
     assert main(["rollback", "run"]) == 0
     assert "(other recipe)" in capsys.readouterr().out
     assert main(["rollback", "run", "--to", str(checkpoints_of(run)[-1].slot)]) == 0
-    assert "restored its checkpoint's recipe" in capsys.readouterr().out
-    restored = StoredRun(run).config()
-    assert (restored.length, restored.learners, current_stage(restored).is_first) == (
-        first.length,
-        first.learners,
-        False,
-    )
-    assert state_of(run).stage.permission is None
+    assert "restored its checkpoint's plan" in capsys.readouterr().out
+    restored = state_of(run).plan
+    assert (restored.length, restored.sites) == (first.length, first.sites)
 
 
 @pytest.mark.parametrize(
@@ -327,7 +355,7 @@ def test_rollback__undoes_a_new_recipe(run: Path, capsys) -> None:
         "status run",
         "pause run",
         "resume run",
-        "resume run --new-recipe",
+        "resume run --new-recipe --yes",
         "stop run",
         "set run lr-scale=0.5",
         "rollback run --to 0",

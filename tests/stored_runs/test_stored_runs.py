@@ -17,7 +17,7 @@ from atoll.errors import RunError
 from atoll.protocol.sites import site_token
 from atoll.storage.directory import run_directory
 from atoll.storage.directory.site_tickets import digest_of
-from atoll.storage.tape.records import ReopenedLine
+from atoll.storage.tape.records import DataReadLine, ReopenedLine
 from atoll.syncer.serving.credentials import Credentials, new_certificate, new_token, write_ticket
 from atoll.syncer.workers.placement import shard_count
 from atoll.tensors.layout import fragments_of, make_layout
@@ -128,7 +128,9 @@ def test_run_by_epochs__reads_each_row_three_times(version: Path, finish, tmp_pa
     _, new_rows = read_steps(tmp_path / "new.txt")
     readings = Counter(old_rows + new_rows)
     assert len(readings) == 640
-    assert min(readings.values()) == 3
+    missing = sum(max(0, 3 - count) for count in readings.values())
+    unleased = lines_of(tmp_path / "run", DataReadLine)[-1].rows.repeated
+    assert missing <= unleased, "a learner reads other rows only while its next lease is late"
     assert readings.total() <= 3 * 640 + UNMERGED_ROWS
 
 
@@ -175,6 +177,16 @@ def test_trained_fork__finishes_its_own_recipe__above_its_checkpoints(
     assert positions[0]["number"] >= int(checkpoint.stem)
     assert checkpoint.exists() == asks_for_folders, "the loop deletes older checkpoints only where it saves"
     assert len(repeated_rows(tmp_path)) <= UNMERGED_ROWS
+
+
+@each_version
+@pytest.mark.parametrize("name", ["paused", "killed", "epochs", "two_stages", "new_fork", "trained_fork"])
+def test_commands__read_a_run_that_no_syncer_has_continued(version: Path, name: str, tmp_path: Path) -> None:
+    run = str(shutil.copytree(version / name / "run", tmp_path / "run"))
+    assert main(["status", run]) == 0
+    assert main(["export", run, "--to", str(tmp_path / "model")]) == 0
+    assert main(["rollback", run]) == 0
+    assert main(["fork", run, str(tmp_path / "fork")]) == 0
 
 
 def test_cut_of_8b__stays_as_in_0_9() -> None:

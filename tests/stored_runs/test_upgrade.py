@@ -36,7 +36,6 @@ def names_both_versions(text: str) -> bool:
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(__version__.startswith("0.10."), reason="this is still version 0.10")
 @pytest.mark.parametrize("end", ["terminate", "kill"])
 def test_run_of_0_10__continues_after_an_upgrade(old, start_atoll, tmp_path: Path, end: str) -> None:
     run = tmp_path / "run"
@@ -84,3 +83,18 @@ def test_run_of_0_10__continues_after_an_upgrade(old, start_atoll, tmp_path: Pat
     assert len(new_losses) <= 800
     assert new_losses[0] < 0.25 * old_losses[0]  # The model may still be at a saddle, with a loss of 1/8.
     assert not set(old_rows[:800]) & set(new_rows)
+
+
+@pytest.mark.slow
+def test_run_of_0_10__that_no_site_has_joined__begins_after_an_upgrade(old, start_atoll, tmp_path: Path) -> None:
+    command = ("syncer", "--run", "run", "--listen", f"127.0.0.1:{free_port()}", "--steps", "40", *FAST)
+    syncer = start_atoll(*command, **old)
+    wait_for((tmp_path / "run/listening.json").exists, "the syncer", of=syncer)
+    syncer.terminate()
+    syncer.wait()
+    syncer = start_atoll(*command)
+    site = start_atoll("run", SCRIPT, "rows", "new.txt", ATOLL_JOIN="./run", ATOLL_NAME="a")
+    for process in (site, syncer):
+        output, _ = process.communicate(timeout=100)
+        assert process.returncode == 0, output
+    assert json.loads((tmp_path / "run/summary.json").read_text())["steps"] == 40

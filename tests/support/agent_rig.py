@@ -53,9 +53,7 @@ class Rig:
         self.pool.flow.connections.wanted = connections
         buffers: Any = self
         self.uploads = Uploads(self.pool, buffers, [GRID], [EXACT], lambda event: None)
-        self.downloads = Downloads(
-            self.pool, buffers, [GRID], [EXACT], RunConfig(run_id="r", steps=1, fragments=1, interval=1)
-        )
+        self.downloads = Downloads(self.pool, buffers, [GRID], [EXACT], RunConfig(run_id="r", fragments=1, interval=1))
 
     def reconnect(self) -> None:
         self.pool.set_endpoint(Endpoint(Access(self.address)), encode(OpenTransfer("r", SESSION)))

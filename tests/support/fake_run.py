@@ -12,6 +12,7 @@ import torch
 from atoll.common.bucket import Location
 from atoll.protocol.config import Length, RunConfig
 from atoll.protocol.messages import ContributionId, SessionId, Version
+from atoll.protocol.plan import Plan
 from atoll.storage.checkpoints.files import Tensors, file_of, write_tensors
 from atoll.storage.checkpoints.merged_model import MergedModel, MergedReader, write_merged
 from atoll.storage.directory import run_directory
@@ -28,6 +29,7 @@ from atoll.storage.tape.records import (
     SlotLine,
     checkpoint_name,
 )
+from atoll.syncer.persistence.bootstrap import run_line
 from atoll.tensors.layout import Layout, TensorSpec, make_layout
 
 SPECS = (
@@ -36,12 +38,13 @@ SPECS = (
     TensorSpec("c", (4,), "float32", aliases=("d",)),
 )
 FRAGMENTS = 3
+PLAN = Plan(length=Length(steps=30))
 WORK = ContributionId(SessionId("a", 1), 0, 1)
 
 
 def checkpoint_of(name: str, hashes: tuple[tuple[str, ...], ...] = (), **fields: Any) -> Checkpoint:
     usual = {"now_ns": 0, "slot": 0, "fragments": (), "progress": 0.0, "epochs": 0.0, "tokens": 0.0, "data": NO_DATA}
-    return Checkpoint(name=name, hashes=hashes, length=Length(steps=30), **usual | fields)
+    return Checkpoint(name=name, hashes=hashes, **usual | {"plan": PLAN} | fields)
 
 
 def spoil(path: Path, at: int = -3) -> None:
@@ -69,7 +72,7 @@ class FakeRun:
         self.layout: Layout = make_layout(SPECS, FRAGMENTS)
         directory = run_directory.open_rundir(path, "r")
         self.config = RunConfig.from_dict(
-            {"run_id": "r", "steps": 30, "interval": FRAGMENTS, "fragments": FRAGMENTS, "payload": payload}
+            {"run_id": "r", "interval": FRAGMENTS, "fragments": FRAGMENTS, "payload": payload}
         )
         directory.write_settings(self.config.to_dict())
         directory.write_layout(self.layout, self.config.shards)
@@ -106,6 +109,7 @@ class FakeRun:
         return torch.full((self.layout.fragments[fragment].size,), slot + 1 / 3)
 
     def begin(self, last: int) -> None:
+        self.tape.append(run_line(self.config, PLAN, self.layout))
         self.tape.append(SeedLine(0, "file", self.write_files()), sync=True)
         for slot in range(1, last + 1):
             self.commit(slot)

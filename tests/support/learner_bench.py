@@ -8,7 +8,7 @@ from typing import Any
 from atoll.learner.machine.events import Capture, Stepped
 from atoll.learner.machine.learner import LearnerMachine
 from atoll.protocol.agent_messages import MessageReceived, UpdateArrived
-from atoll.protocol.config import RunConfig
+from atoll.protocol.config import Length, RunConfig
 from atoll.protocol.messages import Merged, Pace, Progress, Version, Welcome
 from atoll.tensors.layout import TensorSpec, make_layout
 
@@ -27,10 +27,12 @@ class LearnerBench:
         offline_timeout_ns: int = 10**18,
         is_rejoining: bool = False,
         async_copies: bool = False,
+        steps: int = 40,
         **settings: Any,
     ) -> None:
-        values: dict[str, Any] = {"run_id": "r", "steps": 40, "fragments": P, "interval": 4, **settings}
+        values: dict[str, Any] = {"run_id": "r", "fragments": P, "interval": 4, **settings}
         self.config = RunConfig(**values)
+        self.length = Length(steps)
         layout = make_layout([TensorSpec(f"t{i}", (10,), "float32") for i in range(P)], P)
         self.core = LearnerMachine(
             self.config,
@@ -52,8 +54,8 @@ class LearnerBench:
 
     def receive(self, message: Any) -> list[Any]:
         if isinstance(message, Welcome | Pace):
-            slots = self.config.slots
-            message = replace(message, progress=Progress(message.slot / slots, 1 / self.config.steps))
+            slots = self.config.slots_in(self.length)
+            message = replace(message, progress=Progress(message.slot / slots, 1 / self.length.steps, self.length))
         return self.feed(MessageReceived(message, self.now_ns))
 
     def update(self, fragment: int, n: int, seq: int = 0, slot: int = 0) -> list[Any]:

@@ -30,7 +30,7 @@ RATES = OuterRates(0.7, 0.5, 0.9)
 
 
 def config(**settings: object) -> RunConfig:
-    return RunConfig.from_dict({"run_id": "r", "steps": 10, "interval": 1, "fragments": 1, **settings})
+    return RunConfig.from_dict({"run_id": "r", "interval": 1, "fragments": 1, **settings})
 
 
 class Bench:

@@ -116,9 +116,9 @@ def record_two_stages(folder: Path) -> None:
     wait_for_progress(folder, 0.1, loop)
     run_atoll(folder, "set", "run", "lr-scale=0.5")
     wait_for_progress(folder, 0.2, loop)
-    run_atoll(folder, "resume", "run", "--new-recipe")
-    loop.wait()
-    loop = start_loop(folder, 200, 16)
+    with subprocess.Popen(atoll_command("resume", "run", "--new-recipe", "--yes"), cwd=folder):
+        loop.wait()
+        loop = start_loop(folder, 200, 16)
     wait_for_progress(folder, 0.6, loop)
     pause(syncer, loop)
 
@@ -137,9 +137,9 @@ def record_new_fork(folder: Path) -> None:
 
 
 def record_trained_fork(folder: Path) -> None:
-    """Record a fork that its loop has shortened to 300 steps, and trained to 60%."""
+    """Record a fork that its owner has shortened to 300 steps, and trained to 60%."""
     record_new_fork(folder)
-    syncer = start_syncer(folder)
+    syncer = start_syncer(folder, "--steps", "300")
     loop = start_loop(folder, 300, 8)
     wait_for_progress(folder, 0.6, loop)
     pause(syncer, loop)

@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import Any
 
 from atoll.common.state_machine import Wake
-from atoll.protocol.config import RunConfig
 from atoll.protocol.initial_weights import UNKNOWN_WEIGHTS
 from atoll.protocol.messages import (
     AnchorQuery,
@@ -24,6 +23,7 @@ from atoll.protocol.messages import (
 from atoll.protocol.versions import PROTOCOL_VERSION
 from atoll.storage.tape.records import SlotLine
 from atoll.storage.tape.run_snapshot import RunSnapshot
+from atoll.syncer.first_join import decide_run
 from atoll.syncer.machine.events import (
     Accept,
     Commit,
@@ -45,7 +45,8 @@ from atoll.syncer.machine.events import (
     Write,
 )
 from atoll.syncer.machine.syncer import Syncer
-from atoll.tensors.layout import TensorSpec, make_layout
+from atoll.syncer.persistence.bootstrap import run_line
+from atoll.tensors.layout import TensorSpec
 
 MS = 1_000_000
 S = 1_000 * MS
@@ -60,9 +61,10 @@ class Bench:
         has_init = kw.pop("has_init", True)
         limits = {name: kw.pop(name) for name in ("learners_max", "memory_bytes", "shards", "join") if name in kw}
         self.shards = limits.get("shards", 1)
-        self.config = RunConfig(run_id="r", steps=steps, fragments=fragments, interval=interval, **kw)
-        self.layout = make_layout([TensorSpec(f"t{i}", (10,), "float32") for i in range(fragments)], fragments)
-        self.core = Syncer(self.config, self.layout, **limits)
+        tensors = tuple(TensorSpec(f"t{i}", (10,), "float32") for i in range(fragments))
+        settings = {"run_id": "r", "steps": steps, "fragments": fragments, "interval": interval, "shards": 1, **kw}
+        self.config, self.plan, self.layout = decide_run(settings, Hello(PROTOCOL_VERSION, "", "first", 0, "", tensors))
+        self.core = Syncer(self.config, self.plan, self.layout, **limits)
         self.auto = auto
         self.now_ns = 0
         self.streams: dict[str, int] = {}
@@ -186,9 +188,10 @@ class Bench:
 def restarted(bench: Bench) -> None:
     """Replace the syncer with a new one that has only its tape."""
     snapshot = RunSnapshot()
+    snapshot.feed(run_line(bench.config, bench.plan, bench.layout))
     for record in [action.record for action in bench.actions if isinstance(action, Write | Commit)]:
         snapshot.feed(record)
-    bench.core = Syncer(bench.config, bench.layout)
+    bench.core = Syncer(bench.config, bench.plan, bench.layout)
     bench.actions.clear()
     committed = snapshot.committed
     bench.feed(Started(2, False, snapshot.run_state(), committed.fragments(), committed.checkpoints))

@@ -31,7 +31,9 @@ def _finished(learners: tuple[LearnerSpec, ...], **settings: Any) -> World:
 
 def tape_of(run: World) -> list[Record]:
     sizes = tuple(fragment.size for fragment in run.layout.fragments)
-    first = RunLine(0, "now", run.config.to_dict(), run.layout.fingerprint, sizes, {"atoll": "0"}, ())
+    first = RunLine(
+        0, "now", run.config.to_dict(), run.layout.fingerprint, sizes, {"atoll": "0"}, (), plan=run.first_plan
+    )
     return [first, *run.syncer.tape]
 
 

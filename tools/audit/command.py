@@ -54,7 +54,7 @@ def audit(directory: Path) -> list[str]:
         raise NotAuditableError("no contributions in it: it ran without --keep-contributions")
     run = Run(directory)
     settings = tomllib.loads((directory / "run.toml").read_text())
-    require(settings == run.settings, "run.toml is not what the run began with, which is on the tape")
+    require(settings == run.method_settings, "run.toml is not what the run began with, which is on the tape")
     merges = redo_merges(run)
     quorum_count = check_pace(run)
     coverage = check_token_counts(run, merges.tokens)

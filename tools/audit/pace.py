@@ -82,7 +82,7 @@ class _PaceCheck:
         self._states: dict[Session, str] = {}
         self._quorums: dict[int, Line] = {}
         self.slot = 0
-        self._lead_batch_tokens = 0.0
+        self._measured_batch_tokens = 0.0
         self._stretch = 1
         self._covered_slots = 0
         """The run's steps so far, in slots that are not stretched."""
@@ -118,7 +118,7 @@ class _PaceCheck:
             case "trafficline":
                 self._stretch = line["stretch"]
             case "fleetline":
-                self._lead_batch_tokens = line["batch_tokens"]
+                self._measured_batch_tokens = line["batch_tokens"]
             case "clockjumpline":
                 self._clocks.catching_up.update(self._clocks.current)
             case "resumedline":
@@ -134,7 +134,7 @@ class _PaceCheck:
         if not report["steps"] or not report["tokens"] or self._settings["quorum"]:
             return 1
         own_batch = report["tokens"] / report["steps"]
-        batch = self._settings["batch_tokens"] or self._lead_batch_tokens or self._run.first_batch_tokens
+        batch = self._measured_batch_tokens or self._run.first_batch_tokens
         return min(STRIDE_MAX, math.ceil(batch / own_batch)) if batch >= 1.5 * own_batch else 1
 
     def _check_member(self, line: Line) -> None:

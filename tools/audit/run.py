@@ -10,7 +10,8 @@ from torch import Tensor
 from tools.audit.checks import NotAuditableError, require
 from tools.audit.files import Line, range_ends, read_shards, read_tape
 
-SCHEMAS = (15, 16)
+LENGTH_UNITS = ("steps", "tokens", "epochs")
+SCHEMAS = (17,)
 PAYLOAD_DTYPES = {"bf16": torch.bfloat16, "fp32": torch.float32}
 
 Session = tuple[str, int]
@@ -45,8 +46,12 @@ class Run:
         require(is_known, f"the tape does not begin a run, in one of the schemas {SCHEMAS}")
         if self.of_kind("stageline") or any(line.get("stage") for line in self.of_kind("reopenedline")):
             raise NotAuditableError("the audit cannot follow a new recipe, a fork or an adopted checkpoint")
-        self.settings: dict[str, Any] = first["settings"]
-        """The settings with which the run began."""
+        self.plan: Line = first["plan"]
+        self.method_settings: dict[str, Any] = first["settings"]
+        """The settings that run.toml has too."""
+        length = dict(zip(LENGTH_UNITS, self.plan["length"], strict=True))
+        self.settings = self.method_settings | length
+        """The settings and the length with which the run began."""
         self.fragment_count: int = self.settings["fragments"]
         self.slot_steps: int = self.settings["interval"] // self.fragment_count
         self.payload_dtype = PAYLOAD_DTYPES[self.settings["payload"]]
@@ -92,8 +97,7 @@ class Run:
     @property
     def first_batch_tokens(self) -> float:
         """The run's batch until a learner has set it."""
-        recipe_batch = self.settings["recipe_batch_tokens"] or self.settings["declared_batch_tokens"]
-        return recipe_batch / self.settings["learners"]
+        return self.plan["batch_tokens"] / self.plan["sites"]
 
     def read_kept(self, slot: int, stem: str, kind: str) -> tuple[dict[str, Tensor], Line]:
         """Return the tensors and the header of something that `--keep-contributions` has kept of a slot."""

@@ -25,7 +25,7 @@ def recount(run: Run) -> dict[str, Any]:
     return {
         "mode": run.settings["mode"],
         "seed": run.settings["seed"],
-        "expected_learners": run.settings["learners"],
+        "expected_learners": run.plan["sites"],
         "learners": len({name for name, _ in run.session_ends}),
         "slots": max(closed_slots, default=0),
         "steps": max((line["steps"] for line in run.of_kind("quorumline")), default=0),

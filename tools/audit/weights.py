@@ -61,9 +61,6 @@ class _WeightCheck:
         self._last_merges: dict[int, dict[Session, LastMerge]] = defaultdict(dict)
         self._undone: set[tuple[Session, int]] = set()
         self._slot = 0
-        self._batches = {run.first_batch_tokens, run.settings["batch_tokens"]}
-        self._batches |= {line["batch_tokens"] for line in run.of_kind("fleetline")}
-        self._batches |= {dict(line["changes"]).get("batch_tokens") for line in run.changes}
 
     def read(self, line: Line) -> None:
         match line["kind"]:
@@ -124,12 +121,10 @@ class _WeightCheck:
 
     def _check_merge(self, line: Line) -> None:
         slot = line["slot"]
-        batch = line["batch_tokens"]
-        require(batch in self._batches, f"slot {slot}: the run never had a batch of {batch}")
         present = {session_of(contribution): self._work_of(contribution, line) for contribution in line["merged"]}
         works = list(present.values())
         absences = self._absences(line, present)
-        weights, scale = _paper_weights(works, absences) if self._is_paper else _weights(works, absences, batch)
+        weights, scale = _paper_weights(works, absences) if self._is_paper else _weights(works, absences)
         lr, momentum = self._outer_rates(line, effective_learners(weights))
         is_after_outage = bool(line["backlog_weight"])
         require(is_after_outage or not line["adopted"], f"slot {slot} adopts a model without an outage")
@@ -171,10 +166,10 @@ def _paper_weights(works: list[Work], absences: list[Absence]) -> tuple[list[flo
     return weights, len(works) / (len(works) + len(absences))
 
 
-def _weights(works: list[Work], absences: list[Absence], batch_tokens: float) -> tuple[list[float], float]:
+def _weights(works: list[Work], absences: list[Absence]) -> tuple[list[float], float]:
     """Return the weights of the present learners, and the scale of their merged delta."""
-    weights = [_weight(work, batch_tokens) for work in works]
-    absent_weights = [_weight(absence.work, batch_tokens) for absence in absences]
+    weights = [_weight(work) for work in works]
+    absent_weights = [_weight(absence.work) for absence in absences]
     is_private = bool(works[0].data_weight)
     if is_private:
         return weights, math.fsum(weights) / math.fsum(weights + absent_weights)
@@ -185,11 +180,9 @@ def _weights(works: list[Work], absences: list[Absence], batch_tokens: float) ->
     return weights, scale * _boost_for_slow_learners(works, weights)
 
 
-def _weight(work: Work, batch_tokens: float) -> float:
-    step_tokens = work.tokens / work.steps
-    worth = batch_tokens / step_tokens if step_tokens > 100 * batch_tokens > 0 else 1.0
+def _weight(work: Work) -> float:
     freshness = min(1.0, 6 / work.rounds)
-    return (work.data_weight or worth * (work.tokens / work.rounds)) * (freshness * freshness)
+    return (work.data_weight or work.tokens / work.rounds) * (freshness * freshness)
 
 
 def _boost_for_slow_learners(works: list[Work], weights: list[float]) -> float:

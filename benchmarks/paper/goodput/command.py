@@ -151,11 +151,12 @@ def _add_participation(options: Goodput, job: compare.Job, rows: list[dict[str, 
     crowd = Crowd(
         speeds=job.speeds, variance=options.variance, step_s=job.step_s, failures=job.failures, chips=job.chips
     )
-    base = replace(job.config(), steps=SWEEP_STEPS)
+    base = job.config()
     quorums = range(1, job.learners + 1)
     configs = [with_quorum(base, k, grace=grace) for grace in (True, False) for k in quorums]
     seeds = range(options.seed, options.seed + SWEEP_SEEDS)
-    shares = [100 * run(crowd, configs, seed=s).participation for s in tracked(seeds, SWEEP_SEEDS, "slot by slot")]
+    outcomes = (run(crowd, configs, SWEEP_STEPS, seed=seed) for seed in tracked(seeds, SWEEP_SEEDS, "slot by slot"))
+    shares = [100 * outcome.participation for outcome in outcomes]
     means = np.mean(shares, axis=0)
     for k, row in enumerate(rows):
         row["participation"] = float(means[k])
@@ -238,11 +239,11 @@ def _unequal(seed: int) -> list[dict[str, Any]]:
             "participation": Mean(100.0, 0.0),
         }
     ]
-    base = replace(compare.Job(chips=8, learners=8).config(), steps=SWEEP_STEPS)
+    base = compare.Job(chips=8, learners=8).config()
     configs = [with_quorum(base, 8, grace=True), with_quorum(base, 1, grace=False), with_quorum(base, 1, grace=True)]
 
     def decoupled(number: int) -> np.ndarray[Any, Any]:
-        found = run(crowd, configs, seed=seed + number)
+        found = run(crowd, configs, SWEEP_STEPS, seed=seed + number)
         return 100 * np.concatenate([found.pace, found.participation])
 
     figures = sampled(decoupled, 1.0, least=4)

@@ -44,10 +44,8 @@ class Job:
         overlap = 0 if self.mode == "streaming" else 2
         return RunConfig(
             run_id="goodput",
-            steps=1,
             fragments=24,
             interval=24,
-            learners=self.learners,
             quorum=self.quorum,
             mode=self.mode,
             overlap=overlap,

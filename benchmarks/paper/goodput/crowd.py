@@ -54,15 +54,15 @@ class Outcome:
     """Mean over slots of participants / ready."""
 
 
-def run(crowd: Crowd, configs: Sequence[RunConfig], *, seed: int, ahead: bool = True) -> Outcome:
+def run(crowd: Crowd, configs: Sequence[RunConfig], run_steps: int, *, seed: int, ahead: bool = True) -> Outcome:
     """Simulate each config in `decoupled` mode, all with the same random events.
 
     ahead: learners announce before a slot closes, as Atoll's do (R4). Otherwise, as in the paper, a slot includes every
     learner that has finished a step since the previous slot closed.
     """
     rng = np.random.default_rng(seed)
-    slots = Slots(configs, len(crowd.speeds))
-    steps = int(max(config.steps for config in configs) * 1.1) + IDLE_STEPS
+    slots = Slots(configs, len(crowd.speeds), run_steps)
+    steps = int(run_steps * 1.1) + IDLE_STEPS
     at_ns, who, stepped = _events(rng, crowd, configs[0], steps)
     announcements = _Announcements(slots, crowd, configs, ahead=ahead)
     slots.ready[:] = True

@@ -15,7 +15,7 @@ from typing import Any
 import numpy as np
 
 from atoll.common.state_machine import STEADY_FACTOR, YOUNG
-from atoll.protocol.config import RunConfig
+from atoll.protocol.config import Length, RunConfig
 from atoll.syncer.machine.slots import rules as slot_rules
 
 Array = np.ndarray[Any, Any]
@@ -48,10 +48,11 @@ class Slots:
     `named`, `busy`, `last`), and then calls `decide`.
     """
 
-    def __init__(self, configs: Sequence[RunConfig], learners: int) -> None:
+    def __init__(self, configs: Sequence[RunConfig], learners: int, steps: int) -> None:
+        last_slots = [config.slots_in(Length(steps)) for config in configs]
         runs = len(configs)
         fragments = max(config.fragments for config in configs)
-        slots = max(config.slots for config in configs) + 1
+        slots = max(last_slots) + 1
         self._steps = np.array([config.slot_steps for config in configs])
         self._fragments = np.array([config.fragments for config in configs])
         self._locked = np.array([config.locked for config in configs])
@@ -68,7 +69,7 @@ class Slots:
         """[R, M, P] the slot that a learner's contribution names; 0: it has none on its way."""
         self.busy = np.zeros((runs, fragments), bool)
         """[R, P] the syncer is still merging or writing this fragment."""
-        self.last = np.array([config.slots for config in configs])
+        self.last = np.array(last_slots)
         """[R] no slot after it opens; 0 while the run has not begun."""
 
         self._clock = np.zeros((runs, learners), np.int64)

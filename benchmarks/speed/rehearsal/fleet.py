@@ -38,7 +38,7 @@ class Fleet(World):
         self._spec = LearnerSpec(
             name="", step_ns=int(job.step_s * S), latency_ns=LATENCY_NS, up_bytes_per_s=rate, down_bytes_per_s=rate
         )
-        memory_bytes = memory_for_contributions(None, replace(CONFIG, learners=job.sites), layout)
+        memory_bytes = memory_for_contributions(None, CONFIG, layout, job.sites)
         super().__init__(
             seed=0,
             learners=[replace(self._spec, name=f"site{number}") for number in range(job.sites)],
@@ -84,7 +84,7 @@ class Fleet(World):
     def memory_bytes(self) -> float:
         """Return the peak memory of one machine."""
         placement = self.load.placements[0]
-        return needed_memory_bytes(self.config, self.layout, placement, None)
+        return needed_memory_bytes(self.config, self.layout, self.job.sites, placement, None)
 
     def replace_site(self) -> float:
         """Replace a site, and return the seconds until the new one has trained a step."""

@@ -19,6 +19,7 @@ from atoll.storage.tape.files import read_tape
 from atoll.storage.tape.records import CheckpointLine, GrantLine, Record, RecoveredLine, SeedLine, SlotLine, TrafficLine
 from atoll.syncer.machine.lifecycle.checkpoints import STATE_BYTES
 from atoll.syncer.memory_budget import MODEL_BYTES, needed_memory_bytes
+from atoll.syncer.persistence.bootstrap import present_plan
 from atoll.syncer.workers.placement import Placement
 from atoll.tensors.bits import PLAIN
 from benchmarks.speed.rehearsal.costs import Costs
@@ -104,6 +105,7 @@ class Prediction:
         self._layout = layout
         self._costs = costs
         self._config = RunConfig.from_dict(read_settings(run))
+        self._sites = present_plan(run).sites
         self.cpu_ns: dict[str, float] = defaultdict(float)
         self._placement = Placement(self._config.shards, usable_cores())
         self.cpu_ns["syncer"] = costs.start_ns * (1 + len(self._placement.workers))
@@ -162,7 +164,7 @@ class Prediction:
         """Return the peak memory of a process, or 0 if the rehearsal does not predict it."""
         layout = self._layout
         if process == "syncer":
-            return needed_memory_bytes(self._config, layout, self._placement, None)
+            return needed_memory_bytes(self._config, layout, self._sites, self._placement, None)
         # An agent and its learner each keep a copy of the model in bf16, and count half of their shared memory.
         atoll_bytes = model_bytes(layout, PLAIN) + plan_of(layout, self._config).total_bytes / 2
         if process.endswith("agent"):

@@ -27,7 +27,7 @@ from atoll.protocol.shared_memory import plan_of
 from atoll.tensors.layout import PAYLOAD_BYTES, Layout, make_layout
 from benchmarks.speed.rehearsal.jobs import MACHINE_RANKS
 
-CONFIG = RunConfig(run_id="rehearsal", steps=10**6, fragments=INTERVAL, interval=INTERVAL)
+CONFIG = RunConfig(run_id="rehearsal", fragments=INTERVAL, interval=INTERVAL)
 TIMED_STEPS = 9
 
 

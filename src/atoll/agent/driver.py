@@ -62,6 +62,7 @@ class AgentDriver:
         self._tasks: set[asyncio.Task[None]] = set()
         self._timer: asyncio.TimerHandle | None = None
         self._is_exiting = False
+        self._started_ns = time.monotonic_ns()
         self._memory = SharedMemory(memory_fd)
         self._learner = LearnerPipe(self._loop, sock, self._on_learner_item)
         self._control = ControlLink(self._spawn, self._on_syncer_message, self._on_control_lost)
@@ -215,6 +216,7 @@ class AgentDriver:
             resume_only=self._machine.is_leaving,
             resumed_step=setup.resumed_step,
             version=__version__,
+            age_ns=time.monotonic_ns() - self._started_ns,
         )
 
     def _on_control_lost(self, reason: str) -> None:

@@ -15,7 +15,7 @@ import click
 from click.core import ParameterSource
 
 from atoll.cli.main import CONTEXT_SETTINGS
-from atoll.cli.settings import Setting, parse_settings, respell, spelling_of
+from atoll.cli.settings import REMOVED_SETTINGS, Setting, parse_settings, respell, spelling_of
 from atoll.cli.values import LocalPathType, LocationType, NumberType, SecondsType, WholeNumberType
 from atoll.common.bucket import BucketPath, Location
 from atoll.common.options import dashed, is_setting
@@ -91,7 +91,7 @@ class DataclassCommand(click.Command):
         for option in self._options():
             flag = option.opts[0]
             remedies[flag.removeprefix("--")] = f"has an option of its own; use {flag}"
-        return remedies
+        return remedies | REMOVED_SETTINGS
 
     def _typed_spellings(self) -> dict[str, str]:
         """Return the spelling of each setting, and of each option on this command line, by the field's name."""

@@ -12,6 +12,7 @@ from atoll.common.bucket import Location
 from atoll.common.options import argument, option
 from atoll.errors import ConfigError, DamagedError, RunError
 from atoll.launcher.handles.stored_run import StoredRun
+from atoll.protocol.plan import describe_plan
 from atoll.protocol.stages import describe_trained
 from atoll.storage.checkpoints.fork import Fork
 from atoll.storage.directory.run_directory import RunDir
@@ -28,7 +29,8 @@ class ForkCommand:
     """Copy a checkpoint of a run into an independent run, such as for a cooldown. The first run keeps training.
 
     The fork continues with the same model, outer momentum, token count and position in the data. Start it with
-    `atoll run` or `atoll syncer`. It has its own tickets, and its sites may bring an edited config.
+    `atoll run` or `atoll syncer`. It has its own tickets. To give it an edited config, such as one with a decay, use
+    `atoll resume NEW --new-recipe`, and start its sites while that waits.
     """
 
     run: Location = argument("Directory or bucket of the run.")
@@ -57,9 +59,13 @@ def main(options: ForkCommand) -> int:
     assert config is not None
     assert first_line.stage is not None
     print(f"{options.new}: {first_line.stage.text}")
-    print(f"it has trained {describe_trained(config, first_line.progress)}")
-    print(f"to train it here:      atoll run --run {options.new} -- YOUR_TRAINING_COMMAND")
+    plan = first_line.stage.plan
+    print(f"its plan is {describe_plan(plan, config.lr_scale)}")
+    print(f"it has trained {describe_trained(plan, first_line.progress)}")
+    unit = "steps" if plan.length.tokens and plan.batch_tokens else plan.length.unit
+    print(f"to train it here:      atoll run --run {options.new} --{unit} TOTAL -- YOUR_TRAINING_COMMAND")
     print(f"or with other sites:   atoll syncer --run {options.new} --expected-learners N")
+    print(f"for an edited config:  atoll resume {options.new} --new-recipe, and start the sites while that waits")
     if first_line.progress >= 1:
         print("its config must be longer than the first run's, because a length is always the total")
     print("a loop of your own needs atoll.checkpoint_folders, or an empty folder for its checkpoints")

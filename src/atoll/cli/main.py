@@ -24,7 +24,7 @@ EVERYDAY_COMMANDS = {
     "eval": "Evaluate the merged model with your command, on any machine.",
     "export": "Save the merged model as safetensors or for Hugging Face.",
     "pause": "Pause a run and all its sites, until `atoll resume`.",
-    "resume": "Continue a paused run, or let a run take a new recipe.",
+    "resume": "Continue a paused run, or change its plan.",
     "stop": "End a run early and for good.",
     "ticket": "Add, list or revoke the join tickets of other sites.",
     "reclaim": "Take this machine back from `atoll run --when-idle`.",

@@ -23,7 +23,7 @@ from atoll.storage.directory.terms import has_waiting_syncer
 from atoll.storage.logs.evaluations import EvalLine, read_evals
 from atoll.storage.tape.files import load_past
 from atoll.storage.tape.records import Checkpoint, CheckpointKind, ReopenedLine
-from atoll.syncer.persistence.bootstrap import Opened, resumed_run
+from atoll.syncer.persistence.bootstrap import Opened, present_plan, resumed_run
 from atoll.syncer.persistence.takeover import TermWatch, is_run_over, is_running
 from atoll.tensors.hashing import whole_hash
 
@@ -59,8 +59,7 @@ def main(options: Rollback) -> int:
     if options.to is None and (options.skip_data or options.lr_scale is not None):
         raise ConfigError(f"--skip-data and --lr-scale need --to; choose one of {', '.join(map(name_of, checkpoints))}")
     if options.to is None:
-        stage = load_past(run / TAPE_FOLDER, COUNT_MAX).snapshot.run_state().stage.stage
-        print(format_table(checkpoints, read_evals(run), stage.number))
+        print(format_table(checkpoints, read_evals(run), present_plan(run).stage))
         print(f"to go back, pause the run and use: atoll rollback {run} --to NAME")
         return 0
     target = choose(checkpoints, options.to)
@@ -77,7 +76,7 @@ def report(options: Rollback, target: Checkpoint, reopened: ReopenedLine) -> Non
     run = options.run
     print(f"the run is back at the model of slot {target.slot}, at {reopened.progress:.0%} of its length")
     if reopened.stage is not None:
-        print(f"{reopened.stage.text}; restart every site with the config of that time")
+        print(f"{reopened.stage.text}; give every site the config of that time")
     if target.loss is not None:
         lowest = min(read_evals(run), key=lambda line: line.loss, default=None)
         better = f", but the lowest was {lowest}" if lowest and lowest.loss < target.loss else ""
@@ -87,7 +86,7 @@ def report(options: Rollback, target: Checkpoint, reopened: ReopenedLine) -> Non
     if options.lr_scale is not None:
         print(f"all learners multiply their learning rate by {options.lr_scale:g}; `atoll set` can change that")
     if reopened.progress >= 1:
-        print(f"to train on, give it a greater length: atoll set {run} {target.length.unit}=TOTAL")
+        print(f"to train on, give it a greater length: atoll set {run} {target.plan.length.unit}=TOTAL")
     print(how_to_continue(run))
     if target.kind != CheckpointKind.UNDO:
         print(f"to undo this: atoll rollback {run} --to undo")
@@ -133,8 +132,8 @@ def format_table(checkpoints: Sequence[Checkpoint], evals: Sequence[EvalLine], p
     by_slot = sorted(evals, key=lambda result: result.slot)
     for checkpoint in checkpoints:
         when = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(checkpoint.time_s))
-        progress = f"{checkpoint.progress:.0%} of {checkpoint.length}"
-        if checkpoint.stage.number != present_stage:
+        progress = f"{checkpoint.progress:.0%} of {checkpoint.plan.length}"
+        if checkpoint.plan.stage != present_stage:
             progress += " (other recipe)"
         rows.append((name_of(checkpoint), str(checkpoint.slot), when, progress, _evaluation_of(checkpoint, by_slot)))
     return table(rows)

@@ -19,7 +19,7 @@ from atoll.monitor.view.overview import load_overview
 from atoll.monitor.view.run_view import RunView
 from atoll.monitor.view.states import ObservedPhase
 from atoll.protocol.model_settings import RECIPE, parse_settings, program_hint
-from atoll.storage.directory.run_directory import TAPE_FOLDER, read_layout
+from atoll.storage.directory.run_directory import TAPE_FOLDER
 from atoll.storage.logs.evaluations import EvalLog
 from atoll.storage.models.final_model import final_model_of
 from atoll.storage.models.model_writer import find_model
@@ -145,9 +145,7 @@ def _describe_loss(train_loss: float | None, view: RunView) -> str:
 
 def _how_to_use(run_dir: Location, view: RunView) -> list[str]:
     """Return a line that says how to load the model in the program that has trained it, if that is known."""
-    layout = read_layout(run_dir)
-    changed = view.stages[-1].stage.model_settings if view.stages else None
-    settings = "" if layout is None else layout.with_extra(changed).extra
+    settings = view.plan.model_settings
     hint = program_hint(settings)
     if hint is not None and RECIPE.fullmatch(hint):
         return [f"export     atoll export {run_dir} --to DIR --like {hint}"]

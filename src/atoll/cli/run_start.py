@@ -76,7 +76,7 @@ def start_run(options: Run, run_dir: Location, command: Sequence[str]) -> int:
     exists = existing_id is not None
     if exists and is_unstarted_fork(run_dir):
         _check_options(options)  # A rejected command must not change the fork.
-        configure_fork(run_dir, options.stage_request()._replace(learners=_expected_learners(options)))
+        configure_fork(run_dir, options.plan_options()._replace(sites=_expected_learners(options)))
     if exists:
         warn_of_ignored_options(options, run_dir)
         options = with_stored_options(options, run_dir)
@@ -280,7 +280,7 @@ def _other_sites(view: RunView, local_names: Sequence[str]) -> OtherSites:
     states = [known.state for session, known in view.sessions.items() if session.name not in local_names]
     if any(state.is_online for state in states):
         return OtherSites.ONLINE
-    expects_more = view.config is not None and view.config.learners > len(local_names)
+    expects_more = view.expected_learners > len(local_names)
     has_trained = view.participation.settled_slots > 0
     return OtherSites.EXPECTED if has_trained and (states or expects_more) else OtherSites.NONE
 

@@ -9,7 +9,7 @@ from atoll.cli.arguments import command
 from atoll.cli.console import warn
 from atoll.cli.continuation import TICKETS_EXPIRED, how_to_continue
 from atoll.cli.run_end import refresh_summary
-from atoll.cli.settings import Setting, parse_settings, respell, spelling_of
+from atoll.cli.settings import REMOVED_SETTINGS, Setting, parse_settings, respell, spelling_of
 from atoll.common.bucket import Location
 from atoll.common.options import argument
 from atoll.errors import ConfigError, RunError
@@ -23,7 +23,11 @@ from atoll.syncer.machine.slots.tuning import RESCALED, SWITCH, TUNABLE, apply_c
 from atoll.syncer.persistence.bootstrap import resumed_run
 
 SPELLINGS = {name: spelling_of(name) for name in TUNABLE}
-WHOLE_NUMBERS = ("quorum", "batch_tokens", "steps", "tokens")
+PLANNED = dict.fromkeys(
+    ("learners", "expected-learners", "recipe-batch-tokens"),
+    "belongs to the run's plan; change that with `atoll resume RUN --new-recipe`",
+)
+WHOLE_NUMBERS = ("quorum", "steps", "tokens")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -32,10 +36,10 @@ class Set:
 
     lr-scale: a factor of at most 1 on the learning rate of all learners, which replaces any earlier one.
     outer-lr and outer-momentum: the outer Nesterov step. quorum: learners needed for a merge; 0: the default.
-    grace: share of the spare time for which a slot waits for slower learners; 0: none. batch-tokens: tokens in one
-    step of the run. steps, tokens or epochs: a greater length, in the run's unit. exclusion: on (the default) or
-    off; whether to drop the work of learners that disagree with other sites. The change is recorded on the tape
-    and survives a restart of the syncer; run.toml keeps the initial settings.
+    grace: share of the spare time for which a slot waits for slower learners; 0: none. steps, tokens or epochs: a
+    greater length, in the run's unit. exclusion: on (the default) or off; whether to drop the work of learners that
+    disagree with other sites. The change is recorded on the tape and survives a restart of the syncer; run.toml keeps
+    the initial settings.
     """
 
     run: Location = argument("Directory or bucket of the run.")
@@ -60,7 +64,7 @@ def change_settings(run: StoredRun, changes: dict[str, int | float]) -> None:
         raise RunError(
             f"the run in {run.location} has not begun, because no learner has joined; set its options when you start it"
         )
-    apply_changes(config, changes)  # This only validates the changes, before anything is stored.
+    apply_changes(config, run.plan(), changes)  # This only validates the changes, before anything is stored.
     location = run.location
     # A syncer that is pausing or exiting no longer answers.
     run.wait_while(lambda: (is_paused(location) or run.is_over()) and run.has_syncer(), warn)
@@ -93,7 +97,7 @@ def changes_of(words: Sequence[str]) -> dict[str, int | float]:
     if not words:
         raise ConfigError(f"nothing to change; give NAME=VALUE, like outer-lr=0.5, for {names}")
     fixed = {spelling_of(field.name): f"cannot change during a run; choose from {names}" for field in fields(RunConfig)}
-    values = parse_settings(words, [_setting(name) for name in TUNABLE], fixed)
+    values = parse_settings(words, [_setting(name) for name in TUNABLE], fixed | PLANNED | REMOVED_SETTINGS)
     return {name: SWITCH.index(value) if isinstance(value, str) else value for name, value in values.items()}
 
 

@@ -35,12 +35,13 @@ from atoll.protocol.channel import format_address, is_loopback, parse_address
 from atoll.protocol.config import LEARNERS_MAX, check_between
 from atoll.protocol.messages import RUN_OVER, RUN_PAUSED, Refuse
 from atoll.storage.directory.operator_requests import is_paused
+from atoll.storage.directory.plan_review import read_review
 from atoll.storage.directory.run_directory import TAPE_FOLDER, owner_of
 from atoll.storage.tape.files import load_past
 from atoll.syncer.machine.recovery.standby import Role
 from atoll.syncer.memory_budget import check_memory
 from atoll.syncer.options import Listening, new_run_id
-from atoll.syncer.persistence.bootstrap import present_config, resumed_run
+from atoll.syncer.persistence.bootstrap import present_plan, resumed_run
 from atoll.syncer.persistence.takeover import RoleWatch
 from atoll.syncer.serving.credentials import identity_of
 from atoll.syncer.serving.reception import Reception
@@ -62,7 +63,7 @@ def main(options: SyncerCommand) -> int:
         options = replace(options, listen=_with_fixed_port(options.listen))
     if owner_of(options.run) is not None:
         if is_unstarted_fork(options.run):
-            configure_fork(options.run, options.stage_request())
+            configure_fork(options.run, options.plan_options())
         warn_of_ignored_options(options, options.run)
     tune_allocator()
     keep_overview(options.run)
@@ -90,6 +91,7 @@ class SyncerService:
         self._watch = RoleWatch(options.run, self._console.announce)
         self._exit_status: int | None = None
         self._was_paused = False
+        self._reviews_seen_ns: dict[str, int] = {}
         self._answer_until_s = 0.0
         """Time before which this syncer does not exit, because paused sites may not have reconnected."""
 
@@ -137,12 +139,18 @@ class SyncerService:
             case Role.STAND_BY:
                 self._stand_by()
             case Role.PAUSED:
+                if not self._was_paused:
+                    self._announce(self._describe_pause())
                 self._was_paused = True
-                self._announce(f"the run is paused, and its sites wait; to continue it: atoll resume {self._run}")
                 self._answer_sites(RUN_PAUSED)
             case Role.OVER:
                 report_over(self._run, self._console.announce)
                 self._after_the_end()
+
+    def _describe_pause(self) -> str:
+        if read_review(self._run) is not None:
+            return "the run is paused while its owner changes the plan; its sites restart"
+        return f"the run is paused, and its sites wait; to continue it: atoll resume {self._run}"
 
     def _announce(self, text: str) -> None:
         self._console.announce(text)
@@ -196,7 +204,8 @@ class SyncerService:
         opened = resumed_run(self._run)
         if opened is not None:
             placement = Placement(opened.config.shards, self._options.cores, machines_of(self._options, self._run))
-            check_memory(present_config(self._run, opened), opened.layout, placement, self._options.memory_bytes)
+            sites = present_plan(self._run).sites
+            check_memory(opened.config, opened.layout, sites, placement, self._options.memory_bytes)
 
     def _after_the_end(self) -> None:
         if self._options.service:
@@ -250,6 +259,7 @@ class SyncerService:
             newest_slot=max((fragment.slot for fragment in snapshot.committed.model()), default=-1),
             status=lambda: asyncio.to_thread(self._read_status),
             warn=warn,
+            reviews_seen_ns=self._reviews_seen_ns,
         )
         stack.enter_context(reception.opened())
 

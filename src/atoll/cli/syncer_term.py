@@ -26,6 +26,7 @@ from atoll.monitor.remote.remote_status import public_status
 from atoll.protocol.channel import addresses_in, format_address
 from atoll.protocol.config import settings_of
 from atoll.protocol.declared_recipe import RecipeOptions, recipe_options_of
+from atoll.protocol.plan import NO_OPTIONS, NO_PLAN
 from atoll.protocol.problems import Problem
 from atoll.protocol.ticket import Ticket
 from atoll.storage.directory.run_directory import keeps_contributions
@@ -35,7 +36,7 @@ from atoll.storage.tape.records import NoticeLine, Record
 from atoll.syncer.driver import serve
 from atoll.syncer.lifetime import Interlude, TermEnd
 from atoll.syncer.options import Listening, SyncerOptions
-from atoll.syncer.persistence.bootstrap import present_config, resumed_run
+from atoll.syncer.persistence.bootstrap import present_plan, resumed_run
 from atoll.syncer.serving.credentials import (
     Credentials,
     expire_ticket,
@@ -109,11 +110,13 @@ def _report_end(run: Location, console: Console, end: TermEnd) -> None:
 def recipe_options_for(options: SyncerCommand) -> RecipeOptions:
     """Return how the sites of an existing run divide their batch, whether or not it has begun."""
     opened = resumed_run(options.run)
-    if opened is not None:
+    plan = present_plan(options.run)
+    if opened is not None and plan != NO_PLAN:
         has_model = bool(StoredRun(options.run).ancestors())
-        return recipe_options_of(present_config(options.run, opened), has_model=has_model)
+        return recipe_options_of(opened.config, plan.options_with(NO_OPTIONS), has_model=has_model)
     settings = _run_settings(with_stored_options(options, options.run))
-    return recipe_options_of(SyncerOptions(run_dir=options.run, settings=settings).config)
+    first = SyncerOptions(run_dir=options.run, settings=settings)
+    return recipe_options_of(first.config, first.plan_options)
 
 
 def syncer_options_of(
@@ -164,7 +167,7 @@ def syncer_options_of(
 
 
 def _run_settings(options: SyncerCommand) -> dict[str, Any]:
-    """Return the fields of RunConfig that follow from the command line."""
+    """Return the settings of a new run that follow from the command line."""
     learners = 1 if options.expected_learners is None else options.expected_learners
     settings = settings_of(options, learners=learners, counted_as="--expected-learners")
     settings |= options.length()._asdict()

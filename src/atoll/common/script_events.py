@@ -41,6 +41,10 @@ class Ending(Enum):
     """A wrong option, a missing module, or another error that is usually in the script itself."""
     REFUSED = "refused"
     """The run will never accept this learner, for example because its model differs."""
+    NEW_PLAN = "new plan"
+    """The run's owner changes its plan, so the script must read its config again."""
+    OTHER_PLAN = "other plan"
+    """The script does not fit the run's plan, until one of them is edited."""
     CANNOT_START = "cannot start"
     """The model does not fit the run's options, or the syncer's machine."""
 

@@ -41,6 +41,8 @@ FILLER = re.compile(r"To enable traceback see|error_file: <N/A>")
 """The last lines of torchrun, after the exit status of a rank."""
 LEAVING = re.compile(r"learner \S+ leaves at \d+% of the run")
 """The warning of a learner's exit hook, which follows the cause of the exit."""
+JOIN_LINES = ("atoll: joined ", "atoll: the plan is ")
+"""Beginnings of the lines that every join prints. They are no errors."""
 
 
 def read_tail(log: Path, start_bytes: int, stop_bytes: int) -> list[str]:
@@ -62,7 +64,7 @@ def last_error(lines: Sequence[str]) -> str:
         exception = EXCEPTION.match(line)
         if exception is not None:
             errors.append(exception["line"])
-        elif line.startswith("atoll: ") and not line.startswith("atoll: joined "):
+        elif line.startswith("atoll: ") and not line.startswith(JOIN_LINES):
             errors.append(line.removeprefix("atoll: "))
     causes = [line for line in errors if not ECHO.search(line)]
     lines_with_words = [line.strip() for line in lines if any(map(str.isalnum, line)) and not FILLER.search(line)]

@@ -63,7 +63,8 @@ def _print_result(score: Score, slot: int, model_hash: str, point: Checkpoint | 
     if point is None:
         print(f"evaluation: {score.loss:g} at the end (slot {slot})", flush=True)
         return line
-    line = msgspec.structs.replace(line, progress=point.progress, length=point.length)
+    length = point.plan.length if isinstance(point, Checkpoint) else point.length
+    line = msgspec.structs.replace(line, progress=point.progress, length=length)
     print(f"evaluation: {line}", flush=True)
     return line
 

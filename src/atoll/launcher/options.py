@@ -11,8 +11,8 @@ from atoll.common.options import advanced, option
 from atoll.common.units import interval_s, quantity
 from atoll.errors import ConfigError
 from atoll.method.outer_step import AUTO_RATE
-from atoll.protocol.config import LEARNERS_MAX, Length, Method, RunConfig, check_between, length_of
-from atoll.protocol.stages import StageRequest
+from atoll.protocol.config import LEARNERS_MAX, Length, Method, RunConfig, check_between, check_choice, length_of
+from atoll.protocol.plan import RECIPE_IS_KEPT, PlanOptions, Purpose
 
 HELP_DEFAULTS = {
     field.name: field.default for field in fields(RunConfig) if field.default not in (MISSING, 0, AUTO_RATE)
@@ -33,8 +33,8 @@ class RunOptions(Method):
     """Options of a run, no matter who starts its learners."""
 
     steps: int | None = option(
-        "Length of the run in steps. The fastest learner sets the pace, so more learners train a better model in the "
-        "same time."
+        "Length of the run in steps. Without a recipe's batch, the fastest learner sets the pace, so more learners "
+        "train a better model in the same time."
     )
     epochs: float | None = option(
         "Length of the run in passes of all learners together over the data. More learners finish sooner. Default: "
@@ -44,10 +44,14 @@ class RunOptions(Method):
         "Length of the run in tokens of all learners together, such as 2B. More learners finish sooner."
     )
     recipe_batch_tokens: str | None = option(
-        "For pretraining: the global batch, in tokens per step, for which you tuned the recipe, such as 4194304. "
+        "The global batch, in tokens per step, for which you tuned the recipe, such as 4194304. "
         "Atoll adapts the optimizer to each learner's part of it. Default: that of the program's config."
     )
     expected_learners: int | None = option(f"{EXPECTED_LEARNERS_HELP} Default: --learners.")
+    purpose: str | None = advanced(
+        "pretraining or fine-tuning, for which Atoll merges differently. Default: pretraining if the recipe states its "
+        "batch, unless the run is known to begin with pretrained weights."
+    )
     init: Path | None = option(
         "Safetensors file to start from, such as another run's final model. Default: the first learner's weights."
     )
@@ -98,23 +102,31 @@ class RunOptions(Method):
     def memory_bytes(self) -> int | None:
         return None if self.memory is None else int(quantity(self.memory, "size", "memory"))
 
-    def recipe_settings(self) -> dict[str, int]:
-        """Return the fields of RunConfig that say how the recipe may change. Raises ConfigError."""
-        given = self.recipe_batch_tokens
-        tokens = 0 if given is None else ceil(quantity(given, "count", "recipe_batch_tokens"))
-        check_between("recipe_batch_tokens", tokens, 0, COUNT_MAX)
+    def recipe_settings(self) -> dict[str, int | str]:
+        """Return the settings that say what the recipe is, and how it may change. Raises ConfigError."""
+        plan = self.plan_options()
         if self.adopt and self.init is not None:
             raise ConfigError(f"--adopt begins with a site's checkpoint, but --init with {self.init}; omit one")
-        if tokens and self.keep_recipe:
-            raise ConfigError(f"recipe_batch_tokens={given} changes the recipe, but --keep-recipe keeps it; omit one")
-        return {"keep_recipe": int(self.keep_recipe), "recipe_batch_tokens": tokens, "adopt": int(self.adopt)}
+        if plan.batch_tokens and self.keep_recipe:
+            raise ConfigError(f"recipe_batch_tokens={self.recipe_batch_tokens} {RECIPE_IS_KEPT}")
+        settings: dict[str, int | str] = {
+            "keep_recipe": int(self.keep_recipe),
+            "recipe_batch_tokens": plan.batch_tokens,
+            "adopt": int(self.adopt),
+        }
+        if plan.purpose is not None:
+            settings["purpose"] = plan.purpose.value
+        return settings
 
-    def stage_request(self) -> StageRequest:
-        """Return those options that a new recipe may change. Raises ConfigError."""
-        batch_tokens = None if self.recipe_batch_tokens is None else self.recipe_settings()["recipe_batch_tokens"]
+    def plan_options(self) -> PlanOptions:
+        """Return the options that belong to the run's plan. Raises ConfigError."""
+        given = self.recipe_batch_tokens
+        batch_tokens = 0 if given is None else ceil(quantity(given, "count", "recipe_batch_tokens"))
+        check_between("recipe_batch_tokens", batch_tokens, 0, COUNT_MAX)
         if self.expected_learners is not None:
             check_between("expected_learners", self.expected_learners, 1, LEARNERS_MAX)
-        return StageRequest(self.expected_learners, batch_tokens, self.length())
+        purpose = None if self.purpose is None else Purpose(check_choice("purpose", self.purpose, tuple(Purpose)))
+        return PlanOptions(self.length(), batch_tokens, self.expected_learners or 0, purpose)
 
     def length(self) -> Length:
         """Return the length on the command line; NO_LENGTH leaves it to the script. Raises ConfigError."""

@@ -78,6 +78,11 @@ def decide(facts: ScriptExit) -> RestartDecision:
             return RestartDecision(Action.LEAVE, ending)
         case Ending.STOPPED:
             return RestartDecision(Action.STOP_RUN, ending)
+        case Ending.NEW_PLAN:
+            return RestartDecision(Action.RESTART, ending)
+        case Ending.OTHER_PLAN:  # The owner may yet edit this site's config, or the plan.
+            action = Action.RESTART if facts.unmerged_s < RETRY_S else Action.GIVE_UP
+            return RestartDecision(action, ending, facts.earlier_failures)
         case Ending.REFUSED | Ending.CANNOT_START:
             return RestartDecision(Action.GIVE_UP, ending)
         case Ending.MISTAKE if not facts.has_trained:  # Later on, one bad batch could cause these errors.

@@ -69,6 +69,8 @@ class Script:
     """Whether its newest end was due to unreachable data."""
     failures: int = 0
     """Starts in a row that have brought no merge."""
+    plan_refusals: int = 0
+    """Starts in a row whose config did not fit the run's plan. They are no failures."""
     _advised_at_s: float | None = None
     _has_lost_the_hook: bool = False
     _unmerged_s: float = 0.0
@@ -105,7 +107,7 @@ class Script:
 
     def schedule_restart(self) -> float:
         """Plan the next start. Return its delay in seconds, which doubles with each failure in a row."""
-        delay_s = self.child.backoff.delay_s(self.failures)
+        delay_s = self.child.backoff.delay_s(max(self.failures, self.plan_refusals))
         self.child.schedule_restart(delay_s)
         self._unmerged_s += delay_s
         return delay_s
@@ -148,8 +150,12 @@ class Script:
         )
         self.decision = decide(facts)
         self.failures = self.decision.failures
+        self.plan_refusals = self.plan_refusals + 1 if self.decision.ending is Ending.OTHER_PLAN else 0
         self.lacks_data = self.decision.ending is Ending.DATA_UNREACHABLE
-        is_blameless = self.has_succeeded or self.decision.ending in EXCUSED or self.child.was_killed
+        if self.decision.ending is Ending.NEW_PLAN:
+            self.forget_failures()
+        is_excused = self.decision.ending in (*EXCUSED, Ending.NEW_PLAN)
+        is_blameless = self.has_succeeded or is_excused or self.child.was_killed
         self.last_crash = None if is_blameless else self.how_it_ended()
         return self.decision
 
@@ -178,6 +184,8 @@ class Script:
         ended = record.ended
         if ended is not None and ended.ending in (Ending.SYNCER_ABSENT, Ending.SYNCER_ABSENT_AT_END):
             return f"{ended.error_type}: {ended.error_text}"  # The log would repeat how to continue from its model.
+        if ended is not None and ended.ending in (Ending.NEW_PLAN, Ending.OTHER_PLAN):
+            return str(ended.error_text)
         if self.child.exit_status != 0:
             return self.child.how_it_ended()
         if ended is None:

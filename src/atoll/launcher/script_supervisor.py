@@ -173,7 +173,7 @@ class ScriptSupervisor:
         script.is_done = decision.action is not Action.RESTART
         match decision.action:
             case Action.RESTART:
-                self._schedule_restart(script)
+                self._schedule_restart(script, decision.ending)
             case Action.GIVE_UP:
                 if decision.ending is not Ending.RUN_OVER:
                     self._show(child.given_up_text(script.how_it_ended()))
@@ -186,12 +186,10 @@ class ScriptSupervisor:
                 if not script.record.has_joined and len(self._scripts) > 1:
                     self._show(f"the script of {child.name} ended without joining the run")
 
-    def _schedule_restart(self, script: Script) -> None:
+    def _schedule_restart(self, script: Script, ending: Ending) -> None:
         delay_s = script.schedule_restart()
-        text = script.child.restart_text(script.how_it_ended(), delay_s)
-        if script.failures >= FAILURES_MAX:
-            text += f"; it is given up after {duration(RETRY_S)} without a merge"
-        self._show(text)
+        if script.plan_refusals <= 1:
+            self._show(_describe_restart(script, ending, delay_s))
         if self._watch is None:
             self._watch = _watch_run_of(script)
 
@@ -207,6 +205,18 @@ class ScriptSupervisor:
             syncer.confirm_stop(SessionId(*ended.session))
         except AtollError as error:
             self._show(f"the early stop of {script.child.name} cannot be reported ({error}); use `atoll stop RUN`")
+
+
+def _describe_restart(script: Script, ending: Ending, delay_s: float) -> str:
+    name = script.child.name
+    if ending is Ending.NEW_PLAN:
+        return f"{name} restarts to read its config, because the run's owner changes the plan"
+    if ending is Ending.OTHER_PLAN:
+        return f"{name} waits: {script.how_it_ended()}. It reads its config again for up to {duration(RETRY_S)}"
+    text = script.child.restart_text(script.how_it_ended(), delay_s)
+    if script.failures >= FAILURES_MAX:
+        text += f"; it is given up after {duration(RETRY_S)} without a merge"
+    return text
 
 
 def _watch_run_of(script: Script) -> RunWatch:

@@ -27,6 +27,7 @@ from atoll.learner.endings import (
     is_clean_exit,
     reason_of_error,
     reason_of_stop,
+    report_error,
 )
 from atoll.learner.hyperparameter_policy import HyperparameterPolicy
 from atoll.learner.machine.events import End, EndKind
@@ -39,6 +40,7 @@ from atoll.protocol.agent_pipe import AgentCost
 from atoll.protocol.config import NO_LENGTH, STEPS_MAX, Length
 from atoll.protocol.messages import Report
 from atoll.protocol.reasons import NO_REASON, Reason, ReasonCode
+from atoll.protocol.site_changes import OwnBatch, site_changes
 
 SEED_MAX = 2**31
 ROUNDING = 1e-6
@@ -71,6 +73,8 @@ class BaseLearner:
         """Name of this learner in the run."""
         self.settings = rank.settings
         """Settings of the run, from the syncer."""
+        self.plan = rank.plan
+        """The run's plan when this learner joined: its length, batch, expected sites and purpose."""
         self.progress_at_join = rank.status.progress
         """Progress of the run when this learner joined, from 0 to 1."""
         self.data_choice = rank.data.choice
@@ -83,7 +87,7 @@ class BaseLearner:
         self._has_read_accumulation = False
         self._values = StepValues(backend.scalar)
         self._pid = os.getpid()
-        self._policy = HyperparameterPolicy(rank.settings, lambda: rank.status)
+        self._policy = HyperparameterPolicy(rank.settings, rank.plan, lambda: rank.status)
         self._end_reason: str | None = None
         self._failure: str | None = None
         """The exception that has interrupted a step, as one line."""
@@ -145,6 +149,16 @@ class BaseLearner:
             raise ConfigError("learner.accumulation needs batch_tokens= and micro_batch_tokens= in join; pass both")
         self._has_read_accumulation = True
         return self._rank.accumulation
+
+    @property
+    def batch_divisor(self) -> int:
+        """Number by which a script that has passed `JoinOptions.accumulation` must divide it, in a short run."""
+        own = OwnBatch(
+            steps_per_epoch=self._arguments.steps_per_epoch or 0,
+            accumulation=self._arguments.options.accumulation,
+            is_private=not self.data_choice.shared,
+        )
+        return site_changes(self.settings, self.plan, own).batch_divisor
 
     @property
     def epoch(self) -> int:
@@ -285,7 +299,7 @@ class BaseLearner:
             length = self.length
         steps_per_epoch = self._arguments.steps_per_epoch
         step_epochs = 1 / steps_per_epoch if steps_per_epoch else 0.0
-        steps = length.in_steps(self.settings.tuned_batch_tokens, step_epochs)
+        steps = length.in_steps(self.plan.batch_tokens, step_epochs)
         if math.isinf(steps):
             raise ConfigError(
                 f"learner.recipe_step cannot convert {length} into steps; pass steps=, batch_tokens= or "
@@ -410,7 +424,7 @@ class BaseLearner:
         ending = ending_of_session(end)
         if ending is Ending.RUN_OVER:  # A faster site may have left higher numbers in a shared folder.
             self._checkpoint_step = max(self._checkpoint_step, self._rank.status.checkpoint_step + 1)
-        report_end(ending, error)
+        report_error(ending, error)
         self._release(end.reason or end.kind, NO_REASON)
         if end.kind is EndKind.TERMINATED:
             raise SystemExit(EXIT_TERMINATED)

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple, Protocol
 from atoll.common.script_events import NOT_ON_THE_TAPE, report_line
 from atoll.common.script_state import is_own_syncer
 from atoll.common.state_machine import Wake
-from atoll.errors import DivergedError, JoinError, RefusedError, RunError, SyncerGoneError
+from atoll.errors import DivergedError, JoinError, NewPlanError, RefusedError, RunError, SyncerGoneError
 from atoll.learner.action_executor import ActionExecutor
 from atoll.learner.core import LearnerCore, ToAgent
 from atoll.learner.data.leases import LeasedData, Leases
@@ -42,9 +42,10 @@ from atoll.learner.step_timers import Timers
 from atoll.method.weight_decay import StepDecay
 from atoll.protocol.agent_messages import AnchorOffered, InboxFreed, MessageReceived
 from atoll.protocol.agent_pipe import AgentCost
-from atoll.protocol.config import LAST_UPLOAD_NS, NO_LENGTH, Length, RunConfig, rest_of
+from atoll.protocol.config import LAST_UPLOAD_NS, NO_LENGTH, Length, RunConfig
 from atoll.protocol.messages import Report, SeedProgress, SessionId, Timings, UpdateReady
 from atoll.protocol.notice_rules import SKIPS_REMEDY
+from atoll.protocol.plan import Plan, options_for_rest
 from atoll.protocol.reasons import Reason, ReasonCode
 from atoll.storage.logs.step_log import SessionLogs
 from atoll.tensors.bits import CHAIN_MAX
@@ -87,6 +88,8 @@ class Rank(Protocol):
     """One process of a learner, as the API uses it: a `Driver`, or the leader or a follower of several ranks."""
 
     settings: RunConfig
+    plan: Plan
+    """The plan when the learner joined. The length may have been extended since."""
     timers: Timers
     interrupt: DeferredInterrupt
     termination: Termination
@@ -124,6 +127,7 @@ class Driver:
         offline_timeout_s: float,
     ) -> None:
         self.settings = connection.settings
+        self.plan = connection.welcome.plan
         self.client = connection.client
         self.executor = executor
         self.timers = timers
@@ -216,7 +220,9 @@ class Driver:
     def _error_of_join(self, end: End) -> BaseException:
         if end.kind is EndKind.TERMINATED:
             return SystemExit(EXIT_TERMINATED)
-        if end.kind in (EndKind.LOCKED_OUT, EndKind.OUTDATED):
+        if end.kind is EndKind.OUTDATED:
+            return NewPlanError(end.reason)
+        if end.kind is EndKind.LOCKED_OUT:
             return RefusedError(end.reason)
         return run_over(self._address, end.reason) if end.ok else JoinError(end.reason)
 
@@ -320,8 +326,9 @@ class Driver:
             return None
         if self.rescuer is None:
             return "its model is spread over ranks that have ended, so only the script can save it"
-        length_option = rest_of(self._machine.length, self._machine.progress)
-        return rescue(self._connection, self.rescuer, self._core.session, length_option)
+        plan = replace(self.plan, length=self._machine.length)
+        options = options_for_rest(plan, self._machine.progress)
+        return rescue(self._connection, self.rescuer, self._core.session, options)
 
     def _rescue_and_log(self, *, script_ended: bool = False) -> None:
         rescue_text = self._rescue(script_ended=script_ended)

@@ -8,16 +8,19 @@ import sys
 from collections.abc import Iterator
 
 from atoll import errors
-from atoll.common.script_events import Ending, report_end
+from atoll.common.script_events import Ending, has_launcher, report_end
 from atoll.learner.machine.events import End, EndKind
 from atoll.learner.process.signals import EXIT_TERMINATED
 from atoll.protocol.reasons import Reason, ReasonCode
 from atoll.protocol.validation import one_line
 
+EXIT_BAD_INPUT = 2
 ERROR_ENDINGS: dict[type[BaseException], Ending] = {
     errors.RunOverError: Ending.RUN_OVER,
     errors.CannotStartError: Ending.CANNOT_START,
     errors.RefusedError: Ending.REFUSED,
+    errors.NewPlanError: Ending.NEW_PLAN,
+    errors.OtherPlanError: Ending.OTHER_PLAN,
     errors.OptimizerError: Ending.REFUSED,
     errors.DataKindError: Ending.REFUSED,
     errors.SyncerGoneError: Ending.SYNCER_ABSENT,
@@ -32,14 +35,14 @@ SESSION_ENDINGS = {
     EndKind.EVICTED: Ending.FAILED,
     EndKind.LOCKED_OUT: Ending.REFUSED,
     EndKind.REFUSED: Ending.REFUSED,
-    EndKind.OUTDATED: Ending.REFUSED,
+    EndKind.OUTDATED: Ending.NEW_PLAN,
     EndKind.SYNCER_LOST: Ending.SYNCER_ABSENT,
 }
 SESSION_ERRORS = {
     EndKind.EVICTED: errors.EvictedError,
     EndKind.LOCKED_OUT: errors.EvictedError,
     EndKind.REFUSED: errors.DataKindError,
-    EndKind.OUTDATED: errors.RefusedError,
+    EndKind.OUTDATED: errors.NewPlanError,
     EndKind.SYNCER_LOST: errors.SyncerLostError,
 }
 """The error that `step` raises for each way in which a session fails."""
@@ -95,11 +98,23 @@ def reason_of_stop(*, is_certain: bool) -> Reason:
     return Reason(ReasonCode.LEFT if is_certain else ReasonCode.STOPPING)
 
 
+def report_error(ending: Ending, error: BaseException | None) -> None:
+    """Send the learner's ending to the launcher, and prepare the exit that a `PlanError` causes.
+
+    With a launcher, that exit has status 0, because torchrun would print any other as a crash.
+    """
+    report_end(ending, error)
+    if isinstance(error, errors.PlanError) and error.code is None:
+        error.code = 0 if has_launcher() else EXIT_BAD_INPUT
+        with contextlib.suppress(OSError, ValueError):  # The script may have closed stderr.
+            print(f"atoll: {error}", file=sys.stderr, flush=True)
+
+
 @contextlib.contextmanager
 def report_failed_join() -> Iterator[None]:
     """Send an exception of this block to the launcher, because the script may swallow it."""
     try:
         yield
     except BaseException as error:
-        report_end(ending_of_error(error), error)
+        report_error(ending_of_error(error), error)
         raise

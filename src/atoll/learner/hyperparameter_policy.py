@@ -16,6 +16,8 @@ from atoll.learner.driver import BoundaryStatus
 from atoll.method.inner_lr import warmup_factor
 from atoll.method.translation import Translation
 from atoll.protocol.config import RunConfig
+from atoll.protocol.plan import Plan
+from atoll.protocol.site_changes import divides_epochs
 
 
 class Adjustment(NamedTuple):
@@ -29,22 +31,23 @@ class Adjustment(NamedTuple):
 class HyperparameterPolicy:
     """The policy of one learner. `status` returns its state at the newest step boundary."""
 
-    def __init__(self, settings: RunConfig, status: Callable[[], BoundaryStatus]) -> None:
+    def __init__(self, settings: RunConfig, plan: Plan, status: Callable[[], BoundaryStatus]) -> None:
         self.may_raise_lr = False
         """Whether the optimizer is of a kind that gains from a higher learning rate in short runs."""
         self._settings = settings
+        self._plan = plan
         self._status = status
         self._fresh_since: BoundaryStatus | None = status()
         """The learner's state when its optimizer was new; None if the optimizer's state was restored."""
 
     @property
     def follows_run(self) -> bool:
-        """Whether the syncer may change the factors at any step, even if the operator does nothing."""
-        return self._raises_lr or self._settings.tuned_batch_tokens > 0
+        """Whether the plan may change the optimizer, even if the operator does nothing."""
+        return self._raises_lr or self._plan.batch_tokens > 0
 
     @property
     def _raises_lr(self) -> bool:
-        return self.may_raise_lr and self._settings.lr_factor_max > 1
+        return self.may_raise_lr and divides_epochs(self._settings, self._plan)
 
     def restart_warmup(self) -> None:
         """Warm up again, because the optimizer's state has just been reset."""

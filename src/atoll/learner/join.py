@@ -36,6 +36,7 @@ from atoll.learner.recipe_share import LoopShare, share_of_loop
 from atoll.learner.step_timers import Timers
 from atoll.protocol.agent_pipe import Setup
 from atoll.protocol.model_settings import with_settings
+from atoll.protocol.plan import describe_plan
 from atoll.protocol.recipe import Recipe, unmet_requests
 from atoll.protocol.shared_memory import plan_of
 from atoll.protocol.sites import name_at
@@ -219,7 +220,7 @@ def start_driver(
         prepared.logs.close(wait_s=0.0)
         raise
     _log_joined(connection, backend, driver.status.progress)
-    for text in unmet_requests(connection.settings, driver.status.length, prepared.setup.length, prepared.setup.recipe):
+    for text in unmet_requests(connection.settings, driver.plan, prepared.setup.length, prepared.setup.recipe):
         note(text)
     return driver
 
@@ -306,5 +307,7 @@ def _log_joined(connection: Connection, backend: ModelBackend, progress: float) 
     anchor_bytes = sum(layout.payload_sizes(settings.payload))
     memory = format_quantity(shared_bytes + anchor_bytes, "size")
     joined = f"joined run {settings.run_id} as {connection.setup.name!r}, at {progress:.0%}"
+    lr_scale = connection.welcome.progress.lr_scale
     with contextlib.suppress(OSError, ValueError):  # The script may have closed stderr.
         print(f"atoll: {joined}; {backend.describe()}, {memory} of extra host memory", file=sys.stderr, flush=True)
+        print(f"atoll: the plan is {describe_plan(connection.welcome.plan, lr_scale)}", file=sys.stderr, flush=True)

@@ -54,7 +54,7 @@ class JoinOptions:
     loss_scaling: bool = False
     """The script uses a `GradScaler`, so a loss that is not finite is an error only after 16 steps in a row."""
     accumulation: int = 1
-    """Batches per optimizer step. Pass this only if the script divides them by `learner.settings.batch_divisor`."""
+    """Batches per optimizer step. Pass this only if the script divides them by `learner.batch_divisor`."""
     keep_lr: bool = False
     """Never raise the learning rate. Set this for reinforcement learning."""
     tiny_steps: bool = False

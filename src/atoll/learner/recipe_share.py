@@ -23,6 +23,7 @@ from atoll.method.batch_share import SiteBatch, nearest_batch
 from atoll.method.token_units import UNITS_FACTOR
 from atoll.protocol.config import NO_LENGTH, Length, check_between
 from atoll.protocol.declared_recipe import KEEP_BATCH, DeclaredRecipe, OptionsAnswer, RecipeOptions
+from atoll.protocol.plan import in_tokens
 from atoll.protocol.ticket import source_of
 
 QUERY_MODULE = "atoll.monitor.remote.options_query"
@@ -41,7 +42,6 @@ class ConfigRecipe:
     batch_tokens: int | None
     """The global batch; None if the config states only a batch per device."""
     length: Length
-    """The length in steps or tokens."""
 
 
 class BatchShare(NamedTuple):
@@ -66,16 +66,13 @@ def share_of_loop(arguments: JoinArguments, source: str, data_ranks: int, *, is_
     length = arguments.length
     options = KEEP_BATCH if is_private else _options_in(_query_syncer(source, arguments.timeout_s))
     if options.divides and not options.batch_tokens and length == NO_LENGTH:
-        raise ConfigError("batch_tokens= needs the recipe's length; pass steps= or tokens= too")
-    divides_epochs_instead = length.epochs and not options.batch_tokens
-    if not options.divides or divides_epochs_instead:
+        raise ConfigError("batch_tokens= needs the recipe's length; pass steps=, tokens= or epochs= too")
+    if not options.divides:
         return whole_recipe(arguments, data_ranks)
     one_pass = arguments.batch.one_pass(data_ranks)
     recipe = ConfigRecipe(site_batch=one_pass, batch_tokens=arguments.batch.tokens, length=length)
-    if not length.steps and not length.tokens:
-        return LoopShare(length, None, _divide_batch(recipe, options).accumulation)
     batch, declared = compute_share(recipe, options)
-    return LoopShare(Length(tokens=declared.tokens), declared, batch.accumulation)
+    return LoopShare(Length(tokens=declared.tokens) if declared.tokens else length, declared, batch.accumulation)
 
 
 def whole_recipe(arguments: JoinArguments, data_ranks: int) -> LoopShare:
@@ -104,8 +101,8 @@ def compute_share(recipe: ConfigRecipe, options: RecipeOptions) -> BatchShare:
     """Return one site's share of a recipe. Raises ConfigError."""
     batch = _divide_batch(recipe, options)
     batch_tokens = _global_batch_tokens(recipe, options)
-    tokens = recipe.length.steps * batch_tokens if recipe.length.steps else recipe.length.tokens
-    check_between("the recipe's tokens", tokens, 1, COUNT_MAX)
+    tokens = in_tokens(recipe.length, batch_tokens).tokens
+    check_between("the recipe's tokens", tokens, 0, COUNT_MAX)
     return BatchShare(batch, DeclaredRecipe(tokens, batch_tokens, batch.tokens, options.learners))
 
 

@@ -18,6 +18,7 @@ from atoll.learner.step_timers import Timers
 from atoll.method.weight_decay import StepDecay
 from atoll.protocol.config import EPOCH_DECIMALS, NO_LENGTH, Length, RunConfig
 from atoll.protocol.messages import Report, SessionId
+from atoll.protocol.plan import Plan
 from atoll.protocol.reasons import Reason
 from atoll.protocol.ticket import JOIN, OFF
 
@@ -44,7 +45,8 @@ class SoloRank:
         if share.length == NO_LENGTH:
             raise ConfigError(f"with {JOIN}={OFF}, no run sets the length; pass steps=, tokens= or epochs= to join")
         _check_resume(arguments, share.length)
-        self.settings = RunConfig(run_id=NAME, fragments=1, interval=1, keep_recipe=1, **share.length._asdict())
+        self.settings = RunConfig(run_id=NAME, fragments=1, interval=1, keep_recipe=1)
+        self.plan = Plan(length=share.length)
         self.accumulation = share.accumulation
         self.data = data
         self.timers = Timers()
@@ -63,7 +65,7 @@ class SoloRank:
 
     @property
     def status(self) -> BoundaryStatus:
-        length = self.settings.length
+        length = self.plan.length
         epochs = round(self._passes, EPOCH_DECIMALS)
         if length.steps:
             done: float = self._resumed_step + self._steps
@@ -74,7 +76,7 @@ class SoloRank:
     def step(self, tokens: int, loss: float | None, skipped: bool, decay: StepDecay) -> End | None:
         self._steps += 1
         passes = self.data.take_passes()
-        if not self.settings.steps:
+        if not self.plan.length.steps:
             tokens, passes = self._total_work(tokens, passes)
         self._tokens += tokens
         self._passes += passes

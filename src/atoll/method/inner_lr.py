@@ -1,12 +1,11 @@
 """Atoll's two factors on the script's learning rate: a warm-up for late learners, and a raise in short runs.
 
 If N learners divide the epochs, each makes only 1/N of the recipe's steps. Dividing the gradient accumulation gives
-some of them back (protocol/recipe.py), and the learning rate makes up for the rest:
+some of them back (protocol/site_changes.py), and the learning rate makes up for the rest:
 
-    measured N = (sum of speeds)^2 / sum of speeds^2   over the learners that train now
-    shortfall  = measured N / divisor                  the recipe's steps per step of the fleet
-    power      = max(16 intervals, 192 steps) / steps  between 1/2 and 1
-    factor     = min(2, shortfall ^ power) ^ fade      fade falls from 1 to 0 between 256 and 768 steps per learner
+    shortfall = N / divisor                          the recipe's steps per step of the fleet
+    power     = 192 steps / steps                    between 1/2 and 1
+    factor    = min(2, shortfall ^ power) ^ fade     fade falls from 1 to 0 between 256 and 768 steps per learner
 
 A power of 1/2 is Adam's rule for larger batches (arXiv 2205.10287), and the outer momentum adds the rest. A short
 run ends before the momentum can do that, so the learning rate has to make up for the whole shortfall.
@@ -17,10 +16,11 @@ from __future__ import annotations
 from math import sqrt
 
 WARMUP_STEPS = 10
+LR_FACTOR_MAX = 2.0
 ROUNDS_MIN = 16
-"""A run with at most this many rounds raises its learning rate by the whole shortfall (power = 1)."""
+"""Rounds in which the outer momentum doubles a run's progress, as a rule of thumb."""
 STEPS_MIN = 192
-"""A run with at most this many steps per learner also gets power = 1, however short its interval is."""
+"""A run with at most this many steps per learner raises its learning rate by the whole shortfall (power = 1)."""
 FADE_FROM_STEPS = 256
 FADE_TO_STEPS = 768
 """The raise fades out between these two run lengths, in steps per learner. In a long run, the outer momentum makes up
@@ -36,18 +36,15 @@ def warmup_factor(steps: int, progress_at_join: float) -> float:
     return min(1.0, (steps + 1) / WARMUP_STEPS) if progress_at_join else 1.0
 
 
-def lr_factor(shortfall: float, steps: float, interval: int, most: float) -> float:
+def lr_factor(shortfall: float, steps: float) -> float:
     """Return the factor on the learning rate, by the formula at the top of this module.
 
     Args:
         shortfall: The recipe's steps, divided by `steps`.
         steps: The steps that each learner makes in the whole run.
-        interval: The steps between two merges of the same fragment.
-        most: The largest allowed factor.
     """
-    enough_steps = max(ROUNDS_MIN * interval, STEPS_MIN)
-    power = min(1.0, max(0.5, enough_steps / steps))
-    full_factor = min(most, max(1.0, shortfall) ** power)
+    power = min(1.0, max(0.5, STEPS_MIN / steps))
+    full_factor = min(LR_FACTOR_MAX, max(1.0, shortfall) ** power)
     fade = (FADE_TO_STEPS - steps) / (FADE_TO_STEPS - FADE_FROM_STEPS)
     fade = min(1.0, max(0.0, fade))
     return float(full_factor**fade)
@@ -64,6 +61,5 @@ def length_factor(shortfall: float, rounds: float, factor: float) -> float:
         rounds: The number of rounds in the whole run.
         factor: The factor by which Atoll already raises the learning rate.
     """
-    # A rule of thumb: the outer momentum doubles the progress of a run with ROUNDS_MIN rounds.
     momentum_gain = max(1.0, 2 * sqrt(rounds / ROUNDS_MIN))
     return min(shortfall, shortfall / factor / momentum_gain)

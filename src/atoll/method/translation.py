@@ -51,9 +51,13 @@ class Translation(NamedTuple):
 
     def describe(self, *, has_muon: bool, has_adam: bool, scales_decay: bool) -> str:
         """Return the changes that apply to an optimizer with these traits, as a clause for the console."""
-        if self.batch_ratio == 1:
+        if self == UNTRANSLATED:
             return "Atoll leaves the optimizer unchanged"
+        if self.batch_ratio == 1:
+            return f"Atoll multiplies the learning rate by {self.lr_scale:g} (lr-scale)"
         text = f"Atoll multiplies the learning rate by {self.lr_factor:.2g}"
+        if self.lr_scale != 1:
+            text += f" (including lr-scale={self.lr_scale:g})"
         if scales_decay:
             text += f" and the decoupled weight decay by {self.decay_factor:.2g}"
         if has_adam:

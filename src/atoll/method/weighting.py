@@ -7,9 +7,8 @@ delta from training on tokens_l tokens over rounds_l rounds. Its weight w_l and 
     w_l = fresh_l * tokens_l / rounds_l      i_l = (w_l / rounds_l)^2      with shared data
     w_l = fresh_l * data_weight_l            i_l = w_l                     with private data
 
-tokens_l is scaled down if the learner seems to count another unit (`token_worth`). An absent learner keeps the w_l of
-its last contribution, and its i_l falls the longer it is absent. The merge rule combines the deltas with these weights.
-The outer optimizer then takes a Nesterov step along scale * delta:
+An absent learner keeps the w_l of its last contribution, and its i_l falls the longer it is absent. The merge rule
+combines the deltas with these weights. The outer optimizer then takes a Nesterov step along scale * delta:
 
     scale = boost * (sum of i_l over this merge) / (sum of i_l over all ready learners)
 
@@ -26,7 +25,6 @@ from math import fsum, isfinite
 from typing import NamedTuple
 
 from atoll.errors import ConfigError
-from atoll.method.token_units import token_worth
 
 FRESH_ROUNDS = 6
 """Work that spans more rounds is down-weighted, so that a returning learner does not repeat the others' progress."""
@@ -61,8 +59,8 @@ class Weighted(NamedTuple):
     scale: float
 
 
-def weigh(present: Sequence[Work], absent: Sequence[Absent], batch_tokens: float) -> Weighted:
-    """Return the default weights and scale. `batch_tokens` is the run's batch, or 0 while it is unknown.
+def weigh(present: Sequence[Work], absent: Sequence[Absent]) -> Weighted:
+    """Return the default weights and scale.
 
     Suppose that two equal learners are merged alternately. Each delta then holds two rounds of steps, so applying
     both in full would move the model twice as far as averaging them. So each merge is scaled by the share of the fleet
@@ -75,7 +73,7 @@ def weigh(present: Sequence[Work], absent: Sequence[Absent], batch_tokens: float
         weights = [work.data_weight * freshness(work.rounds) for work in works]
         influences = weights
     else:
-        weights = [_throughput(work, batch_tokens) * freshness(work.rounds) for work in works]
+        weights = [work.tokens / work.rounds * freshness(work.rounds) for work in works]
         spans = [work.rounds for work in present]
         spans += [max(learner.last.rounds, learner.rounds) for learner in absent]
         influences = [(weight / span) * (weight / span) for weight, span in zip(weights, spans, strict=True)]
@@ -108,11 +106,6 @@ def _boost(present: Sequence[Work], weights: Sequence[float]) -> float:
     steps_ratio = heaviest.steps / heaviest.rounds / mean_steps
     norm_ratio = heaviest.norm / mean_norm
     return max(1.0, min(steps_ratio, norm_ratio))
-
-
-def _throughput(work: Work, batch_tokens: float) -> float:
-    """Return tokens per round, in the run's unit."""
-    return token_worth(work.tokens / work.steps, batch_tokens) * (work.tokens / work.rounds)
 
 
 def weigh_as_paper(present: Sequence[Work], absent: Sequence[Absent]) -> Weighted:

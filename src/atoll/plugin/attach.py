@@ -38,7 +38,7 @@ def should_attach() -> bool:
     """
     if not is_wanted():
         return False
-    if os.getpid() in _trained_in or own_record().is_run_over:
+    if has_trained():
         raise ConfigError(
             "the command trains a second time, but a run has only one stage; give each stage its own `atoll run`, or "
             f"start a new run with `--stage N` to share only the N-th training (this is number {stages_done() + 2})"
@@ -46,6 +46,11 @@ def should_attach() -> bool:
     torch = sys.modules.get("torch")
     is_loader_worker = torch is not None and torch.utils.data.get_worker_info() is not None
     return not is_loader_worker
+
+
+def has_trained() -> bool:
+    """Return whether this learner's training is done, so that its syncer may be gone."""
+    return os.getpid() in _trained_in or own_record().is_run_over
 
 
 def stages_done() -> int:

@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 import torch
 
 from atoll.learner.recipe_share import fetch_options
+from atoll.plugin.attach import has_trained
 from atoll.plugin.program import expected_run
 from atoll.plugin.trainers import all_gather, highest, run_of
 
@@ -40,6 +41,10 @@ def fork_folders(folder: Path, given: Mapping[str, Any]) -> ForkFolders | None:
     [may_be_foreign] = highest(owner not in ("", run_id))
     if not may_be_foreign:
         return None
+    [is_done] = highest(has_trained())
+    if is_done:  # Such a trainer only evaluates or exports. A fork's training has created its subfolder.
+        has_subfolder = run_id != "" and (folder / run_id).is_dir()
+        return ForkFolders(run_id=run_id, usual=folder, parent_run_id=owner) if has_subfolder else None
     rank = torch.distributed.get_rank() if torch.distributed.is_initialized() else 0
     options = fetch_options(rank, all_gather, given.get("address"))
     if not options.parent_run_id or owner == options.run_id:

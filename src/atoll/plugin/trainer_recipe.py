@@ -61,7 +61,7 @@ def accumulation_of(learner: Any, script_accumulation: int, recipe: TrainerRecip
     """Return the batches per step with which the fleet has about the recipe's batch, or else the script's."""
     if recipe is not None:
         return int(learner.accumulation)
-    return max(1, round(script_accumulation / int(learner.settings.batch_divisor)))
+    return max(1, round(script_accumulation / int(learner.batch_divisor)))
 
 
 def _measure(loader: Iterable[Any]) -> tuple[int, bool]:

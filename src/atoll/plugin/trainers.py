@@ -90,7 +90,7 @@ def claim_folder(folder: Path, settings: RunConfig, *, has_other_checkpoints: bo
     Args:
         folder: Where the learner saves.
         settings: The settings of the run.
-        has_other_checkpoints: Whether it may hold another run's checkpoints. Atoll 0.9 has not marked its folders.
+        has_other_checkpoints: Whether it may hold another run's checkpoints. Plain training marks no folder.
 
     Raises:
         ConfigError: The folder is another run's, and one of the two runs is a fork.

@@ -14,7 +14,7 @@ from msgspec import Meta
 from atoll.common.limits import FragmentIndex, Hash, Name, PerFragment, Word
 from atoll.protocol.channel import CHUNK_BYTES_MAX
 from atoll.protocol.codec import Shape
-from atoll.protocol.config import NO_LENGTH, Length
+from atoll.protocol.config import LEARNERS_MAX, NO_LENGTH, Length
 from atoll.protocol.declared_recipe import KEEP_BATCH, RecipeOptions
 from atoll.protocol.eval_faults import EvalFault
 from atoll.protocol.messages import SETTINGS_MAX, Addresses, Merged, Refuse, SessionId, Setting, Version
@@ -188,6 +188,8 @@ class Observed:
     """Set instead of the model while the run is paused or over."""
     memory_bytes: int | None = None
     """The syncer's setting for the memory of contributions, which all its machines share."""
+    sites: Annotated[int, Meta(ge=1, le=LEARNERS_MAX)] = 1
+    """The expected number of learners, which decides the default of that memory."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Mapping
-from dataclasses import asdict, dataclass, field, fields, replace
+from dataclasses import asdict, dataclass, field, fields
 from math import ceil, inf
 from typing import Any, NamedTuple
 
@@ -37,7 +37,6 @@ STRETCH_MAX = 16
 """Limit on the factor by which slow links lengthen the default interval."""
 INTERVAL_MAX = STRETCH_MAX * INTERVAL
 LR_SCALE_MIN = 0.001
-LR_FACTOR_MAX = 2.0
 LEARNERS_MAX = 4096
 SHARDS_MAX = 1024
 STEPS_MAX = 10**12
@@ -104,6 +103,10 @@ class Length(NamedTuple):
         """Value of the field that is set, or 0 if there is none."""
         return max(self)
 
+    def check(self) -> None:
+        """Raise ConfigError if several fields are set, or one is out of range."""
+        length_of(**{unit: value for unit, value in self._asdict().items() if value})
+
     def in_steps(self, step_tokens: float, step_epochs: float) -> float:
         """Convert this length to steps, given the whole fleet's work in one step. Returns inf if that is 0."""
         if self.tokens:
@@ -156,10 +159,6 @@ class Method:
     quorum: int | None = setting(
         "K: number of learners that a merge needs. Default: half of those that keep up with the fastest."
     )
-    batch_tokens: int | None = setting(
-        "Tokens in one step of the run. Smaller batches count as part of a step. Default: up to an equal share "
-        "of the recipe's batch or, without a recipe, the batch of the strongest learner at the start."
-    )
     fragments: int | None = setting(
         "P: parts of the model, merged in turn. Default: 1 for diloco, otherwise a number that splits the model evenly."
     )
@@ -208,7 +207,7 @@ def check_given_rates(given: Mapping[str, Any]) -> None:
 
 
 def settings_of(method: Method, *, learners: int, counted_as: str = "learners") -> dict[str, Any]:
-    """Return the fields of RunConfig that do not depend on the model.
+    """Return the settings that do not depend on the model.
 
     Args:
         method: The user's settings.
@@ -236,25 +235,16 @@ def settings_of(method: Method, *, learners: int, counted_as: str = "learners") 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RunConfig(Method):
-    """The complete settings of a run, on which learners and syncer agree. Checked when constructed."""
+    """The settings of the method, on which learners and syncer agree. Checked when constructed. See also `Plan`."""
 
     run_id: str
     """Random name of the run. Learners of other runs are refused."""
-    steps: int
-    """Length of the run in steps, rounded up to whole slots when constructed."""
-    tokens: int = 0
-    """Length of the run in tokens of all learners together."""
-    epochs: float = 0.0
-    """Length of the run in passes of the whole fleet over the data. Two of the three lengths are 0."""
-    learners: int = 1
-    """Expected number of learners. Training begins when this many are ready, or `start_wait_ns` after the first."""
     seed: int = 0
     """Not used by Atoll; recorded for experiments."""
     # These are the defaults of Method's fields. Here, 0, "" and AUTO_RATE leave the choice to Atoll.
     fragments: int = field()
     interval: int = field()
     quorum: int = 0
-    batch_tokens: int = 0
     overlap: int = 2
     merge: str = ""
     weighting: str = "auto"
@@ -282,30 +272,12 @@ class RunConfig(Method):
     """Largest factor by which the syncer may lengthen the interval for slow links."""
     keep_recipe: int = 0
     """Switch (0 or 1) to keep the script's batch, optimizer and steps, and the default interval even in short runs."""
-    recipe_batch_tokens: int = 0
-    """The value of `--recipe-batch-tokens`, or 0. See also `tuned_batch_tokens`."""
-    declared_batch_tokens: int = 0
-    """The batch of the recipe that the learners' program declares, or 0 (protocol/declared_recipe.py)."""
-    declared_tokens: int = 0
-    """The length of that recipe, or 0. The run has another length if the user gives one."""
-    script_length: float = 0.0
-    """Length that a script without a recipe last requested, in the run's unit; 0 if unknown. It reveals an edit."""
-    newest_stage: int = 0
-    """The highest number of a stage so far (protocol/stages.py). A rollback does not lower it."""
     adopt: int = 0
     """Switch (0 or 1) to begin with a checkpoint of plain training, at its position. A fork inherits it."""
     first_run_id: str = ""
     """In a fork, the id of the run with which its training began."""
     parent_run_id: str = ""
     """In a fork, the id of the run from which it was copied. Atoll 0.10 did not store it."""
-    has_muon: int = 0
-    """Whether (0 or 1) Muon trains some of the first learner's parameters."""
-    steps_per_epoch: int = 0
-    """Optimizer steps in one pass over the first learner's loader; 0 if its script did not declare them."""
-    batch_divisor: int = 1
-    """Number by which Trainers divide their gradient accumulation."""
-    lr_factor_max: float = 1.0
-    """Largest factor by which the syncer may raise the learners' learning rate."""
     lr_scale: float = 1.0
     """An operator's factor on the learning rate of all learners."""
     stale_max: int = 6
@@ -337,8 +309,6 @@ class RunConfig(Method):
         self._check_mode()
         self._check_times()
         self._check_rates()
-        slots = min(ceil(self.steps / self.slot_steps), STEPS_MAX // self.slot_steps)
-        object.__setattr__(self, "steps", slots * self.slot_steps)
 
     def _check_bits(self) -> None:
         if self.bits and self.bits not in BITS:
@@ -350,15 +320,6 @@ class RunConfig(Method):
             )
 
     def _check_counts(self) -> None:
-        given_lengths = {unit: value for unit, value in self.length._asdict().items() if value}
-        if length_of(**given_lengths) == NO_LENGTH:
-            check_between("steps", self.steps, 1, STEPS_MAX)  # This reports the missing length.
-        check_between("batch_tokens", self.batch_tokens, 0, COUNT_MAX)
-        check_between("recipe_batch_tokens", self.recipe_batch_tokens, 0, COUNT_MAX)
-        check_between("declared_batch_tokens", self.declared_batch_tokens, 0, COUNT_MAX)
-        check_between("declared_tokens", self.declared_tokens, 0, COUNT_MAX)
-        check_between("script_length", self.script_length, 0, COUNT_MAX)
-        check_between("newest_stage", self.newest_stage, 0, COUNT_MAX)
         check_between("seed", self.seed, -SEED_MAX, SEED_MAX)
         check_between("fragments", self.fragments, 1, FRAGMENTS_MAX)
         if self.interval < 1 or self.interval % self.fragments:
@@ -368,18 +329,13 @@ class RunConfig(Method):
             )
         check_between("interval", self.interval, 1, STEPS_MAX)
         check_between("overlap", self.overlap, 0, STEPS_MAX)
-        check_between("learners", self.learners, 1, LEARNERS_MAX)
         check_between("shards", self.shards, 1, SHARDS_MAX)
-        if self.quorum < 0 or self.quorum > self.learners:
-            raise ConfigError(f"quorum={self.quorum} must be between 1 and learners={self.learners}")
+        check_between("quorum", self.quorum, 0, LEARNERS_MAX)
         check_between("downloads_max", self.downloads_max, 1, FRAGMENTS_MAX)
         check_between("stretch_max", self.stretch_max, 1, 1 if self.locked else INTERVAL_MAX)
-        check_between("steps_per_epoch", self.steps_per_epoch, 0, STEPS_MAX)
-        check_between("batch_divisor", self.batch_divisor, 1, LEARNERS_MAX)
         check_between("band_rows", self.band_rows, 2, BAND_ROWS[-1])
         check_between("update_ratio_gate", self.update_ratio_gate, 0, 1)
         check_between("saves_traffic", self.saves_traffic, 0, 1)
-        check_between("has_muon", self.has_muon, 0, 1)
         check_between("adopt", self.adopt, 0, 1)
         check_between("keep_recipe", self.keep_recipe, 0, 1)
         check_between("exclusion", self.exclusion, 0, 1)
@@ -409,8 +365,6 @@ class RunConfig(Method):
             raise ConfigError(f"outer_lr={self.outer_lr} must be above 0 and at most {OUTER_LR_MAX:g}")
         if not 0 <= self.outer_momentum < 1 and self.outer_momentum != AUTO_RATE:
             raise ConfigError(f"outer_momentum={self.outer_momentum} must be at least 0 and below 1")
-        if not 1 <= self.lr_factor_max <= LR_FACTOR_MAX:
-            raise ConfigError(f"lr_factor_max={self.lr_factor_max} must be between 1 and {LR_FACTOR_MAX:g}")
         if not LR_SCALE_MIN <= self.lr_scale <= 1:
             raise ConfigError(f"lr_scale={self.lr_scale} must be between {LR_SCALE_MIN:g} and 1")
         if not 0 <= self.spectral_power <= 1:
@@ -421,15 +375,6 @@ class RunConfig(Method):
             raise ConfigError(f"average_rate={self.average_rate} must be above 0 and at most 1")
 
     @property
-    def length(self) -> Length:
-        """The length with which the run began."""
-        return Length(self.steps, self.tokens, self.epochs)
-
-    def with_length(self, length: Length) -> RunConfig:
-        """Return these settings with another length, rounded up to whole slots."""
-        return replace(self, **length._asdict())
-
-    @property
     def is_fork(self) -> bool:
         return self.first_run_id != ""
 
@@ -437,22 +382,6 @@ class RunConfig(Method):
     def order_id(self) -> str:
         """The name from which the order of the data follows. A fork keeps that of its parent."""
         return self.first_run_id if self.is_fork else self.run_id
-
-    @property
-    def tuned_batch_tokens(self) -> int:
-        """The batch for which the recipe was tuned, or 0 if hyperparameters are not translated."""
-        return self.recipe_batch_tokens if self.recipe_batch_tokens else self.declared_batch_tokens
-
-    @property
-    def share_tokens(self) -> float:
-        """An equal share of the recipe's batch for each expected learner."""
-        return self.tuned_batch_tokens / self.learners
-
-    def run_batch_tokens(self, fleet_batch_tokens: float) -> float:
-        """Return the tokens in one step of the run: the user's setting, the fleet's batch, a recipe's share, or 0."""
-        if self.batch_tokens:
-            return self.batch_tokens
-        return fleet_batch_tokens if fleet_batch_tokens else self.share_tokens
 
     @property
     def locked(self) -> bool:
@@ -512,15 +441,20 @@ class RunConfig(Method):
         """Most steps of a contribution whose norm is comparable to the others'. A longer one may have a larger norm."""
         return COMPARABLE_INTERVALS * self.interval
 
-    @property
-    def slots(self) -> int:
-        """Most slots before the final round. A run by tokens or epochs, or with a stretched interval, needs fewer."""
-        return (self.steps or STEPS_MAX) // self.slot_steps
+    def slots_in(self, length: Length) -> int:
+        """Return the most slots before the final round. Tokens, epochs or a stretched interval need fewer."""
+        slots_max = STEPS_MAX // self.slot_steps
+        return min(ceil(length.steps / self.slot_steps), slots_max) if length.steps else slots_max
+
+    def in_whole_slots(self, length: Length) -> Length:
+        """Return the length that the run really has: steps are rounded up."""
+        return Length(steps=self.slots_in(length) * self.slot_steps) if length.steps else length
 
     def slot_limit(self, slot: int, progress: float, length: Length) -> int:
-        """Return the highest possible regular slot. After an extension or a rollback, it can exceed `self.slots`."""
-        remaining_slots = round((1 - progress) * length.steps / self.slot_steps)
-        return max(self.slots, slot + remaining_slots)
+        """Return the highest possible regular slot. After an extension or a rollback, it can exceed `slots_in`."""
+        slots = self.slots_in(length)
+        remaining_slots = round((1 - progress) * slots) if length.steps else 0
+        return max(slots, slot + remaining_slots)
 
     def fragment_of(self, slot: int) -> int:
         """Return the fragment that a slot serves."""
@@ -551,7 +485,6 @@ class RunConfig(Method):
     @classmethod
     def from_dict(cls, values: dict[str, Any]) -> RunConfig:
         """Read the result of `to_dict`. Raises ConfigError for an unknown or ill-typed key."""
-        values = {name: value for name, value in values.items() if name != "checkpoint_offset"}  # Atoll 0.10 had it.
         known = {field.name: field for field in fields(cls)}
         kinds: dict[str, type | tuple[type, ...]] = {"str": str, "int": int, "float": (int, float)}
         for name, value in values.items():
@@ -560,7 +493,7 @@ class RunConfig(Method):
             type_name = str(known[name].type)
             if not isinstance(value, kinds[type_name]) or isinstance(value, bool):
                 raise ConfigError(f"setting {name}={value!r} must be of type {type_name}")
-        missing = [name for name in ("run_id", "steps", "fragments", "interval") if name not in values]
+        missing = [name for name in ("run_id", "fragments", "interval") if name not in values]
         if missing:
             raise ConfigError(f"setting {missing[0]!r} is missing")
         return cls(**values)
@@ -579,12 +512,11 @@ def downloads_max_of(layout: Layout) -> int:
 
 
 def with_changes(config: RunConfig, changes: Iterable[tuple[str, int | float]]) -> RunConfig:
-    """Return the settings with the changes that the tape has accepted."""
-    return RunConfig.from_dict(config.to_dict() | dict(changes))
+    """Return the settings with the changes that the tape has accepted. A length among them belongs to the plan."""
+    settings = {name: value for name, value in changes if name not in Length._fields}
+    return RunConfig.from_dict(config.to_dict() | settings)
 
 
-def rest_of(length: Length, progress: float) -> str:
-    """Return the option for what remains of a run, such as "--steps 400". It is never zero."""
-    unit = length.unit
-    rest = length.amount * max(1 - progress, 0.01)
-    return f"--epochs {rest:.3g}" if unit == "epochs" else f"--{unit} {ceil(rest)}"
+def length_in(changes: Iterable[tuple[str, int | float]]) -> Length:
+    """Return the length among these changes, or NO_LENGTH. Raises ConfigError if it is invalid."""
+    return length_of(*map(dict(changes).get, Length._fields))

@@ -1,7 +1,7 @@
 """The data-parallel recipe of a program or a loop, which a run follows with any fleet (R46).
 
 1. Before a site joins, it fetches the run's `RecipeOptions`, and chooses its share of the batch.
-2. When it joins, it sends a `DeclaredRecipe`. The first one sets the run's recipe, and all others must agree.
+2. When it joins, it sends a `DeclaredRecipe`. It is part of the site's proposal for the plan (plan.py).
 3. The syncer translates the optimizer to each site's batch, and ends the run after the recipe's tokens.
 
 All counts are in the config's unit, which includes padding and masked tokens.
@@ -14,12 +14,12 @@ from typing import Annotated, NamedTuple
 from msgspec import Meta
 
 from atoll.common.limits import COUNT_MAX, NAME_PATTERN, Count
-from atoll.protocol.config import LEARNERS_MAX, Length, RunConfig
+from atoll.protocol.config import LEARNERS_MAX, RunConfig
+from atoll.protocol.plan import PlanOptions
 
 Tokens = Annotated[int, Meta(ge=1, le=COUNT_MAX)]
-RunId = Annotated[str, Meta(pattern=f"^({NAME_PATTERN})?$")]
-NEW_RECIPE_COMMAND = "`atoll resume RUN --new-recipe`"
-OTHER_RECIPE = f"give this site the run's value, or first permit the change with {NEW_RECIPE_COMMAND}"
+RunId = Annotated[str, Meta(pattern=rf"^(?!\.)({NAME_PATTERN})?\Z")]
+"""Sites use it as the name of a folder."""
 OUTDATED_SHARE = "the run's options have changed since this site started; restart the site"
 
 
@@ -27,7 +27,7 @@ class RecipeOptions(NamedTuple):
     """[divides, learners, batch_tokens, awaits_checkpoint, run_id, parent_run_id]: what a site needs before joining."""
 
     divides: bool = False
-    """Whether sites divide their batch. They do not with `--keep-recipe`, or by epochs without a stated batch."""
+    """Whether sites divide their batch. They do not with `--keep-recipe`."""
     learners: Annotated[int, Meta(ge=1, le=LEARNERS_MAX)] = 1
     """The value of `--expected-learners`."""
     batch_tokens: Count = 0
@@ -55,54 +55,25 @@ class OptionsAnswer(NamedTuple):
 class DeclaredRecipe(NamedTuple):
     """[tokens, batch_tokens, own_batch_tokens, learners]: a recipe's length and batch, and one site's share."""
 
-    tokens: Tokens
+    tokens: Count
+    """0 if the script states its length in epochs, or not at all."""
     batch_tokens: Tokens
     own_batch_tokens: Tokens
     learners: Count = 0
     """The number of learners for which the share was chosen; 0 if it is unknown."""
 
 
-def recipe_options_of(config: RunConfig, *, has_model: bool = False) -> RecipeOptions:
+def recipe_options_of(config: RunConfig, options: PlanOptions, *, has_model: bool = False) -> RecipeOptions:
     """Return the options that a site needs before it joins."""
-    divides_epochs_instead = config.epochs and not config.recipe_batch_tokens
-    divides = not config.keep_recipe and not divides_epochs_instead
     awaits_checkpoint = config.adopt == 1 and not has_model
     parent = config.parent_run_id or config.first_run_id
-    return RecipeOptions(divides, config.learners, config.recipe_batch_tokens, awaits_checkpoint, parent_run_id=parent)
+    divides = not config.keep_recipe
+    return RecipeOptions(divides, options.sites, options.batch_tokens, awaits_checkpoint, parent_run_id=parent)
 
 
-def is_share_outdated(config: RunConfig, recipe: DeclaredRecipe | None) -> bool:
+def is_share_outdated(options: RecipeOptions, recipe: DeclaredRecipe | None) -> bool:
     """Return whether a site has divided its batch by options that the run no longer has."""
     if recipe is None:
         return False
-    options = recipe_options_of(config)
     has_other_batch = options.batch_tokens not in (0, recipe.batch_tokens)
     return not options.divides or has_other_batch or recipe.learners not in (0, options.learners)
-
-
-def describe_recipe(tokens: int, batch_tokens: int) -> str:
-    """Return a text such as "240 steps of 512 tokens"."""
-    return f"{round(tokens / batch_tokens, 1):,.15g} steps of {batch_tokens:,} tokens"
-
-
-def recipe_conflict(config: RunConfig, recipe: DeclaredRecipe) -> str | None:
-    """Return why a site's recipe does not fit the run's current settings, with a remedy; None if it fits."""
-    if not config.tuned_batch_tokens:
-        return (
-            "this site has divided its recipe's batch, but the run began without a recipe; pass --private-data if the "
-            f"other sites do, or give the run this recipe with {NEW_RECIPE_COMMAND}"
-        )
-    if recipe.batch_tokens != config.tuned_batch_tokens:
-        return (
-            f"the recipe's batch is {config.tuned_batch_tokens:,} tokens in the run and {recipe.batch_tokens:,} in the "
-            f"learner; {OTHER_RECIPE}"
-        )
-    if config.declared_tokens in (0, recipe.tokens):
-        return None
-    asked = Length(tokens=recipe.tokens) if config.tokens else Length(steps=recipe.tokens // recipe.batch_tokens)
-    if config.declared_tokens < recipe.tokens and asked.amount <= config.length.amount:
-        return None  # The run was extended to this recipe, or beyond.
-    return (
-        f"the recipe has {describe_recipe(config.declared_tokens, recipe.batch_tokens)} in the run and "
-        f"{describe_recipe(recipe.tokens, recipe.batch_tokens)} in the learner; {OTHER_RECIPE}"
-    )

@@ -40,6 +40,11 @@ class InitialWeights:
     """That step as a share of the script's length; 0 if it is unknown."""
 
     @property
+    def is_pretrained(self) -> bool:
+        """Whether the program is known to begin a new training with the weights of an earlier one."""
+        return self.origin in (WeightsOrigin.LOADED, WeightsOrigin.MISSING) and not self.step
+
+    @property
     def can_be_adopted(self) -> bool:
         """Whether these are the weights of a half-finished training."""
         return self.step > 0 and self.origin is not WeightsOrigin.MISSING

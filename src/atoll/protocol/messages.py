@@ -27,10 +27,12 @@ from atoll.common.limits import (
     PerFragment,
     Word,
 )
+from atoll.method.inner_lr import LR_FACTOR_MAX
 from atoll.method.translation import BATCH_RATIO_MAX
-from atoll.protocol.config import INTERVAL_MAX, LR_FACTOR_MAX, LR_SCALE_MIN, NO_LENGTH, SHARDS_MAX, STEPS_MAX, Length
+from atoll.protocol.config import INTERVAL_MAX, LR_SCALE_MIN, NO_LENGTH, SHARDS_MAX, STEPS_MAX, Length
 from atoll.protocol.file_messages import FilesGranted, FilesRequest
 from atoll.protocol.initial_weights import UNKNOWN_WEIGHTS, InitialWeights
+from atoll.protocol.plan import NO_PLAN, Plan, Proposal
 from atoll.protocol.problems import Problems
 from atoll.protocol.reasons import OutcomeKind, Reason
 from atoll.protocol.recipe import FIXED_RECIPE, Recipe
@@ -154,7 +156,7 @@ class Progress(NamedTuple):
     slowest: bool = False
     """Whether the receiver is the learner with the fewest passes over its private data."""
     lr_factor: Annotated[float, Meta(ge=1, le=LR_FACTOR_MAX)] = 1.0
-    """Factor by which all learners raise their learning rate in a short run."""
+    """Factor by which the receiver raises its learning rate in a short run."""
     begun: bool = True
     """Whether learners may make steps."""
     batch_ratio: Annotated[float, Meta(ge=1, le=BATCH_RATIO_MAX)] = 1.0
@@ -258,6 +260,17 @@ class Hello:
     """Number of the newest checkpoint in the script's folder."""
     version: Word = ""
     """The learner's version of Atoll."""
+    age_ns: Count = 0
+    """Time since the script has called `join`. An older script cannot have read a newer config."""
+
+    @property
+    def proposal(self) -> Proposal:
+        """The plan that the script states."""
+        declared = self.recipe.declared
+        if declared is None:
+            return Proposal(self.length, 0, self.extra)
+        length = Length(tokens=declared.tokens) if declared.tokens else self.length
+        return Proposal(length, declared.batch_tokens, self.extra)
 
 
 @dataclass(frozen=True, slots=True)
@@ -413,6 +426,7 @@ class Welcome:
     holder: Word = ""
     """Random name of this syncer, which distinguishes two that claim the same term. Set by the driver."""
     progress: Progress = NO_PROGRESS
+    plan: Plan = NO_PLAN
 
 
 @dataclass(frozen=True, slots=True)
@@ -432,10 +446,12 @@ class RefusalKind(StrEnum):
     - `run`: The syncer serves another run.
     - `protocol`: The learner has another version of Atoll, or has sent an invalid message.
     - `layout`: The learner's model differs from the run's.
-    - `recipe`: The learner's recipe or checkpoint does not fit the run, or the run's recipe has changed.
+    - `checkpoint`: The learner's checkpoint does not fit the run.
+    - `other_plan`: The learner's script does not fit the run's plan. Either may be edited, so its launcher retries.
+    - `new_plan`: The owner changes the plan, so the script must restart and read its config again.
     - `name`: A live learner has this name.
     - `token`: The token or the certificate is wrong.
-    - `settings`: The syncer has reached a limit, or the learner has used outdated options. A restart may help.
+    - `settings`: The syncer has reached a limit. A restart may help.
     - `finished`: The run is over.
     - `paused`: The run is paused. The learner waits without training, and tries again.
     - `replaced`: A newer session has the learner's name.
@@ -451,7 +467,9 @@ class RefusalKind(StrEnum):
     RUN = "run"
     PROTOCOL = "protocol"
     LAYOUT = "layout"
-    RECIPE = "recipe"
+    CHECKPOINT = "checkpoint"
+    OTHER_PLAN = "other_plan"
+    NEW_PLAN = "new_plan"
     NAME = "name"
     TOKEN = "token"
     SETTINGS = "settings"
@@ -480,7 +498,7 @@ class Refuse:
 
 
 RUN_OVER = Refuse(RefusalKind.FINISHED, "the run is over")
-RUN_PAUSED = Refuse(RefusalKind.PAUSED, "the run is paused until its owner runs `atoll resume`")
+RUN_PAUSED = Refuse(RefusalKind.PAUSED, "the run is paused by its owner")
 
 
 @dataclass(frozen=True, slots=True)

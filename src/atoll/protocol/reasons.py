@@ -108,13 +108,22 @@ class ReasonCode(StrEnum):
     DIVERGED = "diverged", "diverged", "look at its data, lower its learning rate, clip gradients"
     REPLACED = "replaced", "it was started again"
     ROLLED_BACK = "rolled_back", "the run was rolled back"
-    NEW_RECIPE = "new_recipe", "the run's recipe has changed", "restart it with the edited config"
+    NEW_RECIPE = (
+        "new_recipe",
+        "the run's plan has changed",
+        "restart it with the edited config, unless its launcher does",
+    )
     ALL_LOST = "all_lost", "the run returned to a checkpoint, because nobody held its newer model"
     EVICTED = "evicted", "evicted"
     OTHER_DATA = (
         "other_data",
         "refused, because its kind of data differs from the run's",
         "pass the same shared= on all learners, and data_weight= on all or none",
+    )
+    OTHER_UNIT = (
+        "other_unit",
+        "refused, because its steps are far larger than the recipe's batch",
+        "pass tokens to step(), in the recipe's unit",
     )
     SAME_BATCHES = "same_batches", "stopped, because it trained on the same batches", OWN_BATCHES
     LOCKED_OUT = "locked_out", "its site's ticket is no longer valid"

@@ -29,6 +29,7 @@ from atoll.errors import RunError
 from atoll.protocol import channel as wire_channel
 from atoll.protocol.config import RunConfig, with_changes
 from atoll.protocol.messages import Advice, LearnerMessage, Refuse
+from atoll.protocol.plan import options_for_rest
 from atoll.protocol.ticket import Access
 from atoll.storage.checkpoints.reopening import Reopening
 from atoll.storage.directory import terms
@@ -468,7 +469,7 @@ class SyncerServer:
         self._begin(opened)
         run_state = snapshot.run_state()
         self._notice(f"syncer {self.held.term.number} of this run resumes at slot {run_state.reached}")
-        lr_scale = dict(run_state.changes).get("lr_scale", 1)
+        lr_scale = with_changes(opened.config, run_state.changes).lr_scale
         if lr_scale != 1:
             self._notice(f"all learners multiply their learning rate by {lr_scale:g}; `atoll set` can change that")
         started = Started(
@@ -487,10 +488,11 @@ class SyncerServer:
         self._export = ModelExport(self._options.run_dir, opened, self.held, self._show)
         config = opened.config
         layout = opened.layout
-        present = with_changes(config, self._bootstrap.past.snapshot.run_state().changes)
-        memory_bytes = memory_for_contributions(self._options.memory_bytes, present, layout)
+        plan = self._bootstrap.plan
+        memory_bytes = memory_for_contributions(self._options.memory_bytes, config, layout, plan.sites)
         machine = Syncer(
             config,
+            plan,
             layout,
             memory_bytes=memory_bytes,
             cores=self._options.cores * self._options.machines,
@@ -548,9 +550,10 @@ class SyncerServer:
             await asyncio.sleep(POLL_S)
             self._tape_writer.store_soon()
         run_state = self._tape_writer.tape.stored.run_state()
-        config = with_changes(self._run.opened.config, run_state.changes)
+        config = self._run.opened.config
         layout = self._run.opened.layout
-        advice = save_locally(self._options.run_dir, config, layout, self._shards.published, run_state.progress)
+        options = options_for_rest(run_state.plan, run_state.progress)
+        advice = save_locally(self._options.run_dir, config, layout, self._shards.published, options)
         self._show(advice)
         os._exit(2)  # A normal exit would wait for threads that are stuck on the store.
 

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 
 from atoll.protocol.bulk_messages import Observed, RestoredModel
-from atoll.protocol.declared_recipe import RecipeOptions, recipe_options_of
+from atoll.protocol.declared_recipe import RecipeOptions
 from atoll.syncer.machine_runner import MachineRunner
 from atoll.syncer.options import SyncerOptions
 from atoll.syncer.persistence.bootstrap import Bootstrap, Opened
@@ -37,7 +37,7 @@ class LedRun(ServedRun):
         machine = self._runner.machine
         if self.opened is None or machine is None:
             return Observed(self.run_id, machines=self._options.machines)
-        layout = self.opened.layout.with_extra(machine.model_settings)
+        layout = self.opened.layout.with_extra(machine.plan.model_settings)
         present = replace(self.opened, config=machine.live_config, layout=layout)  # A new stage may have changed both.
         return replace(
             describe_model(self.run_id, present),
@@ -45,6 +45,7 @@ class LedRun(ServedRun):
             slot_interval_ns=machine.slots.interval_ns,
             progress=machine.slots.progress.done,
             length=machine.slots.progress.length,
+            sites=machine.plan.sites,
             restored=self._restored_model(),
             machines=self._options.machines,
             memory_bytes=self._options.memory_bytes,
@@ -52,7 +53,7 @@ class LedRun(ServedRun):
 
     def recipe_options(self) -> RecipeOptions:
         machine = self._runner.machine
-        return recipe_options_of(self._bootstrap.config) if machine is None else machine.recipe_options
+        return self._bootstrap.recipe_options if machine is None else machine.recipe_options
 
     def progress(self) -> float:
         machine = self._runner.machine

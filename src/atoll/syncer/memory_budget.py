@@ -39,26 +39,28 @@ QUEUED_ROUNDS = 1 / 3
 CONTRIBUTIONS_BYTES_MIN = 4 * GIB
 
 
-def memory_for_contributions(memory_bytes: int | None, config: RunConfig, layout: Layout) -> int:
+def memory_for_contributions(memory_bytes: int | None, config: RunConfig, layout: Layout, sites: int) -> int:
     """Return the memory in bytes that contributions may use on all machines together.
 
     `memory_bytes` is the user's setting. The default has room for a queue, and for a learner that leaves, which uploads
     all its fragments at once. Raises ConfigError if the setting is too low for one slot.
     """
     sizes = layout.payload_sizes(config.payload)
-    least_bytes = memory_bytes_min(config.learners, sizes)
+    least_bytes = memory_bytes_min(sites, sizes)
     if memory_bytes is None:
-        models = QUEUED_ROUNDS * config.learners + 1
+        models = QUEUED_ROUNDS * sites + 1
         return max(least_bytes, int(models * sum(sizes)), CONTRIBUTIONS_BYTES_MIN)
     if memory_bytes < least_bytes:
         raise ConfigError(
-            f"memory={gib(memory_bytes)} is too little: {config.learners} learners that send {gib(max(sizes))} each "
+            f"memory={gib(memory_bytes)} is too little: {sites} learners that send {gib(max(sizes))} each "
             f"need {gib(least_bytes)}; raise it, or use more fragments"
         )
     return memory_bytes
 
 
-def needed_memory_bytes(config: RunConfig, layout: Layout, placement: Placement, memory_bytes: int | None) -> int:
+def needed_memory_bytes(
+    config: RunConfig, layout: Layout, sites: int, placement: Placement, memory_bytes: int | None
+) -> int:
     """Return the peak memory of one machine with the expected learners, given the user's setting for contributions."""
     payload_sizes = layout.payload_sizes(config.payload)
     payload_bytes = sum(payload_sizes)
@@ -69,7 +71,7 @@ def needed_memory_bytes(config: RunConfig, layout: Layout, placement: Placement,
     version_bytes = STATE_BYTES * fragment_values + max(payload_sizes)
     merge_bytes = merges_at_once(layout) * version_bytes + WORKING_BYTES * fragment_values
     # A learner has at most one contribution to each fragment.
-    contribution_bytes = min(memory_for_contributions(memory_bytes, config, layout), config.learners * payload_bytes)
+    contribution_bytes = min(memory_for_contributions(memory_bytes, config, layout, sites), sites * payload_bytes)
     run_bytes = committed_bytes + chain_bytes + merge_bytes + contribution_bytes
     share = len(placement.shards) / placement.run_shards
     return int(share * run_bytes) + _process_bytes(placement)
@@ -79,9 +81,9 @@ def _process_bytes(placement: Placement) -> int:
     return PROCESS_BYTES * (1 + len(placement.workers))
 
 
-def check_memory(config: RunConfig, layout: Layout, placement: Placement, memory_bytes: int | None) -> None:
+def check_memory(config: RunConfig, layout: Layout, sites: int, placement: Placement, memory_bytes: int | None) -> None:
     """Raise RunError if this machine has too little memory for its share, or ConfigError if the setting is too low."""
-    needed_bytes = needed_memory_bytes(config, layout, placement, memory_bytes)
+    needed_bytes = needed_memory_bytes(config, layout, sites, placement, memory_bytes)
     # Unmap the buffers that wait for reuse. They would count twice below, as free and as resident memory.
     drop_spares()
     memory = free_memory()
@@ -91,8 +93,8 @@ def check_memory(config: RunConfig, layout: Layout, placement: Placement, memory
     available_bytes = memory.free_bytes + psutil.Process().memory_info().rss
     if available_bytes >= needed_bytes:
         return
-    least_gib = ceil(memory_bytes_min(config.learners, layout.payload_sizes(config.payload)) / GIB)
-    if needed_memory_bytes(config, layout, placement, least_gib * GIB) <= available_bytes:
+    least_gib = ceil(memory_bytes_min(sites, layout.payload_sizes(config.payload)) / GIB)
+    if needed_memory_bytes(config, layout, sites, placement, least_gib * GIB) <= available_bytes:
         remedy = f"let fewer uploads queue with `--memory {least_gib}GiB`"
     else:
         machines = _machines_needed(placement, needed_bytes, available_bytes)

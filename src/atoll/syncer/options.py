@@ -9,9 +9,11 @@ from pathlib import Path
 
 from atoll.common.bucket import Location
 from atoll.common.cores import usable_cores
-from atoll.protocol.config import LEARNERS_MAX, Length, RunConfig
+from atoll.protocol.config import LEARNERS_MAX, RunConfig
+from atoll.protocol.plan import PlanOptions
 from atoll.protocol.problems import Problem
 from atoll.storage.tape.records import Record
+from atoll.syncer.first_join import config_in, plan_options_in
 from atoll.syncer.serving.credentials import Credentials
 from atoll.syncer.workers.placement import Placement
 
@@ -51,12 +53,13 @@ class SyncerOptions:
     Its settings come from run.toml. `settings` applies only if no learner had joined.
     """
     settings: Mapping[str, str | int | float]
-    """Fields of RunConfig.
+    """The owner's options: for the plan (first_join.py), and fields of RunConfig.
 
     Without `run_id` it is random; without `fragments` and `shards`, these depend on the first learner's model.
     """
     config: RunConfig = field(init=False)
-    """The validated `settings`. If the first learner decides the fragments or the length, 1 is their placeholder."""
+    """The validated `settings`. If the first learner decides the fragments, 1 is their placeholder."""
+    plan_options: PlanOptions = field(init=False)
     after_term: int | None = None
     """The term of the syncer to replace; by default, the newest term.
 
@@ -103,16 +106,9 @@ class SyncerOptions:
     versions: Mapping[str, str] = field(default_factory=dict)
     """Further versions for the first tape line, besides those of Atoll, Python and numpy."""
 
-    @property
-    def length(self) -> Length:
-        """The length in `settings`, not rounded to whole slots. NO_LENGTH leaves it to the first learner."""
-        return Length(*(self.settings.get(unit, 0) for unit in Length._fields))  # type: ignore[arg-type]
-
     def __post_init__(self) -> None:
-        settings = {"run_id": new_run_id(), "fragments": 1, **self.settings}
-        length = self.length if any(self.length) else Length(steps=1)
-        settings |= length._asdict()
-        object.__setattr__(self, "config", RunConfig.from_dict(settings))
+        object.__setattr__(self, "config", config_in({"run_id": new_run_id(), **self.settings}))
+        object.__setattr__(self, "plan_options", plan_options_in(self.settings))
 
     def placement_for(self, config: RunConfig) -> Placement:
         """Return this machine's share of a run."""

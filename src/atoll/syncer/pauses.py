@@ -46,7 +46,7 @@ class Pauses:
         self.is_requested = True
         if self.exit_status is None:
             self.exit_status = Interlude.PAUSED
-        self._begin_pause("atoll pause")
+        self._begin_pause("its owner has asked for it")
 
     def _on_signal(self, number: int) -> None:
         """Pause at the first signal, and exit at once at the second."""

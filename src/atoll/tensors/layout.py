@@ -56,7 +56,6 @@ CONSTANT_BYTES = {"int64": 8, "int32": 4, "int16": 2, "int8": 1, "uint8": 1, "bo
 CONSTANTS_BYTES_MAX = 1024 * 1024
 """Total size of a model's constants, which are part of the Hello message."""
 EXTRA_LENGTH_MAX = 8000
-FABRIC_PREFIX = "_forward_module."
 PARAMETER = "parameter"
 BUFFER = "buffer"
 CONSTANT = "constant"
@@ -243,9 +242,11 @@ class Layout:
     extra: str = ""
     """User-defined text that must match between all learners, in addition to the tensors."""
 
-    def with_extra(self, extra: str | None) -> Layout:
-        """Return the layout with another `extra`, or unchanged for None."""
-        return self if extra is None else replace(self, extra=extra, fingerprint=fingerprint(self.tensors(), extra))
+    def with_extra(self, extra: str) -> Layout:
+        """Return the layout with another `extra`."""
+        if extra == self.extra:
+            return self
+        return replace(self, extra=extra, fingerprint=fingerprint(self.tensors(), extra))
 
     @property
     def size(self) -> int:
@@ -459,14 +460,6 @@ def balance_warning(layout: Layout) -> str | None:
         f"fragments={len(layout.fragments)} are uneven: the largest is {layout.balance:.2f} times the mean "
         f"(at most {BALANCE_MAX} is good); the largest even number is fragments={better}"
     )
-
-
-def without_fabric_prefix(tensor: TensorSpec) -> TensorSpec:
-    """Return a tensor under the plain model's names. Version 0.9 stored those of Lightning Fabric's wrapper."""
-    if not tensor.name.startswith(FABRIC_PREFIX):
-        return tensor
-    aliases = tuple(alias.removeprefix(FABRIC_PREFIX) for alias in tensor.aliases if alias.startswith(FABRIC_PREFIX))
-    return replace(tensor, name=tensor.name.removeprefix(FABRIC_PREFIX), aliases=aliases)
 
 
 def first_difference(ours: Sequence[TensorSpec], theirs: Sequence[TensorSpec]) -> str | None:

@@ -11,14 +11,14 @@ from typing import ClassVar
 import pytest
 import torch
 
-from atoll.protocol.config import RunConfig
+from atoll.cli.rollback import checkpoints_of
 from atoll.protocol.reasons import ReasonCode
-from atoll.storage.directory.run_directory import read_settings
 from atoll.storage.tape.files import read_tape
 from atoll.storage.tape.records import ReopenedLine, SessionEndLine, SlotLine
+from atoll.storage.tape.upgrade import read_config
 from atoll.testing import witness
 from atoll.testing.lab import Lab, Setup
-from atoll.testing.story import DIVIDED_BATCH_TOKENS, EDITED_STEPS, FIRST_STEPS, STEPS, Story
+from atoll.testing.story import DIVIDED_BATCH_TOKENS, EDITED_STEPS, FIRST_STEPS, STATED_BATCH_TOKENS, STEPS, Story
 
 WARMED_UP_STEPS = 12
 """Steps after which a fresh optimizer has its full learning rate."""
@@ -63,9 +63,12 @@ class Contract:
             _check_schedule(story, site, start, witness.FIRST_ADAM, lr_scale)
         assert 0.95 < story.starts("report", "c")[-1][-1]["progress"] <= 1
 
-    def test_a_new_recipe__ends_a_site_that_still_trains__and_tells_it_why(self, story: Story) -> None:
-        assert "restart this site with the edited config" in story.outdated_output
-        assert "restarting it" not in story.outdated_output.rpartition("has permitted a new recipe")[2]
+    def test_a_new_plan__restarts_a_site__which_then_waits_with_its_old_config(self, story: Story) -> None:
+        _, restart, afterwards = story.outdated_output.partition("restarts to read its config")
+        assert restart, story.outdated_output
+        assert "in the run and" in afterwards
+        assert "Traceback" not in afterwards
+        assert "restarting it" not in afterwards
 
     def test_an_edited_config__wins_over_the_checkpoint__whose_moments_stay(self, story: Story) -> None:
         for site, start in (("a", 4), ("c", 1)):
@@ -82,7 +85,7 @@ class Contract:
     def test_the_recipe_in_a_config__is_divided__and_lasts_for_its_tokens(self, story: Story) -> None:
         run = story.lab.folder / "run"
         if not story.is_divided:
-            assert read_settings(run)["steps"] == STEPS
+            assert checkpoints_of(run)[-1].plan.length.tokens == EDITED_STEPS * STATED_BATCH_TOKENS
             assert story.batch_tokens("b") > story.batch_tokens("a")
             return
         assert [story.batch_tokens(site) for site in "abc"] == [DIVIDED_BATCH_TOKENS // 2] * 3
@@ -112,8 +115,8 @@ class Contract:
         for site, start in (("a", 1), ("c", 0)):
             adam = story.starts("adam", site)[start][2]
             report = story.starts("report", site)[start][2]
-            # Until its first report, a site that declares no recipe is assumed to have the run's batch, which is b's.
-            usual_lr = witness.LR * story.batch_ratio("b") ** (-1 / 3) / 2 * (1 - report["progress"])
+            # Until its first report, a site that declares no recipe is assumed to have an equal share.
+            usual_lr = witness.LR * 2 ** (-1 / 3) / 2 * (1 - report["progress"])
             assert adam["count"] == 2
             assert adam["lr"] == pytest.approx(0.3 * usual_lr, rel=0.1)
 
@@ -165,7 +168,7 @@ def _count_trained_tokens(story: Story) -> float:
     unreported = sum(batch["tokens"] for batch in story.starts("batch", "a")[-2]) - outdated.tokens
     lost = unreported + sum(fmean(line.lost) for line in ends)
     assert rollback.checkpoint is not None
-    fragments = RunConfig.from_dict(read_settings(run)).fragments
+    fragments = read_config(run).fragments
     kept_merges = (line for line in tape if isinstance(line, SlotLine) and line.slot <= rollback.checkpoint)
     kept = sum(work.c_tokens for line in kept_merges for work in line.merged) / fragments
     return float(kept + loaded - lost)

@@ -4,7 +4,8 @@
 2. A site with another tokenizer and one with another RoPE try to join, while b is killed and returns.
 3. The run is rolled back, with half the learning rate. a returns with its disk, and c joins without one.
 4. a saves a checkpoint, is killed, and returns. It fails at once, so its next start does not trust that checkpoint.
-5. The owner permits a new recipe. a and c restart with another length, RoPE and optimizer settings, and finish the run.
+5. The owner takes the plan of c, whose config has another length, RoPE and optimizer settings. a waits until it has
+   that config too. Both finish the run.
 """
 
 from __future__ import annotations
@@ -54,7 +55,7 @@ class Story:
         self.refusals: dict[str, str] = {}
         """The output of each wrong site, by the setting in which it differs."""
         self.outdated_output = ""
-        """The output of the site that was training when the recipe changed."""
+        """The output of the site that was training when the plan changed, and kept its old config."""
         self.rows_before_the_kill: list[tuple[int, ...]] = []
         self._saves: dict[str, set[tuple[int, int]]] = {site: set() for site in "abc"}
         """The time and the number of each checkpoint that was seen. A program may delete its older ones."""
@@ -68,8 +69,9 @@ class Story:
         self.lab.finish(self.lab.atoll("rollback", "run", "--to", str(slot), "--lr-scale", "0.5"))
         self.lab.finish(self.lab.atoll("resume", "run"))
         syncer = self._start_syncer()
-        self._train_through_a_fault(syncer)
-        self._finish_with_a_new_recipe(syncer)
+        outdated = self._train_through_a_fault(syncer)
+        edited = self._change_the_plan(outdated)
+        self._finish(syncer, edited)
 
     def _train_through_a_kill(self) -> None:
         lab = self.lab
@@ -87,7 +89,8 @@ class Story:
         for process in (*sites, syncer):
             process.wait(DEADLINE_S)
 
-    def _train_through_a_fault(self, syncer: Process) -> None:
+    def _train_through_a_fault(self, syncer: Process) -> Process:
+        """Return site a, which is still training."""
         lab = self.lab
         [a] = lab.site("a")
         [c] = lab.site("c")
@@ -100,12 +103,28 @@ class Story:
         self._train([Goal("a", 3, witness.SAVE_EVERY + 5)], syncer, *sites)
         c.send_signal(signal.SIGTERM)
         c.wait(DEADLINE_S)
-        lab.finish(lab.atoll("resume", "run", "--new-recipe"))
-        self.outdated_output = lab.output_of(a) if a.wait(DEADLINE_S) != 0 else "it has succeeded"
+        return a
 
-    def _finish_with_a_new_recipe(self, syncer: Process) -> None:
+    def _change_the_plan(self, outdated: Process) -> Process:
+        """Return site c, which has the edited config."""
         lab = self.lab
-        sites = [*lab.site("a", ranks=1, **EDITED_CONFIG), *lab.site("c", ranks=1, **EDITED_CONFIG)]
+        command = lab.atoll("resume", "run", "--new-recipe", "--from-site", "c", "--yes")
+        lab.wait_for(lambda: "waiting up to" in lab.output_of(command), "the pause", command)
+        [edited] = lab.site("c", ranks=1, **EDITED_CONFIG)
+        lab.finish(command)
+        self.outdated_output = self._end_when_refused(outdated)
+        return edited
+
+    def _end_when_refused(self, site: Process) -> str:
+        """Wait until a site exits, or waits for another config. Then end it, and return its output."""
+        self.lab.wait_for(lambda: site.poll() is not None or " waits: " in self.lab.output_of(site), "a refusal")
+        site.send_signal(signal.SIGTERM)
+        site.wait(DEADLINE_S)
+        return self.lab.output_of(site)
+
+    def _finish(self, syncer: Process, edited: Process) -> None:
+        lab = self.lab
+        sites = [*lab.site("a", ranks=1, **EDITED_CONFIG), edited]
         self._train([Goal("a", 4, 1), Goal("c", 1, 1)], syncer, *sites)
         lab.set_pace(FAST_PACE_S)
         self._wait_for(lambda: self.starts("report", "c")[-1][-1]["progress"] >= NEAR_THE_END, "most steps", *sites)
@@ -157,8 +176,7 @@ class Story:
         lab = self.lab
         wrong = {"tokenizer": lab.site("x", TOKENIZER="other"), lab.program.rope_setting: lab.site("y", THETA="500000")}
         for difference, [process] in wrong.items():
-            has_failed = process.wait(DEADLINE_S) != 0
-            self.refusals[difference] = lab.output_of(process) if has_failed else "it has trained"
+            self.refusals[difference] = self._end_when_refused(process)
 
     def starts(self, kind: str, site: str) -> list[list[Event]]:
         """Return the events of a site's first rank, for each of its starts."""

@@ -11,7 +11,7 @@ import pytest
 import yaml
 
 from atoll.common.bucket import location_of
-from atoll.storage.directory.run_directory import read_settings
+from atoll.launcher.handles.stored_run import StoredRun
 from atoll.testing.waiting import wait_for
 from tests.support.chart import CHART, Pods, first_process, of_kind, render, tool
 from tests.support.launched_runs import SCRIPT, merges, sessions
@@ -98,7 +98,7 @@ def test_learner_of_two_pods__joins_with_a_ticket__and_survives_the_loss_of_one(
     first = pods.start(job, 0)
     second = pods.start(job, 1)
     wait_for(lambda: merges(run), "a merge", of=first)
-    assert read_settings(run)["tokens"] == 2e9
+    assert StoredRun(run).plan().length.tokens == 2e9
     assert sessions(run, "first-0@berlin") == 1
     assert (tmp_path / "saved/atoll/first-0/1/logs/first-0.log").exists()
 

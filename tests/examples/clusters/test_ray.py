@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
+from atoll.launcher.handles.stored_run import StoredRun
 from atoll.protocol.messages import SessionId
-from atoll.storage.directory.run_directory import read_settings
 from atoll.testing.waiting import wait_for
 from tests.support.launched_runs import merges, sessions
 from tests.support.paths import ROOT
@@ -45,8 +45,8 @@ def test_a_lost_node__its_learner_comes_back_on_another(start_python, tmp_path: 
             return {session.name for session in taking_part()}
 
         wait_for(lambda: names() == {"l0", "l1"}, "both learners take part", deadline_s=240)
-        settings = read_settings(run)
-        assert (settings["learners"], settings["steps"]) == (2, 100_000)
+        plan = StoredRun(run).plan()
+        assert (plan.sites, plan.length.steps) == (2, 100_000)
         before = sessions(run, "l0") + sessions(run, "l1")
         first = taking_part()
         began_s = time.monotonic()

@@ -17,7 +17,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from atoll.storage.directory.run_directory import read_settings
+from atoll.launcher.handles.stored_run import StoredRun
 from atoll.testing.ports import free_port
 from atoll.testing.waiting import wait_for
 from tests.support.launched_runs import SCRIPT, merges, sessions
@@ -224,7 +224,7 @@ def test_learner_with_only_a_ticket__trains_through_both_time_limits(slurm: Slur
     ticket_file.write_text(ticket)
     job = slurm.submit_learners(ticket_file, "--run=own logs", *TRAIN, options=["--array=0"])
     wait_for(lambda: merges(run), "a merge")
-    assert read_settings(run)["tokens"] == 2e9
+    assert StoredRun(run).plan().length.tokens == 2e9
     assert (slurm.folder / "own logs/logs/test-0.log").exists()
     for process in psutil.process_iter(["cmdline"]):
         assert ticket not in str(process.info["cmdline"])

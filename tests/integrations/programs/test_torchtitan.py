@@ -225,10 +225,12 @@ def test_plain_training__is_adopted__doubles_its_batch__forks_a_cooldown__and_re
             (tmp_path / f"{name}.0.steps").unlink()
         return found
 
-    def start_sites(run: str, recipe: dict, names: str = "ab") -> list:
+    def start_sites(run: str, recipe: dict, names: str = "ab", *, is_new: bool = False) -> list:
         (tmp_path / "pace").write_text("1.5")
         ticket = (tmp_path / run / "ticket").read_text()
         sites = [titan("staged", ATOLL_JOIN=ticket, ATOLL_NAME=name, **recipe) for name in names]
+        if is_new:
+            output_of(start_atoll("resume", run, "--new-recipe", "--yes"))
         wait_for(lambda: all(steps_of(tmp_path, f"{name}.0") for name in names), "steps", of=sites[0], deadline_s=300)
         (tmp_path / "pace").write_text("0.25")
         return sites
@@ -261,13 +263,14 @@ def test_plain_training__is_adopted__doubles_its_batch__forks_a_cooldown__and_re
     syncer = start_syncer("run", "--adopt", *options)
     sites = start_sites("run", first)
     train_to(120, sites[0])
-    output_of(start_atoll("resume", "run", "--new-recipe"))
-    assert [site.wait(200) for site in sites] == [1, 1]
+    for site in sites:  # Their config is in their environment, so a restart would not read the edited one.
+        site.terminate()
+        site.wait(200)
     adopted = take_steps("a", "b")
     assert [(steps[0]["position"], steps[0]["adam_steps"]) for steps in adopted].count((60, 60)) >= 1
     assert max(steps[0]["loss"] for steps in adopted) < before_atoll[59]["loss"] + 0.5
 
-    sites = start_sites("run", doubled)
+    sites = start_sites("run", doubled, is_new=True)
     train_to(85, sites[0])
     output_of(start_atoll("fork", "run", "cooldown"))
     forked_at = checkpoints_of(tmp_path / "cooldown")[0].tokens / 128
@@ -279,7 +282,7 @@ def test_plain_training__is_adopted__doubles_its_batch__forks_a_cooldown__and_re
 
     parents_files = {path: path.stat().st_mtime_ns for path in tmp_path.glob("outputs/[ab]/checkpoint/**/*.*")}
     syncer = start_syncer("cooldown")
-    for process in (*start_sites("cooldown", cooldown), syncer):
+    for process in (*start_sites("cooldown", cooldown, is_new=True), syncer):
         output_of(process)
     branch = take_steps("a", "b")
     assert parents_files == {path: path.stat().st_mtime_ns for path in parents_files}
@@ -298,7 +301,7 @@ def test_plain_training__is_adopted__doubles_its_batch__forks_a_cooldown__and_re
         assert all(step["lr"] == pytest.approx(rates[step["position"]]) for steps in stage for step in steps)
 
     output_of(start_atoll("fork", "run", "leaving", "--at", str(checkpoints_of(tmp_path / "run")[-3].slot)))
-    syncer = start_syncer("leaving", "--expected-learners", "1")
+    syncer = start_syncer("leaving", "--expected-learners", "1", "--steps", "200")
     longer = doubled | {"steps": 200}
     [site] = start_sites("leaving", longer, "a")
     for process in (start_atoll("stop", "leaving"), site, syncer):
@@ -319,7 +322,7 @@ def test_plain_training__is_adopted__doubles_its_batch__forks_a_cooldown__and_re
 def test_a_finished_run__continues_with_its_optimizer(titan, start_atoll, tmp_path: Path) -> None:
     output_of(titan("staged", steps=24, BATCH="32", DECAY="0.1"))
     first_steps = len(steps_of(tmp_path))
-    output_of(start_atoll("resume", "run", "--new-recipe"))
+    output_of(start_atoll("resume", "run", "--new-recipe", "--steps", "96", "--yes"))
     output = output_of(titan("staged", steps=96, BATCH="32", DECAY="0.1"))
     assert "restarting" not in output
     assert steps_of(tmp_path)[first_steps]["adam_steps"] == first_steps
@@ -331,9 +334,11 @@ def test_a_longer_context__keeps_the_model__the_optimizer__and_the_data_position
 ) -> None:
     output_of(titan("context", steps=96, SEQ_LEN="16", THETA="500000"))
     short_steps = steps_of(tmp_path)
-    output_of(start_atoll("resume", "run", "--new-recipe"))
-    output = output_of(titan("context", steps=192, SEQ_LEN="32", THETA="2000000"))
-    assert "rope.theta=2000000 instead of 500000" in output
+    output_of(start_atoll("resume", "run", "--new-recipe", "--steps", "192", "--yes"))
+    site = titan("context", steps=192, SEQ_LEN="32", THETA="2000000")
+    assert any("waits: " in line and "rope.theta" in line for line in site.stdout)
+    assert "rope.theta=2000000 instead of 500000" in output_of(start_atoll("resume", "run", "--new-recipe", "--yes"))
+    output = output_of(site)
     assert "new source" not in output
     long_steps = steps_of(tmp_path)[len(short_steps) :]
     assert len(long_steps) == pytest.approx(96, abs=6)

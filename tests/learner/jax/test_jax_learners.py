@@ -129,7 +129,14 @@ def test_two_jax_learners__one_is_killed__and_pytorch_is_refused(install, tmp_pa
 
 @pytest.mark.parametrize("plain_on", [pytest.param("cpu", marks=pytest.mark.slow), "none"], ids=["plain", "background"])
 def test_jax__with_donated_sharded_and_stacked_arrays__never_recompiles(start, start_python, plain_on) -> None:
-    settings = {"steps": 240, "interval": 24, "fragments": 3, "batch_tokens": 1, "recipe_batch_tokens": 8}
+    settings = {
+        "tokens": 240,
+        "interval": 24,
+        "fragments": 3,
+        "learners": 8,
+        "start_wait_ns": 0,
+        "recipe_batch_tokens": 8,
+    }
     address = address_of(start("syncer", settings=settings))
     output_of(
         start_python("-m", "tests.learner.jax.jax_checks", "run/model/model.safetensors", plain_on, ATOLL_JOIN=address)

@@ -27,7 +27,7 @@ def view(**kw: Any) -> FragmentView:
 
 
 def planner(fragments: list[FragmentView], **kw: Any) -> CapturePlanner:
-    config = RunConfig(run_id="r", steps=10_000, fragments=len(fragments), interval=3 * len(fragments), stale_max=1)
+    config = RunConfig(run_id="r", fragments=len(fragments), interval=3 * len(fragments), stale_max=1)
     base = {
         "now_ns": 10_000 * MS,
         "step_ns": 100 * MS,

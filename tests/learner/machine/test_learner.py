@@ -168,11 +168,11 @@ def test_progress__goes_on_without_a_syncer_and_waits_for_the_slots_when_it_is_b
     hand.feed(StreamLost("reset"))
     for _ in range(51):
         hand.step()
-    alone = round(hand.core.progress * hand.config.steps)
+    alone = round(hand.core.progress * hand.length.steps)
     assert alone == 51
     hand.receive(Welcome(7, 1, True, (), 3, 0, "running", (Merged(), Merged())))
     hand.step()
-    assert round(hand.core.progress * hand.config.steps) == alone, "it never falls"
+    assert round(hand.core.progress * hand.length.steps) == alone, "it never falls"
     hand.receive(Welcome(7, 1, True, (), 25, 0, "running", (Merged(), Merged())))
     hand.step()
     assert hand.core.progress == 0.51

@@ -19,7 +19,7 @@ MS = 1_000_000
 
 
 def verdicts(round_trips_ms: list[int], *, is_local: bool = False) -> list[bool]:
-    config = RunConfig(run_id="r", steps=100, fragments=2, interval=2)
+    config = RunConfig(run_id="r", fragments=2, interval=2)
     forecast = Forecast(config, Mock(), Average(0.1), is_local=is_local)
     found = []
     for slot, round_trip_ms in enumerate(round_trips_ms, 1):
@@ -43,7 +43,7 @@ def test_a_distant_site__is_remote_within_a_round() -> None:
 
 @pytest.mark.parametrize("is_local", [True, False])
 def test_slow_transfers__lower_the_bits__except_on_the_syncers_machine(is_local: bool) -> None:
-    config = RunConfig(run_id="r", steps=100, fragments=2, interval=2)
+    config = RunConfig(run_id="r", fragments=2, interval=2)
     fit = LinkFit.of(config, make_layout([TensorSpec(name, (50_000,), "float32") for name in "ab"], 2))
     link = LinkEstimate(fit, is_local=is_local)
     for direction in (link.up, link.down):

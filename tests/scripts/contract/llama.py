@@ -106,16 +106,20 @@ def with_accelerate(model):
     if (folder / "state").exists():
         accelerator.load_state(folder / "state")
     step = 0
-    for _ in run_epochs(accelerator, steps=witness.STEPS):
-        for batch in loader:
-            with accelerator.accumulate(model):
-                accelerator.backward(model(**batch).loss)
-                optimizer.step()
-                scheduler.step()
-                optimizer.zero_grad()
-            step += accelerator.sync_gradients
-            if accelerator.sync_gradients and step % witness.SAVE_EVERY == 0:
-                accelerator.save_state(folder / "state")
+    try:
+        for _ in run_epochs(accelerator, steps=witness.STEPS):
+            for batch in loader:
+                with accelerator.accumulate(model):
+                    accelerator.backward(model(**batch).loss)
+                    optimizer.step()
+                    scheduler.step()
+                    optimizer.zero_grad()
+                step += accelerator.sync_gradients
+                if accelerator.sync_gradients and step % witness.SAVE_EVERY == 0:
+                    accelerator.save_state(folder / "state")
+    except witness.FaultError as error:  # The script swallows it below, so Atoll would not see it.
+        accelerator.learner.close(error)
+        raise
     accelerator.save_state(folder / "state")
     model.eval()(**next(iter(DataLoader(Rows(4), 4))))
 

@@ -135,6 +135,7 @@ class Checkers:
             self.shadow.all_told()
         self.shadow.after(event)
         self.pace.after()
+        self.stages.check_plan()
         self.rows.check()
         self.exclusion.check()
         self.ledgers.check()

@@ -6,7 +6,7 @@ from collections import Counter
 from math import isclose
 from typing import TYPE_CHECKING
 
-from atoll.protocol.config import Length, with_changes
+from atoll.protocol.config import Length, length_in
 from atoll.protocol.messages import SessionId
 from atoll.storage.tape.records import (
     FleetLine,
@@ -34,9 +34,8 @@ class Budget:
         self._merged: Counter[SessionId] = Counter()
         """Tokens of each open session, summed over the fragments."""
         self._ended = 0.0
-        self._operator_batches: set[float] = {world.config.batch_tokens}
-        self._guessed_batches = {world.config.tuned_batch_tokens / world.config.learners}
-        self._first_slot_ns = 0
+        self._length = world.first_plan.length
+        self._factors: dict[SessionId, float] = {}
         self._floors = [0.0]
         """Merged share of the budget at each quorum."""
         self._seen: dict[tuple[SessionId, Length], float] = {}
@@ -46,14 +45,10 @@ class Budget:
         return self._data in ("private", "weighted")
 
     def read(self, record: Record) -> None:
-        if isinstance(record, SettingsLine):
-            self._operator_batches.add(dict(record.changes).get("batch_tokens", 0))
         match record:
             case FleetLine():
                 assert self._data in ("", record.data), f"the run's data was {self._data}, and is {record.data}"
                 self._data = record.data
-                self._guessed_batches.add(record.batch_tokens)
-                self._floors = [0.0] * len(self._floors)  # another batch may change the worth of merged tokens
             case SlotLine():
                 for merged in record.merged:
                     assert bool(merged.data_weight) == self.private, f"{merged.id} has the wrong kind of weight"
@@ -63,60 +58,53 @@ class Budget:
                     self._merged[outcome.id.session] -= outcome.c_tokens
                 self._floors = [0.0] * len(self._floors) if record.returned else self._floors
             case SessionEndLine():
-                worth = self._worth(record.tokens / max(1, record.steps))
                 trained = self._merged.pop(record.session, 0) + sum(record.overwritten)
-                tokens = worth * trained / self._world.config.fragments
+                tokens = trained / self._world.config.fragments
                 was_excluded = record.session.name in self._world.checkers.exclusion.ever
                 self._ended += min(tokens, record.budget_tokens) if was_excluded else tokens
             case SettingsLine() if record.progress is not None:
-                old = self._config
-                self._config = with_changes(self._config, record.changes)
-                assert isclose(record.progress * sum(self._config.length), self._progress * sum(old.length))
+                old = self._length
+                self._length = self._world.first_plan.with_length(length_in(record.changes)).length
+                assert isclose(record.progress * sum(self._length), self._progress * sum(old))
                 self._progress = record.progress
                 self._floors = [0.0] * len(self._floors)
             case QuorumLine():
                 assert self._progress <= record.progress <= 1, f"progress {record.progress} after {self._progress}"
-                if self._world.config.tokens:
+                if self._world.length.tokens:
                     self._check_spent(record)
-                if self._world.config.epochs:
-                    assert record.progress * self._world.config.epochs <= self.passes() + 1e-6, (
+                if self._world.length.epochs:
+                    assert record.progress * self._world.length.epochs <= self.passes() + 1e-6, (
                         "passes count twice (R37)"
                     )
                 self._progress = record.progress
 
     def may_be_complete(self) -> bool:
         """Return whether the learners have really computed the run's epochs or tokens."""
-        config = self._world.config
+        length = self._world.length
         tokens = sum(learner.machine.ledger.tokens for learner in self._world.sessions)
-        return 0 < config.epochs <= self.passes() + 1e-6 or 0 < config.tokens <= tokens
+        return 0 < length.epochs <= self.passes() + 1e-6 or 0 < length.tokens <= tokens
 
     def passes(self) -> float:
         """Return how often all learners together have really read their loaders."""
         return sum(each.machine.ledger.steps / (each.agent.spec.batches or 1) for each in self._world.sessions)
-
-    def _worth(self, own_batch: float) -> float:
-        batch = self._world.checkers.shadow.batch_tokens
-        return batch / own_batch if own_batch > 100 * batch > 0 else 1.0
 
     def _check_spent(self, line: QuorumLine) -> None:
         config = self._config
         ready = {member.session for member in self._world.checkers.shadow.ready()}
         least = most = self._ended
         for learner in self._world.sessions:
-            worth = self._worth(learner.agent.spec.tokens)
             merged = self._merged[learner.session] / config.fragments
-            least += worth * merged
+            least += merged
             ledger = learner.machine.ledger
             overwritten = sum(each.overwritten for each in ledger.fragments) / config.fragments
-            most += worth * (ledger.tokens if learner.session in ready else merged + overwritten)
+            most += ledger.tokens if learner.session in ready else merged + overwritten
             ready.discard(learner.session)
         if not ready:  # otherwise a rogue peer reports tokens that no learner has computed
-            limit = max(self._progress, most / config.tokens) + 1e-9
+            limit = max(self._progress, most / self._length.tokens) + 1e-9
             assert line.progress <= limit, f"progress {line.progress} counts lost work; at most {limit}"
         # A merge counts when its commit is confirmed, which is at most a round after its line was written.
-        self._floors.append(min(1.0, least / config.tokens))
-        self._first_slot_ns = self._first_slot_ns or line.now_ns
-        if line.slot > config.fragments and line.now_ns >= self._first_slot_ns + config.start_wait_ns:
+        self._floors.append(min(1.0, least / self._length.tokens))
+        if line.slot > config.fragments:
             floor = self._floors[-1 - config.fragments]
             assert line.progress >= floor - 1e-9, f"progress {line.progress}, but {floor} of the budget is merged"
 
@@ -129,11 +117,15 @@ class Budget:
         assert before <= learner.machine.progress <= 1, f"{learner.session}: progress fell from {before}"
 
     def _check_translation(self, learner: SimLearner) -> None:
-        """A learner's k follows from its own batch, or the operator's. Only an undeclared batch may be guessed."""
-        config = self._world.config
-        ratio = learner.machine.run_progress.batch_ratio
-        batches = {learner.agent.spec.tokens, *self._operator_batches}
-        if learner.agent.spec.recipe is None:
-            batches |= self._guessed_batches
-        allowed = [min(128, max(1, config.tuned_batch_tokens / batch)) for batch in batches if batch]
+        """A learner's factors follow from the plan and its own batch, whatever the other learners do."""
+        plan = self._world.first_plan
+        spec = learner.agent.spec
+        received = learner.machine.run_progress
+        batches = {spec.tokens} if spec.recipe is not None else {spec.tokens, plan.share_tokens}
+        allowed = [min(128, max(1, plan.batch_tokens / batch)) for batch in batches if batch]
+        ratio = received.batch_ratio
         assert any(isclose(ratio, k, rel_tol=0.05) for k in allowed), f"{learner.session} has k={ratio} (R46)"
+        factor = received.lr_factor
+        assert factor <= min(2, plan.sites), f"{plan.sites} sites train at {factor} times the rate"
+        if factor > 1 and learner.machine.length == self._world.length:
+            assert self._factors.setdefault(learner.session, factor) == factor, f"the rate of {learner.session} moves"

@@ -39,7 +39,6 @@ class Exclusion:
         self.ever |= self.names
         assert self.names <= self._world.faulty, f"a sound learner is excluded: {self.names}"
         assert not self.names or not (record.private or self._world.config.locked), "this run may only warn"
-        assert record.lead not in self.names, f"{record.lead} is excluded, and the lead"
 
     def merges(self, action: Merge) -> None:
         names = {each.id.session.name for each in action.inputs}

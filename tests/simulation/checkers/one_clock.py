@@ -14,13 +14,11 @@ from atoll.storage.tape.records import (
     ResumedLine,
     SlotLine,
     StartLine,
-    TrafficLine,
 )
 
 if TYPE_CHECKING:
     from tests.simulation.world import World
 
-LONG_STEPS = 768
 FRESH_ROUNDS = 6
 
 
@@ -37,8 +35,6 @@ class OneClock:
         """For each session that has been ready since the newest outage: its step in the middle of that outage."""
         self._applied: dict[int, float] = defaultdict(float)
         """How often each fragment has received that step."""
-        self._ready_max = 0
-        self._factor_max = 1.0
 
     def read(self, record: Record) -> None:
         match record:
@@ -52,9 +48,7 @@ class OneClock:
                 self._applied[record.fragment] = 0.0
             case ResumedLine():
                 self._in_outage = {}
-            case TrafficLine():
-                self._rate_fits_the_fleet(record)
-            case StartLine() if self._config.learners > 1:
+            case StartLine() if self._world.first_plan.sites > 1:
                 self._nobody_has_trained()
 
     def _find_outage(self, line: QuorumLine) -> None:
@@ -77,15 +71,6 @@ class OneClock:
                 self._applied[line.fragment] += line.scale * weight / sum(weights)
         times = self._applied[line.fragment]
         assert times < 1.001, f"fragment {line.fragment} received the work of an outage {times:.2f} times (R43)"
-
-    def _rate_fits_the_fleet(self, line: TrafficLine) -> None:
-        ready = self._world.checkers.shadow.ready()
-        factor = line.lr_factor
-        assert factor <= max(1, len(ready)), f"{len(ready)} learners train at {factor} times the rate"
-        assert factor == 1 or self._run_steps < LONG_STEPS, f"a long run trains at {factor} times the rate"
-        assert len(ready) >= self._ready_max or factor <= self._factor_max, "the loss of a learner raised the rate"
-        self._ready_max = max(self._ready_max, line.full_fleet[0])
-        self._factor_max = max(self._factor_max, factor)
 
     def _nobody_has_trained(self) -> None:
         for each in self._world.sessions:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
-from atoll.protocol.config import with_changes
+from atoll.protocol.config import length_in
 from atoll.protocol.messages import SessionId
 from atoll.protocol.reasons import ReasonCode
 from atoll.storage.tape.records import ClosedLine, OutcomeLine, PhaseLine, QuorumLine, Record, SettingsLine, SlotLine
@@ -60,7 +60,7 @@ class Pace:
         self._phase_ns = 0
         self._first_ready_ns: int | None = None
         slot_steps = world.config.interval // world.config.fragments
-        self._last = -(-world.asked_steps // slot_steps) or world.config.slots
+        self._last = -(-world.first_plan.length.steps // slot_steps) or world.slots
         """N: steps are rounded up to whole slots (R1, R22)."""
         self._length_slots = self._last
         self._stopped = False
@@ -97,7 +97,7 @@ class Pace:
             case PhaseLine():
                 self._moved(record)
             case SettingsLine() if record.progress is not None:
-                self._length_slots = with_changes(self._config, record.changes).slots
+                self._length_slots = self._config.slots_in(length_in(record.changes))
                 self._last = self._length_slots
                 self._keep_slots_for_the_rest(record.slot - 1, record.progress)
 
@@ -134,7 +134,7 @@ class Pace:
         leaving = not record.needed and self._may_skip_quorum
         assert leaving or record.needed == shadow.needed(), f"K_eff {record.needed}, by R3 {shadow.needed()}"
         votes = self._votes(number)
-        is_complete = not self._config.steps and record.progress == 1
+        is_complete = not self._world.length.steps and record.progress == 1
         assert is_complete or votes >= record.needed, f"slot {number}: {votes} of {record.needed} clocks"
         first_ns = shadow.first_ns if shadow.first_ns is not None else record.now_ns
         assert record.first_ns == first_ns, f"slot {number}: the first clock came at {first_ns}"
@@ -154,14 +154,14 @@ class Pace:
 
     def _keep_slots_for_the_rest(self, reached: int, progress: float) -> None:
         """Slots without a quorum come on top of the run's length (R31)."""
-        if self._config.steps:
+        if self._world.length.steps:
             self._last = max(self._last, reached + round((1 - progress) * self._length_slots))
 
     def _grace(self, record: QuorumLine) -> None:
         """Eq. 3, strictly below one step."""
         config = self._config
         step_ns = self._shadow.kth_step_ns()
-        is_budget_spent = config.tokens and record.progress == 1
+        is_budget_spent = self._world.length.tokens and record.progress == 1
         if config.mode != "decoupled" or step_ns is None or is_budget_spent:
             assert record.grace_ns == 0, "grace without a known step, or beyond the budget"
             return
@@ -340,9 +340,9 @@ class Pace:
         if phase == "running":
             self._note_first_ready()
             waited = self._first_ready_ns is not None and (record.now_ns >= self._first_ready_ns + config.start_wait_ns)
-            assert len(self._shadow.ready()) >= config.learners or waited, "slots began too early (R22)"
+            assert len(self._shadow.ready()) >= self._world.first_plan.sites or waited, "slots began too early (R22)"
             for member in self._shadow.members.values():
-                if config.learners > 1 and member.present and member.reported_at_ns:
+                if self._world.first_plan.sites > 1 and member.present and member.reported_at_ns:
                     member.reported_at_ns = record.now_ns
         if phase == "draining":
             assert self._last == self._world.syncer.core.slots.last, "the run ends with another slot than it should"

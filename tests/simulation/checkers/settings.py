@@ -20,7 +20,7 @@ class Settings:
     def __init__(self, world: World) -> None:
         self._world = world
         config = world.config
-        self._began = {name: getattr(config, name) for name in TUNABLE}
+        self._began = {name: value for name, value in config.to_dict().items() if name in TUNABLE}
         self._lines: list[SettingsLine] = []
         self._asked: dict[str, SettingsRequested] = {}
         self._rates: dict[int, OuterRates] = {}

@@ -156,7 +156,7 @@ class Shadow:
         """Of each contribution with an outcome: what came too late."""
         self.written: set[ContributionId] = set()
         """Their merge is being committed: their bytes are needed no more (R21)."""
-        self._lead_batch = 0.0
+        self._measured_batch = 0.0
         self.reached = self.steps = 0
         self.first_ns: int | None = None
         """When the first clock was far enough for the open slot."""
@@ -193,7 +193,7 @@ class Shadow:
     @property
     def batch_tokens(self) -> float:
         """The run's batch (R32)."""
-        return self._world.checkers.settings.now("batch_tokens") or self._lead_batch or self._world.config.share_tokens
+        return self._measured_batch or self._world.first_plan.share_tokens
 
     def needed(self, *, uploads: bool = False) -> int:
         """K_eff (R3). uploads: for collecting, where slow learners count too (R5)."""
@@ -401,7 +401,7 @@ class Shadow:
             case GrantLine():
                 self._granted(record)
             case FleetLine():
-                self._lead_batch = record.batch_tokens
+                self._measured_batch = record.batch_tokens
             case MemberLine():
                 self._moved(record)
             case ReportLine():

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from atoll.protocol.config import with_changes
+from atoll.protocol.config import length_in, with_changes
 from atoll.storage.tape.records import QuorumLine, Record, SettingsLine, SlotLine, TrafficLine
 
 if TYPE_CHECKING:
@@ -16,6 +16,7 @@ class Traffic:
 
     def __init__(self, world: World) -> None:
         self._config = world.config
+        self._length = world.length
         self.stretch = 1
         self._bits = 16 if world.config.locked else max(2, world.config.bits or 16)
         self._covered = self._stretch_slot = self._bits_slot = 0
@@ -25,8 +26,12 @@ class Traffic:
         """Stretch and bits of each regular slot."""
 
     @property
+    def _slots(self) -> int:
+        return self._config.slots_in(self._length)
+
+    @property
     def open_stretch(self) -> int:
-        left = 1 if self._over else self._config.slots - self._covered
+        left = 1 if self._over else self._slots - self._covered
         return left if left < 2 * self.stretch else self.stretch
 
     def read(self, record: Record) -> None:
@@ -35,13 +40,15 @@ class Traffic:
                 self._changed(record)
             case SettingsLine() if not record.refused:
                 self._config = with_changes(self._config, record.changes)
+                if record.progress is not None:
+                    self._length = length_in(record.changes)
             case QuorumLine():
                 stretch = self.open_stretch if record.needed else 1
                 assert record.stretch == stretch, f"slot {record.slot} is {record.stretch} times as long"
                 self.of_slot[record.slot] = record.stretch, self._bits
                 self._covered = record.steps // self._config.slot_steps
                 self._over = record.progress == 1
-                assert not self._config.steps or record.progress == self._covered / self._config.slots
+                assert not self._length.steps or record.progress == self._covered / self._slots
             case SlotLine() if record.merged:
                 assert record.bits == (16 if record.exact else self.of_slot[record.slot][1]), f"bits of {record.slot}"
                 assert record.band_rows in self._band_rows, "the tape has announced the width"
@@ -49,7 +56,6 @@ class Traffic:
     def _changed(self, line: TrafficLine) -> None:
         config = self._config
         assert bool(line.stretch_reason) == (line.stretch > 1)
-        assert 1 <= line.lr_factor <= config.lr_factor_max
         assert line.band_rows == config.first_band_rows if config.locked else line.band_rows <= config.band_rows
         self._band_rows.add(line.band_rows)
         assert 1 <= line.stretch <= config.stretch_max, "an explicit interval wins"

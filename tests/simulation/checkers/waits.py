@@ -84,7 +84,7 @@ class Waits:
         if cause == "parameters":
             assert core.ledger.steps == 0, f"{learner.session} waits for parameters in the middle of its session"
         elif cause == "start":
-            assert config.learners > 1, f"{learner.session} waits for others, and none are expected"
+            assert self._world.first_plan.sites > 1, f"{learner.session} waits for others, and none are expected"
         elif cause == "lock":
             assert config.locked, f"{learner.session} waits for others in decoupled mode"
             knows = cast("SimAgent", learner.agent).stream is None and not cast("SimAgent", learner.agent).unread

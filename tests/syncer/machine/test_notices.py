@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from itertools import permutations
 from typing import Any
 
 import pytest
@@ -13,8 +14,8 @@ from tests.support.syncer_bench import Bench
 
 
 @pytest.mark.parametrize(("tokens", "told"), [(64, 0), (100 * 101, 1), (100 * 8, 0), (1, 0)])
-def test_units__a_learner_that_counts_others_than_the_rest_is_named_once(tokens: int, told: int) -> None:
-    bench = Bench(learners=3)
+def test_units__a_learner_far_from_the_runs_batch_is_named_once(tokens: int, told: int) -> None:
+    bench = Bench(learners=2)
     for name in ("a", "b", "c"):
         bench.join(name)
     for steps in (8, 10, 12):
@@ -27,18 +28,24 @@ def test_units__a_learner_that_counts_others_than_the_rest_is_named_once(tokens:
     assert all(f"learner c reports {tokens:,} tokens per step, but the run's batch is 100" in text for text in said)
 
 
-@pytest.mark.parametrize("order", [(("c", 25_600), ("a", 100), ("b", 100)), (("a", 100), ("b", 100), ("c", 25_600))])
-def test_units__one_of_three_that_is_wrong_does_not_accuse_the_others(order) -> None:
+@pytest.mark.parametrize("order", list(permutations([("a", 100), ("b", 400), ("c", 25)])))
+def test_the_runs_batch__is_the_largest_of_the_expected_sites__and_then_final(order) -> None:
     bench = Bench(learners=3)
-    for name in ("a", "b", "c"):
-        bench.join(name)
     zeros = (0,) * bench.config.fragments
-    for steps in (8, 10, 12):
-        for name, tokens in order:
+    for name, tokens in (*order, ("unexpected", 900)):
+        bench.join(name)
+        for steps in (4, 8):
             bench.receive_from(name, Report(Counters(steps, steps * tokens, 0.0, zeros, zeros)))
-    said = [a.text for a in bench.actions if isinstance(a, Notice) and "tokens per step" in a.text]
-    assert len(said) == 1
-    assert "learner c reports 25,600" in said[0]
+    assert (bench.written(FleetLine)[-1].batch_tokens, bench.written(FleetLine)[-1].is_measured) == (400, True)
+
+
+def test_a_long_first_batch__does_not_stay_the_runs() -> None:
+    """A Trainer that groups by length begins with its longest batch."""
+    bench = Bench()
+    bench.join("a")
+    for steps, tokens in ((1, 1000), (4, 1600), (8, 2400)):
+        bench.receive_from("a", Report(Counters(steps, tokens)))
+    assert bench.written(FleetLine)[-1].batch_tokens == 400
 
 
 @pytest.mark.parametrize(
@@ -79,14 +86,14 @@ def test_impossible_counters__evict_a_learner_before_they_define_the_run(counter
     assert not bench.written(FleetLine)
 
 
-def test_an_evicted_lead__does_not_leave_its_batch_behind() -> None:
+def test_an_evicted_learner__does_not_leave_its_batch_behind() -> None:
     bench = Bench()
     bench.join("a")
     for steps in (2, 1):
-        bench.receive_from("a", Report(Counters(steps, steps)))
+        bench.receive_from("a", Report(Counters(steps, 1000 * steps)))
     bench.join("b")
     bench.report("b", 2)
-    assert [line.batch_tokens for line in bench.written(FleetLine) if line.lead] == [1, 100]
+    assert [line.batch_tokens for line in bench.written(FleetLine) if line.batch_tokens] == [1000, 100]
 
 
 def test_notes__are_shown_once__and_waste_once_for_each_learner() -> None:

@@ -167,7 +167,7 @@ def test_shard_dies__work_of_a_session_that_ended_is_missed__that_of_others_goes
 
 def test_shard_dies__before_version_0_is_saved__it_is_asked_for_anew() -> None:
     bench = Bench(learners=1, shards=2, join=joined)
-    bench.core = Syncer(bench.config, bench.layout, shards=2, join=joined)
+    bench.core = Syncer(bench.config, bench.plan, bench.layout, shards=2, join=joined)
     bench.feed(Started(1, has_init=False))
     bench.hello("a")
     [first] = bench.sent_to("a", SeedRequest)

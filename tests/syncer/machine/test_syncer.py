@@ -245,7 +245,7 @@ def test_contribution__of_tokens_that_were_merged_already_puts_the_peer_out() ->
 
 def unseeded(*names: str) -> Bench:
     bench = Bench(learners=2)
-    bench.core = Syncer(bench.config, bench.layout)
+    bench.core = Syncer(bench.config, bench.plan, bench.layout)
     bench.feed(Started(1, has_init=False))
     for name in names:
         bench.hello(name)

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
 from atoll.errors import ConfigError
-from atoll.protocol.config import RunConfig
+from atoll.protocol.config import Length, RunConfig
+from atoll.protocol.plan import Plan
 from atoll.storage.tape.records import QuorumLine, SettingsLine, SlotLine
 from atoll.syncer.machine.events import SettingsRequested
 from atoll.syncer.machine.slots.tuning import apply_changes
@@ -13,7 +16,8 @@ from simulator.specs import MS, LearnerSpec, S
 from tests.simulation.world import World
 from tests.support.syncer_bench import Bench
 
-CONFIG = RunConfig(run_id="r", steps=100, fragments=2, interval=4, learners=3)
+CONFIG = RunConfig(run_id="r", fragments=2, interval=4)
+PLAN = Plan(length=Length(steps=100), sites=3)
 
 
 @pytest.mark.parametrize(
@@ -30,14 +34,22 @@ CONFIG = RunConfig(run_id="r", steps=100, fragments=2, interval=4, learners=3)
 )
 def test_tuned__says_value_rule_and_remedy(changes, text) -> None:
     with pytest.raises(ConfigError, match=text):
-        apply_changes(CONFIG, changes)
+        apply_changes(CONFIG, PLAN, changes)
 
 
 def test_tuned__modes_that_wait_for_all_have_no_quorum() -> None:
-    locked = RunConfig(run_id="r", steps=100, fragments=2, interval=4, learners=3, mode="streaming")
+    locked = RunConfig(run_id="r", fragments=2, interval=4, mode="streaming")
     with pytest.raises(ConfigError, match="quorum=1 does nothing in mode=streaming"):
-        apply_changes(locked, {"quorum": 1})
-    assert apply_changes(locked, {"outer_lr": 0.5}).outer_lr == 0.5
+        apply_changes(locked, PLAN, {"quorum": 1})
+    assert apply_changes(locked, PLAN, {"outer_lr": 0.5}) == (replace(locked, outer_lr=0.5), PLAN)
+
+
+def test_steps__extend_a_plan_in_tokens__by_its_batch() -> None:
+    plan = Plan(length=Length(tokens=6400), batch_tokens=64)
+    _, extended = apply_changes(CONFIG, plan, {"steps": 150})
+    assert extended == replace(plan, length=Length(tokens=9600), has_owners_length=True)
+    with pytest.raises(ConfigError, match="99 steps is shorter than the run's 100 steps of 64 tokens"):
+        apply_changes(CONFIG, plan, {"steps": 99})
 
 
 def test_change__holds_from_the_next_slot_on__also_for_the_next_syncer() -> None:

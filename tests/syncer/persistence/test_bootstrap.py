@@ -32,7 +32,8 @@ def test_steps__are_rounded_up_to_the_slots_that_the_model_makes__and_that_is_sa
     bootstrap.open_directory()
     opened = bootstrap.open_run(Hello(PROTOCOL_VERSION, "", "a", 0, fingerprint(tensors), tuple(tensors)))
     assert isinstance(opened, Opened)
-    assert (opened.config.slot_steps, opened.config.steps) == (3, steps)
+    length = opened.config.in_whole_slots(bootstrap.plan.length)
+    assert (opened.config.slot_steps, length.steps) == (3, steps)
     rounded = [line for line in opened.warnings if "rounded up" in line]
     assert rounded == ([] if asked == steps else ["steps=100 is rounded up to 102, a whole number of slots"])
 

@@ -19,9 +19,17 @@ NAME_RETRY_NS = 500_000_000
 """Delay between two attempts to join under a name that is still in use."""
 PAUSED_RETRY_NS = 1_000_000_000
 """Delay between two attempts while the run is paused. It does not grow, because the site's GPUs are waiting."""
-FINAL_REFUSALS = (RefusalKind.FINISHED, RefusalKind.REPLACED, RefusalKind.DATA, RefusalKind.RECIPE, RefusalKind.TICKET)
-"""Refusals that end a granted session: its run is over, its name has a newer session, its data or its recipe does not
-fit, or its site is locked out."""
+FINAL_REFUSALS = (
+    RefusalKind.FINISHED,
+    RefusalKind.REPLACED,
+    RefusalKind.DATA,
+    RefusalKind.NEW_PLAN,
+    RefusalKind.OTHER_PLAN,
+    RefusalKind.CHECKPOINT,
+    RefusalKind.TICKET,
+)
+"""Refusals that end a granted session: its run is over, its name has a newer session, its data, plan or checkpoint
+does not fit, or its site is locked out."""
 
 
 class Reconnects:

@@ -103,7 +103,7 @@ def _is_explicit_choice(checkpoint: Path, folder: Path, run: str) -> bool:
 
 
 def _saved_ns(checkpoint: Path) -> int:
-    """Return when a checkpoint was saved. In version 0.9, step numbers restarted with a fresh optimizer."""
+    """Return when a checkpoint was saved. An earlier run in the same folder may have higher step numbers."""
     mark = checkpoint / RUN_MARK
     last_written = mark if mark.exists() else checkpoint
     return last_written.stat().st_mtime_ns

@@ -15,6 +15,7 @@ from atoll.launcher.process_registry import living_pids
 from atoll.monitor.analysis.status import RunStatus, status
 from atoll.monitor.view.reader import fold_run
 from atoll.protocol.config import RunConfig, with_changes
+from atoll.protocol.plan import Plan
 from atoll.protocol.reasons import ReasonCode
 from atoll.storage.checkpoints.merged_model import MergedReader
 from atoll.storage.directory.operator_requests import is_paused
@@ -22,7 +23,7 @@ from atoll.storage.directory.run_directory import TAPE_FOLDER, read_settings
 from atoll.storage.models.final_model import final_model_of
 from atoll.storage.tape.files import load_past
 from atoll.storage.tape.records import Checkpoint
-from atoll.syncer.persistence.bootstrap import resumed_run
+from atoll.syncer.persistence.bootstrap import present_plan, resumed_run
 from atoll.syncer.persistence.takeover import is_run_over, is_running
 
 POLL_S = 0.1
@@ -56,14 +57,13 @@ class StoredRun:
             return None
         return with_changes(opened.config, past.snapshot.run_state().changes)
 
+    def plan(self) -> Plan:
+        """Return the present plan; NO_PLAN until a learner has joined."""
+        return present_plan(self.location)
+
     def ancestors(self) -> list[Checkpoint]:
         """Return the checkpoints from which the present model descends, oldest first."""
         return load_past(self.tape, COUNT_MAX, until_damage=True).snapshot.committed.ancestors()
-
-    def awaits_new_recipe(self) -> bool:
-        """Return whether the owner has permitted a new recipe, and nothing was merged since."""
-        state = load_past(self.tape, COUNT_MAX, until_damage=True).snapshot.run_state()
-        return state.stage.permission is not None and state.reached == state.stage.slot
 
     def has_waiting_sites(self) -> bool:
         """Return whether sites may be waiting in a pause. Even after `atoll resume`, only a syncer releases them."""

@@ -27,6 +27,7 @@ from atoll.learner.ranks.remote_ranks import RemoteBlocks
 from atoll.learner.ranks.rendezvous import Connections
 from atoll.learner.ranks.union import Holding
 from atoll.protocol.config import RunConfig
+from atoll.protocol.plan import Plan
 from atoll.protocol.shared_memory import SharedMemory
 
 
@@ -45,6 +46,7 @@ class ProcessModel:
         self,
         share: Share,
         settings: RunConfig,
+        plan: Plan,
         memory: SharedMemory | RemoteBlocks,
         constants: Mapping[str, bytes],
         *,

@@ -421,7 +421,7 @@ class LearnerMachine:
             self._end(EndKind.RUN_OVER, message.message)
         elif message.kind == RefusalKind.DATA:
             self._end(EndKind.REFUSED, message.message)
-        elif message.kind == RefusalKind.RECIPE:
+        elif message.kind in (RefusalKind.NEW_PLAN, RefusalKind.OTHER_PLAN, RefusalKind.CHECKPOINT):
             self._end(EndKind.OUTDATED, message.message)
         elif message.kind == RefusalKind.TICKET:
             self._end(EndKind.LOCKED_OUT, message.message)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from enum import Enum, auto
 from math import nextafter
 
-from atoll.protocol.config import EPOCH_DECIMALS, SYNCER_WAIT_NS, Length, RunConfig
+from atoll.protocol.config import EPOCH_DECIMALS, NO_LENGTH, SYNCER_WAIT_NS, Length, RunConfig
 from atoll.protocol.messages import NO_PROGRESS, Progress, RefusalKind
 
 MAY_HAVE_FINISHED = "this learner has reached the end of the run, which may have finished without it"
@@ -39,7 +39,7 @@ class OfflineProgress:
         self._received_at_step = 0
         self.progress = 0.0
         """Progress of the run, 0 to 1. Decreases only when the run is extended."""
-        self.slot_limit = config.slots
+        self.slot_limit = config.slots_in(NO_LENGTH)
         """Highest slot that the run may reach before its final round."""
         self.epochs = 0.0
         """Passes of all learners over the data. It stays just below the run's length, so that no extra epoch begins."""
@@ -62,7 +62,7 @@ class OfflineProgress:
     @property
     def length(self) -> Length:
         """The length of the run."""
-        return self._received.length if any(self._received.length) else self._config.length
+        return self._received.length
 
     @property
     def received(self) -> Progress:

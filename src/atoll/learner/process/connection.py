@@ -14,6 +14,8 @@ from atoll.errors import (
     CannotStartError,
     ConfigError,
     JoinError,
+    NewPlanError,
+    OtherPlanError,
     RefusedError,
     RunOverError,
     SyncerGoneError,
@@ -142,6 +144,10 @@ def _error_of(refusal: Refuse, address: str) -> AtollError:
             return RefusedError(f"cannot join the run at {address}. {refusal.message}")
         case RefusalKind.TOKEN:
             return JoinError(f"cannot join the run at {address}. {refusal.message}")
-        case RefusalKind.LAYOUT | RefusalKind.RECIPE | RefusalKind.PROTOCOL:
+        case RefusalKind.NEW_PLAN:
+            return NewPlanError(refusal.message)
+        case RefusalKind.OTHER_PLAN:
+            return OtherPlanError(refusal.message)
+        case RefusalKind.LAYOUT | RefusalKind.CHECKPOINT | RefusalKind.PROTOCOL:
             return RefusedError(f"the syncer at {address} refused: {with_own_version(refusal.message)}")
     return JoinError(f"the syncer at {address} refused: {refusal.message}")

@@ -268,7 +268,7 @@ def warn_of_leaving(
         return
     pending = pending_tokens(sizes, ledger)
     remedy = ""
-    if reason in (ReasonCode.LEFT, ReasonCode.STOPPING):
+    if reason is ReasonCode.LEFT:
         remedy = "; to take part to the end, go over the data again until step() is False"
     elif reason is ReasonCode.JOB_ENDED:
         remedy = "; to upload them, end the job with learner.leave(); to end the run early, call learner.close()"

@@ -29,7 +29,8 @@ from atoll.learner.pytorch.optim.script_values import ScriptValues
 from atoll.learner.pytorch.optim.state_origin import StateOrigin, current_stage
 from atoll.learner.pytorch.optim.undone_state import UndoneState
 from atoll.protocol.config import check_between
-from atoll.protocol.recipe import ACCUMULATION_MAX, SHORT_STEPS
+from atoll.protocol.recipe import ACCUMULATION_MAX
+from atoll.protocol.site_changes import SHORT_STEPS
 
 _log = logging.getLogger("atoll")
 
@@ -42,8 +43,8 @@ class Learner(TorchLearner):
         self._local = local
         self._policy.may_raise_lr = local.traits.scales_lr and not arguments.options.keep_lr
         self._lr_scale = 1.0
-        self._stage = current_stage(self.settings)
-        self._config_values = ConfigValues(local.optimizers, self._stage, rank.status.rollbacks)
+        self._stage = current_stage(self.settings, self.plan)
+        self._config_values = ConfigValues(local.optimizers, self._stage)
         self._hyperparameters = Hyperparameters(local.optimizers)
         self._decay = DecayReader(local.optimizers, local.reported_parameters())
         self._scaler_skips = ScalerSkips(local.optimizers, local.backend.scalar)
@@ -222,8 +223,8 @@ class Learner(TorchLearner):
 
     def _suggest_steps_per_epoch(self, epoch_steps: int) -> None:
         run = self.settings
-        has_default_interval = run.stretch_max > 1 and not run.steps_per_epoch and not run.keep_recipe
-        is_short = 0 < run.epochs * epoch_steps < SHORT_STEPS * run.learners
+        has_default_interval = run.stretch_max > 1 and not self._arguments.steps_per_epoch and not run.keep_recipe
+        is_short = 0 < self.plan.length.epochs * epoch_steps < SHORT_STEPS * self.plan.sites
         if has_default_interval and is_short and self.steps == 0:
             note(
                 "this short run would gain from more merges; next time, pass steps_per_epoch=len(loader) to atoll.join"

@@ -113,7 +113,8 @@ def join(
         tokens: Length of the run in tokens of all learners together, instead of `epochs`.
         batch_tokens: Tokens in one step of your data-parallel recipe, including padding and masked tokens. This site
             then gets its share as `Learner.accumulation`, Atoll translates the optimizer, and the run lasts for the
-            recipe's tokens. `--recipe-batch-tokens` replaces this value. With `epochs`, only that option divides it.
+            recipe's tokens. A stated batch means pretraining, unless the owner gives `--purpose` or `--init`.
+            `--recipe-batch-tokens` replaces this value.
         micro_batch_tokens: Tokens in one forward pass of one data-parallel rank. Pass it with `batch_tokens`.
         resumed_step: Number of the script's newest checkpoint. `Learner.checkpoint_step` continues above it. With
             `ATOLL_JOIN=off`, and at the start of a run with `--adopt`, so does the schedule.
@@ -219,7 +220,9 @@ def _attach(local: LocalModel, role: Role, connection: Connection, timers: Timer
     """Connect the model of a single process to the agent's memory, and return the executor for its copies."""
     share = Share(connection.layout, role.blocks)
     constants = dict(connection.welcome.constants)
-    local.attach(share, connection.settings, connection.client.memory, constants, leads=True, alone=True)
+    local.attach(
+        share, connection.settings, connection.welcome.plan, connection.client.memory, constants, leads=True, alone=True
+    )
     return ActionExecutor(local.begin, timers, async_copies=local.backend.gpu_copies is not None)
 
 

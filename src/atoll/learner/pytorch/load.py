@@ -20,9 +20,10 @@ from atoll.learner.pytorch.parallel.held_blocks import HeldBlocks
 from atoll.learner.pytorch.parallel.parallelism import GlobalNames, module_of
 from atoll.learner.ranks.union import KEEP_NAMES
 from atoll.storage.models.weight_files import WeightFiles, open_weights
-from atoll.tensors.layout import FABRIC_PREFIX
 
 _log = logging.getLogger("atoll")
+FABRIC_PREFIX = "_forward_module."
+"""Model files of Atoll 0.9 may have the names of Lightning Fabric's wrapper."""
 
 
 def load(

@@ -30,6 +30,7 @@ from atoll.learner.ranks.model import PendingSamples
 from atoll.learner.ranks.remote_ranks import RemoteBlocks
 from atoll.learner.ranks.union import KEEP_NAMES, Holding
 from atoll.protocol.config import RunConfig
+from atoll.protocol.plan import Plan
 from atoll.protocol.shared_memory import SharedMemory
 from atoll.tensors.layout import PARAMETER, Fragment, Layout, TensorSpec
 
@@ -83,6 +84,7 @@ class LocalModel:
         self,
         share: Share,
         settings: RunConfig,
+        plan: Plan,
         memory: SharedMemory | RemoteBlocks,
         constants: Mapping[str, bytes],
         *,
@@ -94,13 +96,14 @@ class LocalModel:
         Args:
             share: The blocks of each fragment that this rank holds.
             settings: The run's settings.
+            plan: The run's plan.
             memory: The agent's buffers, or the link to them.
             constants: The values of the run's integer tensors.
             leads: Whether this is the learner's first rank.
             alone: Whether it is the learner's only process.
         """
-        is_batch_divided = settings.declared_batch_tokens and settings.learners > 1
-        if settings.recipe_batch_tokens or is_batch_divided:
+        is_batch_divided = plan.batch_tokens and plan.sites > 1
+        if plan.has_owners_batch or is_batch_divided:
             check_translatable(self.optimizers)
         backend = self.backend
         payload = settings.payload

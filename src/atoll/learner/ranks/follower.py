@@ -95,10 +95,11 @@ class FollowerRank:
         session_start = self._raise_if_failed(message)
         self.status = BoundaryStatus(SessionId(session_start.name, session_start.generation), steps=0)
         self.settings = RunConfig.from_dict(session_start.settings)
+        self.plan = session_start.plan
         self.accumulation: int | None = session_start.accumulation
         share = Share(make_layout(role.tensors, self.settings.fragments), role.blocks)
         memory = self._open_memory(share, descriptor)
-        self.local.attach(share, self.settings, memory, session_start.constants, leads=False)
+        self.local.attach(share, self.settings, self.plan, memory, session_start.constants, leads=False)
         self._executor = RankExecutor(self.local, self.timers)
 
     def _open_memory(self, share: Share, descriptor: int | None) -> SharedMemory | RemoteBlocks:

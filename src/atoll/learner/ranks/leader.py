@@ -216,6 +216,7 @@ class LeaderRank:
             self._end_boundary(None)
         driver = self._driver
         self.settings = driver.settings
+        self.plan = driver.plan
         self.timers = driver.timers
         self.interrupt = driver.interrupt
         self.data = driver.data
@@ -249,11 +250,17 @@ class LeaderRank:
         memory = connection.client.memory
         constants = dict(welcome.constants)
         session_start = SessionStart(
-            connection.setup.name, welcome.generation, dict(welcome.settings), constants, self.accumulation
+            connection.setup.name,
+            welcome.generation,
+            dict(welcome.settings),
+            welcome.plan,
+            constants,
+            self.accumulation,
         )
         self._group.send(session_start, descriptors=(memory.fd,))
         self._group.memory = memory
-        self.local.attach(Share(layout, self._roles[0].blocks), settings, memory, constants, leads=True)
+        share = Share(layout, self._roles[0].blocks)
+        self.local.attach(share, settings, welcome.plan, memory, constants, leads=True)
         self._connections.serve(layout, settings.payload, memory)
         self._executor = GroupExecutor(self._group, RankExecutor(self.local, timers), timers)
         return self._executor

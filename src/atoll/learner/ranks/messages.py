@@ -27,6 +27,7 @@ from atoll.learner.machine.shared_files import FeedState
 from atoll.learner.ranks.routes import BlockRoute
 from atoll.learner.ranks.union import Holding, Role
 from atoll.protocol.codec import Kinds
+from atoll.protocol.plan import Plan
 from atoll.protocol.site_link.frames import HEADER, LinkLostError, add_header, decode_body, encode_body, read_header
 from atoll.protocol.site_link.sockets import keep_alive, tolerate_slow_reader
 
@@ -54,6 +55,7 @@ class SessionStart(RankMessage, frozen=True):
     name: str
     generation: int
     settings: dict[str, Any]
+    plan: Plan
     constants: dict[str, bytes]
     accumulation: int | None = None
 

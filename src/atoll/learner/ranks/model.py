@@ -15,6 +15,7 @@ from atoll.learner.ranks.blocks import Share
 from atoll.learner.ranks.remote_ranks import RemoteBlocks
 from atoll.learner.ranks.union import Holding
 from atoll.protocol.config import RunConfig
+from atoll.protocol.plan import Plan
 from atoll.protocol.shared_memory import SharedMemory
 
 
@@ -44,6 +45,7 @@ class RankModel(Protocol):
         self,
         share: Share,
         settings: RunConfig,
+        plan: Plan,
         memory: SharedMemory | RemoteBlocks,
         constants: Mapping[str, bytes],
         *,

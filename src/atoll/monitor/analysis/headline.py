@@ -69,6 +69,8 @@ def headline(view: RunView, found: Sequence[Finding]) -> Headline:
 def _way_out(view: RunView) -> str | None:
     """Return what the user can do if the run waits for a syncer or for learners; None if it does not wait."""
     if view.phase.is_suspended:
+        if view.lifecycle.awaits_plan:
+            return "Its sites wait until `atoll resume --new-recipe` ends; `atoll resume RUN` cancels that."
         if view.lifecycle.awaits_resume:
             return "To continue it, use `atoll resume RUN`."
         if view.is_unstarted_fork:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 
-from atoll.method.token_units import SIMILAR_FACTOR, batch_remedy, stride_of, units_problem
+from atoll.method.token_units import SIMILAR_FACTOR, stride_of, units_problem
 from atoll.monitor.analysis.finding import Finding, FindingKind, Severity, list_names
 from atoll.monitor.analysis.recent import WINDOW_ROUNDS
 from atoll.monitor.analysis.summary import mean_over_fragments
@@ -78,7 +78,7 @@ def _find_refusals(view: RunView) -> Iterator[Finding]:
 def describe_other_data(view: RunView) -> Iterator[str]:
     """Report learners that were refused because of their data, and have not come back."""
     for name, spans in sorted(view.history.spans.items()):
-        if spans[-1].reason.code in (ReasonCode.OTHER_DATA, ReasonCode.SAME_BATCHES):
+        if spans[-1].reason.code in (ReasonCode.OTHER_DATA, ReasonCode.OTHER_UNIT, ReasonCode.SAME_BATCHES):
             yield f"{name} was {spans[-1].reason.with_remedy()}"
 
 
@@ -107,7 +107,7 @@ def describe_wrong_pace(view: RunView) -> Iterator[str]:
     of that batch makes two steps for each step of the run.
     """
     config = view.config
-    if config is None or not config.steps or config.quorum or config.locked:
+    if config is None or not view.plan.length.steps or config.quorum or config.locked:
         return
     timed_sessions = {
         name: session
@@ -131,7 +131,8 @@ def describe_wrong_pace(view: RunView) -> Iterator[str]:
     if (has_too_many_steps or is_outpaced) and not units_problem(name, own_batch, run_batch):
         yield (
             f"{name} is the strongest learner, but makes {steps_per_run_step:.2g} steps per step of the run, because "
-            f"its batch is {own_batch:,.0f} tokens and the run's is {run_batch:,.0f}. {batch_remedy(own_batch)}"
+            f"its batch is {own_batch:,.0f} tokens and the run's is {run_batch:,.0f}. To count all work alike, give "
+            "the length in tokens: `atoll resume RUN --new-recipe --tokens TOTAL`"
         )
 
 
@@ -182,7 +183,7 @@ def _with_remedy(reason: Reason | None) -> str:
 
 
 def _lost_tokens(view: RunView, session: SessionView) -> float:
-    if session.end is None or session.has_ended_well:
+    if session.end is None or session.has_ended_well or session.end.reason.code is ReasonCode.NEW_RECIPE:
         return 0.0
     return mean_over_fragments(view, session.end.lost)
 

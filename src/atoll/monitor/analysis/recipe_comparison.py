@@ -11,6 +11,7 @@ from atoll.monitor.analysis.finding import Finding
 from atoll.monitor.view.run_view import RunView
 from atoll.monitor.view.sessions import SessionView
 from atoll.monitor.view.states import ObservedPhase
+from atoll.protocol.plan import in_tokens
 from atoll.protocol.problems import ProblemKind
 
 
@@ -18,7 +19,7 @@ class RecipeComparison(NamedTuple):
     """The recipe's length and batch, and the run's."""
 
     tokens: int | None
-    """The recipe's length; None if the run's length is not known to be the recipe's."""
+    """The recipe's length; None if that is in epochs."""
     trained_tokens: int
     """Tokens in the model, without those that were lost, refused or rolled back."""
     batch_tokens: int
@@ -35,20 +36,16 @@ class RecipeComparison(NamedTuple):
 
 def compare_with_recipe(view: RunView) -> RecipeComparison | None:
     """Return the comparison; None if the run has no recipe, or has not trained with it yet."""
-    config = view.config
+    plan = view.plan
     stage_steps = view.progress.steps - view.progress.steps_before_stage
-    if config is None or not config.tuned_batch_tokens or not stage_steps:
+    if not plan.batch_tokens or not stage_steps:
         return None
-    tokens = None
-    if config.declared_tokens:
-        tokens = config.declared_tokens
-    elif config.steps:
-        tokens = config.steps * config.tuned_batch_tokens
+    tokens = in_tokens(plan.length, plan.batch_tokens).tokens
     stage_tokens = view.work.tokens - view.progress.tokens_before_stage
     return RecipeComparison(
-        tokens=tokens,
+        tokens=tokens or None,
         trained_tokens=round(view.merges.kept_fragment_tokens / view.fragments),
-        batch_tokens=config.tuned_batch_tokens,
+        batch_tokens=plan.batch_tokens,
         fleet_batch_tokens=round(stage_tokens / stage_steps),
     )
 
@@ -59,23 +56,16 @@ def find_far_batch(view: RunView) -> Iterator[Finding]:
     if comparison is None or any(problem.kind is ProblemKind.BATCH for problem in view.alerts.problems):
         return
     is_over = view.phase is ObservedPhase.OVER
-    effect = _effect_of_small_batch(view)
     planned_ratio = _planned_batch_tokens(view) / comparison.batch_tokens
     mean_ratio = comparison.fleet_batch_tokens / comparison.batch_tokens
     mean = f"the fleet's total batch averaged {mean_ratio:.2g} times the recipe's"
     if planned_ratio < 1 / FAR_FACTOR:
-        cause = f"the sites' batches add up to {planned_ratio:.2g} times the recipe's, {effect}"
+        cause = (
+            f"the sites' batches add up to {planned_ratio:.2g} times the recipe's, so the run needs more steps and time"
+        )
         yield Finding(ProblemKind.BATCH, cause if is_over else f"{cause}; {_small_batch_remedy(view)}")
     elif is_over and mean_ratio > FAR_FACTOR:
         yield Finding(ProblemKind.BATCH, f"{mean}, which usually raises the loss")
-    elif mean_ratio < 1 / FAR_FACTOR and _is_losing_tokens(view):
-        yield Finding(ProblemKind.BATCH, f"{mean}, {effect}; to make up for that, use `atoll set RUN steps=N`")
-
-
-def _is_losing_tokens(view: RunView) -> bool:
-    """Return whether absent or slow sites cost tokens. In the first round, their reports may only be late."""
-    config = view.config
-    return config is not None and config.steps > 0 and view.progress.steps > config.interval
 
 
 def _sessions_of_recipe(view: RunView) -> list[SessionView]:
@@ -92,12 +82,6 @@ def _planned_batch_tokens(view: RunView) -> float:
         own_tokens = session.tokens_per_step if session.steps else view.batch_tokens
         total_tokens += own_tokens * stride_of(own_tokens, view.batch_tokens)
     return total_tokens
-
-
-def _effect_of_small_batch(view: RunView) -> str:
-    if view.config is not None and view.config.steps:
-        return "so the run trains on fewer tokens"
-    return "so the run needs more steps and time"
 
 
 def _small_batch_remedy(view: RunView) -> str:

@@ -86,7 +86,11 @@ class RunStatus:
     """Whether a standby is waiting; None if that is unknown, or the run is paused or over."""
     warnings: list[str]
     stages: list[str] = field(default_factory=list)
-    """The newest changes of the recipe, oldest first."""
+    """The newest changes of the plan, oldest first."""
+    plan: str = ""
+    """The run's plan in words, with any `lr-scale`."""
+    site_changes: list[str] = field(default_factory=list)
+    """How the batch and the optimizer of each kind of site differ from its script."""
 
 
 def status(view: RunView) -> RunStatus:
@@ -128,6 +132,8 @@ def status(view: RunView) -> RunStatus:
         standby=_has_standby(view),
         warnings=_warnings(view, found),
         stages=[f"slot {line.slot}: {line.text}" for line in view.stages[-STAGES_MAX:]],
+        plan=view.plan_text,
+        site_changes=list(view.site_changes),
     )
 
 

@@ -47,7 +47,7 @@ def summarise(view: RunView, *, extra: Mapping[str, Any] | None = None) -> dict[
         "run_id": config.run_id if config else None,
         "mode": config.mode if config else None,
         "learners": len(session_counts),
-        "expected_learners": config.learners if config else None,
+        "expected_learners": view.plan.sites if config else None,
         "seed": config.seed if config else None,
         "slots": view.progress.closed_slot,
         "steps": view.progress.steps,

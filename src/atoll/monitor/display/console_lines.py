@@ -18,6 +18,7 @@ from atoll.storage.tape.records import (
     PhaseLine,
     Record,
     ReopenedLine,
+    RunLine,
     SeedLine,
     SessionEndLine,
     StageLine,
@@ -72,7 +73,7 @@ class ConsoleLines:
 
     # ------------------------------------------------------------ events
 
-    def _describe(self, record: Record) -> list[str]:
+    def _describe(self, record: Record) -> list[str]:  # noqa: C901 (one flat case per type)
         match record:
             case NoticeLine():
                 return [f"notice: {record.text}"]
@@ -85,6 +86,8 @@ class ConsoleLines:
             case SeedLine():
                 source = "--init" if record.source == "file" else record.source
                 return [f"the model starts with the weights of {source}"]
+            case RunLine():
+                return [f"the plan is {self.view.plan_text}"]
             case StageLine():
                 return [record.text]
             case ReopenedLine() if record.stage is not None:
@@ -103,10 +106,7 @@ class ConsoleLines:
         return f"training begins with {count(len(line.ready), 'learner')}{shortfall}"
 
     def _describe_traffic(self, line: TrafficLine) -> list[str]:
-        """Report when a slow link or syncer changes the bits or the interval.
-
-        A TrafficLine also records the adjustments for short runs. Those have their own notice.
-        """
+        """Report when a slow link or syncer changes the bits or the interval."""
         is_limited = line.bits_reason or line.stretch_reason
         limits = (line.bits, line.stretch) if is_limited else None
         if limits == self._exchange_limits:

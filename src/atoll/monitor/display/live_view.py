@@ -53,7 +53,8 @@ def _format_number(value: float | None, format_spec: str, unit: str = "") -> str
 
 
 def _detail_lines(now: RunStatus) -> list[str]:
-    lines = list(now.stages)
+    lines = [f"plan: {now.plan}"] if now.plan else []
+    lines += [*now.site_changes, *now.stages]
     if now.received_gb_per_hour is not None:
         traffic = f"{now.received_gb_per_hour:,.2f} GB/h in, {now.sent_gb_per_hour:,.2f} GB/h out"
         uploads = "" if now.upload_bits is None else f"{now.upload_bits:.2g}-bit uploads, "

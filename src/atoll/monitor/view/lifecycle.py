@@ -28,6 +28,8 @@ class LifecycleView:
     """PAUSED or INTERRUPTED while no process writes the tape."""
     awaits_resume: bool = False
     """Whether `atoll pause` holds the suspended run."""
+    awaits_plan: bool = False
+    """Whether `atoll resume --new-recipe` is asking the sites for their plans."""
     was_stopped: bool = False
     """Whether the run was stopped before its last slot."""
     has_model: bool = False

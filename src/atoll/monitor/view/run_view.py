@@ -22,10 +22,12 @@ from atoll.monitor.view.states import ObservedPhase, ObservedState
 from atoll.monitor.view.totals import MergeTotals, ParticipationTotals, WorkTotals
 from atoll.protocol.config import RunConfig, with_changes
 from atoll.protocol.messages import SessionId
+from atoll.protocol.plan import NO_PLAN, Plan, describe_plan
 from atoll.storage.directory.terms import StandbyState
 from atoll.storage.logs.evaluations import EvalLine
 from atoll.storage.tape.records import (
     NO_FLEET,
+    SITE_CHANGES,
     CheckpointLine,
     ClosedLine,
     DataLine,
@@ -56,6 +58,7 @@ from atoll.storage.tape.records import (
     StageLine,
     StartLine,
     TrafficLine,
+    plan_after,
 )
 from atoll.tensors.bits import PLAIN
 
@@ -63,6 +66,7 @@ LIVE_SLOTS = 1024
 """Number of slots that a live view keeps; temporarily up to twice as many."""
 LIVE_ROUNDS = 8
 """Smallest number of rounds that a live view keeps."""
+SITE_CHANGES_MAX = 8
 LIVE_SESSIONS = 256
 """Number of ended sessions that a live view keeps."""
 
@@ -77,6 +81,9 @@ class RunView:
     """Whether a live view keeps all sessions, so that the summary can add them up."""
     run: RunLine | None = None
     config: RunConfig | None = None
+    plan: Plan = NO_PLAN
+    site_changes: list[str] = field(default_factory=list)
+    """How each kind of site differs from its script under this plan, in words."""
     first_ns: int | None = None
     last_ns: int | None = None
     silent_s: float = 0.0
@@ -86,7 +93,7 @@ class RunView:
     fleet: FleetLine = NO_FLEET
     traffic: TrafficLine | None = None
     stages: list[StageLine] = field(default_factory=list)
-    """Each change of the recipe, oldest first."""
+    """Each change of the plan, oldest first."""
     similarities: dict[str, SimilarityLine] = field(default_factory=dict)
     """Newest comparison of each learner with the other sites."""
     sessions: dict[SessionId, SessionView] = field(default_factory=dict)
@@ -106,6 +113,7 @@ class RunView:
         if self.first_ns is None:
             self.first_ns = record.now_ns
         self.last_ns = record.now_ns
+        self.plan = plan_after(self.plan, record)
         handler = HANDLERS.get(type(record))
         if handler is not None:
             handler(self, record)
@@ -122,7 +130,7 @@ class RunView:
 
     @property
     def expected_learners(self) -> int:
-        return self.config.learners if self.config is not None else 0
+        return self.plan.sites if self.config is not None else 0
 
     @property
     def learner_names(self) -> list[str]:
@@ -131,18 +139,21 @@ class RunView:
     @property
     def batch_tokens(self) -> float:
         """Tokens in one step of the run; 0 while unknown."""
-        if self.config is None:
-            return 0.0
-        return self.config.run_batch_tokens(self.fleet.batch_tokens)
+        return self.fleet.batch_tokens or self.plan.share_tokens
+
+    @property
+    def plan_text(self) -> str:
+        """The plan in words, with any `lr-scale`; empty before the first join."""
+        return "" if self.config is None else describe_plan(self.plan, self.config.lr_scale)
 
     @property
     def evaluated(self) -> EvalLine | None:
         """The newest valid result of `atoll eval`, with its progress toward the present length of the run."""
         result = self.evaluations.newest_valid()
-        if result is None or self.config is None or not getattr(result.length, self.config.length.unit):
+        if result is None or self.config is None or not getattr(result.length, self.plan.length.unit):
             return result
-        progress = result.length.rescaled(result.progress, self.config.length)
-        return msgspec.structs.replace(result, progress=progress, length=self.config.length)
+        progress = result.length.rescaled(result.progress, self.plan.length)
+        return msgspec.structs.replace(result, progress=progress, length=self.plan.length)
 
     @property
     def checkpoint_age_s(self) -> float | None:
@@ -155,9 +166,9 @@ class RunView:
     @property
     def total_slots(self) -> int | None:
         """Number of slots of the whole run at the current interval; None unless steps set its length."""
-        if self.config is None or not self.config.steps:
+        if self.config is None or not self.plan.length.steps:
             return None
-        slots_left = round((1 - self.progress.share) * self.config.slots)
+        slots_left = round((1 - self.progress.share) * self.config.slots_in(self.plan.length))
         if slots_left > 0 and self.traffic is not None:
             slots_left = max(1, slots_left // self.traffic.stretch)  # A longer interval needs fewer slots.
         return self.progress.reached_slot + slots_left
@@ -170,10 +181,7 @@ class RunView:
         line = self.traffic if self.traffic is not None else TrafficLine(0, 0, self.config.update_bits[0])
         downloads = f"downloads in {self.config.payload}" if line.bits == PLAIN else f"{line.bits}-bit downloads"
         interval = f"interval {line.stretch * self.config.interval}"
-        parts = [_with_reason(downloads, line.bits_reason), _with_reason(interval, line.stretch_reason)]
-        if line.lr_factor > 1:
-            parts.append(f"learning rate times {line.lr_factor:g}")
-        return ", ".join(parts)
+        return f"{_with_reason(downloads, line.bits_reason)}, {_with_reason(interval, line.stretch_reason)}"
 
     @property
     def is_unstarted_fork(self) -> bool:
@@ -187,9 +195,9 @@ class RunView:
         percent = int(100 * self.progress.share)
         if self.config is None:
             return f"{percent}% of the run"
-        if self.config.tokens:
-            return f"{percent}% of {format_quantity(self.config.tokens, 'count')} tokens"
-        return f"{percent}% of {self.config.length}"
+        if self.plan.length.tokens:
+            return f"{percent}% of {format_quantity(self.plan.length.tokens, 'count')} tokens"
+        return f"{percent}% of {self.plan.length}"
 
     def age_s(self, at_ns: int) -> float:
         """Return the time since a moment on the syncer's clock."""
@@ -250,8 +258,7 @@ class RunView:
             self.stages.clear()  # If a syncer dies before it has stored version 0, the next one adopts again.
             self.merges.earlier_fragment_tokens = round(line.earlier_tokens * self.fragments)
         self.stages.append(line)
-        if self.config is not None:
-            self.config = with_changes(self.config, line.changes)
+        self.site_changes = []
         self.fleet = self.fleet.without_batch()
         self.progress.on_stage(line, self.work.tokens)
         self.history.add_notice(line.now_ns, line.text)
@@ -267,6 +274,9 @@ class RunView:
 
     def _on_notice(self, line: NoticeLine) -> None:
         self.alerts.on_notice(line)
+        if line.about == SITE_CHANGES and line.text not in self.site_changes:
+            self.site_changes.append(line.text)
+            del self.site_changes[:-SITE_CHANGES_MAX]
         self.history.add_notice(line.now_ns, line.text)
 
     # ------------------------------------------------------------ lines about a learner

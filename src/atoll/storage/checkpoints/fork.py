@@ -15,6 +15,7 @@ from atoll.common.bucket import Location, local_folder
 from atoll.common.limits import COUNT_MAX
 from atoll.errors import DamagedError, RunError
 from atoll.protocol.config import RunConfig
+from atoll.protocol.plan import Plan
 from atoll.storage.checkpoints.reader import CheckpointReader, copy_checkpoint
 from atoll.storage.checkpoints.reopening import Reopening
 from atoll.storage.directory.run_directory import (
@@ -32,7 +33,7 @@ from atoll.storage.tape.records import Checkpoint, Record, ReopenedLine, RunLine
 from atoll.tensors.layout import Layout
 
 FIRST_TERM = 1
-MakeRunLine = Callable[[RunConfig, Layout], RunLine]
+MakeRunLine = Callable[[RunConfig, Plan, Layout], RunLine]
 
 
 class Fork:
@@ -70,11 +71,11 @@ class Fork:
         snapshot = load_past(self._parent / TAPE_FOLDER, COUNT_MAX, until_damage=True).snapshot
         reopening = Reopening(snapshot, copy, self._config, FIRST_TERM, now_ns=0)
         config = reopening.fork_config(self._new.run_id)
-        layout = self._layout.with_extra(target.stage.model_settings)
-        *lines, reopened = reopening.fork(config)
+        layout = self._layout.with_extra(target.plan.model_settings)
+        *lines, reopened = reopening.fork()
         assert isinstance(reopened, ReopenedLine)
         self._new.write_layout(layout, config.shards)
-        self._write_tape([make_run_line(config, layout), *lines, reopened])
+        self._write_tape([make_run_line(config, reopening.fork_plan(), layout), *lines, reopened])
         self._commit(config)
         return reopened
 

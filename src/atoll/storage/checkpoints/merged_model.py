@@ -29,6 +29,7 @@ from atoll.storage.tape.committed import Committed
 from atoll.storage.tape.files import Past, TapeReader, is_written, load_past
 from atoll.storage.tape.records import Checkpoint
 from atoll.storage.tape.states import Phase
+from atoll.storage.tape.upgrade import read_config
 from atoll.tensors.codec import decode_fragment
 from atoll.tensors.hashing import payload_identity, whole_hash
 from atoll.tensors.layout import Fragment, Layout
@@ -141,7 +142,7 @@ class MergedReader:
             run_id=self.run_id,
             slot=checkpoint.slot,  # The fragments' own slots would be wrong after a rollback.
             versions=tuple(fragment.version for fragment in fragments),
-            layout=layout.with_extra(checkpoint.stage.model_settings),
+            layout=layout.with_extra(checkpoint.plan.model_settings),
             payload=config.payload,
             read_payload=lambda index: reader.update(checkpoint, index, exact=fragments[index].exact),
         )
@@ -157,7 +158,7 @@ class MergedReader:
         if layout is None or len(layout.fragments) != len(checkpoint.fragments):
             raise RunError(f"{layout_file(self._path)} is missing, or belongs to another run; restore it from a copy")
         try:
-            return layout, RunConfig.from_dict(read_settings(self._path))
+            return layout, read_config(self._path)
         except ConfigError as error:
             raise RunError(f"{self._path / 'run.toml'} is damaged: {error}; restore it from a copy") from error
 

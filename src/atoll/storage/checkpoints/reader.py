@@ -24,6 +24,7 @@ from atoll.storage.checkpoints.files import file_of, read_tensors
 from atoll.storage.directory.run_directory import CHECKPOINTS_FOLDER
 from atoll.storage.models.final_model import FinalFragment, export_model
 from atoll.storage.tape.records import Checkpoint, CheckpointKind
+from atoll.storage.tape.upgrade import Upgrade
 from atoll.tensors.codec import decode_fragment, encode_fragment
 from atoll.tensors.hashing import payload_identity
 from atoll.tensors.layout import Layout
@@ -95,7 +96,7 @@ class CheckpointReader:
                 yield FinalFragment(saved.version, theta, payload_identity(theta.data.cast("B"), cuts))
             fence()
 
-        layout = self._layout.with_extra(checkpoint.stage.model_settings)
+        layout = self._layout.with_extra(checkpoint.plan.model_settings)
         return export_model(self._run / "model", self._config.run_id, layout, final_fragments())
 
 
@@ -115,7 +116,8 @@ def read_best(run: Location) -> Checkpoint | None:
     """Return the checkpoint with the lowest `--eval` loss; None without one, or if its manifest is damaged."""
     try:
         with (run / CHECKPOINTS_FOLDER / BEST_MANIFEST).open("rb") as file:
-            return msgspec.json.decode(file.read(MANIFEST_BYTES_MAX), type=Checkpoint)
+            manifest = Upgrade(run).checkpoint(file.read(MANIFEST_BYTES_MAX))
+        return msgspec.json.decode(manifest, type=Checkpoint)
     except (FileNotFoundError, msgspec.DecodeError, UnicodeDecodeError):
         return None
 

@@ -1,6 +1,6 @@
 """The tape lines that continue a run from a checkpoint.
 
-They serve a rollback (R40), an extension after the run's end (R38), a new recipe (R53) and a fork (R54). Old values
+They serve a rollback (R40), an extension after the run's end (R38), a new plan (R53) and a fork (R54). Old values
 are published as new versions, because version numbers may only grow. A single line commits the change, so a crash
 cannot leave it half done.
 """
@@ -9,11 +9,13 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
+from itertools import islice
 
 from atoll.protocol.config import RunConfig, with_changes
 from atoll.protocol.messages import GENERATION_SHIFT, Version
+from atoll.protocol.plan import Plan
 from atoll.protocol.reasons import Reason, ReasonCode
-from atoll.protocol.stages import FIRST_STAGE, Position, StageRequest, config_at
+from atoll.protocol.stages import Position, describe_differences, describe_position
 from atoll.storage.tape.committed import Committed
 from atoll.storage.tape.records import (
     NO_LAST_SLOT,
@@ -31,8 +33,9 @@ from atoll.storage.tape.records import (
     StopLine,
 )
 from atoll.storage.tape.run_snapshot import RunSnapshot
-from atoll.storage.tape.stage_lines import Boundary
 from atoll.storage.tape.states import MemberState
+
+NAMED_DIFFERENCES_MAX = 6
 
 
 class Reopening:
@@ -52,18 +55,20 @@ class Reopening:
         self._target = target
         self._term = term
         self._now_ns = now_ns
-        self._present = with_changes(first, self._state.changes)
-        self._is_other_stage = target.stage.number != self._state.stage.stage.number
-        config = config_at(first, self._present, target.stage).with_length(target.length)
-        self._position = Position(config, target.progress, target.tokens, target.epochs)
+        self._config = with_changes(first, self._state.changes)
+        self._is_other_stage = target.plan.stage != self._state.plan.stage
+        self._first_generation = (term + 1) << GENERATION_SHIFT
+        self.position = Position(target.plan, target.progress, target.tokens, target.epochs)
 
     def roll_back(self) -> list[Record]:
-        """Return the lines of an operator's rollback, which also restores the checkpoint's recipe."""
-        stage = self._boundary().restore(self._target.stage) if self._is_other_stage else None
+        """Return the lines of an operator's rollback, which also restores the checkpoint's plan."""
+        stage = None
+        if self._is_other_stage:
+            stage = self._stage_line("a rollback restored its checkpoint's plan", self._target.plan)
         return self._lines(ReasonCode.ROLLED_BACK, stage)
 
     def recover(self) -> list[Record]:
-        """Return the lines for a run whose newer model nobody holds. It keeps its recipe."""
+        """Return the lines for a run whose newer model nobody holds. It keeps its plan."""
         lines = self._lines(ReasonCode.ALL_LOST, None)
         # An automatic return to a checkpoint must not revive a run that was stopped early.
         was_stopped_early = self._state.last != NO_LAST_SLOT and self._state.progress < 1
@@ -75,24 +80,31 @@ class Reopening:
         """Return the lines that reopen a finished run with its final model."""
         return self._lines(ReasonCode.RUN_OVER, None)
 
-    def permit_new_recipe(self, request: StageRequest) -> list[Record]:
-        """Return the lines after which only restarted sites are merged. Raises ConfigError for an invalid request."""
-        return self._lines(ReasonCode.NEW_RECIPE, self._boundary().permit(request))
+    def change_plan(self, plan: Plan) -> list[Record]:
+        """Return the lines after which only restarted sites are merged. Raises ConfigError for an impossible plan."""
+        self.position.check_can_continue(plan, is_adopted=self._config.adopt == 1)
+        stage = self._stage_line("the owner changed the plan", replace(plan, stage=self._first_generation))
+        return self._lines(ReasonCode.NEW_RECIPE, stage)
 
     def fork_config(self, run_id: str) -> RunConfig:
-        """Return the first settings of a fork: the present ones, with the checkpoint's recipe."""
-        config = self._position.config if self._is_other_stage else self._present
+        """Return the first settings of a fork, which are the present ones."""
+        config = self._config
         return replace(config, run_id=run_id, first_run_id=config.order_id, parent_run_id=config.run_id)
 
-    def fork(self, config: RunConfig) -> list[Record]:
-        """Return the lines that follow the RunLine of a fork with these settings."""
+    def fork_plan(self) -> Plan:
+        """Return the first plan of a fork: the checkpoint's, with any later extension of that plan."""
+        plan = self._target.plan if self._is_other_stage else self._state.plan
+        return replace(plan, stage=self._first_generation)
+
+    def fork(self) -> list[Record]:
+        """Return the lines that follow the RunLine of a fork."""
         target = self._target
         slot = max(saved.slot for saved in target.fragments)
         ancestors = self._committed.ancestors()
         is_newest = bool(ancestors) and ancestors[-1].slot == target.slot
         lr = self._state.lr if is_newest else 0.0  # A checkpoint stores no learning rate.
-        boundary = replace(self._boundary(), slot=slot, present=config, model_settings=None, lr=lr)
-        stage = boundary.permit(StageRequest(), f"forked from slot {target.slot} of run {self._present.run_id}")
+        event = f"forked from slot {target.slot} of run {self._config.run_id}"
+        stage = replace(self._stage_line(event, self.fork_plan()), slot=slot, lr=lr, earlier_tokens=target.tokens)
         fragments = tuple(self._republished(saved, saved) for saved in target.fragments)
         first_checkpoint = replace(
             target,
@@ -100,12 +112,11 @@ class Reopening:
             now_ns=self._now_ns,
             slot=slot,
             fragments=fragments,
-            length=config.length,
+            plan=stage.plan,
             progress=stage.progress,
-            stage=FIRST_STAGE,
         )
         reopened = replace(
-            self._reopened_line(ReasonCode.NEW_RECIPE, replace(stage, earlier_tokens=target.tokens)),
+            self._reopened_line(ReasonCode.NEW_RECIPE, stage),
             slot=slot,
             checkpoint=None,
             fragments=fragments,
@@ -114,14 +125,17 @@ class Reopening:
         )
         return [FleetLine(self._now_ns, data=self._state.fleet.data), reopened]
 
-    def _boundary(self) -> Boundary:
-        return Boundary(
+    def _stage_line(self, event: str, plan: Plan) -> StageLine:
+        progress = min(1.0, self.position.progress_under(plan))
+        details = ", ".join(islice(describe_differences(self._state.plan, plan), NAMED_DIFFERENCES_MAX))
+        summary = f"{event}: {details}" if details else event
+        return StageLine(
             now_ns=self._now_ns,
             slot=self._state.reached,
-            present=self._present,
-            model_settings=self._state.stage.stage.model_settings,
-            position=self._position,
-            first_generation=(self._term + 1) << GENERATION_SHIFT,
+            text=f"{summary}; the run continues {describe_position(plan, progress)}",
+            plan=plan,
+            progress=progress,
+            first_generation=self._first_generation,
             lr=self._state.lr,
         )
 
@@ -157,10 +171,12 @@ class Reopening:
         return saved._replace(version=Version(self._term, newest.version.n + 1), slot=newest.slot)
 
     def _present_progress(self) -> float:
-        """Return the checkpoint's progress under the present settings."""
+        """Return the checkpoint's progress under the present plan."""
         if self._is_other_stage:
-            return min(1.0, self._position.progress_under(self._present))
-        return self._target.length.rescaled(self._target.progress, self._present.length)
+            return min(1.0, self.position.progress_under(self._state.plan))
+        old_length = self._config.in_whole_slots(self._target.plan.length)
+        present_length = self._config.in_whole_slots(self._state.plan.length)
+        return old_length.rescaled(self._target.progress, present_length)
 
 
 def _other_checkpoints(committed: Committed, target: Checkpoint, *, is_rollback: bool) -> Iterator[Checkpoint]:

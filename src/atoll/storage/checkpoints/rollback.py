@@ -1,4 +1,4 @@
-"""Returns a run to a checkpoint, and changes the settings or the recipe of a run that has no syncer.
+"""Returns a run to a checkpoint, and changes the settings or the plan of a run that has no syncer.
 
 Each writes a tape file in a term of its own. The caller must have checked that no syncer is running.
 """
@@ -13,8 +13,8 @@ from functools import partial
 
 from atoll.common.bucket import Location
 from atoll.errors import DamagedError, RunError
-from atoll.protocol.config import RunConfig, with_changes
-from atoll.protocol.stages import StageRequest
+from atoll.protocol.config import RunConfig, length_in
+from atoll.protocol.plan import Plan
 from atoll.protocol.ticket import TICKET_FILE, is_over
 from atoll.storage.checkpoints.reader import CheckpointReader, copy_checkpoint
 from atoll.storage.checkpoints.reopening import Reopening
@@ -52,7 +52,6 @@ class IdleRun:
         self._last_term = newest_number(run_dir)
         self._config = config
         self._past = load_past(self._dir.tape, config.norm_steps_max)
-        self._length = with_changes(config, self._past.snapshot.run_state().changes).length
 
     def roll_back(self, target: Checkpoint, *, skip_data: bool = False, lr_scale: float | None = None) -> ReopenedLine:
         """Return the run to a checkpoint, keep the newest checkpoint for an undo, and write model/.
@@ -93,17 +92,18 @@ class IdleRun:
         """
         state = self._past.snapshot.run_state()
         target = replace(target, data=DataLedger(state.data).release())
-        if not self._length.epochs:
+        if not state.plan.length.epochs:
             return target
-        return replace(target, epochs=state.epochs, progress=state.progress, length=self._length)
+        plan = replace(target.plan, length=state.plan.length, has_owners_length=state.plan.has_owners_length)
+        return replace(target, epochs=state.epochs, progress=state.progress, plan=plan)
 
-    def permit_new_recipe(self, request: StageRequest) -> ReopenedLine:
-        """End all sessions, and let the next site with an edited recipe change the run's. Reopens a finished run.
+    def change_plan(self, plan: Plan) -> ReopenedLine:
+        """End all sessions, and continue with another plan. Reopens a finished run.
 
         The run continues from its newest checkpoint, which has all merges unless its syncer has crashed.
 
         Raises:
-            ConfigError: The request is invalid.
+            ConfigError: The run cannot continue with this plan.
             RunError: The run has no model, or its newest checkpoint is damaged. Nothing has changed then.
         """
         with self._holding_term() as term:
@@ -111,7 +111,7 @@ class IdleRun:
             if not ancestors:
                 raise RunError(f"the run in {self._dir.path} has no model yet; start a new run with the new recipe")
             target = self._prepare_for_training(ancestors[-1])
-            lines = self._reopening(target, term).permit_new_recipe(request)
+            lines = self._reopening(target, term).change_plan(plan)
             self._write(term, lines)
         assert isinstance(lines[-1], ReopenedLine)
         return lines[-1]
@@ -127,13 +127,16 @@ class IdleRun:
         """
         with self._holding_term() as term:
             state = self._past.snapshot.run_state()
-            length = with_changes(self._config, [*state.changes, *changes.items()]).length
-            is_extended = length != self._length
+            old_length = self._config.in_whole_slots(state.plan.length)
+            given_length = length_in(changes.items())
+            plan = state.plan.with_length(given_length) if given_length.amount else state.plan
+            length = self._config.in_whole_slots(plan.length)
+            is_extended = length != old_length
             has_reached_end = state.last != NO_LAST_SLOT or state.phase == Phase.OVER
             lines = []
             if is_extended and has_reached_end:
                 lines = self._reopening(self._final_checkpoint(), term).extend()
-            progress = self._length.rescaled(state.progress, length) if is_extended else None
+            progress = old_length.rescaled(state.progress, length) if is_extended else None
             line = SettingsLine(self._past.last_ns, state.reached + 1, tuple(changes.items()), "", progress=progress)
             self._write(term, [*lines, line])
         return line
@@ -145,7 +148,7 @@ class IdleRun:
         if ancestors and committed.merges_since(ancestors[-1]) == 0:
             state = self._past.snapshot.run_state()
             final = self._prepare_for_training(ancestors[-1])
-            return replace(final, length=self._length, progress=state.progress, stage=state.stage.stage)
+            return replace(final, plan=state.plan, progress=state.progress)
         raise RunError(
             f"the run in {self._dir.path} was interrupted at its end; let it finish with its old length, and then "
             "extend it"

@@ -14,6 +14,7 @@ import msgspec
 from atoll.common.atomic_files import create_exclusively, write_atomic
 from atoll.common.bucket import Location
 from atoll.errors import RunError
+from atoll.storage.directory.plan_review import close_review, read_review
 
 REQUEST_FILE = "request.json"
 PAUSE_FILE = "paused"
@@ -55,13 +56,14 @@ def begin_pause(run_dir: Location) -> None:
 
 
 def end_pause(run_dir: Location) -> None:
-    """Let a syncer continue the run. Raises OSError."""
+    """Let a syncer continue the run, also during a review of its plan. Raises OSError."""
+    close_review(run_dir)
     (run_dir / PAUSE_FILE).unlink(missing_ok=True)
 
 
 def is_paused(run_dir: Location) -> bool:
-    """Return whether `atoll pause` holds the run. Raises OSError."""
-    return (run_dir / PAUSE_FILE).is_file()
+    """Return whether `atoll pause` or a review of its plan holds the run. Raises OSError."""
+    return (run_dir / PAUSE_FILE).is_file() or read_review(run_dir) is not None
 
 
 def ask_to_note(run_dir: Location, text: str) -> None:

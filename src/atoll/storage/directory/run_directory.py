@@ -62,7 +62,7 @@ CHECKPOINTS_FOLDER = "checkpoints"
 MODEL_FOLDER = "model"
 RUN_FILES = (
     "layout.json", TAPE_FOLDER, "listening.json", "processes.json", TICKET_FILE, EXPIRED_TICKET_FILE, KEY_FILE,
-    "request.json", "paused", "evals.jsonl", CONTRIBUTIONS_FOLDER, TERMS_FOLDER, "steps", "logs",
+    "request.json", "paused", "review", "evals.jsonl", CONTRIBUTIONS_FOLDER, TERMS_FOLDER, "steps", "logs",
     MODEL_FOLDER, SUMMARY_FILE, EVALUATED_FOLDER, SITES_FOLDER, CHECKPOINTS_FOLDER, OPTIONS_FILE, SETTINGS_FILE,
 )  # fmt: skip
 """Everything that a run creates in its directory, in the order in which `remove_run` removes it."""
@@ -78,7 +78,7 @@ class LayoutFile(msgspec.Struct, frozen=True, kw_only=True):
     extra: str = ""
     shards: Annotated[int, msgspec.Meta(ge=1, le=SHARDS_MAX)] = 1
     cut: str | None = None
-    """The result of `hash_of_cut`. Atoll 0.9 did not store it."""
+    """The result of `hash_of_cut`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -123,13 +123,6 @@ class RunDir:
             cut=hash_of_cut(layout, shards),
         )
         write_atomic(layout_file(self.path), msgspec.json.encode(file) + b"\n")
-
-    def add_missing_cut(self, layout: Layout, shards: int) -> None:
-        """Store the hash of the cut in a run of Atoll 0.9, so that later versions can check it."""
-        with contextlib.suppress(OSError):  # A full disk must not keep the run from continuing.
-            stored = msgspec.json.decode(layout_file(self.path).read_bytes(), type=LayoutFile)
-            if stored.cut is None:
-                self.write_layout(layout, shards)
 
     def take_term(self, after: int | None = None, *, is_command: bool = False) -> Term:
         """Take the next term.
@@ -247,7 +240,7 @@ def _check_file(file: Location, bytes_max: int) -> None:
 
 
 def check_version(path: Location) -> None:
-    """Raise RunError if `path` holds a run from a version before 0.8."""
+    """Raise RunError if `path` holds a run from a version before 0.10."""
     file = path / SETTINGS_FILE
     with contextlib.suppress(OSError, ValueError):
         _check_file(file, SETTINGS_BYTES_MAX)
@@ -255,17 +248,17 @@ def check_version(path: Location) -> None:
 
 
 def _refuse_old_run(settings: Mapping[str, Value], path: Location) -> None:
-    """Raise RunError for a run from Atoll 0.7 or older, which is recognized by its lack of `recipe_batch_tokens`."""
+    """Raise RunError for a run from Atoll 0.9 or older, which is recognized by its lack of `adopt`."""
     # Every version writes `stale_max` when the first learner joins. Until then, the version cannot be told.
     is_complete = "stale_max" in settings
-    if not is_complete or "recipe_batch_tokens" in settings:
+    if not is_complete or "adopt" in settings:
         return
     if isinstance(path, Path):
         remedy = f"continue with another `--run` and `--init {path / MODEL_FOLDER}`"
     else:
         remedy = f"download {path}/model and continue with another `--run` and `--init model`"
     raise RunError(
-        f"run {path} is from Atoll 0.7 or older, which this version cannot read. If it is paused or over, {remedy}; "
+        f"run {path} is from Atoll 0.9 or older, which this version cannot read. If it is paused or over, {remedy}; "
         f"otherwise get its newest model with the old `atoll export {path} --to DIR` (before 0.5: `atoll pull`)"
     )
 
@@ -321,6 +314,16 @@ def read_layout(path: Location) -> Layout | None:
             "the checkpoints; install the version that wrote them"
         )
     return layout
+
+
+def read_model_settings(path: Location) -> str:
+    """Return the model settings with which the run in `path` began, without cutting its model. Raises RunError."""
+    file = layout_file(path)
+    try:
+        _check_file(file, LAYOUT_BYTES_MAX)
+        return msgspec.json.decode(file.read_bytes(), type=LayoutFile).extra
+    except (OSError, msgspec.DecodeError) as error:
+        raise RunError(f"{file} cannot be read: {' '.join(str(error).split())}") from error
 
 
 def owner_of(path: Location) -> str | None:

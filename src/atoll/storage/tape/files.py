@@ -31,6 +31,7 @@ from atoll.storage.tape.records import OLDEST_SCHEMA, TAPE_SCHEMA, HeadLine, Rec
 from atoll.storage.tape.run_snapshot import RunSnapshot
 from atoll.storage.tape.segments import Segments
 from atoll.storage.tape.states import MemberState
+from atoll.storage.tape.upgrade import Upgrade, is_old_line
 
 LINE_BYTES_MAX = 64 * 1024 * 1024
 FILE_BYTES_MAX = 8 * 1024 * 1024
@@ -100,7 +101,7 @@ def printable(value: Any) -> Any:
     return value
 
 
-def decode_line(line: bytes) -> tuple[int, str, Record | None]:
+def decode_line(line: bytes, upgrade: Upgrade | None = None) -> tuple[int, str, Record | None]:
     """Return (i, kind, record), without a record for an unknown kind. Raises msgspec.DecodeError if it is damaged."""
     match = _LINE_PREFIX.match(line)
     if match is not None:
@@ -114,6 +115,8 @@ def decode_line(line: bytes) -> tuple[int, str, Record | None]:
     if decoder is None:
         _prefix_decoder.decode(line)  # This only checks that the line is valid JSON.
         return i, kind, None
+    if upgrade is not None and is_old_line(kind, line):
+        line = upgrade.line(kind, line)
     return i, kind, decoder.decode(line)
 
 
@@ -152,7 +155,8 @@ def _newest_head(folder: Location, lost: list[str] | None) -> tuple[str, HeadLin
             continue  # the file's writer died while creating it
         try:
             written = msgspec.json.decode(line, type=_Schema)
-            record = decode_line(line)[2] if written.schema in range(OLDEST_SCHEMA, TAPE_SCHEMA + 1) else None
+            is_known = written.schema in range(OLDEST_SCHEMA, TAPE_SCHEMA + 1)
+            record = decode_line(line, Upgrade(folder.parent))[2] if is_known else None
         except msgspec.DecodeError as error:
             damage = f"{folder / name} is damaged at byte 0 ({error})"
             if lost is None:
@@ -249,6 +253,7 @@ class TapeReader:
 def read_lines(path: Location, start_bytes: int = 0, size_bytes: int = STILL_GROWING) -> Iterator[TapeEntry]:
     """Yield the complete lines of one file, from the offset `start_bytes` up to `size_bytes` or its end."""
     offset = start_bytes
+    upgrade = Upgrade(path.parent.parent)
     with path.open("rb") as file:
         file.seek(start_bytes)
         while size_bytes == STILL_GROWING or offset < size_bytes:
@@ -256,7 +261,7 @@ def read_lines(path: Location, start_bytes: int = 0, size_bytes: int = STILL_GRO
             if not line.endswith(b"\n"):
                 return
             try:
-                i, kind, record = decode_line(line)
+                i, kind, record = decode_line(line, upgrade)
             except msgspec.DecodeError as error:
                 is_last_line = not file.read(1)
                 if is_last_line:  # A crash has torn it, so it was never committed.

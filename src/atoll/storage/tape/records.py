@@ -16,25 +16,27 @@ from math import sqrt
 from typing import NamedTuple
 
 from atoll.method.bands import FIRST_ROWS
-from atoll.protocol.config import Length
+from atoll.protocol.config import length_in
 from atoll.protocol.file_messages import Piece
 from atoll.protocol.messages import ContributionId, RowRange, RowsRead, SessionId, Version
+from atoll.protocol.plan import NO_PLAN, Plan, Proposal
 from atoll.protocol.problems import Problem
 from atoll.protocol.reasons import OutcomeKind, Reason
-from atoll.protocol.stages import FIRST_STAGE, Changes, Permission, Stage
 from atoll.storage.tape.data_state import NO_DATA, DataState, RowSource
 from atoll.storage.tape.states import DataKind, Phase
 from atoll.tensors.bits import PLAIN
 
-TAPE_SCHEMA = 16
-OLDEST_SCHEMA = 15
-"""The schema of Atoll 0.9. Runs from this schema on can be continued, which tests/stored_runs/ checks."""
+TAPE_SCHEMA = 17
+OLDEST_SCHEMA = 16
+"""The schema of Atoll 0.10. Runs from this schema on can be continued, which tests/stored_runs/ checks."""
 VERSION_HISTORY = 64
 """Number of recent versions per fragment whose hashes are kept, so that a recovery can verify a learner's copy."""
 NORM_HISTORY = 64
 """Number of recent norms per fragment that are kept."""
 HARM = "harm"
 """Topic of notices about events that have made the model worse."""
+SITE_CHANGES = "changes"
+"""Topic of notices that say how a site's batch and optimizer differ from its script."""
 NO_LAST_SLOT = -1
 """The value of `RunState.last` until the run's last slot is known."""
 
@@ -115,9 +117,9 @@ class Checkpoint:
     slot: int
     """Newest slot that is part of the model."""
     fragments: tuple[FragmentVersion, ...]
-    length: Length
+    plan: Plan
+    """The plan under which it was trained."""
     progress: float
-    """Progress toward `length`."""
     epochs: float
     tokens: float
     """Tokens that count toward a budget."""
@@ -129,8 +131,6 @@ class Checkpoint:
     """Unix time, for display only."""
     loss: float | None = None
     """The `--eval` loss of exactly this model."""
-    stage: Stage = FIRST_STAGE
-    """The recipe with which it was trained."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -181,10 +181,10 @@ class FleetLine:
     """The run's batch, its kind of data or its excluded learners changed."""
 
     now_ns: int
-    lead: str = ""
-    """The learner whose batch size defines the run's; empty at first, and in a run with a recipe."""
     batch_tokens: float = 0.0
-    """Tokens in one step of the run. The setting `batch_tokens` overrides this value."""
+    """Tokens in one step of the run: the largest batch in the first steps of the expected sites."""
+    is_measured: bool = False
+    """Whether all of these sites have counted, so that the batch is final."""
     data: str = ""
     """The kind of data: shared, private, or weighted (private, with data weights); empty at first."""
     excluded: tuple[str, ...] = ()
@@ -199,7 +199,7 @@ class FleetLine:
 
     def without_batch(self) -> FleetLine:
         """Return the fleet at the beginning of a stage, whose learners set the run's batch anew."""
-        return replace(self, lead="", batch_tokens=0.0)
+        return replace(self, batch_tokens=0.0, is_measured=False)
 
 
 NO_FLEET = FleetLine(0)
@@ -207,7 +207,7 @@ NO_FLEET = FleetLine(0)
 
 @dataclass(frozen=True, slots=True)
 class TrafficLine:
-    """The syncer has adapted the quantization, the interval, the bands or the recipe to the fleet, from `slot` on."""
+    """The syncer has adapted the quantization, the interval or the bands to the fleet, from `slot` on."""
 
     now_ns: int
     slot: int
@@ -219,39 +219,28 @@ class TrafficLine:
     """The link that limits `bits`; empty while `bits` has its initial value."""
     stretch_reason: str = ""
     """The link that makes `stretch` necessary; empty while `stretch` has its initial value."""
-    lr_factor: float = 1.0
-    """Factor on the learning rate of all learners."""
-    full_fleet: tuple[int, float] = (0, 1.0)
-    """The peak number of learners that shared the data, and the newest `lr_factor` at that number of learners."""
     band_rows: int = FIRST_ROWS
     """Largest width of the bands that are orthogonalized."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StageLine:
-    """The run takes another recipe or permits one, or it begins at the position of earlier training (R53 to R55)."""
+    """The run takes another plan, or it begins at the position of earlier training (R53 to R55)."""
 
     now_ns: int = 0
     slot: int = 0
     """The newest slot before it."""
     text: str = ""
     """What has changed, for the user."""
-    stage: Stage = FIRST_STAGE
-    changes: Changes = ()
-    """The settings that differ from now on."""
+    plan: Plan = NO_PLAN
     progress: float = 0.0
-    """Progress under the new recipe."""
+    """Progress under that plan."""
     first_generation: int = 0
-    """A learner that has had a session below this generation has an outdated recipe, and must restart."""
-    permission: Permission | None = None
+    """A learner that has had a session below this generation has an outdated plan, and must restart."""
     earlier_tokens: float | None = None
     """If the run begins here, the tokens that its parent or plain training has trained."""
     lr: float = 0.0
     """The newest learning rate that a script had reported before; 0 if it is unknown."""
-
-    def permission_at(self, now_ns: int) -> Permission | None:
-        """Return the permission to change the recipe, unless there is none or it has expired."""
-        return self.permission if self.permission is not None and now_ns < self.permission.until_ns else None
 
 
 NO_STAGE_LINE = StageLine()
@@ -300,7 +289,9 @@ class RunState:
     """The problems that the next syncer inherits."""
     checkpoint_step: int = 0
     """The highest one in any report. A rollback does not lower it."""
+    plan: Plan = NO_PLAN
     stage: StageLine = NO_STAGE_LINE
+    """The line with which the present plan began, if it is not the first."""
     lr: float = 0.0
     """The newest learning rate that a script has reported."""
 
@@ -345,6 +336,7 @@ class RunLine:
     """Share of the model's values that each of several shards holds."""
     matrices: tuple[tuple[tuple[int, ...], ...], ...] = ()
     """For each tensor of `layout`: its `Matrices` (method/bands.py); empty if it has none."""
+    plan: Plan = NO_PLAN
 
 
 @dataclass(frozen=True, slots=True)
@@ -434,7 +426,7 @@ class RecoveredLine:
 
 @dataclass(frozen=True, slots=True)
 class ReopenedLine:
-    """The run was rolled back or forked, takes a new recipe, or continues after its end. This line commits it all.
+    """The run was rolled back or forked, takes a new plan, or continues after its end. This line commits it all.
 
     No session is open. Slot numbers and token counts do not go back.
     """
@@ -457,7 +449,7 @@ class ReopenedLine:
     data: DataState
     rollbacks: int = 0
     stage: StageLine | None = None
-    """None if the recipe stays."""
+    """None if the plan stays."""
 
     @property
     def phase(self) -> Phase:
@@ -617,8 +609,6 @@ class SlotLine:
     """Learning rate of the outer step."""
     momentum: float = 0.0
     """Momentum of the outer step."""
-    batch_tokens: float = 0.0
-    """The run's batch when the weights were computed."""
     bits: int = PLAIN
     """Bits per parameter to which the update was quantized."""
     wire_bytes: int = 0
@@ -810,7 +800,7 @@ class NoticeLine:
     now_ns: int
     text: str
     about: str = ""
-    """Topic for programs that react to it: WASTED, HARM, LOCAL_STATE or empty."""
+    """Topic for programs that react to it: WASTED, HARM, LOCAL_STATE, SITE_CHANGES or empty."""
     learners: tuple[str, ...] = ()
     """The learners whose restart may solve the problem."""
 
@@ -833,6 +823,8 @@ class RefusalLine:
     """The name of its learner; empty if that is unknown, or if the learner must return under another name."""
     text: str
     """The reason and its remedy."""
+    proposal: Proposal | None = None
+    """The plan that its script states, if that is the reason. The owner may take it later."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -882,3 +874,15 @@ Record = (
     | RefusalLine
     | PlannedEndLine
 )
+
+
+def plan_after(plan: Plan, record: Record) -> Plan:
+    """Return the run's plan after a line of the tape."""
+    match record:
+        case RunLine() | StageLine():
+            return record.plan
+        case ReopenedLine() if record.stage is not None:
+            return record.stage.plan
+        case SettingsLine() if record.progress is not None:
+            return plan.with_length(length_in(record.changes))
+    return plan

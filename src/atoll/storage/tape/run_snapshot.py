@@ -10,6 +10,7 @@ from collections import deque
 from dataclasses import dataclass, field
 
 from atoll.common.limits import COUNT_MAX
+from atoll.protocol.config import Length
 from atoll.protocol.messages import SessionId
 from atoll.protocol.problems import INHERITED_KINDS
 from atoll.protocol.reasons import NO_REASON, Reason
@@ -43,6 +44,7 @@ from atoll.storage.tape.records import (
     StageLine,
     StopLine,
     TrafficLine,
+    plan_after,
     step_norm,
 )
 from atoll.storage.tape.states import MemberState, Phase
@@ -260,8 +262,9 @@ class _Timeline:
     def _reopen(self, line: ReopenedLine) -> None:
         self.phase = line.phase
         self.reached = max(self.reached, line.slot)
-        awaits_longer_recipe = line.stage is not None and line.stage.permission is not None
-        self.last = line.slot if line.progress >= 1 and not awaits_longer_recipe else NO_LAST_SLOT
+        # A fork of a finished run waits for a longer plan, but a rollback to the end finishes the run again.
+        awaits_longer_plan = line.stage is not None and line.checkpoint is None
+        self.last = line.slot if line.progress >= 1 and not awaits_longer_plan else NO_LAST_SLOT
         self.progress = line.progress
         self.epochs = line.epochs
         self.ended_tokens = line.ended_tokens
@@ -296,6 +299,7 @@ class RunSnapshot:
         self._rollbacks = state.rollbacks
         self._adoption = state.adoption
         self._stage = state.stage
+        self._plan = state.plan
 
     def feed(self, record: Record) -> None:
         """Process the next record of the tape."""
@@ -303,6 +307,7 @@ class RunSnapshot:
         self._data.feed(record)
         self._sessions.feed(record, self._timeline.steps)
         self._timeline.feed(record)
+        self._plan = plan_after(self._plan, record)
         match record:
             case HeadLine():
                 self._reset(INITIAL if record.standing is None else record.standing)
@@ -318,7 +323,7 @@ class RunSnapshot:
                 if record.adopted is not None:
                     self._adoption = Adoption(record.slot, record.adopted)
             case SettingsLine() if not record.refused:
-                self._changes.update(record.changes)
+                self._changes.update((name, value) for name, value in record.changes if name not in Length._fields)
             case ReopenedLine():
                 self._reopen(record)
             case StageLine():
@@ -333,7 +338,6 @@ class RunSnapshot:
 
     def _begin_stage(self, line: StageLine) -> None:
         self._stage = line
-        self._changes.update(line.changes)
         self._fleet = self._fleet.without_batch()
         self._norms = _RecentNorms((), self._steps_max)
 
@@ -361,6 +365,7 @@ class RunSnapshot:
             rollbacks=self._rollbacks,
             adoption=self._adoption,
             checkpoint_step=timeline.checkpoint_step,
+            plan=self._plan,
             stage=self._stage,
             lr=timeline.lr,
         )

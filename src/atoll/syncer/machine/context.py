@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from itertools import count
 
 from atoll.common.state_machine import SetTimer
 from atoll.protocol.config import RunConfig
 from atoll.protocol.messages import RowsRead, SessionId, SyncerMessage
+from atoll.protocol.plan import Plan
 from atoll.protocol.problems import Problem
-from atoll.protocol.stages import config_at
 from atoll.storage.tape.committed import Committed
 from atoll.storage.tape.data_ledger import DataLedger
 from atoll.storage.tape.records import HARM, NO_FLEET, NO_STAGE_LINE, DataReadLine, NoticeLine, Record, TrafficLine
@@ -20,17 +19,19 @@ from atoll.tensors.layout import Layout
 class Context:
     """Shared state of the machine. Each event starts with `begin`, and ends with `take_actions`."""
 
-    def __init__(self, config: RunConfig, layout: Layout, cores: int = 1) -> None:
+    def __init__(self, config: RunConfig, plan: Plan, layout: Layout, cores: int = 1) -> None:
         self.config = config
+        self.plan = plan
+        """The present plan. While a syncer leads the run, only its owner's `atoll set` changes it."""
         self.cores = cores
         """The cores of all machines that host shards."""
         self.live_config = config
-        """The current settings: `config` plus the changes from `atoll set` and from new recipes.
+        """The current settings: `config` plus the changes from `atoll set`.
 
         A slot that has already reached its quorum keeps the settings that it had then.
         """
         self.fleet = NO_FLEET
-        """The lead learner, the run's batch, its kind of data, and the excluded learners."""
+        """The run's batch, its kind of data, and the excluded learners."""
         self.traffic = TrafficLine(0, 1, config.update_bits[0], band_rows=config.first_band_rows)
         """The settings that adapt to the fleet, such as the stretch of the interval and the bits of updates."""
         self.stage = NO_STAGE_LINE
@@ -51,19 +52,7 @@ class Context:
     @property
     def batch_tokens(self) -> float:
         """Tokens in one step of the run; 0 while unknown."""
-        return self.live_config.run_batch_tokens(self.fleet.batch_tokens)
-
-    @property
-    def stage_config(self) -> RunConfig:
-        """The settings that learners receive. They change only with the stage, which no learner outlives."""
-        first = replace(self.config, newest_stage=self.live_config.newest_stage)
-        return config_at(first, first, self.stage.stage)
-
-    @property
-    def model_settings(self) -> str:
-        """The settings that give the weights their meaning in this stage (protocol/model_settings.py)."""
-        changed = self.stage.stage.model_settings
-        return self.layout.extra if changed is None else changed
+        return self.fleet.batch_tokens or self.plan.share_tokens
 
     def begin(self, now_ns: int) -> None:
         assert now_ns >= self.now_ns, "the driver's clock is monotonic"

@@ -12,7 +12,7 @@ from typing import assert_never
 
 from atoll.common.state_machine import Wake
 from atoll.protocol.config import LEARNERS_MAX, RunConfig
-from atoll.protocol.declared_recipe import RecipeOptions, recipe_options_of
+from atoll.protocol.declared_recipe import RecipeOptions
 from atoll.protocol.messages import (
     Anchors,
     Announce,
@@ -22,6 +22,7 @@ from atoll.protocol.messages import (
     Replaced,
     Welcome,
 )
+from atoll.protocol.plan import Plan
 from atoll.protocol.reasons import Reason, ReasonCode
 from atoll.storage.tape.committed import Committed
 from atoll.storage.tape.data_ledger import DataLedger
@@ -80,7 +81,7 @@ from atoll.syncer.machine.learners.members import Member, Roster
 from atoll.syncer.machine.learners.outcomes import Outcomes, outcome_of
 from atoll.syncer.machine.learners.problems import ProblemPublisher
 from atoll.syncer.machine.learners.rank_waits import RankWaits
-from atoll.syncer.machine.learners.translations import batch_ratio_for
+from atoll.syncer.machine.learners.translations import changes_for
 from atoll.syncer.machine.lifecycle.checkpoints import Checkpoints
 from atoll.syncer.machine.lifecycle.early_end import EarlyEnd
 from atoll.syncer.machine.lifecycle.finish import Finish
@@ -98,6 +99,7 @@ class Syncer:
 
     Args:
         config: The run's settings.
+        plan: The plan of a new run. A resumed run takes its plan from the tape.
         layout: The model's fragments.
         learners_max: The number of learners that may be online at once.
         memory_bytes: The memory for contributions; None means unlimited.
@@ -109,6 +111,7 @@ class Syncer:
     def __init__(
         self,
         config: RunConfig,
+        plan: Plan,
         layout: Layout,
         *,
         learners_max: int = LEARNERS_MAX,
@@ -118,10 +121,11 @@ class Syncer:
         join: JoinHashes = only_hash,
     ) -> None:
         assert len(layout.fragments) == config.fragments
-        ctx = Context(config, layout, cores)
+        ctx = Context(config, plan, layout, cores)
         roster = Roster(ctx)
         fleet = Fleet(ctx, roster)
         self._ctx = ctx
+        self._fleet = fleet
         self.roster = roster
         self.fragments = CommittedFragments(ctx, roster)
         self.shards = Shards(ctx, shards, join)
@@ -137,7 +141,7 @@ class Syncer:
         self._incoming = IncomingContributions(
             ctx, roster, self.fragments, self._admission, self._outcomes, self.shards, self.slots, self.finish
         )
-        self._departures = Departures(ctx, roster, fleet, self._incoming, self.finish, self._handshake)
+        self._departures = Departures(ctx, roster, self._incoming, self.finish, self._handshake)
         self._messages = TrainingMessages(
             ctx, roster, fleet, self.fragments, self.slots, self._incoming, self._departures, self._recipes
         )
@@ -166,12 +170,12 @@ class Syncer:
     @property
     def recipe_options(self) -> RecipeOptions:
         """The options that a site needs before it joins."""
-        return recipe_options_of(self._ctx.live_config, has_model=self.fragments.seeded)
+        return self._recipes.options
 
     @property
-    def model_settings(self) -> str:
-        """The model's settings under the current recipe."""
-        return self._ctx.model_settings
+    def plan(self) -> Plan:
+        """The run's present plan."""
+        return self._ctx.plan
 
     @property
     def ended(self) -> bool:
@@ -313,7 +317,7 @@ class Syncer:
         """Continue the run after a restart of the syncer. Averages of waits and steps start again."""
         self._ctx.data = DataLedger(run_state.data)
         self._ctx.rollbacks = run_state.rollbacks
-        self._ctx.fleet = run_state.fleet
+        self._fleet.restore(run_state.fleet)
         for problem in run_state.problems:
             self._ctx.set_problem(problem.kind, problem)
         self.roster.ended_tokens = run_state.ended_tokens
@@ -403,10 +407,6 @@ class Syncer:
         """Start a new session. It replaces an older one of this name that is disconnected or has timed out."""
         name = event.hello.name
         self._recipes.report_unused_progress(event.hello)
-        has_new_stage = self._recipes.begin_stage_if_edited(event.hello)
-        if has_new_stage:
-            for outdated in self.roster:
-                self._departures.end_session(outdated, Reason(ReasonCode.NEW_RECIPE), self._recipes.outdated_refusal())
         old = self.roster.by_name(name)
         if old is not None:
             self._departures.end_session(
@@ -431,7 +431,7 @@ class Syncer:
         member.setup.model_settings = hello.extra
         member.setup.recipe = hello.recipe
         if member.pace.reported_steps:  # A restarted syncer must not repeat the announcement.
-            member.warnings.announced_ratio = batch_ratio_for(self._ctx, member)
+            member.warnings.announced_changes = changes_for(self._ctx, member)
         self._seeding.check_for_unused_checkpoint(member)
         constants = () if resumed else tuple((tensor.name, tensor.value) for tensor in self._ctx.layout.constants)
         self._ctx.send(
@@ -440,7 +440,7 @@ class Syncer:
                 generation=member.session.generation,
                 term=self.roster.term,
                 resumed=resumed,
-                settings=tuple(self._ctx.stage_config.to_dict().items()),
+                settings=tuple(self._ctx.config.to_dict().items()),
                 slot=self.slots.closed,
                 slot_interval_ns=self.slots.interval_ns,
                 phase=self.finish.phase.value,
@@ -448,6 +448,7 @@ class Syncer:
                 constants=constants,
                 shards=self.shards.count,
                 progress=self.slots.progress_for(member),
+                plan=self._ctx.plan,
             ),
         )
         self._problems.send_to(member)

@@ -12,15 +12,15 @@ from importlib.metadata import version
 from pathlib import Path
 
 from atoll.common.bucket import Location
+from atoll.common.limits import COUNT_MAX
 from atoll.common.version import __version__
 from atoll.errors import AtollError, ConfigError, RunError
 from atoll.method.bands import matrices_of
 from atoll.protocol.adoption import checkpoint_conflict
-from atoll.protocol.config import STRETCH_MAX, Length, RunConfig, downloads_max_of, with_changes
-from atoll.protocol.declared_recipe import OUTDATED_SHARE, is_share_outdated
-from atoll.protocol.initial_weights import WeightsOrigin
+from atoll.protocol.config import RunConfig
+from atoll.protocol.declared_recipe import OUTDATED_SHARE, RecipeOptions, is_share_outdated, recipe_options_of
 from atoll.protocol.messages import Hello, RefusalKind, Refuse
-from atoll.protocol.recipe import adapt_to_recipe
+from atoll.protocol.plan import NO_LENGTH_GIVEN, Plan
 from atoll.protocol.wire_limits import check_layout_fits
 from atoll.storage.directory.filesystem_check import check_filesystem
 from atoll.storage.directory.run_directory import (
@@ -37,16 +37,13 @@ from atoll.storage.models.initial_model import check_fits, check_model_file, unu
 from atoll.storage.tape.files import Past, is_closed, load_past, outage_ns
 from atoll.storage.tape.records import RunLine
 from atoll.storage.tape.states import Phase
+from atoll.storage.tape.upgrade import read_config
+from atoll.syncer.first_join import NewRun, decide_run
 from atoll.syncer.machine.intake.handshake import wrong_syncer
 from atoll.syncer.memory_budget import check_disk, check_memory
 from atoll.syncer.options import SyncerOptions
-from atoll.syncer.workers.placement import shard_count
-from atoll.tensors.layout import Layout, balance_warning, check_tensors, fragments_of, make_layout
+from atoll.tensors.layout import Layout, balance_warning
 from atoll.tensors.shard_parts import parts_of, shares_of
-
-NO_LENGTH_GIVEN = (
-    "the run has no length; pass epochs=, steps= or tokens= to atoll.join, or start the run with --steps or --tokens"
-)
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,22 +57,21 @@ class Opened:
 
 def resumed_run(path: Location) -> Opened | None:
     """Read run.toml and layout.json; return None if no learner had joined. Raises RunError if there is no run."""
-    settings = read_settings(path)
+    read_settings(path)  # This raises an error unless it is a run.
     layout = read_layout(path)
     if layout is None:
         return None
     try:
-        return Opened(RunConfig.from_dict(settings), layout, ())
+        return Opened(read_config(path), layout, ())
     except ConfigError as error:
         raise RunError(
             f"run {path} cannot be resumed: {error}; install the version of Atoll that created it"
         ) from error
 
 
-def present_config(path: Location, opened: Opened) -> RunConfig:
-    """Return the settings of a run with all their changes. Raises RunError if a newer version has written its tape."""
-    past = load_past(path / TAPE_FOLDER, opened.config.norm_steps_max, until_damage=True)
-    return with_changes(opened.config, past.snapshot.run_state().changes)
+def present_plan(path: Location) -> Plan:
+    """Return a run's plan; NO_PLAN before its first join. Raises RunError if a newer version has written its tape."""
+    return load_past(path / TAPE_FOLDER, COUNT_MAX, until_damage=True).snapshot.run_state().plan
 
 
 def versions() -> dict[str, str]:
@@ -89,6 +85,8 @@ class Bootstrap:
     rundir: RunDir
     past: Past
     """The run's history from its tape; empty for a new run."""
+    plan: Plan
+    """The plan with which this syncer begins. `open_directory` sets it for a run to resume, and else `open_run`."""
     resumes_ns: int = 0
     """Time on the run's clock at which it continues."""
     limits: list[str]
@@ -105,13 +103,19 @@ class Bootstrap:
             options.placement_for(self.config)  # This raises ConfigError for too many machines.
         # Check before the term is taken, so that a syncer that cannot serve the run does not fence off one that can.
         if self.resumed is not None:
-            config = present_config(options.run_dir, self.resumed)
-            check_memory(config, self.resumed.layout, options.placement_for(config), options.memory_bytes)
+            sites = present_plan(options.run_dir).sites
+            placement = options.placement_for(self.config)
+            check_memory(self.config, self.resumed.layout, sites, placement, options.memory_bytes)
 
     @property
     def config(self) -> RunConfig:
         """The settings of the run to resume, or those on the command line of a new run."""
         return self._options.config if self.resumed is None else self.resumed.config
+
+    @property
+    def recipe_options(self) -> RecipeOptions:
+        """The options that the first site of a new run needs before it joins."""
+        return recipe_options_of(self.config, self._options.plan_options)
 
     def open_directory(self) -> tuple[RunDir, Term]:
         """Open the run's store, and claim a term in it. Raises RunError, and FencedError if another was faster."""
@@ -135,8 +139,7 @@ class Bootstrap:
         if run_state.phase == Phase.OVER:
             release(path, term)
             raise RunError(f"the run in {path} is over; its model is in {self.rundir.model}")
-        if self.resumed is not None:
-            self.rundir.add_missing_cut(self.resumed.layout, self.resumed.config.shards)
+        self.plan = run_state.plan
         return self.rundir, term
 
     def _begin_again(self, path: Location) -> None:
@@ -150,76 +153,61 @@ class Bootstrap:
         refusal = wrong_syncer(hello, self.run_id)
         if refusal is not None:
             return refusal
-        length = self._options.length if any(self._options.length) else hello.length
-        if not any(length):
+        if not self._options.plan_options.length.amount and not hello.proposal.length.amount:
             return Refuse(RefusalKind.LENGTH, NO_LENGTH_GIVEN)
-        if is_share_outdated(self.config, hello.recipe.declared):
-            return Refuse(RefusalKind.SETTINGS, OUTDATED_SHARE)
+        if is_share_outdated(self.recipe_options, hello.recipe.declared):
+            return Refuse(RefusalKind.OTHER_PLAN, OUTDATED_SHARE)
         try:
-            config, layout = self._plan_run(hello, length)
-            if fault := checkpoint_conflict(config, hello.weights):
-                return Refuse(RefusalKind.RECIPE, fault)
+            config, plan, layout = self._decide_run(hello)
+            if fault := checkpoint_conflict(config, plan, hello.weights):
+                return Refuse(RefusalKind.CHECKPOINT, fault)
             self.rundir.write_settings(config.to_dict())
             self.rundir.write_layout(layout, config.shards)
         except BlockingIOError:
             raise
         except (AtollError, OSError) as error:
             return Refuse(RefusalKind.START, f"the run cannot start: {error}")
-        return Opened(config, layout, self._warnings(config, layout, length))
+        self.plan = plan
+        return Opened(config, layout, self._warnings(config, layout))
 
-    def _plan_run(self, hello: Hello, length: Length) -> tuple[RunConfig, Layout]:
-        """Choose the settings that depend on the model. Raises AtollError if this machine cannot serve that run."""
+    def _decide_run(self, hello: Hello) -> NewRun:
+        """Return the run for its first learner. Raises AtollError if this machine cannot serve it."""
         options = self._options
-        check_tensors(hello.tensors)
-        keeps_interval = options.config.stretch_max != STRETCH_MAX or "fragments" in options.settings
-        is_from_scratch = hello.weights.origin is WeightsOrigin.RANDOM and options.init is None
-        config = adapt_to_recipe(
-            options.config,
-            length,
-            hello.recipe,
-            hello.tensors,
-            keeps_interval=keeps_interval,
-            is_from_scratch=is_from_scratch,
-        )
-        if "shards" not in options.settings:
-            values = sum(tensor.size for tensor in hello.tensors)
-            config = replace(config, shards=shard_count(values, options.machines, config.learners))
-        if "fragments" not in options.settings:
-            config = replace(config, fragments=fragments_of(hello.tensors, config.interval, config.shards))
-        config = replace(config.with_length(length), script_length=float(hello.length.amount))
-        layout = make_layout(hello.tensors, config.fragments, hello.extra)
-        check_memory(config, layout, options.placement_for(config), options.memory_bytes)
+        settings = {**options.settings, "run_id": options.config.run_id}
+        config, plan, layout = decide_run(settings, hello, machines=options.machines, has_init=options.init is not None)
+        check_memory(config, layout, plan.sites, options.placement_for(config), options.memory_bytes)
         check_disk(options.run_dir, layout)
         check_layout_fits(layout, config.shards)  # This comes last, because it takes minutes for an absurd model.
-        if "downloads_max" not in options.settings:
-            config = replace(config, downloads_max=downloads_max_of(layout))
         if options.init is not None:
             layout = with_constants_of(options.init, layout)
             check_fits(options.init, layout)
-        return config, layout
+        return NewRun(config, plan, layout)
 
-    def _warnings(self, config: RunConfig, layout: Layout, asked: Length) -> tuple[str, ...]:
+    def _warnings(self, config: RunConfig, layout: Layout) -> tuple[str, ...]:
         lines = [balance_warning(layout)]
         unused = unused_names(self._options.init, layout) if self._options.init is not None else []
         if unused:
             names = ", ".join(unused[:3]) + (", ..." if len(unused) > 3 else "")
             lines.append(f"init file {self._options.init} has {len(unused)} tensors that the run does not use: {names}")
-        if config.steps != asked.steps:
-            lines.append(f"steps={asked.steps} is rounded up to {config.steps}, a whole number of slots")
+        asked = self.plan.length
+        rounded = config.in_whole_slots(asked)
+        if rounded != asked:
+            lines.append(f"steps={asked.steps} is rounded up to {rounded.steps}, a whole number of slots")
         return tuple(line for line in lines if line is not None)
 
     def first_line(self, opened: Opened, now_ns: int) -> RunLine:
         """Return the first tape line of the run."""
-        line = run_line(opened.config, opened.layout)
+        line = run_line(opened.config, self.plan, opened.layout)
         return replace(line, now_ns=now_ns, versions=line.versions | dict(self._options.versions))
 
 
-def run_line(config: RunConfig, layout: Layout) -> RunLine:
+def run_line(config: RunConfig, plan: Plan, layout: Layout) -> RunLine:
     """Return the first tape line of a run that begins now."""
     return RunLine(
         now_ns=0,
         wall_time=datetime.now(UTC).isoformat(timespec="seconds"),
         settings=config.to_dict(),
+        plan=plan,
         fingerprint=layout.fingerprint,
         fragment_sizes=layout.fragment_sizes,
         versions=versions(),

@@ -12,7 +12,7 @@ import numpy as np
 from atoll.common.atomic_files import END_WAIT_S, RETRY_S, WriteRetry
 from atoll.common.bucket import Location, local_folder
 from atoll.errors import RunError
-from atoll.protocol.config import RunConfig, rest_of
+from atoll.protocol.config import RunConfig
 from atoll.storage.models.model_writer import writing_model
 from atoll.syncer.shard.versions import Published
 from atoll.tensors.codec import decode_fragment
@@ -41,9 +41,9 @@ def _failed(what: str, error: OSError) -> str:
 
 
 def save_locally(
-    run: Location, config: RunConfig, layout: Layout, published: Mapping[int, Published], progress: float
+    run: Location, config: RunConfig, layout: Layout, published: Mapping[int, Published], rest: str
 ) -> str:
-    """Write the newest merged model to this machine, and return a line that says how to continue."""
+    """Write the newest merged model to this machine. Return how to continue from it, with the options `rest`."""
     text = (
         f"the pause could not be completed in {run}. Once the store works, repeat the command or start a standby: the "
         "run continues from learners that still run, or else from its last checkpoint"
@@ -58,5 +58,5 @@ def save_locally(
             writer.finish()
     except OSError as error:
         return f"{text}; {_failed('a local copy', error)}"
-    options = f"--init {shlex.quote(str(writer.path))} {rest_of(config.length, progress)}"
+    options = f"--init {shlex.quote(str(writer.path))} {rest}"
     return f"{text}. If the store stays down, continue from the last merge with a new --run, and add: {options}"

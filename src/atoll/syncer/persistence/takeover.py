@@ -26,6 +26,7 @@ from atoll.storage.directory.terms import (
     announce_reception,
     announce_standby,
     announce_takeover,
+    has_waiting_syncer,
     newest_term,
     take_term,
 )
@@ -96,6 +97,13 @@ def is_run_over(run: Location) -> bool:
 def is_running(run: Location) -> bool:
     """Return whether a syncer serves the run, or is about to."""
     return is_written(run / TAPE_FOLDER) or ended_term(run) is None
+
+
+def has_any_syncer(run: Location) -> bool:
+    """Return whether a syncer leads the run, or waits to. A command that holds the term does not count."""
+    newest = newest_term(run)
+    is_held_by_command = newest is not None and newest[0].is_command
+    return has_waiting_syncer(run) or (is_running(run) and not is_held_by_command)
 
 
 def fence_last_syncer(run: Location) -> bool:

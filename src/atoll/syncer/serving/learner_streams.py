@@ -12,6 +12,8 @@ from atoll.syncer.serving.remote_shards import RemoteShards
 from atoll.syncer.serving.throttled_log import ThrottledLog
 from atoll.syncer.shard.host import ShardHost
 
+UNLOGGED_KINDS = (RefusalKind.EVICTED, RefusalKind.TICKET, RefusalKind.NEW_PLAN)
+"""Refusals that the user has already been notified of, or has asked for."""
 UNRECORDED_KINDS = (RefusalKind.FINISHED, RefusalKind.PAUSED, RefusalKind.REPLACED, RefusalKind.DATA)
 """Refusals that only follow from the state of a session or of the run, which the status shows anyway."""
 
@@ -46,12 +48,14 @@ class LearnerStreams:
 
     def log_refusal(self, stream: ControlStream, refusal: Refuse) -> None:
         """Show a refusal on this machine too, once per learner and minute, because learners retry."""
-        if refusal.kind in (RefusalKind.EVICTED, RefusalKind.TICKET):  # The user has already been notified of these.
+        if refusal.kind in UNLOGGED_KINDS:
             return
         name = stream.hello.name
         self._log.write(stream.peer, f"learner {name} was refused: {refusal.message}", name)
         if refusal.kind is RefusalKind.NAME:
             self._refusals.record(site_of_name(name), refusal.message)
+        elif refusal.kind is RefusalKind.OTHER_PLAN:
+            self._refusals.record(site_of_name(name), refusal.message, name, stream.hello.proposal)
         elif refusal.kind not in UNRECORDED_KINDS:
             self._refusals.record(site_of_name(name), refusal.message, name)
 

@@ -10,7 +10,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterator
 from concurrent.futures import FIRST_COMPLETED, Future, wait
 from contextlib import AsyncExitStack, closing, contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 import grpc
@@ -32,6 +32,7 @@ from atoll.syncer.serving.observer_service import Observers
 from atoll.syncer.serving.ports import RoutedPorts
 from atoll.syncer.serving.refusal_log import RefusalLog
 from atoll.syncer.serving.report_service import Reports
+from atoll.syncer.serving.review_desk import ReviewDesk
 from atoll.syncer.serving.served_run import ServedRun
 from atoll.syncer.serving.tape_quota import TapeQuota
 from atoll.syncer.serving.throttled_log import ThrottledLog
@@ -58,6 +59,7 @@ class Reception:
     newest_slot: int
     status: Callable[[], Awaitable[bytes]]
     warn: Callable[[str], None]
+    reviews_seen_ns: dict[str, int] = field(default_factory=dict)
 
     @property
     def _is_over(self) -> bool:
@@ -84,8 +86,11 @@ class Reception:
         access_control: AccessControl = AccessControl("", log.write, tickets.look_up)
         access_control.owner_digest = self.owner_digest
         tickets.load()
-        observers = self._make_observers()
-        server = self._make_server(access_control, observers)
+        desk = ReviewDesk(self.run, self.recipe_options, self.reviews_seen_ns)
+        await desk.poll()
+        run = _RefusingRun(self, desk)
+        observers = self._make_observers(run)
+        server = self._make_server(run, access_control, observers)
         async with AsyncExitStack() as stack:
             reserve = stack.enter_context(closing(DescriptorReserve()))
             ports = RoutedPorts(
@@ -101,18 +106,20 @@ class Reception:
             await ports.start()
             following = asyncio.create_task(tickets.follow(reserve, on_error=_ignore))
             stack.callback(following.cancel)
+            reviewing = asyncio.create_task(desk.follow())
+            stack.callback(reviewing.cancel)
             started.set_result(None)
             await asyncio.wrap_future(block_ended)
 
-    def _make_observers(self) -> Observers:
-        observers = Observers(_RefusingRun(self))
+    def _make_observers(self, run: _RefusingRun) -> Observers:
+        observers = Observers(run)
         if self._is_over:
             observers.end(over=True)
         return observers
 
-    def _make_server(self, access_control: AccessControl, observers: Observers) -> grpc.aio.Server:
+    def _make_server(self, run: _RefusingRun, access_control: AccessControl, observers: Observers) -> grpc.aio.Server:
         refusals = RefusalLog(_ignore, lambda: 0, ThrottledLog(_ignore))
-        control = ControlService(_RefusingRun(self), STREAMS_MAX, TapeQuota(lambda: 0, _ignore), refusals)
+        control = ControlService(run, STREAMS_MAX, TapeQuota(lambda: 0, _ignore), refusals)
         reports = Reports(
             self.run, self.listening.run_id, self.status, lambda: self.newest_slot, is_closed=self._is_over
         )
@@ -127,21 +134,25 @@ class Reception:
 class _RefusingRun(ServedRun):
     """Gives a reception's answer to observers, and as a `StreamListener` to learners."""
 
-    def __init__(self, reception: Reception) -> None:
+    def __init__(self, reception: Reception, desk: ReviewDesk) -> None:
         super().__init__(reception.listening.run_id)
         self._reception = reception
+        self._desk = desk
 
     def describe(self) -> Observed:
         return Observed(self.run_id, refusal=self._reception.answer)
 
     def recipe_options(self) -> RecipeOptions:
-        return self._reception.recipe_options
+        return self._desk.recipe_options
 
     def progress(self) -> float:
         return self._reception.progress
 
     async def open_stream(self, stream: ControlStream) -> None:
-        stream.send(wrong_syncer(stream.hello, self.run_id) or self._reception.answer)
+        refusal = wrong_syncer(stream.hello, self.run_id)
+        if refusal is None:
+            refusal = await self._desk.answer(stream.hello)
+        stream.send(self._reception.answer if refusal is None else refusal)
         stream.close()
 
     def receive(self, number: int, message: LearnerMessage) -> None:

@@ -9,6 +9,7 @@ from collections.abc import Callable
 from dataclasses import replace
 
 from atoll.protocol.config import SECOND_NS
+from atoll.protocol.plan import Proposal
 from atoll.protocol.validation import one_line
 from atoll.storage.tape.records import RefusalLine
 from atoll.syncer.serving.throttled_log import ThrottledLog
@@ -33,10 +34,10 @@ class RefusalLog:
         self._log.write(site, f"a learner with the ticket of {site} was refused: {text}")
         self.record(site, text)
 
-    def record(self, site: str, text: str, name: str = "") -> None:
+    def record(self, site: str, text: str, name: str = "", proposal: Proposal | None = None) -> None:
         """Record a refusal. The arguments are the fields of `RefusalLine`."""
         now_ns = self._now_ns()
-        line = RefusalLine(now_ns, site, name, one_line(text))
+        line = RefusalLine(now_ns, site, name, one_line(text), proposal)
         self._recent = [earlier for earlier in self._recent if now_ns < earlier.now_ns + REPEAT_NS]
         is_repeat = any(replace(earlier, now_ns=now_ns) == line for earlier in self._recent)
         if is_repeat or len(self._recent) >= RECENT_MAX:

@@ -179,7 +179,7 @@ class _ExtraMachine:
         if any(observed.shards[shard] for shard in placement.shards):
             raise SyncerGoneError(f"machine {options.number} is already connected; each needs a --number of its own")
         layout = make_layout(observed.tensors, config.fragments, observed.extra)
-        check_memory(config, layout, placement, observed.memory_bytes)
+        check_memory(config, layout, observed.sites, placement, observed.memory_bytes)
         if self._run_id != observed.run_id:  # Later, an outage of the store must not end this command.
             open_rundir(options.run_dir, observed.run_id)
             self._run_id = observed.run_id

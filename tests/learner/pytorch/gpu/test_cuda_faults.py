@@ -28,6 +28,7 @@ from atoll.learner.pytorch.parallel.collectives import collective_device
 from atoll.learner.ranks.blocks import Share
 from atoll.learner.step_values import StepValues
 from atoll.plugin.trainers import batch_size
+from atoll.protocol.plan import NO_PLAN
 from atoll.tensors.layout import make_layout
 from tests.support.devices import stand_in
 from tests.support.devices.stand_in import late_accelerator, state
@@ -173,9 +174,7 @@ def master_weights_are_offloaded() -> None:
         each._hp_mapping = mock.Mock(lp_fragment_address=address, get_hp_fragment=partial(each.view(-1).to, "cuda:0"))
     local = LocalModel(TorchBackend(model), [], None)
     share = Share(layout := make_layout(local.specs, 8), local.holding.blocks)
-    local.attach(
-        share, mock.Mock(payload="bf16", declared_batch_tokens=0), LocalBuffers(layout, "bf16"), {}, leads=False
-    )
+    local.attach(share, mock.Mock(payload="bf16"), NO_PLAN, LocalBuffers(layout, "bf16"), {}, leads=False)
     local.begin(CaptureSeed()).finish()
     assert 0 < state.peak <= 3 * model[0].weight.nbytes
 
@@ -207,9 +206,7 @@ def update_of_a_rank_is_copied_beside_training() -> None:
     backend = TorchBackend(linear())
     local = LocalModel(backend, [], 2**20)
     share = Share(layout := make_layout(local.specs, 1), local.holding.blocks)
-    local.attach(
-        share, mock.Mock(payload="bf16", declared_batch_tokens=0), LocalBuffers(layout, "bf16"), {}, leads=False
-    )
+    local.attach(share, mock.Mock(payload="bf16"), NO_PLAN, LocalBuffers(layout, "bf16"), {}, leads=False)
     assert backend.gpu_copies is not None
     local.begin(ApplyUpdate(0, None, 0, ApplyMode.ADOPT, False)).finish()
     local.begin(Capture(mock.Mock(fragment=0, bits=16))).finish()

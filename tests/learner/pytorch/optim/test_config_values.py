@@ -75,7 +75,7 @@ def test_optimizer__keeps_its_moments__and_the_configs_values(hook, loads_before
     optimizer = adamw(NEW)
     for _ in range(2 if loads_before_join else 0):
         optimizer.load_state_dict(old_state())
-    ConfigValues([optimizer], LATER_STAGE, 0)
+    ConfigValues([optimizer], LATER_STAGE)
     if not loads_before_join:
         optimizer.load_state_dict(old_state())
     assert values_of(optimizer) == values_of(adamw(NEW))
@@ -89,7 +89,7 @@ def test_value_that_the_script_sets_after_its_load__and_state_in_a_group__stay(h
     state["param_groups"][0]["d"] = 0.5
     optimizer.load_state_dict(state)
     optimizer.param_groups[0]["lr"] = 0.77
-    ConfigValues([optimizer], LATER_STAGE, 0)
+    ConfigValues([optimizer], LATER_STAGE)
     assert (optimizer.param_groups[0]["lr"], optimizer.param_groups[0]["d"]) == (0.77, 0.5)
 
 
@@ -106,7 +106,7 @@ def test_edited_schedule__equals_that_of_a_fresh_script(hook, kind: str, is_buil
         scheduler = SCHEDULERS[kind](optimizer, 60)
     else:
         scheduler.load_state_dict(old_scheduler.state_dict())
-    ConfigValues([optimizer], LATER_STAGE, 0).restore_scheduler(scheduler)
+    ConfigValues([optimizer], LATER_STAGE).restore_scheduler(scheduler)
     Schedule(scheduler, lambda *_: None).seek(45)
     fresh = adamw(NEW)
     train(fresh, 45, SCHEDULERS[kind](fresh, 60))
@@ -117,7 +117,7 @@ def test_load_without_the_launchers_hook__is_reported() -> None:
     forget_notes()
     optimizer = adamw(NEW)
     optimizer.load_state_dict(old_state())
-    ConfigValues([optimizer], LATER_STAGE, 0)
+    ConfigValues([optimizer], LATER_STAGE)
     [(_, text)] = with_notes(Report(Counters())).notes
     assert "start it with `atoll run`" in text
 
@@ -129,7 +129,7 @@ def test_load_without_the_launchers_hook__is_reported() -> None:
         pytest.param(LATER_STAGE, (1, "run 2"), OLD, id="same stage"),
         pytest.param(LATER_STAGE, (1, "run 1"), NEW, id="earlier stage"),
         pytest.param(LATER_STAGE, (1, "parent 2"), NEW, id="same number in the parent"),
-        pytest.param(LATER_STAGE, (0, "run 2"), NEW, id="before a rollback, which may have restored another recipe"),
+        pytest.param(LATER_STAGE, (0, "run 2"), OLD, id="before a rollback within a later stage"),
         pytest.param(LATER_STAGE, 1, NEW, id="0.10, later stage"),
         pytest.param(FIRST_STAGE, 1, OLD, id="0.10, first stage"),
         pytest.param(FIRST_STAGE, (0, "run 0"), OLD, id="before a rollback within the only recipe"),
@@ -143,7 +143,7 @@ def test_config__wins_only_over_another_stage(hook, stage, stored, winner, loads
     optimizer = adamw(NEW)
     if loads_before_join:
         optimizer.load_state_dict(state)
-    ConfigValues([optimizer], stage, rollbacks=1)
+    ConfigValues([optimizer], stage)
     if not loads_before_join:
         optimizer.load_state_dict(state)
     assert values_of(optimizer) == values_of(adamw(winner))
@@ -159,5 +159,5 @@ def test_restart_within_a_stage__keeps_the_state_of_a_plateau(hook) -> None:
     plateau = lr_scheduler.ReduceLROnPlateau(optimizer, patience=0)
     optimizer.load_state_dict(saved.state_dict())
     plateau.load_state_dict(saved_plateau.state_dict())
-    ConfigValues([optimizer], LATER_STAGE, 0).restore_scheduler(plateau)
+    ConfigValues([optimizer], LATER_STAGE).restore_scheduler(plateau)
     assert (optimizer.param_groups[0]["lr"], plateau.best) == (pytest.approx(NEW["lr"] / 100), 1.0)

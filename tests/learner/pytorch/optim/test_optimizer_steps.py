@@ -11,6 +11,7 @@ from torch import nn
 
 from atoll.errors import ConfigError
 from atoll.learner.pytorch.optim.optimizers import ACCUMULATION_MAX, OptimizerState, OptimizerSteps
+from atoll.protocol.config import RunConfig
 from tests.support.step_values import step_values
 
 
@@ -93,7 +94,9 @@ class Learner(OptimizerState):
     def __init__(self, name: str) -> None:
         self._model = nn.ModuleDict({"used": nn.Linear(2, 1), "unused": nn.Linear(2, 1)})
         self.optimizer = torch.optim.AdamW(self._model.parameters(), lr=0.1)
-        super().__init__(self._model, OptimizerSteps([self.optimizer]), name, "r")
+        super().__init__(
+            self._model, OptimizerSteps([self.optimizer]), name, RunConfig(run_id="r", fragments=1, interval=1)
+        )
 
     def train(self) -> None:
         self._model["used"](torch.ones(2)).sum().backward()

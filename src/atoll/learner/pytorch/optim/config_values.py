@@ -30,13 +30,11 @@ class ConfigValues:
     Args:
         optimizers: The script's optimizers, which still have the origin that they have loaded.
         stage: The run's stage.
-        rollbacks: How often the run was rolled back.
     """
 
-    def __init__(self, optimizers: Sequence[Any], stage: CurrentStage, rollbacks: int) -> None:
+    def __init__(self, optimizers: Sequence[Any], stage: CurrentStage) -> None:
         hooked = with_hooks(optimizers)
         self._stage = stage
-        self._rollbacks = rollbacks
         self._loads: Mapping[Any, tuple[Any, Any]] | None = getattr(torch.optim.Optimizer, "_atoll_loads", None)
         """The values of each object before and after its loads, from launcher/hook/sitecustomize.py."""
         groups = [group for optimizer in hooked for group in optimizer.param_groups]
@@ -49,12 +47,9 @@ class ConfigValues:
 
     def _is_outdated(self, origin: StateOrigin) -> bool:
         """Return whether a checkpoint with this origin may have been trained under another recipe."""
-        if origin.stage_id not in ("", self._stage.id):
-            return True
-        if self._stage.is_first:
-            return False
-        # A rollback may restore an earlier recipe, and keeps the stage's id.
-        return origin != StateOrigin(self._rollbacks, self._stage.id)
+        if not origin.stage_id:
+            return not self._stage.is_first
+        return origin.stage_id != self._stage.id
 
     def _before_load(self, optimizer: Any, state: dict[str, Any]) -> dict[str, Any]:
         self._config_wins = self._is_outdated(read_origin(state["param_groups"]))

@@ -10,6 +10,7 @@ from collections.abc import Iterable, Mapping
 from typing import Any, NamedTuple
 
 from atoll.protocol.config import RunConfig
+from atoll.protocol.plan import Plan
 
 ORIGIN_KEY = "atoll_rollbacks"
 """Key in a parameter group. A distributed checkpoint fails to load if it lacks a key, so never rename or add one."""
@@ -32,10 +33,9 @@ class CurrentStage(NamedTuple):
     """Whether no other recipe has trained the model, not even before Atoll."""
 
 
-def current_stage(settings: RunConfig) -> CurrentStage:
-    """Return the stage that a learner with these settings has joined."""
-    number = settings.newest_stage
-    return CurrentStage(id=f"{settings.run_id} {number}", is_first=number == 0 and not settings.adopt)
+def current_stage(settings: RunConfig, plan: Plan) -> CurrentStage:
+    """Return the stage that a learner with these settings and this plan has joined."""
+    return CurrentStage(id=f"{settings.run_id} {plan.stage}", is_first=plan.stage == 0 and not settings.adopt)
 
 
 def read_origin(groups: Iterable[Mapping[str, Any]]) -> StateOrigin:

@@ -12,7 +12,6 @@ from atoll.syncer.machine.context import Context
 from atoll.syncer.machine.events import CloseStream, SiteLockedOut
 from atoll.syncer.machine.intake.handshake import Handshake
 from atoll.syncer.machine.intake.incoming import IncomingContributions
-from atoll.syncer.machine.learners.fleet import Fleet
 from atoll.syncer.machine.learners.members import Member, Roster
 from atoll.syncer.machine.lifecycle.finish import Finish
 
@@ -27,14 +26,12 @@ class Departures:
         self,
         ctx: Context,
         roster: Roster,
-        fleet: Fleet,
         incoming: IncomingContributions,
         finish: Finish,
         handshake: Handshake,
     ) -> None:
         self._ctx = ctx
         self._roster = roster
-        self._fleet = fleet
         self._incoming = incoming
         self._finish = finish
         self._handshake = handshake
@@ -52,7 +49,6 @@ class Departures:
     def evict(self, member: Member, reason: str) -> None:
         """End the session of a peer that broke the protocol. It may ask for a new one."""
         self._ctx.notice(f"learner {member.session.name} was evicted: {reason}")
-        self._fleet.distrust(member)
         message = Refuse(RefusalKind.EVICTED, f"the syncer evicted this learner: {reason}")
         self.end_session(member, Reason(ReasonCode.EVICTED, reason), message)
 

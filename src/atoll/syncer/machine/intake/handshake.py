@@ -9,7 +9,7 @@ from atoll.syncer.machine.context import Context
 from atoll.syncer.machine.intake.recipes import OTHER_MODEL, Recipes
 from atoll.syncer.machine.learners.members import Member, Roster
 from atoll.syncer.machine.lifecycle.finish import Finish
-from atoll.tensors.layout import fingerprint, first_difference, without_fabric_prefix
+from atoll.tensors.layout import fingerprint, first_difference
 
 OTHER_NAME = "choose another name, or after a crash wait for this one with JoinOptions(name_wait_s=60)"
 
@@ -56,7 +56,7 @@ class Handshake:
         """Return a refusal if the learner's tensors are not the run's."""
         if hello.fingerprint == self._layout.fingerprint:
             return None
-        tensors = [without_fabric_prefix(tensor) for tensor in self._layout.tensors()]
+        tensors = self._layout.tensors()
         difference = first_difference(tensors, hello.tensors)
         if difference:
             return Refuse(RefusalKind.LAYOUT, f"{difference}; {OTHER_MODEL}")

@@ -21,7 +21,7 @@ from atoll.syncer.machine.learners.members import Member, Roster
 from atoll.syncer.machine.learners.notices import LearnerNotices
 from atoll.syncer.machine.learners.same_batches import SameBatches, describe_same_batches
 from atoll.syncer.machine.learners.skipped_steps import SkippedSteps
-from atoll.syncer.machine.learners.translations import TranslationNotices
+from atoll.syncer.machine.learners.translations import ChangeNotices
 from atoll.syncer.machine.model.fragments import CommittedFragments
 from atoll.syncer.machine.slots.engine import SlotEngine
 
@@ -61,7 +61,7 @@ class TrainingMessages:
         self._notices = LearnerNotices(ctx, roster)
         self._same_batches = SameBatches(ctx, roster)
         self._differences = Differences(ctx, roster)
-        self._translations = TranslationNotices(ctx)
+        self._changes = ChangeNotices(ctx)
         self._fleet_batch = FleetBatch(ctx, roster)
         self.skips = SkippedSteps(ctx)
 
@@ -94,11 +94,11 @@ class TrainingMessages:
         fault = member.account.receive(report.counters)
         if fault is not None:
             return fault
-        if self._check_data_kind(member, report.counters) and self._check_batches(member, report):
+        if self._check_counters(member, report.counters) and self._check_batches(member, report):
             self._count_steps(member, report)
             self._write_report(member, report)
             self._compare_setup(member, report)
-            self._update_translation(member)
+            self._announce_changes(member)
             if report.skipped_steps:
                 self.skips.report(member)
         return None
@@ -117,9 +117,9 @@ class TrainingMessages:
         self._slots.progress.count_passes(member, report.passes)
         self._slots.count_steps(member, new_steps)
 
-    def _update_translation(self, member: Member) -> None:
+    def _announce_changes(self, member: Member) -> None:
         """Send a learner its new factors at once. With a small batch, the next slot may be many of its steps away."""
-        has_changed = self._translations.announce(member)
+        has_changed = self._changes.announce(member)
         self._fleet_batch.review(self._slots.reached, has_changed=has_changed)
         if has_changed and member.pace.reported_steps:
             self._slots.send_pace(member)
@@ -158,7 +158,7 @@ class TrainingMessages:
         is_new = announce.seq > member.history.newest_seq.get(announce.fragment, 0)
         fault = self._incoming.handle_announce(member, announce)
         if fault is None and is_new:
-            self._check_data_kind(member, announce.counters)
+            self._check_counters(member, announce.counters)
         return fault
 
     def _on_leave(self, member: Member, leave: Leave) -> str | None:
@@ -171,9 +171,14 @@ class TrainingMessages:
         self._departures.leave(member, leave)
         return None
 
-    def _check_data_kind(self, member: Member, counters: Counters) -> bool:
-        """Return whether a learner has the run's kind of data, such as shared or private. If not, end its session."""
-        refusal = self._fleet.check_data_kind(member.session.name, counters)
+    def _check_counters(self, member: Member, counters: Counters) -> bool:
+        """Return whether a learner has the run's kind of data, and a possible batch. If not, end its session."""
+        name = member.session.name
+        refusal = self._fleet.check_step_size(name, counters)
+        if refusal is not None:
+            self._refuse_data(member, Reason(ReasonCode.OTHER_UNIT), refusal)
+            return False
+        refusal = self._fleet.check_data_kind(name, counters)
         if refusal is not None:
             self._refuse_data(member, Reason(ReasonCode.OTHER_DATA), refusal)
         return refusal is None

@@ -60,7 +60,7 @@ def report_unread(ctx: Context) -> None:
     if len(ctx.data.sources) != 1:
         return
     [source] = ctx.data.sources.values()
-    end = int(ctx.live_config.epochs * source.rows)
+    end = int(ctx.plan.length.epochs * source.rows)
     if not end or source.rows >= ROWS_MAX:  # An endless sequence of batch numbers has no epochs.
         return
     unread_share = ctx.data.unread_below(source, end) / end
@@ -133,7 +133,7 @@ class SharedData:
         ledger = self.ledger
         rows = ledger.sources[number].rows
         lease_end = ledger.sources[number].next + least
-        run_end = int(self._ctx.live_config.epochs * rows)
+        run_end = int(self._ctx.plan.length.epochs * rows)
         is_last_epoch_over = 0 < run_end <= lease_end
         # Positions keep counting across epochs. Take back the unread rows of all epochs before the one in which this
         # lease ends. At the end of the run, take back all unread rows.

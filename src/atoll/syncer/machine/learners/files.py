@@ -133,7 +133,7 @@ class FileLeases:
         others = [files for other in present for files in other.data.files.values() if files.number == own.number]
         learners = 1 + len(present)
         if member.is_founder:
-            learners = max(learners, ctx.live_config.learners)
+            learners = max(learners, ctx.plan.sites)
         # Learners that have yet to ask probably have as many readers as this one.
         learners_like_this = max(1, learners - len(others))
         readers = sum(files.source.readers for files in others) + learners_like_this * own.source.readers

@@ -12,7 +12,7 @@ from atoll.method.translation import FAR_FACTOR
 from atoll.protocol.problems import Problem, ProblemKind
 from atoll.syncer.machine.context import Context
 from atoll.syncer.machine.learners.members import Member, Roster
-from atoll.syncer.machine.learners.translations import RATIO_TOLERANCE, own_batch_tokens
+from atoll.syncer.machine.learners.translations import RATIO_TOLERANCE, own_batch_of
 
 REMEDY = "stop some sites, or restart them with a smaller microbatch or fewer data-parallel ranks"
 
@@ -28,7 +28,7 @@ class FleetBatch:
 
     def review(self, slot: int, *, has_changed: bool) -> None:
         """Compare the batches once per slot, and whenever a learner's batch is new or has changed."""
-        recipe_tokens = self._ctx.live_config.tuned_batch_tokens
+        recipe_tokens = self._ctx.plan.batch_tokens
         if not recipe_tokens or (slot == self._reviewed_slot and not has_changed):
             return
         self._reviewed_slot = slot
@@ -52,5 +52,5 @@ class FleetBatch:
         for member in members:
             own_step_ns = member.pace.recent_step_ns
             own_steps = run_step_ns / own_step_ns if own_step_ns else 1.0
-            total_tokens += own_steps * (own_batch_tokens(self._ctx.live_config, member) or 0.0)
+            total_tokens += own_steps * own_batch_of(member).tokens
         return total_tokens

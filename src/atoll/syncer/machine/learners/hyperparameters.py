@@ -12,8 +12,8 @@ from collections.abc import Container, Iterator
 from math import isclose
 from typing import NamedTuple
 
-from atoll.protocol.declared_recipe import NEW_RECIPE_COMMAND
 from atoll.protocol.messages import Report
+from atoll.protocol.plan import NEW_RECIPE_COMMAND
 from atoll.protocol.problems import Problem, ProblemKind
 
 RATES = re.compile(r"learning rate|(\w+_)?lr")

@@ -10,11 +10,12 @@ from typing import NamedTuple
 
 from atoll.common.state_machine import Average
 from atoll.method.weighting import Work
-from atoll.protocol.config import RunConfig
+from atoll.protocol.config import STEPS_MAX, RunConfig
 from atoll.protocol.initial_weights import UNKNOWN_WEIGHTS, InitialWeights
 from atoll.protocol.messages import Outcome, Report, RowsRequest
 from atoll.protocol.reasons import NO_REASON, Reason
 from atoll.protocol.recipe import FIXED_RECIPE, Recipe
+from atoll.protocol.site_changes import SiteChanges
 from atoll.syncer.machine.learners.file_offers import OwnFiles
 
 MEAN_REPORTS = 100
@@ -161,11 +162,15 @@ class RunPosition:
     """The learner's passes over the data, according to its reports."""
     epochs: float = 0.0
     """The run's epochs when it joined or returned, plus its passes since then. Used only with private data."""
+    first_steps_per_epoch: float = 0.0
+    """Its steps per pass, in its first report that has passes; 0 until then."""
     checkpoint_step: int = 0
     """The number for checkpoints in its newest report."""
 
-    def record_passes(self, passes: float) -> float:
-        """Record the cumulative passes of a report, and return the increase."""
+    def record_passes(self, passes: float, steps: int) -> float:
+        """Record the cumulative passes and steps of a report, and return the increase in passes."""
+        if passes and not self.first_steps_per_epoch:
+            self.first_steps_per_epoch = min(steps / passes, STEPS_MAX)
         new_passes = max(0.0, passes - self.passes)
         self.passes = max(passes, self.passes)
         return new_passes
@@ -247,8 +252,7 @@ class WarningCounts:
     """Whether it was warned that its frozen parameters differ from another learner's."""
     batches_warned: bool = False
     units_warned: bool = False
-    announced_ratio: float | None = None
-    """The batch ratio of the translation that was last announced to it."""
+    announced_changes: SiteChanges | None = None
     notes: int = 0
     """Number of its notes that were handled."""
     refusals: int = 0

@@ -18,7 +18,6 @@ from enum import StrEnum
 from statistics import fmean
 
 from atoll.common.state_machine import Average, Table
-from atoll.method.token_units import token_worth
 from atoll.protocol.config import LAST_UPLOAD_NS, LEARNERS_MAX, SECOND_NS, RunConfig
 from atoll.protocol.messages import GENERATION_SHIFT, NO_LINK, Counters, LinkSpeed, Outcome, SessionId, Timings
 from atoll.protocol.notice_rules import LOST_SHARE_MIN
@@ -158,7 +157,7 @@ class Member:
 
     @property
     def is_founder(self) -> bool:
-        """Whether the learner joined before the first slot. Only such a learner may set the run's batch."""
+        """Whether the learner joined before the first slot."""
         return self.history.first_slot == 0
 
     @property
@@ -327,18 +326,10 @@ class Roster:
         keeping_up = [step_ns for step_ns in steps_ns if step_ns <= limit_ns]
         return len(ready) - len(keeping_up)
 
-    def token_worth(self, member: Member) -> float:
-        """Return the factor applied to a member's tokens in weights and budget; below 1 for an implausible batch."""
-        return token_worth(member.batch_tokens, self._ctx.batch_tokens)
-
-    def throughput(self, member: Member) -> float:
-        """Return a member's tokens per ns, in the run's unit."""
-        return self.token_worth(member) * member.tokens_per_ns
-
     def budget_tokens(self, member: Member) -> float:
         """Return a member's merged and overwritten tokens as a budget counts them, averaged over fragments."""
         settled = sum(member.account.merged) + member.account.counted_overwritten
-        return self.token_worth(member) * settled / self._config.fragments
+        return settled / self._config.fragments
 
     def settled_tokens(self) -> float:
         """Return the `budget_tokens` of all sessions so far."""
@@ -346,15 +337,11 @@ class Roster:
 
     # ------------------------------------------------------------ session cycle
 
-    @property
-    def next_generation(self) -> int:
-        return (self.term << GENERATION_SHIFT) + self._granted + 1
-
     def grant(self, name: str, stream: int, slot: int, clock: int) -> Member:
         """Start a session under a free name. Its generation, term * 2^32 + n, is unique across syncers (R13)."""
         assert name not in self._current
         self._stop_expecting(name)
-        session = SessionId(name, self.next_generation)
+        session = SessionId(name, (self.term << GENERATION_SHIFT) + self._granted + 1)
         self._granted += 1
         member = Member(
             session=session,

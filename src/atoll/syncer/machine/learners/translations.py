@@ -1,85 +1,122 @@
-"""Decides how each learner translates the recipe, and announces it (R46).
-
-A learner's factors depend only on its own batch, so they are the same in any fleet and any order of arrival.
-"""
+"""Announces how each learner's batch and optimizer differ from its script (R46). protocol/site_changes.py decides."""
 
 from __future__ import annotations
 
-from math import isclose
+from math import ceil, inf, isclose
 
-from atoll.method.translation import BATCH_RATIO_MAX, Translation, batch_ratio_of
-from atoll.protocol.config import RunConfig
-from atoll.protocol.declared_recipe import describe_recipe
+from atoll.method.inner_lr import length_factor
+from atoll.method.translation import BATCH_RATIO_MAX
 from atoll.protocol.messages import Advice
-from atoll.protocol.recipe import Recipe
+from atoll.protocol.site_changes import OwnBatch, SiteChanges, site_changes
+from atoll.storage.tape.records import SITE_CHANGES
 from atoll.syncer.machine.context import Context
 from atoll.syncer.machine.learners.members import Member
 
 RATIO_TOLERANCE = 0.15
 """Smaller relative changes of k are not announced, because padding causes them. They move the learning rate by 5%."""
+LONGER_MIN = 1.3
+"""A notice recommends a longer run if it would need at least this many times its length to match one machine."""
 
 
-def batch_ratio_for(ctx: Context, member: Member) -> float:
-    """Return k, the recipe's batch divided by this learner's."""
-    config = ctx.live_config
-    if not config.tuned_batch_tokens:
-        return 1.0
-    own_tokens = own_batch_tokens(config, member)
-    if own_tokens is None:  # Until the learner's first report, the run's batch is the best guess.
-        own_tokens = ctx.batch_tokens
-    return batch_ratio_of(config.tuned_batch_tokens, own_tokens)
+def own_batch_of(member: Member) -> OwnBatch:
+    """Return the batch that a learner's script has stated. Its first steps supply what the script has left out."""
+    own = member.setup.recipe.own_batch
+    if not own.tokens:
+        own = own._replace(tokens=member.batch_tokens)
+    if not own.steps_per_epoch:  # It is too late to divide its accumulation.
+        own = own._replace(steps_per_epoch=member.position.first_steps_per_epoch, accumulation=1)
+    return own._replace(is_private=own.is_private or member.account.received.private)
 
 
-def own_batch_tokens(config: RunConfig, member: Member) -> float | None:
-    """Return the batch that a learner has declared, or else the operator's, or else the mean of its reports."""
-    declared = member.setup.recipe.declared
-    if declared is not None:
-        return declared.own_batch_tokens
-    if config.batch_tokens:
-        return config.batch_tokens
-    return member.batch_tokens if member.account.received.steps else None
+def changes_for(ctx: Context, member: Member) -> SiteChanges:
+    return site_changes(ctx.live_config, ctx.plan, own_batch_of(member))
 
 
-class TranslationNotices:
-    """Sends each learner one line with the recipe, its batch and its factors. The console shows each k once."""
+def _is_similar(changes: SiteChanges, other: SiteChanges) -> bool:
+    has_similar_ratio = isclose(changes.translation.batch_ratio, other.translation.batch_ratio, rel_tol=RATIO_TOLERANCE)
+    has_same_divisor = changes.batch_divisor == other.batch_divisor
+    return has_similar_ratio and has_same_divisor and changes.short_run_factor == other.short_run_factor
+
+
+class ChangeNotices:
+    """Sends each learner one line with its changes. The console and the status show each kind of site once."""
 
     def __init__(self, ctx: Context) -> None:
         self._ctx = ctx
-        self._shown_ratios: list[float] = []
+        self._shown: list[SiteChanges] = []
+        self._has_advised_length = False
 
     def announce(self, member: Member) -> bool:
-        """Announce a learner's translation if it is new or has changed, and return whether it was."""
-        config = self._ctx.live_config
-        own_tokens = own_batch_tokens(config, member)
-        if not config.tuned_batch_tokens or own_tokens is None:
+        """Announce a learner's changes if they are new, and return whether they were."""
+        changes = changes_for(self._ctx, member)
+        announced = member.warnings.announced_changes
+        if announced is not None and _is_similar(changes, announced):
             return False
-        ratio = batch_ratio_for(self._ctx, member)
-        if member.warnings.announced_ratio is not None and _is_similar(ratio, member.warnings.announced_ratio):
+        text = self._describe(member, changes)
+        if text is None:
             return False
-        member.warnings.announced_ratio = ratio
-        text = _describe(config, member.setup.recipe, own_tokens, ratio)
+        member.warnings.announced_changes = changes
         self._ctx.send(member.stream, Advice(text))
-        if not any(_is_similar(ratio, shown) for shown in self._shown_ratios):
-            self._shown_ratios.append(ratio)
-            self._ctx.notice(text)
+        if not any(_is_similar(changes, shown) for shown in self._shown):
+            self._shown.append(changes)
+            self._ctx.notice(text, SITE_CHANGES)
+        self._advise_length(member, changes)
         return True
 
+    def _describe(self, member: Member, changes: SiteChanges) -> str | None:
+        """Return the line for a learner; None if there is nothing to say yet."""
+        plan = self._ctx.plan
+        if plan.batch_tokens:
+            return self._describe_translation(member, changes)
+        if changes.steps < inf and plan.sites > 1:
+            return self._describe_short_run(changes)
+        return None
 
-def _is_similar(ratio: float, other: float) -> bool:
-    return isclose(ratio, other, rel_tol=RATIO_TOLERANCE)
+    def _describe_translation(self, member: Member, changes: SiteChanges) -> str | None:
+        plan = self._ctx.plan
+        own_tokens = own_batch_of(member).tokens
+        if not own_tokens:
+            return None
+        script = member.setup.recipe
+        effect = changes.translation.describe(
+            has_muon=script.has_muon, has_adam=script.has_adam, scales_decay=script.scales_decay
+        )
+        text = f"the recipe has {plan.describe_length()}; for a site with {own_tokens:,.0f} tokens per step, {effect}"
+        if script.declared is not None:
+            return text
+        if changes.translation.batch_ratio == 1 and plan.sites > 1:
+            text += "; to get a share of that batch, a loop must pass batch_tokens= and micro_batch_tokens= to join"
+        if changes.translation.batch_ratio == BATCH_RATIO_MAX:
+            text += "; check that all scripts pass tokens to step(), not rows"
+        return text
 
+    def _describe_short_run(self, changes: SiteChanges) -> str:
+        phrases = []
+        if changes.batch_divisor > 1:
+            phrases.append(f"divides the gradient accumulation by {changes.batch_divisor}")
+        if changes.short_run_factor > 1:
+            phrases.append(f"multiplies the learning rate by {changes.short_run_factor:g}")
+        actions = f"merges every {self._ctx.config.interval} steps"
+        if phrases:
+            actions = f"{', '.join(phrases)} and {actions}"
+        return (
+            f"with {self._ctx.plan.sites} learners, the run takes about {changes.steps:,.0f} steps. To match your "
+            f"recipe's result, Atoll {actions} (--keep-recipe turns this off)"
+        )
 
-def _describe(config: RunConfig, script: Recipe, own_tokens: float, ratio: float) -> str:
-    changes = Translation(ratio).describe(
-        has_muon=script.has_muon, has_adam=script.has_adam, scales_decay=script.scales_decay
-    )
-    if config.declared_tokens:
-        recipe = describe_recipe(config.declared_tokens, config.tuned_batch_tokens)
-        return f"the recipe has {recipe}; for a site with {own_tokens:,.0f} tokens per step, {changes}"
-    batches = f"the recipe's batch is {config.tuned_batch_tokens:,} tokens and a learner's {own_tokens:,.0f}"
-    text = f"{batches}, so {changes}"
-    if ratio == 1 and config.learners > 1:
-        text += "; to get a share of that batch, a loop must pass batch_tokens= and micro_batch_tokens= to atoll.join"
-    if ratio == BATCH_RATIO_MAX:
-        text += "; check that all scripts pass tokens to step(), not rows"
-    return text
+    def _advise_length(self, member: Member, changes: SiteChanges) -> None:
+        """Warn once if the changes cannot make up for the steps that a short run lacks."""
+        plan = self._ctx.plan
+        shortfall = plan.sites / changes.batch_divisor
+        needed = length_factor(shortfall, changes.steps / self._ctx.config.interval, changes.short_run_factor)
+        if needed < LONGER_MIN or self._has_advised_length:
+            return
+        self._has_advised_length = True
+        # The exponent is below 1, because more epochs also bring more rounds, which narrow the gap too.
+        epochs = ceil(10 * needed ** (2 / 3) * plan.length.epochs) / 10
+        text = (
+            f"expect a worse model than from one machine: this run is short for {plan.sites} learners; train for about "
+            f"{epochs:g} epochs to close the gap (atoll set RUN epochs={epochs:g})"
+        )
+        self._ctx.report_harm(text)
+        self._ctx.send(member.stream, Advice(text))

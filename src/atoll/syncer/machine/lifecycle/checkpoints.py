@@ -193,12 +193,11 @@ class Checkpoints:
             now_ns=ctx.now_ns,
             slot=slot,
             fragments=fragments,
-            length=ctx.live_config.length,
+            plan=ctx.plan,
             progress=progress.done,
             epochs=progress.epochs,
             tokens=self._roster.settled_tokens(),
             data=DataLedger(ctx.data.state()).release(),
-            stage=ctx.stage.stage,
         )
         ctx.act(Save(self._saving.name, full, ctx.config.fragment_of(slot + 1)))
 
@@ -239,8 +238,8 @@ class Checkpoints:
         ]
         broken = self.damaged - self.unreadable
         intact = [checkpoint for checkpoint in others if checkpoint.full and checkpoint.name not in broken]
-        last_by_stage = {checkpoint.stage.number: checkpoint for checkpoint in self.usable() if checkpoint.full}
-        last_by_stage.pop(new.stage.number, None)
+        last_by_stage = {checkpoint.plan.stage: checkpoint for checkpoint in self.usable() if checkpoint.full}
+        last_by_stage.pop(new.plan.stage, None)
         before_change = list(last_by_stage.values())[-KEPT_STAGES:]
         rest = [checkpoint for checkpoint in intact if checkpoint not in before_change]
         kept = thinned(rest, KEPT - 1) if new.full else rest

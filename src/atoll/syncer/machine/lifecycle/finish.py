@@ -14,7 +14,7 @@ from enum import StrEnum
 from atoll.common.state_machine import Table
 from atoll.errors import ConfigError
 from atoll.method.weighting import FRESH_ROUNDS
-from atoll.protocol.config import SECOND_NS
+from atoll.protocol.config import SECOND_NS, length_in
 from atoll.protocol.messages import FinalRound, Finished, Finishing, RefusalKind, Refuse
 from atoll.protocol.reasons import Reason, ReasonCode
 from atoll.storage.tape.records import PhaseLine, RunState, SettingsLine, StartLine, StopLine
@@ -22,15 +22,16 @@ from atoll.storage.tape.states import Phase
 from atoll.syncer.machine.context import Context
 from atoll.syncer.machine.events import RunOver, SettingsRequested
 from atoll.syncer.machine.learners.data import report_unread
-from atoll.syncer.machine.learners.fleet import STRONG_SHARE
 from atoll.syncer.machine.learners.members import Member, Roster
 from atoll.syncer.machine.learners.outcomes import Outcomes
 from atoll.syncer.machine.lifecycle.checkpoints import Checkpoints
 from atoll.syncer.machine.model.fragments import CommittedFragments
 from atoll.syncer.machine.slots.engine import SlotEngine
 from atoll.syncer.machine.slots.slot import SlotState
-from atoll.syncer.machine.slots.tuning import ENDED, ENDING, describe_changes, length_in
+from atoll.syncer.machine.slots.tuning import ENDED, ENDING, describe_changes
 
+STRONG_SHARE = 2 / 3
+"""Share of the highest throughput from which a learner counts among the fastest."""
 LOADING_WAITS = 4
 """Factor on the wait at the start if all learners are connected but some are still downloading the model."""
 FINISH_TRANSFERS = 4
@@ -141,7 +142,7 @@ class Finish:
         now_ns = self._ctx.now_ns
         if self._first_ready_ns is None:
             self._first_ready_ns = now_ns
-        everyone = len(ready) >= self._ctx.live_config.learners
+        everyone = len(ready) >= self._ctx.plan.sites
         if not everyone and now_ns < self._first_ready_ns + self._start_wait_ns():
             return False
         reason = ReasonCode.ALL_READY if everyone else ReasonCode.START_WAIT_OVER
@@ -151,7 +152,7 @@ class Finish:
         return True
 
     def _start_wait_ns(self) -> int:
-        if len(self._roster.present()) >= self._ctx.live_config.learners:
+        if len(self._roster.present()) >= self._ctx.plan.sites:
             return LOADING_WAITS * self._config.start_wait_ns
         return self._config.start_wait_ns
 
@@ -181,17 +182,17 @@ class Finish:
         """Apply other settings from the next slot on. Slots that have their quorum keep the old ones."""
         slot = self._slots.reached + 1
         refused = ""
-        length = self._ctx.live_config.length
+        length = self._ctx.plan.length
         changes = describe_changes(event.changes)
         try:
-            if any(length_in(dict(event.changes))) and (self.stopping or self._slots.progress.done >= 1):
+            if any(length_in(event.changes)) and (self.stopping or self._slots.progress.done >= 1):
                 raise ConfigError(ENDING)
             if self.phase not in (Phase.WAITING, Phase.RUNNING, Phase.DRAINING):
                 raise ConfigError(ENDED)
             self._slots.tune(dict(event.changes))
         except ConfigError as error:
             refused = str(error)
-        progress = None if self._ctx.live_config.length == length else self._slots.progress.done
+        progress = None if self._ctx.plan.length == length else self._slots.progress.done
         line = SettingsLine(self._ctx.now_ns, slot, event.changes, event.request, refused, progress)
         self._ctx.write(line, sync=True)
         if progress is not None:
@@ -298,7 +299,7 @@ class Finish:
         """
         if self._config.locked or self._ctx.fleet.private:
             return []
-        speeds = [(member, self._roster.throughput(member)) for member in self._roster.ready()]
+        speeds = [(member, member.tokens_per_ns) for member in self._roster.ready()]
         highest = max((speed for _, speed in speeds), default=0.0)
         return [member for member, speed in speeds if speed > STRONG_SHARE * highest]
 
@@ -320,8 +321,8 @@ class Finish:
         """Return how long the fastest learner would need to train the missing work again. Stale work is left out."""
         fresh_ns = FRESH_ROUNDS * self._config.fragments * self._slots.interval_ns
         missing = [member for member in self._roster.returning() if not _has_delivered(member)]
-        tokens = sum(self._roster.throughput(member) * min(member.unmerged_ns, fresh_ns) for member in missing)
-        return int(tokens / max(map(self._roster.throughput, self._fastest)))
+        tokens = sum(member.tokens_per_ns * min(member.unmerged_ns, fresh_ns) for member in missing)
+        return int(tokens / max(member.tokens_per_ns for member in self._fastest))
 
     def _begin_final_round(self) -> bool:
         self._dismiss_uploaders()

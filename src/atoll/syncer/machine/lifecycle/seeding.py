@@ -114,7 +114,7 @@ class Seeding:
         """Return whether an expected learner is missing, which may have a newer checkpoint to adopt."""
         present = self._roster.present()
         has_seeder = any(member.session == self._seeder for member in present)
-        return not has_seeder and len(present) < self._ctx.live_config.learners
+        return not has_seeder and len(present) < self._ctx.plan.sites
 
     def _missing_weights(self) -> Problem | None:
         """Explain why none of the learners that are online is asked."""
@@ -122,7 +122,7 @@ class Seeding:
         if not present:
             return None
         if self._ctx.config.adopt and self._awaits_learners():
-            expected = self._ctx.live_config.learners
+            expected = self._ctx.plan.sites
             cause = f"the run adopts the newest checkpoint of {expected} learners, and has only {len(present)} online"
             remedy = "start the other sites, or start a new run with fewer --expected-learners"
             return Problem(cause, remedy, is_blocking=True)

@@ -16,7 +16,7 @@ from collections.abc import Iterable, Mapping
 
 from atoll.common.state_machine import YOUNG
 from atoll.method.outer_step import OuterRates
-from atoll.protocol.config import RunConfig, with_changes
+from atoll.protocol.config import with_changes
 from atoll.protocol.messages import Finishing, Pace, Progress, SessionId
 from atoll.protocol.reasons import HANDOVERS, Reason, ReasonCode
 from atoll.storage.tape.records import QuorumLine, RunState
@@ -107,7 +107,7 @@ class SlotEngine:
         """The newest slot that learners trained for. Later ones only merge the work of learners that have left."""
         self.closed = 0
         """The newest slot that has closed."""
-        self.last = config.slots
+        self.last = config.slots_in(ctx.plan.length)
         """The last regular slot of the run. The final round follows it."""
         self.progress = RunProgress(ctx, roster)
         self._traffic = TrafficControl(ctx, roster, self.progress)
@@ -156,18 +156,17 @@ class SlotEngine:
 
     def tune(self, changes: Mapping[str, int | float]) -> None:
         """Change the settings for slots that have no quorum yet. Raises ConfigError for invalid changes."""
-        old = self._ctx.live_config.length
-        self._ctx.live_config = apply_changes(self._ctx.live_config, changes)
+        old = self.progress.length
+        self._ctx.live_config, self._ctx.plan = apply_changes(self._ctx.live_config, self._ctx.plan, changes)
         self._without_quorum = None
-        length = self._ctx.live_config.length
+        length = self.progress.length
         if length != old:
             self.progress.done = old.rescaled(self.progress.done, length)
             self._closed_progress = old.rescaled(self._closed_progress, length)
             self.last = self._slot_limit(self.reached, self.progress.done)
 
-    def continue_at(self, config: RunConfig, progress: float) -> None:
-        """Continue with the settings of another recipe, at this progress."""
-        self._ctx.live_config = config
+    def begin_at(self, progress: float) -> None:
+        """Begin at the progress of earlier training."""
         self._without_quorum = None
         self.progress.done = progress
         self._closed_progress = progress
@@ -175,8 +174,7 @@ class SlotEngine:
 
     def _slot_limit(self, slot: int, progress: float) -> int:
         """Return the highest possible regular slot. A run whose end is not decided has at least one more."""
-        config = self._ctx.live_config
-        return max(slot + 1, config.slot_limit(slot, progress, config.length))
+        return max(slot + 1, self._config.slot_limit(slot, progress, self._ctx.plan.length))
 
     # ------------------------------------------------------------ state
 
@@ -337,7 +335,7 @@ class SlotEngine:
         if self.progress.done >= 1:
             self.last = slot.number
             # Learners would train beyond a budget, and the final round merges all their work anyway.
-            if self._ctx.live_config.tokens:
+            if self._ctx.plan.length.tokens:
                 slot.times.grace_ns = 0
         elif not needed:  # This slot contains no steps, so the run needs one more.
             self.last = max(self.last, self._slot_limit(slot.number, self.progress.done))

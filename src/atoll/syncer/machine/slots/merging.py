@@ -152,7 +152,6 @@ class Merging:
             works=works,
             weights=weights,
             rates=rates._replace(scale=scale),
-            batch_tokens=self._ctx.batch_tokens,
             band_rows=self._ctx.traffic.band_rows,
             backlog_weight=backlog_weight,
             adopted=adopted,
@@ -171,7 +170,7 @@ class Merging:
                 absent.append(Absent(previous_work, member.history.rounds_since_merge(slot.number, self._config) + 1))
         if self._config.weighting == "paper":
             return weigh_as_paper(works, absent)
-        return weigh(works, absent, self._ctx.batch_tokens)
+        return weigh(works, absent)
 
     def _work_of(self, contribution: Contribution, slot: Slot) -> Work:
         """Return the amount of training in a contribution, from which its weight is computed."""

@@ -18,13 +18,9 @@ from atoll.protocol.config import EPOCH_DECIMALS, EPOCHS_MAX, Length, RunConfig
 from atoll.protocol.messages import Progress
 from atoll.syncer.machine.context import Context
 from atoll.syncer.machine.learners.members import Member, Roster
-from atoll.syncer.machine.learners.translations import batch_ratio_for
+from atoll.syncer.machine.learners.translations import changes_for
 from atoll.syncer.machine.slots import rules
 
-UNELECTED_PER_STEP = 1 / 300
-"""Cap on the progress per step while the run's batch is not settled, because a learner may miscount its tokens."""
-UNELECTED_MAX = 0.25
-"""Cap on the total progress in that time."""
 UNMERGED_ROUNDS = 2
 """Rounds of a learner's unmerged work that count toward a token budget. Older work may never be uploaded."""
 COSTLY_ROUNDS = 10
@@ -37,7 +33,7 @@ class RunProgress:
     def __init__(self, ctx: Context, roster: Roster) -> None:
         self._ctx = ctx
         self._roster = roster
-        self.begun = ctx.config.learners == 1
+        self.begun = ctx.plan.sites == 1
         """Whether training has begun. The first learners start together, so that none has an outdated model."""
         self.steps = 0
         """The run's clock. Like slot numbers, it does not go back in a rollback."""
@@ -55,14 +51,15 @@ class RunProgress:
         """Steps of the run during recent outages, or in the round before. Their merges take a few rounds."""
         self._backlog_until_steps = 0
         """Time on the run's clock from which that work is overdue like any other."""
-        self._first_slot_ns = 0
-        self._electing = False
-        """Whether some initial learners have yet to report, so that the run's batch may still change."""
 
     @property
     def length(self) -> Length:
         """The run's length, including any extension."""
-        return self._config.length
+        return self._config.in_whole_slots(self._ctx.plan.length)
+
+    @property
+    def _slots(self) -> int:
+        return self._config.slots_in(self._ctx.plan.length)
 
     @property
     def _config(self) -> RunConfig:
@@ -71,7 +68,7 @@ class RunProgress:
     @property
     def _slots_left(self) -> int:
         """Slots of normal length until the end. If the run's length is in tokens or epochs, this is an upper limit."""
-        return max(1, round((1 - self.done) * self._config.slots))
+        return max(1, round((1 - self.done) * self._slots))
 
     @property
     def stretch(self) -> int:
@@ -91,24 +88,24 @@ class RunProgress:
         # With private data, an epoch ends when the slowest learner has read its own. Shared data is read jointly.
         epochs_per_ns = min(reading_speeds, default=0.0) if self._ctx.fleet.private else sum(reading_speeds)
         step_epochs = step_ns * epochs_per_ns
-        step_tokens = step_ns * sum(map(self._roster.throughput, timed))
+        step_tokens = step_ns * sum(member.tokens_per_ns for member in timed)
         # At the speed of learners that join near the end, the estimate may fall below the steps already taken.
-        return max(1.0, self.steps, self._config.length.in_steps(step_tokens, step_epochs))
+        return max(1.0, self.steps, self.length.in_steps(step_tokens, step_epochs))
 
     @property
     def all_epochs_read(self) -> bool:
         """Whether the run's length is in epochs, and the learners have read that many."""
-        return 0 < self._config.epochs <= round(self.epochs, EPOCH_DECIMALS)
+        return 0 < self.length.epochs <= round(self.epochs, EPOCH_DECIMALS)
 
     def is_complete(self, step_ns: Callable[[], int]) -> bool:
         """Return whether the run's epochs or tokens are trained, so that its last slot need not wait for more steps."""
         if self._config.locked:
             return False
-        if not self._config.tokens:
+        if not self.length.tokens:
             return self.all_epochs_read
         # Counting the tokens of a large fleet after every report is slow, so that begins two slots before the end.
         is_near_end = self.done + 2 * self._slot_progress >= 1
-        return is_near_end and not self._electing and self._spent_share(step_ns()) >= 1
+        return is_near_end and self._spent_share(step_ns()) >= 1
 
     def count_steps(self, member: Member, new_steps: int) -> None:
         """Advance a learner's clock by the `new_steps` of its report.
@@ -167,7 +164,7 @@ class RunProgress:
 
     def count_passes(self, member: Member, passes: float) -> None:
         """Count a learner's passes over the data. With shared data they add up; otherwise the slowest one counts."""
-        new_passes = member.position.record_passes(passes)
+        new_passes = member.position.record_passes(passes, member.pace.reported_steps)
         epochs = self.epochs
         if not self._roster.is_excluded(member):
             epochs += new_passes
@@ -197,11 +194,11 @@ class RunProgress:
                 member.position.clock = 0
             elif not member.pace.catching_up:  # A learner that outruns the quorum must not save up steps.
                 member.position.clock = min(member.position.clock, self.steps)
-        if config.steps:
-            slots_done = config.slots - self._slots_left + slots
-            self.done = slots_done / config.slots
-        elif config.epochs:
-            self.done = 1.0 if self.all_epochs_read else self.epochs / config.epochs
+        if self.length.steps:
+            slots_done = self._slots - self._slots_left + slots
+            self.done = slots_done / self._slots
+        elif self.length.epochs:
+            self.done = 1.0 if self.all_epochs_read else self.epochs / self.length.epochs
         else:
             self._spend_budget(step_ns)
         # A backlog expires between slots, so that `is_complete` and the slot that it opens count the same tokens.
@@ -222,7 +219,7 @@ class RunProgress:
 
         The run does not extend itself, because its GPUs may be booked for a fixed time.
         """
-        length = self._config.length
+        length = self.length
         lost_share = steps / self.total_steps()
         if not lost_share:  # A restarted syncer has measured no speeds yet.
             lost_share = steps * done_before / max(1, self.steps - steps)
@@ -238,23 +235,16 @@ class RunProgress:
 
     def _spend_budget(self, step_ns: int) -> None:
         """Update the progress of a run whose length is given in tokens."""
-        config = self._config
-        roster = self._roster
-        if not self._first_slot_ns:
-            self._first_slot_ns = self._ctx.now_ns
-        has_silent_founder = any(member.is_founder and not member.pace.reported_steps for member in roster.present())
-        is_early = self._ctx.now_ns < self._first_slot_ns + config.start_wait_ns
-        self._electing = has_silent_founder and is_early and not config.tuned_batch_tokens
-        limit = min(UNELECTED_MAX, self.steps * UNELECTED_PER_STEP) if self._electing else 1.0
-        done = max(self.done, min(self._spent_share(step_ns), limit))
+        done = max(self.done, min(self._spent_share(step_ns), 1.0))
         self._slot_progress = done - self.done
         self.done = done
-        if config.tuned_batch_tokens:
-            self._recipe_progress_per_ns = sum(map(roster.throughput, roster.ready())) / config.tokens
+        if self._ctx.plan.batch_tokens:
+            tokens_per_ns = sum(member.tokens_per_ns for member in self._roster.ready())
+            self._recipe_progress_per_ns = tokens_per_ns / self.length.tokens
 
     def _spent_share(self, step_ns: int) -> float:
         trained = self._roster.settled_tokens() + self._unmerged_tokens(step_ns)
-        return round(trained / self._config.tokens, 12)  # Unrounded, a spent budget may fall just short of 1.
+        return round(trained / self.length.tokens, 12)  # Unrounded, a spent budget may fall just short of 1.
 
     def _unmerged_tokens(self, step_ns: int) -> float:
         """Return the tokens that online learners have trained, and that have yet to be merged."""
@@ -270,7 +260,7 @@ class RunProgress:
             # step times of a restarted syncer are unreliable.
             backlog_tokens = self._backlog_steps * member.position.stride * member.batch_tokens
             tokens_max = member.tokens_per_ns * lag_max_ns + backlog_tokens
-            total_tokens += self._roster.token_worth(member) * min(member.unmerged_tokens, tokens_max)
+            total_tokens += min(member.unmerged_tokens, tokens_max)
         return total_tokens
 
     def message(self, member: Member, done: float) -> Progress:
@@ -280,17 +270,18 @@ class RunProgress:
         """
         position = member.position
         is_slowest = position.passes > 0 and position.epochs <= self.epochs
+        changes = changes_for(self._ctx, member)
         return Progress(
             done,
             self._per_step(member),
-            self._config.length,
+            self.length,
             self.epochs,
             position.passes,
             is_slowest,
-            self._ctx.traffic.lr_factor,
+            changes.short_run_factor,
             self.begun,
-            batch_ratio=batch_ratio_for(self._ctx, member),
-            lr_scale=self._ctx.live_config.lr_scale,
+            batch_ratio=changes.translation.batch_ratio,
+            lr_scale=changes.translation.lr_scale,
             rollbacks=self._ctx.rollbacks,
             fleet_per_step=self._recipe_progress_per_ns * member.pace.recent_step_ns,
             checkpoint_step=self._roster.checkpoint_steps.highest,
@@ -298,9 +289,7 @@ class RunProgress:
 
     def _per_step(self, member: Member) -> float:
         """Return the progress that one step of this learner adds to the run."""
-        if self._config.steps:
-            return 1 / (self._config.steps * member.position.stride)
-        step_tokens = self._roster.token_worth(member) * member.batch_tokens
+        if self.length.steps:
+            return 1 / (self.length.steps * member.position.stride)
         # In a run by epochs, the length in steps is infinite here. The learner adds its own passes instead.
-        per_step = 1 / self._config.length.in_steps(step_tokens, 0)
-        return min(per_step, UNELECTED_PER_STEP) if self._electing else per_step
+        return 1 / self.length.in_steps(member.batch_tokens, 0)

@@ -111,8 +111,6 @@ class MergePlan:
     """Steps and tokens of each input."""
     weights: list[float]
     rates: OuterRates
-    batch_tokens: float
-    """The run's batch when the inputs were weighted."""
     band_rows: int
     backlog_weight: float
     """Weight at which inputs from an outage would get a full outer step; 0 if the slot has no such inputs."""
@@ -214,7 +212,6 @@ def slot_line(slot: Slot, before: Version, version: Version, now_ns: int) -> Slo
         scale=rates.scale,
         lr=rates.lr,
         momentum=rates.momentum,
-        batch_tokens=plan.batch_tokens,
         bits=slot.bits,
         wire_bytes=done.coded_bytes or done.update_bytes,
         backlog_weight=plan.backlog_weight,

@@ -15,7 +15,6 @@ from atoll.protocol.link_fit import LinkFit, decisive_link, describe
 from atoll.protocol.messages import LinkSpeed
 from atoll.syncer.machine.context import Context
 from atoll.syncer.machine.learners.members import Member, Roster
-from atoll.syncer.machine.slots.adaptation import Adaptation
 from atoll.syncer.machine.slots.band_width import MERGE_SPARE, BandWidth
 from atoll.syncer.machine.slots.capacity import Capacity
 from atoll.syncer.machine.slots.hysteresis import SPARE, Hysteresis
@@ -41,7 +40,6 @@ class TrafficControl:
         self._progress = progress
         self._fit = LinkFit.of(config, ctx.layout)
         self._fine_fit = self._fit.down_to(UPDATE_BITS_HARMLESS)
-        self._adaptation = Adaptation(ctx, roster)
         self._stretch = Hysteresis(config.fragments)
         self._fewer_bits = Hysteresis(config.fragments)
         self.bands = BandWidth(ctx)
@@ -62,13 +60,11 @@ class TrafficControl:
         stretch, stretch_cause = self._next_stretch(slot, ready, round_ns, run_steps)
         bits, bits_cause = self._next_bits(ready, stretch * round_ns)
         line = replace(before, bits=bits, stretch=stretch, band_rows=self.bands.next_rows(slot, stretch * round_ns))
-        line = self._adaptation.with_lr_factor(line, run_steps)
         if line != before:
             line = replace(line, now_ns=self._ctx.now_ns, slot=slot, stretch_reason=stretch_cause)
             self._ctx.traffic = replace(line, bits_reason=bits_cause if bits < self._config.update_bits[0] else "")
             self._ctx.write(self._ctx.traffic)
         if slot > self._config.fragments:  # The interval needs a round to settle.
-            self._adaptation.explain(run_steps)
             self._capacity.review(round_ns)
 
     def _next_stretch(self, slot: int, ready: list[Member], round_ns: float, run_steps: float) -> tuple[int, str]:
@@ -137,7 +133,7 @@ class TrafficControl:
 
     def _decisive(self, ready: list[Member], need: Callable[[LinkSpeed], float]) -> Member:
         """Return the learner whose link sets the traffic. With private data, that is the slowest link of all."""
-        needs = [(need(member.link), self._roster.throughput(member)) for member in ready]
+        needs = [(need(member.link), member.tokens_per_ns) for member in ready]
         return ready[decisive_link(needs, everyone=self._ctx.fleet.private)]
 
 

@@ -9,13 +9,13 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 
 from atoll.errors import ConfigError
-from atoll.protocol.config import Length, RunConfig, check_given_rates, length_of
-from atoll.protocol.declared_recipe import NEW_RECIPE_COMMAND
+from atoll.protocol.config import Length, RunConfig, check_given_rates, length_in, with_changes
+from atoll.protocol.plan import NEW_RECIPE_COMMAND, Plan
 
 RATES = ("outer_lr", "outer_momentum")
 DECOUPLED_ONLY = ("quorum", "grace_factor", "exclusion")
 """Settings that apply only with mode=decoupled. The other modes wait for all learners, and reject changes to them."""
-TUNABLE = (*RATES, *DECOUPLED_ONLY, "batch_tokens", "lr_scale", *Length._fields)
+TUNABLE = (*RATES, *DECOUPLED_ONLY, "lr_scale", *Length._fields)
 """All settings that `atoll set` can change."""
 SWITCH = ("off", "on")
 """The user's words for False and True, in this order."""
@@ -33,37 +33,37 @@ def describe_changes(changes: Iterable[tuple[str, int | float]]) -> str:
     return ", ".join(parts)
 
 
-def apply_changes(config: RunConfig, changes: Mapping[str, int | float]) -> RunConfig:
-    """Return a copy of the settings with these changes. Raises ConfigError if a change is not allowed."""
+def apply_changes(config: RunConfig, plan: Plan, changes: Mapping[str, int | float]) -> tuple[RunConfig, Plan]:
+    """Return the settings and the plan with these changes. Raises ConfigError if a change is not allowed."""
     for name, value in changes.items():
         if name not in TUNABLE:
             raise ConfigError(f"{name}={value} cannot change during a run; choose from {', '.join(TUNABLE)}")
         if name in DECOUPLED_ONLY and config.locked:
             raise ConfigError(f"{name}={value} does nothing in mode={config.mode}, which waits for all; omit it")
     check_given_rates(changes)
-    length = length_in(changes)
-    if any(length):
-        _check_longer(config, length)
-    changed = RunConfig.from_dict({**config.to_dict(), **changes})
-    if changed == config:
+    if not 0 <= changes.get("quorum", 0) <= plan.sites:
+        raise ConfigError(f"quorum={changes['quorum']} must be between 1 and learners={plan.sites}")
+    length = length_in(changes.items())
+    new_plan = _extended(config, plan, length) if length.amount else plan
+    new_config = with_changes(config, changes.items())
+    if new_config == config and new_plan == plan:
         if not changes:
             raise ConfigError(f"no setting was given; choose from {', '.join(TUNABLE)}")
         raise ConfigError(f"{describe_changes(changes.items())} is already in effect; give another value")
-    return changed
+    return new_config, new_plan
 
 
-def length_in(changes: Mapping[str, int | float]) -> Length:
-    """Return the length among these changes, or NO_LENGTH. Raises ConfigError if it is invalid."""
-    return length_of(*map(changes.get, Length._fields))
-
-
-def _check_longer(config: RunConfig, length: Length) -> None:
-    """Raise ConfigError if a new length has another unit than the run's length, or is shorter."""
-    unit = config.length.unit
-    if not getattr(length, unit):
-        raise ConfigError(f"the run lasts {config.length}, so it cannot last {length}; give its length in {unit}")
-    if config.with_length(length).length < config.length:
+def _extended(config: RunConfig, plan: Plan, length: Length) -> Plan:
+    """Return the plan with a greater length. Raises ConfigError if that has another unit, or is shorter."""
+    extended = plan.with_length(length)
+    unit = plan.length.unit
+    if extended.length.unit != unit:
+        raise ConfigError(f"the run lasts {plan.length}, so it cannot last {length}; give its length in {unit}")
+    extended.length.check()
+    if extended.length < plan.length:
         raise ConfigError(
-            f"{length} is shorter than the run's {config.length}; shorten the recipe with {NEW_RECIPE_COMMAND}, or "
-            "end the run now with `atoll stop`"
+            f"{length} is shorter than the run's {plan.describe_length()}; shorten the recipe with "
+            f"{NEW_RECIPE_COMMAND}, or end the run now with `atoll stop`"
         )
+    has_same_slots = config.in_whole_slots(extended.length) == config.in_whole_slots(plan.length)
+    return plan if has_same_slots else extended

@@ -140,4 +140,4 @@ class Backlog:
         rounds = member.history.rounds_since_merge(slot, self._ctx.config)
         if self._ctx.fleet.private:
             return freshness(rounds) * (member.account.received.data_weight or 1.0)
-        return freshness(rounds) * self._roster.token_worth(member) * member.account.unsettled(fragment) / rounds
+        return freshness(rounds) * member.account.unsettled(fragment) / rounds

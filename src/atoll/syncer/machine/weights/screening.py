@@ -144,7 +144,7 @@ class Screening:
             member = self._roster.by_session(contribution.session)
             unit = direction(part.sketch for _, part in sorted(contribution.parts.items()))
             if member is not None and unit is not None:
-                tokens = self._roster.token_worth(member) * contribution.announce.c_tokens
+                tokens = contribution.announce.c_tokens
                 votes = not self._roster.is_excluded(member)
                 members.append((member, ratio))
                 directions.append(Direction(voter_of(member.session.name), unit, tokens, votes))
@@ -239,7 +239,7 @@ class Screening:
             return False
         training = [member for member in self._roster if member.training]
         agreeing = [member for member in training if not self._evidence_of(member.session.name).direction.suspect]
-        return 2 * sum(map(self._roster.throughput, agreeing)) > sum(map(self._roster.throughput, training))
+        return 2 * sum(member.tokens_per_ns for member in agreeing) > sum(member.tokens_per_ns for member in training)
 
     def _announce(self, member: Member, evidence: Evidence, line: SimilarityLine) -> None:
         """Notify the operator and the learner if its fault or its exclusion has changed."""

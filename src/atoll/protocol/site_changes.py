@@ -1,0 +1,76 @@
+"""All changes to a site's batch and optimizer. They follow from the plan and from that site's own batch (R45, R46).
+
+With a batch in the plan, a site has chosen its share before it joined (method/batch_share.py), and its optimizer is
+translated to that share (method/translation.py).
+
+Without one, N sites that divide the epochs each make only 1/N of the recipe's steps, and averaging their work moves the
+model no further. So a site accumulates fewer batches per step, which gives the steps back. For the steps that are still
+missing, it raises its learning rate (method/inner_lr.py):
+
+    divisor = the largest divisor of the accumulation, up to N, that leaves at most 1,536 steps
+"""
+
+from __future__ import annotations
+
+from math import inf
+from typing import NamedTuple
+
+from atoll.method.inner_lr import lr_factor
+from atoll.method.translation import Translation, batch_ratio_of
+from atoll.protocol.config import INTERVAL, RunConfig
+from atoll.protocol.plan import Plan
+
+ROUNDS = 64
+"""Rounds that a run should have. The outer momentum needs eight to warm up, and only then moves the model further."""
+SHORT_STEPS = ROUNDS * INTERVAL
+"""A run with fewer steps per site is *short*."""
+
+
+class OwnBatch(NamedTuple):
+    """One step of a site, as its script states it or as its first steps show it."""
+
+    tokens: float = 0.0
+    """0 while it is unknown. An equal share of the plan's batch then stands in."""
+    steps_per_epoch: float = 0.0
+    """Steps in one pass over the data; 0 if that is unknown."""
+    accumulation: int = 1
+    """Batches per step, if they may be reduced."""
+    may_raise_lr: bool = False
+    is_private: bool = False
+
+
+class SiteChanges(NamedTuple):
+    """How a site's training differs from its script. By default, it does not."""
+
+    translation: Translation = Translation()
+    batch_divisor: int = 1
+    """Number by which it divides its gradient accumulation."""
+    short_run_factor: float = 1.0
+    """Factor on its learning rate."""
+    steps: float = inf
+    """Steps that it makes if it divides the epochs with equal sites; otherwise inf."""
+
+
+def divides_epochs(config: RunConfig, plan: Plan) -> bool:
+    """Return whether Atoll adapts the scripts of this run to their part of its epochs."""
+    return plan.length.epochs > 0 and not plan.batch_tokens and not config.keep_recipe and not config.locked
+
+
+def site_changes(config: RunConfig, plan: Plan, own: OwnBatch) -> SiteChanges:
+    """Return the changes for a site with this batch. They are the same in any fleet, and in any order of arrival."""
+    if plan.batch_tokens:
+        batch_ratio = batch_ratio_of(plan.batch_tokens, own.tokens or plan.share_tokens)
+        return SiteChanges(Translation(batch_ratio, config.lr_scale))
+    translation = Translation(lr_scale=config.lr_scale)
+    if not divides_epochs(config, plan) or own.is_private or not own.steps_per_epoch:
+        return SiteChanges(translation)
+    undivided_steps = max(1, round(plan.length.epochs * own.steps_per_epoch / plan.sites))
+    divisor = _batch_divisor(own.accumulation, plan.sites, undivided_steps)
+    steps = divisor * undivided_steps
+    factor = round(lr_factor(plan.sites / divisor, steps), 1) if own.may_raise_lr else 1.0
+    return SiteChanges(translation, divisor, factor, steps)
+
+
+def _batch_divisor(accumulation: int, sites: int, steps: int) -> int:
+    divisors = [divisor for divisor in range(1, sites + 1) if accumulation % divisor == 0]
+    return max((divisor for divisor in divisors if divisor * steps <= SHORT_STEPS), default=1)

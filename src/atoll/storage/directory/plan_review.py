@@ -1,0 +1,100 @@
+"""The files through which `atoll resume --new-recipe` asks the sites for their plans (R53).
+
+While a *review* is open, the run is paused, and its reception stores what each restarted site proposes. A review allows
+nothing else, and it expires unless its command keeps renewing it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import time
+
+import msgspec
+
+from atoll.common.atomic_files import remove_tree, write_atomic
+from atoll.common.bucket import Location
+from atoll.protocol.plan import PlanOptions, Proposal
+
+REVIEW_FOLDER = "review"
+REVIEW_FILE = "review.json"
+PROPOSAL_SUFFIX = ".proposal"
+FILE_BYTES_MAX = 64 * 1024
+LIFETIME_S = 60.0
+"""Time for which a review outlives a killed command. The clocks of the command and the syncer may differ by less."""
+
+
+class Review(msgspec.Struct, frozen=True):
+    """One command's question to the sites."""
+
+    name: str
+    """A random name, which marks the answers."""
+    options: PlanOptions
+    """The owner's options, by which restarted sites divide their batch."""
+    renewed_s: float = 0.0
+    """Unix time."""
+
+
+class _Answer(msgspec.Struct, frozen=True):
+    review: str
+    proposal: Proposal
+
+
+def open_review(run: Location, review: Review) -> None:
+    """Begin a review. It replaces any other, such as that of a killed command. Raises OSError."""
+    (run / REVIEW_FOLDER).mkdir(exist_ok=True)
+    write_atomic(run / REVIEW_FOLDER / REVIEW_FILE, _renewed(review))
+
+
+def renew_review(run: Location, review: Review) -> None:
+    """Extend a review's life, unless it has ended. Raises OSError."""
+    if is_open(run, review):
+        write_atomic(run / REVIEW_FOLDER / REVIEW_FILE, _renewed(review))
+
+
+def _renewed(review: Review) -> bytes:
+    return msgspec.json.encode(msgspec.structs.replace(review, renewed_s=time.time()))
+
+
+def close_review(run: Location) -> None:
+    """End any review, and remove its answers. Raises OSError."""
+    (run / REVIEW_FOLDER / REVIEW_FILE).unlink(missing_ok=True)
+    remove_tree(run / REVIEW_FOLDER)
+
+
+def read_review(run: Location) -> Review | None:
+    """Return the open review, if there is one. Raises OSError."""
+    try:
+        review = msgspec.json.decode(_read(run / REVIEW_FOLDER / REVIEW_FILE), type=Review)
+    except (FileNotFoundError, NotADirectoryError, msgspec.DecodeError):
+        return None
+    return review if abs(time.time() - review.renewed_s) < LIFETIME_S else None
+
+
+def is_open(run: Location, review: Review) -> bool:
+    """Return whether this review has neither expired, nor been ended by another command. Raises OSError."""
+    stored = read_review(run)
+    return stored is not None and stored.name == review.name
+
+
+def store_proposal(run: Location, review: Review, learner: str, proposal: Proposal) -> None:
+    """Store a learner's answer, in place of its earlier one. Raises OSError."""
+    answer = _Answer(review.name, proposal)
+    write_atomic(run / REVIEW_FOLDER / f"{learner}{PROPOSAL_SUFFIX}", msgspec.json.encode(answer))
+
+
+def read_proposals(run: Location, review: Review) -> dict[str, Proposal]:
+    """Return the answers to a review so far, by learner. Raises OSError."""
+    proposals = {}
+    with contextlib.suppress(FileNotFoundError):  # Another command has ended the review.
+        for file in (run / REVIEW_FOLDER).iterdir():
+            if file.name.endswith(PROPOSAL_SUFFIX):
+                with contextlib.suppress(msgspec.DecodeError):
+                    answer = msgspec.json.decode(_read(file), type=_Answer)
+                    if answer.review == review.name:
+                        proposals[file.name.removesuffix(PROPOSAL_SUFFIX)] = answer.proposal
+    return dict(sorted(proposals.items()))
+
+
+def _read(file: Location) -> bytes:
+    with file.open("rb") as stream:
+        return stream.read(FILE_BYTES_MAX)

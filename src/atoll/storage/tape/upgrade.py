@@ -1,0 +1,137 @@
+"""Gives the lines and checkpoints of Atoll 0.10 their plans, as they are read. The store itself stays as it is.
+
+That version spread the plan over run.toml, the settings of each stage, and later changes of the length.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import fields
+from functools import cached_property
+from typing import Any
+
+import msgspec
+
+from atoll.common.bucket import Location
+from atoll.protocol.config import Length, RunConfig
+from atoll.protocol.plan import NO_PLAN, Plan, Purpose
+from atoll.storage.directory.run_directory import read_model_settings, read_settings
+
+Json = dict[str, Any]
+PLAN_KEY = b'"plan":'
+KINDS_WITH_A_PLAN = ("runline", "seedline", "checkpointline", "reopenedline", "stageline")
+OLD_SETTINGS = (
+    *Length._fields, "learners", "batch_tokens", "recipe_batch_tokens", "declared_batch_tokens", "declared_tokens",
+    "script_length", "newest_stage", "has_muon", "steps_per_epoch", "batch_divisor", "lr_factor_max",
+    "checkpoint_offset",
+)  # fmt: skip
+CONFIG_FIELDS = frozenset(field.name for field in fields(RunConfig))
+
+
+def read_config(run: Location) -> RunConfig:
+    """Return the settings in run.toml, without those that only Atoll 0.10 had. Raises RunError or ConfigError."""
+    settings = read_settings(run)
+    gone = set(OLD_SETTINGS) - CONFIG_FIELDS
+    return RunConfig.from_dict({name: value for name, value in settings.items() if name not in gone})
+
+
+def is_old_line(kind: str, line: bytes) -> bool:
+    """Return whether a line of the tape lacks its plan, or has a setting that is gone."""
+    if kind == "settingsline":
+        return b'["batch_tokens",' in line
+    if kind == "headline":
+        return PLAN_KEY not in line and b'"standing":{' in line
+    return kind in KINDS_WITH_A_PLAN and PLAN_KEY not in line and b'"checkpoint":null,"removed"' not in line
+
+
+class Upgrade:
+    """Converts the old JSON of one run. Its methods raise RunError if run.toml or layout.json is damaged."""
+
+    def __init__(self, run: Location) -> None:
+        self._run = run
+
+    def _has_first_settings(self) -> bool:
+        """Return False before the first join, when run.toml has only the run's id."""
+        return "learners" in read_settings(self._run)
+
+    @cached_property
+    def _first_settings(self) -> Mapping[str, Any]:
+        return read_settings(self._run)
+
+    @cached_property
+    def _first_model_settings(self) -> str:
+        return read_model_settings(self._run)
+
+    def line(self, kind: str, line: bytes) -> bytes:
+        """Return a line of the tape in the present form. Raises msgspec.DecodeError if it is damaged."""
+        old = msgspec.json.decode(line, type=Json)
+        try:
+            self._convert(kind, old)
+        except (KeyError, IndexError, TypeError, ValueError) as error:
+            raise msgspec.DecodeError(f"the line has no plan, and is not one of Atoll 0.10: {error!r}") from error
+        return msgspec.json.encode(old)
+
+    def checkpoint(self, manifest: bytes) -> bytes:
+        """Return a checkpoint's manifest in the present form. Raises msgspec.DecodeError if it is damaged."""
+        if PLAN_KEY in manifest:
+            return manifest
+        converted = self.line("seedline", b'{"checkpoint":%s}' % manifest)
+        return msgspec.json.encode(msgspec.json.decode(converted)["checkpoint"])
+
+    def _convert(self, kind: str, line: Json) -> None:
+        match kind:
+            case "headline" if not line["checkpoints"] and not self._has_first_settings():
+                line["standing"]["plan"] = line["standing"]["stage"]["plan"] = NO_PLAN
+            case "headline":
+                self._convert_state(line["standing"])
+                self._convert_checkpoints(line["checkpoints"])
+            case "runline":
+                line["plan"] = self._plan({})
+            case "seedline" | "checkpointline":
+                self._convert_checkpoints([line["checkpoint"]])
+            case "stageline":
+                line["plan"] = self._plan(line["stage"], line["changes"])
+            case "reopenedline":
+                self._convert_reopening(line)
+            case "settingsline":
+                line["changes"] = [change for change in line["changes"] if change[0] != "batch_tokens"]
+
+    def _convert_state(self, state: Json) -> None:
+        state["plan"] = self._plan(state["stage"]["stage"], state["changes"])
+        state["stage"]["plan"] = state["plan"]
+        state["changes"] = [change for change in state["changes"] if change[0] not in OLD_SETTINGS]
+
+    def _convert_checkpoints(self, checkpoints: list[Json]) -> None:
+        for checkpoint in checkpoints:
+            length = Length(*checkpoint["length"])
+            checkpoint["plan"] = self._plan(checkpoint["stage"], list(length._asdict().items()))
+
+    def _convert_reopening(self, line: Json) -> None:
+        self._convert_checkpoints(line["checkpoints"])
+        stage = line["stage"]
+        if stage is None:
+            return
+        restored = line["checkpoints"][-1]
+        is_rollback = restored["stage"]["number"] == stage["stage"]["number"]
+        stage["plan"] = restored["plan"] if is_rollback else self._plan(stage["stage"], stage["changes"])
+
+    def _plan(self, stage: Json, changes: Any = ()) -> Plan:
+        """Return the plan of an old stage, with later changes of its settings."""
+        old = {**self._first_settings, **dict(stage.get("settings", ())), **dict(changes)}
+        length = Length(*(old[unit] for unit in Length._fields))
+        if old["declared_tokens"]:
+            is_scripts_length = length.tokens == old["declared_tokens"]
+        else:  # Steps were rounded up to whole slots, so the script's own number may be lost.
+            is_scripts_length = length.amount == old["script_length"] and not old["recipe_batch_tokens"]
+        changed_settings = stage.get("model_settings")
+        return Plan(
+            length=length,
+            batch_tokens=old["recipe_batch_tokens"] or old["declared_batch_tokens"],
+            sites=old["learners"],
+            purpose=Purpose.FINE_TUNING if old["update_ratio_gate"] else Purpose.PRETRAINING,
+            model_settings=self._first_model_settings if changed_settings is None else changed_settings,
+            has_owners_length=not is_scripts_length,
+            has_owners_batch=old["recipe_batch_tokens"] > 0,
+            is_confirmed=stage.get("number", 0) > 0,
+            stage=stage.get("number", 0),
+        )
