@@ -89,19 +89,25 @@ class Fleet:
     def _measure(self, member: Member) -> None:
         """Update the run's batch. A learner's mean counts for good after an interval, because its batches may vary."""
         plan = self._ctx.plan
-        if member.pace.reported_steps >= self._ctx.config.interval:
+        unmeasured = self._unmeasured()
+        if member.pace.reported_steps >= self._ctx.config.interval and any(other is member for other in unmeasured):
             self._measured_names.add(member.session.name)
             self._measured_tokens = max(self._measured_tokens, member.batch_tokens)
-        starting = [
-            other.batch_tokens for other in self._roster.ready() if other.session.name not in self._measured_names
-        ]
-        batch_tokens = max([self._measured_tokens, *starting])
+        batch_tokens = max([self._measured_tokens, *(other.batch_tokens for other in unmeasured)])
         if plan.batch_tokens:  # The length is in tokens, so any later site may still raise the batch to its share.
             batch_tokens = min(batch_tokens, plan.share_tokens)
             is_measured = self._measured_tokens >= plan.share_tokens or len(self._measured_names) >= NAMES_MAX
         else:
             is_measured = len(self._measured_names) >= plan.sites
         self._change(replace(self._ctx.fleet, batch_tokens=batch_tokens, is_measured=is_measured))
+
+    def _unmeasured(self) -> list[Member]:
+        """Return the learners whose batch may still count. Without a batch in the plan, only the first to join do."""
+        members = [member for member in self._roster.ready() if member.session.name not in self._measured_names]
+        if self._ctx.plan.batch_tokens:
+            return members
+        members.sort(key=lambda member: member.session.generation)
+        return members[: self._ctx.plan.sites - len(self._measured_names)]
 
     def exclude(self, names: Sequence[str]) -> None:
         """Replace the list of excluded learners. They count toward no quorum, batch, budget or epoch (R42)."""
