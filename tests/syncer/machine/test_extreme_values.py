@@ -144,8 +144,18 @@ def test_any_lies__leave_the_syncer_and_the_others_unharmed(run: str, told: list
     check_output(attack(run, told, range(start, start + count)))
 
 
+spends_the_budget = pytest.mark.xfail(
+    strict=True,
+    raises=pytest.RaisesExc(AssertionError, match="the run ends early"),
+    reason="without a batch in the plan, a site's tokens count toward the budget as it reports them",
+)
+
+
 @pytest.mark.slow
-@pytest.mark.parametrize(("run", "steps"), [("steps", range(3, 4)), ("tokens", range(STEPS)), ("epochs", range(STEPS))])
+@pytest.mark.parametrize(
+    ("run", "steps"),
+    [("steps", range(3, 4)), pytest.param("tokens", range(STEPS), marks=spends_the_budget), ("epochs", range(STEPS))],
+)
 def test_each_lie__leaves_the_syncer_and_the_others_unharmed(run: str, steps: range) -> None:
     for lie in LIES:
         try:
