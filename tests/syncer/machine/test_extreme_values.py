@@ -27,11 +27,12 @@ STEPS = 12
 STEP_NS = 100 * MS
 RUNS: dict[str, dict[str, Any]] = {
     "steps": {"steps": STEPS},
-    "tokens": {"steps": 0, "tokens": STEPS * TOKENS},
+    "tokens": {"steps": 0, "tokens": STEPS * TOKENS, "recipe_batch_tokens": 2 * TOKENS},
     "epochs": {"steps": 0, "epochs": STEPS / 100},
     "private": {"steps": 0, "epochs": STEPS / 100},
     "paper": {"steps": STEPS, "weighting": "paper", "quorum": 1},
 }
+KNOWN_MISSES: dict[str, dict[str, Any]] = {"tokens without a batch": {"steps": 0, "tokens": STEPS * TOKENS}}
 
 
 class Learner:
@@ -80,7 +81,7 @@ class Learner:
 
 def attack(run: str, told: Sequence[Lie], steps: range) -> Bench:
     """Run an honest learner beside one that lies in these steps, until the run is over."""
-    bench = Bench(fragments=FRAGMENTS, interval=FRAGMENTS, stretch_max=4, learners=2, **RUNS[run])
+    bench = Bench(fragments=FRAGMENTS, interval=FRAGMENTS, stretch_max=4, learners=2, **(RUNS | KNOWN_MISSES)[run])
     liar, honest = (Learner(bench, name, private=run == "private") for name in ("liar", "honest"))
     for name in ("liar", "honest"):
         bench.join(name)
@@ -154,7 +155,12 @@ spends_the_budget = pytest.mark.xfail(
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("run", "steps"),
-    [("steps", range(3, 4)), pytest.param("tokens", range(STEPS), marks=spends_the_budget), ("epochs", range(STEPS))],
+    [
+        ("steps", range(3, 4)),
+        ("tokens", range(STEPS)),
+        ("epochs", range(STEPS)),
+        pytest.param("tokens without a batch", range(STEPS), marks=spends_the_budget),
+    ],
 )
 def test_each_lie__leaves_the_syncer_and_the_others_unharmed(run: str, steps: range) -> None:
     for lie in LIES:
