@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import pty
+import signal
 import subprocess
 import sys
 from pathlib import Path
@@ -12,9 +13,18 @@ from pathlib import Path
 import pytest
 
 from atoll.cli.main import main
+from atoll.cli.new_plan import NewPlan
+from atoll.common.bucket import location_of
 from atoll.launcher.handles.stored_run import StoredRun
+from atoll.protocol.reasons import ReasonCode
+from atoll.protocol.ticket import TICKET_FILE
+from atoll.storage.directory.plan_review import read_review
+from atoll.storage.tape.records import SessionEndLine
+from atoll.testing.ports import free_port
 from atoll.testing.waiting import wait_for
-from tests.support.launched_runs import FAST
+from tests.support.bucket_runs import URL
+from tests.support.launched_runs import FAST, merges
+from tests.support.real_runs import lines_of
 from tests.support.staged_runs import LOOP, configured_loop, output_of, steps_in
 
 FIRST = "400 16"
@@ -56,14 +66,45 @@ def wait_for_status(text: str, capsys) -> None:
     wait_for(is_shown, f"{text!r} in the status")
 
 
-def test_two_sites__double_their_batch__while_a_third_has_a_stale_config(start_syncer, start_atoll, capsys) -> None:
+def answer(*lines: str) -> subprocess.Popen[str]:
+    """Start the command on a terminal, on which these lines are typed."""
+    keyboard, terminal = pty.openpty()
+    os.write(keyboard, "".join(f"{line}\n" for line in lines).encode())
+    command = [sys.executable, "-m", "atoll", *NEW_RECIPE]
+    pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
+    process = subprocess.Popen(command, stdin=terminal, text=True, pass_fds=[keyboard], **pipes)
+    os.close(terminal)
+    os.close(keyboard)
+    return process
+
+
+def wait_until_it_asks(command: subprocess.Popen[str]) -> None:
+    assert any("waiting up to" in line for line in command.stdout)
+
+
+def end_codes() -> set[ReasonCode]:
+    return {line.reason.code for line in lines_of(Path("run"), SessionEndLine)}
+
+
+@pytest.fixture
+def start_sites(start_atoll):
+    """start_sites(NAMES): start each site under its launcher, and wait until all train."""
+
+    def start(names: str, join: str = "./run") -> dict[str, subprocess.Popen[str]]:
+        sites = {}
+        for name in names:
+            Path(f"{name}.config").write_text(FIRST)
+            sites[name] = start_atoll("run", "--", *configured_loop(name), ATOLL_JOIN=join, ATOLL_NAME=name)
+        for name, site in sites.items():
+            wait_for_step(name, site, rows=8)
+        return sites
+
+    return start
+
+
+def test_two_sites__double_their_batch__while_a_third_has_an_old_config(start_syncer, start_sites, start_atoll, capsys):
     syncer = start_syncer(sites=2)
-    sites = {}
-    for name in "abc":
-        Path(f"{name}.config").write_text(FIRST)
-        sites[name] = start_atoll("run", "--", *configured_loop(name), ATOLL_JOIN="./run", ATOLL_NAME=name)
-    for name, site in sites.items():
-        wait_for_step(name, site, rows=8)
+    sites = start_sites("abc")
     for name in "ab":
         Path(f"{name}.config").write_text(DOUBLED)
 
@@ -74,9 +115,10 @@ def test_two_sites__double_their_batch__while_a_third_has_a_stale_config(start_s
     wait_for_step("c", sites["c"], rows=8)
     wait_for_status("400 steps of 16 tokens in the run and 200 steps of 32 tokens in the learner", capsys)
     assert batch_tokens() == 16
+    assert end_codes() == {ReasonCode.NEW_RECIPE}, "the restarts were planned, although the plan has stayed"
 
     command = start_atoll(*NEW_RECIPE, "--yes", "--from-site", "a")
-    assert any("waiting up to" in line for line in command.stdout)
+    wait_until_it_asks(command)
     assert main(["set", "run", "outer-lr=0.5"]) == 0
     assert CHANGE in output_of(command)
     stale_steps = steps_in(Path("c"))
@@ -90,7 +132,7 @@ def test_two_sites__double_their_batch__while_a_third_has_a_stale_config(start_s
     Path("hold").unlink()
     for process in (*sites.values(), syncer):
         output = output_of(process)
-        assert not [word for word in ("Traceback", "failed", "error") if word in output], output
+        assert not [word for word in ("Traceback", "failed", "error", "went offline") if word in output], output
     main(["status", "run"])
     assert "ended early" not in capsys.readouterr().out
     summary = json.loads(Path("run/summary.json").read_text())
@@ -101,17 +143,6 @@ def test_site_without_a_launcher__proposes_when_it_is_restarted_by_hand(start_sy
     def start_site(recipe: str):
         return start_python(*LOOP[1:], "a", *recipe.split(), ATOLL_JOIN="./run", ATOLL_NAME="a")
 
-    def answer(text: str) -> subprocess.Popen[str]:
-        """Start the command on a terminal, on which this text is typed."""
-        keyboard, terminal = pty.openpty()
-        os.write(keyboard, f"{text}\n".encode())
-        command = [sys.executable, "-m", "atoll", *NEW_RECIPE]
-        pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
-        process = subprocess.Popen(command, stdin=terminal, text=True, pass_fds=[keyboard], **pipes)
-        os.close(terminal)
-        os.close(keyboard)
-        return process
-
     start_syncer(sites=1)
     first = start_site(FIRST)
     wait_for_step("a", first, rows=16)
@@ -121,10 +152,10 @@ def test_site_without_a_launcher__proposes_when_it_is_restarted_by_hand(start_sy
     killed.kill()
     killed.communicate()
     assert main([*NEW_RECIPE, "--yes", "--tokens", "9000", "--wait", "0.1"]) == 2
-    assert "a did not answer in" in capsys.readouterr().err
+    assert "1 of 1 expected sites did not answer in" in capsys.readouterr().err
 
     declined = answer("n")
-    assert any("waiting up to" in line for line in declined.stdout)
+    wait_until_it_asks(declined)
     edited = start_site(DOUBLED)
     assert "the new plan was not confirmed" in output_of(declined, code=2)
     assert "in the run and 200 steps of 32 tokens in the learner" in output_of(edited, code=2)
@@ -135,3 +166,78 @@ def test_site_without_a_launcher__proposes_when_it_is_restarted_by_hand(start_sy
     assert "to take the last config of one of a, add --from-site NAME" in capsys.readouterr().err
     assert main([*NEW_RECIPE, "--yes", "--wait", "0", "--from-site", "a"]) == 0
     wait_for_step("a", start_site(DOUBLED), rows=32)
+
+
+@pytest.mark.slow
+def test_on_a_terminal__the_owner_names_the_right_site__and_confirms(start_syncer, start_sites) -> None:
+    start_syncer(sites=2)
+    sites = start_sites("ab")
+    Path("b.config").write_text(DOUBLED)
+    dialogue = output_of(answer("b", "y"))
+    assert "the sites disagree; which has the right config" in dialogue
+    assert "the new plan is pretraining for 200 steps of 32 tokens" in dialogue
+    wait_for_step("b", sites["b"], rows=16)
+
+
+@pytest.mark.slow
+def test_site_that_is_killed_meanwhile__is_named__and_nothing_is_committed(start_syncer, start_sites, start_atoll):
+    start_syncer(sites=2)
+    sites = start_sites("ab")
+    Path("a.config").write_text(DOUBLED)
+    Path("b.config").write_text("no number")
+    command = start_atoll(*NEW_RECIPE, "--yes", "--wait", "20")
+    wait_until_it_asks(command)
+    sites["b"].kill()
+    assert "b did not answer in 20 s" in output_of(command, code=2)
+    assert batch_tokens() == 16
+    Path("a.config").write_text(FIRST)
+    wait_for_step("a", sites["a"], rows=8)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGSTOP], ids=["Ctrl-C", "frozen"])
+def test_command_that_does_not_go_on__leaves_the_plan__and_the_run_trains(start_syncer, start_sites, number) -> None:
+    start_syncer(sites=2)
+    sites = start_sites("ab")
+    Path("a.config").write_text(DOUBLED)
+    command = answer("a", "y")
+    wait_until_it_asks(command)
+    command.send_signal(number)
+    wait_for(lambda: read_review(Path("run")) is None, "the end of the review", deadline_s=120)
+    wait_for_step("b", sites["b"], rows=8)
+    command.send_signal(signal.SIGCONT)
+    assert "The plan is unchanged" in command.communicate(timeout=60)[0]
+    assert batch_tokens() == 16
+
+
+@pytest.mark.slow
+def test_rollback_while_the_owner_decides__is_noticed(start_syncer, start_sites, monkeypatch, capsys) -> None:
+    def roll_back_and_confirm(self: NewPlan, question: str) -> str:
+        assert main(["rollback", "run", "--to", "0"]) == 0
+        return "y"
+
+    start_syncer(sites=2)
+    sites = start_sites("ab")
+    wait_for(lambda: merges(Path("run")), "a merge")
+    monkeypatch.setattr(NewPlan, "_ask", roll_back_and_confirm)
+    monkeypatch.setattr("sys.stdin.isatty", lambda: True)
+    assert main([*NEW_RECIPE, "--steps", "800"]) == 2
+    assert "the run has moved on meanwhile; repeat the command. The plan is unchanged" in capsys.readouterr().err
+    assert main(["resume", "run"]) == 0
+    wait_for_step("a", sites["a"], rows=8)
+
+
+@pytest.mark.slow
+def test_run_in_a_bucket__takes_a_new_plan(s3, start_atoll, start_sites, tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    Path("hold").write_text("0")
+    run = location_of(URL)
+    options = ("--run", URL, "--listen", f"127.0.0.1:{free_port()}", "--expected-learners", "2")
+    syncer = start_atoll("syncer", *options, *FAST)
+    wait_for((run / TICKET_FILE).is_file, "the syncer", of=syncer)
+    sites = start_sites("ab", join=(run / TICKET_FILE).read_bytes().decode().strip())
+    for name in sites:
+        Path(f"{name}.config").write_text(DOUBLED)
+    assert f"a, b: {CHANGE}" in output_of(start_atoll("resume", URL, "--new-recipe", "--yes"))
+    for name, site in sites.items():
+        wait_for_step(name, site, rows=16)

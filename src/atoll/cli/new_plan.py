@@ -56,6 +56,15 @@ class KnownSites(NamedTuple):
     everyone: frozenset[str]
 
 
+class Answers(NamedTuple):
+    """The result of asking the sites."""
+
+    known: KnownSites
+    proposals: dict[str, Proposal]
+    silent: str = ""
+    """The awaited sites that have not answered, in words."""
+
+
 @dataclass(frozen=True, kw_only=True)
 class NewPlan:
     """One attempt to change a run's plan."""
@@ -97,23 +106,12 @@ class NewPlan:
         )
 
     def _commit_after(self, review: Review) -> None:
-        known = self._known_sites()
-        has_syncer = has_any_syncer(self.run.location)
-        self._wait_for_pause(review)
-        self._idle_run()  # If this fails, the sites need not restart.
-        asks_sites = has_syncer and self.wait_s > 0
-        proposals = self._collect(review, known) if asks_sites else {}
-        silent = self._missing(known, proposals, review.options.sites) if asks_sites else ""
-        if self.right_site in known.refused and self.right_site not in proposals:
-            print(f"{self.right_site} has not answered, so this is the config with which it was last refused")
-            proposals[self.right_site] = known.refused[self.right_site]
+        answers = self._ask_sites(review)
         change = self._change()
-        plan = self._choose(change, proposals, known, silent)
+        plan = self._choose(change, answers)
         self._confirm(change, plan)
-        self._wait_for_pause(review)  # Another command, such as `atoll set`, may hold the run for a moment.
-        idle_run = self._idle_run()  # It refuses to write if anyone has held the run since now.
-        self._check_is_open(review)
-        if self._change() != change:
+        idle_run = self._paused_run(review)
+        if self._change() != change:  # For example, by a rollback.
             raise RunError(MOVED_ON)
         self._store(idle_run, plan)
 
@@ -151,12 +149,8 @@ class NewPlan:
         return idle_run
 
     def _store(self, idle_run: IdleRun, plan: Plan) -> None:
-        try:
+        with _explaining_failed_write():
             reopened = idle_run.change_plan(plan)
-        except FencedError as error:
-            raise RunError(MOVED_ON) from error
-        except OSError as error:
-            raise RunError(f"the new plan was not stored ({error}); fix that, and repeat the command") from error
         assert reopened.stage is not None
         print(reopened.stage.text)
         refresh_summary(self.run.location)
@@ -178,6 +172,10 @@ class NewPlan:
             if self.run.plan() == present:
                 error.args = (f"{error}. {UNCHANGED}",)
             raise
+        except (KeyboardInterrupt, SystemExit):
+            if self.run.plan() == present:
+                warn(f"interrupted. {UNCHANGED}")
+            raise
         finally:
             has_ended.set()
             renewal.join()
@@ -196,7 +194,8 @@ class NewPlan:
                 "another command has resumed or stopped the run, or is changing its plan; see `atoll status`"
             )
 
-    def _wait_for_pause(self, review: Review) -> None:
+    def _paused_run(self, review: Review) -> IdleRun:
+        """Wait until no syncer or other command holds the run. The result refuses to write if one has since."""
         location = self.run.location
         deadline_s = time.monotonic() + max(self.wait_s, plan_review.LIFETIME_S)
         while not fence_last_syncer(location):
@@ -205,8 +204,23 @@ class NewPlan:
                 raise RunError("the syncer has not paused in time; check its log and its clock, or raise --wait")
             time.sleep(poll_s(location, POLL_S))
         self.run.check_not_over()
+        idle_run = self._idle_run()
+        self._check_is_open(review)
+        return idle_run
 
     # ------------------------------------------------------------ the sites
+
+    def _ask_sites(self, review: Review) -> Answers:
+        """Pause the run, restart its sites, and return their answers once all have come or the time is up."""
+        known = self._known_sites()
+        has_syncer = has_any_syncer(self.run.location)
+        idle_run = self._paused_run(review)
+        if not has_syncer or not self.wait_s:
+            return Answers(known, {})
+        with _explaining_failed_write():
+            idle_run.end_sessions(known.training)
+            plan_review.ask_sites(self.run.location, review)
+        return self._collect(review, known)
 
     def _known_sites(self) -> KnownSites:
         view = fold_run(self.run.location)
@@ -230,8 +244,7 @@ class NewPlan:
         is_anyone_unknown = not known.training and self.right_site is None and len(proposals) < expected
         return f"{expected - len(proposals)} of {expected} expected sites" if is_anyone_unknown else names
 
-    def _collect(self, review: Review, known: KnownSites) -> dict[str, Proposal]:
-        """Return the sites' answers, once all have come or the time is up."""
+    def _collect(self, review: Review, known: KnownSites) -> Answers:
         who = self._missing(known, {}, review.options.sites)
         print(f"waiting up to {duration(self.wait_s)} for {who} to start with the edited config", flush=True)
         print("`atoll run` restarts its scripts; start any other site by hand", flush=True)
@@ -239,20 +252,32 @@ class NewPlan:
         while True:
             self._check_is_open(review)
             proposals = plan_review.read_proposals(self.run.location, review)
-            if not self._missing(known, proposals, review.options.sites) or time.monotonic() >= deadline_s:
-                return proposals
+            silent = self._missing(known, proposals, review.options.sites)
+            if not silent or time.monotonic() >= deadline_s:
+                return Answers(known, proposals, silent)
             time.sleep(poll_s(self.run.location, POLL_S))
 
     # ------------------------------------------------------------ the owner
 
-    def _choose(self, change: PlanChange, proposals: dict[str, Proposal], known: KnownSites, silent: str) -> Plan:
-        """Show all proposals, and return the plan on which the sites agree, or the one that the owner names."""
+    def _show(self, change: PlanChange, answers: Answers) -> list[Candidate]:
+        """Print and return the plans that the sites propose."""
+        proposals = dict(answers.proposals)
+        refused = answers.known.refused
+        if self.right_site in refused and self.right_site not in proposals:
+            print(f"{self.right_site} has not answered, so this is the config with which it was last refused")
+            proposals[self.right_site] = refused[self.right_site]
         candidates = change.candidates(proposals)
         for candidate in candidates:
             print(f"  {candidate}")
-        absent = known.everyone - proposals.keys()
+        absent = answers.known.everyone - proposals.keys()
         if absent and self.wait_s:
             print(f"  {', '.join(sorted(absent))}: no answer")
+        return candidates
+
+    def _choose(self, change: PlanChange, answers: Answers) -> Plan:
+        """Return the plan on which the sites agree, or the one that the owner names."""
+        candidates = self._show(change, answers)
+        silent = answers.silent
         if self.right_site is not None:
             return plan_of_site(candidates, self.right_site)
         if silent and (self.is_confirmed or not candidates):  # Only the sites with an old config may have answered.
@@ -261,7 +286,7 @@ class NewPlan:
                 "right site with --from-site NAME, or ask no site with --wait 0"
             )
         if not candidates:
-            return self._plan_without_answers(change, known)
+            return self._plan_without_answers(change, answers.known)
         if len(candidates) > 1:
             return plan_of_site(candidates, self._ask_for_site(candidates))
         return plan_of_site(candidates, candidates[0].sites[0])
@@ -293,3 +318,13 @@ class NewPlan:
         if not readable:
             raise ConfigError(f"no answer came within {duration(limit_s)}; repeat the command")
         return sys.stdin.readline().strip()
+
+
+@contextmanager
+def _explaining_failed_write() -> Iterator[None]:
+    try:
+        yield
+    except FencedError as error:
+        raise RunError(MOVED_ON) from error
+    except OSError as error:
+        raise RunError(f"the run's store has failed ({error}); fix that, and repeat the command") from error

@@ -34,8 +34,7 @@ from atoll.monitor.view.run_view import RunView
 from atoll.protocol.channel import format_address, is_loopback, parse_address
 from atoll.protocol.config import LEARNERS_MAX, check_between
 from atoll.protocol.messages import RUN_OVER, RUN_PAUSED, Refuse
-from atoll.storage.directory.operator_requests import is_paused
-from atoll.storage.directory.plan_review import read_review
+from atoll.storage.directory.operator_requests import PauseCause, pause_cause
 from atoll.storage.directory.run_directory import TAPE_FOLDER, owner_of
 from atoll.storage.tape.files import load_past
 from atoll.syncer.machine.recovery.standby import Role
@@ -148,8 +147,8 @@ class SyncerService:
                 self._after_the_end()
 
     def _describe_pause(self) -> str:
-        if read_review(self._run) is not None:
-            return "the run is paused while its owner changes the plan; its sites restart"
+        if pause_cause(self._run) is PauseCause.NEW_PLAN:
+            return "the run is paused while its owner changes the plan"
         return f"the run is paused, and its sites wait; to continue it: atoll resume {self._run}"
 
     def _announce(self, text: str) -> None:
@@ -265,7 +264,7 @@ class SyncerService:
 
     def _read_status(self) -> bytes:
         view = RunView()
-        view.lifecycle.awaits_resume = is_paused(self._run)
+        view.lifecycle.pause_cause = pause_cause(self._run)
         view.lifecycle.suspend(is_tape_closed=True)
         with suppress(RunError):  # No learner has joined yet.
             view = fold_run(self._run)

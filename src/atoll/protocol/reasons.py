@@ -110,8 +110,8 @@ class ReasonCode(StrEnum):
     ROLLED_BACK = "rolled_back", "the run was rolled back"
     NEW_RECIPE = (
         "new_recipe",
-        "the run's plan has changed",
-        "restart it with the edited config, unless its launcher does",
+        "the run's owner has asked for a new plan",
+        "start it again with the run's config, unless its launcher does",
     )
     ALL_LOST = "all_lost", "the run returned to a checkpoint, because nobody held its newer model"
     EVICTED = "evicted", "evicted"
@@ -122,8 +122,8 @@ class ReasonCode(StrEnum):
     )
     OTHER_UNIT = (
         "other_unit",
-        "refused, because its steps are far larger than the recipe's batch",
-        "pass tokens to step(), in the recipe's unit",
+        "refused, because its steps are too large for the run's plan",
+        "pass tokens to step(), in the plan's unit",
     )
     SAME_BATCHES = "same_batches", "stopped, because it trained on the same batches", OWN_BATCHES
     LOCKED_OUT = "locked_out", "its site's ticket is no longer valid"

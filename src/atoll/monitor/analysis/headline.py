@@ -16,6 +16,7 @@ from atoll.monitor.analysis.finding import LISTED_MAX, Finding, FindingKind, Sev
 from atoll.monitor.view.run_view import RunView
 from atoll.monitor.view.states import ObservedPhase, ObservedState
 from atoll.protocol.reasons import ReasonCode
+from atoll.storage.directory.operator_requests import PauseCause
 
 ATTENDANCE_KINDS = (FindingKind.ABSENT, FindingKind.UNMERGED)
 """Findings that the first sentence covers."""
@@ -69,9 +70,9 @@ def headline(view: RunView, found: Sequence[Finding]) -> Headline:
 def _way_out(view: RunView) -> str | None:
     """Return what the user can do if the run waits for a syncer or for learners; None if it does not wait."""
     if view.phase.is_suspended:
-        if view.lifecycle.awaits_plan:
+        if view.lifecycle.pause_cause is PauseCause.NEW_PLAN:
             return "Its sites wait until `atoll resume --new-recipe` ends; `atoll resume RUN` cancels that."
-        if view.lifecycle.awaits_resume:
+        if view.lifecycle.pause_cause is PauseCause.PAUSE:
             return "To continue it, use `atoll resume RUN`."
         if view.is_unstarted_fork:
             return "Start it with `atoll syncer --run RUN`, or with `atoll run --run RUN`."

@@ -166,7 +166,7 @@ def _has_standby(view: RunView) -> bool | None:
 
 def _warnings(view: RunView, found: list[Finding]) -> list[str]:
     texts = [finding.text for finding in found]
-    needs_restart = view.phase.is_suspended and not view.lifecycle.awaits_resume and not view.is_unstarted_fork
+    needs_restart = view.phase.is_suspended and view.lifecycle.pause_cause is None and not view.is_unstarted_fork
     return [HOW_TO_CONTINUE[view.phase], *texts] if needs_restart else texts
 
 

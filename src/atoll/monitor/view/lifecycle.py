@@ -8,6 +8,7 @@ from typing import NamedTuple
 from atoll.monitor.view.states import ObservedPhase
 from atoll.protocol.messages import SessionId
 from atoll.protocol.reasons import ReasonCode
+from atoll.storage.directory.operator_requests import PauseCause
 from atoll.storage.tape.records import CheckpointLine, PhaseLine, QuorumLine, ReopenedLine, SeedLine, StageLine
 
 
@@ -26,10 +27,8 @@ class LifecycleView:
     tape_phase: ObservedPhase = ObservedPhase.WAITING
     suspension: ObservedPhase | None = None
     """PAUSED or INTERRUPTED while no process writes the tape."""
-    awaits_resume: bool = False
-    """Whether `atoll pause` holds the suspended run."""
-    awaits_plan: bool = False
-    """Whether `atoll resume --new-recipe` is asking the sites for their plans."""
+    pause_cause: PauseCause | None = None
+    """The command that holds the suspended run."""
     was_stopped: bool = False
     """Whether the run was stopped before its last slot."""
     has_model: bool = False
@@ -48,7 +47,7 @@ class LifecycleView:
     def suspend(self, *, is_tape_closed: bool) -> None:
         """Mark the run as paused or interrupted, unless it is over."""
         if self.tape_phase is not ObservedPhase.OVER:
-            is_paused = is_tape_closed or self.awaits_resume
+            is_paused = is_tape_closed or self.pause_cause is not None
             self.suspension = ObservedPhase.PAUSED if is_paused else ObservedPhase.INTERRUPTED
 
     def resume(self) -> None:

@@ -11,8 +11,7 @@ from atoll.common.bucket import Location
 from atoll.errors import RunError
 from atoll.monitor.view.overview import load_overview
 from atoll.monitor.view.run_view import RunView
-from atoll.storage.directory.operator_requests import is_paused
-from atoll.storage.directory.plan_review import read_review
+from atoll.storage.directory.operator_requests import is_paused, pause_cause
 from atoll.storage.directory.run_directory import TAPE_FOLDER, check_no_unfinished_fork, check_version, read_settings
 from atoll.storage.directory.terms import read_standby
 from atoll.storage.logs.evaluations import EvalLog
@@ -66,8 +65,7 @@ class TapeFollower:
         view.evaluations.read(self.evals)
         view.standby = read_standby(self._path.parent)
         if not has_writer:
-            view.lifecycle.awaits_resume = is_paused(self._path.parent)
-            view.lifecycle.awaits_plan = read_review(self._path.parent) is not None
+            view.lifecycle.pause_cause = pause_cause(self._path.parent)
             view.lifecycle.suspend(is_tape_closed=is_closed(self._path))
         with contextlib.suppress(OSError):
             view.silent_s = self._age_s()

@@ -7,7 +7,7 @@ cannot leave it half done.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from itertools import islice
 
@@ -27,7 +27,6 @@ from atoll.storage.tape.records import (
     MemberLine,
     Record,
     ReopenedLine,
-    RunState,
     SessionEndLine,
     StageLine,
     StopLine,
@@ -140,7 +139,7 @@ class Reopening:
         )
 
     def _lines(self, code: ReasonCode, stage: StageLine | None) -> list[Record]:
-        return [*end_sessions(self._state, self._now_ns, code), self._reopened_line(code, stage)]
+        return [*end_sessions(self._state.sessions, self._now_ns, code), self._reopened_line(code, stage)]
 
     def _reopened_line(self, code: ReasonCode, stage: StageLine | None) -> ReopenedLine:
         target = self._target
@@ -217,10 +216,10 @@ def _new_undo_name(ancestors: Sequence[Checkpoint], target: Checkpoint) -> str |
     return newest.name
 
 
-def end_sessions(state: RunState, now_ns: int, code: ReasonCode) -> Iterator[Record]:
-    """Yield lines that end all sessions, so that a learner that returns must drop its work and download the model."""
+def end_sessions(sessions: Iterable[KnownSession], now_ns: int, code: ReasonCode) -> Iterator[Record]:
+    """Yield lines that end sessions, so that a learner that returns must drop its work and download the model."""
     reason = Reason(code)
-    for known in state.sessions:
+    for known in sessions:
         if known.state != MemberState.ENDED:
             yield MemberLine(now_ns, known.session, known.state, MemberState.ENDED, reason)
         yield _end_line(now_ns, known, reason)

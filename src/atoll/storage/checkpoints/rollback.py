@@ -6,7 +6,7 @@ Each writes a tape file in a term of its own. The caller must have checked that 
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Container, Iterator, Mapping
 from contextlib import closing, contextmanager
 from dataclasses import replace
 from functools import partial
@@ -15,9 +15,10 @@ from atoll.common.bucket import Location
 from atoll.errors import DamagedError, RunError
 from atoll.protocol.config import RunConfig, length_in
 from atoll.protocol.plan import Plan
+from atoll.protocol.reasons import ReasonCode
 from atoll.protocol.ticket import TICKET_FILE, is_over
 from atoll.storage.checkpoints.reader import CheckpointReader, copy_checkpoint
-from atoll.storage.checkpoints.reopening import Reopening
+from atoll.storage.checkpoints.reopening import Reopening, end_sessions
 from atoll.storage.directory.operator_requests import remove_request
 from atoll.storage.directory.run_directory import EXPIRED_TICKET_FILE, KEY_FILE, open_rundir
 from atoll.storage.directory.site_tickets import TicketState, read_site_tickets, write_site_ticket
@@ -96,6 +97,14 @@ class IdleRun:
             return target
         plan = replace(target.plan, length=state.plan.length, has_owners_length=state.plan.has_owners_length)
         return replace(target, epochs=state.epochs, progress=state.progress, plan=plan)
+
+    def end_sessions(self, names: Container[str]) -> None:
+        """Record that these sites restart to propose a plan, so that this is no failure even if the plan stays."""
+        with self._holding_term() as term:
+            state = self._past.snapshot.run_state()
+            sessions = [known for known in state.sessions if known.session.name in names]
+            lines = end_sessions(sessions, self._past.last_ns, ReasonCode.NEW_RECIPE)
+            self._write(term, list(lines))
 
     def change_plan(self, plan: Plan) -> ReopenedLine:
         """End all sessions, and continue with another plan. Reopens a finished run.

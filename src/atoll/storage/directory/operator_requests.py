@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import secrets
+from enum import Enum, auto
 
 import msgspec
 
@@ -20,6 +21,15 @@ REQUEST_FILE = "request.json"
 PAUSE_FILE = "paused"
 """No syncer leads the run while this file exists. Unlike a request, it stays until `atoll resume`."""
 REQUEST_BYTES_MAX = 4096
+
+
+class PauseCause(Enum):
+    """The commands that keep a run's sites waiting."""
+
+    PAUSE = auto()
+    """`atoll pause`, until `atoll resume`."""
+    NEW_PLAN = auto()
+    """`atoll resume --new-recipe`, while it runs."""
 
 
 class OperatorRequest(msgspec.Struct, frozen=True):
@@ -61,9 +71,16 @@ def end_pause(run_dir: Location) -> None:
     (run_dir / PAUSE_FILE).unlink(missing_ok=True)
 
 
+def pause_cause(run_dir: Location) -> PauseCause | None:
+    """Return the command that holds the run, if any. Raises OSError."""
+    if read_review(run_dir) is not None:
+        return PauseCause.NEW_PLAN
+    return PauseCause.PAUSE if (run_dir / PAUSE_FILE).is_file() else None
+
+
 def is_paused(run_dir: Location) -> bool:
-    """Return whether `atoll pause` or a review of its plan holds the run. Raises OSError."""
-    return (run_dir / PAUSE_FILE).is_file() or read_review(run_dir) is not None
+    """Return whether a command holds the run. Raises OSError."""
+    return pause_cause(run_dir) is not None
 
 
 def ask_to_note(run_dir: Location, text: str) -> None:

@@ -1,7 +1,7 @@
 """The files through which `atoll resume --new-recipe` asks the sites for their plans (R53).
 
-While a *review* is open, the run is paused, and its reception stores what each restarted site proposes. A review allows
-nothing else, and it expires unless its command keeps renewing it.
+While a *review* is open, the run is paused. Once it asks the sites, the reception restarts them, and stores what each
+proposes. A review allows nothing else, and it expires unless its command keeps renewing it.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ from atoll.protocol.plan import PlanOptions, Proposal
 
 REVIEW_FOLDER = "review"
 REVIEW_FILE = "review.json"
+QUESTION_SUFFIX = ".asks"
 PROPOSAL_SUFFIX = ".proposal"
 FILE_BYTES_MAX = 64 * 1024
 LIFETIME_S = 60.0
@@ -74,6 +75,21 @@ def is_open(run: Location, review: Review) -> bool:
     """Return whether this review has neither expired, nor been ended by another command. Raises OSError."""
     stored = read_review(run)
     return stored is not None and stored.name == review.name
+
+
+def ask_sites(run: Location, review: Review) -> None:
+    """Make the reception restart the sites. Raises OSError."""
+    write_atomic(_question_file(run, review), b"")
+
+
+def read_asking_review(run: Location) -> Review | None:
+    """Return the open review, if it asks the sites. Raises OSError."""
+    review = read_review(run)
+    return review if review is not None and _question_file(run, review).is_file() else None
+
+
+def _question_file(run: Location, review: Review) -> Location:
+    return run / REVIEW_FOLDER / f"{review.name}{QUESTION_SUFFIX}"
 
 
 def store_proposal(run: Location, review: Review, learner: str, proposal: Proposal) -> None:

@@ -11,7 +11,7 @@ from atoll.protocol.config import LEARNERS_MAX
 from atoll.protocol.declared_recipe import OUTDATED_SHARE, RecipeOptions, is_share_outdated
 from atoll.protocol.messages import Hello, RefusalKind, Refuse
 from atoll.protocol.plan import Proposal
-from atoll.storage.directory.plan_review import Review, read_review, store_proposal
+from atoll.storage.directory.plan_review import Review, read_asking_review, store_proposal
 
 POLL_S = 0.2
 RESTART = Refuse(RefusalKind.NEW_PLAN, "the run's owner is changing its plan; restart this site with the edited config")
@@ -45,7 +45,7 @@ class ReviewDesk:
     async def poll(self) -> None:
         """Read the review. If the store fails, keep the last one."""
         with suppress(OSError):
-            review = await asyncio.to_thread(read_review, self._run)
+            review = await asyncio.to_thread(read_asking_review, self._run)
             if review is not None and (self._review is None or review.name != self._review.name):
                 self._first_seen_ns.setdefault(review.name, time.monotonic_ns())
                 self._stored = {}
@@ -57,7 +57,7 @@ class ReviewDesk:
             await self.poll()
 
     async def answer(self, hello: Hello) -> Refuse | None:
-        """End an old process, or store the proposal of a new one. Returns None without a review."""
+        """End an old process, or store the proposal of a new one. Returns None unless a review asks."""
         review = self._review
         if review is None:
             return None
