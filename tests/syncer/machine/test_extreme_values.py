@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -12,7 +13,7 @@ from hypothesis import strategies as st
 from atoll.monitor.analysis.status import status
 from atoll.monitor.analysis.summary import fold, summarise
 from atoll.protocol import codec
-from atoll.protocol.messages import Announce, Declare, Heartbeat, Outcome, Refuse, RowsRequest, Version
+from atoll.protocol.messages import Announce, Declare, Heartbeat, Outcome, Refuse, Report, RowsRequest, Version
 from atoll.protocol.validation import WireError
 from atoll.storage.tape.files import decode_line, encode_line
 from atoll.storage.tape.records import RunLine, SlotLine
@@ -27,12 +28,12 @@ STEPS = 12
 STEP_NS = 100 * MS
 RUNS: dict[str, dict[str, Any]] = {
     "steps": {"steps": STEPS},
-    "tokens": {"steps": 0, "tokens": STEPS * TOKENS, "recipe_batch_tokens": 2 * TOKENS},
+    "tokens": {"steps": 0, "tokens": STEPS * TOKENS},
+    "recipe": {"steps": 0, "tokens": STEPS * TOKENS, "recipe_batch_tokens": 2 * TOKENS},
     "epochs": {"steps": 0, "epochs": STEPS / 100},
     "private": {"steps": 0, "epochs": STEPS / 100},
     "paper": {"steps": STEPS, "weighting": "paper", "quorum": 1},
 }
-KNOWN_MISSES: dict[str, dict[str, Any]] = {"tokens without a batch": {"steps": 0, "tokens": STEPS * TOKENS}}
 
 
 class Learner:
@@ -81,7 +82,7 @@ class Learner:
 
 def attack(run: str, told: Sequence[Lie], steps: range) -> Bench:
     """Run an honest learner beside one that lies in these steps, until the run is over."""
-    bench = Bench(fragments=FRAGMENTS, interval=FRAGMENTS, stretch_max=4, learners=2, **(RUNS | KNOWN_MISSES)[run])
+    bench = Bench(fragments=FRAGMENTS, interval=FRAGMENTS, stretch_max=4, learners=2, **RUNS[run])
     liar, honest = (Learner(bench, name, private=run == "private") for name in ("liar", "honest"))
     for name in ("liar", "honest"):
         bench.join(name)
@@ -131,6 +132,7 @@ LIES = [
     if lie.kind == "Report" or lie.path[0] != "counters"
 ]
 NEVER_PUBLISHED = [Lie("Announce", ("anchor",), Version(0, 10**6))]
+ABSURD_TOKENS = [Lie("Report", ("counters", "tokens"), 10**6)]
 
 
 def test_without_lies__both_learners_are_merged() -> None:
@@ -141,15 +143,24 @@ def test_without_lies__both_learners_are_merged() -> None:
 
 @given(st.sampled_from(list(RUNS)), st.lists(st.sampled_from(LIES), max_size=4), st.integers(0, 3), st.integers(1, 6))
 @example("steps", NEVER_PUBLISHED, 0, 6)
+@example("tokens", ABSURD_TOKENS, 0, 6)
+@example("recipe", ABSURD_TOKENS, 0, 6)
 def test_any_lies__leave_the_syncer_and_the_others_unharmed(run: str, told: list[Lie], start: int, count: int) -> None:
     check_output(attack(run, told, range(start, start + count)))
 
 
-spends_the_budget = pytest.mark.xfail(
-    strict=True,
-    raises=pytest.RaisesExc(AssertionError, match="the run ends early"),
-    reason="without a batch in the plan, a site's tokens count toward the budget as it reports them",
+@pytest.mark.parametrize(
+    ("batch_tokens", "remedy"), [(0, "atoll set RUN tokens=TOTAL"), (TOKENS, "correct --recipe-batch-tokens")]
 )
+def test_one_absurd_step__is_refused__even_after_many_honest_ones(batch_tokens: int, remedy: str) -> None:
+    bench = Bench(steps=0, tokens=10**6, recipe_batch_tokens=batch_tokens, learners=1)
+    bench.join("liar")
+    bench.report("liar", 1000)
+    assert not bench.sent_to("liar", Refuse)
+    bench.receive_from("liar", Report(replace(bench.counters(1001), tokens=2 * 10**6)))
+    [refusal] = bench.sent_to("liar", Refuse)
+    assert "reports 1,900,000 tokens per step" in refusal.message
+    assert remedy in refusal.message
 
 
 @pytest.mark.slow
@@ -159,7 +170,7 @@ spends_the_budget = pytest.mark.xfail(
         ("steps", range(3, 4)),
         ("tokens", range(STEPS)),
         ("epochs", range(STEPS)),
-        pytest.param("tokens without a batch", range(STEPS), marks=spends_the_budget),
+        ("recipe", range(STEPS)),
     ],
 )
 def test_each_lie__leaves_the_syncer_and_the_others_unharmed(run: str, steps: range) -> None:

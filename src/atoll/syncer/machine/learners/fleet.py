@@ -67,16 +67,25 @@ class Fleet:
             "new run"
         )
 
-    def check_step_size(self, name: str, counters: Counters) -> str | None:
-        """Return why a learner's steps cannot be part of the plan's batch, if so. They would use up the run."""
+    def check_step_size(self, name: str, before: Counters, after: Counters) -> str | None:
+        """Return why a learner's steps between these counters cannot be part of the plan, if so.
+
+        They would use up the run. Only the plan sets the limit, so no site can get another one refused.
+        """
         plan = self._ctx.plan
-        if not plan.batch_tokens or counters.tokens <= UNITS_FACTOR * plan.share_tokens * counters.steps:
-            return None
-        return (
-            f"learner {name} reports {counters.tokens // counters.steps:,} tokens per step, but its share of the "
-            f"recipe's {plan.batch_tokens:,} is only {plan.share_tokens:,.0f}; pass tokens to step() in the recipe's "
-            "unit, or correct --recipe-batch-tokens"
-        )
+        step_tokens = (after.tokens - before.tokens) / max(1, after.steps - before.steps)
+        claim = f"learner {name} reports {step_tokens:,.0f} tokens per step"
+        if plan.batch_tokens and step_tokens > UNITS_FACTOR * plan.share_tokens:
+            return (
+                f"{claim}, but its share of the recipe's {plan.batch_tokens:,} is only {plan.share_tokens:,.0f}; pass "
+                "tokens to step() in the recipe's unit, or correct --recipe-batch-tokens"
+            )
+        if not plan.batch_tokens and 0 < plan.length.tokens < step_tokens:
+            return (
+                f"{claim}, but the whole run has only {plan.length}; pass tokens to step() in that unit, or extend the "
+                "run with `atoll set RUN tokens=TOTAL`"
+            )
+        return None
 
     def record_report(self, member: Member, new_steps: int) -> None:
         """Count a learner's first steps toward the run's batch."""
