@@ -28,10 +28,14 @@ class Step(NamedTuple):
 
 @pytest.fixture
 def run(start: Start, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., None]:
-    """run(SETTING=...): start the syncer that learners in this process join, under the name "a"."""
+    """run(SETTING=...): start the syncer that learners in this process join, under the name "a".
 
-    def begin(directory: str = "run", **settings: Any) -> None:
-        syncer = start("syncer", run_dir=str(tmp_path / directory), settings={"interval": 4, "fragments": 2} | settings)
+    With `awaits_restart`, the run stays open after its learner has stopped, however long the next one takes to join.
+    """
+
+    def begin(directory: str = "run", *, awaits_restart: bool = False, **settings: Any) -> None:
+        settings = {"interval": 4, "fragments": 2} | settings
+        syncer = start("syncer", run_dir=str(tmp_path / directory), settings=settings, awaits_restart=awaits_restart)
         monkeypatch.setenv("ATOLL_JOIN", address_of(syncer))
         monkeypatch.setenv("ATOLL_NAME", "a")
         monkeypatch.setattr("atoll.learner.process.connection.QUIET_S", 60.0)  # a slow start would log a warning

@@ -37,7 +37,7 @@ def test_epochs__end_with_those_of_the_run(run, steps, tmp_path: Path, caplog) -
 @pytest.mark.slow
 @IGNORE_TIPS
 def test_command_line_sets_the_length__and_a_late_learner_joins_the_current_epoch(run, steps, tmp_path: Path) -> None:
-    run(epochs=4.0)
+    run(epochs=4.0, awaits_restart=True)
     fit(Module("step", stop_at=28), tmp_path, max_steps=30)
     late = fit(Module("step"), tmp_path, max_steps=30)
     assert [epoch for epoch, _ in late.validations] == [2, 3]
@@ -77,7 +77,7 @@ def test_other_arguments__keep_the_epochs(run, tmp_path: Path, arguments: dict) 
 @pytest.mark.slow
 @IGNORE_TIPS
 def test_resumed_from_a_checkpoint(run, steps, tmp_path: Path) -> None:
-    run()
+    run(awaits_restart=True)
     fit(Module(stop_at=2 * BATCHES + 5), tmp_path, max_epochs=5)
     module = fit(Module(), tmp_path, checkpoint=next(tmp_path.glob("checkpoints/a/*.ckpt")), max_epochs=5)
     assert [epoch for epoch, _ in module.validations] == [2, 3, 4]
@@ -87,7 +87,7 @@ def test_resumed_from_a_checkpoint(run, steps, tmp_path: Path) -> None:
 @IGNORE_TIPS
 @pytest.mark.parametrize("limit", [{"max_steps": 20}, {"max_epochs": 1}, {"max_epochs": 3}])
 def test_checkpoint_beyond_the_scripts_limit__is_resumed__until_the_run_ends(run, tmp_path: Path, limit: dict) -> None:
-    run(epochs=5.0)
+    run(epochs=5.0, awaits_restart=True)
     fit(Module(stop_at=2 * BATCHES + 5), tmp_path, **limit)
     module = fit(Module(), tmp_path, checkpoint=next(tmp_path.glob("checkpoints/a/*.ckpt")), **limit)
     assert [epoch for epoch, _ in module.validations] == [2, 3, 4]
@@ -127,7 +127,7 @@ def test_learner_of_a_fork__starts_with_its_parents_optimizer__and_saves_in_a_su
 
 @IGNORE_TIPS
 def test_learner_of_a_fork__resumes_its_checkpoint_on_a_new_disk(run, tmp_path: Path) -> None:
-    run(epochs=3.0, first_run_id="parent")
+    run(epochs=3.0, first_run_id="parent", awaits_restart=True)
     fit(Module(stop_at=BATCHES + 5), tmp_path, max_epochs=3)
     folder = tmp_path / "checkpoints/a"
     (folder / "atoll_run").unlink()

@@ -89,7 +89,7 @@ def test_averaged_weights__reach_the_learner__and_a_note_says_that_the_run_lacks
 
 
 def test_a_late_learner__unfreezes_what_the_others_have(run, tmp_path: Path) -> None:
-    run()
+    run(awaits_restart=True)
     first, late = (
         fit(Layers(stop_at=stop_at), tmp_path, callbacks=[callbacks.BackboneFinetuning(1)], max_epochs=4)
         for stop_at in (2 * BATCHES + 4, -1)
@@ -110,7 +110,7 @@ class Unfreezer(lightning.Callback):
 
 @pytest.mark.parametrize(("kind", "others"), [(Unfreezing, []), (Layers, [Unfreezer()])], ids=["module", "callback"])
 def test_with_exchange_frozen__a_late_learner_runs_the_hooks_that_it_has_missed(run, tmp_path, kind, others) -> None:
-    run()
+    run(awaits_restart=True)
     for stop_at in (2 * BATCHES + 4, -1):
         module = kind(stop_at=stop_at)
         module.backbone.requires_grad_(False)

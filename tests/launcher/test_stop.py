@@ -37,7 +37,8 @@ def test_stop__paused_continued_and_ended_from_another_terminal(start_atoll, tmp
     assert first.wait(60) == 0
     assert_nothing_counts_twice(run)
     assert len(tape_lines(run, "stopline")) == 1
-    assert "is over; its model is in" in refusal(run, capsys)
+    assert main(["stop", str(run)]) == 0
+    assert "is over; its model is in" in refusal(run, capsys, "pause")
 
 
 PYTHON_WRAPPER = (sys.executable, "-c", "import subprocess, sys; subprocess.run([sys.executable, *sys.argv[1:]])")

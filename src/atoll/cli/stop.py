@@ -14,6 +14,7 @@ from atoll.launcher.handles.stored_run import StoredRun
 from atoll.launcher.process_registry import read_listening
 from atoll.protocol.ticket import is_over as is_ticket_over
 from atoll.storage.directory.operator_requests import is_paused, pending_request
+from atoll.storage.directory.run_directory import read_settings
 from atoll.storage.directory.terms import has_waiting_syncer
 from atoll.storage.models.final_model import final_model_of
 
@@ -35,7 +36,9 @@ class Stop:
 def main(options: Stop) -> int:
     """Return 0 if the run is over, 1 if it ended without a model."""
     run = StoredRun(options.run)
-    run.check_not_over()
+    read_settings(options.run)  # This raises an error if there is no run.
+    if run.is_over():  # Another command, or the run's last slot, may have been faster.
+        return report_end(run)
     if run.is_active() or has_waiting_syncer(options.run):
         request_stop(run, warn)
         print(f"stopping the run in {options.run}; learners upload their remaining work", flush=True)

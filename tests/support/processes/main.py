@@ -86,10 +86,14 @@ def syncer(
     init: str | None = None,
     stalls: str | None = None,
     machines: int = 1,
+    awaits_restart: bool = False,
 ) -> int:
     from atoll.syncer.driver import serve
+    from atoll.syncer.machine.lifecycle import early_end
     from atoll.syncer.options import SyncerOptions
 
+    if awaits_restart:
+        early_end.JOIN_WAIT_NS = 3600 * 10**9
     if disk_fault is not None:
         inject_disk_fault(*disk_fault)
     if stalls is not None:
