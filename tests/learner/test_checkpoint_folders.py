@@ -10,8 +10,10 @@ import atoll
 from atoll.errors import ConfigError
 from atoll.learner import checkpoint_folders
 from atoll.learner.checkpoint_folders import choose_folders, sibling_folder
+from atoll.learner.initial_weights import take_declared_weights
 from atoll.learner.process.default_name import hold_default_name, release_name
 from atoll.protocol.declared_recipe import RecipeOptions
+from atoll.protocol.initial_weights import WeightsOrigin
 
 PLAIN = RecipeOptions(run_id="run")
 ADOPTING = RecipeOptions(run_id="run", awaits_checkpoint=True)
@@ -23,6 +25,7 @@ def serve(monkeypatch: pytest.MonkeyPatch):
     """serve(OPTIONS): let the syncer's answer be these options."""
     monkeypatch.setenv("ATOLL_JOIN", "syncer:7700")
     monkeypatch.setenv("ATOLL_NAME", "b")
+    monkeypatch.setattr("atoll.learner.initial_weights._declared", [])
     return lambda options: monkeypatch.setattr(checkpoint_folders, "fetch_options", lambda *_: options)
 
 
@@ -69,6 +72,13 @@ def test_ranks_without_checkpoints__follow_the_first(serve, tmp_path: Path, monk
     release_name(name)
     assert folders == [(tmp_path / disk / "a/parent", tmp_path / disk / name / "run") for disk in ("first", "second")]
     assert len(sent[0]) == len(sent[1])
+
+
+@pytest.mark.parametrize(("options", "origin"), [(FORK, WeightsOrigin.UNKNOWN), (ADOPTING, WeightsOrigin.RESUMED)])
+def test_only_in_a_fork__the_resumed_step_is_no_claim(serve, tmp_path: Path, options, origin) -> None:
+    serve(options)
+    atoll.checkpoint_folders(tmp_path)
+    assert take_declared_weights(resumed_step=5000).origin is origin
 
 
 def test_jax__gets_the_same_folders(serve, tmp_path: Path) -> None:

@@ -15,6 +15,7 @@ import msgspec
 
 from atoll.common.script_state import own_folder
 from atoll.errors import ConfigError
+from atoll.learner.initial_weights import declare_default_weights
 from atoll.learner.join import check_name
 from atoll.learner.process.default_name import reserve_default_name
 from atoll.learner.recipe_share import AllGather, fetch_options
@@ -65,6 +66,8 @@ def choose_folders(
         _create(base)
         return CheckpointFolders(load=base, save=base)
     options = fetch_options(rank, all_gather, address)
+    if options.parent_run_id:
+        declare_default_weights()  # Otherwise the fork refuses a loop that has resumed its parent's checkpoint.
     name = name or os.environ.get("ATOLL_NAME")
     if name:
         check_name(name)

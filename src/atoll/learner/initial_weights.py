@@ -45,7 +45,7 @@ def half_trained(weights: InitialWeights, step: int, steps: int, remedy: str) ->
 
 
 def declare_default_weights() -> None:
-    """Record that a program is about to join, whose `resumed_step` says nothing about the origin of its weights."""
+    """Record that the `resumed_step` of the next `join` says nothing about the origin of its weights."""
     _declared.insert(0, UNKNOWN_WEIGHTS)
 
 

@@ -55,7 +55,18 @@ def answer_to_loop(bench: Bench, name: str, step: int) -> Welcome | Refuse:
 
 
 @pytest.mark.parametrize("step", [50, 5000, 280_000_060], ids=["own", "of the parent", "of a fork of 0.10"])
-def test_a_fork__takes_a_loop_with_any_number__also_after_a_crash(step: int) -> None:
+def test_a_fork_of_version_0_10__takes_a_loop_with_any_number__also_after_a_crash(step: int) -> None:
     bench = fleet_at(100, first_run_id="parent")
     restarted(bench)
     assert isinstance(answer_to_loop(bench, "late", step), Welcome)
+
+
+def test_a_fork__refuses_a_loop_that_would_save_in_its_parents_folder() -> None:
+    bench = fleet_at(100, first_run_id="parent", parent_run_id="parent")
+    restarted(bench)
+    refusal = answer_to_loop(bench, "late", 5000)
+    assert isinstance(refusal, Refuse)
+    assert "atoll.checkpoint_folders" in refusal.message
+    assert isinstance(bench.hello("with folders", resumed_step=5000), Welcome)
+    assert isinstance(answer_to_loop(bench, "renamed", 100), Welcome)
+    assert isinstance(answer_to_loop(bench, "a", 5000), Welcome), "it may have trained offline"

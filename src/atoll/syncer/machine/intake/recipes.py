@@ -110,6 +110,11 @@ class Recipes:
     def _checkpoint_fault(self, hello: Hello) -> str | None:
         config = self._ctx.live_config
         is_resumed_loop = hello.weights.origin is WeightsOrigin.RESUMED
+        if config.parent_run_id and is_resumed_loop and self._has_foreign_checkpoint(hello):
+            return (
+                f"this site has resumed checkpoint {hello.resumed_step:,} of another run, and a fork must not save "
+                "beside it; get the script's folders from atoll.checkpoint_folders, or give it an empty folder"
+            )
         has_begun = config.is_fork or self._finish.phase is not Phase.WAITING
         if has_begun:
             return None  # Its position is fixed, so it adopts nothing.
