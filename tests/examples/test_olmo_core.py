@@ -35,4 +35,4 @@ def test_the_package__passes_the_contract_and_its_own_tests(tmp_path: Path) -> N
     environ["PYTEST_DISABLE_PLUGIN_AUTOLOAD"] = "1"  # Our environment's plugins do not fit OLMo-core's older libraries.
     tests = sys.executable, "-P", "-m", "pytest", "tests", "--basetemp", tmp_path / "runs"
     done = subprocess.run(tests, cwd=package, env=environ, capture_output=True, text=True)
-    assert " 18 passed" in done.stdout, done.stdout + done.stderr
+    assert " 19 passed" in done.stdout, done.stdout + done.stderr

@@ -53,11 +53,14 @@ def separate_outputs(job, trainer):
 
 
 def resume(job, trainer):
-    """Load the learner's newest checkpoint, if Atoll allows it. Return whether it was loaded."""
+    """Load the learner's newest checkpoint, or in a new fork its parent's. Return whether it was loaded."""
     step = 0
     newest = None
-    if trainer.checkpointer.contains_checkpoint(trainer.save_folder):
-        step, newest = max(trainer.checkpointer.find_checkpoints(trainer.save_folder))
+    folder = trainer.save_folder
+    if not trainer.checkpointer.contains_checkpoint(folder):
+        folder = job.parent_folder(folder) or folder
+    if trainer.checkpointer.contains_checkpoint(folder):
+        step, newest = max(trainer.checkpointer.find_checkpoints(folder))
     if not job.should_resume(newest, [trainer.train_module.optim]):
         trainer.global_step = step  # The next checkpoint must become the newest.
         return False

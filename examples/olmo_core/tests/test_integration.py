@@ -57,6 +57,19 @@ def test_after_sigterm__a_site_resumes_its_optimizer_and_its_private_data(lab):
     assert len(set(rows)) == len(rows)
 
 
+def test_a_fork__starts_with_its_parents_optimizer(lab):
+    lab.set_pace(0.02)
+    syncer = lab.syncer()
+    lab.finish(*lab.site("a"), syncer)
+    parents_steps = len(lab.events("adam", "a.0"))
+
+    (lab.folder / "run").rename(lab.folder / "parent")
+    lab.finish(lab.atoll("fork", "parent", "run", "--at", "0"))
+    syncer = lab.syncer()
+    lab.finish(*lab.site("b"), syncer)
+    assert lab.events("adam", "b.0")[0]["count"] == parents_steps
+
+
 def test_the_run__starts_from_the_load_path__whoever_comes_first(lab):
     syncer = lab.syncer()
     [away] = lab.site("away", "--load-path", "elsewhere")

@@ -101,9 +101,10 @@ def test_half_finished_training__is_refused_with_both_choices__or_adopted(tmp_pa
         assert lab.events("batch", "a.*")[0]["loss"] < lab.events("batch", "alone.*")[-1]["loss"] + 0.5
 
 
-def test_megatron__starts_a_fork_with_its_parents_optimizer__and_leaves_its_files_alone(tmp_path: Path) -> None:
+@pytest.mark.parametrize("program", ["megatron", "maxtext"])
+def test_a_fork__starts_with_its_parents_optimizer__and_leaves_its_files_alone(tmp_path: Path, program: str) -> None:
     run = tmp_path / "run"
-    with lab_of("megatron", tmp_path, 40, RECIPE_BATCH_TOKENS="64") as lab:
+    with lab_of(program, tmp_path, 40, RECIPE_BATCH_TOKENS="64") as lab:
         lab.set_pace(0.05)
         syncer = lab.syncer(*SYNCER)
         lab.finish(*lab.site("a"), syncer)

@@ -89,6 +89,7 @@ def _set_up(set_up: Callable[..., Any], config: Any, *args: Any, **kwargs: Any) 
     divide_batch(job, config)
     weights = _initial_weights(config)
     _separate_outputs(job, config)
+    _resume_parent(job, config)
     if job.shares_data:
         input_pipeline_interface.make_grain_train_iterator = SharedBatches
     train_utils.validate_completed_steps = lambda *_: None  # The run decides when training is complete.
@@ -110,6 +111,24 @@ def _separate_outputs(job: JaxJob, config: Any) -> None:
             values[key] = job.own_folder(values[key])
 
 
+def _resume_parent(job: JaxJob, config: Any) -> None:
+    """In a fork, load the parent's optimizer. MaxText prefers the learner's own checkpoint, once there is one."""
+    if not config.checkpoint_dir:
+        return
+    checkpoint = _newest_checkpoint(config, job.parent_folder(config.checkpoint_dir))
+    if checkpoint is not None:
+        values = config.get_keys()
+        values.update(load_full_state_path=checkpoint, load_parameters_path="", source_checkpoint_layout="orbax")
+
+
+def _newest_checkpoint(config: Any, folder: str | None) -> str | None:
+    if not config.enable_checkpointing or not folder or not epath.Path(folder).exists():
+        return None
+    paths = [path for path in epath.Path(folder).iterdir() if path.name.isdecimal() and (path / "items").exists()]
+    newest = max(paths, key=lambda path: int(path.name), default=None)
+    return None if newest is None else str(newest / "items")
+
+
 def _create_optimizer(config: Any, create: Callable[..., Any], /, *args: Any, **kwargs: Any) -> tuple[Any, Any]:
     schedule, *_ = create(*args, **kwargs)
     return schedule, controlled_adamw(config)
@@ -119,13 +138,10 @@ def _initial_weights(config: Any) -> InitialWeights:
     """Return where the initial weights come from. Call this before `_separate_outputs` changes `checkpoint_dir`."""
     if config.load_parameters_path:  # MaxText itself fails if it is missing.
         return loaded_weights(config.load_parameters_path)
-    folder = epath.Path(config.checkpoint_dir or "")
-    steps = []
-    if config.enable_checkpointing and folder.exists():
-        steps = [int(path.name) for path in folder.iterdir() if path.name.isdecimal() and (path / "items").exists()]
-    if steps:
+    checkpoint = _newest_checkpoint(config, config.checkpoint_dir)
+    if checkpoint is not None:
         remedy = "set load_parameters_path to it; to train from random weights, use another run_name"
-        return missing_weights(folder / str(max(steps)) / "items", remedy)
+        return missing_weights(checkpoint, remedy)
     return random_weights()
 
 
