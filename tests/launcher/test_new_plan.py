@@ -192,6 +192,8 @@ def test_site_that_is_killed_meanwhile__is_named__and_nothing_is_committed(start
     assert batch_tokens() == 16
     Path("a.config").write_text(FIRST)
     wait_for_step("a", sites["a"], rows=8)
+    repeated = start_atoll(*NEW_RECIPE, "--yes", "--wait", "20")
+    assert "b did not answer in 20 s" in output_of(repeated, code=2), "it may still be restarting"
 
 
 @pytest.mark.slow

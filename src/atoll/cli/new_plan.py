@@ -26,6 +26,7 @@ from atoll.common.units import duration
 from atoll.errors import ConfigError, FencedError, RunError
 from atoll.launcher.handles.stored_run import POLL_S, StoredRun
 from atoll.monitor.view.reader import fold_run
+from atoll.monitor.view.run_view import RunView
 from atoll.protocol.config import NO_LENGTH
 from atoll.protocol.plan import NO_OPTIONS, Plan, PlanOptions, Proposal, describe_plan
 from atoll.protocol.reasons import ReasonCode
@@ -51,6 +52,7 @@ class KnownSites(NamedTuple):
     training: frozenset[str]
     """Those that are online, or wait in a pause."""
     retrying: frozenset[str]
+    """Those that try to join: they were refused just now, or a failed command has restarted them."""
     refused: dict[str, Proposal]
     """The proposals with which sites were refused, if they have not joined since."""
     everyone: frozenset[str]
@@ -212,13 +214,16 @@ class NewPlan:
 
     def _ask_sites(self, review: Review) -> Answers:
         """Pause the run, restart its sites, and return their answers once all have come or the time is up."""
-        known = self._known_sites()
+        retrying = self._known_sites().retrying  # The pause may take so long that their refusals look old.
         has_syncer = has_any_syncer(self.run.location)
         idle_run = self._paused_run(review)
+        known = self._known_sites()
+        known = known._replace(retrying=known.retrying | (retrying - known.training))
         if not has_syncer or not self.wait_s:
             return Answers(known, {})
         with _explaining_failed_write():
             idle_run.end_sessions(known.training)
+            self._check_is_open(review)
             plan_review.ask_sites(self.run.location, review)
         return self._collect(review, known)
 
@@ -228,11 +233,13 @@ class NewPlan:
         paused = {name for name in sessions if view.history.reason_of(name).code is ReasonCode.PAUSED}
         online = {name for name, session in sessions.items() if session.state.is_online}
         refusals = {name: line for name, line in view.alerts.refusals.items() if line.proposal is not None}
+        retrying = {name for name, line in refusals.items() if view.age_s(line.now_ns) < RETRYING_S}
+        restarted = _restarted_in_this_stage(view) - refusals.keys()
         return KnownSites(
             training=frozenset(online | paused),
-            retrying=frozenset(name for name, line in refusals.items() if view.age_s(line.now_ns) < RETRYING_S),
+            retrying=frozenset(retrying | restarted),
             refused={name: line.proposal for name, line in refusals.items() if line.proposal is not None},
-            everyone=frozenset(sessions.keys() | refusals.keys()),
+            everyone=frozenset(sessions.keys() | refusals.keys() | restarted),
         )
 
     def _missing(self, known: KnownSites, proposals: dict[str, Proposal], expected: int) -> str:
@@ -318,6 +325,14 @@ class NewPlan:
         if not readable:
             raise ConfigError(f"no answer came within {duration(limit_s)}; repeat the command")
         return sys.stdin.readline().strip()
+
+
+def _restarted_in_this_stage(view: RunView) -> set[str]:
+    """Return the sites that a command has restarted without committing a plan, and that have not joined since."""
+    first_generation = view.stages[-1].first_generation if view.stages else 0
+    ends = [session.end for session in view.newest_sessions().values() if session.end is not None]
+    restarts = [end.session for end in ends if end.reason.code is ReasonCode.NEW_RECIPE]
+    return {session.name for session in restarts if session.generation >= first_generation}
 
 
 @contextmanager
