@@ -149,15 +149,16 @@ def test_any_lies__leave_the_syncer_and_the_others_unharmed(run: str, told: list
     check_output(attack(run, told, range(start, start + count)))
 
 
-@pytest.mark.parametrize(
-    ("batch_tokens", "remedy"), [(0, "atoll set RUN tokens=TOTAL"), (TOKENS, "correct --recipe-batch-tokens")]
-)
-def test_one_absurd_step__is_refused__even_after_many_honest_ones(batch_tokens: int, remedy: str) -> None:
+@pytest.mark.parametrize("message_with", [Report, lies.leave])
+@pytest.mark.parametrize(("batch_tokens", "remedy"), [(0, "atoll set RUN tokens=TOTAL"), (TOKENS, "--new-recipe")])
+def test_one_absurd_step__is_refused__even_after_many_honest_ones(batch_tokens: int, remedy: str, message_with) -> None:
     bench = Bench(steps=0, tokens=10**6, recipe_batch_tokens=batch_tokens, learners=1)
     bench.join("liar")
     bench.report("liar", 1000)
     assert not bench.sent_to("liar", Refuse)
-    bench.receive_from("liar", Report(replace(bench.counters(1001), tokens=2 * 10**6)))
+    overwritten = (10**6,) * bench.config.fragments
+    bench.receive_from("liar", message_with(replace(bench.counters(1001), tokens=2 * 10**6, overwritten=overwritten)))
+    assert bench.core.roster.settled_tokens() == 0
     [refusal] = bench.sent_to("liar", Refuse)
     assert "reports 1,900,000 tokens per step" in refusal.message
     assert remedy in refusal.message

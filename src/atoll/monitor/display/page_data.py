@@ -292,7 +292,7 @@ def _details(view: RunView) -> dict[str, list[tuple[str, str]]]:
 def _setting_row(name: str, value: object) -> tuple[str, str]:
     if name.endswith("_ns") and isinstance(value, int):
         return name.removesuffix("_ns"), duration(value / 1e9)
-    is_automatic_count = name in ("quorum", "batch_tokens") and value == 0
+    is_automatic_count = name == "quorum" and value == 0
     is_automatic_rate = name.startswith("outer_") and value == AUTO_RATE
     if is_automatic_count or is_automatic_rate:
         return name, "auto"

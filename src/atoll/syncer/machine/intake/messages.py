@@ -67,6 +67,8 @@ class TrainingMessages:
 
     def handle(self, member: Member, message: TrainingMessage) -> None:
         """Process one message."""
+        if isinstance(message, Report | Announce | Leave) and not self._check_step_size(member, message.counters):
+            return
         match message:
             case Report():
                 fault = self._on_report(member, message)
@@ -91,11 +93,10 @@ class TrainingMessages:
             return "it reported before version 0 was committed"
         if not 0 <= report.passes <= PASSES_PER_TOKEN_MAX * (report.counters.tokens + 1):
             return f"it reported {report.passes:g} passes in {report.counters.tokens} tokens"
-        before = member.account.received
         fault = member.account.receive(report.counters)
         if fault is not None:
             return fault
-        if self._check_counters(member, before) and self._check_batches(member, report):
+        if self._check_data_kind(member, report.counters) and self._check_batches(member, report):
             self._count_steps(member, report)
             self._write_report(member, report)
             self._compare_setup(member, report)
@@ -157,10 +158,9 @@ class TrainingMessages:
 
     def _on_announce(self, member: Member, announce: Announce) -> str | None:
         is_new = announce.seq > member.history.newest_seq.get(announce.fragment, 0)
-        before = member.account.received
         fault = self._incoming.handle_announce(member, announce)
         if fault is None and is_new:
-            self._check_counters(member, before)
+            self._check_data_kind(member, announce.counters)
         return fault
 
     def _on_leave(self, member: Member, leave: Leave) -> str | None:
@@ -173,15 +173,16 @@ class TrainingMessages:
         self._departures.leave(member, leave)
         return None
 
-    def _check_counters(self, member: Member, before: Counters) -> bool:
-        """Return whether a learner has the run's kind of data, and a possible batch. If not, end its session."""
-        name = member.session.name
-        counters = member.account.received
-        refusal = self._fleet.check_step_size(name, before, counters)
+    def _check_step_size(self, member: Member, counters: Counters) -> bool:
+        """Return whether a learner's new steps fit the plan. If not, end its session before they count."""
+        refusal = self._fleet.check_step_size(member.session.name, member.account.received, counters)
         if refusal is not None:
             self._refuse_data(member, Reason(ReasonCode.OTHER_UNIT), refusal)
-            return False
-        refusal = self._fleet.check_data_kind(name, counters)
+        return refusal is None
+
+    def _check_data_kind(self, member: Member, counters: Counters) -> bool:
+        """Return whether a learner has the run's kind of data. If not, end its session."""
+        refusal = self._fleet.check_data_kind(member.session.name, counters)
         if refusal is not None:
             self._refuse_data(member, Reason(ReasonCode.OTHER_DATA), refusal)
         return refusal is None

@@ -12,6 +12,7 @@ from dataclasses import replace
 
 from atoll.method.token_units import UNITS_FACTOR, units_problem
 from atoll.protocol.messages import Advice, Counters
+from atoll.protocol.plan import NEW_RECIPE_COMMAND
 from atoll.storage.tape.records import FleetLine
 from atoll.storage.tape.states import DataKind
 from atoll.syncer.machine.context import Context
@@ -72,13 +73,15 @@ class Fleet:
 
         They would use up the run. Only the plan sets the limit, so no site can get another one refused.
         """
+        if not after.steps:  # Tokens without steps break the protocol, which the learner's account reports.
+            return None
         plan = self._ctx.plan
         step_tokens = (after.tokens - before.tokens) / max(1, after.steps - before.steps)
         claim = f"learner {name} reports {step_tokens:,.0f} tokens per step"
         if plan.batch_tokens and step_tokens > UNITS_FACTOR * plan.share_tokens:
             return (
                 f"{claim}, but its share of the recipe's {plan.batch_tokens:,} is only {plan.share_tokens:,.0f}; pass "
-                "tokens to step() in the recipe's unit, or correct --recipe-batch-tokens"
+                f"tokens to step() in the recipe's unit, or correct the recipe's batch with {NEW_RECIPE_COMMAND}"
             )
         if not plan.batch_tokens and 0 < plan.length.tokens < step_tokens:
             return (
