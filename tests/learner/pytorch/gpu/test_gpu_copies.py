@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from dataclasses import replace
 from types import SimpleNamespace
 
 import numpy as np
@@ -147,3 +148,16 @@ def test_late_lanes__change_no_bit(seed: int, payload: str, dtype: torch.dtype, 
     twin.end(twin.copies.pending)
     twin.check()
     assert not twin.busy
+
+
+@pytest.mark.parametrize(("free_bytes", "warnings"), [(0, 1), (2**30, 0)])
+def test_copies_that_never_fit__are_reported_once(free_bytes: int, warnings: int, caplog) -> None:
+    backend = TorchBackend(nn.Linear(8, 8))
+    [fragment] = make_layout(backend.specs(), 1).fragments
+    accelerator = replace(late_accelerator(0), free_bytes=lambda: free_bytes)
+    copies = GpuCopies(accelerator, backend.tensors, "fp32", 2**20, spare_share=0.1)
+    anchor, upload = np.zeros((2, 4 * fragment.size), np.uint8)
+    for _ in range(5):
+        copies.capture(fragment, anchor, upload).finish()
+        copies.after_step()
+    assert caplog.text.count("training waits for Atoll's copies") == warnings

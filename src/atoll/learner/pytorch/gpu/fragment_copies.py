@@ -8,6 +8,7 @@ Buffers belong to the training stream, so they can be freed as soon as their las
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Iterator
 from functools import partial
 from typing import NamedTuple
@@ -16,6 +17,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from atoll.common.units import format_quantity
 from atoll.learner.action_executor import Completion, PendingCopy
 from atoll.learner.machine.events import KEPT_SHARE, ApplyMode
 from atoll.learner.pytorch.flat import PIECE_VALUES, pieces, tensors_of
@@ -24,8 +26,11 @@ from atoll.learner.pytorch.gpu.streams import Accelerator
 from atoll.learner.pytorch.names import ModelTensors
 from atoll.tensors.layout import Fragment
 
+_log = logging.getLogger("atoll")
 PAYLOADS = {"bf16": torch.bfloat16, "fp32": torch.float32}
 MEASURE_EVERY_STEPS = 8
+FIRST_MEASURED_STEP = 2
+"""The first step that holds both activations and optimizer state."""
 WORKSPACE_SHARE = 0.25
 """Largest share of the budget for the temporary tensors of the arithmetic."""
 WORKSPACE_BYTES_PER_VALUE = 64
@@ -78,6 +83,7 @@ class GpuCopies:
         self._steps = 0
         self._limit_bytes = budget_bytes if spare_share is None else 0
         """Limit on `_used_bytes`. No buffers are allowed until the spare memory has been measured."""
+        self._has_reported_shortage = False
         self._accelerator = accelerator
         self._training = accelerator.training
         self._side = accelerator.side
@@ -85,12 +91,9 @@ class GpuCopies:
         self._dtype = PAYLOADS[payload]
 
     def after_step(self) -> None:
-        """Measure the spare memory from time to time, because buffers stay allocated during the next step.
-
-        The first measurement follows step 2, which is the first to hold both activations and optimizer state.
-        """
+        """Measure the spare memory from time to time, because buffers stay allocated during the next step."""
         self._steps += 1
-        if self._spare_share is not None and self._steps % MEASURE_EVERY_STEPS == 2:
+        if self._spare_share is not None and self._steps % MEASURE_EVERY_STEPS == FIRST_MEASURED_STEP:
             self._limit_bytes = min(self.budget_bytes, int(self._spare_share * self._accelerator.free_bytes()))
 
     def allocate(self, size_bytes: int) -> np.ndarray:
@@ -155,6 +158,7 @@ class GpuCopies:
     def _reserve(self, count: int, size_bytes: int) -> list[Tensor]:
         """Return `count` buffers on the device, or none if the budget or the device has no room."""
         if self._used_bytes + count * size_bytes > self._limit_bytes:
+            self._report_shortage(count * size_bytes)
             return []
         try:
             device = self._accelerator.device
@@ -163,6 +167,19 @@ class GpuCopies:
             return []
         self._used_bytes += count * size_bytes
         return buffers
+
+    def _report_shortage(self, needed_bytes: int) -> None:
+        """Warn once if Atoll's own limit is too small for even one copy."""
+        least_bytes = WORKSPACE_BYTES_PER_VALUE * self.piece_values + needed_bytes
+        is_measured = self._spare_share is not None and self._steps >= FIRST_MEASURED_STEP
+        if is_measured and least_bytes > self._limit_bytes and not self._has_reported_shortage:
+            self._has_reported_shortage = True
+            _log.warning(
+                "training waits for Atoll's copies, because the GPU can spare only %s of the %s that one needs; lower "
+                "the micro-batch, or allow more with --gpu-buffer-limit",
+                format_quantity(self._limit_bytes, "size"),
+                format_quantity(least_bytes, "size"),
+            )
 
     def _release(self, buffers: list[Tensor]) -> None:
         self._used_bytes -= sum(map(len, buffers))

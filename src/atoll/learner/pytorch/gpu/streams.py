@@ -6,11 +6,12 @@ The rest of this folder uses only `DeviceStream`, so tests can replace CUDA with
 from __future__ import annotations
 
 import contextlib
+import ctypes
 import functools
 import logging
 import mmap
 import weakref
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterator
 from dataclasses import dataclass, field
 from typing import Any, Protocol
 
@@ -25,6 +26,8 @@ CUDA = "cuda"
 STALL_CYCLES = 2_000_000
 PORTABLE = 1
 """cudaHostRegisterPortable: usable by all devices of the process."""
+RELAXED_CAPTURE = 2
+"""CU_STREAM_CAPTURE_MODE_RELAXED."""
 
 
 class DeviceStream(Protocol):
@@ -75,6 +78,42 @@ class Accelerator:
 # ---------------------------------------------------------------- CUDA
 
 
+class CudaEvent:
+    """A point in a CUDA stream, for which any thread may wait, even while the script captures a graph."""
+
+    def __init__(self, stream: Any) -> None:
+        self.event: Any = torch.cuda.Event(blocking=True)  # Otherwise a thread that waits for it spins on a core.
+        self.event.record(stream)
+
+    def query(self) -> bool:
+        return bool(self.event.query())
+
+    def synchronize(self) -> None:
+        with _relaxed_capture_mode():
+            self.event.synchronize()
+
+
+@contextlib.contextmanager
+def _relaxed_capture_mode() -> Iterator[None]:
+    """Let this thread wait for the GPU. In CUDA's default mode, that breaks a capture on any other thread."""
+    exchange_mode = _load_mode_exchange()
+    mode = ctypes.c_int(RELAXED_CAPTURE)
+    exchange_mode(ctypes.byref(mode))
+    try:
+        yield
+    finally:
+        exchange_mode(ctypes.byref(mode))
+
+
+@functools.cache
+def _load_mode_exchange() -> Callable[[Any], object]:
+    """Return the driver's function that swaps a thread's capture mode. PyTorch has no binding for it."""
+    try:
+        return ctypes.CDLL("libcuda.so.1").cuThreadExchangeStreamCaptureMode
+    except (OSError, AttributeError):  # This is not NVIDIA's driver.
+        return lambda mode: None
+
+
 class CudaStream:
     """A CUDA stream. Without `stream`, it stands for the one that is current when a method is called."""
 
@@ -93,13 +132,12 @@ class CudaStream:
 
     def record(self) -> Completion:
         """Record an event."""
-        event: Any = torch.cuda.Event(blocking=True)  # Otherwise a thread that waits for it spins on a core.
-        event.record(self._stream)
-        return event  # type: ignore[no-any-return]
+        return CudaEvent(self._stream)
 
     def wait(self, event: Completion) -> None:
         """Make the stream wait for an event."""
-        self._stream.wait_event(event)
+        assert isinstance(event, CudaEvent)
+        self._stream.wait_event(event.event)
 
     def stall(self) -> None:
         self.do(lambda: torch.cuda._sleep(STALL_CYCLES))
@@ -160,8 +198,10 @@ def _spare_bytes(device: torch.device) -> int:
     """Return the memory that was unused even at this process's peak. PyTorch's cache counts as free."""
     reserved_bytes = torch.cuda.memory_reserved(device)
     free_bytes, _ = torch.cuda.mem_get_info(device)
-    usable_bytes = free_bytes + reserved_bytes - _graph_bytes(device, reserved_bytes)
-    return max(0, int(usable_bytes - torch.cuda.max_memory_allocated(device)))
+    replay_bytes = torch.cuda.memory_allocated(device) + _graph_bytes(device, reserved_bytes)
+    # The peak includes a graph's activations too, until the script resets it.
+    needed_bytes = max(replay_bytes, torch.cuda.max_memory_allocated(device))
+    return max(0, int(free_bytes + reserved_bytes - needed_bytes))
 
 
 @functools.lru_cache(1)
