@@ -31,9 +31,9 @@ MIB = 2**20
 def available_modes() -> list[str]:
     """Return the modes that this machine's devices and libraries allow."""
     modes = list(MODES)
-    if len(gpus_of(os.environ).names) > 1 and is_installed("transformers") and is_installed("accelerate"):
+    if len(gpus_of(os.environ).names) > 1:
         modes += ["DDP", "FSDP2"]
-        if is_installed("deepspeed"):
+        if all(map(is_installed, ("transformers", "accelerate", "deepspeed"))):
             modes.append("ZeRO-3")
     return modes
 

@@ -9,7 +9,7 @@ import os
 import re
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import NamedTuple
 
@@ -281,12 +281,17 @@ def _warn_of_inefficiencies(tensors: tuple[TensorSpec, ...]) -> None:
     if kernels.load_problem():
         _log.warning("exchanging fragments is many times slower than necessary: %s", kernels.load_problem())
     if not has_lora(tensors):  # An adapter's steps are large compared to its weights, so a coarse dtype suffices.
-        warn_of_coarse_dtypes({spec.dtype for spec in tensors if spec.kind == PARAMETER})
+        warn_of_coarse_dtypes(dtypes_of_layers(tensors))
 
 
 def has_lora(tensors: tuple[TensorSpec, ...]) -> bool:
     """Return whether these are the tensors of a LoRA adapter."""
     return any("lora_" in spec.name for spec in tensors)
+
+
+def dtypes_of_layers(tensors: Iterable[TensorSpec]) -> set[str]:
+    """Return the dtypes of all parameters except embeddings, which some recipes keep in 16 bits on purpose."""
+    return {spec.dtype for spec in tensors if spec.kind == PARAMETER and not spec.embedding}
 
 
 def warn_of_coarse_dtypes(dtypes: set[str]) -> None:

@@ -127,11 +127,13 @@ def with_trainer(mode: str, model: Counter, device: torch.device, after_step: Ca
 
 def with_loop(mode: str, model: Counter, device: torch.device, after_step: Callable[[], None]) -> None:
     """Train in a plain loop."""
-    optimizer = torch.optim.AdamW(model.to(device).parameters(), RATE)
+    if mode in ("DDP", "FSDP2"):
+        device = _connect_ranks(device)
+    forward = _wrap(mode, model.to(device), device)
+    optimizer = torch.optim.AdamW(model.parameters(), RATE)
     is_fp16 = mode == "fp16"
     scaler = torch.amp.GradScaler(device.type, 256.0, enabled=is_fp16)
-    forward = torch.compile(model, backend=_compiler(device)) if mode == "compiled" else model
-    learner = atoll.join(model, optimizer, steps=STEPS, options=atoll.JoinOptions(loss_scaling=is_fp16))
+    learner = atoll.join(forward, optimizer, steps=STEPS, options=atoll.JoinOptions(loss_scaling=is_fp16))
     while learner.running:
         optimizer.zero_grad()
         with torch.autocast(device.type, torch.float16 if is_fp16 else torch.bfloat16):
@@ -141,7 +143,40 @@ def with_loop(mode: str, model: Counter, device: torch.device, after_step: Calla
         scaler.update()
         learner.step(BATCH, loss)
         after_step()
-    save_file(model.cpu().state_dict(), f"out/{learner.name}/model.safetensors")
+    weights = {name: _whole(values).cpu() for name, values in model.state_dict().items()}
+    if _is_first_rank():
+        save_file(weights, f"out/{learner.name}/model.safetensors")
+
+
+def _connect_ranks(device: torch.device) -> torch.device:
+    """Create the process group, and return this rank's device."""
+    if device.type != "cpu":
+        device = torch.device(device.type, int(os.environ["LOCAL_RANK"]))
+        torch.accelerator.set_device_index(device)
+    torch.distributed.init_process_group(torch.distributed.get_default_backend_for_device(device))
+    return device
+
+
+def _wrap(mode: str, model: Counter, device: torch.device) -> Any:
+    """Return the module whose forward pass trains `model` in this mode."""
+    if mode == "compiled":
+        return torch.compile(model, backend=_compiler(device))
+    if mode == "DDP":
+        return nn.parallel.DistributedDataParallel(model)
+    if mode == "FSDP2":
+        from torch.distributed.fsdp import fully_shard
+
+        fully_shard(model.layers)
+        fully_shard(model)
+    return model
+
+
+def _whole(values: Any) -> Any:
+    return values.full_tensor() if hasattr(values, "full_tensor") else values
+
+
+def _is_first_rank() -> bool:
+    return os.environ.get("RANK", "0") == "0"
 
 
 def _compiler(device: torch.device) -> str:
@@ -158,7 +193,7 @@ def main(mode: str, learners: int) -> None:
     has_trainer = is_installed("transformers") and is_installed("accelerate")
     train = with_trainer if has_trainer else with_loop
     train(mode, model, device, faults.after_step)
-    if os.environ.get("RANK", "0") == "0":
+    if _is_first_rank():
         peak_bytes = torch.cuda.max_memory_allocated() if device.type == streams.CUDA else 0
         (folder / "figures.json").write_text(json.dumps(faults.figures | {"peak_bytes": peak_bytes}))
     if torch.distributed.is_initialized():  # A rank that exits with a live process group can abort.

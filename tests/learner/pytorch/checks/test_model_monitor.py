@@ -12,6 +12,7 @@ import torch
 from torch import nn
 
 from atoll.errors import OptimizerError, RunError
+from atoll.learner.join import dtypes_of_layers
 from atoll.learner.process.signals import DeferredInterrupt
 from atoll.learner.pytorch.checks.model_monitor import CHECK_EVERY_STEPS, ModelMonitor
 from atoll.learner.pytorch.checks.undone_updates import UPDATES_UNDONE_MAX
@@ -98,6 +99,17 @@ def test_an_optimizer_that_only_looks_suspicious__is_no_error(how: str) -> None:
         given[0].add_param_group({"params": [torch.zeros(1)]})
         stepping = given if how == "added tensor" else given[:1]
     watch_steps(model, given, stepping)
+
+
+def test_embeddings_in_bf16__get_no_warning__and_hide_no_later_cast(caplog: pytest.LogCaptureFixture) -> None:
+    model = nn.Sequential(nn.Embedding(4, 2).bfloat16(), nn.Linear(2, 2))
+    assert dtypes_of_layers(specs_of(model)) == {"float32"}
+    watch = attached(model)
+    watch.after_step(CHECK_EVERY_STEPS)
+    assert not said(caplog)
+    model.bfloat16()
+    watch.after_step(2 * CHECK_EVERY_STEPS)
+    assert "parameters are in bfloat16" in said(caplog)[0]
 
 
 def test_cast_to_bf16_after_join__is_said_once(caplog: pytest.LogCaptureFixture) -> None:

@@ -50,6 +50,14 @@ def test_older_state__acts_like_a_fresh_one__and_newer_state_is_resumed(kind: st
     assert (torch.equal(stepped(resumed, -gradient), stepped(fresh, -gradient)), len(resets)) == (True, 2)
 
 
+def test_state_of_nanochats_muon__is_reset() -> None:
+    parameter = torch.nn.Parameter(torch.zeros(2))
+    optimizer = KINDS["SGD"]([parameter])
+    optimizer.state[parameter] = {"momentum_buffer": torch.ones(2), "second_momentum_buffer": torch.ones(2)}
+    UndoneState([optimizer], lambda: StateOrigin(1, "run 0"), lambda: None).check()
+    assert not any(values.any() for values in optimizer.state[parameter].values())
+
+
 def test_checkpoints_from_before_and_after_a_rollback__have_the_same_keys() -> None:
     optimizer = KINDS["AdamW"]([torch.nn.Parameter(torch.zeros(2))])
     count = [0]

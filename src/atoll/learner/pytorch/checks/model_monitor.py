@@ -11,7 +11,7 @@ from torch import Tensor, nn
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from atoll.errors import ConfigError, OptimizerError
-from atoll.learner.join import warn_of_coarse_dtypes
+from atoll.learner.join import dtypes_of_layers, warn_of_coarse_dtypes
 from atoll.learner.notes import note_waste
 from atoll.learner.pytorch.checks.undone_updates import UndoneUpdates
 from atoll.learner.pytorch.names import ModelTensors, identity_of
@@ -40,7 +40,8 @@ class ModelMonitor:
         self._unsharded_at_join = {name for name in self._exchanged if not _is_dtensor(self._tensors.get(name))}
         self._tied = {alias: spec.name for spec in specs for alias in spec.aliases}
         self._has_masters = any(map(zero.has_master, model.parameters()))
-        self._dtypes = {spec.dtype for spec in specs if spec.kind == PARAMETER}
+        self._dtypes = dtypes_of_layers(specs)
+        self._embeddings = {spec.name for spec in specs if spec.embedding}
         self._frozen: dict[str, Tensor] = {}
         """Parameters that were frozen at the last check, and that no optimizer has trained since."""
         self._warned: set[str] = set()
@@ -73,7 +74,8 @@ class ModelMonitor:
             self._check_optimizers(trainable, stepped)
         self._check_new_parameters(trainable, list(stepped.values()))
         self._check_frozen_parameters(trainable)
-        dtypes = {str(tensor.dtype).removeprefix("torch.") for tensor in trainable.values()}
+        layers = (tensor for name, tensor in trainable.items() if name not in self._embeddings)
+        dtypes = {str(tensor.dtype).removeprefix("torch.") for tensor in layers}
         warn_of_coarse_dtypes(dtypes - self._dtypes)
         self._dtypes |= dtypes
         self._check_ties({name: identity_of(tensor) for name, tensor in trainable.items()})

@@ -18,7 +18,9 @@ from atoll.learner.pytorch.optim.optimizers import with_hooks
 from atoll.learner.pytorch.optim.state_origin import ORIGIN_KEY, StateOrigin, read_origin, write_origin
 
 _log = logging.getLogger("atoll")
-MOMENTS = frozenset({"exp_avg", "exp_avg_sq", "max_exp_avg_sq", "momentum_buffer", "square_avg", "step"})
+MOMENTS = frozenset(
+    {"exp_avg", "exp_avg_sq", "max_exp_avg_sq", "momentum_buffer", "second_momentum_buffer", "square_avg", "step"}
+)
 """State that starts at zero. It is zeroed in place, because CUDA graphs and ZeRO keep references to it."""
 
 
