@@ -17,7 +17,7 @@ import torch
 from atoll.common.script_state import ATTACH
 from atoll.errors import ConfigError, RefusedError
 from atoll.learner.initial_weights import take_declared_weights
-from atoll.plugin import SiteBatch, TorchJob, random_weights, settings_named, wrap
+from atoll.plugin import SiteBatch, TorchJob, check_release, random_weights, settings_named, wrap
 from atoll.plugin.trainers import claim_folder, has_failed, run_of
 from atoll.protocol.agent_pipe import Setup
 from atoll.protocol.config import RunConfig
@@ -172,3 +172,10 @@ def test_settings__come_from_objects_and_mappings__and_sets_have_no_order() -> N
     for config in ({"theta": 1, "other": 2}, SimpleNamespace(theta=1, other=2)):
         assert settings_named(config, "theta eps") == {"theta": 1}
     assert with_settings("", {"ids": {0, 8}}) == with_settings("", {"ids": {8, 0}})
+
+
+def test_a_release_without_a_config_field__is_refused_by_name() -> None:
+    name = "atoll.protocol.plan:Plan"
+    check_release("Program 2", "program==1", {}, {name: "length sites"})
+    with pytest.raises(SystemExit, match="Program 2, whose Plan has no field width; pip install program==1"):
+        check_release("Program 2", "program==1", {}, {name: "length width"})

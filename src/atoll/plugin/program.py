@@ -19,8 +19,9 @@ import functools
 import inspect
 import os
 import pkgutil
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
+from itertools import chain
 from types import ModuleType
 from typing import TYPE_CHECKING, Any
 
@@ -121,33 +122,48 @@ def vocabulary_of(tokenizer: Any, depth: int = 3) -> list[Any]:
     return []
 
 
-def check_release(title: str, requirement: str, interface: Mapping[str, str]) -> None:
-    """Exit with one line unless a program has the functions that its integration wraps or calls.
+def check_release(
+    title: str, requirement: str, interface: Mapping[str, str], fields: Mapping[str, str] | None = None
+) -> None:
+    """Exit with one line unless a program has the functions and the config fields that its integration uses.
 
     Args:
         title: The program and its version.
         requirement: The release that is tested, for pip.
         interface: The names of the first parameters of each function, by "module:name".
+        fields: The names of fields that each dataclass must have, by "module:name".
 
     Raises:
-        SystemExit: A function is missing, or has other parameters.
+        SystemExit: A function or a field is missing, or a function has other parameters.
     """
-    for function, names in interface.items():
-        problem = _interface_problem(function, names.split())
+    for name, problem in chain(_problems(interface, _signature_problem), _problems(fields or {}, _fields_problem)):
+        report_end(Ending.MISTAKE)
+        raise SystemExit(
+            f"atoll: cannot attach to {title}, whose {name.partition(':')[2]} {problem}; pip install {requirement}, "
+            "or pass --no-attach if your script calls atoll.join"
+        )
+
+
+def _problems(
+    expected: Mapping[str, str], find_problem: Callable[[Any, list[str]], str | None]
+) -> Iterator[tuple[str, str]]:
+    """Yield each name whose object lacks what is expected of it, with the problem."""
+    for name, words in expected.items():
+        try:
+            problem = find_problem(pkgutil.resolve_name(name), words.split())
+        except (ImportError, AttributeError) as error:
+            problem = f"cannot be imported ({one_line(str(error))})"
         if problem is not None:
-            report_end(Ending.MISTAKE)
-            raise SystemExit(
-                f"atoll: cannot attach to {title}, whose {function.partition(':')[2]} {problem}; pip install "
-                f"{requirement}, or pass --no-attach if your script calls atoll.join"
-            )
+            yield name, problem
 
 
-def _interface_problem(function: str, expected: list[str]) -> str | None:
-    try:
-        signature = inspect.signature(pkgutil.resolve_name(function))
-    except (ImportError, AttributeError) as error:
-        return f"cannot be imported ({one_line(str(error))})"
-    parameters = [name for name in signature.parameters if name != "self"]
+def _fields_problem(config_class: Any, expected: list[str]) -> str | None:
+    missing = [name for name in expected if name not in config_class.__dataclass_fields__]
+    return f"has no field {missing[0]}" if missing else None
+
+
+def _signature_problem(function: Any, expected: list[str]) -> str | None:
+    parameters = [name for name in inspect.signature(function).parameters if name != "self"]
     return None if parameters[: len(expected)] == expected else "has other parameters"
 
 

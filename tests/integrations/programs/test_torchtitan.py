@@ -366,4 +366,4 @@ def test_another_release__gets_one_line(start_python, tmp_path: Path, module: st
     path = os.pathsep.join([HOOK, *sys.path])
     [line] = start_python("-c", f"import torchtitan.{module}", PYTHONPATH=path, ATOLL_ATTACH="1").stdout
     assert "cannot attach to torchtitan 0.9" in line
-    assert "pip install torchtitan==0.4.0" in line
+    assert "pip install torchtitan==0.5.0" in line

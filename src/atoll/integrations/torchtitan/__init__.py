@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import sys
 from importlib.util import find_spec
 from types import ModuleType
 
+from atoll.integrations.torchtitan.releases import installed_release, installed_version
 from atoll.plugin import check_release
 
 INTERFACE = {
@@ -24,11 +24,21 @@ INTERFACE = {
     "training_engine:TrainingEngine.save_checkpoint": "last_step",
     "components.checkpointer:BaseCheckpointManager._find_load_step": "folder max_step",
     "components.data.dataset:SingleDatasetConfig._build_iter_dataset": "dataset context dataset_iteration_policy",
-    "components.data.loader:GrainDataLoader.__init__": (
-        "config dp_world_size dp_rank tokenizer max_context_length num_tokens_per_microbatch kwargs"
-    ),
 }
 """The methods that Atoll wraps or calls, with their parameters."""
+LOADER = "components.data.loader:GrainDataLoader.__init__"
+LOADER_PARAMETERS = "config dp_world_size dp_rank tokenizer max_context_length num_tokens_per_microbatch"
+FIELDS = {
+    "trainer:Trainer.Config": (
+        "checkpointer create_seed_checkpoint dataloader dump_folder hf_assets_path model optim parallelism training "
+        "validator"
+    ),
+    "config.configs:TrainingConfig": "steps num_tokens_per_train_step num_tokens_per_microbatch_per_dp_rank",
+    "config.parallelism:ParallelismConfig": "num_pp_microbatches",
+    "components.checkpointer:BaseCheckpointManager.Config": "folder initial_load_path",
+    "components.data.loader:GrainDataLoader.Config": "dataset seed",
+}
+"""The fields of its config that Atoll reads or writes in all releases."""
 
 
 def attach(module: ModuleType) -> None:
@@ -38,9 +48,15 @@ def attach(module: ModuleType) -> None:
     """
     if module.__name__ == "torchtitan" and find_spec("torchtitan.trainer"):
         return
-    version = getattr(sys.modules["torchtitan"], "__version__", "of an unknown version")
-    interface = {f"torchtitan.{method}": parameters for method, parameters in INTERFACE.items()}
-    check_release(f"torchtitan {version}", "torchtitan==0.4.0", interface)
+    release = installed_release()
+    title = f"torchtitan {installed_version()}"
+    interface = INTERFACE | {LOADER: f"{LOADER_PARAMETERS} {release.loader_parameters}"}
+    check_release(title, release.requirement, _in_package(interface), _in_package(FIELDS))
+    check_release(title, release.requirement, {}, _in_package(release.fields))
     from atoll.integrations.torchtitan.trainer import patch_trainer
 
     patch_trainer()
+
+
+def _in_package(names: dict[str, str]) -> dict[str, str]:
+    return {f"torchtitan.{name}": words for name, words in names.items()}

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from typing import Any
 
+from atoll.integrations.torchtitan.releases import installed_release
 from atoll.plugin import SiteBatch, TorchJob
 
 
@@ -28,7 +29,7 @@ def _site_batch(config: Any, layout: Any) -> SiteBatch:
     # torchtitan's micro-batch is one flat run of tokens. It may shrink only by whole contexts, so that documents keep
     # their length, and must stay divisible among the ranks of tensor and context parallelism.
     micro_tokens = config.training.num_tokens_per_microbatch_per_dp_rank
-    row_tokens = math.lcm(config.training.max_context_length, layout.tp * layout.cp)
+    row_tokens = math.lcm(installed_release().context_length(config), layout.tp * layout.cp)
     if micro_tokens % row_tokens:
         row_tokens = micro_tokens
     pipeline_batches = config.parallelism.num_pp_microbatches if layout.pp_enabled else 1

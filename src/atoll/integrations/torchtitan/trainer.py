@@ -18,8 +18,9 @@ from atoll.errors import ConfigError, DataError
 from atoll.integrations.torchtitan.batch import divide_batch
 from atoll.integrations.torchtitan.data import shared_loader
 from atoll.integrations.torchtitan.first_load import load_first_checkpoint
+from atoll.integrations.torchtitan.releases import installed_release
 from atoll.integrations.torchtitan.settings import settings_of
-from atoll.plugin import TorchJob, random_weights, should_attach, wrap
+from atoll.plugin import TorchJob, random_weights, refuse, should_attach, wrap
 from atoll.plugin.trainers import highest
 
 
@@ -32,8 +33,7 @@ def _create_learner(create: Callable[[Any, Any], None], trainer: Any, config: An
     if config.create_seed_checkpoint or not should_attach():
         create(trainer, config)
         return
-    if config.optim.enable_cuda_graph:
-        raise ConfigError("optim.enable_cuda_graph=True hides the weight decay from Atoll; set it to False")
+    _refuse_unsupported(config)
     job = TorchJob("torchtitan")
     plain_folder = None
     if config.checkpointer is not None:
@@ -42,6 +42,19 @@ def _create_learner(create: Callable[[Any, Any], None], trainer: Any, config: An
     with patch.object(trainer, "engine_cls", partial(_create_engine, trainer.engine_cls, job, config)):
         create(trainer, config)
     TitanLoop(job, trainer, plain_folder)
+
+
+def _refuse_unsupported(config: Any) -> None:
+    release = installed_release()
+    if _setting(config, release.optimizer_graph_setting):
+        raise ConfigError(f"{release.optimizer_graph_setting}=True hides the weight decay from Atoll; set it to False")
+    refuse("torchtitan", {path: _setting(config, path) for path in release.untested_settings})
+
+
+def _setting(config: Any, path: str) -> object:
+    """Return a setting; None if the recipe has no such part, or one of another class."""
+    part, _, name = path.partition(".")
+    return getattr(getattr(config, part), name, None)
 
 
 def _create_engine(engine_class: Any, job: TorchJob, config: Any, /, *args: Any, **kwargs: Any) -> Any:
