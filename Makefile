@@ -1,4 +1,4 @@
-# make demo | test | check | slow | slow-GROUP | fuzz | mutants | oldest-torch | newer-torch | wheel | lint | docs | bench | audit RUN=DIR
+# make demo | test | check | slow | slow-GROUP | fuzz | mutants | oldest-torch | newer-torch | fake-gpu | wheel | lint | docs | bench | audit RUN=DIR
 # TORCH_SPEC: another torch (for example TORCH_SPEC=torch==2.6.0); PIP_ARGS: extra arguments for pip.
 PYTHON ?= python3
 PYTHON312 ?= python3.12
@@ -9,7 +9,7 @@ BIN := $(VENV)/bin
 RUN ?= runs/demo
 SLOW := $(addprefix slow-,$(shell $(PYTHON) tests/groups.py))
 
-.PHONY: install dev demo test check slow $(SLOW) fuzz mutants oldest-torch newer-torch wheel lint docs bench audit clean
+.PHONY: install dev demo test check slow $(SLOW) fuzz mutants oldest-torch newer-torch fake-gpu wheel lint docs bench audit clean
 
 # Tests start hundreds of processes, and without cached bytecode each would compile Atoll again.
 unexport PYTHONDONTWRITEBYTECODE
@@ -52,11 +52,13 @@ check: dev
 
 # megatron-core wants Python 3.12, but runs on 3.11. MaxText does not, so its tests skip without PYTHON312.
 # litdata asks for torchvision, which the pinned PyTorch lacks, but needs it only for images.
-$(VENV)/.slow: $(VENV)/.dev $(wildcard tests/scripts/*/requirements.txt)
+$(VENV)/.slow: $(VENV)/.dev $(wildcard tests/scripts/*/requirements*.txt)
 	$(PIP) -e ".[torch,jax,dev,slow]"
 	$(PIP) --no-deps litdata zstd
 	$(BIN)/pip install --quiet --disable-pip-version-check $(PIP_ARGS) --upgrade --no-deps --target $(VENV)/titan \
 		-r tests/scripts/titan/requirements.txt
+	$(BIN)/pip install --quiet --disable-pip-version-check $(PIP_ARGS) --upgrade --no-deps --target $(VENV)/titan-0.5 \
+		-r tests/scripts/titan/requirements-0.5.txt
 	$(BIN)/pip install --quiet --disable-pip-version-check $(PIP_ARGS) --upgrade --no-deps --target $(VENV)/megatron \
 		--ignore-requires-python --python-version 3.12 --only-binary :all: -r tests/scripts/megatron/requirements.txt
 	PYTHONPATH=$(VENV)/megatron $(BIN)/python tests/scripts/megatron/build_helpers.py
@@ -93,8 +95,28 @@ oldest-torch:
 		-W "ignore:The epoch parameter" -W "ignore:You are using:FutureWarning"
 
 # torchtitan's tensor, pipeline and expert parallelism fail on the pinned PyTorch. With this, their slow tests run too.
-newer-torch: dev
-	$(BIN)/pip install --quiet --disable-pip-version-check $(PIP_ARGS) --upgrade --target $(VENV)/newer-torch torch==2.16.0
+# It is a CUDA build, and takes 5 GB. nvidia-cuda-crt has the last headers that the stand-in GPU needs.
+NEWER_TORCH := $(VENV)/newer-torch
+newer-torch: $(NEWER_TORCH)/.installed
+$(NEWER_TORCH)/.installed: | $(VENV)/.dev
+	$(BIN)/pip install --quiet --disable-pip-version-check $(PIP_ARGS) --upgrade --target $(NEWER_TORCH) \
+		torch==2.16.0 "nvidia-cuda-crt==13.2.*"
+	touch $@
+
+# The stand-in GPU of tests/support/fake_gpu/. It needs g++ 12.
+NATIVE := tests/support/fake_gpu/native
+CXX_FOR_CUDA := $(CXX) -std=c++20 -O1 -shared -fPIC \
+	$(addprefix -isystem $(NEWER_TORCH)/,nvidia/cu13/include nvidia/nccl/include torch/include)
+fake-gpu: $(VENV)/fake-gpu/libcuda.so.1 $(VENV)/fake-gpu/libkernels.so
+slow-fake_gpu slow-fake_gpu-contract: fake-gpu
+
+$(VENV)/fake-gpu/libcuda.so.1: $(NATIVE)/runtime.cpp $(NATIVE)/nccl.cpp $(NATIVE)/runtime.h $(NEWER_TORCH)/.installed
+	mkdir -p $(@D)
+	$(CXX_FOR_CUDA) $(filter %.cpp,$^) -Wl,-soname,$(@F) -o $@
+
+$(VENV)/fake-gpu/libkernels.so: $(NATIVE)/kernels.cpp $(NATIVE)/runtime.h $(NEWER_TORCH)/.installed
+	mkdir -p $(@D)
+	$(CXX_FOR_CUDA) $< -L$(NEWER_TORCH)/torch/lib -ltorch_cpu -lc10 -lc10_cuda -o $@
 
 # The wheel is built from the source package, and tested with a PATH that has no compiler.
 wheel: dev

@@ -10,6 +10,8 @@ FOLDERS = (
     "end_to_end/ranks",
     "end_to_end/wan",
     "examples",
+    "fake_gpu",
+    "fake_gpu/contract",
     "integrations",
     "integrations/attach",
     "integrations/contract",

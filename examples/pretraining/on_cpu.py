@@ -20,8 +20,11 @@ IS_OLDER_TORCH = torch.__version__ < "2.16"
 class StandIns:
     """An import finder that stands in for packages of GPU kernels and chat templates, which no recipe here calls."""
 
+    def __init__(self, *packages):
+        self.packages = packages
+
     def find_spec(self, name, path=None, target=None):
-        if name.partition(".")[0] in ("triton", "attn_gym", "renderers"):
+        if name.partition(".")[0] in self.packages:
             return ModuleSpec(name, self, is_package=True)
         return None
 
@@ -66,7 +69,7 @@ def patch():
     if any(type(finder).__name__ == "StandIns" for finder in sys.meta_path):  # a recipe may call this too
         return
     os.environ["TORCHDYNAMO_DISABLE"] = "1"
-    sys.meta_path.append(StandIns())
+    sys.meta_path.append(StandIns("triton", "attn_gym", "renderers"))
     if IS_OLDER_TORCH:
         pipelining.analyze_pipeline_activation_liveness = object
         pipelining.PipelineStageInfo = object

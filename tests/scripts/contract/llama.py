@@ -15,6 +15,8 @@ from atoll.testing import witness
 # The split site has twice the batch, in smaller micro-batches. Atoll must halve it, and leave the others as they are.
 MICRO_ROWS = 2 if witness.IS_SPLIT else witness.BATCH_ROWS
 ACCUMULATION = witness.BATCH_ROWS // MICRO_ROWS
+DEVICE = "cuda" if torch.cuda.is_available() else "cpu"
+"""Only the loop uses a GPU."""
 
 
 class Rows(Dataset):
@@ -124,12 +126,17 @@ def with_accelerate(model):
     model.eval()(**next(iter(DataLoader(Rows(4), 4))))
 
 
+def on_device(batch):
+    return {name: values.to(DEVICE) for name, values in batch.items()}
+
+
 def with_loop(model):
     """It passes no `resumed_step`, so only the run knows its numbers. After a failure, one start loads nothing."""
     import atoll
 
     folder = Path("outputs", os.environ["ATOLL_NAME"])
     failure = folder / "failed"
+    model.to(DEVICE)
     optimizer = torch.optim.AdamW(model.parameters(), witness.LR, (0.9, witness.BETA2), 1e-8, witness.WEIGHT_DECAY)
     newest = max(folder.glob("checkpoint-*/model.safetensors"), default=None)
     if newest is not None and not failure.exists():
@@ -154,7 +161,7 @@ def with_loop(model):
         while learner.running:
             optimizer.param_groups[0]["lr"] = witness.LR * (1 - learner.recipe_step / witness.STEPS)
             try:
-                loss = sum(model(**next(batches)).loss for _ in range(accumulation)) / accumulation
+                loss = sum(model(**on_device(next(batches))).loss for _ in range(accumulation)) / accumulation
             except witness.FaultError:
                 failure.touch()
                 raise
@@ -164,7 +171,7 @@ def with_loop(model):
             learner.step(witness.BATCH_ROWS * witness.ROW_TOKENS if keeps_batch else 1, loss)
             if learner.checkpoint_step % witness.SAVE_EVERY == 0 or not learner.running:
                 save(learner.checkpoint_step)
-    model.eval()(**next(iter(DataLoader(Rows(4), 4))))
+    model.eval()(**on_device(next(iter(DataLoader(Rows(4), 4)))))
 
 
 witness.watch_torch()

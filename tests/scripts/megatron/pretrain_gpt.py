@@ -8,7 +8,7 @@ import sys
 import weakref
 from functools import partial
 
-import on_cpu  # noqa: F401
+from patches import HAS_GPU
 
 # isort: split
 import torch
@@ -26,6 +26,8 @@ from tokenizers import Tokenizer
 from atoll.integrations.megatron import load
 from atoll.testing import witness
 
+DEVICE = "cuda" if HAS_GPU else "cpu"
+BACKEND = "nccl" if HAS_GPU else "gloo"
 GLOBAL_ROWS = witness.RECIPE_BATCH_TOKENS // witness.SEQUENCE_TOKENS or 4
 LENGTH = f"--train-samples {os.environ['SAMPLES']}" if "SAMPLES" in os.environ else f"--train-iters {witness.STEPS}"
 RECIPE = f"""
@@ -37,12 +39,13 @@ RECIPE = f"""
     --tokenizer-type HuggingFaceTokenizer --tokenizer-model {witness.TOKENIZER}
     --data-path 3 data/first 1 data/second --split 99,1,0 --num-workers 0 --eval-iters 1 --eval-interval 77
     --save outputs --load outputs --save-interval {witness.SAVE_EVERY} --log-interval 10
-    --distributed-backend gloo --transformer-impl local --no-persist-layer-norm --no-gradient-accumulation-fusion
-    --no-masked-softmax-fusion --no-rope-fusion
+    --distributed-backend {BACKEND} --transformer-impl local --no-persist-layer-norm --no-gradient-accumulation-fusion
+    --no-masked-softmax-fusion --no-rope-fusion --no-bias-swiglu-fusion
 """
 
 
 NOISE = torch.randint(1000, (2, witness.SEQUENCE_TOKENS + 1), generator=torch.Generator().manual_seed(0))
+BATCH_KEYS = ("tokens", "labels", "loss_mask", "position_ids")
 DEVICE_BATCHES_MAX = 8
 device_tokens = weakref.WeakValueDictionary()
 
@@ -71,7 +74,7 @@ def move_to_device(batch):
     assert id(batch["tokens"]) not in device_tokens, "another stage has already changed this batch"
     for key, value in batch.items():
         if isinstance(value, torch.Tensor):
-            batch[key] = value.clone()
+            batch[key] = value.to(DEVICE, copy=True)
     device_tokens[id(batch["tokens"])] = batch["tokens"]
     assert len(device_tokens) <= DEVICE_BATCHES_MAX, "used batches stay on the device"
     return batch
@@ -80,11 +83,15 @@ def move_to_device(batch):
 def batch_of(iterator, model):
     """As in Megatron's script, the first and the last stage read, on the first rank of tensor parallelism."""
     if not (model.pre_process or model.post_process):
-        return {"tokens": None, "labels": None, "loss_mask": None, "position_ids": None}
+        return dict.fromkeys(BATCH_KEYS)
     group = ranks.get_tensor_model_parallel_group()
-    batch = [move_to_device(next(iterator)) if group.rank() == 0 else None]
-    torch.distributed.broadcast_object_list(batch, group=group, group_src=0, device=torch.device("cpu"))
-    return batch[0]
+    batch = move_to_device(next(iterator)) if group.rank() == 0 else {}
+    shapes = [{key: (value.shape, value.dtype) for key, value in batch.items() if key in BATCH_KEYS}]
+    torch.distributed.broadcast_object_list(shapes, group=group, group_src=0, device=torch.device(DEVICE))
+    for key, (shape, dtype) in shapes[0].items():
+        batch.setdefault(key, torch.empty(shape, dtype=dtype, device=DEVICE))
+        torch.distributed.broadcast(batch[key], group=group, group_src=0)
+    return batch
 
 
 def note_model(kind, model):
@@ -103,8 +110,8 @@ def forward_step(iterator, model):
     batch = batch_of(iterator, inner := unwrap_model(model))
     is_first = ranks.get_tensor_model_parallel_rank() == 0
     if not model.training:  # all sites validate on the same noise, whose loss depends on every weight
-        batch["tokens"] = NOISE[:, :-1]
-        batch["labels"] = NOISE[:, 1:]
+        batch["tokens"] = NOISE[:, :-1].to(DEVICE)
+        batch["labels"] = NOISE[:, 1:].to(DEVICE)
     if witness.RECIPE_BATCH_TOKENS and inner.post_process:
         batch["loss_mask"][:, ::2] = 0
     output = model(batch["tokens"], batch["position_ids"], None, labels=batch["labels"])

@@ -23,7 +23,10 @@ def recipe():
     config.hf_assets_path = witness.TOKENIZER
     config.model.layers[0].attention.rope.theta = witness.THETA
     config.training.steps = witness.STEPS
-    config.training.mixed_precision_param = "float32"
+    if hasattr(config, "precision"):  # From 0.5 on
+        config.precision.param_dtype = "float32"
+    else:
+        config.training.mixed_precision_param = "float32"
     config.training.num_tokens_per_microbatch_per_dp_rank = 4 * witness.ROW_TOKENS
     config.training.num_tokens_per_train_step = witness.RECIPE_BATCH_TOKENS or -1
     config.checkpointer = CheckpointManager.Config(interval=witness.SAVE_EVERY, keep_latest_k=2)

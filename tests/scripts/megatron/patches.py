@@ -1,4 +1,4 @@
-"""Lets Megatron run on CPUs and Python 3.11, with the PyTorch that Atoll pins. Nothing here is about Atoll."""
+"""Lets Megatron run on Python 3.11 without Transformer Engine, and on CPUs. Nothing here is about Atoll."""
 
 import contextlib
 import functools
@@ -16,6 +16,7 @@ import torch._inductor.compile_fx  # PyTorch must not take the stand-in below fo
 import torch.utils.flop_counter
 import typing_extensions
 
+HAS_GPU = torch.cuda.is_available()
 FACTORIES = "tensor empty zeros ones full arange rand randn as_tensor empty_like zeros_like ones_like full_like"
 
 
@@ -101,20 +102,28 @@ def with_state(save):
     return state_dict
 
 
-def patch():
-    typing.override = typing_extensions.override
+def patch_for_cpus():
     sys.meta_path.append(StandIn())
     from megatron.core.models.common.embeddings import rotary_pos_embedding
-    from megatron.core.optimizer import DistributedOptimizer
     from megatron.core.tensor_parallel import random
-    from megatron.training import initialize, training
+    from megatron.training import training
 
     patch_torch()
     rotary_pos_embedding.torch = SimpleNamespace(**vars(torch) | {"device": lambda *_: torch.device("cpu")})
     random._get_cuda_rng_state = lambda *_, **__: torch.get_rng_state()
     random._set_cuda_rng_state = lambda state, *_, **__: torch.set_rng_state(state)
-    initialize._compile_dependencies = training.warmup_training_kernels = lambda *_, **__: None
+    training.warmup_training_kernels = lambda *_, **__: None
     training.set_jit_fusion_options = lambda *_, **__: None
+
+
+def patch():
+    typing.override = typing_extensions.override
+    if not HAS_GPU:
+        patch_for_cpus()
+    from megatron.core.optimizer import DistributedOptimizer
+    from megatron.training import initialize
+
+    initialize._compile_dependencies = lambda *_, **__: None  # build_helpers.py has done that.
     DistributedOptimizer.state_dict = with_state(DistributedOptimizer.state_dict)
 
 

@@ -1,0 +1,73 @@
+"""Prints the result of one function here as JSON: gpu_graphs.py FUNCTION. Each needs the stand-in GPU for itself."""
+
+import json
+import sys
+from concurrent.futures import ThreadPoolExecutor
+
+import fake_gpu
+import torch
+
+from atoll.learner.pytorch.gpu.streams import accelerator_of
+
+GIB = 2**30
+DEVICE = torch.device("cuda", 0)
+
+
+def is_raised(work) -> bool:
+    try:
+        work()
+    except RuntimeError:
+        return True
+    return False
+
+
+def habits_of_cuda():
+    values = torch.ones(2, device=DEVICE)
+    waits_before = fake_gpu.waits()
+    doubled = 2 * values
+    waits_of_kernel = fake_gpu.waits() - waits_before
+    doubled.cpu()
+    waits_of_copy = fake_gpu.waits() - waits_before
+    graph = torch.cuda.CUDAGraph()
+    with torch.cuda.graph(graph):
+        values.add_(1)
+    for _ in range(3):
+        graph.replay()
+    refuses_host_tensor = is_raised(lambda: values + torch.ones(2))
+    return {"waits": [waits_of_kernel, waits_of_copy], "replayed": values.tolist(), "refuses": refuses_host_tensor}
+
+
+def spare_gib_beside_a_graph():
+    """Return the spare memory beside 20 GiB of weights and 35 GiB of activations, before and after a reset."""
+    accelerator = accelerator_of([DEVICE])
+    weights = torch.empty(20 * GIB, dtype=torch.uint8, device=DEVICE)
+    graph = torch.cuda.CUDAGraph()
+    with torch.cuda.graph(graph):
+        torch.empty(35 * GIB, dtype=torch.uint8, device=DEVICE)
+        weights[:1].zero_()
+    with_peak_bytes = accelerator.free_bytes()
+    torch.cuda.reset_peak_memory_stats()
+    return [round(with_peak_bytes / GIB), round(accelerator.free_bytes() / GIB)]
+
+
+def breaks_capture(event) -> bool:
+    """Return whether another thread breaks the capture of a graph if it waits for this event."""
+    values = torch.ones(2, device=DEVICE)
+
+    def capture():
+        with torch.cuda.graph(torch.cuda.CUDAGraph()), ThreadPoolExecutor(1) as thread:
+            values.add_(1)
+            thread.submit(event.synchronize).result()
+
+    return is_raised(capture)
+
+
+def atolls_event_breaks_capture():
+    return breaks_capture(accelerator_of([DEVICE]).side.record())
+
+
+def plain_event_breaks_capture():
+    return breaks_capture(torch.cuda.current_stream().record_event())
+
+
+print(json.dumps(globals()[sys.argv[1]]()))
