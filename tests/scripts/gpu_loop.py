@@ -8,6 +8,7 @@ import os
 import sys
 import time
 from pathlib import Path
+from zlib import crc32
 
 import torch
 import torch.distributed as dist
@@ -97,7 +98,8 @@ def save_model():
 torch.manual_seed(0)
 model = split(nn.Sequential(nn.Linear(WIDTH, WIDTH), nn.Tanh(), nn.Linear(WIDTH, WIDTH)).to(device))
 optimizer = torch.optim.AdamW(model.parameters(), 3e-3, foreach=False)
-random = torch.Generator().manual_seed(0 if layout == "tensor" else rank)
+data_rank = 0 if layout == "tensor" else rank
+random = torch.Generator().manual_seed(crc32(os.environ["ATOLL_NAME"].encode()) + data_rank)
 for _ in range(2):
     train_step()
 if on_gpu:
