@@ -16,7 +16,12 @@ from tests.support.paths import ROOT, SCRIPTS
 
 PREFIX = Path(sys.prefix)
 EXAMPLE = ROOT / "examples/pretraining"
-INSTALLED_IN = {"torchtitan": PREFIX / "titan", "megatron": PREFIX / "megatron", "maxtext": PREFIX / "maxtext"}
+INSTALLED_IN = {
+    "torchtitan": PREFIX / "titan",
+    "torchtitan 0.5": PREFIX / "titan-0.5",
+    "megatron": PREFIX / "megatron",
+    "maxtext": PREFIX / "maxtext",
+}
 MISSING = "`make slow` installs {}; MaxText needs PYTHON312"
 
 

@@ -11,7 +11,7 @@ from atoll.testing.contract import Contract
 from atoll.testing.lab import Setup
 from tests.support.fake_gpu import needs_fake_gpu, on_gpus
 from tests.support.paths import SCRIPTS
-from tests.support.programs import EXAMPLE, LOOP, PREFIX, PROGRAMS, requires
+from tests.support.programs import EXAMPLE, INSTALLED_IN, LOOP, PROGRAMS, requires
 
 pytestmark = [pytest.mark.slow, pytest.mark.alone, pytest.mark.timeout(1800), needs_fake_gpu]
 
@@ -33,9 +33,9 @@ class TestTorchtitan(Contract):
     program = titan_on_gpus()
 
 
-@requires("torchtitan")
+@requires("torchtitan 0.5")
 class TestNewestTorchtitan(Contract):
-    program = titan_on_gpus(PREFIX / "titan-0.5")
+    program = titan_on_gpus(INSTALLED_IN["torchtitan 0.5"])
 
 
 @requires("megatron")

@@ -12,4 +12,5 @@ sys.meta_path.insert(0, StandIns("attn_gym", "renderers", "torchao"))
 routing = importlib.import_module("attn_gym.linear.context_parallel")
 routing.ContextParallelRouting = dataclasses.make_dataclass("ContextParallelRouting", [])  # 0.5 registers its fields.
 torch.backends.cuda.enable_flash_sdp(True)  # The stand-in has this kernel for packed documents, which torchtitan uses.
-runpy.run_module("torchtitan.train", run_name="__main__")
+if __name__ == "__main__":
+    runpy.run_module("torchtitan.train", run_name="__main__")

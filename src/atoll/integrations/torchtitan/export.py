@@ -25,6 +25,7 @@ LAYER = re.compile(r"layers\.\d+\.")
 TOKENIZER_FILES = ("token*", "special_tokens*", "vocab*", "merges*", "*.jinja", "generation_config.json")
 EMBEDDING = "tok_embeddings.weight"
 HEAD = "lm_head.weight"
+SCALING_FIELDS = ("low_freq_factor", "high_freq_factor", "original_max_position_embeddings")
 
 
 class TitanRecipe:
@@ -130,12 +131,10 @@ class TitanRecipe:
         layer = self._model.layers[0]
         attention = layer.attention
         rope = layer.attention.rope
-        if rope.scaling not in ("none", "llama"):
+        try:
+            scaling = _llama_scaling(rope)
+        except NotImplementedError:
             return self._stored_config()
-        scaling = {"rope_type": "llama3", "factor": rope.scaling_factor} | {
-            name: getattr(rope, name)
-            for name in ("low_freq_factor", "high_freq_factor", "original_max_position_embeddings")
-        }
         return {
             "architectures": ["LlamaForCausalLM"],
             "model_type": "llama",
@@ -149,7 +148,7 @@ class TitanRecipe:
             "max_position_embeddings": rope.max_context_length,
             "rms_norm_eps": model.norm.eps,
             "rope_theta": float(rope.theta),
-            "rope_scaling": scaling if rope.scaling == "llama" else None,
+            "rope_scaling": scaling,
             "tie_word_embeddings": model.enable_weight_tying,
         } | self._special_tokens()
 
@@ -186,3 +185,18 @@ class TitanRecipe:
             if values and value not in (None, *values):
                 raise ConfigError(f"{name} is {value} in {path} and {min(values)} in the recipe; correct that file")
         return config
+
+
+def _llama_scaling(rope: Any) -> dict[str, Any] | None:
+    """Return Hugging Face's `rope_scaling`. Raises NotImplementedError for a scaling other than Llama 3's."""
+    if rope.scaling in (None, "none"):
+        return None
+    if rope.scaling == "llama":  # 0.4 keeps the values in the RoPE's own config.
+        values = rope
+        factor = rope.scaling_factor
+    elif type(rope.scaling).__name__ == "Llama3ScalingConfig":
+        values = rope.scaling
+        factor = rope.scaling.factor
+    else:
+        raise NotImplementedError
+    return {"rope_type": "llama3", "factor": factor} | {name: getattr(values, name) for name in SCALING_FIELDS}

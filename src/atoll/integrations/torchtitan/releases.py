@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pkgutil
 import sys
 from operator import attrgetter
 from typing import Any, NamedTuple
@@ -56,5 +57,9 @@ def installed_version() -> str:
 
 
 def installed_release() -> Release:
-    """Return the release that the imported torchtitan must resemble. Any other version is held to the newest."""
-    return VERSION_0_4 if installed_version().startswith("0.4.") else VERSION_0_5
+    """Return the release that torchtitan must resemble. This goes by a field, because a checkout has no version."""
+    try:
+        training_config = pkgutil.resolve_name("torchtitan.config.configs:TrainingConfig")
+    except (ImportError, AttributeError):
+        return VERSION_0_5
+    return VERSION_0_4 if "max_context_length" in training_config.__dataclass_fields__ else VERSION_0_5
