@@ -120,6 +120,20 @@ def test_a_fork__starts_with_its_parents_optimizer__and_leaves_its_files_alone(t
         assert {path: path.stat().st_mtime_ns for path in parents_folder.rglob("*")} == parents_files
 
 
+def test_maxtext__in_a_fork__does_without_a_damaged_checkpoint_of_its_parent(tmp_path: Path) -> None:
+    run = tmp_path / "run"
+    with lab_of("maxtext", tmp_path, 16, RECIPE_BATCH_TOKENS="64") as lab:
+        syncer = lab.syncer(*SYNCER)
+        lab.finish(*lab.site("a"), syncer)
+        for file in filter(Path.is_file, tmp_path.rglob("items/**/*")):
+            file.write_bytes(b"")
+        parent = run.rename(tmp_path / "parent")
+        assert main(["fork", str(parent), str(run), "--at", "0"]) == 0
+        syncer = lab.syncer()
+        lab.finish(*lab.site("b"), syncer)
+        assert lab.events("adam", "b.*")[0]["count"] == 0
+
+
 def test_maxtext__that_would_resume_without_atoll__does_not_start_from_random_weights(tmp_path: Path) -> None:
     with lab_of("maxtext", tmp_path, 2) as lab:
         lab.finish(lab.start(*lab.command()))

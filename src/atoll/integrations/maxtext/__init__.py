@@ -13,6 +13,7 @@ INTERFACE = {
     "maxtext.utils.train_utils:validate_completed_steps": "completed_steps config_steps",
     "maxtext.utils.train_utils:prepare_before_run_start": "config state learning_rate_schedule start_step",
     "maxtext.common.data_loader:loader_exception_guard": "config",
+    "maxtext.common.checkpointing:load_state_if_possible": "checkpoint_manager",
     "maxtext.common.checkpointing:_handle_post_checkpoint_preemption": "checkpoint_manager step",
     "maxtext.common.metric_logger:MetricLogger._finalize_eval_metrics": "train_step",
     "maxtext.optimizers.optimizers:get_adamw_mask": "config",

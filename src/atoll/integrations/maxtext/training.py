@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import inspect
+import logging
 from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any
@@ -35,6 +36,7 @@ from atoll.plugin import (
 )
 from atoll.plugin.program import plain_value
 
+_log = logging.getLogger("atoll")
 SETTINGS = """
     decoder_block attention_type num_query_heads num_kv_heads head_dim mlp_activations mlp_activations_limit add_bos
     add_eos normalization_layer_epsilon normalize_embedding_logits sliding_window_size chunk_attn_window_size
@@ -112,13 +114,22 @@ def _separate_outputs(job: JaxJob, config: Any) -> None:
 
 
 def _resume_parent(job: JaxJob, config: Any) -> None:
-    """In a fork, load the parent's optimizer. MaxText prefers the learner's own checkpoint, once there is one."""
+    """In a fork that has no checkpoint of its own yet, load the parent's optimizer."""
     if not config.checkpoint_dir:
         return
     checkpoint = _newest_checkpoint(config, job.parent_folder(config.checkpoint_dir))
-    if checkpoint is not None:
+    if checkpoint is not None and _newest_checkpoint(config, config.checkpoint_dir) is None:
         values = config.get_keys()
         values.update(load_full_state_path=checkpoint, load_parameters_path="", source_checkpoint_layout="orbax")
+        wrap(checkpointing, "load_state_if_possible", partial(_load_unless_damaged, checkpoint))
+
+
+def _load_unless_damaged(checkpoint: str, load: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    try:
+        return load(*args, **kwargs)
+    except Exception as error:  # Orbax raises many types, and a fork can do without its parent's optimizer.
+        _log.warning("%s cannot be loaded (%s), so this start uses a fresh optimizer", checkpoint, type(error).__name__)
+        return None, None
 
 
 def _newest_checkpoint(config: Any, folder: str | None) -> str | None:
