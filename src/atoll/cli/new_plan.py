@@ -42,6 +42,8 @@ from atoll.syncer.serving.refusal_log import REPEAT_NS
 RENEW_S = 10.0
 RETRYING_S = 1.5 * REPEAT_NS / 1e9
 """A refused site is probably still retrying if its newest refusal on the tape is younger than this."""
+RESTARTING_S = 7200.0
+"""Time after which a restarted site that has not come back counts as gone."""
 MOVED_ON = "the run has moved on meanwhile; repeat the command"
 UNCHANGED = "The plan is unchanged"
 
@@ -331,7 +333,8 @@ def _restarted_in_this_stage(view: RunView) -> set[str]:
     """Return the sites that a command has restarted without committing a plan, and that have not joined since."""
     first_generation = view.stages[-1].first_generation if view.stages else 0
     ends = [session.end for session in view.newest_sessions().values() if session.end is not None]
-    restarts = [end.session for end in ends if end.reason.code is ReasonCode.NEW_RECIPE]
+    recent_ends = [end for end in ends if view.age_s(end.now_ns) < RESTARTING_S]
+    restarts = [end.session for end in recent_ends if end.reason.code is ReasonCode.NEW_RECIPE]
     return {session.name for session in restarts if session.generation >= first_generation}
 
 
