@@ -38,4 +38,4 @@ def test_the_transfer_thread__may_wait_during_a_capture(result_of) -> None:
 
 
 def test_activations_of_a_graph__count_once(result_of) -> None:
-    assert result_of("spare_gib_beside_a_graph") == [25, 25]
+    assert result_of("spare_gib_beside_a_graph") == {"captured": 25, "reset": 25, "validated": 1}

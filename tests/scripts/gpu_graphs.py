@@ -38,7 +38,7 @@ def habits_of_cuda():
 
 
 def spare_gib_beside_a_graph():
-    """Return the spare memory beside 20 GiB of weights and 35 GiB of activations, before and after a reset."""
+    """Return the spare memory beside 20 GiB of weights and 35 GiB of activations, in three situations."""
     accelerator = accelerator_of([DEVICE])
     weights = torch.empty(20 * GIB, dtype=torch.uint8, device=DEVICE)
     graph = torch.cuda.CUDAGraph()
@@ -47,7 +47,10 @@ def spare_gib_beside_a_graph():
         weights[:1].zero_()
     with_peak_bytes = accelerator.free_bytes()
     torch.cuda.reset_peak_memory_stats()
-    return [round(with_peak_bytes / GIB), round(accelerator.free_bytes() / GIB)]
+    after_reset_bytes = accelerator.free_bytes()
+    torch.empty(24 * GIB, dtype=torch.uint8, device=DEVICE)
+    spare_bytes = {"captured": with_peak_bytes, "reset": after_reset_bytes, "validated": accelerator.free_bytes()}
+    return {situation: round(size_bytes / GIB) for situation, size_bytes in spare_bytes.items()}
 
 
 def breaks_capture(event) -> bool:

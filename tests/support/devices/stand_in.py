@@ -262,7 +262,6 @@ def _imitate_cuda():
     cuda.device = lambda device: mock.patch.object(state, "current", device.index)
     cuda.mem_get_info = lambda device: (state.limit - cuda.memory_reserved(device), state.limit)
     cuda.memory_reserved = lambda device: state.used + state.graph_pool
-    cuda.memory_allocated = lambda device=None: state.used
     cuda.max_memory_allocated = lambda device=None: state.peak
     cuda.get_allocator_backend = lambda: "native"
     cuda.memory_snapshot = lambda: [

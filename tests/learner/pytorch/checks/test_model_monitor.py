@@ -102,7 +102,8 @@ def test_an_optimizer_that_only_looks_suspicious__is_no_error(how: str) -> None:
 
 
 def test_embeddings_in_bf16__get_no_warning__and_hide_no_later_cast(caplog: pytest.LogCaptureFixture) -> None:
-    model = nn.Sequential(nn.Embedding(4, 2).bfloat16(), nn.Linear(2, 2))
+    model = nn.Sequential(nn.Embedding(4, 2).bfloat16(), nn.Linear(2, 2), nn.Linear(2, 4, bias=False))
+    model[2].weight = model[0].weight
     assert dtypes_of_layers(specs_of(model)) == {"float32"}
     watch = attached(model)
     watch.after_step(CHECK_EVERY_STEPS)

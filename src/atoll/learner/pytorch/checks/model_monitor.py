@@ -41,7 +41,7 @@ class ModelMonitor:
         self._tied = {alias: spec.name for spec in specs for alias in spec.aliases}
         self._has_masters = any(map(zero.has_master, model.parameters()))
         self._dtypes = dtypes_of_layers(specs)
-        self._embeddings = {spec.name for spec in specs if spec.embedding}
+        self._embeddings = {name for spec in specs if spec.embedding for name in (spec.name, *spec.aliases)}
         self._frozen: dict[str, Tensor] = {}
         """Parameters that were frozen at the last check, and that no optimizer has trained since."""
         self._warned: set[str] = set()

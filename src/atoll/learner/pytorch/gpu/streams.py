@@ -198,9 +198,11 @@ def _spare_bytes(device: torch.device) -> int:
     """Return the memory that was unused even at this process's peak. PyTorch's cache counts as free."""
     reserved_bytes = torch.cuda.memory_reserved(device)
     free_bytes, _ = torch.cuda.mem_get_info(device)
-    replay_bytes = torch.cuda.memory_allocated(device) + _graph_bytes(device, reserved_bytes)
-    # The peak includes a graph's activations too, until the script resets it.
-    needed_bytes = max(replay_bytes, torch.cuda.max_memory_allocated(device))
+    peak_bytes = torch.cuda.max_memory_allocated(device)
+    # A graph's activations come on top of the peak, unless that is still the peak of its capture. In that case, the
+    # sum counts them twice, and so exceeds all that PyTorch has reserved.
+    with_graphs_bytes = min(peak_bytes + _graph_bytes(device, reserved_bytes), reserved_bytes)
+    needed_bytes = max(peak_bytes, with_graphs_bytes)
     return max(0, int(free_bytes + reserved_bytes - needed_bytes))
 
 
