@@ -122,6 +122,9 @@ def with_accelerate(model):
     except witness.FaultError as error:  # The script swallows it below, so Atoll would not see it.
         accelerator.learner.close(error)
         raise
+    except SystemExit:  # A planned exit, as the guide has it.
+        accelerator.learner.leave()
+        raise
     accelerator.save_state(folder / "state")
     model.eval()(**next(iter(DataLoader(Rows(4), 4))))
 
