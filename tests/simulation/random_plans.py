@@ -202,7 +202,8 @@ def _unequal(
             replace(spec, batches=max(1, expected_ns // max(spec.step_ns, least_ns) // 3)) for spec in learners
         )
         settings |= {"steps": 0, "epochs": 4.5}
-    if chance.random() < 0.1:
+    # A run in tokens may refuse a learner with another unit, so it must not be the only one.
+    if chance.random() < 0.1 and (len(learners) > 1 or "tokens" not in settings):
         learners = (*learners[:-1], replace(learners[-1], tokens=500 * batch))
     kind = chance.choice(("shared",) * 5 + ("paper", "private", "weighted"))
     if kind == "paper":
