@@ -84,7 +84,7 @@ def test_a_crowd_goes_as_the_same_learners_in_a_virtual_world(quorum: int) -> No
     participation = np.mean([len(line.participants) / line.ready for line in lines])
 
     crowd = Crowd(speeds=UNEQUAL, variance=0.1)
-    found = run(crowd, [with_quorum(replace(world.config), quorum, grace=True)], seed=1)
+    found = run(crowd, [with_quorum(replace(world.config), quorum, grace=True)], 100, seed=1)
     assert float(found.pace[0]) == pytest.approx(pace, abs=0.02)
     assert float(found.participation[0]) == pytest.approx(float(participation), abs=0.01)
 
@@ -97,10 +97,10 @@ def test_a_lock_waits_for_the_slowest() -> None:
 @pytest.mark.slow
 def test_the_closed_form_goes_as_slot_by_slot() -> None:
     """Pace under failures, for K = 2, 5 and 6 of 8 learners."""
-    config = replace(compare.Job(chips=1, learners=8).config(), steps=400)
+    config = compare.Job(chips=1, learners=8).config()
     configs = [replace(config, quorum=k) for k in (2, 5, 6)]
     crowd = Crowd(speeds=(1.0,) * 8, variance=0.0, failures=Failures(), chips=2.4e6)
-    slots = np.mean([run(crowd, configs, seed=seed).pace for seed in range(2)], axis=0)
+    slots = np.mean([run(crowd, configs, 400, seed=seed).pace for seed in range(2)], axis=0)
     for one, pace in zip(configs, slots, strict=True):
         chance = np.random.default_rng(0)
         closed = figures(chance, one, Failures(), chips=2.4e6, speeds=crowd.speeds, step_s=1.0, horizon_s=86_400.0)

@@ -76,7 +76,7 @@ class Schedule:
         plan = draw(seed)
         settings = plan.settings | {"tokens": 0, "epochs": 0, "steps": plan.settings["steps"] or 240}
         settings["quorum"] = settings.get("quorum") or (settings["learners"] + 1) // 2
-        settings |= {"stretch_max": 1, "start_wait_ns": 0}
+        settings |= {"stretch_max": 1, "start_wait_ns": 0, "recipe_batch_tokens": 0}
         # That simulator has no handovers, no restarts of syncer or shards, and no `atoll set`.
         plan = replace(
             plan, faults=tuple(f for f in plan.faults if f.kind not in ("syncer dies", "shard dies", "set", *LOSSES))
@@ -157,7 +157,8 @@ class Schedule:
 
 def replay(schedules: Sequence[Schedule]) -> Slots:
     """The same events for the arrays, all worlds side by side."""
-    slots = Slots([s.world.config for s in schedules], max(len(s.sessions) for s in schedules))
+    steps = max(s.world.length.steps for s in schedules)
+    slots = Slots([s.world.config for s in schedules], max(len(s.sessions) for s in schedules), steps)
     for step in range(max(len(s.moments) for s in schedules)):
         runs = np.array([i for i, s in enumerate(schedules) if step < len(s.moments)])
         moments = [schedules[i].moments[step] for i in runs]
