@@ -6,6 +6,7 @@ from statistics import fmean
 
 import pytest
 
+from atoll.cli.rollback import checkpoints_of
 from atoll.testing import witness
 from atoll.testing.contract import Contract
 from atoll.testing.lab import DEADLINE_S, ConfigBatch, Lab, Launcher, Setup
@@ -63,8 +64,9 @@ def test_a_fork__starts_with_its_parents_optimizer(lab):
     lab.finish(*lab.site("a"), syncer)
     parents_steps = len(lab.events("adam", "a.0"))
 
-    (lab.folder / "run").rename(lab.folder / "parent")
-    lab.finish(lab.atoll("fork", "parent", "run", "--at", "0"))
+    parent = (lab.folder / "run").rename(lab.folder / "parent")
+    oldest = checkpoints_of(parent)[0]
+    lab.finish(lab.atoll("fork", "parent", "run", "--at", str(oldest.slot)))
     syncer = lab.syncer()
     lab.finish(*lab.site("b"), syncer)
     assert lab.events("adam", "b.0")[0]["count"] == parents_steps
