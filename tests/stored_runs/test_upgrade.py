@@ -60,6 +60,7 @@ def test_run_of_0_10__continues_after_an_upgrade(old, start_atoll, tmp_path: Pat
     ticket = (run / "ticket").read_text()
     assert names_both_versions(refusal_of(site("early.txt")))
     old_site = site("old.txt", **old)
+    wait_for((run / "layout.json").exists, "the layout, which the reader of an old tape needs", of=old_site)
     wait_for(lambda: len(merges(run)) >= 60, "merges", of=old_site)
     for process in (syncer, old_site):
         getattr(process, end)()
