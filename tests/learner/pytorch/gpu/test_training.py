@@ -41,7 +41,7 @@ def test_cuda__under_atoll_run__never_waits__and_passes_the_audit(start_atoll, t
     launcher = start_atoll("run", "--run", "run", "--keep-contributions", *options, train.__file__, "cuda")
     output = launcher.communicate()[0]
     assert launcher.returncode == 0, output
-    joined, result = (tmp_path / "run/logs/l1.log").read_text().splitlines()
+    joined, _plan, result = (tmp_path / "run/logs/l1.log").read_text().splitlines()
     assert "cuda:0, background copies, up to" in joined
     assert check_run(result, tmp_path / "run")["waits"]["exchange"] == 0
     audit(tmp_path / "run")
