@@ -152,7 +152,7 @@ def test_site_without_a_launcher__proposes_when_it_is_restarted_by_hand(start_sy
     killed.kill()
     killed.communicate()
     assert main([*NEW_RECIPE, "--yes", "--tokens", "9000", "--wait", "0.1"]) == 2
-    assert "1 of 1 expected sites did not answer in" in capsys.readouterr().err
+    assert "a did not answer in" in capsys.readouterr().err
 
     declined = answer("n")
     wait_until_it_asks(declined)

@@ -25,6 +25,7 @@ from atoll.common.stdio import exiting_on_signals
 from atoll.common.units import duration
 from atoll.errors import ConfigError, FencedError, RunError
 from atoll.launcher.handles.stored_run import POLL_S, StoredRun
+from atoll.launcher.restart_policy import RETRY_S
 from atoll.monitor.view.reader import fold_run
 from atoll.monitor.view.run_view import RunView
 from atoll.protocol.config import NO_LENGTH
@@ -42,8 +43,6 @@ from atoll.syncer.serving.refusal_log import REPEAT_NS
 RENEW_S = 10.0
 RETRYING_S = 1.5 * REPEAT_NS / 1e9
 """A refused site is probably still retrying if its newest refusal on the tape is younger than this."""
-RESTARTING_S = 7200.0
-"""Time after which a restarted site that has not come back counts as gone."""
 MOVED_ON = "the run has moved on meanwhile; repeat the command"
 UNCHANGED = "The plan is unchanged"
 
@@ -249,9 +248,11 @@ class NewPlan:
         # Once the owner has named the right site, those that only retry do not matter.
         awaited = known.training | (known.retrying if self.right_site is None else {self.right_site})
         names = ", ".join(sorted(awaited - proposals.keys()))
+        if names:
+            return names
         # If all sites were stopped, the first one to answer may be one with an old config.
         is_anyone_unknown = not known.training and self.right_site is None and len(proposals) < expected
-        return f"{expected - len(proposals)} of {expected} expected sites" if is_anyone_unknown else names
+        return f"{expected - len(proposals)} of {expected} expected sites" if is_anyone_unknown else ""
 
     def _collect(self, review: Review, known: KnownSites) -> Answers:
         who = self._missing(known, {}, review.options.sites)
@@ -333,7 +334,7 @@ def _restarted_in_this_stage(view: RunView) -> set[str]:
     """Return the sites that a command has restarted without committing a plan, and that have not joined since."""
     first_generation = view.stages[-1].first_generation if view.stages else 0
     ends = [session.end for session in view.newest_sessions().values() if session.end is not None]
-    recent_ends = [end for end in ends if view.age_s(end.now_ns) < RESTARTING_S]
+    recent_ends = [end for end in ends if view.age_s(end.now_ns) < RETRY_S]
     restarts = [end.session for end in recent_ends if end.reason.code is ReasonCode.NEW_RECIPE]
     return {session.name for session in restarts if session.generation >= first_generation}
 
