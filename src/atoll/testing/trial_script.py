@@ -129,7 +129,7 @@ def with_loop(mode: str, model: Counter, device: torch.device, after_step: Calla
     """Train in a plain loop."""
     if mode in ("DDP", "FSDP2"):
         device = _connect_ranks(device)
-    forward = _wrap(mode, model.to(device), device)
+    forward = _wrap_for_mode(mode, model.to(device), device)
     optimizer = torch.optim.AdamW(model.parameters(), RATE)
     is_fp16 = mode == "fp16"
     scaler = torch.amp.GradScaler(device.type, 256.0, enabled=is_fp16)
@@ -143,7 +143,7 @@ def with_loop(mode: str, model: Counter, device: torch.device, after_step: Calla
         scaler.update()
         learner.step(BATCH, loss)
         after_step()
-    weights = {name: _whole(values).cpu() for name, values in model.state_dict().items()}
+    weights = {name: _gather_if_sharded(values).cpu() for name, values in model.state_dict().items()}
     if _is_first_rank():
         save_file(weights, f"out/{learner.name}/model.safetensors")
 
@@ -157,7 +157,7 @@ def _connect_ranks(device: torch.device) -> torch.device:
     return device
 
 
-def _wrap(mode: str, model: Counter, device: torch.device) -> Any:
+def _wrap_for_mode(mode: str, model: Counter, device: torch.device) -> Any:
     """Return the module whose forward pass trains `model` in this mode."""
     if mode == "compiled":
         return torch.compile(model, backend=_compiler(device))
@@ -171,7 +171,7 @@ def _wrap(mode: str, model: Counter, device: torch.device) -> Any:
     return model
 
 
-def _whole(values: Any) -> Any:
+def _gather_if_sharded(values: Any) -> Any:
     return values.full_tensor() if hasattr(values, "full_tensor") else values
 
 

@@ -25,6 +25,8 @@ LAYER = re.compile(r"layers\.\d+\.")
 TOKENIZER_FILES = ("token*", "special_tokens*", "vocab*", "merges*", "*.jinja", "generation_config.json")
 EMBEDDING = "tok_embeddings.weight"
 HEAD = "lm_head.weight"
+UNSCALED = ("none", "NoneType")
+LLAMA_SCALED = ("llama", "Llama3ScalingConfig")
 SCALING_FIELDS = ("low_freq_factor", "high_freq_factor", "original_max_position_embeddings")
 
 
@@ -131,9 +133,7 @@ class TitanRecipe:
         layer = self._model.layers[0]
         attention = layer.attention
         rope = layer.attention.rope
-        try:
-            scaling = _llama_scaling(rope)
-        except NotImplementedError:
+        if _scaling_kind(rope) not in (*UNSCALED, *LLAMA_SCALED):
             return self._stored_config()
         return {
             "architectures": ["LlamaForCausalLM"],
@@ -148,7 +148,7 @@ class TitanRecipe:
             "max_position_embeddings": rope.max_context_length,
             "rms_norm_eps": model.norm.eps,
             "rope_theta": float(rope.theta),
-            "rope_scaling": scaling,
+            "rope_scaling": _llama_scaling(rope) if _scaling_kind(rope) in LLAMA_SCALED else None,
             "tie_word_embeddings": model.enable_weight_tying,
         } | self._special_tokens()
 
@@ -187,16 +187,17 @@ class TitanRecipe:
         return config
 
 
-def _llama_scaling(rope: Any) -> dict[str, Any] | None:
-    """Return Hugging Face's `rope_scaling`. Raises NotImplementedError for a scaling other than Llama 3's."""
-    if rope.scaling in (None, "none"):
-        return None
-    if rope.scaling == "llama":  # 0.4 keeps the values in the RoPE's own config.
+def _scaling_kind(rope: Any) -> str:
+    """Return the name of a RoPE's scaling. That setting is a string in torchtitan 0.4, and a config in 0.5."""
+    return rope.scaling if isinstance(rope.scaling, str) else type(rope.scaling).__name__
+
+
+def _llama_scaling(rope: Any) -> dict[str, Any]:
+    """Return Hugging Face's `rope_scaling` for a RoPE with Llama 3's scaling."""
+    if isinstance(rope.scaling, str):
         values = rope
         factor = rope.scaling_factor
-    elif type(rope.scaling).__name__ == "Llama3ScalingConfig":
+    else:
         values = rope.scaling
         factor = rope.scaling.factor
-    else:
-        raise NotImplementedError
     return {"rope_type": "llama3", "factor": factor} | {name: getattr(values, name) for name in SCALING_FIELDS}

@@ -46,12 +46,12 @@ def _create_learner(create: Callable[[Any, Any], None], trainer: Any, config: An
 
 def _refuse_unsupported(config: Any) -> None:
     release = installed_release()
-    if _setting(config, release.optimizer_graph_setting):
+    if _read_setting(config, release.optimizer_graph_setting):
         raise ConfigError(f"{release.optimizer_graph_setting}=True hides the weight decay from Atoll; set it to False")
-    refuse("torchtitan", {path: _setting(config, path) for path in release.untested_settings})
+    refuse("torchtitan", {path: _read_setting(config, path) for path in release.untested_settings})
 
 
-def _setting(config: Any, path: str) -> object:
+def _read_setting(config: Any, path: str) -> object:
     """Return a setting; None if the recipe has no such part, or one of another class."""
     part, _, name = path.partition(".")
     return getattr(getattr(config, part), name, None)
