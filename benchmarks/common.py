@@ -68,6 +68,16 @@ def median_interval(values: Sequence[float]) -> tuple[float, float, float]:
     return statistics.median(ordered), ordered[max(0, low)], ordered[min(count - 1, high)]
 
 
+def print_table(rows: Iterator[dict[str, object]]) -> list[dict[str, object]]:
+    """Print a table in Markdown as its rows arrive, and return them."""
+    printed_rows: list[dict[str, object]] = []
+    for row in rows:
+        header = "" if printed_rows else f"\n| {' | '.join(row)} |\n{'|---' * len(row)}|\n"
+        print(f"{header}| {' | '.join(map(str, row.values()))} |", flush=True)
+        printed_rows.append(row)
+    return printed_rows
+
+
 def write(name: str, figures: dict[str, Any], *, quiet: bool = False) -> None:
     """Store the figures in benchmarks/out/<name>.json, and print them, or only the path if `quiet`."""
     OUT.mkdir(exist_ok=True)

@@ -24,9 +24,8 @@ from safetensors import safe_open
 
 from atoll.storage.tape.records import CheckpointLine
 from atoll.syncer.workers import supervisor
-from benchmarks.common import circumstances, write
+from benchmarks.common import circumstances, print_table, write
 from benchmarks.speed import billion_site
-from benchmarks.speed.rehearsal.__main__ import print_table
 from benchmarks.speed.rehearsal.costs import frozen_costs
 from benchmarks.speed.rehearsal.real_run import Prediction, Usage, kill, merges_of, records_of, rows
 

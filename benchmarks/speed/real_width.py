@@ -20,8 +20,7 @@ from pathlib import Path
 import psutil
 
 from atoll.monitor.view.reader import fold_run
-from benchmarks.common import ROOT, circumstances, write
-from benchmarks.speed.rehearsal.__main__ import print_table
+from benchmarks.common import ROOT, circumstances, print_table, write
 from benchmarks.speed.rehearsal.costs import frozen_costs
 from benchmarks.speed.rehearsal.real_run import Prediction, Usage, kill, merges_of, rows
 

@@ -36,14 +36,14 @@ def test_hsdp__first_node_sends_one_copy__and_no_other_more_than_two(ranks: int)
     sockets = site.sockets()
     assert (first, max(others), site.copies_sent(quantized=True)[0]) == (1, 2, 2)
     assert first + sum(others) == ranks // 8 - 1, "each of the other nodes receives one copy"
-    assert (sockets[0], max(sockets[1:])) == (ranks - 1, 4)
+    assert (sockets[0], max(sockets[1:])) == (0, 3)
 
 
 @pytest.mark.parametrize("split", ["FSDP2", "pipeline"])
 def test_sharded_job__spreads_its_sockets_over_the_first_node(split: str) -> None:
     site = site_of(split, 512)
     assert 0.9 < site.copies_sent()[0] < 1
-    assert site.sockets()[:9] == [511, *[1 + 504 // 7] * 7, 2]
+    assert site.sockets()[:9] == [0, *[504 // 7] * 7, 1]
 
 
 @pytest.mark.parametrize(

@@ -15,7 +15,7 @@ from dataclasses import replace
 from itertools import product
 
 from atoll.tensors.bits import PLAIN
-from benchmarks.common import circumstances, write
+from benchmarks.common import circumstances, print_table, write
 from benchmarks.speed.rehearsal.costs import Costs, calibrated_costs
 from benchmarks.speed.rehearsal.fleet import Fleet
 from benchmarks.speed.rehearsal.jobs import MODELS, SPLITS, holdings_of
@@ -71,20 +71,9 @@ def site_rows() -> Iterator[dict[str, object]]:
             "Job": f"{name}, {split}, {RANKS} ranks",
             "Copies sent by the first node": f"{first:.2f}",
             "By any other": f"{max(others):.2f}",
-            "Sockets of rank 0": site.sockets()[0],
-            "Python ms per step on rank 0, rank 1": ", ".join(f"{ms:.0f}" for ms in site.python_ms()),
+            "Python ms per step on rank 1": f"{site.serving_ms():.0f}",
             "Atoll's memory on the first node": f"{site.host_bytes() / 1e9:.0f} GB",
         }
-
-
-def print_table(rows: Iterator[dict[str, object]]) -> list[dict[str, object]]:
-    """Print a table in Markdown as its rows arrive, and return them."""
-    printed_rows: list[dict[str, object]] = []
-    for row in rows:
-        header = "" if printed_rows else f"\n| {' | '.join(row)} |\n{'|---' * len(row)}|\n"
-        print(f"{header}| {' | '.join(map(str, row.values()))} |", flush=True)
-        printed_rows.append(row)
-    return printed_rows
 
 
 def _parse_job(words: list[str]) -> Job:

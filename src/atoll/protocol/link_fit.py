@@ -150,10 +150,11 @@ def describe(link: LinkSpeed, limit: str) -> str:
     if limit == LinkLimit.ROUND_TRIP:
         return f"a round trip of {link.round_trip_ns / 1e6:,.0f} ms"
     if limit == LinkLimit.UPLINK:
-        return f"an uplink of {_mbit(link.up_bytes_per_s)}"
-    return f"a downlink of {_mbit(link.down_bytes_per_s)}"
+        return f"an uplink of {format_mbit(link.up_bytes_per_s)}"
+    return f"a downlink of {format_mbit(link.down_bytes_per_s)}"
 
 
-def _mbit(bytes_per_s: int) -> str:
+def format_mbit(bytes_per_s: float) -> str:
+    """Return a rate such as "20 Mbit/s"."""
     mbit = 8e-6 * bytes_per_s
     return f"{mbit:.2g} Mbit/s" if mbit < 10 else f"{mbit:,.0f} Mbit/s"

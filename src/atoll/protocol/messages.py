@@ -192,6 +192,18 @@ class LinkSpeed(NamedTuple):
 NO_LINK = LinkSpeed()
 
 
+class SiteNetwork(NamedTuple):
+    """[bytes_per_s, round_bytes]: the network between a learner's machines. Both are 0 if it has only one."""
+
+    bytes_per_s: Count = 0
+    """The rate that the learner measured when it joined."""
+    round_bytes: Count = 0
+    """Bytes that its busiest machine sends to the others if it takes part in every merge of a round."""
+
+
+NO_SITE_NETWORK = SiteNetwork()
+
+
 @dataclass(frozen=True, slots=True)
 class Counters:
     """A learner's totals since its session began."""
@@ -302,6 +314,7 @@ class Report:
     """The number that the script would give a checkpoint now."""
     hyperparameters: Annotated[tuple[GroupValues, ...], Meta(max_length=GROUPS_MAX)] = ()
     """The script's own values, before any translation: for each group of parameters, its name and its values."""
+    site_network: SiteNetwork = NO_SITE_NETWORK
 
 
 @dataclass(frozen=True, slots=True)

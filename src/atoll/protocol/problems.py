@@ -22,6 +22,7 @@ class ProblemKind(StrEnum):
     TICKET = "ticket"
     FILES = "files"
     SKIPPED_STEPS = "skipped steps"
+    SITE_NETWORK = "site network"
     BATCH = "batch"
     OTHER_DATA = "other data"
     LEARNING_RATE = "learning rate"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import re
 import signal
 import subprocess
 import sys
@@ -14,9 +15,10 @@ from pathlib import Path
 import psutil
 import pytest
 
+from atoll.cli.main import main
 from atoll.testing.waiting import wait_for
 from tests.support.paths import SCRIPTS
-from tests.support.wan.links import HUB, LINKS, Machine, connect_sites, environment, missing, network
+from tests.support.wan.links import HUB, LINKS, Link, Machine, connect_sites, environment, missing, network
 
 SCRIPT = SCRIPTS / "two_nodes.py"
 MERGED_STEPS = 60
@@ -42,6 +44,7 @@ class Site:
         self.launchers: dict[int, subprocess.Popen[str]] = {}
         self.disks: dict[int, Path] = {}
         self.launch = LAUNCHES["static"]
+        self.ballast_values = 1
         self._seen: set[str] = set()
 
     def start(self, node: int) -> None:
@@ -52,6 +55,7 @@ class Site:
         options = self.launch.format(node=node, is_first=int(not node), **addresses).split()
         environ = environment() | {"ATOLL_JOIN": (self._folder / "run/ticket").read_text(), "ATOLL_NAME": "paris"}
         environ |= {"ATOLL_MACHINE": str(node), "GLOO_SOCKET_IFNAME": self.machines[node].device}
+        environ["BALLAST_VALUES"] = str(self.ballast_values)
         with (disk / "console").open("w") as console:
             command = sys.executable, "-m", "atoll", "run", "--", sys.executable, "-m", *options, SCRIPT
             launcher = self.machines[node].start(*command, cwd=disk, env=environ, stdout=console, stderr=console)
@@ -156,3 +160,26 @@ def test_a_script_that_always_fails_on_one_node__ends_all(site: Site, broken: in
     for node in (0, 1):
         assert site.launchers[node].wait(120) == 1
         assert "this node is broken" in site.console(node).splitlines()[-1]
+
+
+@pytest.mark.slow
+def test_a_slow_network_between_the_nodes__is_measured_and_named_in_the_status(tmp_path: Path, capsys) -> None:
+    if missing():
+        pytest.skip(missing())
+
+    def status() -> str:
+        main(["status", str(tmp_path / "run")])
+        return capsys.readouterr().out
+
+    with network([LINKS["lan"], Link(0, 8, 8)]) as (hub, machines):
+        connect_sites(hub, machines)
+        site = Site(tmp_path, hub, machines)
+        site.ballast_values = 500_000
+        for node in (0, 1):
+            site.start(node)
+        wait_for(lambda: "paris falls behind the merges" in status(), "the problem", of=site.launchers[0])
+        [measured_mbit] = re.findall(r"between its nodes carries (\S+) Mbit/s", status())[:1]
+        assert 4 <= float(measured_mbit) <= 10
+        for launcher in site.launchers.values():
+            launcher.terminate()
+        wait_for(lambda: "falls behind" not in status(), "the end of the problem")

@@ -19,7 +19,7 @@ from atoll.learner.initial_weights import random_weights
 from atoll.learner.pytorch.backend import TorchBackend
 from atoll.learner.pytorch.checks.arguments import check_model
 from atoll.learner.pytorch.local_model import LocalModel
-from atoll.learner.ranks import remote_ranks
+from atoll.learner.ranks import network_probe, relay, remote_ranks
 from atoll.learner.ranks.follower import FollowerRank
 from atoll.learner.ranks.leader import LeaderRank
 from atoll.learner.ranks.messages import RankSocket
@@ -57,6 +57,8 @@ def count_traffic(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(RankSocket, "send_frame", frame)
     monkeypatch.setattr(RankSocket, "send_bytes", blocks)
     monkeypatch.setattr(remote_ranks, "PIECE_BYTES", 50)
+    monkeypatch.setattr(relay, "FAN_OUT", 2)
+    monkeypatch.setattr(network_probe, "PROBE_BYTES_MAX", 0)
     monkeypatch.setenv("MASTER_ADDR", "127.0.0.1")
 
 
@@ -91,7 +93,7 @@ def train(
         arguments = JoinArguments(address, "a", resumed_step=number)
         rank = (FollowerRank if number else LeaderRank)(create, arguments, connections[number])
         assert rank.status.checkpoint_step >= RANKS - 1, "all ranks continue above the newest checkpoint of any"
-        link = connections[number].links[0]
+        link = next(iter(connections[number].links.values()))
         frames = []
         end = None
         try:
@@ -136,12 +138,27 @@ def test_ranks_that_leave_together__upload_all_their_work(address: str, tmp_path
     wait_for(lambda: tape_lines(tmp_path / "run", "sessionendline"), "the last merge")
     [end] = tape_lines(tmp_path / "run", "sessionendline")
     assert (end["reason"][0], end["steps"], end["lost"]) == ("job_ended", 7, [0] * 4)
+    assert end["tokens"] == 7 * RANKS
 
 
-@pytest.mark.parametrize("leaver", [0, 5])
+@pytest.mark.parametrize("leaver", [0, 2, 5, 11])
 def test_a_rank_that_leaves_alone__ends_all_with_an_error(address: str, leaver: int) -> None:
     results = train(address, add_a_little, leaves=lambda rank, steps: rank == leaver)
     assert all("only some ranks" in str(result) for result in results)
+
+
+@pytest.mark.parametrize("victim", [0, 1, 2, 3, 6, 11])
+def test_a_rank_that_ends_between_steps__is_named_by_all_others(address: str, victim: int) -> None:
+    steps = Counter[int]()
+
+    def change(rank: int, model: nn.ParameterList) -> None:
+        steps[rank] += 1
+        if (rank, steps[rank]) == (victim, 2):
+            raise RunError("killed")
+
+    results = train(address, change)
+    del results[victim]
+    assert {str(result).partition(";")[0] for result in results} == {f"rank {victim} of this learner ended"}
 
 
 @pytest.mark.parametrize("bits", [16, 4])

@@ -17,9 +17,10 @@ from atoll.errors import JoinError
 from atoll.launcher.nodes.attempts import NodeState
 from atoll.launcher.nodes.links import Head
 from atoll.launcher.nodes.site import Site
-from atoll.learner.ranks import leader, remote_ranks
+from atoll.learner.ranks import remote_ranks
+from atoll.learner.ranks.group import RankGroup
 from atoll.learner.ranks.listener import Listener, RankAddress, connect
-from atoll.learner.ranks.messages import Failed, RankSocket
+from atoll.learner.ranks.messages import Failed, RankSocket, ReportCopies
 from atoll.protocol.shared_memory import SharedMemory, create_file
 from atoll.protocol.site_link.sockets import KEEP_ALIVE
 from atoll.testing.waiting import wait_for
@@ -102,13 +103,13 @@ def test_large_message__survives_a_busy_rank(tcp_pair, pool) -> None:
 
 def test_rank_0__names_the_rank_that_it_waits_for(tcp_pair, pool, monkeypatch, caplog) -> None:
     client, server = tcp_pair
-    monkeypatch.setattr(leader, "LONG_WAIT_S", 0.01)
-    with contextlib.closing(leader.RankGroup([server])) as group:
+    monkeypatch.setattr("atoll.learner.ranks.group.LONG_WAIT_S", 0.01)
+    with contextlib.closing(RankGroup({1: server})) as group:
         memory = group.memory = SharedMemory(create_file())
         answers = pool.submit(group.answers)
         wait_for(lambda: "for rank 1; every rank must call" in caplog.text, "the warning")
         wait_for(lambda: memory.awaited_rank == 1, "the rank for the agent's heartbeats")
-        client.send(leader.ReportCopies())
+        client.send(ReportCopies())
         answers.result()
     assert memory.awaited_rank is None
     memory.release()

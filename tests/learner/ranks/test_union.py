@@ -23,6 +23,7 @@ from atoll.learner.pytorch.names import specs_of
 from atoll.learner.pytorch.parallel import parallelism
 from atoll.learner.pytorch.parallel.parallelism import GlobalNames, Place, module_of
 from atoll.learner.ranks.leader import total_of
+from atoll.learner.ranks.messages import RankBatch
 from atoll.learner.ranks.regions import Block, Region, flat_regions
 from atoll.learner.ranks.union import Holding, assign_roles
 from atoll.tensors.layout import TensorSpec
@@ -111,10 +112,14 @@ def test_data_parallel_dimension(holdings: list[Holding], data_ranks: list[int])
 
 
 def test_batch_of_several_ranks__counts_once__with_the_loss_of_its_last_stage() -> None:
-    assert total_of([(10, None), (30, None), (10, 1.0), (30, 5.0)], [0, 1, 0, 1]) == (40, 4.0)
-    assert total_of([(0, None), (8, 2.0), (8, 2.0)], [0, 0, 0]) == (8, 2.0)
-    assert total_of([(8, None), (8, None)], [0, 1]) == (16, None)
-    assert math.isnan(total_of([(8, 1.0), (8, math.nan)], [0, 0])[1] or 0.0)
+    def total(*batches: tuple[int, int, float | None]) -> tuple[int, float | None]:
+        return total_of([RankBatch(*batch) for batch in batches])
+
+    assert total((0, 10, None), (1, 30, None), (0, 10, 1.0), (1, 30, 5.0)) == (40, 4.0)
+    assert total((0, 0, None), (0, 8, 2.0), (0, 8, 2.0)) == (8, 2.0)
+    assert total((0, 8, 1.0), (0, 8, 3.0), (1, 24, 6.0), (2, 0, math.nan)) == (32, 5.0)
+    assert total((0, 8, None), (1, 8, None)) == (16, None)
+    assert math.isnan(total((0, 8, 1.0), (0, 8, math.nan))[1] or 0.0)
 
 
 def ends(*names: str) -> nn.Module:

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 from atoll.common.script_events import ActivityReporter, RunPaused, report_event
-from atoll.errors import RankError, RunError
+from atoll.errors import RunError
 from atoll.learner.arguments import JoinArguments
 from atoll.learner.data.leases import Answers, FollowerData
 from atoll.learner.driver import BoundaryStatus
@@ -19,18 +19,20 @@ from atoll.learner.machine.events import End
 from atoll.learner.process.learner_log import ACTIVITY_EVERY_S
 from atoll.learner.process.signals import DeferredInterrupt, Termination
 from atoll.learner.ranks.blocks import Share
+from atoll.learner.ranks.group import rank_ended
 from atoll.learner.ranks.messages import (
     IF_IT_HANGS,
     LEAVE_WAIT_S,
     LEFT_ALONE,
     LONG_WAIT_S,
-    RESTART_RANKS,
     Failed,
     FirstLeases,
     Introduction,
     Leaving,
     NextStep,
     Over,
+    RankBatch,
+    RankSocket,
     RankStep,
     ReportCopies,
     StillWaiting,
@@ -56,7 +58,6 @@ class FollowerRank:
     """The `Rank` of all ranks but the first. Creating it waits until the model holds the run's parameters."""
 
     def __init__(self, create: Callable[[], RankModel], arguments: JoinArguments, connections: Connections) -> None:
-        [self._link] = connections.links
         self._connections = connections
         self.timers = Timers()
         self.interrupt = DeferredInterrupt()
@@ -72,6 +73,7 @@ class FollowerRank:
             prepared = prepare_join((), arguments, leads=False)
             self._send(Introduction(self.local.holding, common_options(prepared, arguments), arguments.resumed_step))
             role, *route = map(self._raise_if_failed, self._receive())
+            connections.use_tree()
             connections.open_route(*route)
             self._attach(role)
             self.data = FollowerData(self.settings.order_id, role.data_rank, role.data_ranks, self._first_leases)
@@ -82,8 +84,14 @@ class FollowerRank:
             self._resources = self._resources.pop_all()
         self.termination.watch()
 
+    @property
+    def _link(self) -> RankSocket:
+        [link] = self._connections.links.values()
+        return link
+
     def _attach(self, role: Role) -> None:
         """Wait until rank 0 has joined the run, and connect this rank's blocks to the agent's memory."""
+        self._data_rank = role.data_rank
         self._log_long_wait()
         [message], descriptor = self._link.receive_with_descriptor()
         if isinstance(message, StillWaiting):
@@ -100,7 +108,7 @@ class FollowerRank:
         share = Share(make_layout(role.tensors, self.settings.fragments), role.blocks)
         memory = self._open_memory(share, descriptor)
         self.local.attach(share, self.settings, self.plan, memory, session_start.constants, leads=False)
-        self._executor = RankExecutor(self.local, self.timers)
+        self._executor = RankExecutor(self.local, self._connections.rank, self.timers)
 
     def _open_memory(self, share: Share, descriptor: int | None) -> SharedMemory | RemoteBlocks:
         """Map the agent's shared memory or, on another machine, return the network link to it."""
@@ -116,14 +124,12 @@ class FollowerRank:
     def step(self, tokens: int, loss: float | None, skipped: bool, decay: StepDecay) -> End | None:
         with self._sharing_errors(), self.data.feeds.held():
             self.data.record_step()
-            is_finite = loss is None or math.isfinite(loss)
+            feed_states = self.data.feeds.collect_states(self.data.steps, time.monotonic())
             report = RankStep(
-                tokens=tokens,
-                loss=loss if is_finite else None,
-                finite=is_finite,
+                batches=[RankBatch(self._data_rank, tokens, loss)],
                 skipped=skipped,
                 progress=self._executor.progress(),
-                feeds=self.data.feeds.collect_states(self.data.steps, time.monotonic()),
+                feeds={self._connections.rank: feed_states} if feed_states else {},
                 shutdown_timeout_s=self.termination.left_s,
                 decay=dict(decay),
             )
@@ -159,6 +165,7 @@ class FollowerRank:
             match last:
                 case NextStep():
                     self.status = last.status
+                    self.termination.allow(last.status.stop_timeout_s)
                     self._report_activity()
                     return None
                 case Over():
@@ -207,7 +214,8 @@ class FollowerRank:
         try:
             yield
         except LinkLostError as error:
-            raise RankError(f"rank 0 of this learner ended; {RESTART_RANKS}") from error
+            [parent] = self._connections.links
+            raise rank_ended(parent) from error
         except Exception as error:
             self._send(Failed.of(error))
             raise

@@ -137,34 +137,54 @@ class Introduction(RankMessage, frozen=True):
 class ReplicaSamples(NamedTuple):
     """How a rank's replicated blocks have changed since `join`."""
 
+    rank: int
     capture: int
     """Number of the capture at which they were taken."""
     changes: bytes
-    """The result of `encode_changes`. It stays encoded, because rank 0 can skip replicas that send the same bytes."""
+    """The result of `encode_changes`. It stays encoded, because replicas with the same bytes need no comparison."""
 
 
 class CopyProgress(RankMessage, frozen=True):
-    """The state of a rank's copies."""
+    """The state of the copies of one rank, or of several."""
 
     ready: int
     """Number of copies, from the oldest on, that can end without waiting."""
     samples: list[ReplicaSamples]
 
 
-class RankStep(RankMessage, frozen=True):
-    """A rank has trained its part of a step."""
+class RankBatch(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """One rank's part of a step."""
 
+    data_rank: int
+    """Equal on the ranks that share this batch."""
     tokens: int
     loss: float | None
-    finite: bool
+
+
+class RankStep(RankMessage, frozen=True):
+    """One rank, or all ranks behind a relay, have trained their parts of a step."""
+
+    batches: list[RankBatch]
     skipped: bool
     progress: CopyProgress
     shutdown_timeout_s: float | None = None
-    """Seconds until this rank is killed; None: it has received no SIGTERM."""
-    feeds: list[FeedState] = []
-    """News of this rank's readers of files."""
+    """Seconds until the first of these ranks is killed; None: none has received SIGTERM."""
+    feeds: dict[int, list[FeedState]] = {}
+    """News of the readers of files, by rank."""
     decay: dict[str, float] = {}
-    """lr * weight_decay of the parameters that this rank reports."""
+    """lr * weight_decay of the parameters that these ranks report."""
+
+
+class MissingRanks(RankMessage, frozen=True):
+    """A relay has waited long for the answers of these ranks."""
+
+    ranks: tuple[int, ...]
+
+
+class Probe(RankMessage, frozen=True):
+    """Precedes this many pieces of a test transfer, and confirms them. 0 ends the test."""
+
+    pieces: int
 
 
 # ---------------------------------------------------------------- blocks of ranks on other machines
@@ -206,6 +226,8 @@ _KINDS = Kinds(
     Leaving,
     Failed,
     RankStep,
+    MissingRanks,
+    Probe,
     Introduction,
     Role,
     BlockRoute,
@@ -282,7 +304,12 @@ class RankSocket:
 
     def receive(self) -> list[Any]:
         """Return the messages of the next frame."""
-        return self._receive_body(self._read(HEADER.size))
+        return decode_body(self._read_body(self._read(HEADER.size)), _KINDS)
+
+    def receive_frame(self) -> bytes:
+        """Return the next frame without decoding it."""
+        header = self._read(HEADER.size)
+        return header + self._read_body(header)
 
     def receive_with_descriptor(self) -> tuple[list[Any], int | None]:
         """Return the messages of the next frame, and the descriptor that came with it, if any."""
@@ -291,17 +318,17 @@ class RankSocket:
         except OSError as error:
             raise LinkLostError(str(error)) from error
         header += self._read(HEADER.size - len(header))
-        messages = self._receive_body(header)
+        messages = decode_body(self._read_body(header), _KINDS)
         return messages, descriptors[0] if descriptors else None
 
-    def _receive_body(self, header: bytes) -> list[Any]:
-        """Read and decode the rest of a frame. The other rank is responding, so the usual timeouts apply again."""
+    def _read_body(self, header: bytes) -> bytes:
+        """Read the rest of a frame. The other rank is responding, so the usual timeouts apply again."""
         body = self._read(read_header(header))
         if self._tolerates_slow_reader:
             self._tolerates_slow_reader = False
             with contextlib.suppress(OSError):  # The next call notices a closed link.
                 keep_alive(self.sock)
-        return decode_body(body, _KINDS)
+        return body
 
     def _read(self, size: int) -> bytes:
         try:

@@ -36,10 +36,10 @@ class RankExecutor(ActionExecutor):
     Once a copy is ready, it no longer uses the agent's memory. So rank 0 need not wait until the ranks have ended it.
     """
 
-    def __init__(self, local: RankModel, timers: Timers) -> None:
+    def __init__(self, local: RankModel, rank: int, timers: Timers) -> None:
         super().__init__(self._begin_sampled, timers, async_copies=True)
         self._local = local
-        self.sampler = ReplicaSampler(local)
+        self.sampler = ReplicaSampler(local, rank)
 
     def execute(self, order: Order) -> None:
         """Carry out one order."""

@@ -14,16 +14,20 @@ from pathlib import Path
 import msgspec
 
 from atoll.common.open_files_limit import raise_limit
-from atoll.errors import ConfigError
+from atoll.common.units import format_quantity
+from atoll.errors import ConfigError, JoinError
 from atoll.learner.arguments import JoinArguments
 from atoll.learner.join import PreparedJoin
 from atoll.learner.model_fragments import TransferBuffers
 from atoll.learner.ranks.blocks import Share
-from atoll.learner.ranks.listener import Listener, RankAddress, connect
+from atoll.learner.ranks.listener import FAR_REMEDY, Listener, RankAddress, connect
 from atoll.learner.ranks.messages import RankSocket
+from atoll.learner.ranks.network_probe import answer_probes, measure_bytes_per_s
 from atoll.learner.ranks.regions import Block
+from atoll.learner.ranks.relay import Relay, parents_of
 from atoll.learner.ranks.remote_ranks import RemoteBlocks, serve
 from atoll.learner.ranks.routes import BlockRoute
+from atoll.protocol.site_link.frames import LinkLostError
 from atoll.tensors.layout import Layout
 
 _log = logging.getLogger("atoll")
@@ -92,55 +96,114 @@ def check_agreement(options: Sequence[dict[str, str]]) -> None:
 
 
 class Connections:
-    """The links of one rank. Creating it connects the other ranks to rank 0. `machine` defaults to `host_id()`."""
+    """The links of one rank. `machine` defaults to `host_id()`.
+
+    Creating it connects all ranks directly to rank 0, which assigns their roles. `use_tree` then switches to relays.
+    """
 
     def __init__(self, rank: int, all_gather: AllGather, machine: str | None = None) -> None:
-        self._rank = rank
-        self._listener = Listener()
-        self._block_links: list[RankSocket] = []
-        self._served: dict[RankSocket, tuple[Block, ...]] = {}
+        self.rank = rank
+        self.links: dict[int, RankSocket] = {}
+        """By rank: rank 0's links to the others, or another rank's one link toward rank 0."""
         self.remote: RemoteBlocks | None = None
         """Set by `open_route`, unless this rank is on the agent's machine."""
+        self.network_bytes_per_s = 0
+        """On rank 0: the measured rate from its machine to the others; 0 if there are none."""
+        self._listener = Listener()
+        self._tree_links: dict[int, RankSocket] = {}
+        """The links to this rank's parent and children."""
+        self._relay: Relay | None = None
+        self._block_links: list[RankSocket] = []
+        self._served: dict[RankSocket, tuple[Block, ...]] = {}
         try:
             self._infos = self._exchange_addresses(all_gather, machine or host_id())
             self.machines = [info.host for info in self._infos]
             self.is_first_follower_here = self.machines[rank] not in self.machines[1:rank]
             """Whether this rank logs the waits of its machine, so that not every rank does."""
-            self.links = self._connect_to_leader()
-            """The leader's links to all others in order, or another rank's link to the leader."""
+            self._parents = parents_of(self.machines)
+            self._connect_to_leader()
+            self._measure_network()
+            self._open_tree_links()
         except BaseException:
-            self._listener.close()
+            self.close()
             raise
 
     def _exchange_addresses(self, all_gather: AllGather, machine: str) -> list[RankInfo]:
         """Return how to reach each rank. On several machines, rank 0 chooses the network, and the others follow."""
         raise_limit()  # Rank 0 holds a socket for each rank.
-        if self._rank == 0:
+        if self.rank == 0:
             self._listener.open_locally()
         infos = _gather(all_gather, RankInfo(machine, self._listener.key))
         if all(info.host == machine for info in infos):
             return infos
-        if self._rank == 0:
+        if self.rank == 0:
             self._listener.open_to_all(os.environ.get("MASTER_ADDR") or os.environ.get("JAX_COORDINATOR_IP") or None)
-            _log.warning(
-                "this site's machines exchange the model over the network of %s; NCCL_SOCKET_IFNAME selects it",
-                self._listener.key.host,
-            )
         first = _gather(all_gather, RankInfo(machine, self._listener.key))[0]
-        if self._rank:
+        if self.rank:
             self._listener.open_to_all(first.key.host)
         return _gather(all_gather, RankInfo(machine, self._listener.key))
 
-    def _connect_to_leader(self) -> list[RankSocket]:
-        if self._rank == 0:
-            return self._listener.admit(range(1, len(self._infos)))
-        is_far = self.machines[self._rank] != self.machines[0]
-        return [connect(self._infos[0].key, self._rank, 0, far=is_far)]
+    def _is_far(self, rank: int) -> bool:
+        """Return whether a rank is outside the machine of rank 0."""
+        return self.machines[rank] != self.machines[0]
+
+    def _children(self) -> list[int]:
+        return [child for child, parent in self._parents.items() if parent == self.rank]
+
+    def _connect_to_leader(self) -> None:
+        if self.rank == 0:
+            others = range(1, len(self._infos))
+            self.links = dict(zip(others, self._listener.admit(others), strict=True))
+        else:
+            self.links = {0: connect(self._infos[0].key, self.rank, 0, far=self._is_far(self.rank))}
+
+    def _measure_network(self) -> None:
+        """Time a transfer from rank 0 to its children on other machines. Raises JoinError."""
+        receivers = [rank for rank, parent in self._parents.items() if parent == 0 and self._is_far(rank)]
+        try:
+            if self.rank in receivers:
+                answer_probes(self.links[0])
+            elif self.rank == 0 and receivers:
+                self.network_bytes_per_s = measure_bytes_per_s([self.links[rank] for rank in receivers])
+                _log.warning(
+                    "this site's machines exchange the model over the network of %s, at %s; NCCL_SOCKET_IFNAME "
+                    "selects it",
+                    self._listener.key.host,
+                    format_quantity(self.network_bytes_per_s, "rate"),
+                )
+        except LinkLostError as error:
+            raise JoinError(f"a transfer between this learner's machines failed ({error}); {FAR_REMEDY}") from error
+
+    def _open_tree_links(self) -> None:
+        """Connect to this rank's parent and children. Rank 0 has its links already."""
+        children = self._children()
+        if self.rank == 0:
+            self._tree_links = {child: self.links[child] for child in children}
+            return
+        parent = self._parents[self.rank]
+        if parent == 0:
+            self._tree_links[parent] = self.links[0]
+        else:
+            self._tree_links[parent] = connect(self._infos[parent].key, self.rank, parent, far=True)
+        self._tree_links.update(zip(children, self._listener.admit(children), strict=True))
+
+    def use_tree(self) -> None:
+        """Replace `links` with those of the tree, and start this rank's relay if it has children."""
+        for rank, link in self.links.items():
+            if rank not in self._tree_links:
+                link.close()
+        self.links = self._tree_links
+        children = {child: self._tree_links[child] for child in self._children()}
+        if self.rank and children:
+            parent = self._parents[self.rank]
+            self._relay = Relay(self.rank, parent, self._tree_links[parent], children)
+            self._relay.start()
+            self.links = {parent: self._relay.own_link}
 
     def open_route(self, route: BlockRoute) -> None:
         """Open the links for blocks, and stop listening. Raises JoinError."""
         if route.source is not None:
-            self._block_links.append(connect(self._infos[route.source].key, self._rank, route.source, far=True))
+            self._block_links.append(connect(self._infos[route.source].key, self.rank, route.source, far=True))
         admitted = self._listener.admit([*route.replicas, *route.served])
         self._block_links += admitted
         self._listener.close()
@@ -156,5 +219,7 @@ class Connections:
     def close(self) -> None:
         """Close all links, which ends the ranks at their other ends."""
         self._listener.close()
-        for link in (*self.links, *self._block_links):
+        if self._relay is not None:
+            self._relay.close()
+        for link in (*self.links.values(), *self._tree_links.values(), *self._block_links):
             link.close()

@@ -20,7 +20,6 @@ from atoll.protocol.codec import Shape, encode
 _CHANGES = Shape(list[tuple[str, bytes]])
 VALUES = 32
 """Values that are sampled from each block."""
-KEY_STRIDE = 31
 TOLERANCE = 0.01
 """Largest distance of two replicas, relative to their change since `join`. Under tensor parallelism each rank computes
 the gradient of a replicated weight by itself, and some GPU kernels are not deterministic."""
@@ -29,7 +28,8 @@ the gradient of a replicated weight by itself, and some GPU kernels are not dete
 class ReplicaSampler:
     """Samples one rank's replicated blocks at each capture. Only `record_baseline` waits for the GPU."""
 
-    def __init__(self, model: RankModel) -> None:
+    def __init__(self, model: RankModel, rank: int) -> None:
+        self._rank = rank
         self._model = model
         share = model.share
         self._blocks = [[part.block for part in parts if part.block.is_replicated] for parts in share.parts]
@@ -65,7 +65,7 @@ class ReplicaSampler:
             capture, blocks, samples = self._unreported.popleft()
             values = zip(blocks, samples.get(), strict=True)
             changes = encode_changes((block, now - self._at_join[block.key]) for block, now in values)
-            found.append(ReplicaSamples(capture, changes))
+            found.append(ReplicaSamples(self._rank, capture, changes))
         return found
 
 
@@ -84,21 +84,11 @@ class ReplicaCheck:
     def __init__(self) -> None:
         self._first: dict[int, dict[str, tuple[int, bytes]]] = defaultdict(dict)
         """For each capture and block: the first rank that has reported it, and that rank's values."""
-        self._checked: dict[int, dict[bytes, bytes]] = defaultdict(dict)
-        """For each capture: the samples that were already compared, so that identical samples can be skipped.
-
-        The key is every KEY_STRIDE-th byte of a sample, which is faster to hash than the whole sample.
-        """
         self._ended_captures = 0
 
-    def add(self, rank: int, samples: Sequence[ReplicaSamples]) -> None:
-        """Raise ConfigError if this rank's values differ from those of another."""
-        for capture, changes in samples:
-            checked = self._checked[capture]
-            key = changes[::KEY_STRIDE]
-            if checked.get(key) == changes:
-                continue
-            checked[key] = changes
+    def add(self, samples: Sequence[ReplicaSamples]) -> None:
+        """Raise ConfigError if the values of two ranks differ."""
+        for rank, capture, changes in samples:
             first = self._first[capture]
             for label, change in _CHANGES.decode(changes):
                 other, expected = first.setdefault(label, (rank, change))
@@ -110,7 +100,6 @@ class ReplicaCheck:
         """Forget the oldest capture, which all ranks have reported."""
         self._ended_captures += 1
         self._first.pop(self._ended_captures, None)
-        self._checked.pop(self._ended_captures, None)
 
 
 def _differ(one: bytes, other: bytes) -> bool:

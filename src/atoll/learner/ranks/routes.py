@@ -9,7 +9,7 @@ in a binary tree. So the agent's machine sends one copy of the model and any oth
 
 from __future__ import annotations
 
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Hashable, Iterator, Sequence
 from dataclasses import dataclass, field
 from itertools import cycle, pairwise
@@ -43,6 +43,21 @@ def routes_of(blocks: Sequence[tuple[Block, ...]], machines: Sequence[str]) -> l
             routes[child].source = parent
             routes[parent].replicas.append(child)
     return routes
+
+
+def sent_values(
+    routes: Sequence[BlockRoute], blocks: Sequence[tuple[Block, ...]], machines: Sequence[str], *, is_quantized: bool
+) -> Counter[str]:
+    """Return the number of values that each machine sends to the others per round."""
+    values = Counter(dict.fromkeys(machines, 0))
+    downloads = 2 if is_quantized else 1  # With quantization, a rank also fetches the values that were sent.
+    for route, own, machine in zip(routes, blocks, machines, strict=True):
+        if route.source is not None and machines[route.source] != machine:
+            size = sum(block.region.size for block in own)
+            values[machines[route.source]] += downloads * size
+            if any(block.uploads for block in own):
+                values[machine] += size
+    return values
 
 
 def _remote_replicas(blocks: Sequence[tuple[Block, ...]], machines: Sequence[str]) -> list[list[int]]:

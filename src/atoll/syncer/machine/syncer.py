@@ -259,7 +259,7 @@ class Syncer:
             self._checkpoints.advance()
         if not self.ended:
             self._rank_waits.advance()
-            self._messages.skips.advance()
+            self._messages.advance()
             self.shards.report_offline()
             self._problems.publish_changes()
         self._set_timer()

@@ -20,6 +20,7 @@ from atoll.syncer.machine.learners.fleet_batch import FleetBatch
 from atoll.syncer.machine.learners.members import Member, Roster
 from atoll.syncer.machine.learners.notices import LearnerNotices
 from atoll.syncer.machine.learners.same_batches import SameBatches, describe_same_batches
+from atoll.syncer.machine.learners.site_networks import SiteNetworks
 from atoll.syncer.machine.learners.skipped_steps import SkippedSteps
 from atoll.syncer.machine.learners.translations import ChangeNotices
 from atoll.syncer.machine.model.fragments import CommittedFragments
@@ -63,7 +64,13 @@ class TrainingMessages:
         self._differences = Differences(ctx, roster)
         self._changes = ChangeNotices(ctx)
         self._fleet_batch = FleetBatch(ctx, roster)
-        self.skips = SkippedSteps(ctx)
+        self._skips = SkippedSteps(ctx)
+        self._site_networks = SiteNetworks(ctx)
+
+    def advance(self) -> None:
+        """End the problems of learners that have recovered or left."""
+        self._skips.advance()
+        self._site_networks.advance()
 
     def handle(self, member: Member, message: TrainingMessage) -> None:
         """Process one message."""
@@ -101,8 +108,10 @@ class TrainingMessages:
             self._write_report(member, report)
             self._compare_setup(member, report)
             self._announce_changes(member)
+            round_ns = self._ctx.config.fragments * self._slots.interval_ns
+            self._site_networks.review(member, report.site_network, round_ns)
             if report.skipped_steps:
-                self.skips.report(member)
+                self._skips.report(member)
         return None
 
     def _count_steps(self, member: Member, report: Report) -> None:
