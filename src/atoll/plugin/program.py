@@ -20,7 +20,7 @@ import inspect
 import os
 import pkgutil
 from collections.abc import Callable, Iterator, Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field, is_dataclass, replace
 from itertools import chain
 from types import ModuleType
 from typing import TYPE_CHECKING, Any
@@ -131,7 +131,7 @@ def check_release(
         title: The program and its version.
         requirement: The release that is tested, for pip.
         interface: The names of the first parameters of each function, by "module:name".
-        fields: The names of fields that each dataclass must have, by "module:name".
+        fields: The names of fields that each dataclass or Pydantic model must have, by "module:name".
 
     Raises:
         SystemExit: A function or a field is missing, or a function has other parameters.
@@ -158,7 +158,8 @@ def _problems(
 
 
 def _fields_problem(config_class: Any, expected: list[str]) -> str | None:
-    missing = [name for name in expected if name not in config_class.__dataclass_fields__]
+    fields = config_class.__dataclass_fields__ if is_dataclass(config_class) else config_class.model_fields
+    missing = [name for name in expected if name not in fields]
     return f"has no field {missing[0]}" if missing else None
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from types import ModuleType
 
+from atoll.integrations.maxtext.fields import FIELDS
 from atoll.plugin import check_release
 
 REQUIREMENT = "maxtext==0.2.7"
@@ -26,7 +27,7 @@ INTERFACE = {
 
 def attach(_: ModuleType) -> None:
     """Let MaxText's training loop join the run. Exits with one line if this release has another interface."""
-    check_release("this release of MaxText", REQUIREMENT, INTERFACE)
+    check_release("this release of MaxText", REQUIREMENT, INTERFACE, FIELDS)
     from atoll.integrations.maxtext.training import patch_training
 
     patch_training()

@@ -23,6 +23,7 @@ from atoll.errors import ConfigError, DataError
 from atoll.integrations.maxtext import REQUIREMENT
 from atoll.integrations.maxtext.batch import divide_batch
 from atoll.integrations.maxtext.data import SharedBatches
+from atoll.integrations.maxtext.fields import SETTINGS, UNTESTED
 from atoll.integrations.maxtext.optimizer import Control, controlled_adamw
 from atoll.plugin import (
     InitialWeights,
@@ -37,25 +38,6 @@ from atoll.plugin import (
 from atoll.plugin.program import plain_value
 
 _log = logging.getLogger("atoll")
-SETTINGS = """
-    decoder_block attention_type num_query_heads num_kv_heads head_dim mlp_activations mlp_activations_limit add_bos
-    add_eos normalization_layer_epsilon normalize_embedding_logits sliding_window_size chunk_attn_window_size
-    attn_logits_soft_cap final_logits_soft_cap use_qk_norm use_untrainable_positional_embedding rope_type rope_use_scale
-    rope_linear_scaling_factor rope_min_timescale rope_max_timescale local_rope_max_timescale global_rope_max_timescale
-    global_rope_proportion local_rope_proportion rope_factor mscale rope_interleave rope_attention_scaling
-    num_experts_per_tok norm_topk_prob routed_scaling_factor routed_score_func n_routing_groups topk_routing_group
-    original_max_position_embeddings beta_fast beta_slow rope_truncate partial_rotary_factor nope_layer_interval
-    temperature_tuning
-"""
-"""Settings that change what the weights mean, and so must be equal at all sites."""
-UNTESTED = """
-    enable_diloco elastic_enabled enable_single_controller colocated_python_data_input using_pipeline_parallelism
-    parameter_memory_host_offload optimizer_memory_host_offload enable_emergency_checkpoint enable_rampup_batch_size
-    enable_multi_tier_checkpointing skip_step_on_spikes trainable_parameters_mask compiled_trainstep_file use_sft
-    use_dpo use_multimodal load_full_state_path grain_use_elastic_iterator retry_dropless_first_steps
-    use_tunix_gradient_accumulation
-"""
-"""Modes that Atoll refuses, because they are not tested with it."""
 LOOP = ("jax_device_state", "python_vars", "immutable_data")
 """Local dictionaries in which `train_loop` keeps its state.
 

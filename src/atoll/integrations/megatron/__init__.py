@@ -7,6 +7,7 @@ import sys
 from types import ModuleType
 from typing import Any
 
+from atoll.integrations.megatron.fields import FIELDS
 from atoll.plugin import check_release
 
 INTERFACE = {
@@ -28,7 +29,7 @@ INTERFACE = {
 def attach(_: ModuleType) -> None:
     """Let `pretrain` join the run. Exits with one line if this release has another interface."""
     version = getattr(sys.modules.get("megatron.core"), "__version__", "of an unknown version")
-    check_release(f"Megatron {version}", "megatron-core==0.21.0", INTERFACE)
+    check_release(f"Megatron {version}", "megatron-core==0.21.0", INTERFACE, FIELDS)
     from atoll.integrations.megatron.training import patch_pretrain
 
     patch_pretrain()

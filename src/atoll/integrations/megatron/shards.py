@@ -5,14 +5,15 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
+import torch
 from torch import Tensor
 
 from atoll.errors import ConfigError
 from atoll.plugin import DeclaredShard, Region, declare
 
 
-def declare_shards(chunks: list[Any], optimizers: list[Any] | None = None) -> None:
-    """Declare this rank's parts of the model.
+def declare_shards(chunks: list[Any], optimizers: list[Any] | None = None) -> list[tuple[Tensor, DeclaredShard]]:
+    """Declare this rank's parts of the model, and return them with their descriptions.
 
     Args:
         chunks: This rank's chunks of the model, without wrappers.
@@ -22,6 +23,7 @@ def declare_shards(chunks: list[Any], optimizers: list[Any] | None = None) -> No
     for optimizer in optimizers or ():
         for parameter, master, master_range in _masters(optimizer):
             masters[id(parameter)] = (master, master_range)
+    declared = []
     for chunk in chunks:
         sharded = chunk.sharded_state_dict()
         for name, tensor in (*chunk.named_parameters(), *chunk.named_buffers()):
@@ -36,8 +38,10 @@ def declare_shards(chunks: list[Any], optimizers: list[Any] | None = None) -> No
                 master, master_range = masters[id(tensor)]
                 shard = shard._replace(master=master, master_range=master_range)
             elif tensor.requires_grad and optimizers is not None:  # Other ranks have all of its master weights.
-                shard = shard._replace(master=tensor.new_empty(0))
+                shard = shard._replace(master=torch.empty(0, dtype=tensor.dtype, device=tensor.device))
             declare(tensor, shard)
+            declared.append((tensor, shard))
+    return declared
 
 
 def _masters(optimizer: Any) -> Iterator[tuple[Tensor, Tensor, range]]:

@@ -22,6 +22,8 @@ from atoll import JoinOptions
 from atoll.integrations.megatron.batch import MegatronBatch
 from atoll.integrations.megatron.data import endless_loader, shared_loader
 from atoll.integrations.megatron.edited_rates import allow_edited_rates
+from atoll.integrations.megatron.fields import LAYER_SETTINGS, MODEL_SETTINGS, UNTESTED
+from atoll.integrations.megatron.master_check import check_masters_reach_model
 from atoll.integrations.megatron.shards import declare_shards
 from atoll.integrations.megatron.stages import share_batches
 from atoll.plugin import (
@@ -37,26 +39,6 @@ from atoll.plugin import (
     wrap,
 )
 from atoll.plugin.trainers import highest
-
-MODEL_SETTINGS = (
-    "position_embedding_type rotary_percent rotary_base rope_scaling rope_scaling_factor seq_len_interpolation_factor"
-)
-LAYER_SETTINGS = """
-    num_attention_heads num_query_groups kv_channels softmax_scale softmax_type attn_logit_softcapping window_size
-    window_attn_skip_freq normalization layernorm_epsilon layernorm_zero_centered_gamma qk_l2_norm no_rope_freq
-    apply_residual_connection_post_layernorm gated_linear_unit activation_func glu_linear_offset rotary_interleaved
-    activation_func_clamp_value rope_type rotary_scaling_factor mscale mscale_all_dim mup_embedding_mult mup_output_mult
-    moe_router_topk moe_router_num_groups moe_router_group_topk moe_router_pre_softmax moe_router_topk_scaling_factor
-    moe_router_score_function moe_apply_probs_on_input moe_mlp_glu_interleave_size
-"""
-"""These and MODEL_SETTINGS change what the weights mean, and so must be equal at all sites."""
-UNTESTED = """
-    use_precision_aware_optimizer fp8_param_gather fp4_param_gather use_megatron_fsdp use_torch_fsdp2 qk_clip
-    optimizer_cpu_offload optimizer_cuda_graph use_layer_wise_distributed_optimizer embedding_min_norm rampup_batch_size
-    overlap_param_gather_with_optimizer_step step_batch_size_schedule phase_transition_iterations iterations_to_skip
-    train_full_dataset moe_use_upcycling dynamic_context_parallel sequence_packing_scheduler non_persistent_ckpt_type
-"""
-"""Modes that Atoll refuses, because they are not tested with it."""
 
 
 def patch_pretrain() -> None:
@@ -263,7 +245,8 @@ class MegatronCallback(Callback):  # type: ignore[misc]
         chunks = unwrap_model(context.model)
         chain = getattr(context.optimizer, "chained_optimizers", [context.optimizer])
         wrappers = [wrapper for wrapper in chain if not wrapper.is_stub_optimizer]
-        declare_shards(chunks, wrappers)
+        shards = declare_shards(chunks, wrappers)
+        check_masters_reach_model(shards, context.optimizer.quantize_and_sync_model_params_from_main_params)
         optimizers = [wrapper.optimizer for wrapper in wrappers]
         for optimizer in optimizers:
             _separate_step_counts(optimizer)
