@@ -34,6 +34,13 @@ def _available_cores() -> int:
     return os.cpu_count() or 1
 
 
+def allow_cores_of(source_pid: int, pid: int) -> None:
+    """Let a process that has just been started also use the cores of another."""
+    if hasattr(os, "sched_getaffinity"):
+        with contextlib.suppress(OSError):
+            os.sched_setaffinity(pid, os.sched_getaffinity(pid) | os.sched_getaffinity(source_pid))
+
+
 class Starvation:
     """Measures how long one thread waits for a core. Only Linux reports that; elsewhere the wait counts as zero."""
 

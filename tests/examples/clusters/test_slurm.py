@@ -190,10 +190,17 @@ def test_job_with_priority__takes_the_node__and_the_learner_comes_back(slurm: Sl
 
 @pytest.mark.slow
 @pytest.mark.alone  # torchrun's port follows from the job's ID
-def test_learner_on_two_nodes__survives_a_rank_a_node_and_its_time_limit(slurm: Slurm) -> None:
+@pytest.mark.parametrize(
+    ("starter", "tasks"),
+    [("torchrun", []), ("python", ["--gpus-per-node=2", "--ntasks-per-node=2", "--cpus-per-task=8"])],
+    ids=["torchrun", "one task per GPU"],
+)
+def test_learner_on_two_nodes__survives_a_rank_a_node_and_its_time_limit(
+    slurm: Slurm, starter: str, tasks: list[str]
+) -> None:
     run = slurm.folder / "run"
     slurm.submit_syncer(f"--run={run}", "--steps=1M", options=["--nodelist=n0"])
-    job = slurm.submit_learners(run, "--", "torchrun", str(NODE_SCRIPT), options=["--array=0", "--nodes=2"])
+    job = slurm.submit_learners(run, "--", starter, str(NODE_SCRIPT), options=["--array=0", "--nodes=2", *tasks])
 
     def merges_in_session(number: int) -> None:
         wait_for(
@@ -202,7 +209,8 @@ def test_learner_on_two_nodes__survives_a_rank_a_node_and_its_time_limit(slurm: 
         )
 
     merges_in_session(1)
-    next(each for each in slurm.processes_on("n1") if "RANK" in each.environ()).kill()
+    last_rank_to_step = int((slurm.folder / "steps").read_text().split()[-2])
+    psutil.Process(last_rank_to_step).kill()
     merges_in_session(2)
     slurm.unplug("n1")
     slurm.start_node("n1")
@@ -210,6 +218,9 @@ def test_learner_on_two_nodes__survives_a_rank_a_node_and_its_time_limit(slurm: 
     slurm.call("scancel", "--batch", "--signal=USR1", f"{job}_0")
     merges_in_session(4)
     assert {line["session"][0] for line in tape_lines(run, "grantline")} == {"test-0"}
+    ends = [line for line in tape_lines(run, "sessionendline") if line["reason"][0] == "interrupted"]
+    assert sum(ends[-1]["lost"]) == 0
+    assert ends[-1]["tokens"] == 4 * ends[-1]["steps"] * (4 if tasks else 2)
 
 
 @pytest.mark.slow

@@ -52,7 +52,7 @@ def site_of(command: Sequence[str], environ: Mapping[str, str]) -> Site | None:
         return None
     options = _options_in_environment(environ) | _options_in_command(text)
     if "nnodes" not in options:
-        return _jax_site(environ)
+        return _jax_site(environ) or _site_of_one_rank(environ)
     backend = options.get("rdzv_backend", "static")
     node_count = FIXED_NODE_COUNT.fullmatch(options["nnodes"])
     address = _master_address(options, is_accelerate="accelerate" in text)
@@ -84,6 +84,15 @@ def _jax_site(environ: Mapping[str, str]) -> Site | None:
     if hosts is None or hosts.nodes < 2:
         return None
     return Site(hosts.nodes, hosts.coordinator, _head_port(hosts.port or DEFAULT_PORT), hosts.node_rank)
+
+
+def _site_of_one_rank(environ: Mapping[str, str]) -> Site | None:
+    """Return the site of a command that is itself a rank, as with one Slurm task per GPU. It counts as a node."""
+    numbers = [environ.get(name, "") for name in ("WORLD_SIZE", "RANK", "MASTER_PORT")]
+    if not all(map(str.isdecimal, numbers)) or not environ.get("MASTER_ADDR"):
+        return None
+    ranks, rank, port = map(int, numbers)
+    return Site(ranks, environ["MASTER_ADDR"], _head_port(port), rank) if ranks > 1 else None
 
 
 def _head_port(master_port: int) -> int:

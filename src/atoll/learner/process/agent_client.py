@@ -20,7 +20,9 @@ from collections.abc import Callable, Iterator
 from dataclasses import replace
 from typing import Any
 
+from atoll.common.cores import allow_cores_of
 from atoll.common.python_process import held_signals, python_command
+from atoll.common.script_events import has_launcher
 from atoll.errors import JoinError, RunError
 from atoll.learner.machine.events import AgentRestarted
 from atoll.learner.process.default_name import release_name
@@ -95,6 +97,9 @@ class AgentClient:
                 self.pipe.close()
                 self.pipe = None
                 raise
+        if has_launcher():
+            # A rank may have bound itself to its GPU's NUMA node, but the agent works for the whole site.
+            allow_cores_of(os.getppid(), self.process.pid)
         self.pipe.send(setup)
 
     # ------------------------------------------------------------ frames
