@@ -65,6 +65,13 @@ def test_nodes_that_would_not_form_one_learner__start_nothing(
     assert not (tmp_path / "run").exists()
 
 
+def test_a_command_that_is_one_rank__is_a_node_of_its_site() -> None:
+    environ = {"WORLD_SIZE": "16", "RANK": "9", "MASTER_ADDR": "h", "MASTER_PORT": "29500"}
+    assert site_of(["python", "train.py"], environ) == Site(16, "h", 30500, 9)
+    for other in ({"WORLD_SIZE": "1"}, {"RANK": ""}, {"MASTER_ADDR": ""}):
+        assert site_of(["python", "train.py"], environ | other) is None
+
+
 def test_torchrun_behind_a_shell_script__is_found_by_its_variables() -> None:
     environ = {"PET_NNODES": "3", "PET_NODE_RANK": "1", "PET_MASTER_ADDR": "h"}
     assert site_of(["bash", "train.sh"], environ) == Site(3, "h", 30500, 1)
@@ -181,7 +188,7 @@ def test_script__is_killed_after_its_grace__and_a_node_that_cannot_kill_it_leave
     link = Mock(**{"exchange.return_value": Verdict("1")})
     monkeypatch.setattr(node, "time", Mock(monotonic=clock))
     monkeypatch.setattr(node, "open_endpoint", lambda _: link)
-    child = Mock(environ={"ATOLL_JOIN": "a:1"}, exit_status=None, is_running=True, grace_s=60)
+    child = Mock(environ={"ATOLL_JOIN": "a:1"}, exit_status=None, is_running=True, grace_s=8, stop_timeout_s=60)
     own = node.Node(
         Site(2, "a", 1, 1),
         Mock(child=child, is_done=False, record=StartRecord(), decision=None, has_succeeded=False),

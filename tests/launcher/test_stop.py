@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import json
+import re
 import sys
 from pathlib import Path
 
 import pytest
 
 from atoll.cli.main import main
+from atoll.common.script_events import EVENTS_FILE, HandlesSigterm, append_event
 from atoll.storage.directory.operator_requests import ask_to_stop, pending_request
 from atoll.testing.lab import TORCHRUN
 from atoll.testing.waiting import wait_for
@@ -49,11 +51,6 @@ WRAPPERS = {
     "shell with a trap": ("bash", "-c", f"trap 'echo bye' TERM; {sys.executable} script.py"),
     "python": (*PYTHON_WRAPPER, "script.py"),
 }
-killed_by_wrapper = pytest.mark.xfail(
-    strict=True,
-    raises=pytest.RaisesExc(AssertionError, match="steps were lost"),
-    reason="after SIGTERM, DeepSpeed always kills its ranks after 30 s, and Accelerate a single process after 5 s",
-)
 
 
 @pytest.mark.parametrize("kind", WRAPPERS)
@@ -77,6 +74,88 @@ worker.kill()
     assert "worker: None" in keeper.communicate()[0]
 
 
+IMPATIENT_WRAPPER = """
+import signal, subprocess, sys, time
+child = subprocess.Popen([sys.executable, "script.py"])
+def end(*_):
+    print("wrapper signaled", flush=True)
+    child.terminate()
+    child.wait()
+    sys.exit(1)
+signal.signal(signal.SIGTERM, end)
+time.sleep(99)
+"""
+UPLOADING_SCRIPT = """
+import os, pathlib, signal, sys, time
+from atoll.learner.process.signals import Termination
+signal.signal(signal.SIGTERM, lambda *_: None if termination.deadline_ns and not is_closed else sys.exit("interrupted"))
+is_closed = False
+termination = Termination()
+termination.watch()
+termination.allow(60)
+pathlib.Path("ready").touch()
+while termination.deadline_ns is None:
+    time.sleep(0.01)
+time.sleep(0.5)
+print("uploaded", flush=True)
+if os.environ["ENDING"] == "dies":
+    os.kill(os.getpid(), signal.SIGKILL)
+is_closed = True
+termination.close()
+time.sleep(0.5)
+print("saved", flush=True)
+"""
+
+
+@pytest.mark.parametrize(
+    ("ending", "last_lines"), [("closes", ["wrapper signaled", "saved"]), ("dies", ["wrapper signaled"])]
+)
+def test_keeper__signals_the_wrapper_after_the_upload(start_python, tmp_path, ending, last_lines) -> None:
+    environ = {EVENTS_FILE: str(tmp_path / "events"), "ENDING": ending}
+    (tmp_path / "script.py").write_text(UPLOADING_SCRIPT)
+    code = "import os, sys, atoll.launcher.keeper as k; k.main(os.pipe()[0], 0.1, sys.argv[1:])"
+    keeper = start_python("-c", code, sys.executable, "-c", IMPATIENT_WRAPPER, **environ)
+    wait_for((tmp_path / "ready").exists, "the script", of=keeper)
+    keeper.terminate()
+    assert keeper.communicate(timeout=30)[0].splitlines() == ["uploaded", *last_lines]
+
+
+def test_keeper__signals_no_process_that_is_not_below_it(start_python, tmp_path) -> None:
+    stranger = start_python("-c", "import time; time.sleep(99)")
+    append_event(tmp_path / "events", HandlesSigterm(stranger.pid, 99))
+    environ = {EVENTS_FILE: str(tmp_path / "events")}
+    code = "import os, sys, atoll.launcher.keeper as k; k.main(os.pipe()[0], 60, sys.argv[1:])"
+    keeper = start_python("-c", code, "sh", "-c", "sleep 0.1; touch ready; exec sleep 99", **environ)
+    wait_for((tmp_path / "ready").exists, "the command", of=keeper)
+    keeper.terminate()
+    keeper.wait(30)
+    assert stranger.poll() is None
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("wrapper", "ranks"), [((sys.executable,), 1), ((*TORCHRUN, "--nproc-per-node=2"), 2)])
+def test_sigterm__with_steps_beyond_the_default_limit__merges_every_step(
+    start_atoll, tmp_path: Path, wrapper: tuple[str, ...], ranks: int
+) -> None:
+    command = (*wrapper, str(SCRIPTS / "long_step.py"), "0")
+    launcher = start_atoll("run", "--run", "run", *FAST, "--", *command, STEP_S="11", SHORT_STEPS="1")
+    wait_for((tmp_path / "long step").exists, "the second step", of=launcher)
+    launcher.terminate()
+    launcher.communicate()
+    summary = json.loads((tmp_path / "run/summary.json").read_text())
+    assert summary["tokens"]["merged"] == 2 * ranks, "steps were lost"
+
+
+@pytest.mark.slow
+def test_notice_that_is_too_short__is_reported_long_before_the_stop(start_atoll, tmp_path: Path) -> None:
+    command = (str(SCRIPTS / "long_step.py"), "60")
+    launcher = start_atoll("run", "--run", "run", "--shutdown-timeout", "0.05", *FAST, *command)
+    wait_for((tmp_path / "long step").exists, "the long step", of=launcher)
+    launcher.terminate()
+    output, _ = launcher.communicate()
+    assert re.search(r"a stop takes about .*, but --shutdown-timeout is .*, so each stop loses up to", output), output
+
+
 @pytest.mark.slow
 @pytest.mark.alone  # Accelerate and DeepSpeed both take port 29500.
 @pytest.mark.parametrize(
@@ -85,16 +164,10 @@ worker.kill()
         pytest.param(PYTHON_WRAPPER, 1, 5, id="longer than the keeper waits for leftovers"),
         pytest.param(TORCHRUN, 1, 35, id="longer than torchrun waits by default"),
         pytest.param((*ACCELERATE, "--cpu"), 1, 2, id="accelerate"),
-        pytest.param((*ACCELERATE, "--cpu"), 1, 10, id="longer than accelerate waits", marks=killed_by_wrapper),
+        pytest.param((*ACCELERATE, "--cpu"), 1, 10, id="longer than accelerate waits"),
         pytest.param((*ACCELERATE, "--multi_gpu", "--num_processes=2"), 2, 35, id="accelerate with two ranks"),
         pytest.param((*DEEPSPEED, "--num_gpus=2"), 2, 5, id="deepspeed with two ranks", marks=needs_deepspeed),
-        pytest.param(
-            (*DEEPSPEED, "--num_gpus=1"),
-            1,
-            35,
-            id="longer than deepspeed waits",
-            marks=[needs_deepspeed, killed_by_wrapper],
-        ),
+        pytest.param((*DEEPSPEED, "--num_gpus=1"), 1, 35, id="longer than deepspeed waits", marks=needs_deepspeed),
     ],
 )
 def test_pause__in_a_long_step_behind_a_wrapper__merges_every_step(

@@ -1,6 +1,7 @@
 """A loop with a loader's worker, and one token per step and rank.
 
-Its 21st step creates the file `long step`, and lasts for as many seconds as the last argument says.
+Each step lasts for STEP_S seconds. After SHORT_STEPS steps, the next one creates the file `long step`, and is longer by
+as many seconds as the last argument says.
 """
 
 import os
@@ -17,9 +18,9 @@ if int(os.environ.get("WORLD_SIZE", "1")) > 1:
 model = torch.nn.Linear(4, 4)
 learner = atoll.join(model, torch.optim.SGD(model.parameters()), steps=10**6)
 for _ in learner.batches(torch.utils.data.DataLoader(range(999), num_workers=1)):
-    if learner.steps == 20:
+    if learner.steps == int(os.environ.get("SHORT_STEPS", "20")):
         Path("long step").touch()
         time.sleep(float(sys.argv[-1]))
     model.bias.data += 0.01
-    time.sleep(0.05)
+    time.sleep(float(os.environ.get("STEP_S", "0.05")))
     learner.step(1)

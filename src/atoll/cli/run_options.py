@@ -20,10 +20,9 @@ from atoll.launcher.idle.lender import IdleOptions
 from atoll.launcher.options import RunOptions
 from atoll.learner.data.leases import data_choice_of
 from atoll.learner.options import JoinOptions
+from atoll.learner.process.signals import PAUSE_TIMEOUT_S, SHUTDOWN_TIMEOUT, SHUTDOWN_TIMEOUT_S
 from atoll.protocol.config import LEARNERS_MAX, SHARDS_MAX, check_between
 
-SHUTDOWN_TIMEOUT_S = 8.0
-PAUSE_TIMEOUT_S = 60.0
 PYTHON = re.compile(r"python[0-9.]*")
 
 
@@ -76,18 +75,19 @@ class Run(RunOptions, IdleOptions, OutputOptions):
         "GPU memory for Atoll's copies on each GPU, such as 1GiB. Default: at most a tenth of what training leaves."
     )
     shutdown_timeout: float | None = advanced(
-        "Time that learners have to upload their work and exit, such as 90 or 2m. Default: 60 seconds after Ctrl-C, "
-        "and 8 after SIGTERM or when the owner needs the machine.",
+        "Time that learners have to upload their work and exit, such as 90 or 2m: your scheduler's notice. "
+        "Default: as much as their steps and links need, but 8 seconds with --when-idle.",
         is_duration=True,
     )
 
     @property
     def shutdown_timeout_s(self) -> float:
+        """Time that learners have after SIGTERM, unless they have measured that they need more."""
         return SHUTDOWN_TIMEOUT_S if self.shutdown_timeout is None else self.shutdown_timeout
 
     @property
     def pause_timeout_s(self) -> float:
-        """Time that learners have to upload their work after Ctrl-C."""
+        """Time that learners have after Ctrl-C, unless they have measured that they need more."""
         if self.shutdown_timeout is None and not self.when_idle:
             return PAUSE_TIMEOUT_S
         return self.shutdown_timeout_s
@@ -122,6 +122,7 @@ class Run(RunOptions, IdleOptions, OutputOptions):
             ATTACH: "" if self.no_attach else str(self.stage),
             PRIVATE_DATA: "1" if self.private_data else "",
             DATA_WEIGHT: str(weight or ""),
+            SHUTDOWN_TIMEOUT: "" if self.shutdown_timeout is None else f"{self.shutdown_timeout:g}",
         }
 
 

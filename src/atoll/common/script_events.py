@@ -73,6 +73,20 @@ class RunPaused(ScriptEvent, frozen=True):
     """The learner waits for `atoll resume`."""
 
 
+class HandlesSigterm(ScriptEvent, frozen=True):
+    """This process uploads its work after SIGTERM. keeper.py reads this event and the next without importing Atoll."""
+
+    pid: int
+    timeout_s: float
+    """Seconds that it may need for that; 0 if it has not measured them yet."""
+
+
+class ReleasedSigterm(ScriptEvent, frozen=True):
+    """This process has no more work to upload."""
+
+    pid: int
+
+
 class Ended(ScriptEvent, frozen=True):
     """The learner has ended, or could not join."""
 
@@ -107,7 +121,18 @@ class Message(ScriptEvent, frozen=True):
     """Whether the tape lacks this warning. A launcher that shows the tape's warnings skips the other messages."""
 
 
-_DECODER = msgspec.json.Decoder(Joining | Trained | WorkMerged | RunPaused | Ended | TrainsAlone | StageDone | Message)
+_DECODER = msgspec.json.Decoder(
+    Joining
+    | Trained
+    | WorkMerged
+    | RunPaused
+    | HandlesSigterm
+    | ReleasedSigterm
+    | Ended
+    | TrainsAlone
+    | StageDone
+    | Message
+)
 
 
 @dataclass(slots=True)
@@ -121,6 +146,8 @@ class StartRecord:
     ended: Ended | None = None
     advice: str | None = None
     stages_done: int = 0
+    stop_timeout_s: float = 0.0
+    """Seconds that the learner may need after SIGTERM."""
 
     @property
     def ending(self) -> Ending | None:
@@ -130,7 +157,7 @@ class StartRecord:
     def is_run_over(self) -> bool:
         return self.ending is Ending.RUN_OVER
 
-    def add(self, event: ScriptEvent) -> None:
+    def add(self, event: ScriptEvent) -> None:  # noqa: C901 (one flat case per type)
         """Update the record with the next event."""
         match event:
             case Joining():
@@ -143,6 +170,8 @@ class StartRecord:
                 self.was_merged = True
             case RunPaused():
                 self.was_paused = True
+            case HandlesSigterm():
+                self.stop_timeout_s = event.timeout_s
             case Ended():
                 if self._is_replaced_by(event.ending):
                     self.ended = event

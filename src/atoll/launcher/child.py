@@ -70,7 +70,7 @@ class Child:
     log: Path
     environ: Mapping[str, str]
     grace_s: float = 8.0
-    """Seconds that the keeper allows between SIGTERM and SIGKILL."""
+    """Seconds between SIGTERM and SIGKILL, unless the command reports that it needs more."""
     backoff: Backoff = field(default_factory=Backoff)
     started_s: float = 0.0
     restart_at_s: float | None = None
@@ -115,6 +115,11 @@ class Child:
         """Whether somebody other than the launcher has ended it with a signal."""
         status = self.exit_status
         return status is not None and status - EXIT_SIGNAL in EXTERNAL_SIGNALS and self.kill_reason is None
+
+    @property
+    def stop_timeout_s(self) -> float:
+        """Seconds that the command's learner may need after SIGTERM, by its own report."""
+        return self.events.read().stop_timeout_s
 
     @property
     def keeper_pid(self) -> int | None:

@@ -11,6 +11,7 @@ It imports only the standard library, because one keeper runs beside every proce
 
 import contextlib
 import ctypes
+import json
 import os
 import select
 import signal
@@ -24,6 +25,9 @@ REST_S = 3.0
 ABANDONED_S = 10.0
 """Longest time for a shutdown after the launcher has died, because a new one may need the GPUs."""
 POLL_S = 0.05
+UPLOAD_POLL_S = 0.01
+"""A wrapper must get its signal before the learner exits, or it would start its next command."""
+EVENTS_FILE = "ATOLL_EVENTS_FILE"
 SHELLS = ("sh", "bash", "dash", "zsh", "ksh", "fish", "busybox")
 UPLOADER = b"atoll-upload\n"
 """Process name of an agent that uploads after its learner has yielded. It ends with the launcher by itself."""
@@ -140,36 +144,116 @@ def start(command: list[str]) -> int:
         os._exit(127)
 
 
+class Learners:
+    """The processes that upload their work after SIGTERM, as they report themselves (common/script_events.py)."""
+
+    def __init__(self) -> None:
+        self.timeouts_s: dict[int, float] = {}
+        """Seconds that each may need, by PID."""
+        self._read_bytes = 0
+
+    def update(self) -> None:
+        """Read the new events."""
+        with contextlib.suppress(OSError), open(os.environ.get(EVENTS_FILE, ""), "rb") as file:
+            file.seek(self._read_bytes)
+            for line in file:
+                if line.endswith(b"\n"):
+                    self._read_bytes += len(line)
+                    self._add(line)
+
+    def _add(self, line: bytes) -> None:
+        try:
+            event = json.loads(line)
+        except ValueError:  # A full disk can tear a line.
+            return
+        if event["type"] == "HandlesSigterm":
+            self.timeouts_s[event["pid"]] = event["timeout_s"]
+        elif event["type"] == "ReleasedSigterm":
+            self.timeouts_s.pop(event["pid"], None)
+
+
 class GracefulShutdown:
     """Gives the script its full time to shut down, also if a wrapper stands between it and the keeper.
 
-    The script's children get no signal before that, because a data loader's workers would die in the middle of a step.
+    Learners get SIGTERM first, and the command only after their upload, because wrappers kill their children after a
+    fixed time. The script's children get no signal, because a data loader's workers would die in the middle of a step.
+
+    Args:
+        command: The command's PID.
+        grace_s: The time limit, unless a learner needs more.
+        longest_s: The most that a learner gets.
     """
 
-    def __init__(self, grace_s: float) -> None:
+    def __init__(self, command: int, grace_s: float, longest_s: float = float("inf")) -> None:
+        self._command = command
         self._grace_s = grace_s
-        self._deadline_s: float | None = None
+        self._longest_s = longest_s
+        self.deadline_s: float | None = None
+        self._learners = Learners()
         self._signaled: set[int] = set()
+        self._uploading: set[int] = set()
 
-    def send(self, pid: int, number: int) -> None:
+    @property
+    def holds_signal(self) -> bool:
+        """Whether the command's SIGTERM waits for learners."""
+        return bool(self._uploading)
+
+    def request(self, number: int) -> None:
+        """Pass a signal on."""
+        if self.deadline_s is None:
+            self._begin(number)
+        if not self.holds_signal or number != signal.SIGTERM:
+            self._send(self._command, number)
+
+    def _begin(self, number: int) -> None:
+        self._learners.update()
+        # The file may also list processes that have ended, or the PIDs within a container.
+        learners = self._learners.timeouts_s.keys() & descendants(os.getpid())
+        timeout_s = max([self._grace_s, *(self._learners.timeouts_s[pid] for pid in learners)])
+        self.deadline_s = time.monotonic() + min(timeout_s, self._longest_s)
+        if number == signal.SIGTERM and self._command not in learners:
+            self._uploading = learners
+            self._signaled |= learners
+            for pid in learners:
+                send_signal(pid, number)
+
+    def advance(self) -> None:
+        """Signal the command once its learners have uploaded their work, have ended, or are overdue."""
+        if not self.holds_signal or self.deadline_s is None:
+            return
+        self._learners.update()
+        self._uploading = {pid for pid in self._uploading if pid in self._learners.timeouts_s and is_alive(pid)}
+        if time.monotonic() >= self.deadline_s:
+            self._uploading.clear()
+        if not self.holds_signal:
+            self._send(self._command, signal.SIGTERM)
+
+    def _send(self, pid: int, number: int) -> None:
         """Signal a process. A shell does not pass signals on, so its children get them too."""
-        if self._deadline_s is None:
-            self._deadline_s = time.monotonic() + self._grace_s
         below = all_children().get(pid, []) if is_shell(pid) else []
         self._signaled.add(pid)
         send_signal(pid, number)
         for child in below:
-            self.send(child, number)
+            self._send(child, number)
 
     def wait_for_orphans(self) -> None:
         """After a signal has ended the command, let the processes that it left behind shut down."""
-        if self._deadline_s is None:
+        if self.deadline_s is None:
             return
-        while time.monotonic() < self._deadline_s and descendants(os.getpid()):
+        while time.monotonic() < self.deadline_s and descendants(os.getpid()):
             for pid in set(all_children().get(os.getpid(), [])) - self._signaled:
-                self.send(pid, signal.SIGTERM)
+                self._send(pid, signal.SIGTERM)
             reap()
             time.sleep(POLL_S)
+
+
+def is_alive(pid: int) -> bool:
+    """Return whether a process runs. Without /proc, that includes one that has ended but was not collected yet."""
+    try:
+        os.kill(pid, 0)
+    except OSError:
+        return False
+    return not os.path.isdir("/proc") or os.path.exists(f"/proc/{pid}/cwd")
 
 
 def is_shell(pid: int) -> bool:
@@ -185,25 +269,24 @@ def main(pipe: int, grace_s: float, command: list[str]) -> int:
     become_subreaper()
     child = start(command)
     signal_pipe = _open_signal_pipe()
-    shutdown = GracefulShutdown(grace_s)
+    shutdown = GracefulShutdown(child, grace_s)
     for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
-        signal.signal(number, lambda number, frame: shutdown.send(child, number))
+        signal.signal(number, lambda number, frame: shutdown.request(number))
     watched = [signal_pipe, pipe]
     kill_at_s = None
     while child not in (ended := reap()):
-        timeout_s = None if kill_at_s is None else kill_at_s - time.monotonic()
-        if timeout_s is not None and timeout_s <= 0:
+        shutdown.advance()
+        if kill_at_s is not None and time.monotonic() >= kill_at_s:
             send_signal(child, signal.SIGKILL)
-            timeout_s = None
-        readable, _, _ = select.select(watched, [], [], timeout_s)
+        is_timed = shutdown.holds_signal or kill_at_s is not None
+        readable, _, _ = select.select(watched, [], [], UPLOAD_POLL_S if is_timed else None)
         if signal_pipe in readable:
             os.read(signal_pipe, 4096)
         if pipe in readable:  # The launcher is gone.
             watched.remove(pipe)
-            grace_s = min(grace_s, ABANDONED_S)
-            kill_at_s = time.monotonic() + grace_s
-            shutdown = GracefulShutdown(grace_s)
-            shutdown.send(child, signal.SIGTERM)
+            shutdown = GracefulShutdown(child, grace_s, ABANDONED_S)
+            shutdown.request(signal.SIGTERM)
+            kill_at_s = shutdown.deadline_s
     shutdown.wait_for_orphans()
     end_descendants(REST_S)
     return shell_status(ended[child])

@@ -21,6 +21,7 @@ from pathlib import Path
 
 from atoll.common.script_events import Ending
 from atoll.common.stdio import ending_signals
+from atoll.common.units import duration
 from atoll.errors import RunError
 from atoll.launcher import keeper
 from atoll.launcher.child import EXIT_SIGNAL, Child, modified_ns
@@ -350,18 +351,24 @@ class LocalRun:
     def _pause(self, exit_status: int) -> int:
         """End the processes in order: learners upload their last work, then the syncer writes the model."""
         self.is_paused = True
+        timeout_s = self._upload_timeout_s()
+        upload = f"learners upload their work for up to {duration(timeout_s)}"
         if self.syncer is not None:
-            self.show("pausing: learners upload their work, then the syncer writes the model; Ctrl-C skips this")
+            self.show(f"pausing: {upload}, then the syncer writes the model; Ctrl-C skips this")
         elif self._signals.count:
-            self.show("leaving: learners upload their work; Ctrl-C skips this")
+            self.show(f"leaving: {upload}; Ctrl-C skips this")
         for script in self.scripts:
             script.child.signal(signal.SIGTERM)
-        is_preempted = self._signals.first == signal.SIGTERM
-        timeout_s = self.shutdown_timeout_s if is_preempted else max(self.shutdown_timeout_s, self.pause_timeout_s)
         self._wait_while(self._is_uploading, time.monotonic() + timeout_s)
         if self.syncer is not None:
             self._end_syncer(self.syncer)
         return exit_status
+
+    def _upload_timeout_s(self) -> float:
+        """Return the time limit of the last uploads. It follows the slowest learner's steps and link."""
+        is_preempted = self._signals.first == signal.SIGTERM
+        least_s = self.shutdown_timeout_s if is_preempted else max(self.shutdown_timeout_s, self.pause_timeout_s)
+        return max([least_s, *(script.child.stop_timeout_s for script in self.scripts)])
 
     def _is_uploading(self) -> bool:
         return any(script.child.is_running for script in self.scripts) or has_uploaders()

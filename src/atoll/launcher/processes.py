@@ -71,7 +71,7 @@ class Processes:
         Args:
             command: The training command.
             names: The learners' names.
-            shutdown_timeout_s: Time that a script has to upload its work after SIGTERM.
+            shutdown_timeout_s: Least time that a script has to upload its work after SIGTERM.
             variables: Further environment variables for all scripts.
             hang_timeout_s: Time without a step or any output after which a script is killed.
         """
@@ -80,7 +80,6 @@ class Processes:
             log = local_folder(self.run_dir) / "logs" / f"{name}.log"
             environ = learner_environment(self.environ, index, len(names)) | {
                 "ATOLL_NAME": name,
-                "ATOLL_SHUTDOWN_TIMEOUT": f"{shutdown_timeout_s:g}",
                 TORCHRUN_TIMEOUT: str(max(math.ceil(shutdown_timeout_s), TORCHRUN_TIMEOUT_S)),
                 EVENTS_FILE: str(events_file_of(log)),
                 "PYTHONPATH": hooked_path(self.environ),

@@ -82,6 +82,8 @@ class BoundaryStatus(NamedTuple):
     rollbacks: int = 0
     checkpoint_step: int = 0
     """The highest checkpoint number that this or another learner of the run may have used."""
+    stop_timeout_s: float = 0.0
+    """Seconds that a stop may take, by the measured steps and link."""
 
 
 class Rank(Protocol):
@@ -146,6 +148,7 @@ class Driver:
         self._step_logs = logs
         self._user_log = LearnerLog(connection.setup.address, self.client)
         self._skips_in_a_row = 0
+        self._stop_timeout_s = 0.0
         self._lent_anchors: set[int] = set()
         """Fragments whose copy buffers hold an anchor for the syncer, until it has recovered them."""
         session = SessionId(connection.setup.name, connection.welcome.generation)
@@ -193,6 +196,7 @@ class Driver:
             lr_scale=run.lr_scale,
             rollbacks=run.rollbacks,
             checkpoint_step=max(run.checkpoint_step, self.resumed_step),
+            stop_timeout_s=self._stop_timeout_s,
         )
 
     def start(self, timeout_s: float) -> None:
@@ -239,12 +243,22 @@ class Driver:
             self._wait(math.inf)
             self.client.flush()
             self._user_log.record_step(self._machine.progress, tokens, loss)
+            self._follow_stop_cost()
         elif can_train:
             self._skip_step()
             self._wait(math.inf)
             self.client.flush()
         end = self._machine.ended
         return None if end is None else self._save_last_work(end)
+
+    def _follow_stop_cost(self) -> None:
+        """Adapt the time limit of a stop, and warn if the learner may get less time than it needs."""
+        cost = self._machine.stop_cost
+        if self._is_borrowed:  # The agent uploads after the learner has exited.
+            cost = cost._replace(upload_s=0.0)
+        self._stop_timeout_s = cost.timeout_s
+        self.termination.allow(cost.timeout_s)
+        self._user_log.warn_of_slow_stop(cost, self.termination.stated_timeout_s)
 
     def counted_tokens(self, reported_tokens: int) -> int:
         """Return the tokens of a step. A recipe also counts padding and masked tokens, which scripts may leave out."""

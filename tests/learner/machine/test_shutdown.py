@@ -3,17 +3,24 @@
 from __future__ import annotations
 
 import os
+import re
 import signal
 import subprocess
 import sys
 from collections.abc import Iterator
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
 from atoll.errors import ConfigError
 from atoll.learner.machine.events import Capture, Captured, Divert, End, ShutdownRequested, UpdateApplied
-from atoll.learner.process.signals import SHUTDOWN_TIMEOUT, Termination
+from atoll.learner.machine.shutdown import StopCost
+from atoll.learner.notes import forget_notes
+from atoll.learner.process.learner_log import LearnerLog
+from atoll.learner.process.signals import SHUTDOWN_TIMEOUT, SHUTDOWN_TIMEOUT_S, Termination
 from atoll.protocol.agent_messages import Handover, StreamLost
 from atoll.protocol.messages import Finishing, Leave
 from atoll.protocol.reasons import Reason, ReasonCode
@@ -133,6 +140,41 @@ def test_notice__that_is_no_number__is_named(monkeypatch: pytest.MonkeyPatch) ->
     monkeypatch.setenv(SHUTDOWN_TIMEOUT, "soon")
     with pytest.raises(ConfigError, match="ATOLL_SHUTDOWN_TIMEOUT='soon' must be a number"):
         Termination()
+
+
+@given(st.lists(st.floats(0, 3600), min_size=1))
+def test_time_limit__covers_the_newest_measurement__without_much_excess(timeouts_s: list[float]) -> None:
+    termination = Termination()
+    for timeout_s in timeouts_s:
+        termination.allow(timeout_s)
+    assert timeouts_s[-1] <= termination.timeout_s <= max(SHUTDOWN_TIMEOUT_S, 1.6 * timeouts_s[-1])
+
+
+def test_stated_time_limit__wins_over_measurements(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv(SHUTDOWN_TIMEOUT, "20")
+    termination = Termination()
+    termination.allow(300)
+    assert termination.timeout_s == 20
+
+
+@pytest.mark.parametrize(
+    ("step_s", "stated_s", "warning"),
+    [
+        (37, None, "takes about 1 min 44 s, with steps of 37 s. Docker .* loses up to 14 min 48 s"),
+        (37, 30, "but --shutdown-timeout is 30 s, so each stop loses up to 14 min 48 s"),
+        (37, 120, None),
+        (1, 40, None),
+    ],
+)
+def test_slow_stop__is_announced_once(caplog, step_s: float, stated_s: float | None, warning: str | None) -> None:
+    log = LearnerLog("address", Mock())
+    cost = StopCost(step_s, upload_s=30, round_s=24 * step_s, is_certain=True)
+    log.warn_of_slow_stop(cost._replace(step_s=999, is_certain=False), stated_s)
+    for _ in range(2):
+        log.warn_of_slow_stop(cost, stated_s)
+    forget_notes()
+    assert len(caplog.messages) == (warning is not None)
+    assert re.search(warning or "", caplog.text)
 
 
 HANGS = """

@@ -148,7 +148,8 @@ class Node:
     def _grace_s(self) -> float:
         verdict = self._verdict
         if verdict.end is AttemptEnd.NODE_LEAVING or verdict.ending in EXCUSED:
-            return GRACE_S + self._script.child.grace_s  # The ranks are shutting down, and may be saving their work.
+            child = self._script.child  # Its ranks are shutting down, and may be saving their work.
+            return GRACE_S + max(child.grace_s, child.stop_timeout_s)
         if verdict.attempt is not None:
             return 0.0  # The other nodes have already restarted.
         if verdict.end is AttemptEnd.NODE_LOST:

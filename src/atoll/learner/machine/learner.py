@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 from enum import StrEnum
+from statistics import median_low
 from typing import assert_never
 
 from atoll.common.state_machine import Table, Wake
@@ -42,9 +43,9 @@ from atoll.learner.machine.ledger import LearnerLedger
 from atoll.learner.machine.link import LinkEstimate
 from atoll.learner.machine.offline import MAY_HAVE_FINISHED, OfflineProgress
 from atoll.learner.machine.outgoing import OutgoingContributions
-from atoll.learner.machine.shutdown import Shutdown
+from atoll.learner.machine.shutdown import Shutdown, StopCost
 from atoll.learner.machine.slot_forecast import Forecast
-from atoll.learner.machine.step_clock import StepClock
+from atoll.learner.machine.step_clock import RECENT_STEPS, StepClock
 from atoll.method.weight_decay import StepDecay
 from atoll.protocol.agent_messages import (
     AgentHistory,
@@ -264,6 +265,18 @@ class LearnerMachine:
     def anchors(self) -> list[Version | None]:
         """Version of every fragment's anchor."""
         return [fragment.anchor for fragment in self.fragments]
+
+    @property
+    def stop_cost(self) -> StopCost:
+        """How long a stop would take now."""
+        recent_ns = self._clock.recent_ns
+        upload_s = self._link.model_upload_s
+        return StopCost(
+            step_s=median_low(recent_ns or [0]) / 1e9,
+            upload_s=upload_s or 0.0,
+            round_s=self._forecast.round_ns / 1e9,
+            is_certain=len(recent_ns) == RECENT_STEPS and upload_s is not None,
+        )
 
     def must_save(self, now_ns: int, *, script_ended: bool = False) -> bool:
         """Return whether the learner must save its model if it ends now, because the run may be lost (R28)."""

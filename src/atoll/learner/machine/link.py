@@ -8,6 +8,7 @@ from statistics import fmean, median_low
 from atoll.common.limits import COUNT_MAX
 from atoll.protocol.link_fit import LinkFit
 from atoll.protocol.messages import MILLION, LinkSpeed
+from atoll.tensors.bits import PLAIN
 
 SAMPLES = 5
 """Number of transfers in the median. The median ignores one stall, and shows a real change after three transfers."""
@@ -67,6 +68,14 @@ class LinkEstimate:
         else:
             link = LinkSpeed(bytes_per_s, up_ppm=self.up.ppm, is_remote=is_remote)
             self.bits = self._fit.upload_bits(link, round_ns)
+
+    @property
+    def model_upload_s(self) -> float | None:
+        """Seconds that an upload of all fragments takes; None until an upload was measured."""
+        if not self.up.bytes_per_s:
+            return None
+        size_ratio = 1.0 if self.bits == PLAIN else self.up.ppm / MILLION
+        return size_ratio * self._fit.upload_bytes[self.bits] / self.up.bytes_per_s
 
     def speed(self, round_trip_ns: int, *, is_remote: bool) -> LinkSpeed:
         """Return the estimate for a report."""

@@ -2,11 +2,39 @@
 
 from __future__ import annotations
 
+from typing import NamedTuple
+
 from atoll.learner.machine.events import ShutdownRequested
 from atoll.learner.machine.fragment_state import LearnerFragment
 from atoll.learner.machine.outgoing import OutgoingContributions
-from atoll.protocol.config import RunConfig
+from atoll.protocol.config import LAST_UPLOAD_NS, RunConfig
 from atoll.protocol.messages import Announce
+
+STEPS_TO_STOP = 2
+"""Steps from a signal to the last capture: the current one, and one more if the host runs ahead of its GPU."""
+TIMEOUT_MARGIN = 2.0
+
+
+class StopCost(NamedTuple):
+    """The measurements from which the duration of a stop follows."""
+
+    step_s: float
+    upload_s: float
+    round_s: float
+    """A stop that is cut short loses up to this much training."""
+    is_certain: bool
+    """Whether the link is measured, and so are enough steps that one with a compilation does not count."""
+
+    @property
+    def needed_s(self) -> float:
+        """Expected seconds from SIGTERM to the end of the last upload."""
+        return STEPS_TO_STOP * self.step_s + self.upload_s
+
+    @property
+    def timeout_s(self) -> float:
+        """A time limit that leaves room for jitter. The syncer waits for an upload only up to LAST_UPLOAD_NS."""
+        longest_upload_s = min(TIMEOUT_MARGIN * self.upload_s, LAST_UPLOAD_NS / 1e9)
+        return TIMEOUT_MARGIN * STEPS_TO_STOP * self.step_s + longest_upload_s
 
 
 class Shutdown:

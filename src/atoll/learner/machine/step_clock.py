@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+from collections import deque
+
 from atoll.common.state_machine import Average
+
+RECENT_STEPS = 5
 
 
 class StepClock:
@@ -10,6 +14,8 @@ class StepClock:
 
     def __init__(self, average_rate: float) -> None:
         self.step_ns = Average(average_rate)
+        self.recent_ns: deque[int] = deque(maxlen=RECENT_STEPS)
+        """Durations of the last steps."""
         self.is_at_boundary = True
         self._step_began_ns: int | None = None
 
@@ -18,9 +24,10 @@ class StepClock:
         self.is_at_boundary = True
 
     def end_step(self, now_ns: int) -> None:
-        """Add the step that has just ended to `step_ns`."""
+        """Record the duration of the step that has just ended."""
         if self._step_began_ns is not None:
             self.step_ns.add(now_ns - self._step_began_ns)
+            self.recent_ns.append(now_ns - self._step_began_ns)
 
     def end_event(self, now_ns: int, *, is_waiting: bool) -> None:
         """Let a thread that is at a boundary begin its next step, unless it must wait."""

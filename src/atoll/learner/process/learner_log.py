@@ -6,9 +6,13 @@ import math
 import time
 
 from atoll.common.script_events import ActivityReporter
+from atoll.common.units import duration
 from atoll.learner.machine.learner import LearnerMachine
+from atoll.learner.machine.shutdown import StopCost
+from atoll.learner.notes import note
 from atoll.learner.process.agent_client import AgentClient
 from atoll.learner.process.log_lines import ConnectionLog, ProblemLog, ProgressLog
+from atoll.learner.process.signals import SHUTDOWN_TIMEOUT_S
 
 ACTIVITY_EVERY_S = 0.5
 SHARD_NOTICE_S = 12.0
@@ -27,10 +31,27 @@ class LearnerLog:
         self._progress = ProgressLog()
         self._activity = ActivityReporter()
         self._active_s = -math.inf
+        self._has_warned_of_stop = False
 
     def record_step(self, progress: float, tokens: int, loss: float | None) -> None:
         """Count a step for the next line about the progress."""
         self._progress.update(progress, tokens, loss, time.monotonic(), is_offline=self.connection.is_offline)
+
+    def warn_of_slow_stop(self, cost: StopCost, stated_timeout_s: float | None) -> None:
+        """Warn once if a stop takes longer than the user's limit or, without one, than some schedulers wait."""
+        notice_s = SHUTDOWN_TIMEOUT_S if stated_timeout_s is None else stated_timeout_s
+        if self._has_warned_of_stop or not cost.is_certain or cost.needed_s <= notice_s:
+            return
+        self._has_warned_of_stop = True
+        need = f"a stop takes about {duration(cost.needed_s)}, with steps of {duration(cost.step_s)}"
+        loss = f"loses up to {duration(cost.round_s)} of this site's training"
+        if stated_timeout_s is None:
+            note(
+                f"{need}. Docker kills a job after 10 s, and Kubernetes and Slurm after 30 s, which {loss}; give it "
+                "more notice, and state that with --shutdown-timeout"
+            )
+        else:
+            note(f"{need}, but --shutdown-timeout is {duration(notice_s)}, so each stop {loss}; allow more if you can")
 
     def report_activity_if_due(self, machine: LearnerMachine) -> None:
         """Call `report_activity`, at most twice a second."""

@@ -10,18 +10,25 @@ import time
 from types import FrameType, TracebackType
 from typing import Any
 
+from atoll.common.script_events import HandlesSigterm, ReleasedSigterm, has_launcher, report_event
 from atoll.errors import ConfigError, RunError
 from atoll.learner.options import check_waits
 
 SHUTDOWN_TIMEOUT = "ATOLL_SHUTDOWN_TIMEOUT"
 SHUTDOWN_TIMEOUT_S = 8.0
-"""Default seconds for the last upload. Docker kills 10 s after SIGTERM, which leaves 2 s for the script to exit."""
+"""Least default for the last upload. Docker kills 10 s after SIGTERM, which leaves 2 s for the script to exit."""
+PAUSE_TIMEOUT_S = 60.0
+"""Least default after Ctrl-C, which `atoll run` passes on as SIGTERM."""
+TIMEOUT_STEP = 1.25
+"""A measured limit is raised by this factor, so that small changes need no new report to the launcher."""
 EXIT_TERMINATED = 128 + signal.SIGTERM
 
 
-def load_shutdown_timeout_s() -> float:
-    """Return the seconds between SIGTERM and the learner's end, from ATOLL_SHUTDOWN_TIMEOUT. Raises ConfigError."""
-    text = os.environ.get(SHUTDOWN_TIMEOUT, str(SHUTDOWN_TIMEOUT_S))
+def load_shutdown_timeout_s() -> float | None:
+    """Return the user's limit on the seconds between SIGTERM and the learner's end, if any. Raises ConfigError."""
+    text = os.environ.get(SHUTDOWN_TIMEOUT)
+    if not text:
+        return None
     try:
         shutdown_timeout_s = float(text)
     except ValueError:
@@ -37,7 +44,9 @@ class Termination:
     """
 
     def __init__(self) -> None:
-        self._shutdown_timeout_s = load_shutdown_timeout_s()
+        self.stated_timeout_s = load_shutdown_timeout_s()
+        self._measured_timeout_s = 0.0
+        self._is_watching = False
         self._pid = os.getpid()
         self._previous: Any = None
         self._killer: threading.Timer | None = None
@@ -56,6 +65,31 @@ class Termination:
             if handler not in (None, signal.SIG_IGN):
                 self._previous = handler
                 signal.signal(signal.SIGTERM, self._receive)
+                self._is_watching = True
+                self._report_timeout()
+
+    def allow(self, timeout_s: float) -> None:
+        """Give a future SIGTERM this much time, unless the user has stated a limit."""
+        current_s = self._measured_timeout_s
+        is_close = current_s / TIMEOUT_STEP**2 <= timeout_s <= current_s
+        are_both_short = TIMEOUT_STEP * timeout_s <= SHUTDOWN_TIMEOUT_S and current_s <= SHUTDOWN_TIMEOUT_S
+        if is_close or are_both_short or self.deadline_ns is not None:
+            return
+        self._measured_timeout_s = TIMEOUT_STEP * timeout_s
+        self._report_timeout()
+
+    def _report_timeout(self) -> None:
+        if self._is_watching:
+            timeout_s = self._measured_timeout_s if self.stated_timeout_s is None else self.stated_timeout_s
+            report_event(HandlesSigterm(self._pid, timeout_s))
+
+    @property
+    def timeout_s(self) -> float:
+        """Seconds from SIGTERM to the deadline."""
+        if self.stated_timeout_s is not None:
+            return self.stated_timeout_s
+        least_s = PAUSE_TIMEOUT_S if has_launcher() else SHUTDOWN_TIMEOUT_S  # A launcher enforces the shorter one.
+        return max(least_s, self._measured_timeout_s)
 
     def _receive(self, number: int, frame: FrameType | None) -> None:
         """Set the deadline at the first SIGTERM, and call the script's own handler."""
@@ -64,9 +98,9 @@ class Termination:
             os.kill(os.getpid(), number)
             return
         if self.deadline_ns is None:
-            self.request(self._shutdown_timeout_s)
+            self.request(self.timeout_s)
             if self._previous is signal.SIG_DFL:
-                self._killer = threading.Timer(self._shutdown_timeout_s, _kill)
+                self._killer = threading.Timer(self.timeout_s, _kill)
                 self._killer.daemon = True
                 self._killer.start()
         if callable(self._previous):
@@ -84,7 +118,16 @@ class Termination:
             self._killer.cancel()
         on_main_thread = threading.current_thread() is threading.main_thread()
         if on_main_thread and signal.getsignal(signal.SIGTERM) == self._receive:
-            signal.signal(signal.SIGTERM, self._previous)
+            # The keeper now signals the wrapper, which passes that on. The script may be saving its checkpoint by then.
+            expects_repeat = self.deadline_ns is not None and has_launcher()
+            signal.signal(signal.SIGTERM, self._ignore_repeat if expects_repeat else self._previous)
+        if self._is_watching:
+            self._is_watching = False
+            report_event(ReleasedSigterm(self._pid))
+
+    def _ignore_repeat(self, number: int, frame: FrameType | None) -> None:
+        if os.getpid() != self._pid:
+            self._receive(number, frame)
 
 
 def _kill() -> None:
