@@ -1,4 +1,4 @@
-# make demo | test | check | slow | slow-GROUP | fuzz | mutants | oldest-torch | newer-torch | fake-gpu | wheel | lint | docs | bench | audit RUN=DIR
+# make demo | test | check | slow | slow-GROUP | fuzz | mutants | oldest-torch | fake-gpu | newest-PROGRAM | wheel | lint | docs | bench | audit RUN=DIR
 # TORCH_SPEC: another torch (for example TORCH_SPEC=torch==2.6.0); PIP_ARGS: extra arguments for pip.
 PYTHON ?= python3
 PYTHON312 ?= python3.12
@@ -8,8 +8,9 @@ PIP_ARGS ?=
 BIN := $(VENV)/bin
 RUN ?= runs/demo
 SLOW := $(addprefix slow-,$(shell $(PYTHON) tests/groups.py))
+NEWEST := $(addprefix newest-,torchtitan megatron-core maxtext)
 
-.PHONY: install dev demo test check slow $(SLOW) fuzz mutants oldest-torch newer-torch fake-gpu wheel lint docs bench audit clean
+.PHONY: install dev demo test check slow $(SLOW) fuzz mutants oldest-torch fake-gpu $(NEWEST) wheel lint docs bench audit clean
 
 # Tests start hundreds of processes, and without cached bytecode each would compile Atoll again.
 unexport PYTHONDONTWRITEBYTECODE
@@ -94,10 +95,8 @@ oldest-torch:
 		--ignore tests/learner/jax --ignore-glob "*/gpu/test_tra*" --ignore-glob "*/test_cuda_faults.py" \
 		-W "ignore:The epoch parameter" -W "ignore:You are using:FutureWarning"
 
-# torchtitan's tensor, pipeline and expert parallelism fail on the pinned PyTorch. With this, their slow tests run too.
-# It is a CUDA build, and takes 5 GB. nvidia-cuda-crt has the last headers that the stand-in GPU needs.
+# The stand-in GPU runs under this CUDA build of PyTorch, which takes 5 GB. nvidia-cuda-crt has the last headers for it.
 NEWER_TORCH := $(VENV)/newer-torch
-newer-torch: $(NEWER_TORCH)/.installed
 $(NEWER_TORCH)/.installed: | $(VENV)/.dev
 	$(BIN)/pip install --quiet --disable-pip-version-check $(PIP_ARGS) --upgrade --target $(NEWER_TORCH) \
 		torch==2.16.0 "nvidia-cuda-crt==13.2.*"
@@ -108,7 +107,7 @@ NATIVE := tests/support/fake_gpu/native
 CXX_FOR_CUDA := $(CXX) -std=c++20 -O1 -shared -fPIC \
 	$(addprefix -isystem $(NEWER_TORCH)/,nvidia/cu13/include nvidia/nccl/include torch/include)
 fake-gpu: $(VENV)/fake-gpu/libcuda.so.1 $(VENV)/fake-gpu/libkernels.so
-slow-fake_gpu slow-fake_gpu-contract: fake-gpu
+slow-fake_gpu slow-fake_gpu-contract slow-examples $(addprefix slow-integrations-,jobs large programs): fake-gpu
 
 $(VENV)/fake-gpu/libcuda.so.1: $(NATIVE)/runtime.cpp $(NATIVE)/nccl.cpp $(NATIVE)/runtime.h $(NEWER_TORCH)/.installed
 	mkdir -p $(@D)
@@ -117,6 +116,17 @@ $(VENV)/fake-gpu/libcuda.so.1: $(NATIVE)/runtime.cpp $(NATIVE)/nccl.cpp $(NATIVE
 $(VENV)/fake-gpu/libkernels.so: $(NATIVE)/kernels.cpp $(NATIVE)/runtime.h $(NEWER_TORCH)/.installed
 	mkdir -p $(@D)
 	$(CXX_FOR_CUDA) $< -L$(NEWER_TORCH)/torch/lib -ltorch_cpu -lc10 -lc10_cuda -o $@
+
+# Runs a program's contract with its newest release, on top of the dependencies of the pinned one.
+newest-torchtitan: CONTRACT := tests/fake_gpu/contract -k TestNewestTorchtitan
+newest-megatron-core: CONTRACT := tests/fake_gpu/contract -k TestMegatron
+newest-maxtext: CONTRACT := tests/integrations/contract -k TestMaxText
+$(NEWEST): newest-%: $(VENV)/.slow fake-gpu
+	rm -rf build/newest
+	$(BIN)/pip install --disable-pip-version-check $(PIP_ARGS) --no-deps --target build/newest \
+		--ignore-requires-python --python-version 3.12 --only-binary :all: $* pybind11
+	[ $* != megatron-core ] || PYTHONPATH=build/newest $(BIN)/python tests/scripts/megatron/build_helpers.py
+	NEWEST_RELEASE=$(abspath build/newest) $(PYTEST) -n 0 -m slow $(CONTRACT)
 
 # The wheel is built from the source package, and tested with a PATH that has no compiler.
 wheel: dev

@@ -27,7 +27,7 @@ jobs:
       matrix:
         group: ${{ fromJSON(needs.groups.outputs.names) }}
     runs-on: ubuntu-24.04
-    timeout-minutes: 40
+    timeout-minutes: 90
     steps:
       - uses: actions/checkout@v5
       - uses: actions/setup-python@v6
@@ -44,7 +44,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        target: [fuzz, mutants, oldest-torch, wheel]
+        target: [fuzz, mutants, oldest-torch, wheel, newest-torchtitan, newest-megatron-core, newest-maxtext]
     runs-on: ubuntu-24.04
     timeout-minutes: 120
     steps:

@@ -17,6 +17,7 @@ from safetensors.torch import load_file
 
 from atoll.testing.lab import TORCHRUN
 from atoll.testing.waiting import wait_for
+from tests.support.fake_gpu import gpu_environ, needs_fake_gpu, python_path
 from tests.support.paths import ROOT, SCRIPTS
 
 EXAMPLE = ROOT / "examples/language_model"
@@ -78,7 +79,10 @@ def test_with_the_run_off__it_equals_the_plain_script__also_after_a_resume(tmp_p
     assert [file.read_bytes() for file in off] == [file.read_bytes() for file in plain]
 
 
-def test_two_sites_of_two_ranks__with_a_kill__train_the_recipe__and_skip_no_data(start_atoll, tmp_path: Path) -> None:
+@pytest.mark.parametrize("device", ["cpu", pytest.param("cuda", marks=[pytest.mark.slow, needs_fake_gpu])])
+def test_two_sites_of_two_ranks__with_a_kill__train_the_recipe__and_skip_no_data(
+    start_atoll, tmp_path: Path, device: str
+) -> None:
     def rows() -> list[dict]:
         *lines, _ = (tmp_path / "rows.jsonl").read_text().split("\n")
         return [json.loads(line) for line in lines]
@@ -88,7 +92,8 @@ def test_two_sites_of_two_ranks__with_a_kill__train_the_recipe__and_skip_no_data
 
     (tmp_path / "rows.jsonl").touch()
     command = (*TORCHRUN, "--nproc-per-node", "2", str(SCRIPTS / "watched_pretrain.py"), *RECIPE, "--save-every", "10")
-    run = start_atoll("run", "--run", "run", "--listen", "127.0.0.1:0", "--learners", "2", "--", *command)
+    environ = gpu_environ(4) | {"PYTHONPATH": python_path()} if device == "cuda" else {}
+    run = start_atoll("run", "--run", "run", "--listen", "127.0.0.1:0", "--learners", "2", "--", *command, **environ)
     wait_for(lambda: has_trained("l2", 45), "the first steps", of=run, deadline_s=200)
     (tmp_path / "slow").touch()
     victim = next(row["pid"] for row in rows() if (row["site"], row["rank"]) == ("l2", 0))
@@ -122,3 +127,4 @@ def test_two_sites_of_two_ranks__with_a_kill__train_the_recipe__and_skip_no_data
         assert len(numbers) > 5
         assert numbers == sorted(numbers)
         assert "Exception ignored" not in log
+        assert ("background copies" in log) == (device == "cuda")

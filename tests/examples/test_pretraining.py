@@ -13,7 +13,8 @@ import pytest
 
 from atoll.cli.main import main
 from atoll.storage.logs.evaluations import read_evals
-from tests.support.programs import EXAMPLE, lab_of
+from atoll.testing.lab import Lab
+from tests.support.programs import EXAMPLE, TITAN_ON_CPUS, requires
 
 COMPARE = """
 import sys, recipes, torch, atoll
@@ -42,8 +43,9 @@ def recipe():
 
 @pytest.mark.slow
 @pytest.mark.alone
+@requires("torchtitan")
 def test_small_recipe__trains__and_exports_the_same_function(tmp_path: Path) -> None:
-    with lab_of("torchtitan", tmp_path, steps=0) as lab:
+    with Lab(TITAN_ON_CPUS, tmp_path, steps=0) as lab:
         shutil.rmtree(tmp_path / "data")
         shutil.copytree(EXAMPLE, tmp_path, dirs_exist_ok=True)
         lab.finish(lab.start(sys.executable, "prepare.py"))

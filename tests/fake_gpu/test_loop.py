@@ -13,7 +13,7 @@ from safetensors.torch import load_file
 from atoll.common.units import quantity
 from atoll.testing.lab import TORCHRUN
 from atoll.testing.waiting import wait_for
-from tests.support.fake_gpu import gpu_environ, needs_fake_gpu, python_path
+from tests.support.fake_gpu import PLANT_FAULT, gpu_environ, needs_fake_gpu, python_path
 from tests.support.launched_runs import FAST, merges
 from tests.support.paths import SCRIPTS
 
@@ -28,13 +28,14 @@ ROUNDING = 1.05
 def train(start_atoll, tmp_path: Path):
     """train(LAYOUT): run the site `gpu` to its end, and return its log. With `beside_cpu`, a site `cpu` joins."""
 
-    def run(layout: str, *site_options: str, beside_cpu: bool = False, **environ: str) -> str:
+    def run(layout: str, *site_options: str, beside_cpu: bool = False, fault: str | None = None) -> str:
         options = ("--run", "run", "--listen", "127.0.0.1:0", "--expected-learners", "2" if beside_cpu else "1")
         syncer = start_atoll("syncer", *options, *FAST)
         wait_for((tmp_path / "run/ticket").exists, "the syncer", of=syncer)
         ranks = RANKS[layout]
-        environ |= gpu_environ(ranks) | {"PYTHONPATH": python_path(), "ATOLL_JOIN": "./run", "ATOLL_NAME": "gpu"}
-        command = (*TORCHRUN, "--nproc-per-node", str(ranks), SCRIPT, layout)
+        environ = gpu_environ(ranks) | {"PYTHONPATH": python_path(), "ATOLL_JOIN": "./run", "ATOLL_NAME": "gpu"}
+        planter = () if fault is None else (str(PLANT_FAULT), fault)
+        command = (*TORCHRUN, "--nproc-per-node", str(ranks), *planter, SCRIPT, layout)
         site = start_atoll("run", *site_options, "--", *command, **environ)
         others = [syncer]
         if beside_cpu:
@@ -103,7 +104,7 @@ def test_a_site_on_gpus__and_one_on_a_cpu__end_with_the_same_model(train, tmp_pa
     ],
 )
 def test_a_planted_fault__is_found(train, tmp_path: Path, fault: str, complaint: str) -> None:
-    log = train("single", FAULT=fault)
+    log = train("fsdp", fault=fault)
     with pytest.raises(AssertionError, match=complaint):  # noqa: PT012 (the other check must pass)
         check_model(tmp_path, "gpu")
         check_costs(tmp_path, log)

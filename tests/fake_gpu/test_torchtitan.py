@@ -1,4 +1,4 @@
-"""What differs between torchtitan's releases, beyond the contract."""
+"""torchtitan beyond the contract: what differs between its releases, and its CUDA graphs."""
 
 from __future__ import annotations
 
@@ -8,9 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.fake_gpu import PYTHON_PATH, gpu_environ, needs_fake_gpu
+from atoll.testing.lab import Lab
+from tests.support.fake_gpu import needs_fake_gpu
 from tests.support.paths import SCRIPTS
-from tests.support.programs import EXAMPLE, INSTALLED_IN, lab_of, requires
+from tests.support.programs import INSTALLED_IN, requires, titan_on_gpus
 
 pytestmark = [pytest.mark.slow, needs_fake_gpu, requires("torchtitan 0.5")]
 REFUSED = {
@@ -25,10 +26,9 @@ REFUSED = {
 
 def describe(release: str, folder: Path) -> dict:
     folder.mkdir()
-    paths = (*PYTHON_PATH, INSTALLED_IN[release], INSTALLED_IN["torchtitan"], EXAMPLE)
-    with lab_of("torchtitan", folder, 1, **gpu_environ(1)) as lab:
+    with Lab(titan_on_gpus(INSTALLED_IN[release]), folder, 1) as lab:
         script = SCRIPTS / "titan/describe.py"
-        process = lab.start(sys.executable, script, *REFUSED[release], PYTHONPATH=":".join(map(str, paths)))
+        process = lab.start(sys.executable, script, *REFUSED[release])
         lab.finish(process)
         return json.loads(lab.output_of(process).splitlines()[-1])
 
@@ -37,5 +37,13 @@ def test_both_releases__export_the_same_llama__and_refuse_their_untested_modes(t
     older, newer = (describe(release, tmp_path / release) for release in REFUSED)
     assert newer["exported"] == older["exported"]
     assert newer["exported"]["rope_scaling"]["rope_type"] == "llama3"
+    assert newer["large"] == older["large"]
     for setting, answer in (older["answers"] | newer["answers"]).items():
         assert setting in answer
+
+
+@pytest.mark.parametrize("release", REFUSED)
+def test_steps__are_replays_of_a_graph(tmp_path: Path, release: str) -> None:
+    with Lab(titan_on_gpus(INSTALLED_IN[release]), tmp_path, steps=24) as lab:
+        lab.finish(lab.atoll("run", "--run", "run", "--listen", "127.0.0.1:0", "--", *lab.command()))
+        assert len(lab.events("replay")) >= 20

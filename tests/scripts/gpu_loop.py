@@ -1,6 +1,6 @@
 """A loop for the stand-in GPU: gpu_loop.py LAYOUT. Without a GPU, it trains on the CPU.
 
-Each rank writes what Atoll has cost it to NAME.RANK.json, and rank 0 saves the model. FAULT names a planted fault.
+Each rank writes what Atoll has cost it to NAME.RANK.json, and rank 0 saves the model.
 """
 
 import json
@@ -20,7 +20,6 @@ from torch.distributed.tensor import DTensor
 from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, parallelize_module
 
 import atoll
-from atoll.learner.pytorch.gpu import fragment_copies
 
 STEPS = 64
 STEP_S = 0.1
@@ -59,26 +58,6 @@ def split(model):
     return shard(model, mesh, CPUOffloadPolicy() if layout == "offload" else None)
 
 
-def plant(fault):
-    """Break Atoll's background copies. Call this after `join`, whose self-check would notice some of the faults."""
-    kept = []
-    extras = {
-        "waits": torch.cuda.synchronize,
-        "leaks GPU memory": lambda: kept.append(torch.empty(2**26, device=device)),
-        "leaks pinned memory": lambda: kept.append(torch.empty(2**24, pin_memory=True)),
-    }
-    capture = fragment_copies.GpuCopies.capture
-
-    def faulty_capture(*arguments):
-        extras[fault]()
-        return capture(*arguments)
-
-    if fault == "uploads nothing":
-        fragment_copies._encode = lambda model, anchor, upload: upload.zero_()
-    else:
-        fragment_copies.GpuCopies.capture = faulty_capture
-
-
 def train_step():
     inputs = torch.randn(16, WIDTH, generator=random).to(device, non_blocking=True)
     loss = (model(inputs) - 1).square().mean()
@@ -107,8 +86,6 @@ if on_gpu:
     own_pinned_bytes = fake_gpu.pinned_bytes()
 
 learner = atoll.join(model, optimizer, steps=STEPS)
-if "FAULT" in os.environ:
-    plant(os.environ["FAULT"])
 costs = {"waits": 0, "pinned_bytes": 0}
 while learner.running:
     loss = train_step()

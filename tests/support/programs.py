@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import sys
 from dataclasses import replace
 from pathlib import Path
@@ -12,6 +13,7 @@ import torch
 from safetensors.torch import load_file
 
 from atoll.testing.lab import ConfigBatch, Lab, Launcher, Setup, number_of
+from tests.support import fake_gpu
 from tests.support.paths import ROOT, SCRIPTS
 
 PREFIX = Path(sys.prefix)
@@ -22,6 +24,8 @@ INSTALLED_IN = {
     "megatron": PREFIX / "megatron",
     "maxtext": PREFIX / "maxtext",
 }
+NEWEST = tuple(map(Path, filter(None, [os.environ.get("NEWEST_RELEASE")])))
+"""The folder with a program's newest release, if `make newest-PROGRAM` runs the tests."""
 MISSING = "`make slow` installs {}; MaxText needs PYTHON312"
 
 
@@ -58,30 +62,41 @@ def _llama(kind: str, load_checkpoint: Any, checkpoint_files: str | None) -> Set
     )
 
 
+def titan_on_gpus(*packages: Path) -> Setup:
+    """Return torchtitan's setup, with these folders of packages before the usual ones."""
+    script = (SCRIPTS / "titan/on_gpu.py", "--module", "contract", "--config", "recipe")
+    python_path = (*NEWEST, *packages, *TITAN_ON_CPUS.python_path, EXAMPLE)
+    return fake_gpu.on_gpus(replace(TITAN_ON_CPUS, script=script, python_path=python_path))
+
+
+TITAN_ON_CPUS = Setup(
+    script=(EXAMPLE / "on_cpu.py",),
+    rope_setting="rope.theta",
+    launcher=Launcher.TORCHRUN,
+    config_batch=ConfigBatch.GLOBAL,
+    load_checkpoint=_titan_checkpoint,
+    checkpoint_files="{site}/checkpoint/*/step-*/.metadata",
+    python_path=(SCRIPTS / "titan", INSTALLED_IN["torchtitan"]),
+)
+"""For the example, which must run without a GPU."""
 LOOP = replace(_llama("loop", _safetensors_checkpoint, "{site}/*/model.safetensors"), config_batch=ConfigBatch.GLOBAL)
 PROGRAMS = {
     "trainer": _llama("trainer", _safetensors_checkpoint, "{site}/checkpoint-*/model.safetensors"),
     "lightning": _llama("lightning", _lightning_checkpoint, "{site}/epoch=*.ckpt"),
     "accelerate": _llama("accelerate", _accelerate_checkpoint, None),
-    "torchtitan": Setup(
-        script=(EXAMPLE / "on_cpu.py", "--module", "contract", "--config", "recipe"),
-        rope_setting="rope.theta",
-        launcher=Launcher.TORCHRUN,
-        config_batch=ConfigBatch.GLOBAL,
-        load_checkpoint=_titan_checkpoint,
-        checkpoint_files="{site}/checkpoint/*/step-*/.metadata",
-        python_path=(SCRIPTS / "titan", INSTALLED_IN["torchtitan"]),
-    ),
-    "megatron": Setup(
-        script=(SCRIPTS / "megatron/pretrain_gpt.py",),
-        rope_setting="rotary_base",
-        launcher=Launcher.TORCHRUN,
-        config_batch=ConfigBatch.GLOBAL,
-        split_arguments=("--tensor-model-parallel-size", "2"),
-        prepares_data=True,
-        checkpoint_files="{site}/*/iter_*/.metadata",
-        dtype="bfloat16",
-        python_path=(INSTALLED_IN["megatron"],),
+    "torchtitan": titan_on_gpus(),
+    "megatron": fake_gpu.on_gpus(
+        Setup(
+            script=(SCRIPTS / "megatron/pretrain_gpt.py",),
+            rope_setting="rotary_base",
+            launcher=Launcher.TORCHRUN,
+            config_batch=ConfigBatch.GLOBAL,
+            split_arguments=("--tensor-model-parallel-size", "2"),
+            prepares_data=True,
+            checkpoint_files="{site}/*/iter_*/.metadata",
+            dtype="bfloat16",
+            python_path=(*NEWEST, INSTALLED_IN["megatron"]),
+        )
     ),
     "maxtext": Setup(
         script=(INSTALLED_IN["maxtext"] / "bin/python", SCRIPTS / "maxtext/train.py"),
@@ -90,6 +105,7 @@ PROGRAMS = {
         config_batch=ConfigBatch.PER_DEVICE,
         checkpoint_files="contract/checkpoints/{site}/*/*/_CHECKPOINT_METADATA",
         prepares_data=True,
+        python_path=NEWEST,
     ),
 }
 
@@ -99,9 +115,16 @@ def requires(name: str) -> pytest.MarkDecorator:
     return pytest.mark.skipif(not INSTALLED_IN[name].exists(), reason=MISSING.format(name))
 
 
-def lab_of(name: str, folder: Path, steps: int, *packages: Path, **environ: str) -> Lab:
-    """Return the lab of a program, with further folders of packages. Skips the test unless it is installed."""
+def skip_unless_installed(name: str) -> None:
+    """Skip the test if a program is missing, or the stand-in GPU on which it runs."""
     if not INSTALLED_IN.get(name, PREFIX).exists():
         pytest.skip(MISSING.format(name))
+    if fake_gpu.CUDA_TORCH in PROGRAMS[name].python_path and not fake_gpu.KERNELS.exists():
+        pytest.skip(fake_gpu.MISSING)
+
+
+def lab_of(name: str, folder: Path, steps: int, **environ: str) -> Lab:
+    """Return the lab of a program. Skips the test unless it is installed."""
+    skip_unless_installed(name)
     program = PROGRAMS[name]
-    return Lab(replace(program, python_path=(ROOT / "src", *program.python_path, *packages)), folder, steps, **environ)
+    return Lab(replace(program, python_path=(ROOT / "src", *program.python_path)), folder, steps, **environ)

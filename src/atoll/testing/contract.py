@@ -22,6 +22,7 @@ from atoll.testing.story import DIVIDED_BATCH_TOKENS, EDITED_STEPS, FIRST_STEPS,
 
 WARMED_UP_STEPS = 12
 """Steps after which a fresh optimizer has its full learning rate."""
+LEARNED_LOSS_SHARE = 0.9
 WRAPPER = re.compile(r"^module\.|(^|\.)_\w*(module|mod|model)\.")
 """Matches a tensor's name within a wrapper, such as "_forward_module.head.weight"."""
 
@@ -123,6 +124,11 @@ class Contract:
     def test_a_site_that_is_killed_after_a_rollback__resumes_its_newer_optimizer(self, story: Story) -> None:
         _, before_the_kill, after_the_kill, *_ = story.starts("adam", "a")
         assert witness.SAVE_EVERY <= after_the_kill[0]["count"] <= len(before_the_kill)
+
+    def test_a_site_that_joins_late__gets_a_model_that_has_learned(self, story: Story) -> None:
+        untrained = story.starts("report", "a")[0][0]["loss"]
+        late = story.starts("report", "c")[-1][0]["loss"]
+        assert late < LEARNED_LOSS_SHARE * untrained, "the run's model has not learned"
 
     def test_the_last_checkpoint_and_validation__have_the_merged_model(self, story: Story) -> None:
         lab = story.lab

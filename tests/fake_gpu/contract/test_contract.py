@@ -1,4 +1,4 @@
-"""The contract suite on `cuda` and `nccl`, without the patches for CPUs."""
+"""The contract suite on `cuda` and `nccl`."""
 
 from __future__ import annotations
 
@@ -8,20 +8,12 @@ from pathlib import Path
 import pytest
 
 from atoll.testing.contract import Contract
-from atoll.testing.lab import Setup
-from tests.support.fake_gpu import needs_fake_gpu, on_gpus
-from tests.support.paths import SCRIPTS
-from tests.support.programs import EXAMPLE, INSTALLED_IN, LOOP, PROGRAMS, requires
+from atoll.testing.lab import Lab
+from atoll.testing.story import DIVIDED_BATCH_TOKENS, STEPS, Story
+from tests.support.fake_gpu import PLANT_FAULT, needs_fake_gpu, on_gpus
+from tests.support.programs import INSTALLED_IN, LOOP, PROGRAMS, requires, titan_on_gpus
 
 pytestmark = [pytest.mark.slow, pytest.mark.alone, pytest.mark.timeout(1800), needs_fake_gpu]
-
-
-def titan_on_gpus(*packages: Path) -> Setup:
-    """Return torchtitan's setup, with these folders of packages before the usual ones."""
-    on_cpus = PROGRAMS["torchtitan"]
-    _, *arguments = on_cpus.script
-    python_path = (*packages, *on_cpus.python_path, EXAMPLE)
-    return on_gpus(replace(on_cpus, script=(SCRIPTS / "titan/on_gpu.py", *arguments), python_path=python_path))
 
 
 class TestLoop(Contract):
@@ -30,7 +22,7 @@ class TestLoop(Contract):
 
 @requires("torchtitan")
 class TestTorchtitan(Contract):
-    program = titan_on_gpus()
+    program = PROGRAMS["torchtitan"]
 
 
 @requires("torchtitan 0.5")
@@ -40,4 +32,15 @@ class TestNewestTorchtitan(Contract):
 
 @requires("megatron")
 class TestMegatron(Contract):
-    program = on_gpus(PROGRAMS["megatron"])
+    program = PROGRAMS["megatron"]
+
+
+@requires("megatron")
+def test_the_contract__finds_a_planted_fault(tmp_path: Path) -> None:
+    healthy = PROGRAMS["megatron"]
+    program = replace(healthy, script=(PLANT_FAULT, "uploads nothing", *healthy.script))
+    with Lab(program, tmp_path, STEPS, RECIPE_BATCH_TOKENS=str(DIVIDED_BATCH_TOKENS)) as lab:
+        story = Story(lab)
+        story.play()
+        with pytest.raises(AssertionError, match="has not learned"):
+            Contract().test_a_site_that_joins_late__gets_a_model_that_has_learned(story)

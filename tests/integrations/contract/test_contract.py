@@ -1,4 +1,8 @@
-"""Our own programs pass the contract suite. tests/examples/test_olmo_core.py runs it from another package."""
+"""Our own programs pass the contract suite.
+
+torchtitan and Megatron pass it in tests/fake_gpu/contract/, and tests/examples/test_olmo_core.py runs it from another
+package.
+"""
 
 from __future__ import annotations
 
@@ -37,18 +41,6 @@ class TestLoopWithoutItsRecipe(Contract):
     """A loop as the guides of 0.9 had it: it keeps its batch, and the command states the recipe's."""
 
     program = replace(LOOP, config_batch=ConfigBatch.UNKNOWN, environ={"KEEP_BATCH": "1"})
-
-
-@pytest.mark.slow
-@requires("torchtitan")
-class TestTorchtitan(Contract):
-    program = PROGRAMS["torchtitan"]
-
-
-@pytest.mark.slow
-@requires("megatron")
-class TestMegatron(Contract):
-    program = PROGRAMS["megatron"]
 
 
 @pytest.mark.slow

@@ -14,7 +14,7 @@ from safetensors.torch import load_file
 from atoll.launcher.environment import HOOK
 from atoll.testing.lab import Lab
 from tests.support.launched_runs import merges
-from tests.support.programs import PREFIX, lab_of
+from tests.support.programs import lab_of
 
 SYNCER = "--set", "interval=8", "--set", "fragments=2", "--set", "quorum=1", "--expected-learners", "2"
 OVERLAP = "--overlap-grad-reduce --overlap-param-gather"
@@ -107,11 +107,8 @@ def test_megatron__names_a_truncated_data_set(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("degree", [pytest.param(name, marks=heavy) for name in ("tensor", "pipeline", "expert")])
-def test_torchtitan__on_a_newer_pytorch__ends_with_the_merged_model(degree: str, tmp_path: Path, monkeypatch) -> None:
-    if not (newer := PREFIX / "newer-torch").exists():
-        pytest.skip("`make newer-torch` installs PyTorch 2.16, which takes 5 GB")
-    monkeypatch.setenv("MODEL", "experts" if degree == "expert" else "dense")
-    with lab_of("torchtitan", tmp_path, 160, newer) as lab:
+def test_torchtitan__with_other_parallelism__ends_with_the_merged_model(degree: str, tmp_path: Path) -> None:
+    with lab_of("torchtitan", tmp_path, 160, MODEL="experts" if degree == "expert" else "dense") as lab:
         train_through_a_kill(lab, "--config split", "", DEGREE=degree)
         saved = lab.program.load_checkpoint(lab, tmp_path / "outputs/b")
         merged = load_file(tmp_path / "run/model/model.safetensors")

@@ -1,4 +1,4 @@
-"""An unchanged torchtitan under `atoll run`. examples/pretraining/on_cpu.py lets it run without a GPU."""
+"""An unchanged torchtitan under `atoll run`, on the stand-in GPU."""
 
 from __future__ import annotations
 
@@ -22,11 +22,11 @@ from atoll.cli.rollback import checkpoints_of
 from atoll.launcher.environment import HOOK
 from atoll.testing.ports import free_port
 from atoll.testing.waiting import wait_for
+from tests.support.fake_gpu import gpu_environ
 from tests.support.launched_runs import merges
-from tests.support.programs import EXAMPLE, SCRIPTS
+from tests.support.programs import PROGRAMS, skip_unless_installed
 
-PACKAGES = Path(sys.prefix, "titan")
-ON_CPU = EXAMPLE / "on_cpu.py"
+PROGRAM = PROGRAMS["torchtitan"]
 ONE_NODE = "--standalone --local-addr 127.0.0.1"
 ROW_TOKENS = 16
 PEAK_LR = 8e-4
@@ -35,8 +35,7 @@ PEAK_LR = 8e-4
 @pytest.fixture
 def titan(start_atoll, start_python, tmp_path: Path):
     """titan(RECIPE, OPTIONS, ranks=, steps=): start `atoll run`. Each row of data begins with its file and line."""
-    if not PACKAGES.exists():
-        pytest.skip("`make slow` installs torchtitan")
+    skip_unless_installed("torchtitan")
     for folder in ("data", "tokenizer"):
         (tmp_path / folder).mkdir()
     tokenizer = Tokenizer(models.WordLevel({str(number): number for number in range(2000)}, unk_token="0"))
@@ -50,11 +49,12 @@ def titan(start_atoll, start_python, tmp_path: Path):
 
     def start(recipe: str, *options: str, ranks: int = 1, steps: int = 100, nodes: str = ONE_NODE, **more: str):
         torchrun = f"-m torch.distributed.run {nodes} --nproc-per-node {ranks}".split()
-        command = sys.executable, *torchrun, str(ON_CPU), "--module", "mixes", "--config", recipe
+        command = sys.executable, *torchrun, str(PROGRAM.script[0]), "--module", "mixes", "--config", recipe
         environ = {
-            "PYTHONPATH": os.pathsep.join([str(PACKAGES), str(SCRIPTS / "titan"), *sys.path]),
+            "PYTHONPATH": os.pathsep.join([*map(str, PROGRAM.python_path), *sys.path]),
             "STEPS": str(steps),
             "HF_HUB_OFFLINE": "1",
+            **gpu_environ(4),
         }
         if more.get("ATOLL_JOIN") == "off":
             return start_python(*command[1:], **environ, **more)

@@ -8,7 +8,7 @@ import sys
 import weakref
 from functools import partial
 
-from patches import HAS_GPU
+import patches  # noqa: F401
 
 # isort: split
 import torch
@@ -26,8 +26,7 @@ from tokenizers import Tokenizer
 from atoll.integrations.megatron import load
 from atoll.testing import witness
 
-DEVICE = "cuda" if HAS_GPU else "cpu"
-BACKEND = "nccl" if HAS_GPU else "gloo"
+DEVICE = "cuda"
 GLOBAL_ROWS = witness.RECIPE_BATCH_TOKENS // witness.SEQUENCE_TOKENS or 4
 LENGTH = f"--train-samples {os.environ['SAMPLES']}" if "SAMPLES" in os.environ else f"--train-iters {witness.STEPS}"
 RECIPE = f"""
@@ -39,7 +38,7 @@ RECIPE = f"""
     --tokenizer-type HuggingFaceTokenizer --tokenizer-model {witness.TOKENIZER}
     --data-path 3 data/first 1 data/second --split 99,1,0 --num-workers 0 --eval-iters 1 --eval-interval 77
     --save outputs --load outputs --save-interval {witness.SAVE_EVERY} --log-interval 10
-    --distributed-backend {BACKEND} --transformer-impl local --no-persist-layer-norm --no-gradient-accumulation-fusion
+    --transformer-impl local --no-persist-layer-norm --no-gradient-accumulation-fusion
     --no-masked-softmax-fusion --no-rope-fusion --no-bias-swiglu-fusion
 """
 

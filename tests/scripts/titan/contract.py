@@ -4,6 +4,7 @@ import os
 from dataclasses import replace
 from functools import partial
 
+import torch
 from torchtitan.components.checkpointer import CheckpointManager
 from torchtitan.components.data.loader import DataloaderExhaustedError
 from torchtitan.components.data.sources import IndexedJsonlSource
@@ -81,6 +82,12 @@ def validate(validator, parts, step, compute=Validator.validate):
     witness.write("validation", seen=parts[0].tok_embeddings.weight.full_tensor()[witness.SEEN_TOKEN].tolist())
 
 
+def replay(graph, launch=torch.cuda.CUDAGraph.replay):
+    launch(graph)
+    witness.write("replay")
+
+
+torch.cuda.CUDAGraph.replay = replay
 TrainingEngine.forward_backward = train
 Validator.validate = validate
 witness.watch_torch()

@@ -1,4 +1,4 @@
-"""Prints as JSON how Atoll exports the contract's model, and how it answers each setting that its arguments name."""
+"""Prints as JSON how Atoll exports two models, and how it answers each setting that its arguments name."""
 
 import json
 import sys
@@ -26,4 +26,5 @@ def answer_to(setting):
 
 
 answers = {setting: answer_to(setting) for setting in sys.argv[1:]}
-print(json.dumps({"exported": TitanRecipe("contract:recipe")._config, "answers": answers}))
+exported = TitanRecipe("contract:recipe")._config
+print(json.dumps({"exported": exported, "large": TitanRecipe("recipes:large")._config, "answers": answers}))

@@ -10,14 +10,17 @@ from pathlib import Path
 import pytest
 
 from atoll.testing.lab import Setup
+from tests.support.paths import SCRIPTS
 
 CUDA_TORCH = Path(sys.prefix, "newer-torch")
 LIBRARIES = Path(sys.prefix, "fake-gpu")
 RUNTIME = LIBRARIES / "libcuda.so.1"
 KERNELS = LIBRARIES / "libkernels.so"
 PYTHON_PATH = (Path(__file__).with_name("site"), CUDA_TORCH)
+PLANT_FAULT = SCRIPTS / "gpu_faults.py"
+MISSING = "`make fake-gpu` builds the stand-in GPU"
 
-needs_fake_gpu = pytest.mark.skipif(not KERNELS.exists(), reason="`make slow-fake_gpu` builds the stand-in GPU")
+needs_fake_gpu = pytest.mark.skipif(not KERNELS.exists(), reason=MISSING)
 
 
 def gpu_environ(gpus: int = 2) -> dict[str, str]:

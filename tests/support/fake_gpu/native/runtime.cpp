@@ -393,6 +393,10 @@ cudaError_t cudaStreamQuery(cudaStream_t) { return cudaSuccess; }
 
 cudaError_t cudaStreamSynchronize(cudaStream_t stream) { return wait_until(idle_at_s(stream)); }
 
+cudaError_t cudaProfilerStart() { return cudaSuccess; }
+
+cudaError_t cudaProfilerStop() { return cudaSuccess; }
+
 cudaError_t cudaDeviceSynchronize() {
   double idle_s = 0;
   {
