@@ -6,7 +6,7 @@ test without a GPU can run that. So each site tries it before it joins.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Sequence
 
 import torch
 from torch import Tensor
@@ -19,7 +19,7 @@ VALUES_MIN = 256
 """Fewer values may all be rounded to zero."""
 
 
-def check_masters_reach_model(shards: Iterable[tuple[Tensor, DeclaredShard]], update_model: Callable[[], None]) -> None:
+def check_masters_reach_model(shards: Sequence[tuple[Tensor, DeclaredShard]], update_model: Callable[[], None]) -> None:
     """Raise ConfigError unless the model's weights follow their masters. Call this on all ranks.
 
     The test negates the masters. That can be undone exactly, and leaves the scales of a quantization as they are.
@@ -28,9 +28,8 @@ def check_masters_reach_model(shards: Iterable[tuple[Tensor, DeclaredShard]], up
         shards: This rank's tensors of the model, with their descriptions.
         update_model: Megatron's copy from the masters to the model.
     """
-    trained = [(tensor, shard) for tensor, shard in shards if shard.master is not None]
     # Tied weights may list one master twice.
-    masters = {id(shard.master): shard.master for _, shard in trained}.values()
+    masters = {id(shard.master): shard.master for _, shard in shards if shard.master is not None}.values()
 
     def negate() -> None:
         for master in masters:
@@ -38,7 +37,7 @@ def check_masters_reach_model(shards: Iterable[tuple[Tensor, DeclaredShard]], up
         update_model()
 
     negate()
-    stale = [shard.name for tensor, shard in trained if not _follows_master(tensor, shard)]
+    stale = [shard.name for tensor, shard in shards if not _follows_master(tensor, shard)]
     negate()
     [stale_count] = highest(len(stale))
     if stale_count:
@@ -49,14 +48,13 @@ def check_masters_reach_model(shards: Iterable[tuple[Tensor, DeclaredShard]], up
         )
 
 
-@torch.no_grad()
 def _follows_master(tensor: Tensor, shard: DeclaredShard) -> bool:
     """Return whether the weights point in their master's direction. FP8 is too coarse for a closer comparison."""
-    assert shard.master is not None
-    master = shard.master.view(-1)
-    if len(master) < VALUES_MIN or not master.any():
+    master = shard.master
+    if master is None or master.numel() < VALUES_MIN or not master.any():
         return True
     is_quantized = type(tensor) not in (Tensor, torch.nn.Parameter)
-    weights = tensor.dequantize() if is_quantized else tensor
-    own = weights.reshape(-1)[shard.master_range.start : shard.master_range.stop]
-    return bool(torch.dot(own.float(), master.float()) > 0)
+    with torch.no_grad():
+        weights = tensor.dequantize() if is_quantized else tensor
+        own = weights.reshape(-1)[shard.master_range.start : shard.master_range.stop]
+        return bool(torch.dot(own.float(), master.view(-1).float()) > 0)
