@@ -30,7 +30,7 @@ from atoll.learner.driver import BoundaryStatus
 from atoll.learner.ranks.group import RankGroup
 from atoll.learner.ranks.leader import total_of
 from atoll.learner.ranks.messages import CopyProgress, NextStep, RankBatch, RankSocket, RankStep, ReplicaSamples
-from atoll.learner.ranks.relay import Relay, parents_of
+from atoll.learner.ranks.relay import FAN_OUT, Relay, parents_of
 from atoll.learner.ranks.replica_check import VALUES, ReplicaCheck, encode_changes
 from atoll.learner.ranks.union import Role, assign_roles
 from atoll.protocol.config import INTERVAL
@@ -155,23 +155,26 @@ def measure_decision_s() -> float:
     return (spent_ns[-1] - spent_ns[-1 - TIMED_STEPS]) / TIMED_STEPS / 1e9
 
 
-def row_of(ranks: int, split: str, wake_s: float, decision_s: float) -> dict[str, object]:
+def row_of(ranks: int, split: str, wake_s: float, decision_s: float, fan_out: int) -> dict[str, object]:
     """Compare the tree with direct links from rank 0 to all ranks."""
     roles = assign_roles(holdings_of(MODELS["1B"], split, ranks))
     machines = [str(rank // MACHINE_RANKS) for rank in range(ranks)]
     row: dict[str, object] = {"Ranks": ranks, "Split": split, "Step": f"{STEP_S[ranks]} s"}
-    for name, parents in (("Direct links", dict.fromkeys(range(1, ranks), 0)), ("Tree", parents_of(machines))):
+    for name, parents in (("Direct links", dict.fromkeys(range(1, ranks), 0)), ("Tree", parents_of(machines, fan_out))):
         total_s = measure_messages_s(roles, parents, wake_s) + decision_s
         row[name] = f"{1e3 * total_s:.1f} ms, {total_s / STEP_S[ranks]:.1%}"
     return row
 
 
 def main() -> None:
-    argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter).parse_args()
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--fan-out", type=int, default=FAN_OUT, help="Machines directly below each machine.")
+    args = parser.parse_args()
     raise_limit()
     wake_s = measure_wake_s()
     decision_s = measure_decision_s()
-    rows = print_table(row_of(ranks, split, wake_s, decision_s) for ranks, split in product(STEP_S, ("FSDP2", "HSDP")))
+    jobs = product(STEP_S, ("FSDP2", "HSDP"))
+    rows = print_table(row_of(ranks, split, wake_s, decision_s, args.fan_out) for ranks, split in jobs)
     print(f"\nA message wakes a process in {1e3 * wake_s:.2f} ms, and rank 0 decides in {1e3 * decision_s:.2f} ms.")
     write("round_trip", circumstances() | {"wake_s": wake_s, "decision_s": decision_s, "rows": rows}, quiet=True)
 

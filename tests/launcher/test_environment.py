@@ -1,5 +1,7 @@
 """How a machine is divided among its learners."""
 
+import math
+import os
 from pathlib import Path
 
 import pytest
@@ -7,6 +9,7 @@ import pytest
 from atoll.launcher.child import Backoff, Child
 from atoll.launcher.environment import gpus_of, learner_environment, share_of, sharing_notice, spare_gpus
 from atoll.launcher.processes import Processes
+from atoll.learner.machine.shutdown import StopCost
 
 
 @pytest.mark.slow
@@ -76,7 +79,27 @@ def test_eight_gpus__share_the_cores_and_ports__and_the_evaluation_gets_the_spar
     assert all(int(each.child.environ["PET_MASTER_PORT"]) for each in scripts)
 
 
-@pytest.mark.parametrize(("timeout_s", "torchrun_s"), [(8, "30"), (90.5, "91")])
-def test_torchrun__waits_at_least_as_long_as_the_last_upload_may_take(tmp_path, timeout_s, torchrun_s) -> None:
-    [script] = Processes(run_dir=tmp_path, environ={}).scripts(["true"], "a", timeout_s)
-    assert script.child.environ["TORCH_ELASTIC_SHUTDOWN_TIMEOUT"] == torchrun_s
+BOUND_RANK = """
+import os, pathlib, psutil, torch, atoll
+os.sched_setaffinity(0, [min(os.sched_getaffinity(0))])
+model = torch.nn.Linear(2, 2)
+with atoll.join(model, torch.optim.SGD(model.parameters()), steps=1) as learner:
+    [agent] = psutil.Process().children()
+    pathlib.Path("cores").write_text(str(len(agent.cpu_affinity())))
+    while learner.step(1):
+        model.bias.data += 0.01
+"""
+
+
+def test_torchrun__waits_at_least_as_long_as_the_last_upload_may_take(tmp_path) -> None:
+    [script] = Processes(run_dir=tmp_path, environ={}).scripts(["true"], "a", 8)
+    slowest = StopCost(step_s=600, upload_s=math.inf, round_s=0, is_certain=True)
+    assert int(script.child.environ["TORCH_ELASTIC_SHUTDOWN_TIMEOUT"]) >= slowest.timeout_s
+
+
+@pytest.mark.skipif(len(os.sched_getaffinity(0)) < 2, reason="needs two cores")
+def test_the_agent_of_a_rank_that_is_bound_to_one_core__may_use_all(start_atoll, tmp_path) -> None:
+    (tmp_path / "bound.py").write_text(BOUND_RANK)
+    launcher = start_atoll("run", "--run", "run", "--listen", "127.0.0.1:0", "bound.py")
+    assert launcher.wait(120) == 0, launcher.communicate()[0]
+    assert (tmp_path / "cores").read_text() == str(len(os.sched_getaffinity(0)))

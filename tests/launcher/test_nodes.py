@@ -70,6 +70,8 @@ def test_a_command_that_is_one_rank__is_a_node_of_its_site() -> None:
     assert site_of(["python", "train.py"], environ) == Site(16, "h", 30500, 9)
     for other in ({"WORLD_SIZE": "1"}, {"RANK": ""}, {"MASTER_ADDR": ""}):
         assert site_of(["python", "train.py"], environ | other) is None
+    for starter in ("torchrun --standalone", "accelerate launch", "/bin/deepspeed"):
+        assert site_of([*starter.split(), "train.py"], environ) is None
 
 
 def test_torchrun_behind_a_shell_script__is_found_by_its_variables() -> None:

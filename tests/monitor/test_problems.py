@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import itertools
+import re
 from collections.abc import Callable
 from pathlib import Path
 
@@ -12,7 +14,7 @@ from atoll.launcher.handles.stored_run import StoredRun
 from atoll.learner.process.log_lines import REMINDER_EVERY_S, ProblemLog
 from atoll.monitor.analysis.status import status
 from atoll.monitor.view.run_view import RunView
-from atoll.protocol.messages import Heartbeat, Leave, Timings
+from atoll.protocol.messages import Heartbeat, Leave, Report, SiteNetwork, Timings
 from atoll.protocol.problems import Problem, Problems
 from atoll.protocol.reasons import Reason, ReasonCode
 from atoll.storage.directory.operator_requests import ask_to_note, pending_request
@@ -68,6 +70,27 @@ def test_a_pause_while_a_shard_is_offline__says_what_is_not_saved() -> None:
     bench.feed(ShardLost(1))
     bench.feed(PauseRequested())
     assert "only the checkpoint of slot 0 is saved" in bench.written(NoticeLine)[-1].text
+
+
+def test_a_slow_network_within_a_site__is_a_problem_until_the_rounds_are_long_enough() -> None:
+    bench = Bench(grace_factor=0.0, steps=1000)
+    bench.join("a")
+    network = SiteNetwork(bytes_per_s=125_000_000, round_bytes=1_000_000_000)
+    steps = itertools.count(2, 2)
+
+    def problems_after_rounds_of(round_s: int) -> str:
+        for step in itertools.islice(steps, 60):
+            for _ in range(round_s // 2):
+                bench.pass_ns(S)
+                bench.beat("a", step - 1)
+            bench.receive_from("a", Report(bench.counters(step), site_network=network))
+        newest = bench.sent_to("a", Problems)[-1:]
+        return " ".join(str(problem) for message in newest for problem in message.problems)
+
+    assert "network" not in problems_after_rounds_of(14)
+    assert re.search(r"a may miss merges, .* carries 1,000 Mbit/s of the 1,0\d\d", problems_after_rounds_of(10))
+    assert "may miss merges" in problems_after_rounds_of(14), "it does not come and go with small changes"
+    assert "network" not in problems_after_rounds_of(20)
 
 
 def test_a_model_that_nobody_holds() -> None:

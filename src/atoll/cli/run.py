@@ -92,10 +92,12 @@ def check_nodes(command: Sequence[str], learners: int) -> None:
 
 
 def default_run_dir(command: Sequence[str]) -> Path:
-    """Return runs/<UTC time>-<script>, with a number if that exists."""
+    """Return runs/<UTC time>-<script>, with a number if that exists. A site's nodes may share their disk."""
     script = next((Path(word).stem for word in command if word.endswith(".py")), Path(command[0]).name)
     timestamp = time.strftime("%Y%m%d-%H%M%S", time.gmtime())
-    base = Path("runs") / f"{timestamp}-{NOT_IN_A_NAME.sub('-', script)}"
+    site = site_of(command, os.environ)
+    node = "" if site is None or site.node_rank is None else f"-node{site.node_rank}"
+    base = Path("runs") / f"{timestamp}-{NOT_IN_A_NAME.sub('-', script)}{node}"
     path = base
     number = 1
     while path.exists():

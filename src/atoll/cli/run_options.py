@@ -117,13 +117,15 @@ class Run(RunOptions, IdleOptions, OutputOptions):
         check_between("stage", self.stage, 1, 1000)
         weight = data_choice_of(not self.private_data, self.data_weight).weight
         JoinOptions(gpu_buffer_limit=self.gpu_buffer_limit or "auto").check()
-        return {
+        variables = {
             GPU_BUFFER_LIMIT: self.gpu_buffer_limit or "",
             ATTACH: "" if self.no_attach else str(self.stage),
             PRIVATE_DATA: "1" if self.private_data else "",
             DATA_WEIGHT: str(weight or ""),
-            SHUTDOWN_TIMEOUT: "" if self.shutdown_timeout is None else f"{self.shutdown_timeout:g}",
         }
+        if self.shutdown_timeout is not None:
+            variables[SHUTDOWN_TIMEOUT] = f"{self.shutdown_timeout:g}"
+        return variables
 
 
 def runnable(command: list[str]) -> list[str]:

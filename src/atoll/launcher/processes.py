@@ -20,8 +20,8 @@ from atoll.launcher.script import Script
 
 SYNCER_GRACE_S = 10.0
 TORCHRUN_TIMEOUT = "TORCH_ELASTIC_SHUTDOWN_TIMEOUT"
-TORCHRUN_TIMEOUT_S = 30
-"""By default, torchrun kills its ranks this long after SIGTERM, even during their last upload."""
+TORCHRUN_TIMEOUT_S = 3600
+"""Slurm signals torchrun directly. It must not kill its ranks before the launcher does, whatever limit they measure."""
 TRACKER_STEADY_S = 600.0
 """A tracker that fails within this time is not restarted."""
 
@@ -80,7 +80,7 @@ class Processes:
             log = local_folder(self.run_dir) / "logs" / f"{name}.log"
             environ = learner_environment(self.environ, index, len(names)) | {
                 "ATOLL_NAME": name,
-                TORCHRUN_TIMEOUT: str(max(math.ceil(shutdown_timeout_s), TORCHRUN_TIMEOUT_S)),
+                TORCHRUN_TIMEOUT: str(TORCHRUN_TIMEOUT_S),
                 EVENTS_FILE: str(events_file_of(log)),
                 "PYTHONPATH": hooked_path(self.environ),
             }

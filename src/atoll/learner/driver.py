@@ -310,6 +310,8 @@ class Driver:
     def close(self, reason: Reason) -> AgentCost | None:
         self._user_log.report_activity(self._machine)
         end = self._machine.ended
+        if end is not None and end.kind is EndKind.TERMINATED:
+            self.termination.close()  # The upload is over, and the wrapper must be signaled before other ranks exit.
         if end is None:
             self._leave(reason)
         elif end.kind is EndKind.RUN_OVER:

@@ -177,9 +177,9 @@ def test_a_slow_network_between_the_nodes__is_measured_and_named_in_the_status(t
         site.ballast_values = 500_000
         for node in (0, 1):
             site.start(node)
-        wait_for(lambda: "paris falls behind the merges" in status(), "the problem", of=site.launchers[0])
+        wait_for(lambda: "paris may miss merges" in status(), "the problem", of=site.launchers[0])
         [measured_mbit] = re.findall(r"between its nodes carries (\S+) Mbit/s", status())[:1]
         assert 4 <= float(measured_mbit) <= 10
         for launcher in site.launchers.values():
             launcher.terminate()
-        wait_for(lambda: "falls behind" not in status(), "the end of the problem")
+        wait_for(lambda: "may miss merges" not in status(), "the end of the problem")

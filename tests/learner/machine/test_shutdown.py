@@ -21,9 +21,10 @@ from atoll.learner.machine.shutdown import StopCost
 from atoll.learner.notes import forget_notes
 from atoll.learner.process.learner_log import LearnerLog
 from atoll.learner.process.signals import SHUTDOWN_TIMEOUT, SHUTDOWN_TIMEOUT_S, Termination
-from atoll.protocol.agent_messages import Handover, StreamLost
+from atoll.protocol.agent_messages import Handover, StreamLost, UploadDone
 from atoll.protocol.messages import Finishing, Leave
 from atoll.protocol.reasons import Reason, ReasonCode
+from atoll.tensors.bits import PLAIN
 from tests.support.learner_bench import LearnerBench, S, captures, only
 
 
@@ -142,6 +143,20 @@ def test_notice__that_is_no_number__is_named(monkeypatch: pytest.MonkeyPatch) ->
         Termination()
 
 
+def test_the_time_of_a_stop__follows_the_usual_step_and_the_uplink() -> None:
+    hand = LearnerBench()
+    hand.now_ns += 500 * S  # The first step compiles.
+    for _ in range(5):
+        hand.now_ns += 36 * S
+        hand.step()
+    assert not hand.core.stop_cost.is_certain
+    model_bytes = sum(fragment.wire_bytes[PLAIN] for fragment in hand.core.fragments)
+    hand.feed(UploadDone(0, seq=1, moved_bytes=model_bytes, duration_ns=20 * S, left=True))
+    cost = hand.core.stop_cost
+    assert cost.is_certain
+    assert cost.needed_s == pytest.approx(2 * 36 + 20, rel=0.05)
+
+
 @given(st.lists(st.floats(0, 3600), min_size=1))
 def test_time_limit__covers_the_newest_measurement__without_much_excess(timeouts_s: list[float]) -> None:
     termination = Termination()
@@ -160,8 +175,12 @@ def test_stated_time_limit__wins_over_measurements(monkeypatch: pytest.MonkeyPat
 @pytest.mark.parametrize(
     ("step_s", "stated_s", "warning"),
     [
-        (37, None, "takes about 1 min 44 s, with steps of 37 s. Docker .* loses up to 14 min 48 s"),
-        (37, 30, "but --shutdown-timeout is 30 s, so each stop loses up to 14 min 48 s"),
+        (
+            37,
+            None,
+            "takes about 1 min 44 s, with steps of 37 s. A scheduler .* loses up to 14 min 48 s",
+        ),
+        (37, 30, "but ATOLL_SHUTDOWN_TIMEOUT is 30 s, so each stop loses up to 14 min 48 s"),
         (37, 120, None),
         (1, 40, None),
     ],

@@ -19,7 +19,7 @@ from atoll.learner.initial_weights import random_weights
 from atoll.learner.pytorch.backend import TorchBackend
 from atoll.learner.pytorch.checks.arguments import check_model
 from atoll.learner.pytorch.local_model import LocalModel
-from atoll.learner.ranks import network_probe, relay, remote_ranks
+from atoll.learner.ranks import network_probe, relay, remote_ranks, rendezvous
 from atoll.learner.ranks.follower import FollowerRank
 from atoll.learner.ranks.leader import LeaderRank
 from atoll.learner.ranks.messages import RankSocket
@@ -57,7 +57,7 @@ def count_traffic(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(RankSocket, "send_frame", frame)
     monkeypatch.setattr(RankSocket, "send_bytes", blocks)
     monkeypatch.setattr(remote_ranks, "PIECE_BYTES", 50)
-    monkeypatch.setattr(relay, "FAN_OUT", 2)
+    monkeypatch.setattr(rendezvous, "parents_of", partial(relay.parents_of, fan_out=2))
     monkeypatch.setattr(network_probe, "PROBE_BYTES_MAX", 0)
     monkeypatch.setenv("MASTER_ADDR", "127.0.0.1")
 

@@ -22,10 +22,13 @@ _UNTESTED_OPTIMIZER = """
 _UNTESTED_DDP = "fp4_param_gather use_megatron_fsdp"
 _UNTESTED_LAYERS = "qk_clip dynamic_context_parallel sequence_packing_scheduler"
 _UNTESTED_TRAINING = "rampup_batch_size step_batch_size_schedule iterations_to_skip"
-_UNTESTED_ARGUMENTS = """
-    use_torch_fsdp2 phase_transition_iterations train_full_dataset moe_use_upcycling non_persistent_ckpt_type
-"""
-UNTESTED = f"{_UNTESTED_OPTIMIZER} {_UNTESTED_DDP} {_UNTESTED_LAYERS} {_UNTESTED_TRAINING} {_UNTESTED_ARGUMENTS}"
+_UNTESTED_CHECKPOINTS = "non_persistent_ckpt_type"
+_UNTESTED_ARGUMENTS = "use_torch_fsdp2 phase_transition_iterations train_full_dataset moe_use_upcycling"
+"""These exist only on the command line, so a release that renames one goes unnoticed."""
+UNTESTED = (
+    f"{_UNTESTED_OPTIMIZER} {_UNTESTED_DDP} {_UNTESTED_LAYERS} {_UNTESTED_TRAINING} {_UNTESTED_CHECKPOINTS} "
+    f"{_UNTESTED_ARGUMENTS}"
+)
 """Modes that Atoll refuses, because they are not tested with it."""
 
 FIELDS = {
@@ -42,7 +45,7 @@ FIELDS = {
     ),
     "megatron.training.config.training_config:LoggerConfig": "tensorboard_dir wandb_exp_name",
     "megatron.training.config.training_config:CheckpointConfig": (
-        "load save finetune pretrained_checkpoint ckpt_step load_optim save_optim"
+        f"load save finetune pretrained_checkpoint ckpt_step load_optim save_optim {_UNTESTED_CHECKPOINTS}"
     ),
     "megatron.training.models.gpt:GPTModelConfig": f"transformer make_vocab_size_divisible_by {MODEL_SETTINGS}",
     "megatron.core.transformer:TransformerConfig": (

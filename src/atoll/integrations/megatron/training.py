@@ -62,7 +62,7 @@ def _untested_modes(config: Any, arguments: dict[str, Any], *, shares_data: bool
     args = get_args()
     layers = config.model.transformer
     optimizer = config.optimizer
-    parts = args, config.train, config.ddp, optimizer, layers
+    parts = args, config.train, config.ddp, config.checkpoint, optimizer, layers
     flags = {}
     for flag in UNTESTED.split():
         flags[f"--{flag.replace('_', '-')}"] = any(getattr(part, flag, None) for part in parts)

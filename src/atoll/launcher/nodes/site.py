@@ -52,7 +52,7 @@ def site_of(command: Sequence[str], environ: Mapping[str, str]) -> Site | None:
         return None
     options = _options_in_environment(environ) | _options_in_command(text)
     if "nnodes" not in options:
-        return _jax_site(environ) or _site_of_one_rank(environ)
+        return _jax_site(environ) or _site_of_one_rank(command, environ)
     backend = options.get("rdzv_backend", "static")
     node_count = FIXED_NODE_COUNT.fullmatch(options["nnodes"])
     address = _master_address(options, is_accelerate="accelerate" in text)
@@ -86,8 +86,10 @@ def _jax_site(environ: Mapping[str, str]) -> Site | None:
     return Site(hosts.nodes, hosts.coordinator, _head_port(hosts.port or DEFAULT_PORT), hosts.node_rank)
 
 
-def _site_of_one_rank(environ: Mapping[str, str]) -> Site | None:
+def _site_of_one_rank(command: Sequence[str], environ: Mapping[str, str]) -> Site | None:
     """Return the site of a command that is itself a rank, as with one Slurm task per GPU. It counts as a node."""
+    if LAUNCH.search(" ".join(command)) or os.path.basename(command[0]) == "deepspeed":
+        return None  # These start ranks of their own, and only inherit the variables.
     numbers = [environ.get(name, "") for name in ("WORLD_SIZE", "RANK", "MASTER_PORT")]
     if not all(map(str.isdecimal, numbers)) or not environ.get("MASTER_ADDR"):
         return None

@@ -5,14 +5,14 @@ from __future__ import annotations
 import math
 import time
 
-from atoll.common.script_events import ActivityReporter
+from atoll.common.script_events import ActivityReporter, has_launcher
 from atoll.common.units import duration
 from atoll.learner.machine.learner import LearnerMachine
 from atoll.learner.machine.shutdown import StopCost
 from atoll.learner.notes import note
 from atoll.learner.process.agent_client import AgentClient
 from atoll.learner.process.log_lines import ConnectionLog, ProblemLog, ProgressLog
-from atoll.learner.process.signals import SHUTDOWN_TIMEOUT_S
+from atoll.learner.process.signals import SHUTDOWN_TIMEOUT, SHUTDOWN_TIMEOUT_S
 
 ACTIVITY_EVERY_S = 0.5
 SHARD_NOTICE_S = 12.0
@@ -45,13 +45,14 @@ class LearnerLog:
         self._has_warned_of_stop = True
         need = f"a stop takes about {duration(cost.needed_s)}, with steps of {duration(cost.step_s)}"
         loss = f"loses up to {duration(cost.round_s)} of this site's training"
+        option = "--shutdown-timeout" if has_launcher() else SHUTDOWN_TIMEOUT
         if stated_timeout_s is None:
             note(
-                f"{need}. Docker kills a job after 10 s, and Kubernetes and Slurm after 30 s, which {loss}; give it "
-                "more notice, and state that with --shutdown-timeout"
+                f"{need}. A scheduler that kills the job sooner {loss}; Docker waits 10 s, and Kubernetes and Slurm "
+                f"30 s. Allow enough, and state it with {option}"
             )
         else:
-            note(f"{need}, but --shutdown-timeout is {duration(notice_s)}, so each stop {loss}; allow more if you can")
+            note(f"{need}, but {option} is {duration(notice_s)}, so each stop {loss}; allow more if you can")
 
     def report_activity_if_due(self, machine: LearnerMachine) -> None:
         """Call `report_activity`, at most twice a second."""

@@ -88,7 +88,8 @@ class Termination:
         """Seconds from SIGTERM to the deadline."""
         if self.stated_timeout_s is not None:
             return self.stated_timeout_s
-        least_s = PAUSE_TIMEOUT_S if has_launcher() else SHUTDOWN_TIMEOUT_S  # A launcher enforces the shorter one.
+        # Only the launcher can tell Ctrl-C from a preemption, after which it kills the script earlier.
+        least_s = PAUSE_TIMEOUT_S if has_launcher() else SHUTDOWN_TIMEOUT_S
         return max(least_s, self._measured_timeout_s)
 
     def _receive(self, number: int, frame: FrameType | None) -> None:

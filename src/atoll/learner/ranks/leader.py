@@ -45,7 +45,7 @@ from atoll.learner.ranks.model import RankModel
 from atoll.learner.ranks.rank_executor import Order, RankExecutor
 from atoll.learner.ranks.rendezvous import Connections, check_agreement, common_options
 from atoll.learner.ranks.replica_check import ReplicaCheck
-from atoll.learner.ranks.routes import BlockRoute, routes_of, sent_values
+from atoll.learner.ranks.routes import routes_of, sent_values
 from atoll.learner.ranks.union import assign_roles
 from atoll.learner.step_timers import Timers
 from atoll.method.weight_decay import StepDecay
@@ -165,17 +165,15 @@ class LeaderRank:
         self._connections.use_tree()
         self._group = RankGroup(self._connections.links)
         self._connections.open_route(routes[0])
-        self._round_values = self._count_round_values(routes)
+        count_values = partial(sent_values, routes, [role.blocks for role in self._roles], self._connections.machines)
+        self._plain_round_values = max(count_values(is_quantized=False).values())
+        self._quantized_round_values = max(count_values(is_quantized=True).values())
         return prepared
 
-    def _count_round_values(self, routes: Sequence[BlockRoute]) -> dict[bool, int]:
-        """Return the values that the busiest machine sends per round, by whether contributions are quantized."""
-        blocks = [role.blocks for role in self._roles]
-        count = partial(sent_values, routes, blocks, self._connections.machines)
-        return {is_quantized: max(count(is_quantized=is_quantized).values()) for is_quantized in (False, True)}
-
     def _add_site_network(self, report: Report) -> Report:
-        round_bytes = self._round_values[self._executor.is_quantized] * PAYLOAD_BYTES[self.settings.payload]
+        """Add the measured rate between this learner's machines, and what the busiest one sends per round."""
+        round_values = self._quantized_round_values if self._executor.is_quantized else self._plain_round_values
+        round_bytes = round_values * PAYLOAD_BYTES[self.settings.payload]
         return replace(report, site_network=SiteNetwork(self._connections.network_bytes_per_s, round_bytes))
 
     def _attach(self, connection: Connection, timers: Timers) -> GroupExecutor:
@@ -275,12 +273,13 @@ class LeaderRank:
 
 def total_of(batches: Sequence[RankBatch]) -> tuple[int, float | None]:
     """Return a step's tokens and mean loss over all ranks. A batch that several ranks share counts once."""
-    # This runs in every step for hundreds of ranks, so it avoids Python loops over them.
+    # All ranks wait for this in every step, and there may be hundreds.
     data_ranks = np.array([batch.data_rank for batch in batches])
     tokens = np.array([batch.tokens for batch in batches])
     batch_tokens = np.zeros(data_ranks.max() + 1, np.int64)
     np.maximum.at(batch_tokens, data_ranks, tokens)
-    has_loss = np.array([batch.loss is not None for batch in batches]) & (tokens > 0)  # In a pipeline, one stage has.
+    # In a pipeline, only the last stage has a loss.
+    has_loss = np.array([batch.loss is not None for batch in batches]) & (tokens > 0)
     if not has_loss.any():
         return int(batch_tokens.sum()), None
     losses = np.array([batch.loss or 0.0 for batch in batches])[has_loss]

@@ -26,7 +26,7 @@ REPORT_MISSING_S = 5.0
 EXIT_WAIT_S = 5.0
 
 
-def parents_of(machines: Sequence[str]) -> dict[int, int]:
+def parents_of(machines: Sequence[str], fan_out: int = FAN_OUT) -> dict[int, int]:
     """Return the parent of each rank but the first, given the machine of each rank."""
     first_ranks: dict[str, int] = {}
     for rank, machine in enumerate(machines):
@@ -34,7 +34,7 @@ def parents_of(machines: Sequence[str]) -> dict[int, int]:
     parents = {rank: first_ranks[machine] for rank, machine in enumerate(machines) if rank != first_ranks[machine]}
     heap = list(first_ranks.values())
     for index, rank in enumerate(heap[1:]):
-        parents[rank] = heap[index // FAN_OUT]
+        parents[rank] = heap[index // fan_out]
     return dict(sorted(parents.items()))
 
 

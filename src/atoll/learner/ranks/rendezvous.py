@@ -22,7 +22,7 @@ from atoll.learner.model_fragments import TransferBuffers
 from atoll.learner.ranks.blocks import Share
 from atoll.learner.ranks.listener import FAR_REMEDY, Listener, RankAddress, connect
 from atoll.learner.ranks.messages import RankSocket
-from atoll.learner.ranks.network_probe import answer_probes, measure_bytes_per_s
+from atoll.learner.ranks.network_probe import answer_probes, measure_bytes_per_s, receivers_of
 from atoll.learner.ranks.regions import Block
 from atoll.learner.ranks.relay import Relay, parents_of
 from atoll.learner.ranks.remote_ranks import RemoteBlocks, serve
@@ -143,10 +143,6 @@ class Connections:
             self._listener.open_to_all(first.key.host)
         return _gather(all_gather, RankInfo(machine, self._listener.key))
 
-    def _is_far(self, rank: int) -> bool:
-        """Return whether a rank is outside the machine of rank 0."""
-        return self.machines[rank] != self.machines[0]
-
     def _children(self) -> list[int]:
         return [child for child, parent in self._parents.items() if parent == self.rank]
 
@@ -155,11 +151,12 @@ class Connections:
             others = range(1, len(self._infos))
             self.links = dict(zip(others, self._listener.admit(others), strict=True))
         else:
-            self.links = {0: connect(self._infos[0].key, self.rank, 0, far=self._is_far(self.rank))}
+            is_far = self.machines[self.rank] != self.machines[0]
+            self.links = {0: connect(self._infos[0].key, self.rank, 0, far=is_far)}
 
     def _measure_network(self) -> None:
-        """Time a transfer from rank 0 to its children on other machines. Raises JoinError."""
-        receivers = [rank for rank, parent in self._parents.items() if parent == 0 and self._is_far(rank)]
+        """Time a transfer from rank 0 to other machines. Raises JoinError."""
+        receivers = receivers_of(self.machines)
         try:
             if self.rank in receivers:
                 answer_probes(self.links[0])

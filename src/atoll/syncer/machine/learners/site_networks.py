@@ -34,7 +34,7 @@ class SiteNetworks:
         elif needed_bytes_per_s > network.bytes_per_s and key not in self._slow:
             self._slow[key] = member
             cause = (
-                f"{name} falls behind the merges, because the network between its nodes carries "
+                f"{name} may miss merges, because the network between its nodes carries "
                 f"{format_mbit(network.bytes_per_s)} of the {format_mbit(needed_bytes_per_s)} that it needs"
             )
             self._ctx.set_problem(key, Problem(cause, REMEDY, kind=ProblemKind.SITE_NETWORK))
