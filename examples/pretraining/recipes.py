@@ -12,6 +12,7 @@ from torchtitan.components.data import ConcatThenSplitPackingConfig, GrainDataLo
 from torchtitan.components.data.dataset import DatasetMixConfig, SingleDatasetConfig, WeightedDataset
 from torchtitan.components.data.sources import HuggingFaceStreamingSource
 from torchtitan.components.data.text_datasets import TextProcessor
+from torchtitan.observability.profiler import Profiler
 from torchtitan_recipes.models.llama3 import llama3_8b
 from torchtitan_recipes.tests.models.llama3 import llama3_debugmodel
 
@@ -49,7 +50,7 @@ def large():
     config.dataloader = mix_of("parquet", documents_max=64)
     config.hf_assets_path = "tokenizer"
     config.checkpointer = CheckpointManager.Config(interval=500, keep_latest_k=2)
-    config.profiler.enable_profiling = False
+    config.profiler = Profiler.Config()  # without traces
     return config
 
 

@@ -68,7 +68,7 @@ def test_nodes_that_would_not_form_one_learner__start_nothing(
 def test_a_command_that_is_one_rank__is_a_node_of_its_site() -> None:
     environ = {"WORLD_SIZE": "16", "RANK": "9", "MASTER_ADDR": "h", "MASTER_PORT": "29500"}
     assert site_of(["python", "train.py"], environ) == Site(16, "h", 30500, 9)
-    for other in ({"WORLD_SIZE": "1"}, {"RANK": ""}, {"MASTER_ADDR": ""}):
+    for other in ({"WORLD_SIZE": "1"}, {"RANK": ""}, {"RANK": "16"}, {"MASTER_PORT": "99999"}, {"MASTER_ADDR": ""}):
         assert site_of(["python", "train.py"], environ | other) is None
     for starter in ("torchrun --standalone", "accelerate launch", "/bin/deepspeed"):
         assert site_of([*starter.split(), "train.py"], environ) is None

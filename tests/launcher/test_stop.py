@@ -120,6 +120,51 @@ def test_keeper__signals_the_wrapper_after_the_upload(start_python, tmp_path, en
     assert keeper.communicate(timeout=30)[0].splitlines() == ["uploaded", *last_lines]
 
 
+REJOINING_SCRIPT = """
+import pathlib, time
+from atoll.learner.process.signals import Termination
+for _ in range(2):
+    termination = Termination()
+    termination.watch()
+    pathlib.Path("ready").touch()
+    while termination.deadline_ns is None:
+        time.sleep(0.01)
+    termination.close()
+"""
+
+
+def test_keeper__also_signals_a_learner_that_joins_during_the_stop(start_python, tmp_path) -> None:
+    code = "import os, sys, atoll.launcher.keeper as k; sys.exit(k.main(os.pipe()[0], 60, sys.argv[1:]))"
+    environ = {EVENTS_FILE: str(tmp_path / "events")}
+    keeper = start_python("-c", code, sys.executable, "-c", REJOINING_SCRIPT, **environ)
+    wait_for((tmp_path / "ready").exists, "the script", of=keeper)
+    keeper.terminate()
+    assert keeper.wait(30) == 0
+
+
+SAVING_SCRIPT = """
+import pathlib, signal, sys, time, torch, atoll
+model = torch.nn.Linear(2, 2)
+with atoll.join(model, torch.optim.SGD(model.parameters()), steps=2) as learner:
+    while learner.step(1):
+        model.bias.data += 0.01
+signal.signal(signal.SIGTERM, lambda *_: sys.exit(pathlib.Path("signaled").touch()))
+pathlib.Path("saving").touch()
+time.sleep(99)
+"""
+
+
+@pytest.mark.slow
+def test_sigterm__after_the_run__reaches_a_script_that_is_saving(start_atoll, tmp_path: Path) -> None:
+    (tmp_path / "saving.py").write_text(SAVING_SCRIPT)
+    launcher = start_atoll("run", "--run", "run", "--shutdown-timeout", "60", "saving.py")
+    wait_for((tmp_path / "saving").exists, "the end of the loop", of=launcher)
+    wait_for((tmp_path / "run/summary.json").exists, "the end of the run", of=launcher)
+    launcher.terminate()
+    launcher.communicate(timeout=50)
+    assert (tmp_path / "signaled").exists()
+
+
 def test_keeper__signals_no_process_that_is_not_below_it(start_python, tmp_path) -> None:
     stranger = start_python("-c", "import time; time.sleep(99)")
     append_event(tmp_path / "events", HandlesSigterm(stranger.pid, 99))

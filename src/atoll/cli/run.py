@@ -79,6 +79,8 @@ def check_nodes(command: Sequence[str], learners: int) -> None:
     if site is None:
         return
     learner = f"a learner on {site.nodes} nodes"
+    if os.environ.get("WORLD_SIZE") == str(site.nodes):
+        learner += " (as WORLD_SIZE says)"
     if not os.environ.get(JOIN):  # each node would start a run of its own
         raise ConfigError(
             f"{learner} cannot start a run; run `atoll syncer`, and set {JOIN} to its ticket on all nodes"

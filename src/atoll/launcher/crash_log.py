@@ -32,7 +32,8 @@ NO_FILES = re.compile(
 )
 """Errors of an unmounted disk. Without files, Hugging Face's streams raise StopIteration, and Megatron asserts."""
 ECHO = re.compile(
-    r"subprocess\.CalledProcessError|atoll\.errors\.RankError|(?<!\[Errno 104\] )Connection (closed|reset) by peer"
+    r"subprocess\.CalledProcessError|atoll\.errors\.RankError|site_link\.frames\.LinkLostError"
+    r"|(?<!\[Errno 104\] )Connection (closed|reset) by peer"
 )
 """Errors that only repeat the failure of a child process or of another rank, without its cause."""
 KILLED_RANK = re.compile(r"traceback : Signal \d+ \((\w+)\)")

@@ -150,10 +150,18 @@ class Learners:
     def __init__(self) -> None:
         self.timeouts_s: dict[int, float] = {}
         """Seconds that each may need, by PID."""
+        self._new: set[int] = set()
         self._read_bytes = 0
 
-    def update(self) -> None:
-        """Read the new events."""
+    def take_new(self) -> set[int]:
+        """Read the new events, and return the learners that have begun since the last call."""
+        self._read()
+        new = self._new & self.timeouts_s.keys()
+        self._new = set()
+        # The file may also list processes that have ended, or the PIDs within a container.
+        return new.intersection(descendants(os.getpid())) if new else new
+
+    def _read(self) -> None:
         with contextlib.suppress(OSError), open(os.environ.get(EVENTS_FILE, ""), "rb") as file:
             file.seek(self._read_bytes)
             for line in file:
@@ -167,6 +175,8 @@ class Learners:
         except ValueError:  # A full disk can tear a line.
             return
         if event["type"] == "HandlesSigterm":
+            if event["pid"] not in self.timeouts_s:
+                self._new.add(event["pid"])
             self.timeouts_s[event["pid"]] = event["timeout_s"]
         elif event["type"] == "ReleasedSigterm":
             self.timeouts_s.pop(event["pid"], None)
@@ -206,27 +216,30 @@ class GracefulShutdown:
             self._send(self._command, number)
 
     def _begin(self, number: int) -> None:
-        self._learners.update()
-        # The file may also list processes that have ended, or the PIDs within a container.
-        learners = self._learners.timeouts_s.keys() & descendants(os.getpid())
+        learners = self._learners.take_new()
         timeout_s = max([self._grace_s, *(self._learners.timeouts_s[pid] for pid in learners)])
         self.deadline_s = time.monotonic() + min(timeout_s, self._longest_s)
         if number == signal.SIGTERM and self._command not in learners:
             self._uploading = learners
-            self._signaled |= learners
-            for pid in learners:
-                send_signal(pid, number)
+            self._terminate(learners)
 
     def advance(self) -> None:
         """Signal the command once its learners have uploaded their work, have ended, or are overdue."""
-        if not self.holds_signal or self.deadline_s is None:
+        if self.deadline_s is None:
             return
-        self._learners.update()
+        self._terminate(self._learners.take_new())  # A loop in the script or in its wrapper has started another.
+        if not self.holds_signal:
+            return
         self._uploading = {pid for pid in self._uploading if pid in self._learners.timeouts_s and is_alive(pid)}
         if time.monotonic() >= self.deadline_s:
             self._uploading.clear()
         if not self.holds_signal:
             self._send(self._command, signal.SIGTERM)
+
+    def _terminate(self, learners: set[int]) -> None:
+        self._signaled |= learners
+        for pid in learners:
+            send_signal(pid, signal.SIGTERM)
 
     def _send(self, pid: int, number: int) -> None:
         """Signal a process. A shell does not pass signals on, so its children get them too."""
@@ -278,8 +291,7 @@ def main(pipe: int, grace_s: float, command: list[str]) -> int:
         shutdown.advance()
         if kill_at_s is not None and time.monotonic() >= kill_at_s:
             send_signal(child, signal.SIGKILL)
-        is_timed = shutdown.holds_signal or kill_at_s is not None
-        readable, _, _ = select.select(watched, [], [], UPLOAD_POLL_S if is_timed else None)
+        readable, _, _ = select.select(watched, [], [], None if shutdown.deadline_s is None else UPLOAD_POLL_S)
         if signal_pipe in readable:
             os.read(signal_pipe, 4096)
         if pipe in readable:  # The launcher is gone.

@@ -320,19 +320,23 @@ class LocalRun:
 
     def _wait_for_scripts_after_run(self) -> None:
         """Let scripts evaluate and save for as long as they need, and record those that have failed."""
-        self._wait_for([script.child for script in self.scripts], time.monotonic() + self.shutdown_timeout_s)
+        self._wait_until_signal([script.child for script in self.scripts], time.monotonic() + self.shutdown_timeout_s)
         latecomers = self._kill_latecomers()
         finishing = [script.child for script in self.scripts if script not in latecomers] + self.helpers
         running_names = [child.name for child in finishing if child.is_running]
         if running_names:
             self.show(f"the run is over; waiting for the end of {', '.join(running_names)} (Ctrl-C ends them)")
-        self._wait_for(finishing, math.inf)
+        self._wait_until_signal(finishing, math.inf)
+        interrupted = [child for child in finishing if child.is_running]
+        for child in interrupted:
+            child.signal(signal.SIGTERM)
+        self._wait_for(interrupted, time.monotonic() + self.shutdown_timeout_s)
         # The run has survived the loss of these learners, so they do not make it fail.
         killed_during_run = [
             script.child for script in self.scripts if script.child.was_killed and not script.record.is_run_over
         ]
         for child in finishing:
-            if child.is_running:
+            if child in interrupted:
                 self.failures[child.name] = f"{child.name} was interrupted; see {child.log}"
             elif child.exit_status != EXIT_OVER and child not in killed_during_run:
                 self.failures[child.name] = child.failure_text(child.how_it_ended())
@@ -359,7 +363,11 @@ class LocalRun:
             self.show(f"leaving: {upload}; Ctrl-C skips this")
         for script in self.scripts:
             script.child.signal(signal.SIGTERM)
-        self._wait_while(self._is_uploading, time.monotonic() + timeout_s)
+        deadline_s = time.monotonic() + timeout_s
+        self._wait_while(self._is_uploading, deadline_s)
+        late_names = [script.child.name for script in self.scripts if script.child.is_running]
+        if late_names and time.monotonic() >= deadline_s:
+            self.show(f"{', '.join(late_names)} did not exit in time; to allow more, raise --shutdown-timeout")
         if self.syncer is not None:
             self._end_syncer(self.syncer)
         return exit_status
@@ -383,6 +391,10 @@ class LocalRun:
 
     def _wait_for(self, children: list[Child], deadline_s: float) -> None:
         self._wait_while(lambda: any(child.is_running for child in children), deadline_s)
+
+    def _wait_until_signal(self, children: list[Child], deadline_s: float) -> None:
+        """Like `_wait_for`, but an earlier signal ends the wait too."""
+        self._wait_while(lambda: not self._signals.count and any(child.is_running for child in children), deadline_s)
 
     def _wait_while(self, condition: Callable[[], bool], deadline_s: float) -> None:
         """Wait until the condition is false, the deadline has passed, or another Ctrl-C skips the wait."""

@@ -15,6 +15,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from atoll.common.script_events import EVENTS_FILE
 from atoll.errors import ConfigError
 from atoll.learner.machine.events import Capture, Captured, Divert, End, ShutdownRequested, UpdateApplied
 from atoll.learner.machine.shutdown import StopCost
@@ -129,6 +130,19 @@ def test_the_handler_of_the_script__is_called__and_back_in_place_after_the_end(h
     assert signal.getsignal(signal.SIGTERM) is own
 
 
+def test_the_wrappers_sigterm__is_ignored_only_until_the_deadline(handler: list[int], monkeypatch, tmp_path) -> None:
+    monkeypatch.setenv(EVENTS_FILE, str(tmp_path / "events"))
+    termination = Termination()
+    termination.watch()
+    signal.raise_signal(signal.SIGTERM)
+    termination.close()
+    signal.raise_signal(signal.SIGTERM)
+    assert len(handler) == 1
+    termination.request(0)
+    signal.raise_signal(signal.SIGTERM)
+    assert len(handler) == 2
+
+
 def test_an_ignored_sigterm__stays_ignored(handler: list[int]) -> None:
     signal.signal(signal.SIGTERM, signal.SIG_IGN)
     termination = Termination()
@@ -147,9 +161,9 @@ def test_the_time_of_a_stop__follows_the_usual_step_and_the_uplink() -> None:
     hand = LearnerBench()
     hand.now_ns += 500 * S  # The first step compiles.
     for _ in range(5):
+        assert not hand.core.stop_cost.is_certain
         hand.now_ns += 36 * S
         hand.step()
-    assert not hand.core.stop_cost.is_certain
     model_bytes = sum(fragment.wire_bytes[PLAIN] for fragment in hand.core.fragments)
     hand.feed(UploadDone(0, seq=1, moved_bytes=model_bytes, duration_ns=20 * S, left=True))
     cost = hand.core.stop_cost

@@ -94,7 +94,9 @@ def _site_of_one_rank(command: Sequence[str], environ: Mapping[str, str]) -> Sit
     if not all(map(str.isdecimal, numbers)) or not environ.get("MASTER_ADDR"):
         return None
     ranks, rank, port = map(int, numbers)
-    return Site(ranks, environ["MASTER_ADDR"], _head_port(port), rank) if ranks > 1 else None
+    if ranks < 2 or rank >= ranks or port >= 2**16:
+        return None
+    return Site(ranks, environ["MASTER_ADDR"], _head_port(port), rank)
 
 
 def _head_port(master_port: int) -> int:

@@ -270,12 +270,11 @@ class LearnerMachine:
     def stop_cost(self) -> StopCost:
         """How long a stop would take now."""
         recent_ns = self._clock.recent_ns
-        upload_s = self._link.model_upload_s
         return StopCost(
             step_s=median_low(recent_ns or [0]) / 1e9,
-            upload_s=upload_s or 0.0,
+            upload_s=self._link.model_upload_s,
             round_s=self._forecast.round_ns / 1e9,
-            is_certain=len(recent_ns) == RECENT_STEPS and upload_s is not None,
+            is_certain=len(recent_ns) == RECENT_STEPS,
         )
 
     def must_save(self, now_ns: int, *, script_ended: bool = False) -> bool:

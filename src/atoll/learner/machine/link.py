@@ -70,10 +70,10 @@ class LinkEstimate:
             self.bits = self._fit.upload_bits(link, round_ns)
 
     @property
-    def model_upload_s(self) -> float | None:
-        """Seconds that an upload of all fragments takes; None until an upload was measured."""
+    def model_upload_s(self) -> float:
+        """Seconds that an upload of all fragments takes; 0 until an upload was measured."""
         if not self.up.bytes_per_s:
-            return None
+            return 0.0
         size_ratio = 1.0 if self.bits == PLAIN else self.up.ppm / MILLION
         return size_ratio * self._fit.upload_bytes[self.bits] / self.up.bytes_per_s
 

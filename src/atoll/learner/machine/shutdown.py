@@ -23,7 +23,7 @@ class StopCost(NamedTuple):
     round_s: float
     """A stop that is cut short loses up to this much training."""
     is_certain: bool
-    """Whether the link is measured, and so are enough steps that one with a compilation does not count."""
+    """Whether enough steps are timed that one with a compilation does not count."""
 
     @property
     def needed_s(self) -> float:

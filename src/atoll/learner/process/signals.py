@@ -95,8 +95,7 @@ class Termination:
     def _receive(self, number: int, frame: FrameType | None) -> None:
         """Set the deadline at the first SIGTERM, and call the script's own handler."""
         if os.getpid() != self._pid:  # This process is a forked data loader worker.
-            signal.signal(number, self._previous)
-            os.kill(os.getpid(), number)
+            self._hand_back(number)
             return
         if self.deadline_ns is None:
             self.request(self.timeout_s)
@@ -127,8 +126,13 @@ class Termination:
             report_event(ReleasedSigterm(self._pid))
 
     def _ignore_repeat(self, number: int, frame: FrameType | None) -> None:
-        if os.getpid() != self._pid:
-            self._receive(number, frame)
+        if os.getpid() != self._pid or not self.left_s:
+            self._hand_back(number)
+
+    def _hand_back(self, number: int) -> None:
+        """Let the script's own handler, or else the default one, take this signal and all later ones."""
+        signal.signal(number, self._previous)
+        signal.raise_signal(number)
 
 
 def _kill() -> None:
