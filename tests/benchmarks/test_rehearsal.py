@@ -7,6 +7,8 @@ from dataclasses import replace
 
 import pytest
 
+from atoll.learner.ranks.routes import busiest_values, routes_of
+from atoll.learner.ranks.union import assign_roles
 from atoll.protocol.link_fit import LinkFit
 from atoll.protocol.messages import LinkSpeed
 from atoll.storage.tape.records import ProblemsLine
@@ -37,6 +39,14 @@ def test_hsdp__first_node_sends_one_copy__and_no_other_more_than_two(ranks: int)
     assert (first, max(others), site.copies_sent(quantized=True)[0]) == (1, 2, 2)
     assert first + sum(others) == ranks // 8 - 1, "each of the other nodes receives one copy"
     assert (sockets[0], max(sockets[1:])) == (0, 3)
+
+
+@pytest.mark.parametrize(("split", "copies"), [("FSDP2", 3), ("HSDP", 4)])
+def test_the_busiest_node__moves_as_many_copies_as_the_guide_assumes(split: str, copies: int) -> None:
+    blocks = [role.blocks for role in assign_roles(holdings_of(MODELS["1B"], split, 128))]
+    machines = [str(rank // 8) for rank in range(128)]
+    values = busiest_values(routes_of(blocks, machines), blocks, machines, is_quantized=True)
+    assert values == pytest.approx(copies * sum(spec.size for spec in tensors_of(MODELS["1B"])), rel=0.07)
 
 
 @pytest.mark.parametrize("split", ["FSDP2", "pipeline"])

@@ -115,11 +115,25 @@ def test_torchtitan__with_other_parallelism__ends_with_the_merged_model(degree: 
         assert {name for name in merged if not torch.equal(saved[name], merged[name])} == set()
 
 
-@pytest.mark.parametrize("name", [pytest.param(name, marks=heavy) for name in ("megatron", "maxtext")])
+damped_on_gpus = pytest.mark.xfail(
+    strict=True,
+    raises=pytest.RaisesExc(AssertionError, match="the losses differ"),
+    reason="with background copies, updates take over two steps, and so are damped even for a lone site",
+)
+
+
+@pytest.mark.parametrize(
+    ("name", "copies"),
+    [
+        pytest.param("megatron", "plain", marks=heavy),
+        pytest.param("megatron", "auto", marks=[*heavy, damped_on_gpus]),
+        pytest.param("maxtext", "auto", marks=heavy),
+    ],
+)
 def test_one_site_with_plain_averaging__has_the_losses_of_the_program_alone__which_loads_its_export(
-    name: str, tmp_path: Path
+    name: str, copies: str, tmp_path: Path
 ) -> None:
-    with lab_of(name, tmp_path, steps=96) as lab:
+    with lab_of(name, tmp_path, steps=96, ATOLL_COPIES=copies) as lab:
         lab.finish(lab.start(*lab.command()))
         (tmp_path / "outputs").rename(tmp_path / "outputs alone")
         lab.set_pace(0.2)  # an update that is many steps late would be damped
@@ -127,7 +141,7 @@ def test_one_site_with_plain_averaging__has_the_losses_of_the_program_alone__whi
         lab.finish(run := lab.atoll("run", "--run", "run", *options, "--", *lab.command()))
         alone, attached = ([each["loss"] for each in lab.events("batch", f"{site}.0")] for site in ("alone", "l1"))
         print(f"{name}: the last losses are {alone[-1]:.4f} alone, and {attached[len(alone) - 1]:.4f} attached")
-        assert attached[: len(alone)] == pytest.approx(alone, rel=0.01)
+        assert attached[: len(alone)] == pytest.approx(alone, rel=0.01), "the losses differ"
         assert alone[-1] < alone[0] / 2
 
         assert "programs.md#use-the-model" in lab.output_of(run)

@@ -7,6 +7,7 @@ import json
 import os
 import shutil
 import signal
+import subprocess
 import sys
 from collections import Counter
 from pathlib import Path
@@ -16,13 +17,12 @@ import pytest
 import torch
 from safetensors.torch import load_file
 from tokenizers import Tokenizer, models, pre_tokenizers
-from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
 
 from atoll.cli.rollback import checkpoints_of
 from atoll.launcher.environment import HOOK
 from atoll.testing.ports import free_port
 from atoll.testing.waiting import wait_for
-from tests.support.fake_gpu import gpu_environ
+from tests.support.fake_gpu import CUDA_TORCH, gpu_environ
 from tests.support.launched_runs import merges
 from tests.support.programs import PROGRAMS, skip_unless_installed
 
@@ -72,6 +72,14 @@ def rows_of(folder: Path) -> list[tuple[int, int]]:
     return [tuple(row) for step in steps_of(folder) for row in step["rows"]]
 
 
+def newest_checkpoint(folder: Path) -> dict[str, torch.Tensor]:
+    """Load a site's newest checkpoint, converted by the PyTorch version that wrote it."""
+    newest = max(folder.glob("checkpoint/*/step-*"), key=lambda path: int(path.name[5:]))
+    converter = sys.executable, "-m", "torch.distributed.checkpoint.format_utils", "dcp_to_torch"
+    subprocess.run([*converter, newest, folder / "saved.pt"], env={"PYTHONPATH": str(CUDA_TORCH)}, check=True)
+    return torch.load(folder / "saved.pt", map_location="cpu")
+
+
 def output_of(process) -> str:
     output = process.communicate(timeout=600)[0]
     assert process.returncode == 0, output
@@ -97,9 +105,7 @@ def test_two_learners_with_two_ranks__train_one_model_through_a_kill(titan, tmp_
     assert len(set(rows := rows_of(tmp_path))) > 0.85 * len(rows), "only the interrupted leases repeat"
     merged = load_file(tmp_path / "run/model/model.safetensors")
     for name in ("l1", "l2"):
-        newest = max(tmp_path.glob(f"outputs/{name}/checkpoint/*/step-*"), key=lambda path: int(path.name[5:]))
-        dcp_to_torch_save(newest, tmp_path / "saved.pt")
-        saved = torch.load(tmp_path / "saved.pt")
+        saved = newest_checkpoint(tmp_path / "outputs" / name)
         assert torch.equal(saved["lm_head.weight"].bfloat16(), merged["lm_head.weight"].bfloat16())
 
 
@@ -140,9 +146,7 @@ def test_hsdp_on_two_nodes__trains_beside_another_site__through_the_replacement_
     assert start_atoll("stop", "run").wait(200) == 0
     for process in (first, second, other):
         output_of(process)
-    newest = max(tmp_path.glob("outputs/paris/checkpoint/*/step-*"), key=lambda path: int(path.name[5:]))
-    dcp_to_torch_save(newest, tmp_path / "saved.pt")
-    saved = torch.load(tmp_path / "saved.pt")
+    saved = newest_checkpoint(tmp_path / "outputs/paris")
     final = load_file(run / "model/model.safetensors")
     assert torch.equal(saved["lm_head.weight"].bfloat16(), final["lm_head.weight"].bfloat16())
 

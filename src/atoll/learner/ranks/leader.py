@@ -45,7 +45,7 @@ from atoll.learner.ranks.model import RankModel
 from atoll.learner.ranks.rank_executor import Order, RankExecutor
 from atoll.learner.ranks.rendezvous import Connections, check_agreement, common_options
 from atoll.learner.ranks.replica_check import ReplicaCheck
-from atoll.learner.ranks.routes import routes_of, sent_values
+from atoll.learner.ranks.routes import busiest_values, routes_of
 from atoll.learner.ranks.union import assign_roles
 from atoll.learner.step_timers import Timers
 from atoll.method.weight_decay import StepDecay
@@ -165,13 +165,15 @@ class LeaderRank:
         self._connections.use_tree()
         self._group = RankGroup(self._connections.links)
         self._connections.open_route(routes[0])
-        count_values = partial(sent_values, routes, [role.blocks for role in self._roles], self._connections.machines)
-        self._plain_round_values = max(count_values(is_quantized=False).values())
-        self._quantized_round_values = max(count_values(is_quantized=True).values())
+        count_values = partial(
+            busiest_values, routes, [role.blocks for role in self._roles], self._connections.machines
+        )
+        self._plain_round_values = count_values(is_quantized=False)
+        self._quantized_round_values = count_values(is_quantized=True)
         return prepared
 
     def _add_site_network(self, report: Report) -> Report:
-        """Add the measured rate between this learner's machines, and what the busiest one sends per round."""
+        """Add the measured rate between this learner's machines, and what the busiest one moves per round."""
         round_values = self._quantized_round_values if self._executor.is_quantized else self._plain_round_values
         round_bytes = round_values * PAYLOAD_BYTES[self.settings.payload]
         return replace(report, site_network=SiteNetwork(self._connections.network_bytes_per_s, round_bytes))

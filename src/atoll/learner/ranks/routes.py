@@ -60,6 +60,20 @@ def sent_values(
     return values
 
 
+def busiest_values(
+    routes: Sequence[BlockRoute], blocks: Sequence[tuple[Block, ...]], machines: Sequence[str], *, is_quantized: bool
+) -> int:
+    """Return the values that the busiest machine moves per round, one after another.
+
+    Each rank has one transfer thread, so the first machine receives uploads only while it sends no update.
+    """
+    values = sent_values(routes, blocks, machines, is_quantized=is_quantized)
+    for own, machine in zip(blocks, machines, strict=True):
+        if machine != machines[0] and any(block.uploads for block in own):
+            values[machines[0]] += sum(block.region.size for block in own)
+    return max(values.values())
+
+
 def _remote_replicas(blocks: Sequence[tuple[Block, ...]], machines: Sequence[str]) -> list[list[int]]:
     """Group the ranks outside the agent's machine by the blocks that they hold."""
     groups: dict[Hashable, list[int]] = defaultdict(list)
