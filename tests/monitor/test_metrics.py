@@ -2,21 +2,26 @@
 
 from __future__ import annotations
 
+import io
 import json
 import re
 import shutil
 import subprocess
 import urllib.parse
 import urllib.request
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import pytest
 from prometheus_client import generate_latest
 from prometheus_client.parser import text_string_to_metric_families
+from rich.console import Console
 
 from atoll.cli.main import main
 from atoll.errors import RunError
+from atoll.monitor.analysis.status import status
+from atoll.monitor.display.live_view import draw
 from atoll.monitor.display.metrics import MetricsPages, RunCollector
 from atoll.monitor.view import run_view
 from atoll.monitor.view.run_view import RunView
@@ -42,7 +47,7 @@ def samples_of(text: bytes) -> Samples:
     found = {}
     for family in text_string_to_metric_families(text.decode()):
         for sample in family.samples:
-            assert sample.labels.keys() <= {"learner", "fragment", "kind", "severity"}
+            assert sample.labels.keys() <= {"learner", "fragment", "kind", "severity", "stage"}
             found[sample.name, " ".join(sample.labels.values())] = sample.value
     return found
 
@@ -90,6 +95,21 @@ def test_a_learner_that_is_gone__takes_no_part() -> None:
     now = samples_of(generate_latest(RunCollector(view)))
     assert [labels for name, labels in now if name == "atoll_problems"] == ["absent l1 critical"]
     assert [now["atoll_learner_ready", name] for name in ("l0", "l1", "l2")] == [1, 0, 1]
+
+
+def test_a_slow_downlink__shows_in_the_status_and_the_metrics() -> None:
+    fast, slow = equal(2)
+    simulated = World(seed=0, learners=[fast, replace(slow, down_bytes_per_s=500_000)], steps=120)
+    simulated.run()
+    view = RunView()
+    for record in tape_of(simulated):
+        view.feed(record)
+    samples = samples_of(generate_latest(RunCollector(view)))
+    downloads = [samples["atoll_learner_delay_steps", f"{spec.name} download"] for spec in (fast, slow)]
+    assert downloads == pytest.approx([0, 2], abs=0.3)
+    console = Console(width=80, record=True, file=io.StringIO())
+    console.print(draw(status(view), width=80))
+    assert re.search(rf"download.*\n.*\n{slow.name}( +[\d.]+){{4}} +{downloads[1]:.1f} ", console.export_text())
 
 
 def test_examples__name_only_metrics_that_exist() -> None:

@@ -51,6 +51,8 @@ class UpdateArrived:
     """Whether the update is in fp32, whatever the run's payload format."""
     bytes_per_s: float = 0.0
     """Rate of the downlink, or 0 if it is unknown."""
+    at_ns: int = 0
+    """Monotonic time of its arrival."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,6 +65,8 @@ class UploadDone:
     duration_ns: int
     left: bool
     """Whether the upload no longer occupies the uplink: all bytes have left, or the syncer has no memory for them."""
+    at_ns: int = 0
+    """Monotonic time of its end."""
 
 
 AgentMessage = MessageReceived | StreamLost | UpdateArrived | UploadDone

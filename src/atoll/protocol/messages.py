@@ -198,10 +198,28 @@ class SiteNetwork(NamedTuple):
     bytes_per_s: Count = 0
     """The rate that the learner measured when it joined."""
     round_bytes: Count = 0
-    """Bytes that its busiest machine sends to the others if it takes part in every merge of a round."""
+    """Bytes that its busiest machine exchanges with the others if it takes part in every merge of a round."""
 
 
 NO_SITE_NETWORK = SiteNetwork()
+StageSteps = Annotated[float, Meta(ge=0, le=STEPS_MAX)]
+
+
+class Delay(NamedTuple):
+    """[copy_out, upload, merge, download, copy_in]: the steps from a capture until its update is in the model."""
+
+    copy_out: StageSteps
+    """From the model to the agent, until the contribution is announced."""
+    upload: StageSteps
+    merge: StageSteps
+    """The wait for the slot and for other learners' uploads, and the merge itself."""
+    download: StageSteps
+    copy_in: StageSteps
+    """From the agent to the model, including the waits for step boundaries."""
+
+    @property
+    def steps(self) -> float:
+        return sum(self)
 
 
 @dataclass(frozen=True, slots=True)
@@ -315,6 +333,8 @@ class Report:
     hyperparameters: Annotated[tuple[GroupValues, ...], Meta(max_length=GROUPS_MAX)] = ()
     """The script's own values, before any translation: for each group of parameters, its name and its values."""
     site_network: SiteNetwork = NO_SITE_NETWORK
+    delay: Delay | None = None
+    """Mean over the contributions since the previous value. It is sent about once per round."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -97,7 +97,14 @@ class DownloadQueue:
             self._queued[event.fragment] = queued
         self._delivered[event.fragment] = event.version
         arrived = UpdateArrived(
-            event.fragment, event.version, event.slot, event.inbox, event.merged, download.exact, event.bytes_per_s
+            event.fragment,
+            event.version,
+            event.slot,
+            event.inbox,
+            event.merged,
+            download.exact,
+            event.bytes_per_s,
+            now_ns,
         )
         self._emit(ToLearner(arrived))
 

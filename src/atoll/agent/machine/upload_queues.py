@@ -346,7 +346,8 @@ class UploadQueues:
             del self._progress[key]
             if progress.moved_bytes:
                 self.upload_ns = duration_ns
-        self._emit(ToLearner(UploadDone(key.fragment, key.seq, progress.moved_bytes, duration_ns, left=is_part_done)))
+        done = UploadDone(key.fragment, key.seq, progress.moved_bytes, duration_ns, left=is_part_done, at_ns=now_ns)
+        self._emit(ToLearner(done))
         progress.moved_bytes = 0
         progress.begun_ns = None
 

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 import numpy as np
 
 from atoll.learner.machine.capture import FragmentView
+from atoll.learner.machine.delay import StageTimes
 from atoll.learner.machine.events import ApplyMode
 from atoll.learner.machine.ledger import FragmentLedger
 from atoll.method.weight_decay import StepDecay
@@ -24,6 +25,7 @@ class Unsettled:
     """
 
     announce: Announce
+    times: StageTimes
     is_probe: bool = False
     """Whether it was sent only to measure the link. If it misses its slot, the margins do not grow."""
     is_uploaded: bool = False
@@ -123,7 +125,7 @@ class LearnerFragment:
         """Return whether the update is newer than the anchor."""
         return self.anchor is None or update.version > self.anchor
 
-    def contains_unsettled(self, update: UpdateArrived, generation: int) -> bool:
+    def contains_unsettled(self, update: UpdateArrived | UpdateReady, generation: int) -> bool:
         """Return whether the update contains the unsettled contribution of the session with this generation."""
         if self.unsettled is None:
             return False
@@ -139,10 +141,10 @@ class LearnerFragment:
         elif self.unsettled is not None and update.slot >= self.unsettled.slot:
             self.unsettled.is_passed_over = True
 
-    def record_capture(self, announce: Announce, *, is_probe: bool) -> None:
+    def record_capture(self, announce: Announce, now_ns: int, *, is_probe: bool) -> None:
         """Remember a contribution that is on its way to the syncer."""
         assert self.unsettled is None, "one contribution per fragment is unsettled (R6)"
-        self.unsettled = Unsettled(announce, is_probe)
+        self.unsettled = Unsettled(announce, StageTimes(captured_ns=now_ns), is_probe)
         self.last_target_slot = announce.slot
 
     def record_rejection(self, slot: int, *, was_missed: bool) -> None:

@@ -7,13 +7,14 @@ from __future__ import annotations
 
 from collections.abc import Callable, Container
 
+from atoll.learner.machine.delay import DelayMeter
 from atoll.learner.machine.events import KEPT_SHARE, ApplyMode, ApplyUpdate, Free, LearnerAction, Revert
 from atoll.learner.machine.fragment_state import LearnerFragment, PendingUpdate
 from atoll.learner.machine.outgoing import OutgoingContributions
 from atoll.learner.machine.slot_forecast import Forecast
 from atoll.protocol.agent_messages import UpdateArrived
 from atoll.protocol.config import RunConfig
-from atoll.protocol.messages import Outcome
+from atoll.protocol.messages import Outcome, UpdateReady
 from atoll.protocol.reasons import OutcomeKind
 
 DAMPED_FROM = 1 / 8
@@ -46,6 +47,15 @@ class IncomingUpdates:
         self._act = act
         self._async_copies = async_copies
         self._outcomes: list[Outcome] = []
+        self.delays = DelayMeter(len(fragments))
+
+    def note_announced(self, update: UpdateReady, received_ns: int) -> None:
+        """Record that an update is ready at the syncer."""
+        fragment = self._fragments[update.fragment]
+        fragment.note_announced(update)
+        unsettled = fragment.unsettled
+        if unsettled and not unsettled.times.merged_ns and fragment.contains_unsettled(update, self._generation):
+            unsettled.times.merged_ns = received_ns
 
     def receive(self, update: UpdateArrived) -> None:
         """Keep only the newest downloaded update of a fragment."""
@@ -134,7 +144,7 @@ class IncomingUpdates:
         fragment.applying = PendingUpdate(update, mode, has_own_work)
         self._act(ApplyUpdate(update.fragment, update.version, update.inbox, mode, has_own_work, update.exact))
         if not self._async_copies:
-            self.on_applied(update.fragment)
+            self.on_applied(update.fragment, now_ns)
 
     def _choose_mode(self, fragment: LearnerFragment, *, is_first: bool, has_own_work: bool) -> ApplyMode:
         if is_first:
@@ -157,7 +167,7 @@ class IncomingUpdates:
         is_late = later_steps > self._config.overlap
         return is_late and DAMPED_FROM * sent_steps <= later_steps <= DAMPED_TO * sent_steps
 
-    def on_applied(self, index: int) -> None:
+    def on_applied(self, index: int, now_ns: int) -> None:
         """Record that a fragment's update is in the model, and is its anchor now."""
         fragment = self._fragments[index]
         applied = fragment.applying
@@ -167,6 +177,8 @@ class IncomingUpdates:
         if applied.mode is ApplyMode.ADOPT:
             fragment.anchor = applied.update.version
             return
+        if applied.has_own_work:
+            self._measure_delay(fragment, applied.update, now_ns)
         overwrite = applied.mode is ApplyMode.OVERWRITE
         fragment.ledger.count_update(contains_in_flight=applied.has_own_work, overwrite=overwrite)
         fragment.ledger.local_decay *= KEPT_SHARE.get(applied.mode, 0.0)
@@ -174,3 +186,9 @@ class IncomingUpdates:
         if applied.has_own_work:
             self._forecast.record_outcome()
             self._forecast.narrow_margins()
+
+    def _measure_delay(self, fragment: LearnerFragment, update: UpdateArrived, now_ns: int) -> None:
+        unsettled = fragment.unsettled
+        assert unsettled is not None
+        unsettled.times.downloaded_ns = update.at_ns
+        self.delays.add(unsettled.times.delay(now_ns, self._outgoing.steps_since(unsettled)))

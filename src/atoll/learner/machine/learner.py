@@ -375,7 +375,7 @@ class LearnerMachine:
             case Pace():
                 self._on_pace(message, received_ns)
             case UpdateReady():
-                self._on_update_ready(message)
+                self._on_update_ready(message, received_ns)
             case Outcome():
                 self._incoming.receive_outcome(message)
             case Welcome():
@@ -414,11 +414,11 @@ class LearnerMachine:
         self._offline.receive(message.progress, message.slot, self.ledger.steps)
         self._forecast.receive_pace(message, received_ns)
 
-    def _on_update_ready(self, message: UpdateReady) -> None:
+    def _on_update_ready(self, message: UpdateReady, received_ns: int) -> None:
         self._offline.record_served_model()
         self._anchor_requests.cancel(message.fragment)
+        self._incoming.note_announced(message, received_ns)
         fragment = self.fragments[message.fragment]
-        fragment.note_announced(message)
         if message.coded_bytes and message.bits in fragment.wire_bytes:
             size_ratio = message.coded_bytes / fragment.wire_bytes[message.bits]
             self._link.down.add_size_ratio(message.fragment, size_ratio)
@@ -510,7 +510,8 @@ class LearnerMachine:
     def _report(self) -> None:
         self._reported_steps = self.ledger.steps
         link = self._link.speed(self._forecast.round_trip_ns, is_remote=self._forecast.is_remote)
-        report = Report(self.ledger.counters(), link=link, passes=self._offline.passes)
+        delay = self._incoming.delays.take_mean()
+        report = Report(self.ledger.counters(), link=link, passes=self._offline.passes, delay=delay)
         self._actions.append(SendMessage(report))
 
     def _give_up_if_overdue(self) -> None:
@@ -552,7 +553,7 @@ class LearnerMachine:
         self._apply_arrived()  # Updates that waited for the copy belong to the same boundary.
 
     def _on_update_applied(self, event: UpdateApplied) -> None:
-        self._incoming.on_applied(event.fragment)
+        self._incoming.on_applied(event.fragment, self._now_ns)
         self._apply_arrived()  # Updates that waited for the copy belong to the same boundary.
 
     def _apply_arrived(self) -> None:

@@ -57,9 +57,13 @@ class OutgoingContributions:
         found = [fragment.unsettled for fragment in self._fragments if fragment.unsettled is not None]
         return sorted(found, key=lambda unsettled: unsettled.seq)
 
+    def steps_since(self, unsettled: Unsettled) -> int:
+        """Return the steps since a capture."""
+        return self._ledger.steps - unsettled.captured_step
+
     def is_older_than_overlap(self, unsettled: Unsettled) -> bool:
         """Return whether a capture is `overlap` steps old, after which the synchronous modes wait for its update."""
-        return self._ledger.steps >= unsettled.captured_step + self._config.overlap
+        return self.steps_since(unsettled) >= self._config.overlap
 
     def on_upload_done(self, event: UploadDone) -> None:
         """Record that an upload is complete or must be repeated, and learn the link's speed from it."""
@@ -67,6 +71,7 @@ class OutgoingContributions:
         unsettled = fragment.unsettled
         if unsettled is not None and unsettled.seq == event.seq:
             unsettled.is_uploaded = event.left
+            unsettled.times.uploaded_ns = event.at_ns
             bits = unsettled.announce.bits
             if unsettled.is_uploaded and event.moved_bytes and bits != PLAIN:
                 self._link.up.add_size_ratio(event.fragment, event.moved_bytes / fragment.wire_bytes[bits])
@@ -86,7 +91,7 @@ class OutgoingContributions:
         self.seq += 1
         steps, tokens = fragment.ledger.capture()
         announce = replace(self._draft_announce(index, steps, tokens), seq=self.seq, slot=slot, final=is_final)
-        fragment.record_capture(announce, is_probe=is_probe)
+        fragment.record_capture(announce, now_ns, is_probe=is_probe)
         fragment.capturing_since_ns = now_ns
         self._act(Capture(announce))
         if not self._async_copies:
@@ -131,6 +136,7 @@ class OutgoingContributions:
         assert fragment.capturing_since_ns is not None
         self.copy_ns.add(now_ns - fragment.capturing_since_ns)
         fragment.capturing_since_ns = None
+        fragment.unsettled.times.announced_ns = now_ns
         # A report may have been sent during the copy, and counters must never run backward.
         announce = replace(fragment.unsettled.announce, counters=self._ledger.counters())
         self._act(SendMessage(announce))

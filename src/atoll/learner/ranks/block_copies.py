@@ -62,7 +62,7 @@ class TransferEvent:
             raise RunError(f"a rank of this learner is unreachable ({error}); {RESTART_RANKS}") from error
 
 
-class _ArrivingUpdate:
+class ArrivingUpdate:
     """The completion of two copies in a row: from the agent's memory to this rank, and from there to its device.
 
     Only the training thread may use the device, so `query` or `synchronize` starts the second copy once the first
@@ -152,7 +152,7 @@ class BlockFragments(ModelFragments):
         fetched = self._transfer(self._memory.read, index, inbox, payload, own)
         if exact:
             return PendingCopy(fetched, lambda: self._end_final_update(index, inbox, begin()))
-        update = _ArrivingUpdate(fetched, begin)
+        update = ArrivingUpdate(fetched, begin)
         return PendingCopy(update, lambda: update.copy().end())
 
     def _end_final_update(self, index: int, inbox: int, copy: PendingCopy) -> None:

@@ -159,15 +159,14 @@ class LeaderRank:
         arguments = replace(arguments, resumed_step=resumed_step)
         prepared = prepare_join(role.tensors, arguments, optimizer=self.local.traits, data_ranks=role.data_ranks)
         check_agreement([common_options(prepared, arguments), *(other.options for other in introductions)])
-        routes = routes_of([role.blocks for role in self._roles], self._connections.machines)
+        blocks = [role.blocks for role in self._roles]
+        routes = routes_of(blocks, self._connections.machines)
         self._group.scatter(list(zip(self._roles[1:], routes[1:], strict=True)))
         self._group.close()
         self._connections.use_tree()
         self._group = RankGroup(self._connections.links)
         self._connections.open_route(routes[0])
-        count_values = partial(
-            busiest_values, routes, [role.blocks for role in self._roles], self._connections.machines
-        )
+        count_values = partial(busiest_values, routes, blocks, self._connections.machines)
         self._plain_round_values = count_values(is_quantized=False)
         self._quantized_round_values = count_values(is_quantized=True)
         return prepared

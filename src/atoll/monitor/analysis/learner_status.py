@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from atoll.monitor.analysis.attendance import unmerged_slots
 from atoll.monitor.analysis.summary import ratio, seconds_between
@@ -38,6 +38,10 @@ class LearnerStatus:
     """Mean number of its own steps between two merges of a fragment."""
     similarity: float | None
     """Mean cosine between its work and the other sites' in the newest round."""
+    delay_steps: dict[str, float] = field(default_factory=dict)
+    """Its steps from a capture to the update in the newest round, by stage. Empty before the first."""
+    missed: float | None = None
+    """Share of its contributions that have missed their slot."""
 
 
 def learner_status(view: RunView, name: str, total_weight: float) -> LearnerStatus:
@@ -49,6 +53,7 @@ def learner_status(view: RunView, name: str, total_weight: float) -> LearnerStat
     state = _observed_state(view, session, span)
     has_speed = session.speed.step_ns != 0 and (session.state.is_online or not view.phase.has_syncer)
     merges = view.merges
+    missed = merges.missed_by_learner[name]
     return LearnerStatus(
         name=name,
         state=state,
@@ -65,6 +70,8 @@ def learner_status(view: RunView, name: str, total_weight: float) -> LearnerStat
         weight_share=ratio(merges.weight_by_learner.get(name, 0.0), total_weight),
         merge_steps=ratio(merges.steps_by_learner[name], merges.contributions_by_learner[name]),
         similarity=view.similarities[name].similarity if name in view.similarities else None,
+        delay_steps={} if session.delay is None else session.delay._asdict(),
+        missed=ratio(missed, missed + merges.contributions_by_learner[name]),
     )
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
+from heapq import nlargest
 
 from rich.console import Console, Group, RenderableType
 from rich.live import Live
@@ -18,6 +19,7 @@ from atoll.monitor.analysis.status import RunStatus, ShardStatus, status
 from atoll.monitor.display.console_lines import ConsoleLines
 from atoll.monitor.view.run_view import RunView
 from atoll.monitor.view.states import ObservedState
+from atoll.protocol.messages import Delay
 from atoll.storage.tape.records import Record
 
 REDRAW_S = 0.25
@@ -34,6 +36,7 @@ STATE_COLORS = {
     ObservedState.YIELDED: "dim",
 }
 NO_VALUE = "-"
+DELAY_ROWS_MAX = 8
 
 
 def draw(now: RunStatus, width: int) -> RenderableType:
@@ -41,7 +44,9 @@ def draw(now: RunStatus, width: int) -> RenderableType:
     details = [Text(line, style="dim") for line in _detail_lines(now)]
     warnings = [Text(f"! {warning}", style="yellow") for warning in now.warnings]
     table = _learner_table(now.learners, width)
-    return Group(_header(now), _figures(now, width), _progress_bar(now, width), table, *details, *warnings)
+    measured = [learner for learner in now.learners if learner.delay_steps]
+    delays = [_delay_table(measured)] if measured else []
+    return Group(_header(now), _figures(now, width), _progress_bar(now, width), table, *delays, *details, *warnings)
 
 
 def _format_share(value: float | None) -> str:
@@ -150,6 +155,20 @@ def _wide_cells(learner: LearnerStatus) -> list[RenderableType]:
         str(learner.sessions),
         Text(learner.last_outcome if learner.state is ObservedState.READY else learner.reason),
     ]
+
+
+def _delay_table(learners: list[LearnerStatus]) -> Table:
+    """Return the stages of the learners with the longest delays. Each one's longest stage is bold."""
+    table = Table(box=None, pad_edge=False, header_style="dim")
+    table.add_column("learner", no_wrap=True)
+    for title in ("delay in steps", *Delay._fields, "missed slots"):
+        table.add_column(title.replace("_", " "), justify="right", no_wrap=True)
+    shown = nlargest(DELAY_ROWS_MAX, learners, key=lambda learner: sum(learner.delay_steps.values()))
+    for learner in filter(shown.__contains__, learners):
+        stages = learner.delay_steps.values()
+        cells = [Text(f"{steps:.1f}", style="bold" if steps == max(stages) else "") for steps in stages]
+        table.add_row(Text(learner.name), f"{sum(stages):.1f}", *cells, _format_share(learner.missed))
+    return table
 
 
 class LiveView:

@@ -42,6 +42,7 @@ class RunCollector(Collector):
         yield _problems_metric(self._view)
         yield from _run_metrics(self._view, now)
         yield from _learner_metrics(self._view, now)
+        yield _delay_metric(now)
         yield from _counters(self._view)
 
 
@@ -92,6 +93,15 @@ def _learner_metrics(view: RunView, now: RunStatus) -> Iterator[Metric]:
             if value is not None:
                 metric.add_metric([row.name], value)
         yield metric
+
+
+def _delay_metric(now: RunStatus) -> Metric:
+    text = "Steps from a capture until its update is in the model, by stage"
+    metric = GaugeMetricFamily("atoll_learner_delay_steps", text, labels=["learner", "stage"])
+    for row in now.learners:
+        for stage, steps in row.delay_steps.items():
+            metric.add_metric([row.name, stage], steps)
+    return metric
 
 
 def _counters(view: RunView) -> Iterator[Metric]:

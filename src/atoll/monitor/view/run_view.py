@@ -317,6 +317,8 @@ class RunView:
         new_steps = line.steps - session.steps
         new_tokens = line.tokens - session.tokens
         trained_ns = session.speed.add_report(line.now_ns, new_steps, new_tokens, timeout_ns)
+        if line.delay is not None:
+            session.delay = line.delay
         self.work.add_report(line.now_ns, trained_ns)
         self._count_work(session, line)
 

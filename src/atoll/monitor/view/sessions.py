@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 from atoll.monitor.view.states import ObservedState
+from atoll.protocol.messages import Delay
 from atoll.protocol.reasons import GOOD_ENDS, OutcomeKind, Reason, ReasonCode
 from atoll.storage.tape.records import OutcomeLine, SessionEndLine
 
@@ -116,6 +117,8 @@ class SessionView:
     steps: int = 0
     tokens: int = 0
     loss_sum: float = 0.0
+    delay: Delay | None = None
+    """The newest delay that it has reported."""
     end: SessionEndLine | None = None
     is_end_confirmed: bool = False
     """Whether its end was intended, although the reason alone does not show that."""

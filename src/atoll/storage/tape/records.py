@@ -18,7 +18,7 @@ from typing import NamedTuple
 from atoll.method.bands import FIRST_ROWS
 from atoll.protocol.config import length_in
 from atoll.protocol.file_messages import Piece
-from atoll.protocol.messages import ContributionId, RowRange, RowsRead, SessionId, Version
+from atoll.protocol.messages import ContributionId, Delay, RowRange, RowsRead, SessionId, Version
 from atoll.protocol.plan import NO_PLAN, Plan, Proposal
 from atoll.protocol.problems import Problem
 from atoll.protocol.reasons import OutcomeKind, Reason
@@ -489,6 +489,8 @@ class ReportLine:
     """The number that the learner's script would give a checkpoint."""
     lr: float = 0.0
     """The script's highest learning rate, before any translation; 0 if it is unknown."""
+    delay: Delay | None = None
+    """The learner's mean delay since its previous value. It affects no decision."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -150,6 +150,7 @@ class TrainingMessages:
             member.pace.catching_up,
             report.checkpoint_step,
             report.lr,
+            report.delay,
         )
         self._ctx.write(line)
         self._ctx.write_rows(member.session, report.counters.rows)
