@@ -6,7 +6,7 @@ import random
 from collections import deque
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
-from typing import Any, NamedTuple, Protocol, assert_never
+from typing import Any, Protocol, assert_never
 
 from atoll.common.state_machine import Wake
 from atoll.learner.action_executor import DONE, ActionExecutor, PendingCopy
@@ -33,7 +33,7 @@ from atoll.protocol.agent_messages import (
 )
 from atoll.protocol.config import RunConfig
 from atoll.protocol.messages import Announce, SessionId, Timings
-from simulator.clock import Clock
+from simulator.copies import SimCopies
 from simulator.environment import Environment
 from simulator.fake_models import SimulatedModel
 from simulator.reader import SimReader
@@ -100,19 +100,6 @@ class Agent(Protocol):
     def die(self) -> None: ...
 
 
-class CopyEvent(NamedTuple):
-    """The end of a copy on a simulated accelerator."""
-
-    clock: Clock
-    at_ns: int
-
-    def query(self) -> bool:
-        return self.clock.now_ns >= self.at_ns
-
-    def synchronize(self) -> None:
-        """Take no time. The core waits for an unfinished copy only when its session is replaced."""
-
-
 class SimLearner:
     """One session of a learner, and the `Host` of its core during that session."""
 
@@ -151,6 +138,7 @@ class SimLearner:
         """Set after SIGTERM."""
         self._diverted: set[int] = set()
         """Fragments whose captures go to the spare buffer."""
+        self._copies = SimCopies(world, spec, self._chance, lambda: self.agent.when_awake(self._check_copies))
         self._busy = False
         self._agent_died = False
 
@@ -283,17 +271,7 @@ class SimLearner:
         self._world.checkers.captured(self, announce)
         payload = self.body.capture(announce)
         buffers = self.agent.buffers.spares if announce.fragment in self._diverted else self.agent.buffers.uploads
-        return self._copy(lambda: buffers.update({announce.fragment: payload}))
-
-    def _copy(self, end: Callable[[], None]) -> PendingCopy:
-        """Simulate a copy, which takes time only with an accelerator."""
-        clock = self._world.clock
-        copy_ns = self.agent.spec.copy_ns
-        if not copy_ns:
-            return PendingCopy(None, end)
-        until_ns = clock.now_ns + int(self._chance.uniform(0.5, 1.5) * copy_ns)
-        clock.call_at(until_ns, lambda: self.agent.when_awake(self._check_copies))
-        return PendingCopy(CopyEvent(clock, until_ns), end)
+        return self._copies.capture(announce, lambda: buffers.update({announce.fragment: payload}))
 
     def _check_copies(self) -> None:
         """Finish copies if the thread is waiting, without delaying them to the next step."""
@@ -313,7 +291,7 @@ class SimLearner:
             self.held[action.fragment] = (action.version.term, action.version.n)
             self.body.apply(action.fragment, payload, action.mode, subtract_sent=action.subtract_sent)
 
-        return self._copy(applied)
+        return self._copies.apply(action, applied)
 
     def _end(self, action: End) -> None:
         self._world.checkers.sessions.ends(self, action)

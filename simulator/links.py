@@ -48,10 +48,14 @@ class Line:
 
 
 class Rate:
-    """A shared rate: each chunk moves at the rate divided by the number of active transfers."""
+    """A shared rate: each chunk moves at the rate divided by the number of active transfers.
 
-    def __init__(self, bytes_per_s: float) -> None:
+    `jitter` returns a factor on the duration of each chunk.
+    """
+
+    def __init__(self, bytes_per_s: float, jitter: Callable[[], float] = lambda: 1.0) -> None:
         self.bytes_per_s = bytes_per_s
+        self._jitter = jitter
         self.factor = 1.0
         """Slowdown of the link: 2 doubles the duration of each chunk."""
         self.active = 0
@@ -60,7 +64,7 @@ class Rate:
         """Return the current duration of a chunk; 0 on an unlimited link."""
         if not self.bytes_per_s:
             return 0.0
-        return size_bytes * self.factor * max(self.active, 1) / self.bytes_per_s * 1e9
+        return size_bytes * self.factor * self._jitter() * max(self.active, 1) / self.bytes_per_s * 1e9
 
 
 class Transfer:

@@ -60,6 +60,10 @@ class LearnerSpec:
     """Its initial weights are the run's, so it does not download them."""
     copy_ns: int = 0
     """Mean time of a copy between the model and the buffers. Each copy takes 50% to 150% of this time."""
+    rank_bytes_per_s: float = 0.0
+    """If it has several ranks: the rate at which their blocks move to and from the agent. It needs `copy_ns` too."""
+    link_jitter: float = 0.0
+    """Largest relative deviation of the time that each chunk of a transfer takes."""
 
     def hello(self, tensors: tuple[TensorSpec, ...], fingerprint: str = "") -> Hello:
         """Return the first message of this learner, for a model with these tensors."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import random
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Protocol
@@ -57,8 +58,10 @@ class SimTransfers:
         self._agent = agent
         self._shards = shards
         self._latency_ns = agent.spec.latency_ns
-        self.up_rate = Rate(agent.spec.up_bytes_per_s)
-        self.down_rate = Rate(agent.spec.down_bytes_per_s)
+        chance = random.Random(f"{world.seed}/{agent.spec.name}/link")
+        jitter = partial(chance.uniform, 1 - agent.spec.link_jitter, 1 + agent.spec.link_jitter)
+        self.up_rate = Rate(agent.spec.up_bytes_per_s, jitter)
+        self.down_rate = Rate(agent.spec.down_bytes_per_s, jitter)
         self._sending: dict[tuple[int, int, int], Transfer] = {}
         """Unanswered uploads by shard, fragment and seq."""
         self._fetching: list[Transfer] = []

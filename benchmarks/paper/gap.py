@@ -3,6 +3,7 @@
     python -m benchmarks.paper.gap                      # the stored table, and docs/images/gap.svg
     python -m benchmarks.paper.gap --rows 8 --seeds 3   # first trains the trials of this row that are missing
     python -m benchmarks.paper.gap --rows 8 --tune      # first tunes its baseline
+    python -m benchmarks.paper.gap --condition far      # the trials with the timing of benchmarks/conditions.py
 
 The gap is the held-out loss above the baseline's. Atoll gets the baseline's best stored recipe, and merges every 24
 steps. Each row runs with `--recipe-batch-tokens` and without it. Training needs `tokenizers`, g++ and the Debian
@@ -26,6 +27,7 @@ from atoll.syncer.first_join import config_in
 from benchmarks import charts
 from benchmarks.cli import run_module
 from benchmarks.common import OUT, ROOT
+from benchmarks.conditions import CONDITIONS
 from benchmarks.speedup.results import FLEETS, RECIPES, RESULTS, Job, Results, setting_of, spread, stored_trials
 from benchmarks.speedup.trial import DOWN_STEPS
 
@@ -133,6 +135,7 @@ class Options:
     seeds: int = option("Train until each row has this many seeds.", 0)
     tune: bool = option("Tune the baseline's learning rate and weight decay first, and the paper's outer step.", False)
     settings: tuple[str, ...] = option("Settings of Atoll as NAME=VALUE, such as merge=average.", ())
+    condition: str = option("Timing of Atoll's trials: near or far. Default: instant copies, links and merges.", "")
     again: bool = option("Repeat the trials of Atoll. Baselines are kept.", False)
     results: Path = RESULTS
 
@@ -162,7 +165,7 @@ def _tune(row: Row, results: Results) -> None:
 def _candidates(row: Row, options: Options, results: Results) -> list[Job]:
     """Return Atoll's job at the baseline's best recipe, once for each setting of the row's sweep."""
     job = _stored_baselines(row.recipe, results)[0]._replace(fleet=row.fleet or str(row.learners), atoll=True)
-    job = job._replace(batch=row.batch / row.learners, steps=job.steps // row.batch)
+    job = job._replace(batch=row.batch / row.learners, steps=job.steps // row.batch, condition=options.condition)
     if row.fleet:
         job = job._replace(batches=job.steps)  # Slow machines must not shorten the run.
     variants = (["interval=24", row.settings, swept, *options.settings] for swept in row.sweep or ("",))
@@ -267,6 +270,7 @@ def draw(options: Options, results: Results, path: Path) -> None:
 
 def main(options: Options) -> int:
     """Train, print and draw."""
+    check_choice("condition", options.condition, ("", *CONDITIONS))
     check_between("seeds", options.seeds, 0, 100)
     config_in({"run_id": "check", "interval": 24} | dict(map(setting_of, options.settings)))
     rows = [ROWS[check_choice("row", name, tuple(ROWS))] for name in options.rows or ROWS]

@@ -21,6 +21,7 @@ import torch
 from atoll.errors import DataError
 from atoll.protocol.config import Method, check_choice
 from benchmarks.common import OUT, ROOT, circumstances
+from benchmarks.conditions import CONDITIONS
 from benchmarks.recipe.data import load_corpus
 from benchmarks.speedup.faults import FAULTS
 from benchmarks.speedup.pretraining_task import Llama, Pretraining, TiedGpt
@@ -158,6 +159,8 @@ class Job(NamedTuple):
     translated: bool = False
     """Whether the run gets the recipe's batch as `recipe_batch_tokens`."""
     outage_rounds: int = 0
+    condition: str = ""
+    """One of CONDITIONS; empty: copies, links and merges are instant."""
 
 
 PRETRAINING = Job("pretrain", RECIPES["pretrain"].steps, RECIPES["pretrain"].lr, decay_factor=0.25)
@@ -182,6 +185,7 @@ def train(job: Job, data: Path) -> Outcome:
     trial = Trial(machines=machines, steps=job.steps, batches=job.batches, seed=job.seed, lr=job.lr, settings=settings)
     trial = replace(trial, by_epochs=job.accumulation > 0, accumulation=max(1, job.accumulation))
     trial = replace(trial, decay_factor=job.decay_factor, kills=job.kills, outage_rounds=job.outage_rounds)
+    trial = replace(trial, condition=CONDITIONS[job.condition] if job.condition else None)
     return decoupled(trial, task) if job.atoll else data_parallel(trial, task)
 
 

@@ -29,6 +29,8 @@ from atoll.protocol.recipe import TINY_LR, Recipe
 from atoll.protocol.site_changes import site_changes
 from atoll.storage.tape.records import FleetLine, QuorumLine, SessionEndLine, SimilarityLine, SlotLine
 from atoll.syncer.first_join import NewRun, decide_run
+from atoll.tensors.bits import PLAIN
+from benchmarks.conditions import Condition, mean_delay, missed_share
 from benchmarks.recipe.schedule import rate_factor
 from benchmarks.recipe.training import WARMUP, set_rate
 from benchmarks.speedup.faults import Fault
@@ -38,7 +40,8 @@ from simulator.world import World
 from tests.support.reference.tensor_models import ModelBody, TensorMerger
 
 STEP_NS = 100 * MS
-"""Step time of a machine of speed 1."""
+"""Step time of a machine of speed 1, without a condition."""
+LIMIT_STEPS = 36_000
 THIN_UP = 0.25
 THIN_DOWN = 1.25
 THIN_LATENCY_NS = 20 * MS
@@ -97,6 +100,13 @@ class Trial:
     """Length of one period in which nothing is merged, because the syncer's store is full."""
     settings: dict[str, Any] = field(default_factory=dict)
     """The owner's options that differ from the defaults."""
+    condition: Condition | None = None
+    """The timing of copies, links and merges. None makes them instant, as in the results before version 0.11."""
+
+    @property
+    def step_ns(self) -> int:
+        """Step time of a machine of speed 1."""
+        return STEP_NS if self.condition is None else self.condition.step_ns
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -125,6 +135,10 @@ class Outcome:
     """Round in which the syncer first reported a fault, by learner."""
     excluded: list[str] = field(default_factory=list)
     """Learners that were ever excluded."""
+    delay_steps: float | None = None
+    """Mean steps from a capture to its update, under a condition."""
+    missed: float | None = None
+    """Share of the uploads that have missed their slot, under a condition."""
 
 
 class Trainee:
@@ -211,24 +225,28 @@ def decoupled(trial: Trial, task: Task) -> Outcome:
         new_run=run,
         make_body=lambda world, session: bodies.setdefault(session, TraineeBody(trial, task, world, session)),
         make_merger=merger,
+        merge_ns=2 * MS if trial.condition is None else trial.condition.merge_ns // run.config.fragments,
     )
     _schedule_kills(world, trial)
     _schedule_outage(world, trial)
     if borrowed := [spec for spec, machine in specs.items() if machine.borrowed]:
-        _follow_days(world, borrowed, lent=False)
-    world.run()
+        _follow_days(world, trial, borrowed, lent=False)
+    world.run(limit_s=LIMIT_STEPS * trial.step_ns / S)
     finished = next(
         learner.session
         for learner in world.sessions
         if learner.machine.ended is not None and learner.machine.ended.kind == "finished"
     )
     tokens = sum(line.tokens for line in world.records(SessionEndLine))
-    time = world.records(SlotLine)[-1].now_ns / STEP_NS
+    time = world.records(SlotLine)[-1].now_ns / trial.step_ns
     outcome = _outcome(trial, task, bodies[finished].model, bodies[min(bodies)].trainee.losses, tokens, time)
     steps = sum(line.steps for line in world.records(SessionEndLine))
     bits = [bodies[max(bodies)].wire.bits, merger(world).wire.bits]
     excluded = sorted({name for line in world.records(FleetLine) for name in line.excluded})
     rounds = round(len(world.records(SlotLine)) / world.config.fragments, 1)
+    if trial.condition is not None:
+        tape = world.syncer.tape
+        outcome = replace(outcome, delay_steps=round(mean_delay(tape).steps, 1), missed=round(missed_share(tape), 3))
     return replace(outcome, rounds=rounds, bits=bits, steps=steps, named=_first_fault_rounds(world), excluded=excluded)
 
 
@@ -237,17 +255,17 @@ def _schedule_kills(world: World, trial: Trial) -> None:
 
     def kill() -> None:
         alive = [name for name, agent in world.agents.items() if agent.alive]
-        world.crash(alive[random.integers(len(alive))], back_after_ns=DOWN_STEPS * STEP_NS)
+        world.crash(alive[random.integers(len(alive))], back_after_ns=DOWN_STEPS * trial.step_ns)
 
     for _ in range(trial.kills):
-        world.at(int(random.integers(INTERVAL, trial.steps - INTERVAL)) * STEP_NS, kill)
+        world.at(int(random.integers(INTERVAL, trial.steps - INTERVAL)) * trial.step_ns, kill)
 
 
 def _schedule_outage(world: World, trial: Trial) -> None:
     begin = round(OUTAGE_AT * trial.steps)
     if steps := trial.outage_rounds * world.config.interval:
-        world.at(begin * STEP_NS, lambda: setattr(world.syncer.disk, "full", True))
-        world.at((begin + steps) * STEP_NS, lambda: setattr(world.syncer.disk, "full", False))
+        world.at(begin * trial.step_ns, lambda: setattr(world.syncer.disk, "full", True))
+        world.at((begin + steps) * trial.step_ns, lambda: setattr(world.syncer.disk, "full", False))
 
 
 def first_join(trial: Trial, task: Task) -> NewRun:
@@ -258,7 +276,10 @@ def first_join(trial: Trial, task: Task) -> NewRun:
         length = Length(epochs=1)
     learners = sum(not (machine.borrowed or machine.joins_at) for machine in trial.machines)
     method = Method(**{name: value for name, value in trial.settings.items() if name in Method.__dataclass_fields__})
-    options = settings_of(method, learners=trial.settings.get("learners", learners)) | trial.settings
+    options = settings_of(method, learners=trial.settings.get("learners", learners))
+    if trial.condition is not None and trial.condition.bits != PLAIN:
+        options["bits"] = trial.condition.bits
+    options |= trial.settings
     first = trial.machines[0]
     script = LearnerSpec(name="l0", length=length, script=_script(trial, first, task), private=first.site is not None)
     return decide_run({"run_id": f"sim-{trial.seed}", **options}, script.hello(specs_of(task.build(trial.seed))))
@@ -294,7 +315,7 @@ def is_day(progress: float) -> bool:
     return 0.25 <= DAYS * progress % 1 < 0.75
 
 
-def _follow_days(world: World, borrowed: Sequence[LearnerSpec], *, lent: bool) -> None:
+def _follow_days(world: World, trial: Trial, borrowed: Sequence[LearnerSpec], *, lent: bool) -> None:
     """Let the borrowed machines join in the morning and yield in the evening."""
     by_day = is_day(world.syncer.core.slots.progress.done)
     for spec in borrowed if by_day != lent else ():
@@ -302,27 +323,34 @@ def _follow_days(world: World, borrowed: Sequence[LearnerSpec], *, lent: bool) -
             world.join(spec)
         elif learner := world.agents[spec.name].learner:
             learner.terminate(yielding=True)
-    world.clock.call_after(STEP_NS, lambda: _follow_days(world, borrowed, lent=by_day))
+    world.clock.call_after(trial.step_ns, lambda: _follow_days(world, trial, borrowed, lent=by_day))
 
 
 def _spec(trial: Trial, index: int, machine: Machine, task: Task, run: NewRun) -> LearnerSpec:
     script = _script(trial, machine, task)
     divisor = site_changes(run.config, run.plan, script.own_batch).batch_divisor
     machine = replace(machine, batch=machine.batch / divisor, speed=machine.speed * divisor)
-    default_bytes_per_s = sum(run.layout.payload_sizes("bf16")) / (INTERVAL * STEP_NS / S)
-    return LearnerSpec(
+    default_bytes_per_s = sum(run.layout.payload_sizes("bf16")) / (INTERVAL * trial.step_ns / S)
+    spec = LearnerSpec(
         name=f"l{index}",
         script=script,
-        step_ns=round(STEP_NS / machine.speed),
+        step_ns=round(trial.step_ns / machine.speed),
         tokens=round(task.rows * machine.batch) * task.row_tokens,
         batches=round(trial.steps / machine.batch) if trial.by_epochs else 0,
-        joins_at_ns=machine.joins_at * STEP_NS,
+        joins_at_ns=machine.joins_at * trial.step_ns,
         jitter=machine.jitter,
         holds_version_0=True,
         private=machine.site is not None,
-        latency_ns=THIN_LATENCY_NS if machine.thin else MS,
-        up_bytes_per_s=THIN_UP * default_bytes_per_s if machine.thin else 0.0,
-        down_bytes_per_s=THIN_DOWN * default_bytes_per_s if machine.thin else 0.0,
+    )
+    if trial.condition is not None:
+        spec = trial.condition.apply_to(spec, run.layout)
+    if not machine.thin:
+        return spec
+    return replace(
+        spec,
+        latency_ns=max(spec.latency_ns, THIN_LATENCY_NS),
+        up_bytes_per_s=THIN_UP * default_bytes_per_s,
+        down_bytes_per_s=THIN_DOWN * default_bytes_per_s,
     )
 
 

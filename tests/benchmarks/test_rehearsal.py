@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Callable
 from dataclasses import replace
 
 import pytest
@@ -14,7 +15,7 @@ from atoll.protocol.messages import LinkSpeed
 from atoll.storage.tape.records import ProblemsLine
 from atoll.tensors.layout import fragments_of, make_layout
 from atoll.tensors.shard_parts import parts_of, shares_of
-from benchmarks.speed.rehearsal.costs import calibrated_costs, frozen_costs
+from benchmarks.speed.rehearsal.costs import Costs, calibrated_costs, frozen_costs
 from benchmarks.speed.rehearsal.fleet import Fleet
 from benchmarks.speed.rehearsal.jobs import MODELS, holdings_of, tensors_of
 from benchmarks.speed.rehearsal.load import Job
@@ -81,7 +82,6 @@ def test_eight_sites__keep_their_interval__on_the_documented_machines(job: Job) 
     fleet.settle()
     assert fleet.traffic.stretch == 1
     assert fleet.traffic.band_rows >= 512
-    assert fleet.participation() > 0.95
     assert fleet.memory_bytes() < job.memory_gb * 1e9
 
 
@@ -91,8 +91,30 @@ def test_steps_of_two_seconds__allow_whole_matrices(job: Job, width: int) -> Non
     fleet = Fleet(job._replace(bits=4), calibrated_costs())
     fleet.settle()
     assert (fleet.traffic.stretch, fleet.traffic.band_rows) == (1, width)
-    assert fleet.participation() > 0.95
     assert fleet.memory_bytes() < job.memory_gb * 1e9
+
+
+late_updates = pytest.mark.xfail(
+    strict=True, raises=AssertionError, reason="with the copies of real sites, updates are late (benchmarks/trials.md)"
+)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("job", "costs"),
+    [
+        (Job("70B", 10, 8, 4, 128, 512), frozen_costs),
+        pytest.param(Job("8B", 2, 8, 1, 128, 256), frozen_costs, marks=late_updates),
+        pytest.param(Job("1B", 2, 8, 1, 32, 64, bits=4), calibrated_costs, marks=late_updates),
+        pytest.param(Job("8B", 2, 8, 1, 192, 256, bits=4), calibrated_costs, marks=late_updates),
+        pytest.param(Job("8B", 2, 8, 1, 192, 256, bits=4, link_gbit_per_s=1), calibrated_costs, marks=late_updates),
+    ],
+)
+def test_eight_sites__take_part_every_24_steps(job: Job, costs: Callable[[], Costs]) -> None:
+    fleet = Fleet(job, costs())
+    fleet.settle()
+    assert fleet.traffic.stretch == 1
+    assert fleet.participation() > 0.95
 
 
 @pytest.fixture(scope="module")

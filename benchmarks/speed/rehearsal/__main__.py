@@ -1,7 +1,7 @@
 """Which syncer does a large job need? Real shapes go through the real layout, placement, routes and state machines.
 
     python -m benchmarks.speed.rehearsal
-    python -m benchmarks.speed.rehearsal --job 8B 2 8 1 192 256
+    python -m benchmarks.speed.rehearsal --job 8B 2 8 1 192 256 --bits 4 --link 1
 
 Everything follows in virtual time from the CPU costs in costs.json, so it is a prediction: no cluster has run it. It
 assumes that those costs stay the same on many cores.
@@ -16,6 +16,7 @@ from itertools import product
 
 from atoll.tensors.bits import PLAIN
 from benchmarks.common import circumstances, print_table, write
+from benchmarks.conditions import delay_cells
 from benchmarks.speed.rehearsal.costs import Costs, calibrated_costs
 from benchmarks.speed.rehearsal.fleet import Fleet
 from benchmarks.speed.rehearsal.jobs import MODELS, SPLITS, holdings_of
@@ -42,6 +43,7 @@ def job_row(job: Job, costs: Costs) -> dict[str, object]:
     fleet = Fleet(job, costs)
     fleet.settle()
     traffic = fleet.traffic
+    delay = delay_cells(fleet.syncer.tape)
     site_bytes_per_s = fleet.load.wire_bytes / fleet.round_ns * 1e9
     is_plain = job.bits == PLAIN  # Whole models are never quantized, so the rates for fewer bits do not fit them.
     return {
@@ -50,6 +52,8 @@ def job_row(job: Job, costs: Costs) -> dict[str, object]:
         "Bits": job.bits,
         "Interval": traffic.stretch * CONFIG.interval,
         "Sites per merge": f"{fleet.participation():.0%}",
+        "Delay in steps": delay["Delay"],
+        "Missed slots": delay["Missed"],
         "Rows per band": traffic.band_rows,
         "Busy cores per machine": f"{fleet.load.busy_cores(traffic.band_rows, fleet.round_ns):.0f}",
         "Load of the busiest worker": f"{fleet.load.worker_ns / fleet.round_ns:.0%}",
@@ -90,6 +94,7 @@ def main() -> None:
     parser.add_argument("--job", nargs=len(fields), metavar=fields, help="Rehearse only this job.")
     parser.add_argument("--bits", type=int, nargs="+", choices=(PLAIN, 4), default=(PLAIN, 4))
     parser.add_argument("--websocket", action="store_true", help="Sites connect through a web server.")
+    parser.add_argument("--link", type=float, default=100.0, metavar="GBIT_PER_S", help="The link of each site.")
     parser.add_argument("--slowdown", type=float, default=1.0, help="Factor on all CPU costs.")
     parser.add_argument("--sites", action="store_true", help="Print the costs within a site instead.")
     args = parser.parse_args()
@@ -97,7 +102,10 @@ def main() -> None:
         jobs = JOBS if args.job is None else [_parse_job(args.job)]
     except ValueError as error:
         parser.error(f"--job: {error}")
-    variants = (job._replace(bits=bits, websocket=args.websocket) for job, bits in product(jobs, args.bits))
+    if args.link <= 0:
+        parser.error("--link must be above 0")
+    network = {"websocket": args.websocket, "link_gbit_per_s": args.link}
+    variants = (job._replace(bits=bits, **network) for job, bits in product(jobs, args.bits))
     costs = calibrated_costs().scaled(args.slowdown)
     rows = print_table(site_rows() if args.sites else (job_row(job, costs) for job in variants))
     write("rehearsal", circumstances() | {"rows": rows}, quiet=True)

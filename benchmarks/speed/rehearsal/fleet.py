@@ -10,13 +10,15 @@ from atoll.protocol.config import INTERVAL, STRETCH_MAX
 from atoll.storage.tape.records import SlotLine, TrafficLine
 from atoll.syncer.machine.lifecycle.checkpoints import STATE_BYTES
 from atoll.syncer.memory_budget import memory_for_contributions, needed_memory_bytes
+from atoll.tensors.bits import PLAIN
+from benchmarks.conditions import FAR, model_bytes
 from benchmarks.speed.rehearsal.costs import Costs
 from benchmarks.speed.rehearsal.load import Job, Load
 from benchmarks.speed.rehearsal.site import CONFIG
 from simulator.specs import MS, LearnerSpec, S
 from simulator.world import World
 
-LATENCY_NS = 40 * MS
+SITE_NETWORK_BYTES_PER_S = 25e9 / 8
 SETTLE_ROUNDS = 6
 RESTART_NS = 5 * S
 LIMIT_S = 100_000
@@ -34,10 +36,16 @@ class Fleet(World):
         self.load = Load(job, costs)
         self.cores = job.machines * job.cores
         layout = self.load.layout
-        rate = self.load.wire_bytes / self.load.transfer_ns() * S
-        self._spec = LearnerSpec(
-            name="", step_ns=int(job.step_s * S), latency_ns=LATENCY_NS, up_bytes_per_s=rate, down_bytes_per_s=rate
+        step_ns = int(job.step_s * S)
+        self.condition = FAR._replace(
+            step_ns=step_ns,
+            link_ns=int(self.load.transfer_ns()),
+            site_network_ns=int(model_bytes(layout, PLAIN) / SITE_NETWORK_BYTES_PER_S * S),
+            merge_ns=int(len(layout.fragments) * self.load.merge_ns(INTERVAL * step_ns)),
+            bits=job.bits,
         )
+        """The job's timing. `bands_ns` adds the time for orthogonalization."""
+        self._spec = self.condition.apply_to(LearnerSpec(name="", step_ns=step_ns), layout)
         memory_bytes = memory_for_contributions(None, CONFIG, layout, job.sites)
         super().__init__(
             seed=0,
@@ -50,7 +58,7 @@ class Fleet(World):
             memory=memory_bytes // max(layout.payload_sizes("bf16")),
             shards=self.load.shards,
             shard_link_ns=MS,
-            merge_ns=int(self.load.merge_ns(INTERVAL * self._spec.step_ns)),
+            merge_ns=self.condition.merge_ns // len(layout.fragments),
         )
 
     @property

@@ -13,15 +13,16 @@ from atoll.method.bands import estimate_band_cost
 from atoll.protocol.config import INTERVAL, SECOND_NS
 from atoll.syncer.machine.lifecycle.checkpoints import STATE_BYTES, WAIT_MAX_NS, wait_ns
 from atoll.syncer.workers.placement import Placement, shard_count
-from atoll.tensors.bits import PLAIN, wire_bytes
+from atoll.tensors.bits import PLAIN
 from atoll.tensors.layout import Layout, fragments_of, make_layout
 from atoll.tensors.shard_parts import parts_of
+from benchmarks.conditions import model_bytes
 from benchmarks.speed.rehearsal.costs import Costs
 from benchmarks.speed.rehearsal.jobs import MODELS, tensors_of
 
 SITE_CORES = 64
 LINK_BYTES_PER_S = 100e9 / 8
-"""The link of each of the syncer's machines, and of each site's first node."""
+"""The link of each of the syncer's machines."""
 TRANSFER_SHARE_MAX = 0.5
 """Share of the cores that transfers get while they compete with a merge."""
 
@@ -37,6 +38,8 @@ class Job(NamedTuple):
     memory_gb: int
     bits: int = PLAIN
     websocket: bool = False
+    link_gbit_per_s: float = 100.0
+    """The link of each site."""
 
 
 @cache
@@ -45,11 +48,6 @@ def default_layout(model: str, machines: int = 1, sites: int = 1) -> tuple[Layou
     tensors = tensors_of(MODELS[model])
     shards = shard_count(sum(tensor.size for tensor in tensors), machines, sites)
     return make_layout(tensors, fragments_of(tensors, INTERVAL, shards)), shards
-
-
-def model_bytes(layout: Layout, bits: int) -> int:
-    """Return the size of the whole model on the wire."""
-    return sum(wire_bytes(fragment, "bf16", bits) for fragment in layout.fragments)
 
 
 class Load:
@@ -107,7 +105,8 @@ class Load:
             self.worker_ns,
             job.sites * pool_ns * _limiting_values(self._sizes),
             self.cores_ns,
-            max(machine_bytes, self.wire_bytes) / LINK_BYTES_PER_S * SECOND_NS,
+            machine_bytes / LINK_BYTES_PER_S * SECOND_NS,
+            8 * self.wire_bytes / job.link_gbit_per_s,
         )
 
     def _background_cores(self, round_ns: float) -> float:

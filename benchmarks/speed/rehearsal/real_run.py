@@ -22,8 +22,8 @@ from atoll.syncer.memory_budget import MODEL_BYTES, needed_memory_bytes
 from atoll.syncer.persistence.bootstrap import present_plan
 from atoll.syncer.workers.placement import Placement
 from atoll.tensors.bits import PLAIN
+from benchmarks.conditions import model_bytes
 from benchmarks.speed.rehearsal.costs import Costs
-from benchmarks.speed.rehearsal.load import model_bytes
 
 TRAINING_BYTES = 16
 """Bytes per parameter of the weights, their gradients and Adam's state."""

@@ -1,0 +1,62 @@
+"""The named conditions of the quality trials have the timing that they claim."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from atoll.protocol.config import INTERVAL
+from atoll.storage.tape.records import Record
+from benchmarks.conditions import FAR, NEAR, Condition, mean_delay, missed_share
+from benchmarks.speed.rehearsal.costs import calibrated_costs
+from benchmarks.speed.rehearsal.fleet import Fleet
+from benchmarks.speed.rehearsal.load import Job
+from simulator.world import LearnerSpec, World, even_layout
+
+REAL_STAGES = {"copy_out": 1.4, "upload": 0.0, "download": 0.0, "copy_in": 2.8}
+"""From `python -m benchmarks.speed.delay`. Its stage `merge` varies, because one missed slot costs a whole round."""
+ADVISED_8B = Job("8B", 2, sites=8, machines=1, cores=192, memory_gb=256, bits=4, link_gbit_per_s=1)
+
+
+def tape_of(condition: Condition, sites: int, fragments: int) -> list[Record]:
+    layout = even_layout(fragments, 100_000)
+    site = condition.apply_to(LearnerSpec(name="", step_ns=condition.step_ns), layout)
+    world = World(
+        seed=0,
+        learners=[replace(site, name=f"l{number}") for number in range(sites)],
+        steps=20 * INTERVAL,
+        fragments=fragments,
+        layout=layout,
+        merge_ns=condition.merge_ns // fragments,
+        bits=condition.bits,
+    )
+    world.run()
+    return world.syncer.tape
+
+
+def test_near__has_the_stages_of_real_sites() -> None:
+    stages = mean_delay(tape_of(NEAR, sites=2, fragments=12))._asdict()
+    assert {stage: stages[stage] for stage in REAL_STAGES} == pytest.approx(REAL_STAGES, abs=0.3)
+
+
+def test_far__charges_the_link_in_both_directions() -> None:
+    delay = mean_delay(tape_of(FAR, sites=2, fragments=6))
+    fragment_steps = FAR.link_ns / 6 / FAR.step_ns
+    assert (delay.upload, delay.download) == pytest.approx((fragment_steps, fragment_steps), rel=0.25)
+
+
+@pytest.mark.slow
+def test_far__is_the_rehearsal_of_8b_on_eight_sites() -> None:
+    fleet = Fleet(ADVISED_8B, calibrated_costs())
+    bands_ns = len(fleet.layout.fragments) * fleet.bands_ns(band_rows=4096)
+    rehearsed = fleet.condition._replace(merge_ns=fleet.condition.merge_ns + bands_ns)
+    assert tuple(FAR) == pytest.approx(tuple(rehearsed), rel=0.05)
+
+
+@pytest.mark.xfail(strict=True, raises=AssertionError, reason="stages wait for step boundaries (benchmarks/trials.md)")
+@pytest.mark.parametrize(("condition", "fragments", "steps_max"), [(NEAR, 12, 2), (FAR, 6, 5)], ids=["near", "far"])
+def test_updates__are_prompt__and_few_slots_are_missed(condition: Condition, fragments: int, steps_max: int) -> None:
+    tape = tape_of(condition, sites=2, fragments=fragments)
+    assert mean_delay(tape).steps <= steps_max
+    assert missed_share(tape) <= 0.01
