@@ -99,7 +99,7 @@ def test_a_learner_that_is_gone__takes_no_part() -> None:
 
 def test_a_slow_downlink__shows_in_the_status_and_the_metrics() -> None:
     fast, slow = equal(2)
-    simulated = World(seed=0, learners=[fast, replace(slow, down_bytes_per_s=500_000)], steps=120)
+    simulated = World(seed=0, learners=[fast, replace(slow, down_bytes_per_s=500_000)], steps=120, bits=16)
     simulated.run()
     view = RunView()
     for record in tape_of(simulated):
