@@ -14,7 +14,7 @@ from benchmarks.speed.rehearsal.fleet import Fleet
 from benchmarks.speed.rehearsal.load import Job
 from simulator.world import LearnerSpec, World, even_layout
 
-REAL_STAGES = {"copy_out": 1.4, "upload": 0.0, "download": 0.0, "copy_in": 2.8}
+REAL_STAGES = {"copy_out": 1.0, "upload": 0.0, "download": 0.0, "copy_in": 2.8}
 """From `python -m benchmarks.speed.delay`. Its stage `merge` varies, because one missed slot costs a whole round."""
 ADVISED_8B = Job("8B", 2, sites=8, machines=1, cores=192, memory_gb=256, bits=4, link_gbit_per_s=1)
 
@@ -54,9 +54,12 @@ def test_far__is_the_rehearsal_of_8b_on_eight_sites() -> None:
     assert tuple(FAR) == pytest.approx(tuple(rehearsed), rel=0.05)
 
 
+@pytest.mark.parametrize(("condition", "fragments"), [(NEAR, 12), (FAR, 6)], ids=["near", "far"])
+def test_healthy_links__miss_few_slots(condition: Condition, fragments: int) -> None:
+    assert missed_share(tape_of(condition, sites=2, fragments=fragments)) <= 0.01
+
+
 @pytest.mark.xfail(strict=True, raises=AssertionError, reason="stages wait for step boundaries (benchmarks/trials.md)")
 @pytest.mark.parametrize(("condition", "fragments", "steps_max"), [(NEAR, 12, 2), (FAR, 6, 5)], ids=["near", "far"])
-def test_updates__are_prompt__and_few_slots_are_missed(condition: Condition, fragments: int, steps_max: int) -> None:
-    tape = tape_of(condition, sites=2, fragments=fragments)
-    assert mean_delay(tape).steps <= steps_max
-    assert missed_share(tape) <= 0.01
+def test_updates__are_prompt(condition: Condition, fragments: int, steps_max: int) -> None:
+    assert mean_delay(tape_of(condition, sites=2, fragments=fragments)).steps <= steps_max

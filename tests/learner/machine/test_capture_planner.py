@@ -64,7 +64,22 @@ def test_plan__a_fragment_that_missed_its_turn_goes_first_longest_unmerged_first
     fragments = [view() for _ in range(8)]
     fragments[3] = view(last_target_slot=0, last_merged_slot=20)
     fragments[5] = view(last_target_slot=0, last_merged_slot=10)
-    assert planner(fragments).plan([], 1e9) == [(5, 45), (3, 43)]
+    assert planner(fragments).plan([], 100 / 0.3) == [(5, 45), (3, 43)]
+
+
+def test_plan__a_fragment_that_missed_its_turn_waits_for_the_next__if_the_uplink_keeps_up() -> None:
+    fragments = [view() for _ in range(8)]
+    fragments[2] = view(last_target_slot=0, last_merged_slot=26)
+    assert planner(fragments).plan([], 1e9) == []
+    assert planner(fragments, step_ns=600 * MS).plan([], 1e9) == [(2, 42), (1, 41)]
+
+
+def test_plan__bytes_aim_for_the_closing__not_for_the_end_of_the_syncers_wait() -> None:
+    """Slot 41 closes in 300 ms, and a step takes 100 ms."""
+    fragments = [view() for _ in range(8)]
+    assert planner(fragments).plan([], 100 / 0.18) == []
+    assert planner(fragments).plan([], 100 / 0.21) == [(1, 41)]
+    assert planner(fragments, copy_ns=30 * MS).plan([], 100 / 0.18) == [(1, 41)]
 
 
 def test_plan__the_uplink_is_kept_free_for_a_fragment_that_waits_twice_as_long_as_any_other() -> None:
@@ -92,7 +107,7 @@ def test_plan__the_uplink_holds_at_most_one_more_at_the_next_boundary() -> None:
     slow_link = planner(fragments).plan([], 100 / 0.3)
     assert len(slow_link) == 2
     assert planner(fragments).plan([100, 100], 100 / 0.3) == []
-    assert len(planner(fragments).plan([], 1e9)) == 8
+    assert len(planner(fragments, step_ns=2400 * MS).plan([], 1e9)) == 8
 
 
 def test_plan__a_transfer_that_cannot_arrive_in_time_names_the_round_after() -> None:

@@ -6,11 +6,13 @@ closes in 80 ms, the fragment is captured now.
 
 The planner considers, in this order:
 
-1. fragments that have missed their turn, longest unmerged first, each for its next slot that the bytes can reach
+1. fragments that have missed their turn, longest unmerged first, each for its next slot that the bytes can reach.
+   They go early only if the uplink cannot carry all fragments, because the update of an early capture is late
 2. the fragments of the coming slots that cannot wait for the next boundary, in slot order
 
 It captures only what can still be merged: the fragment's last contribution is settled, its anchor will be at most
-`stale_max` versions old at the merge, and its bytes are expected at most `overlap` steps after the slot closes.
+`stale_max` versions old at the merge, and its bytes are expected at most `overlap` steps after the slot closes. It
+aims for the closing itself, which leaves these steps as a margin for jitter.
 
 It also keeps the uplink's queue short: at the next boundary, at most two transfers may be unfinished. Limiting the
 transfers per boundary instead would starve a slow learner on a fast link, whose step may span many slots.
@@ -32,6 +34,8 @@ STEP_JITTER = 0.1
 """Share by which the next step may take longer than the average."""
 ERROR_MARGIN_FACTOR = 2
 """Margin for a slot's predicted closing time, in multiples of the mean prediction error."""
+SATURATED_LOAD = 0.8
+"""Share of a round that the uploads of all fragments take, above which no idle time of the uplink may be wasted."""
 STARVATION_FACTOR = 2
 """A fragment starves if it has been unmerged for this many times as long as any other."""
 RESERVATION_ROUNDS = 2
@@ -94,7 +98,7 @@ class CapturePlanner:
         """Return the (fragment, slot) pairs to capture now, in order.
 
         Args:
-            backlog_bytes: Size of each unfinished upload, in order.
+            backlog_bytes: Remaining size of each unfinished upload, in order.
             rate_bytes_per_s: Speed of the uplink, if it has been measured.
         """
         uplink = _Uplink(self._horizon, backlog_bytes, rate_bytes_per_s)
@@ -108,13 +112,20 @@ class CapturePlanner:
                 # If this fragment starves, keep the uplink free for it, and capture no less urgent fragment.
                 if view.settled and self._has_reserved_uplink(fragment):
                     break
-            elif uplink.has_room_for(view.size_bytes):
-                uplink.enqueue(view.size_bytes)
+            elif uplink.has_room_for(view.size_bytes) and self._is_due(slot, uplink, view.size_bytes):
+                uplink.enqueue_capture(view.size_bytes)
                 chosen[fragment] = slot
         if not chosen and self._horizon.probe:
             self.is_probe = True
             return self._plan_probe(uplink)
         return list(chosen.items())
+
+    def _is_due(self, slot: int, uplink: _Uplink, size_bytes: int) -> bool:
+        """Return whether to capture for a slot now, rather than at a later boundary."""
+        if self._cannot_wait(slot, uplink.arrival_ns(size_bytes)):
+            return True
+        round_ns = self._config.fragments * self._horizon.slot_interval_ns
+        return uplink.transfer_ns(sum(view.size_bytes for view in self._fragments)) >= SATURATED_LOAD * round_ns
 
     def _first_reachable_slot(self, fragment: int, slots: list[int], uplink: _Uplink) -> int | None:
         """Return the first of `slots` in which the fragment can still be merged."""
@@ -204,7 +215,7 @@ class CapturePlanner:
             return True
         closing_ns = self.closing_ns(slot)
         next_arrival_ns = arrival_ns + horizon.step_ns + horizon.bytes_margin_ns
-        if next_arrival_ns > closing_ns + self._overlap_ns():
+        if next_arrival_ns > closing_ns + horizon.slack_ns:
             return True
         uncertainty_ns = STEP_JITTER * horizon.step_ns + ERROR_MARGIN_FACTOR * horizon.prediction_error_ns
         margin_ns = uncertainty_ns + horizon.delay_ns + horizon.announce_margin_ns
@@ -270,6 +281,7 @@ class _Uplink:
         self._ns_per_byte = 1e9 / rate_bytes_per_s if rate_bytes_per_s else 0.0
         self._one_way_ns = horizon.delay_ns / 2
         self._next_boundary_ns = horizon.now_ns + horizon.step_ns
+        self._copied_ns = horizon.now_ns + horizon.copy_ns
         self._idle_from_ns = float(horizon.now_ns)
         self._unfinished = 0
         """Number of transfers that end after the next boundary."""
@@ -281,13 +293,18 @@ class _Uplink:
         return size_bytes * self._ns_per_byte
 
     def arrival_ns(self, size_bytes: int) -> float:
-        """Predict when the last byte of one more transfer reaches the syncer."""
-        return self._idle_from_ns + self.transfer_ns(size_bytes) + self._one_way_ns
+        """Predict when the last byte of a capture at this boundary reaches the syncer."""
+        return max(self._idle_from_ns, self._copied_ns) + self.transfer_ns(size_bytes) + self._one_way_ns
 
     def has_room_for(self, size_bytes: int) -> bool:
         """Return whether the queue stays short enough with one more transfer."""
         end_ns = self._idle_from_ns + self.transfer_ns(size_bytes)
         return end_ns <= self._next_boundary_ns or self._unfinished < UNFINISHED_TRANSFERS_MAX
+
+    def enqueue_capture(self, size_bytes: int) -> None:
+        """Add a capture at this boundary, whose transfer cannot begin before its copy has ended."""
+        self._idle_from_ns = max(self._idle_from_ns, self._copied_ns)
+        self.enqueue(size_bytes)
 
     def enqueue(self, size_bytes: int) -> None:
         """Add a transfer to the end of the queue."""

@@ -73,13 +73,14 @@ class IncomingUpdates:
 
     @property
     def would_block_capture(self) -> bool:
-        """Whether `apply` would begin a background copy of a fragment that is free to be captured now.
+        """Whether `apply` would begin a background copy, so that captures must go first.
 
-        The capture then goes first. A slow learner finds a new update at every boundary, and would never contribute.
+        Copies end in order, so a capture behind an update would be announced late. And a slow learner, which finds a
+        new update of the same fragment at every boundary, would never contribute.
         """
         if not self._async_copies or self._config.locked:
             return False
-        return any(fragment.arrived is not None and fragment.is_settled for fragment in self._fragments)
+        return any(fragment.arrived is not None for fragment in self._fragments)
 
     def apply(self, now_ns: int, urgent: Container[int], *, is_joining: bool) -> None:
         """Apply everything that may be applied at this boundary.

@@ -46,6 +46,7 @@ class OutgoingContributions:
         self._async_copies = async_copies
         self.seq = 0
         """Number of the newest contribution."""
+        self._last_upload_end_ns = 0
         self._last_turn_step = 0
         """Step at which `capture_in_turn` last captured a fragment."""
         self.copy_ns = Average(config.average_rate)
@@ -67,6 +68,7 @@ class OutgoingContributions:
 
     def on_upload_done(self, event: UploadDone) -> None:
         """Record that an upload is complete or must be repeated, and learn the link's speed from it."""
+        self._last_upload_end_ns = event.at_ns
         fragment = self._fragments[event.fragment]
         unsettled = fragment.unsettled
         if unsettled is not None and unsettled.seq == event.seq:
@@ -143,17 +145,19 @@ class OutgoingContributions:
 
     def capture_planned(self, planner: CapturePlanner, now_ns: int) -> None:
         """Capture what the planner chooses."""
-        for index, slot in planner.plan(self._backlog_bytes(), self._link.up.bytes_per_s):
+        for index, slot in planner.plan(self._backlog_bytes(now_ns), self._link.up.bytes_per_s):
             self.capture(index, slot, now_ns, is_probe=planner.is_probe)
 
-    def _backlog_bytes(self) -> list[int]:
-        """Return the size of each unfinished upload, in order.
-
-        The running upload counts in full, because a lower estimate gave worse results
-        (docs/internals/design-decisions.md).
-        """
-        unfinished = [unsettled.announce for unsettled in self.unsettled if not unsettled.is_uploaded]
-        return [self.expected_bytes(announce.fragment, announce.bits) for announce in unfinished]
+    def _backlog_bytes(self, now_ns: int) -> list[int]:
+        """Return the remaining size of each unfinished upload, in order."""
+        unfinished = [unsettled for unsettled in self.unsettled if not unsettled.is_uploaded]
+        sizes_bytes = [self.expected_bytes(each.announce.fragment, each.announce.bits) for each in unfinished]
+        if unfinished and unfinished[0].times.announced_ns:
+            began_ns = max(unfinished[0].times.announced_ns, self._last_upload_end_ns)
+            sent_bytes = int(self._link.up.bytes_per_s * (now_ns - began_ns) / 1e9)
+            if sent_bytes < sizes_bytes[0]:  # An upload that is overdue counts in full, because the link may be down.
+                sizes_bytes[0] -= sent_bytes
+        return sizes_bytes
 
     def capture_in_turn(self, closed_slot: int, last_slot: int, now_ns: int) -> None:
         """Every `slot_steps` steps, capture for the first open slot that has no contribution from this learner.

@@ -59,7 +59,7 @@ class Horizon:
     joined_slot: int
     """Newest closed slot when this session began to train. Slots up to this number do not count as missed."""
     copy_ns: float = 0.0
-    """Time from a capture to its announcement. Both margins include it."""
+    """Time from a capture to its announcement. The margin for announcements includes it."""
     announce_margin_ns: float = 0.0
     """Safety margin for announcements."""
     bytes_margin_ns: float = 0.0
@@ -183,6 +183,6 @@ class Forecast:
             joined_slot=self.joined_slot,
             copy_ns=copy_ns,
             announce_margin_ns=self._margins_ns[ReasonCode.SLOT_CLOSED] + copy_ns,
-            bytes_margin_ns=self._margins_ns[ReasonCode.BYTES_LATE] + copy_ns,
+            bytes_margin_ns=self._margins_ns[ReasonCode.BYTES_LATE],
             probe=may_probe,
         )
