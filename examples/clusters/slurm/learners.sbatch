@@ -19,7 +19,7 @@
 # `atoll run` restarts a script that fails. Slurm starts the job again after a lost node, after a preemption
 # (see partitions.conf), or at its time limit. Upload first, because it usually kills a requeued job after 30 seconds.
 job=${SLURM_ARRAY_JOB_ID}_$SLURM_ARRAY_TASK_ID
-upload_seconds=120
+upload_seconds=${UPLOAD_SECONDS:-120}   # in a partition with preemption, set this to Slurm's KillWait
 upload_and_requeue() {
   scancel --signal=TERM "$job"
   timeout $((upload_seconds + 30)) tail --pid="$nodes" -f /dev/null

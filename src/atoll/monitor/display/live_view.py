@@ -37,6 +37,7 @@ STATE_COLORS = {
 }
 NO_VALUE = "-"
 DELAY_ROWS_MAX = 8
+DELAY_TITLE = "\nsteps until a learner's work comes back merged, in total and by stage:"
 
 
 def draw(now: RunStatus, width: int) -> RenderableType:
@@ -44,8 +45,8 @@ def draw(now: RunStatus, width: int) -> RenderableType:
     details = [Text(line, style="dim") for line in _detail_lines(now)]
     warnings = [Text(f"! {warning}", style="yellow") for warning in now.warnings]
     table = _learner_table(now.learners, width)
-    measured = [learner for learner in now.learners if learner.delay_steps]
-    delays = [_delay_table(measured)] if measured else []
+    measured = [learner for learner in now.learners if learner.delay_steps and learner.step_s is not None]
+    delays = [Text(DELAY_TITLE, style="dim"), _delay_table(measured)] if measured else []
     return Group(_header(now), _figures(now, width), _progress_bar(now, width), table, *delays, *details, *warnings)
 
 
@@ -161,7 +162,7 @@ def _delay_table(learners: list[LearnerStatus]) -> Table:
     """Return the stages of the learners with the longest delays. Each one's longest stage is bold."""
     table = Table(box=None, pad_edge=False, header_style="dim")
     table.add_column("learner", no_wrap=True)
-    for title in ("delay in steps", *Delay._fields, "missed slots"):
+    for title in ("delay", *Delay._fields, "missed"):
         table.add_column(title.replace("_", " "), justify="right", no_wrap=True)
     shown = nlargest(DELAY_ROWS_MAX, learners, key=lambda learner: sum(learner.delay_steps.values()))
     for learner in filter(shown.__contains__, learners):
