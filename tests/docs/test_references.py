@@ -103,7 +103,7 @@ def test_benchmarks__the_index_lists_every_command__and_pages_show_no_others() -
         for path in (ROOT / "benchmarks").rglob("*.py")
         if "out" not in path.relative_to(ROOT).parts
         and (path.stem == "__main__" or '__name__ == "__main__"' in path.read_text())
-    } - {"benchmarks.faults.peers.train"}  # another benchmark starts this one
+    } - {"benchmarks.faults.peers.train", "benchmarks.speed.delay_site"}  # other benchmarks start these
     assert set(re.findall(r"\| `(benchmarks[\w.]+)`", (ROOT / "benchmarks/README.md").read_text())) == commands
     assert {name for page in PAGES for name in re.findall(r"-m (benchmarks[\w.]+)", page.read_text())} <= commands
 

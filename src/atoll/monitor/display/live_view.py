@@ -46,7 +46,7 @@ def draw(now: RunStatus, width: int) -> RenderableType:
     warnings = [Text(f"! {warning}", style="yellow") for warning in now.warnings]
     table = _learner_table(now.learners, width)
     measured = [learner for learner in now.learners if learner.delay_steps and learner.step_s is not None]
-    delays = [Text(DELAY_TITLE, style="dim"), _delay_table(measured)] if measured else []
+    delays: list[RenderableType] = [Text(DELAY_TITLE, style="dim"), _delay_table(measured)] if measured else []
     return Group(_header(now), _figures(now, width), _progress_bar(now, width), table, *delays, *details, *warnings)
 
 
