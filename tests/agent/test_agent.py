@@ -90,7 +90,7 @@ def test_uploads_go_one_at_a_time_in_order_of_capture() -> None:
     assert only(agent.handle(FromLearner(announce(2, 1)), now_ns=3), StartUpload) == []
     done = agent.handle(UploadEnded(0, 1, UploadResult.OK, 10, 5), now_ns=4)
     assert done == [
-        ToLearner(UploadDone(0, 1, 10, 5, True)),
+        ToLearner(UploadDone(0, 1, 10, 5, True, at_ns=4)),
         StartUpload(1, 2, 10),
     ]
 
@@ -127,7 +127,7 @@ def test_an_update_newer_than_asked_for_settles_the_queue() -> None:
     agent.handle(FromSyncer(update(0, 1)), now_ns=2)
     agent.handle(FromSyncer(update(0, 2)), now_ns=3)
     actions = agent.handle(DownloadEnded(0, 0, Version(1, 2), 2, Merged(7, 4), True), now_ns=4)
-    assert only(actions, ToLearner) == [ToLearner(UpdateArrived(0, Version(1, 2), 2, 0, Merged(7, 4)))]
+    assert only(actions, ToLearner) == [ToLearner(UpdateArrived(0, Version(1, 2), 2, 0, Merged(7, 4), at_ns=4))]
     assert only(actions, StartDownload) == []
     assert agent.handle(FromSyncer(update(0, 2)), now_ns=5)[-1:] == [ToLearner(MessageReceived(update(0, 2), 5))]
 
@@ -145,7 +145,7 @@ def test_a_broken_upload_is_tried_again_an_unwanted_one_is_not() -> None:
     agent = started()
     agent.handle(FromLearner(announce(1, 0)), now_ns=2)
     actions = agent.handle(UploadEnded(0, 1, UploadResult.BROKEN, 4, 5), now_ns=3)
-    assert actions[0] == ToLearner(UploadDone(0, 1, 4, 5, False)), "its rate is worth knowing"
+    assert actions[0] == ToLearner(UploadDone(0, 1, 4, 5, False, at_ns=3)), "its rate is worth knowing"
     assert agent.handle(Wake(), now_ns=S) == [StartUpload(0, 1, 10, again=True)]
     assert only(agent.handle(UploadEnded(0, 1, UploadResult.UNWANTED, 0, 5), now_ns=2 * S), StartUpload) == []
 
@@ -419,4 +419,4 @@ def test_uploads__one_that_is_dropped_on_its_way_still_tells_the_rate_of_the_lin
     for shard in range(shards):  # the shards share the link, and the first part has it for itself
         uploads.on_ended(UploadEnded(0, 1, UploadResult.UNWANTED, 0 if shard else 500, 10, shard), 10)
     told = [act.event for act in acts if isinstance(act, ToLearner)]
-    assert told == [UploadDone(0, 1, 500, 10, True)]
+    assert told == [UploadDone(0, 1, 500, 10, True, at_ns=10)]
