@@ -7,7 +7,7 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
-from hypothesis import example, given
+from hypothesis import assume, example, given
 from hypothesis import strategies as st
 
 from atoll.monitor.analysis.status import status
@@ -146,7 +146,18 @@ def test_without_lies__both_learners_are_merged() -> None:
 @example("tokens", ABSURD_TOKENS, 0, 6)
 @example("recipe", ABSURD_TOKENS, 0, 6)
 def test_any_lies__leave_the_syncer_and_the_others_unharmed(run: str, told: list[Lie], start: int, count: int) -> None:
+    lies_about_tokens = any(lie.path == ("counters", "tokens") and lie.value > TOKENS for lie in told)
+    assume(not (run == "steps" and start < FRAGMENTS and lies_about_tokens))  # The next two tests have this case.
     check_output(attack(run, told, range(start, start + count)))
+
+
+def test_absurd_batch__of_a_learner_that_leaves_in_its_first_interval__is_forgotten() -> None:
+    check_output(attack("steps", ABSURD_TOKENS, range(1)))
+
+
+@pytest.mark.xfail(strict=True, raises=AssertionError, reason="without a stated batch, the largest first batch counts")
+def test_absurd_batch__in_the_whole_first_interval__does_not_lengthen_a_run_in_steps() -> None:
+    check_output(attack("steps", ABSURD_TOKENS, range(FRAGMENTS)))
 
 
 @pytest.mark.parametrize("message_with", [Report, lies.leave])

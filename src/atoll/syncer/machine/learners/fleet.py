@@ -94,7 +94,8 @@ class Fleet:
         """Count a learner's first steps toward the run's batch."""
         if not new_steps or self._roster.is_excluded(member):
             return
-        if not self._ctx.fleet.is_measured and member.session.name not in self._measured_names:
+        is_provisional = self._ctx.fleet.batch_tokens > self._measured_tokens  # Its site may have left meanwhile.
+        if not self._ctx.fleet.is_measured and (is_provisional or member.session.name not in self._measured_names):
             self._measure(member)
         self._warn_of_units(member)
 
