@@ -115,18 +115,11 @@ def test_torchtitan__with_other_parallelism__ends_with_the_merged_model(degree: 
         assert {name for name in merged if not torch.equal(saved[name], merged[name])} == set()
 
 
-damped_on_gpus = pytest.mark.xfail(
-    strict=True,
-    raises=pytest.RaisesExc(AssertionError, match="the losses differ"),
-    reason="with background copies, updates take over two steps, and so are damped even for a lone site",
-)
-
-
 @pytest.mark.parametrize(
     ("name", "copies"),
     [
         pytest.param("megatron", "plain", marks=heavy),
-        pytest.param("megatron", "auto", marks=[*heavy, damped_on_gpus]),
+        pytest.param("megatron", "auto", marks=heavy),
         pytest.param("maxtext", "auto", marks=heavy),
     ],
 )
