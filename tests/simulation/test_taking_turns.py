@@ -55,10 +55,7 @@ def test_the_run_converges__because_absent_learners_scale_the_step(count: int, m
     assert distance(count, "rda") > 1e-4
 
 
-SLOWER_RULE = pytest.mark.xfail(reason="the rule of 0.10 reaches only 2e-3 in that time", strict=True)
-
-
 @pytest.mark.slow
-@pytest.mark.parametrize(("count", "steps"), [(2, STEPS), pytest.param(4, STEPS, marks=SLOWER_RULE), (4, 2 * STEPS)])
+@pytest.mark.parametrize(("count", "steps"), [(2, STEPS), (4, STEPS)])
 def test_orthogonalization__only_slows_it__because_all_directions_are_equally_sharp(count: int, steps: int) -> None:
     assert distance(count, "orthogonalize", steps) < 1e-3
