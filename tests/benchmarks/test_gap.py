@@ -50,6 +50,15 @@ def test_the_docs__show_the_stored_table() -> None:
     assert (len(rows), [row for row in rows if row not in table]) == (27, [])
 
 
+def test_the_docs__show_the_stored_gaps_of_late_updates() -> None:
+    page = (ROOT / "docs/reference/quality.md").read_text()
+    rows = re.findall(r"^\| (near|far) (\| [^|]+ )\| \d+ (\| .*)", page, re.MULTILINE)
+    assert len(rows) == 3
+    for condition, title, cell in rows:
+        table = gap.table(gap.Options(condition=condition), Results(RESULTS, OUT, None, again=False))
+        assert any(line.startswith(title + cell) for line in table)
+
+
 def test_the_readme__shows_stored_gaps() -> None:
     overview = "\n".join(gap.overview(gap.Options(), Results(RESULTS, OUT, None, again=False)))
     readme = (ROOT / "README.md").read_text()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 
 from atoll.learner.machine.capture import CapturePlanner, FragmentView
@@ -57,7 +57,24 @@ def early_enough_ns(at: Horizon, slot: int) -> float:
     return min(closing_ns - at.announce_margin_ns, closing_ns + overlap_ns - at.bytes_margin_ns)
 
 
+SLACK_ABOVE_OVERLAP = Horizon(
+    now_ns=1000 * MS,
+    step_ns=MS,
+    closed=T,
+    closed_at_ns=1000 * MS,
+    slot_interval_ns=MS,
+    slack_ns=MS,
+    delay_ns=0,
+    prediction_error_ns=0,
+    own_steps=0,
+    last_slot=10 * T,
+    joined_slot=0,
+    bytes_margin_ns=4 * MS,
+)
+
+
 @given(horizons())
+@example(SLACK_ABOVE_OVERLAP)
 def test_each_coming_slot_is_named_at_the_last_boundary_that_is_early_enough(at: Horizon) -> None:
     """Of a round of which nothing is heard meanwhile. What is late at one boundary had its chance at the one before."""
     in_time = {slot for slot in range(T + 1, T + P + 1) if early_enough_ns(at, slot) > at.now_ns}

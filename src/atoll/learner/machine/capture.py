@@ -215,7 +215,7 @@ class CapturePlanner:
             return True
         closing_ns = self.closing_ns(slot)
         next_arrival_ns = arrival_ns + horizon.step_ns + horizon.bytes_margin_ns
-        if next_arrival_ns > closing_ns + horizon.slack_ns:
+        if next_arrival_ns > closing_ns + min(horizon.slack_ns, self._overlap_ns()):
             return True
         uncertainty_ns = STEP_JITTER * horizon.step_ns + ERROR_MARGIN_FACTOR * horizon.prediction_error_ns
         margin_ns = uncertainty_ns + horizon.delay_ns + horizon.announce_margin_ns
