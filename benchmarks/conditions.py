@@ -28,9 +28,13 @@ def model_bytes(layout: Layout, bits: int) -> int:
 
 
 class Condition(NamedTuple):
-    """The timing of a run. Transfers are given as the time for the whole model, so that they fit any model."""
+    """The timing of a run. Transfers are given as the time for the whole model, so that they fit any model.
+
+    A tiny model has too few tensors for `fragments`. Each of its fragments then takes as long as one of those would.
+    """
 
     step_ns: int
+    fragments: int
     latency_ns: int
     """One way between a site and the syncer."""
     link_ns: int
@@ -41,10 +45,20 @@ class Condition(NamedTuple):
     merge_ns: int
     """Time in which the syncer merges the whole model."""
     bits: int = PLAIN
+    steps_ahead: int = 0
+    """Steps by which a site's host runs ahead of its GPUs."""
+
+    def _share_of(self, layout: Layout) -> float:
+        """Return the share of the times that all fragments of this layout take together."""
+        return min(1.0, len(layout.fragments) / self.fragments)
+
+    def fragment_merge_ns(self, layout: Layout) -> int:
+        return int(self._share_of(layout) * self.merge_ns / len(layout.fragments))
 
     def apply_to(self, spec: LearnerSpec, layout: Layout) -> LearnerSpec:
         """Return a site with this condition's link and copies. Its step stays as it is."""
-        link_bytes_per_s = model_bytes(layout, self.bits) / self.link_ns * S if self.link_ns else 0.0
+        share = self._share_of(layout)
+        link_bytes_per_s = model_bytes(layout, self.bits) / (share * self.link_ns) * S if self.link_ns else 0.0
         return replace(
             spec,
             latency_ns=self.latency_ns,
@@ -52,18 +66,22 @@ class Condition(NamedTuple):
             down_bytes_per_s=link_bytes_per_s,
             link_jitter=self.link_jitter,
             copy_ns=DEVICE_COPY_NS,
-            rank_bytes_per_s=model_bytes(layout, PLAIN) / self.site_network_ns * S,
+            rank_bytes_per_s=model_bytes(layout, PLAIN) / (share * self.site_network_ns) * S,
+            steps_ahead=self.steps_ahead,
         )
 
 
-NEAR = Condition(step_ns=S, latency_ns=MS, link_ns=0, link_jitter=0.0, site_network_ns=100 * MS, merge_ns=100 * MS)
+NEAR = Condition(
+    step_ns=S, fragments=12, latency_ns=MS, link_ns=0, link_jitter=0.0, site_network_ns=100 * MS, merge_ns=100 * MS
+)
 FAR = Condition(
     step_ns=2 * S,
+    fragments=12,
     latency_ns=50 * MS,
     link_ns=33 * S,  # 4.1 GB at 1 Gbit/s
     link_jitter=0.3,
     site_network_ns=5 * S,  # 16 GB at 25 Gbit/s
-    merge_ns=18 * S,  # on 192 cores
+    merge_ns=21 * S,  # on 192 cores
     bits=4,
 )
 CONDITIONS = {"near": NEAR, "far": FAR}

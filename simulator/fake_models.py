@@ -13,7 +13,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any, Protocol
 
-from atoll.learner.machine.events import ApplyMode
+from atoll.learner.machine.events import ApplyMode, ApplyUpdate
 from atoll.method.weight_decay import StepDecay
 from atoll.protocol.messages import Announce, SessionId
 from atoll.syncer.machine.events import ContributionArrived, Merge
@@ -40,7 +40,7 @@ class SimulatedModel(Protocol):
     def copy_anchor(self, fragment: int) -> Any:
         """Return the payload of a fragment's anchor."""
 
-    def apply(self, fragment: int, payload: Any, mode: ApplyMode, *, subtract_sent: bool) -> None:
+    def apply(self, action: ApplyUpdate, payload: Any) -> None:
         """Apply an update."""
 
     def revert(self, fragment: int) -> None:
@@ -107,12 +107,13 @@ class FakeModel:
         assert set(self.displacement) <= {0, OWN_WEIGHTS}, "version 0 must come from an untrained learner"
         return [0] * len(self.displacement)
 
-    def apply(self, fragment: int, payload: Any, mode: ApplyMode, *, subtract_sent: bool) -> None:
+    def apply(self, action: ApplyUpdate, payload: Any) -> None:
+        fragment = action.fragment
         self.anchors[fragment] = payload
-        if mode in (ApplyMode.ADOPT, ApplyMode.OVERWRITE):
+        if action.mode in (ApplyMode.ADOPT, ApplyMode.OVERWRITE):
             self.displacement[fragment] = 0
             self.rounding[fragment] = False
-        elif subtract_sent:
+        elif action.subtract_sent:
             self.displacement[fragment] -= self._sent[fragment]
         assert self.displacement[fragment] >= 0, "subtracted more work than there was"
 

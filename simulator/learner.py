@@ -10,7 +10,7 @@ from typing import Any, Protocol, assert_never
 
 from atoll.common.state_machine import Wake
 from atoll.learner.action_executor import DONE, ActionExecutor, PendingCopy
-from atoll.learner.core import LearnerCore, ToAgent
+from atoll.learner.core import LearnerCore, ToAgent, split_prompt_events
 from atoll.learner.machine.events import (
     AgentRestarted,
     ApplyUpdate,
@@ -168,13 +168,20 @@ class SimLearner:
         return self._waits.total_ns
 
     def push(self, event: LearnerEvent) -> None:
-        """Add an event from the agent. It is handled at the next step boundary, or now if the thread is waiting."""
+        """Add an event from the agent. Most wait for the next step boundary, unless the thread is waiting."""
         if not self.alive:
             return
         self._queue.append(event)
-        if self.blocked and not self._busy:
+        if self._busy:
+            return
+        if self.blocked:
             self._drain()
             self._continue()
+        elif self._core.executor.async_copies:
+            updates, others = split_prompt_events(self._queue)
+            self._queue = deque(others)
+            for update in updates:
+                self._handle(update)
 
     def die(self) -> None:
         self.alive = False
@@ -274,14 +281,19 @@ class SimLearner:
         return self._copies.capture(announce, lambda: buffers.update({announce.fragment: payload}))
 
     def _check_copies(self) -> None:
-        """Finish copies if the thread is waiting, without delaying them to the next step."""
-        if self.blocked and self.alive and not self._busy:
+        """Announce finished captures. If the thread is waiting, also end the updates that are ready."""
+        if not self.alive or self._busy:
+            return
+        if self.blocked:
             self._end_copies()
             self._continue()
+        else:
+            self._call_core(self._core.announce_captures)
 
     def _end_copies(self) -> None:
-        if ready := self._core.executor.ready:
-            self._call_core(self._core.end_copies, ready)
+        executor = self._core.executor
+        if executor.captures.ready or executor.ready_updates:
+            self._call_core(self._core.end_copies, executor.captures.ready, executor.ready_updates)
 
     def _apply(self, action: ApplyUpdate) -> PendingCopy:
         assert tuple(action.version) > self.held[action.fragment], "updates are applied once, and versions only grow"
@@ -289,7 +301,7 @@ class SimLearner:
 
         def applied() -> None:
             self.held[action.fragment] = (action.version.term, action.version.n)
-            self.body.apply(action.fragment, payload, action.mode, subtract_sent=action.subtract_sent)
+            self.body.apply(action, payload)
 
         return self._copies.apply(action, applied)
 

@@ -62,6 +62,8 @@ class LearnerSpec:
     """Mean time of a copy between the model and the buffers. Each copy takes 50% to 150% of this time."""
     rank_bytes_per_s: float = 0.0
     """If it has several ranks: the rate at which their blocks move to and from the agent. It needs `copy_ns` too."""
+    steps_ahead: int = 0
+    """Steps for which a capture waits on the device, because the host runs ahead of it. It needs `copy_ns` too."""
     link_jitter: float = 0.0
     """Largest relative deviation of the time that each chunk of a transfer takes."""
 

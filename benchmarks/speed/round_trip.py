@@ -21,7 +21,6 @@ from itertools import product
 from pathlib import Path
 from statistics import median
 
-import numpy as np
 import torch
 
 import atoll
@@ -29,13 +28,11 @@ from atoll.common.open_files_limit import raise_limit
 from atoll.learner.driver import BoundaryStatus
 from atoll.learner.ranks.group import RankGroup
 from atoll.learner.ranks.leader import total_of
-from atoll.learner.ranks.messages import CopyProgress, NextStep, RankBatch, RankSocket, RankStep, ReplicaSamples
+from atoll.learner.ranks.messages import NextStep, RankBatch, RankSocket, RankStep
 from atoll.learner.ranks.relay import FAN_OUT, Relay, parents_of
-from atoll.learner.ranks.replica_check import VALUES, ReplicaCheck, encode_changes
 from atoll.learner.ranks.union import Role, assign_roles
 from atoll.protocol.config import INTERVAL
 from atoll.protocol.messages import SessionId
-from atoll.tensors.layout import make_layout
 from benchmarks.common import circumstances, print_table, write
 from benchmarks.speed.overhead import start_syncer
 from benchmarks.speed.rehearsal.jobs import MACHINE_RANKS, MODELS, holdings_of
@@ -67,8 +64,7 @@ class Tree:
 
     def __init__(self, roles: Sequence[Role], parents: dict[int, int], stack: ExitStack) -> None:
         self._parents = parents
-        captured = {spec.name for spec in make_layout(roles[0].tensors, FRAGMENTS).fragments[-1].tensors}
-        self._reports = {rank: _report_of(rank, roles[rank], captured) for rank in parents}
+        self._reports = {rank: _report_of(roles[rank]) for rank in parents}
         self._rank_links: dict[int, RankSocket] = {}
         children: dict[int, dict[int, RankSocket]] = {parent: {} for parent in parents.values()}
         for rank, parent in parents.items():
@@ -101,17 +97,12 @@ class Tree:
 
     def _lead(self) -> None:
         step = self._group.answer()
-        ReplicaCheck().add(step.progress.samples)
         total_of(step.batches)
         self._group.send(NextStep(BoundaryStatus(SessionId("site", 1), 1)))
 
 
-def _report_of(rank: int, role: Role, captured: set[str]) -> RankStep:
-    """Return a rank's report of the step after a capture of these tensors."""
-    blocks = (block for block in role.blocks if block.is_replicated and block.name in captured)
-    changes = [(block, np.zeros(VALUES, np.float32)) for block in blocks]
-    samples = [ReplicaSamples(rank, 1, encode_changes(changes))] if changes else []
-    return RankStep([RankBatch(role.data_rank, 4096, 2.0)], skipped=False, progress=CopyProgress(1, samples))
+def _report_of(role: Role) -> RankStep:
+    return RankStep([RankBatch(role.data_rank, 4096, 2.0)], skipped=False, ready_updates=1)
 
 
 def measure_messages_s(roles: Sequence[Role], parents: dict[int, int], wake_s: float) -> float:

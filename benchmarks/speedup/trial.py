@@ -225,7 +225,7 @@ def decoupled(trial: Trial, task: Task) -> Outcome:
         new_run=run,
         make_body=lambda world, session: bodies.setdefault(session, TraineeBody(trial, task, world, session)),
         make_merger=merger,
-        merge_ns=2 * MS if trial.condition is None else trial.condition.merge_ns // run.config.fragments,
+        merge_ns=2 * MS if trial.condition is None else trial.condition.fragment_merge_ns(run.layout),
     )
     _schedule_kills(world, trial)
     _schedule_outage(world, trial)

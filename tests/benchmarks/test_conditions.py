@@ -28,7 +28,7 @@ def tape_of(condition: Condition, sites: int, fragments: int) -> list[Record]:
         steps=20 * INTERVAL,
         fragments=fragments,
         layout=layout,
-        merge_ns=condition.merge_ns // fragments,
+        merge_ns=condition.fragment_merge_ns(layout),
         bits=condition.bits,
     )
     world.run()

@@ -58,10 +58,20 @@ def test_sharded_job__spreads_its_sockets_over_the_first_node(split: str) -> Non
 
 
 @pytest.mark.parametrize(
-    ("name", "shards", "fragments"), [("8B", 1, 24), ("8B", 8, 24), ("8B", 16, 12), ("8B", 128, 6), ("70B", 256, 12)]
+    ("name", "shards", "plain", "quantized"),
+    [
+        ("8B", 1, 24, 24),
+        ("8B", 8, 24, 24),
+        ("8B", 16, 12, 24),
+        ("8B", 32, 6, 12),
+        ("8B", 128, 6, 6),
+        ("70B", 256, 12, 12),
+    ],
 )
-def test_many_shards__get_larger_fragments__within_limits(name: str, shards: int, fragments: int) -> None:
-    assert fragments_of(tensors_of(MODELS[name]), CONFIG.interval, shards) == fragments
+def test_many_shards__get_larger_fragments__within_limits(name: str, shards: int, plain: int, quantized: int) -> None:
+    tensors = tensors_of(MODELS[name])
+    assert fragments_of(tensors, CONFIG.interval, shards, may_quantize=False) == plain
+    assert fragments_of(tensors, CONFIG.interval, shards, may_quantize=True) == quantized
 
 
 @pytest.mark.parametrize("fragments", [12, 24])

@@ -37,5 +37,9 @@ def test_the_transfer_thread__may_wait_during_a_capture(result_of) -> None:
     assert result_of("atolls_event_breaks_capture") is False
 
 
+def test_an_update__may_reach_the_gpu_during_a_capture(result_of) -> None:
+    assert result_of("atolls_update_breaks_capture") is False
+
+
 def test_activations_of_a_graph__count_once(result_of) -> None:
     assert result_of("spare_gib_beside_a_graph") == {"captured": 25, "reset": 25, "validated": 1}

@@ -15,6 +15,7 @@ from atoll.learner.pytorch.backend import TorchBackend
 from atoll.learner.pytorch.gpu.arithmetic import rebase
 from atoll.learner.pytorch.names import specs_of
 from atoll.tensors.layout import make_layout
+from tests.support.updates import update_of
 
 
 def fragments_of(model: nn.Module) -> ModelFragments:
@@ -27,8 +28,10 @@ def model_of_two() -> nn.Sequential:
 
 
 @pytest.mark.parametrize("subtract_sent", [True, False])
-@pytest.mark.parametrize("mode", [ApplyMode.OVERWRITE, ApplyMode.REBASE, ApplyMode.DAMPED])
-def test_apply__gives_every_tensor_its_own_values(mode: ApplyMode, subtract_sent: bool) -> None:
+@pytest.mark.parametrize(
+    ("mode", "keep"), [(ApplyMode.OVERWRITE, 0.0), (ApplyMode.REBASE, 1.0), (ApplyMode.REBASE, 0.7)]
+)
+def test_apply__gives_every_tensor_its_own_values(mode: ApplyMode, keep: float, subtract_sent: bool) -> None:
     """A fragment of four tensors, trained further since its capture, against the formulas in torch (R7)."""
     model = model_of_two()
     chance = torch.Generator().manual_seed(1)
@@ -41,7 +44,7 @@ def test_apply__gives_every_tensor_its_own_values(mode: ApplyMode, subtract_sent
             for parameter in model.parameters():
                 parameter.add_(torch.randn(parameter.shape, generator=chance))
 
-    fragments.apply(0, 0, ApplyMode.ADOPT, subtract_sent=False)
+    fragments.apply(update_of(0, ApplyMode.ADOPT, subtract_sent=False))
     train()
     fragments.capture(0)
     train()
@@ -50,9 +53,8 @@ def test_apply__gives_every_tensor_its_own_values(mode: ApplyMode, subtract_sent
     sent = torch.frombuffer(memory.upload(0), dtype=torch.float32).clone() if subtract_sent else None
     theta = torch.from_numpy(fragments.theta(0))
     anchor = torch.from_numpy(fragments.anchor(0))
-    keep = 0.5 if mode == ApplyMode.DAMPED else 1.0
     expected = update if mode == ApplyMode.OVERWRITE else rebase(theta, anchor, update, sent, keep)
-    fragments.apply(0, 0, mode, subtract_sent=subtract_sent)
+    fragments.apply(update_of(0, mode, subtract_sent=subtract_sent, kept_share=keep))
     assert np.array_equal(fragments.theta(0), expected)
     assert np.array_equal(fragments.anchor(0), update)
 
@@ -64,7 +66,7 @@ def test_module_replaced_by_one_of_its_shape__is_followed() -> None:
     with torch.no_grad():
         model[1].weight.fill_(7.0)
     assert (fragments.theta(0) == 7.0).sum() == 4
-    fragments.apply(0, 0, ApplyMode.ADOPT, subtract_sent=False)  # the update consists of zeros
+    fragments.apply(update_of(0, ApplyMode.ADOPT, subtract_sent=False))  # the update consists of zeros
     assert not model[1].weight.any()
 
 
@@ -92,13 +94,13 @@ def reshape(model: nn.Sequential) -> None:
 def test_model_changed_after_join__is_one_line(change) -> None:
     model = model_of_two()
     fragments = fragments_of(model)
-    fragments.apply(0, 0, ApplyMode.ADOPT, subtract_sent=False)
+    fragments.apply(update_of(0, ApplyMode.ADOPT, subtract_sent=False))
     change(model)
     for act in (
         lambda: fragments.theta(0),
         lambda: fragments.capture(0),
-        lambda: fragments.apply(0, 0, ApplyMode.REBASE, subtract_sent=False),
-        lambda: fragments.apply(0, 0, ApplyMode.OVERWRITE, subtract_sent=False),
+        lambda: fragments.apply(update_of(0, ApplyMode.REBASE, subtract_sent=False)),
+        lambda: fragments.apply(update_of(0, ApplyMode.OVERWRITE, subtract_sent=False)),
     ):
         with pytest.raises(LayoutError, match="join with the run's model") as error:
             act()

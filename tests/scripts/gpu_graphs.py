@@ -7,7 +7,12 @@ from concurrent.futures import ThreadPoolExecutor
 import fake_gpu
 import torch
 
+from atoll.learner.machine.events import ApplyMode, ApplyUpdate
+from atoll.learner.pytorch.backend import TorchBackend
+from atoll.learner.pytorch.gpu.fragment_copies import GpuCopies
 from atoll.learner.pytorch.gpu.streams import accelerator_of
+from atoll.protocol.messages import Version
+from atoll.tensors.layout import make_layout
 
 GIB = 2**30
 DEVICE = torch.device("cuda", 0)
@@ -53,24 +58,40 @@ def spare_gib_beside_a_graph():
     return {situation: round(size_bytes / GIB) for situation, size_bytes in spare_bytes.items()}
 
 
-def breaks_capture(event) -> bool:
-    """Return whether another thread breaks the capture of a graph if it waits for this event."""
+def breaks_capture(work) -> bool:
+    """Return whether another thread breaks the capture of a graph if it does this work."""
     values = torch.ones(2, device=DEVICE)
 
     def capture():
         with torch.cuda.graph(torch.cuda.CUDAGraph()), ThreadPoolExecutor(1) as thread:
             values.add_(1)
-            thread.submit(event.synchronize).result()
+            thread.submit(work).result()
 
     return is_raised(capture)
 
 
 def atolls_event_breaks_capture():
-    return breaks_capture(accelerator_of([DEVICE]).side.record())
+    return breaks_capture(accelerator_of([DEVICE]).outbound.record().synchronize)
+
+
+def atolls_update_breaks_capture():
+    accelerator = accelerator_of([DEVICE])
+    backend = TorchBackend(torch.nn.Linear(1024, 1024, device=DEVICE))
+    [fragment] = make_layout(backend.specs(), 1).fragments
+    copies = GpuCopies(accelerator, backend.tensors, "bf16", GIB)
+
+    def begin_update():
+        update, anchor = (copies.allocate(fragment.payload_bytes("bf16")) for _ in range(2))
+        action = ApplyUpdate(0, Version(1, 1), 0, ApplyMode.REBASE, subtract_sent=False)
+        copies.apply(fragment, update, anchor, None, action).wait()
+        kept.extend((update, anchor))
+
+    kept = []
+    return breaks_capture(begin_update)
 
 
 def plain_event_breaks_capture():
-    return breaks_capture(torch.cuda.current_stream().record_event())
+    return breaks_capture(torch.cuda.current_stream().record_event().synchronize)
 
 
 print(json.dumps(globals()[sys.argv[1]]()))

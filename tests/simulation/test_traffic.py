@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from atoll.learner.machine.events import ApplyMode, ShutdownRequested
+from atoll.learner.machine.events import ShutdownRequested
 from atoll.learner.machine.link import LinkEstimate
 from atoll.monitor.analysis.status import status
 from atoll.monitor.display.console_lines import ConsoleLines
@@ -17,7 +17,6 @@ from atoll.storage.tape.records import PhaseLine, QuorumLine, SlotLine, TrafficL
 from atoll.storage.tape.run_snapshot import RunSnapshot
 from atoll.syncer.machine.events import PauseRequested
 from atoll.syncer.machine.slots.hysteresis import Hysteresis
-from simulator.fake_models import FakeModel
 from simulator.specs import MS, LearnerSpec, S, Site
 from simulator.world import Unchecked
 from tests.simulation.world import World
@@ -231,19 +230,6 @@ def test_pause__skips_no_more_steps_than_usual__and_keeps_the_norms(monkeypatch:
 def test_lock_modes__quantize_only_uploads() -> None:
     world = ran(line("a"), mode="streaming", bits=2, stretch_max=1, steps=48)
     assert (upload_bits(world, "a"), {each.bits for each in late_slots(world)}) == ({2}, {16})
-
-
-@pytest.mark.parametrize(("latency_ms", "how"), [(1, "rebase"), (100, "damped"), (400, "rebase")])
-def test_rebase__is_damped_only_after_a_moderate_delay(latency_ms: int, how: str) -> None:
-    applied = []
-
-    class Recording(FakeModel):
-        def apply(self, fragment: int, payload: Any, mode: ApplyMode, *, subtract_sent: bool) -> None:
-            applied.append(mode)
-            super().apply(fragment, payload, mode, subtract_sent=subtract_sent)
-
-    ran(line("a", latency_ns=latency_ms * MS), steps=240, stretch_max=1, make_body=Recording)
-    assert set(applied[40:60]) == {how}
 
 
 @pytest.mark.parametrize("merge_ms", [900, 4000], ids=["the interval suffices", "it cannot grow enough"])

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import heapq
+import threading
 from collections import Counter
 from collections.abc import Callable
 from types import SimpleNamespace
@@ -43,7 +44,9 @@ class Site:
         fleet.bench.join(self.name)
         self._inbox: list[Any] = []
         self._first: tuple[Answers, int] = Answers(), 0
-        self.leader = LeasedData("r", SimpleNamespace(send=self._send, wait=self._wait, put_back=list))
+        self.leader = LeasedData(
+            "r", SimpleNamespace(lock=threading.RLock(), send=self._send, wait=self._wait, put_back=list)
+        )
         self.leader.ranks = ranks
         self._followers = [FollowerData("r", n // peers, ranks, lambda: self._first) for n in range(1, ranks * peers)]
         if self._followers:

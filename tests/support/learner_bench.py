@@ -62,9 +62,9 @@ class LearnerBench:
         merged = Merged(7, seq) if seq else Merged()
         return self.feed(UpdateArrived(fragment, Version(1, n), slot, n, merged))
 
-    def step(self) -> list[Any]:
+    def step(self, applied: tuple[int, ...] = ()) -> list[Any]:
         self.now_ns += 100 * MS
-        return self.feed(Stepped(100, 2.0))
+        return self.feed(Stepped(100, 2.0, applied=applied))
 
 
 def only(actions: list[Any], kind: type) -> list[Any]:

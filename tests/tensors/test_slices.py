@@ -21,6 +21,7 @@ from atoll.storage.checkpoints.merged_model import MergedModel, write_merged
 from atoll.storage.models.final_model import FinalFragment, export_model
 from atoll.storage.models.initial_model import check_fits, load_fragment
 from atoll.tensors.layout import TensorSpec, fragments_of, make_layout
+from tests.support.updates import update_of
 
 SHAPE = (1001, 300)
 V0 = Version(1, 0)
@@ -96,7 +97,7 @@ def test_ranks__capture_and_apply_their_part_of_each_slice__even_if_it_is_empty(
         ranks.append(BlockFragments(TorchBackend(model), share, "fp32", Blocks(share, "fp32", heap), None))
         ranks[-1].capture_seed()
         for index in range(3):
-            ranks[-1].begin_apply(index, 0, ApplyMode.ADOPT, subtract_sent=False).finish()
+            ranks[-1].begin_apply(update_of(index, ApplyMode.ADOPT, subtract_sent=False)).finish()
             ranks[-1].revert(index)
         model["w"].data += region.of(VALUES)
     for index, fragment in enumerate(LAYOUT.fragments):
@@ -105,7 +106,7 @@ def test_ranks__capture_and_apply_their_part_of_each_slice__even_if_it_is_empty(
         assert heap.upload(index) == gather({"w": VALUES}, fragment).numpy().tobytes()
         heap.inbox(0, 4 * fragment.size)[:] = gather({"w": 3 * VALUES}, fragment).numpy().tobytes()
         for rank in ranks:
-            rank.begin_apply(index, 0, ApplyMode.REBASE, subtract_sent=True).finish()
+            rank.begin_apply(update_of(index, ApplyMode.REBASE, subtract_sent=True)).finish()
     for model, region in zip(models, regions, strict=True):
         assert torch.equal(model["w"], region.of(3 * VALUES))
 

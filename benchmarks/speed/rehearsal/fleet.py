@@ -39,6 +39,7 @@ class Fleet(World):
         step_ns = int(job.step_s * S)
         self.condition = FAR._replace(
             step_ns=step_ns,
+            fragments=len(layout.fragments),
             link_ns=int(self.load.transfer_ns()),
             site_network_ns=int(model_bytes(layout, PLAIN) / SITE_NETWORK_BYTES_PER_S * S),
             merge_ns=int(len(layout.fragments) * self.load.merge_ns(INTERVAL * step_ns)),
@@ -58,7 +59,7 @@ class Fleet(World):
             memory=memory_bytes // max(layout.payload_sizes("bf16")),
             shards=self.load.shards,
             shard_link_ns=MS,
-            merge_ns=self.condition.merge_ns // len(layout.fragments),
+            merge_ns=self.condition.fragment_merge_ns(layout),
         )
 
     @property

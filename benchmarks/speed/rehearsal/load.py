@@ -43,11 +43,12 @@ class Job(NamedTuple):
 
 
 @cache
-def default_layout(model: str, machines: int = 1, sites: int = 1) -> tuple[Layout, int]:
+def default_layout(model: str, machines: int = 1, sites: int = 1, bits: int = 4) -> tuple[Layout, int]:
     """Return the layout and the number of shards that a syncer chooses by itself."""
     tensors = tensors_of(MODELS[model])
     shards = shard_count(sum(tensor.size for tensor in tensors), machines, sites)
-    return make_layout(tensors, fragments_of(tensors, INTERVAL, shards)), shards
+    fragments = fragments_of(tensors, INTERVAL, shards, may_quantize=bits != PLAIN)
+    return make_layout(tensors, fragments), shards
 
 
 class Load:
@@ -56,7 +57,7 @@ class Load:
     def __init__(self, job: Job, costs: Costs) -> None:
         self._job = job
         self._costs = costs
-        self.layout, self.shards = default_layout(job.model, job.machines, job.sites)
+        self.layout, self.shards = default_layout(job.model, job.machines, job.sites, job.bits)
         self.placements = [Placement(self.shards, job.cores, job.machines, number) for number in range(job.machines)]
         self.wire_bytes = model_bytes(self.layout, job.bits)
         self._sizes = np.array([[part.size for part in row] for row in parts_of(self.layout, self.shards)])

@@ -7,6 +7,7 @@ import threading
 from collections.abc import Callable, Sequence
 from concurrent.futures import FIRST_COMPLETED, Future, ThreadPoolExecutor, wait
 from functools import partial
+from queue import SimpleQueue
 from typing import TypeVar
 
 Item = TypeVar("Item")
@@ -17,15 +18,40 @@ THREADS_MAX = 64
 def in_background(work: Callable[[], Result]) -> Future[Result]:
     """Run `work` in a thread that, unlike an executor's, does not delay the exit of the process."""
     future = Future[Result]()
-
-    def run() -> None:
-        try:
-            future.set_result(work())
-        except Exception as error:
-            future.set_exception(error)
-
-    threading.Thread(target=run, daemon=True).start()
+    threading.Thread(target=resolve, args=(future, work), daemon=True).start()
     return future
+
+
+def resolve(future: Future[Result], work: Callable[[], Result]) -> None:
+    """Run `work`, and give the future its result or its exception."""
+    try:
+        future.set_result(work())
+    except Exception as error:
+        future.set_exception(error)
+
+
+class BackgroundQueue:
+    """Runs jobs one after another, in a thread that does not delay the exit of the process."""
+
+    def __init__(self, name: str) -> None:
+        self._jobs = SimpleQueue[Callable[[], None] | None]()
+        self._thread = threading.Thread(target=self._run, name=name, daemon=True)
+
+    def submit(self, work: Callable[[], Result]) -> Future[Result]:
+        """Queue a job. The first one starts the thread."""
+        if self._thread.ident is None:
+            self._thread.start()
+        future = Future[Result]()
+        self._jobs.put(partial(resolve, future, work))
+        return future
+
+    def close(self) -> None:
+        """End the thread after the jobs that are queued."""
+        self._jobs.put(None)
+
+    def _run(self) -> None:
+        for job in iter(self._jobs.get, None):
+            job()
 
 
 class ThreadPool:

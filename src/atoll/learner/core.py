@@ -5,15 +5,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import replace
-from typing import Protocol, assert_never, cast
+from typing import Any, Protocol, assert_never, cast
 
 from atoll.learner.action_executor import ActionExecutor
 from atoll.learner.data.leases import Leases
 from atoll.learner.machine.events import (
     ApplyUpdate,
     Capture,
+    Captured,
     CaptureSeed,
     CopyOut,
     Divert,
@@ -24,6 +25,7 @@ from atoll.learner.machine.events import (
     Revert,
     SendMessage,
     Stepped,
+    UpdateApplied,
 )
 from atoll.learner.machine.learner import LearnerMachine
 from atoll.method.weight_decay import StepDecay
@@ -35,6 +37,7 @@ from atoll.protocol.agent_messages import (
     MessageReceived,
     SeedOffered,
     SessionBegun,
+    UpdateArrived,
 )
 from atoll.protocol.config import SYNCER_WAIT_NS, RunConfig
 from atoll.protocol.file_messages import FilesGranted
@@ -61,6 +64,24 @@ class Host(Protocol):
 
     def on_session_replaced(self, old: LearnerMachine) -> None:
         """React to a new session, before the core handles its first event."""
+
+
+def split_prompt_events(events: Iterable[Any]) -> tuple[list[UpdateArrived], list[Any]]:
+    """Return the agent's events that may be handled in the middle of a step, and those that wait for its end.
+
+    An update may overtake any event but a Welcome, which may begin another session.
+    """
+    prompt = []
+    deferred = []
+    is_behind_welcome = False
+    for event in events:
+        if isinstance(event, MessageReceived) and isinstance(event.message, Welcome):
+            is_behind_welcome = True
+        if isinstance(event, UpdateArrived) and not is_behind_welcome:
+            prompt.append(event)
+        else:
+            deferred.append(event)
+    return prompt, deferred
 
 
 class LearnerCore:
@@ -133,17 +154,27 @@ class LearnerCore:
     def step(self, tokens: int, loss: float, decay: StepDecay) -> None:
         """Handle a step boundary."""
         passes = self._data.take_passes()
-        self.handle(Stepped(tokens, loss, passes, self._data.private, self._data.surplus, decay))
-        self.end_copies(self.executor.ready)
+        applied = tuple(self.executor.end_updates(self.executor.ready_updates))
+        self.handle(Stepped(tokens, loss, passes, self._data.private, self._data.surplus, decay, applied))
+        self.announce_captures()
+
+    def announce_captures(self) -> None:
+        """End the captures that are complete. This needs no step boundary."""
+        for fragment in self.executor.end_captures(self.executor.captures.ready):
+            self.handle(Captured(fragment))
+
+    def end_copies(self, captures: int, updates: int) -> None:
+        """End this many of the oldest copies while training waits. The machine may then begin new ones."""
+        events: list[LearnerEvent] = [
+            *map(Captured, self.executor.end_captures(captures)),
+            *map(UpdateApplied, self.executor.end_updates(updates)),
+        ]
+        for event in events:
+            self.handle(event)
 
     def report_skipped(self, steps: int) -> None:
         """Report this many skipped steps in a row. The machine itself reports only after steps that count."""
         self._send_to_syncer(Report(self.machine.ledger.counters(), skipped_steps=steps))
-
-    def end_copies(self, count: int) -> None:
-        """End the `count` oldest copies, and only then notify the machine, which may begin new copies."""
-        for event in self.executor.end(count):
-            self.handle(event)
 
     def _new_machine(self, *, is_rejoining: bool) -> LearnerMachine:
         return LearnerMachine(
@@ -160,7 +191,8 @@ class LearnerCore:
         """Continue in a new session, because the syncer no longer has the old one (R28)."""
         old = self.machine
         # The running copies must end, or the model would be half written. Their events concern only the old session.
-        self.executor.end(self.executor.pending)
+        self.executor.end_captures(len(self.executor.captures))
+        self.executor.end_updates(len(self.executor.updates))
         self._earlier_steps += old.ledger.steps
         self._data.begin_session()
         self.session = SessionId(self.session.name, generation)

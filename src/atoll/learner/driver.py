@@ -15,6 +15,7 @@ from atoll.common.script_state import is_own_syncer
 from atoll.common.state_machine import Wake
 from atoll.errors import DivergedError, JoinError, NewPlanError, RefusedError, RunError, SyncerGoneError
 from atoll.learner.action_executor import ActionExecutor
+from atoll.learner.between_steps import BetweenSteps
 from atoll.learner.core import LearnerCore, ToAgent
 from atoll.learner.data.leases import LeasedData, Leases
 from atoll.learner.machine.events import (
@@ -158,6 +159,7 @@ class Driver:
             self, self.settings, connection.layout, session, executor, self.data, timeout_ns, is_local=is_local
         )
         self.report_hooks = self._core.report_hooks
+        self._between_steps = BetweenSteps(self._core, self.client)
 
     @property
     def _machine(self) -> LearnerMachine:
@@ -220,6 +222,8 @@ class Driver:
             self.client.finish()
             raise self._error_of_join(self._machine.ended)
         self._user_log.connection.joined = True
+        if self.executor.async_copies:
+            self._between_steps.start()
 
     def _error_of_join(self, end: End) -> BaseException:
         if end.kind is EndKind.TERMINATED:
@@ -231,6 +235,11 @@ class Driver:
         return run_over(self._address, end.reason) if end.ok else JoinError(end.reason)
 
     def step(self, tokens: int, loss: float | None, skipped: bool, decay: StepDecay) -> End | None:
+        with self.client.lock:
+            self._between_steps.raise_errors()
+            return self._pass_boundary(tokens, loss, skipped, decay)
+
+    def _pass_boundary(self, tokens: int, loss: float | None, skipped: bool, decay: StepDecay) -> End | None:
         self._handle_agent_events(self.client.poll())
         self._wait(math.inf)  # Ctrl-C may have ended the previous step's wait.
         self.data.record_step()  # A skipped step has read its rows too, and the other ranks count them.
@@ -265,6 +274,7 @@ class Driver:
         return reported_tokens if self.fixed_tokens is None else self.fixed_tokens
 
     def hand_over(self) -> End:
+        self._between_steps.stop()
         self._handle_messages_while(RECONNECT_WAIT_S, lambda: self._user_log.connection.is_offline)
         self._handle_messages_while(FINISH_WAIT_S, lambda: self._machine.progress >= NEAR_THE_END)
         deadline_ns = self.termination.deadline_ns or self.now_ns() + LAST_UPLOAD_NS
@@ -308,6 +318,7 @@ class Driver:
         self.client.wait_for_end(limit_s)
 
     def close(self, reason: Reason) -> AgentCost | None:
+        self._between_steps.stop()
         self._user_log.report_activity(self._machine)
         end = self._machine.ended
         if end is not None and end.kind is EndKind.TERMINATED:
@@ -432,8 +443,8 @@ class Driver:
         memory = self.client.memory
         transfers = TransferLog(self.settings.fragments, memory.progress_bytes, time.monotonic())
         while (cause := self._machine.waiting) is not None:
-            if self.executor.pending:
-                self._core.end_copies(self.executor.pending)
+            if self.executor.captures or self.executor.updates:
+                self._core.end_copies(len(self.executor.captures), len(self.executor.updates))
                 continue
             self._log_transfers(transfers, cause)
             if cause is WaitCause.PARAMETERS:

@@ -3,7 +3,7 @@
 A learner holds two versions of each fragment: theta, which it trains, and the anchor, exactly as received.
 
     capture    sent = theta - anchor
-    rebase     theta = update + (theta - anchor - sent), and anchor = update
+    rebase     theta = update + kept_share * (theta - anchor - sent), and anchor = update
 
 A *payload* is a fragment's values as bytes, in the run's format. The arithmetic here runs on the host and blocks
 training. This *plain* path works on every device; `FastCopies` replaces it where a device has something better.
@@ -21,16 +21,7 @@ import numpy as np
 from atoll.errors import ConfigError, RunError
 from atoll.learner.action_executor import DONE, Completion, PendingCopy
 from atoll.learner.backend import ModelBackend
-from atoll.learner.machine.events import (
-    KEPT_SHARE,
-    ApplyMode,
-    ApplyUpdate,
-    Capture,
-    CaptureSeed,
-    CopyOut,
-    ModelAction,
-    Revert,
-)
+from atoll.learner.machine.events import ApplyMode, ApplyUpdate, Capture, CaptureSeed, CopyOut, ModelAction, Revert
 from atoll.tensors import kernels
 from atoll.tensors.bits import PLAIN
 from atoll.tensors.codec import decode_fragment, encode_fragment, split_payload
@@ -66,9 +57,9 @@ class FastCopies(Protocol):
         """Start `ModelFragments.capture`."""
 
     def apply(
-        self, fragment: Fragment, update: np.ndarray, anchor: np.ndarray, sent: np.ndarray | None, mode: ApplyMode
+        self, fragment: Fragment, update: np.ndarray, anchor: np.ndarray, sent: np.ndarray | None, action: ApplyUpdate
     ) -> PendingCopy:
-        """Start `ModelFragments.apply`. The model changes when the copy ends."""
+        """Start `ModelFragments.apply`, on any thread and at any time. Only the copy's end may access the model."""
 
 
 def host_memory(fast: FastCopies | None, size_bytes: int) -> np.ndarray:
@@ -143,6 +134,8 @@ class ModelFragments:
         self._anchors: dict[int, np.ndarray] = {}
         self._anchor_writes: dict[int, Completion | None] = {}
         """For each fragment, the background copy that may still be writing its anchor."""
+        self._fast_fragments: set[int] = set()
+        """Fragments that `fast` supported at their last access. An update may begin while the model is in use."""
         self.is_quantized: dict[int, bool] = {}
         """Whether the agent quantizes a fragment's newest contribution, which changes the values in its buffer."""
 
@@ -152,8 +145,8 @@ class ModelFragments:
             case Capture(announce):
                 self.is_quantized[announce.fragment] = announce.bits != PLAIN
                 return self.begin_capture(announce.fragment)
-            case ApplyUpdate(fragment, _, inbox, mode, subtract_sent, exact):
-                return self.begin_apply(fragment, inbox, mode, subtract_sent=subtract_sent, exact=exact)
+            case ApplyUpdate():
+                return self.begin_apply(action)
             case Revert():
                 self.revert(action.fragment)
             case CaptureSeed():
@@ -167,38 +160,28 @@ class ModelFragments:
     def begin_capture(self, index: int) -> PendingCopy:
         """Start a capture of the fragment as it is now."""
         fragment = self._layout.fragments[index]
-        if self._fast is not None and self._fast.supports(fragment):
+        self._check_support(fragment)
+        if self._fast is not None and index in self._fast_fragments:
             return self._fast.capture(fragment, self._anchors[index], self._upload(index))
         self.capture(index)
         return DONE
 
-    def begin_apply(
-        self, index: int, inbox: int, mode: ApplyMode, *, subtract_sent: bool, exact: bool = False
-    ) -> PendingCopy:
-        """Start applying an update, which is in fp32 if `exact` is set. The model changes when the copy ends."""
-        start = self._prepare_apply(index, inbox, mode, subtract_sent=subtract_sent, exact=exact)
-        return start()
+    def _check_support(self, fragment: Fragment) -> None:
+        if self._fast is not None and self._fast.supports(fragment):
+            self._fast_fragments.add(fragment.index)
+        else:
+            self._fast_fragments.discard(fragment.index)
 
-    def _prepare_apply(
-        self, index: int, inbox: int, mode: ApplyMode, *, subtract_sent: bool, exact: bool
-    ) -> Callable[[], PendingCopy]:
-        """Return a function that starts an update. It may be called at a later step boundary."""
-        fragment = self._layout.fragments[index]
-        is_first_or_last = mode is ApplyMode.ADOPT or exact
-        if self._fast is None or is_first_or_last or not self._fast.supports(fragment):
-            apply = partial(self.apply, index, inbox, mode, subtract_sent=subtract_sent, exact=exact)
+    def begin_apply(self, action: ApplyUpdate) -> PendingCopy:
+        """Start an update, without accessing the model. That changes when the copy ends."""
+        index = action.fragment
+        is_first_or_last = action.mode is ApplyMode.ADOPT or action.exact
+        if self._fast is None or is_first_or_last or index not in self._fast_fragments:
             # The plain path has no background work. It applies the whole update when the copy ends.
-            return partial(PendingCopy, None, apply)
-        update = self._inbox(index, inbox, self._payload)
-        sent = self._upload(index) if subtract_sent else None
-        return partial(self._begin_fast_apply, fragment, update, sent, mode)
-
-    def _begin_fast_apply(
-        self, fragment: Fragment, update: np.ndarray, sent: np.ndarray | None, mode: ApplyMode
-    ) -> PendingCopy:
-        assert self._fast is not None
-        copy = self._fast.apply(fragment, update, self._anchors[fragment.index], sent, mode)
-        self._anchor_writes[fragment.index] = copy.event
+            return PendingCopy(None, partial(self.apply, action))
+        sent = self._upload(index) if action.subtract_sent else None
+        copy = self._fast.apply(self._layout.fragments[index], self._inbox(action), self._anchors[index], sent, action)
+        self._anchor_writes[index] = copy.event
         return copy
 
     # ------------------------------------------------------------ the plain path
@@ -240,20 +223,23 @@ class ModelFragments:
         target = copy_of(self._buffers, fragment, action.payload)
         return encode_fragment(values, fragment, action.payload, target)
 
-    def apply(self, index: int, inbox: int, mode: ApplyMode, *, subtract_sent: bool, exact: bool = False) -> None:
-        """Apply the update in an inbox and make it the anchor (R7). The arguments are those of ApplyUpdate."""
+    def apply(self, action: ApplyUpdate) -> None:
+        """Apply the update in an inbox and make it the anchor (R7)."""
+        index = action.fragment
         fragment = self._layout.fragments[index]
-        update = self._inbox(index, inbox, "fp32" if exact else self._payload)
-        sent = self._upload(index) if subtract_sent else None
+        self._check_support(fragment)
+        update = self._inbox(action)
+        sent = self._upload(index) if action.subtract_sent else None
+        is_rebase = action.mode is ApplyMode.REBASE
         has_anchor_format = index in self._anchors and len(self._anchor_payload(index)) == len(update)
-        if mode in KEPT_SHARE and has_anchor_format:
-            self._rebase(fragment, update, sent, KEPT_SHARE[mode])
+        if is_rebase and has_anchor_format:
+            self._rebase(fragment, update, sent, action.kept_share)
             return
         # The rebase kernel needs update and anchor in one format, but a run's last update is always in fp32.
-        unmerged = self._unmerged_change(fragment, sent) if mode in KEPT_SHARE else None
+        unmerged = action.kept_share * self._unmerged_change(fragment, sent) if is_rebase else None
         self._write(fragment, update, unmerged)
         if not has_anchor_format:
-            self._anchors[index] = host_memory(None if exact else self._fast, len(update))
+            self._anchors[index] = host_memory(None if action.exact else self._fast, len(update))
         self._anchors[index][:] = update
 
     def _unmerged_change(self, fragment: Fragment, sent: np.ndarray | None) -> np.ndarray:
@@ -357,8 +343,11 @@ class ModelFragments:
     def _upload(self, index: int) -> np.ndarray:
         return upload_of(self._buffers, index)
 
-    def _inbox(self, index: int, inbox: int, payload: str) -> np.ndarray:
-        return inbox_of(self._buffers, self._layout.fragments[index], inbox, payload)
+    def _payload_of(self, action: ApplyUpdate) -> str:
+        return "fp32" if action.exact else self._payload
+
+    def _inbox(self, action: ApplyUpdate) -> np.ndarray:
+        return inbox_of(self._buffers, self._layout.fragments[action.fragment], action.inbox, self._payload_of(action))
 
     def _decode(self, raw: np.ndarray, fragment: Fragment) -> np.ndarray:
         return decode_fragment(raw, fragment, fragment.payload_of(len(raw), self._payload))

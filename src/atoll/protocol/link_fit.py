@@ -16,6 +16,8 @@ from atoll.tensors.layout import Layout
 
 LOAD = 0.7
 """Share of the time for which transfers may keep a link busy. The rest absorbs jitter and missed slots."""
+INTERVAL_LOAD = 0.8
+"""Load above which the interval grows. It is higher, because a longer interval costs more loss than fewer bits."""
 PLAIN_LOAD = 0.35
 """Load limit without quantization. It is lower because long transfers hurt quality, while 4-bit values do not."""
 ROUND_TRIPS = 2.5
@@ -124,7 +126,7 @@ class LinkFit(NamedTuple):
         latency_ns = ROUND_TRIPS * link.round_trip_ns
         _, limit = max((up_ns, LinkLimit.UPLINK), (down_ns, LinkLimit.DOWNLINK), (latency_ns, LinkLimit.ROUND_TRIP))
         fragment_cycle_ns = (up_ns + down_ns) / self.fragments + latency_ns
-        return max(up_ns, down_ns, fragment_cycle_ns) / LOAD, limit
+        return max(up_ns, down_ns, fragment_cycle_ns) / INTERVAL_LOAD, limit
 
 
 def decisive_link(needs: list[tuple[float, float]], *, everyone: bool = False) -> int:

@@ -16,6 +16,7 @@ from atoll.protocol.plan import Plan, PlanOptions, Purpose, plan_of
 from atoll.protocol.recipe import Recipe
 from atoll.protocol.site_changes import ROUNDS, site_changes
 from atoll.syncer.workers.placement import shard_count
+from atoll.tensors.bits import PLAIN
 from atoll.tensors.layout import Layout, check_tensors, fragments_of, make_layout
 
 PLAN_SETTINGS = (*Length._fields, "recipe_batch_tokens", "learners", "purpose")
@@ -76,7 +77,9 @@ def decide_run(settings: Settings, hello: Hello, *, machines: int = 1, has_init:
     if "shards" not in settings:
         config = replace(config, shards=shard_count(model_values, machines, plan.sites))
     if "fragments" not in settings:
-        config = replace(config, fragments=fragments_of(hello.tensors, config.interval, config.shards))
+        may_quantize = config.update_bits != (PLAIN,)
+        fragments = fragments_of(hello.tensors, config.interval, config.shards, may_quantize=may_quantize)
+        config = replace(config, fragments=fragments)
     layout = make_layout(hello.tensors, config.fragments, hello.extra)
     if "downloads_max" not in settings:
         config = replace(config, downloads_max=downloads_max_of(layout))

@@ -42,6 +42,10 @@ TINY_FRAGMENTS_MAX = 6
 # With several shards, a model may get fewer and larger fragments (`fragments_of`). These constants limit that.
 SERIAL_VALUES_MIN = 200_000_000
 """A `Layout.serial_size` this small is good enough, because one thread sends it within seconds."""
+SERIAL_SPLITS_PLAIN = 2
+SERIAL_SPLITS_QUANTIZED = 5
+"""Largest `Layout.serial_size`, in even shares of a shard. A shard's thread spends half of its time on uploads, so
+downloads may take twice as long as an even split would. Quantized values cost that thread less than half as much."""
 SERIAL_SHARE_MAX = 0.85
 """Fragments are enlarged only if that lowers `Layout.serial_size` below this share of its previous value."""
 SHARDED_FRAGMENTS_MIN = 6
@@ -418,10 +422,11 @@ def largest_balanced_fragments(tensors: Sequence[TensorSpec], limit: int, divide
     return 1
 
 
-def fragments_of(tensors: Sequence[TensorSpec], interval: int, shards: int = 1) -> int:
+def fragments_of(tensors: Sequence[TensorSpec], interval: int, shards: int = 1, *, may_quantize: bool = True) -> int:
     """Return the default number of fragments: the most that divide the interval, are balanced and keep shards busy.
 
-    A tensor stays on one shard, and a site downloads one fragment at a time. If a fragment has too few tensors, most
+    Smaller fragments return sooner, because each stage begins when the previous one has the whole fragment. But a
+    tensor stays on one shard, and a site downloads one fragment at a time. If a fragment has too few tensors, most
     shards are idle meanwhile. So a run with many shards gets fewer, larger fragments.
     """
     values = sum(tensor.size for tensor in tensors)
@@ -429,9 +434,8 @@ def fragments_of(tensors: Sequence[TensorSpec], interval: int, shards: int = 1) 
     fragments = largest_balanced_fragments(tensors, limit=min(interval, worthwhile), divides=interval)
     if shards == 1:
         return fragments
-    # A shard spends half of its time on uploads, so downloads may take twice as long as an even split would.
-    serial_goal = 2 * values / shards
-    return _fewer_fragments(tensors, fragments, interval, serial_goal)
+    splits = SERIAL_SPLITS_QUANTIZED if may_quantize else SERIAL_SPLITS_PLAIN
+    return _fewer_fragments(tensors, fragments, interval, serial_goal=splits * values / shards)
 
 
 def _fewer_fragments(tensors: Sequence[TensorSpec], fragments: int, interval: int, serial_goal: float) -> int:

@@ -11,7 +11,6 @@ import torch
 import atoll
 from atoll.agent.transfer.client import PROCESS_VALUES_MIN, shards_by_process
 from atoll.common.cores import usable_cores
-from atoll.learner.machine.events import KEPT_SHARE, ApplyMode
 from atoll.learner.process.agent_client import HangDetector
 from atoll.protocol.shared_memory import _PROGRESS
 from atoll.storage.directory.operator_requests import ask_to_stop
@@ -47,7 +46,7 @@ def test_transfer_processes__share_the_bytes__and_their_death_loses_nothing(
     start, tmp_path, monkeypatch, bits: int, all_faults: bool
 ) -> None:
     """With plain averaging, the model of a single learner must end as the sum of its steps."""
-    monkeypatch.setitem(KEPT_SHARE, ApplyMode.DAMPED, 1.0)  # Otherwise a late update would halve the work.
+    monkeypatch.setattr("atoll.learner.machine.incoming.kept_share", lambda *_: 1.0)  # Late work must not shrink.
     settings = {"steps": 10**6, "fragments": FRAGMENTS, "interval": 8, "shards": 2, "merge": "average", "bits": bits}
     address = address_of(start("syncer", settings=settings))
     model = torch.nn.ParameterList(torch.zeros(WIDTH, WIDTH) for _ in range(MATRICES))

@@ -26,6 +26,7 @@ from atoll.method.bands import matrices_of
 from atoll.tensors.codec import decode_fragment, encode_fragment
 from atoll.tensors.layout import make_layout
 from atoll.testing.waiting import wait_for
+from tests.support.updates import update_of
 
 jax.config.update("jax_num_cpu_devices", 4)
 STACKED = (6, 100, 320)
@@ -78,11 +79,16 @@ def check_background_copies() -> None:
         fast = BackgroundCopies(backend, "bf16") if is_fast else None
         fragments = ModelFragments(backend, layout, "bf16", buffers, fast)
         train = jax.jit(jnp.cos, donate_argnums=0)
-        for how in (ApplyMode.ADOPT, ApplyMode.REBASE, ApplyMode.DAMPED, ApplyMode.OVERWRITE):
+        for mode, kept_share in (
+            (ApplyMode.ADOPT, 0),
+            (ApplyMode.REBASE, 1),
+            (ApplyMode.REBASE, 0.7),
+            (ApplyMode.OVERWRITE, 0),
+        ):
             encode_fragment(
                 random.random(fragment.size, np.float32), fragment, "bf16", inbox_of(buffers, fragment, 0, "bf16")
             )
-            fragments.begin_apply(0, 0, how, subtract_sent=how == ApplyMode.REBASE).finish()
+            fragments.begin_apply(update_of(0, mode, subtract_sent=kept_share == 1, kept_share=kept_share)).finish()
             capture = fragments.begin_capture(0)
             backend.hold([train(*backend.release())])
             capture.finish()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from atoll.method.late_work import kept_share
 from atoll.learner.machine.events import (
     AgentRestarted,
     ApplyUpdate,
@@ -331,8 +332,60 @@ def test_background_copies__leave_the_fragment_alone_until_they_are_done() -> No
     after = hand.feed(Captured(fragment))
     [announced] = only(after, SendMessage)
     assert announced.message.seq == 1
-    assert only(after, Revert) == [Revert(fragment)]
     assert [a.fragment for a in only(after, ApplyUpdate)] == [fragment]
+    assert not only(after, Revert), "a capture may end in the middle of a step"
+    assert only(hand.step(applied=(fragment,)), Revert) == [Revert(fragment)]
+
+
+def bench_with_background_copies(**settings: object) -> LearnerBench:
+    """Return a learner that has captured fragment 1 for slot 1, and announced it."""
+    hand = LearnerBench(adopt=False, async_copies=True, **settings)
+    for fragment in range(P):
+        hand.update(fragment, 0)
+        hand.feed(UpdateApplied(fragment))
+    assert captures(hand.step() + hand.step()) == [(1, 1)]
+    hand.feed(Captured(1))
+    return hand
+
+
+def test_background_copies__begin_an_update_in_the_middle_of_a_step__and_count_it_after_that_step() -> None:
+    hand = bench_with_background_copies(apply="overwrite")
+    assert only(hand.update(1, 1, seq=1, slot=1), ApplyUpdate)
+    assert only(hand.step(applied=(1,)), Free) == [Free(1)]
+    ledger = hand.core.ledger.fragments[1]
+    assert (ledger.merged, ledger.overwritten, ledger.pending) == (200, 100, 0)
+
+
+def test_background_copies__of_the_synchronous_modes__begin_only_at_a_boundary() -> None:
+    hand = bench_with_background_copies(mode="streaming", overlap=0)
+    hand.update(1, 1, seq=1, slot=1)
+    hand.feed(UpdateApplied(1))
+    assert hand.core.waiting is None
+    assert not hand.update(0, 1, slot=2)
+
+
+def test_a_slow_learner__captures_a_fragment_before_its_next_update_begins() -> None:
+    hand = bench_with_background_copies()
+    hand.update(0, 1, slot=0)
+    hand.update(0, 2, slot=0)
+    hand.receive(Pace(1, 50 * MS, 0))
+    actions = hand.step(applied=(0,))
+    assert [fragment for fragment, _ in captures(actions)] == [0]
+    assert not only(actions, ApplyUpdate)
+    assert [action.version.n for action in only(hand.feed(Captured(0)), ApplyUpdate)] == [2]
+
+
+@pytest.mark.parametrize(
+    ("seq", "slot", "unmerged_steps"),
+    [(1, 1, 2), (0, 1, 4), (0, 0, 0)],
+    ids=["merged", "missed", "still on its way"],
+)
+def test_rebase__keeps_a_share_of_all_work_that_the_update_lacks(seq: int, slot: int, unmerged_steps: int) -> None:
+    """A contribution that is still on its way must stay whole, because a later update subtracts it."""
+    hand = bench_with_background_copies()
+    hand.step()
+    [update] = only(hand.update(1, 1, seq=seq, slot=slot), ApplyUpdate)
+    assert update.kept_share == kept_share(unmerged_steps, round_steps=4)
 
 
 def test_background_copies__first_parameters_that_are_newer_already_are_waited_for() -> None:

@@ -19,6 +19,7 @@ from atoll.protocol.site_link.frames import LinkLostError
 from atoll.tensors.layout import TensorSpec, make_layout
 from tests.support.reference.codec import decode, encode
 from tests.support.reference.tensor_models import Wire
+from tests.support.updates import update_of
 
 ROWS = 30
 COLUMNS = 70
@@ -45,7 +46,7 @@ def test_learner_alone_whose_work_is_merged_whole__stays_where_it_is(bits: int) 
         models.append(Half(rows))
         ranks.append(BlockFragments(TorchBackend(models[-1]), share, "bf16", Blocks(share, "bf16", heap), None))
     for rank in ranks:
-        rank.begin_apply(0, 0, ApplyMode.ADOPT, subtract_sent=False).finish()
+        rank.begin_apply(update_of(0, ApplyMode.ADOPT, subtract_sent=False)).finish()
     trained = [torch.randn(model.weight.shape, generator=torch.Generator().manual_seed(1)) for model in models]
     with torch.no_grad():
         for model, values in zip(models, trained, strict=True):
@@ -58,7 +59,7 @@ def test_learner_alone_whose_work_is_merged_whole__stays_where_it_is(bits: int) 
     assert (sent - torch.cat(trained).flatten()).abs().max() > (0.1 if bits == 2 else 0.0)
     heap.inbox(0, 2 * FRAGMENT.size)[:] = encode(sent, "bf16").numpy().data
     for rank in ranks:
-        rank.begin_apply(0, 0, ApplyMode.REBASE, subtract_sent=True).finish()
+        rank.begin_apply(update_of(0, ApplyMode.REBASE, subtract_sent=True)).finish()
     for model, values in zip(models, trained, strict=True):
         assert torch.allclose(model.weight, values, atol=1e-6)
 

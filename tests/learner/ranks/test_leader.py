@@ -7,13 +7,15 @@ from collections import Counter
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
-from typing import Any, ClassVar
+from typing import Any, ClassVar, NoReturn
+from unittest.mock import Mock
 
 import pytest
 import torch
 from torch import nn
 
 from atoll.errors import ConfigError, RunError
+from atoll.learner.action_executor import PendingCopy
 from atoll.learner.arguments import JoinArguments
 from atoll.learner.initial_weights import random_weights
 from atoll.learner.pytorch.backend import TorchBackend
@@ -74,6 +76,7 @@ def train(
     weight: Callable[[], torch.Tensor] = lambda: torch.zeros(64),
     connections: dict[int, Connections] | None = None,
     leaves: Callable[[int, int], bool] = lambda rank, steps: False,
+    ranks: dict[int, Any] | None = None,
 ) -> list[Any]:
     """Train to the end of the run. Returns for each rank its error, or its model and the frames that each step sent."""
     gathered = [b""] * RANKS
@@ -92,6 +95,8 @@ def train(
         create = lambda: LocalModel(TorchBackend(model), [], None)  # noqa: E731
         arguments = JoinArguments(address, "a", resumed_step=number)
         rank = (FollowerRank if number else LeaderRank)(create, arguments, connections[number])
+        if ranks is not None:
+            ranks[number] = rank
         assert rank.status.checkpoint_step >= RANKS - 1, "all ranks continue above the newest checkpoint of any"
         link = next(iter(connections[number].links.values()))
         frames = []
@@ -133,6 +138,36 @@ def add_a_little(rank: int, model: nn.ParameterList) -> None:
         weight.add_(0.01)
 
 
+def test_captures_and_updates__move_on_in_the_middle_of_a_step(address: str, tmp_path) -> None:
+    """Each step lasts until all due copies have ended, so a stage that waits for a boundary never would."""
+    ranks: dict[int, Any] = {}
+    barrier = threading.Barrier(RANKS, timeout=60)
+    ready_updates = []
+
+    def wait_for_update_of(slot: int) -> None:
+        wait_for(lambda: len(tape_lines(tmp_path / "run", "slotline")) >= slot, "the merge")
+        line = tape_lines(tmp_path / "run", "slotline")[slot - 1]
+        fragment = ranks[0]._driver._machine.fragments[line["fragment"]]
+        wait_for(lambda: list(fragment.newest_local_version) == line["version"], "the update")
+
+    def change(number: int, model: nn.ParameterList) -> None:
+        steps = ranks[number].status.steps
+        if number == 0:
+            wait_for(lambda: not ranks[0]._executor.captures, "the announcement")
+            if steps and steps % 4 == 0:
+                wait_for_update_of(slot=steps // 4)
+        barrier.wait()
+        executor = ranks[number]._executor if number else ranks[0]._executor.own
+        wait_for(lambda: executor.ready_updates == len(ranks[0]._executor.updates), "the blocks")
+        ready_updates.append(executor.ready_updates)
+        barrier.wait()
+        add_a_little(number, model)
+
+    results = train(address, change, leaves=lambda rank, steps: steps == 33, ranks=ranks)
+    assert all(torch.equal(values, results[0][0]) for values, _ in results)
+    assert any(ready_updates)
+
+
 def test_ranks_that_leave_together__upload_all_their_work(address: str, tmp_path) -> None:
     train(address, add_a_little, leaves=lambda rank, steps: steps == 7)
     wait_for(lambda: tape_lines(tmp_path / "run", "sessionendline"), "the last merge")
@@ -145,6 +180,30 @@ def test_ranks_that_leave_together__upload_all_their_work(address: str, tmp_path
 def test_a_rank_that_leaves_alone__ends_all_with_an_error(address: str, leaver: int) -> None:
     results = train(address, add_a_little, leaves=lambda rank, steps: rank == leaver)
     assert all("only some ranks" in str(result) for result in results)
+
+
+@pytest.mark.parametrize("victim", [0, 1, 2, 11])
+@pytest.mark.parametrize("method", ["write", "read"])
+def test_a_copy_that_fails_in_the_background__ends_all_ranks(
+    address: str, monkeypatch, victim: int, method: str
+) -> None:
+    ranks: dict[int, Any] = {}
+
+    def fail(*_: object) -> NoReturn:
+        raise RunError("the copy has failed")
+
+    def change(number: int, model: nn.ParameterList) -> None:
+        if number == victim:
+            fragments = ranks[number].local.fragments
+            if method == "read":
+                monkeypatch.setattr(fragments._memory, "read", fail)
+            else:
+                monkeypatch.setattr(fragments, "begin_capture", lambda _: PendingCopy(Mock(synchronize=fail), int))
+        add_a_little(number, model)
+
+    results = train(address, change, ranks=ranks)
+    assert all(isinstance(result, RunError) for result in results)
+    assert "the copy has failed" in str(results[0])
 
 
 @pytest.mark.parametrize("victim", [0, 1, 2, 3, 6, 11])

@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 from atoll.errors import RunError
 from atoll.learner.machine.shared_files import FeedId, FeedState
 from atoll.learner.ranks.group import RankGroup, combine
-from atoll.learner.ranks.messages import CopyProgress, Leaving, RankBatch, RankSocket, RankStep, ReplicaSamples
+from atoll.learner.ranks.messages import CaptureStored, Leaving, RankBatch, RankSocket, RankStep, ReplicaSamples
 from atoll.learner.ranks.relay import FAN_OUT, Relay, parents_of
 from atoll.testing.waiting import wait_for
 
@@ -36,24 +36,31 @@ def test_tree_of_512_ranks__has_three_levels() -> None:
     assert parents[parents[parents[511]]] == 0
 
 
-def step_of(rank: int, ready: int = 1, changes: bytes = b"same", timeout_s: float | None = None) -> RankStep:
-    progress = CopyProgress(ready, [ReplicaSamples(rank, 1, changes)])
+def step_of(rank: int, ready: int = 1, timeout_s: float | None = None) -> RankStep:
     feeds = {rank: [FeedState(FeedId(0, rank))]}
-    return RankStep([RankBatch(rank, 8, 2.0)], False, progress, timeout_s, feeds, {f"w{rank}": 0.1})
+    return RankStep([RankBatch(rank, 8, 2.0)], False, ready, timeout_s, feeds, {f"w{rank}": 0.1})
 
 
 def test_combined_step__has_all_batches__the_slowest_copy__and_the_nearest_deadline() -> None:
-    step = combine([step_of(1, timeout_s=9), combine([step_of(2, ready=0), step_of(3, changes=b"other", timeout_s=4)])])
+    step = combine([step_of(1, timeout_s=9), combine([step_of(2, ready=0), step_of(3, timeout_s=4)])])
     assert [batch.data_rank for batch in step.batches] == list(step.feeds) == [1, 2, 3]
-    assert (step.progress.ready, step.shutdown_timeout_s, len(step.decay)) == (0, 4, 3)
-    assert [samples.rank for samples in step.progress.samples] == [1, 3]
+    assert (step.ready_updates, step.shutdown_timeout_s, len(step.decay)) == (0, 4, 3)
+
+
+def capture_of(rank: int, changes: bytes = b"same") -> CaptureStored:
+    return CaptureStored([ReplicaSamples(rank, changes)])
+
+
+def test_combined_capture__has_one_of_each_distinct_sample() -> None:
+    stored = combine([capture_of(1), combine([capture_of(2), capture_of(3, b"other")])])
+    assert [samples.rank for samples in stored.samples] == [1, 3]
 
 
 def test_ranks_that_disagree__are_not_combined() -> None:
     with pytest.raises(RunError, match="only some ranks"):
         combine([step_of(1), Leaving()])
     with pytest.raises(RunError, match="skipped= differs"):
-        combine([step_of(1), RankStep([], True, CopyProgress(0, []))])
+        combine([step_of(1), RankStep([], True, 0)])
 
 
 @pytest.fixture
@@ -89,3 +96,12 @@ def test_orders__reach_ranks_whose_parents_do_not_read(chain) -> None:
     group, links = chain
     group.send(Leaving())
     assert links[3].receive() == [Leaving()]
+
+
+@pytest.mark.parametrize("late", [1, 2, 3])
+def test_ranks_that_report_several_captures_ahead__are_combined_capture_by_capture(chain, late: int) -> None:
+    group, links = chain
+    for rank in sorted(links, key=lambda rank: rank == late):
+        for changes in (b"first", b"second"):
+            links[rank].send(capture_of(rank, changes))
+    assert [group.answer(), group.answer()] == [capture_of(1, b"first"), capture_of(1, b"second")]

@@ -19,8 +19,8 @@ from atoll.launcher.nodes.links import Head
 from atoll.launcher.nodes.site import Site
 from atoll.learner.ranks import remote_ranks
 from atoll.learner.ranks.group import RankGroup
-from atoll.learner.ranks.listener import Listener, RankAddress, connect
-from atoll.learner.ranks.messages import Failed, RankSocket, ReportCopies
+from atoll.learner.ranks.listener import Channel, Listener, RankAddress, connect
+from atoll.learner.ranks.messages import Failed, RankSocket, ReportUpdates
 from atoll.protocol.shared_memory import SharedMemory, create_file
 from atoll.protocol.site_link.sockets import KEEP_ALIVE
 from atoll.testing.waiting import wait_for
@@ -47,8 +47,8 @@ def listener() -> Iterator[Listener]:
 @pytest.fixture
 def tcp_pair(listener, pool, monkeypatch) -> Iterator[tuple[RankSocket, RankSocket]]:
     monkeypatch.setitem(KEEP_ALIVE, "TCP_USER_TIMEOUT", 300)
-    connecting = pool.submit(connect, listener.key, 1, 0, far=True)
-    [server] = listener.admit([1])
+    connecting = pool.submit(connect, listener.key, 1, 0, Channel.STEPS, far=True)
+    [server] = listener.admit([1], Channel.STEPS)
     with contextlib.closing(server), contextlib.closing(connecting.result()) as client:
         yield client, server
 
@@ -109,7 +109,7 @@ def test_rank_0__names_the_rank_that_it_waits_for(tcp_pair, pool, monkeypatch, c
         answers = pool.submit(group.answers)
         wait_for(lambda: "for rank 1; every rank must call" in caplog.text, "the warning")
         wait_for(lambda: memory.awaited_rank == 1, "the rank for the agent's heartbeats")
-        client.send(ReportCopies())
+        client.send(ReportUpdates())
         answers.result()
     assert memory.awaited_rank is None
     memory.release()
@@ -120,7 +120,7 @@ def test_trickling_stranger__does_not_extend_the_wait_for_ranks(listener, pool, 
     monkeypatch.setattr("atoll.learner.ranks.listener.WAIT_S", 0.2)
     with socket.create_connection(("127.0.0.1", listener.key.port)) as stranger:
         stranger.sendall((1000).to_bytes(4, "little"))
-        admitting = pool.submit(listener.admit, [1])
+        admitting = pool.submit(listener.admit, [1], Channel.STEPS)
         for _ in range(50):
             stranger.sendall(b"x")
             wait([admitting], 0.1)
@@ -131,20 +131,22 @@ def test_crowd_of_silent_strangers__keeps_no_rank_out(listener, pool) -> None:
     with contextlib.ExitStack() as stack:
         for _ in range(300):
             stack.enter_context(socket.create_connection(("127.0.0.1", listener.key.port)))
-        connecting = pool.submit(connect, listener.key, 1, 0, far=True)
-        [link] = pool.submit(listener.admit, [1]).result(8)
+        connecting = pool.submit(connect, listener.key, 1, 0, Channel.STEPS, far=True)
+        [link] = pool.submit(listener.admit, [1], Channel.STEPS).result(8)
         link.close()
         connecting.result().close()
 
 
 def test_rank_with_another_secret__is_refused(listener, pool) -> None:
-    admitting = pool.submit(listener.admit, [1])
+    admitting = pool.submit(listener.admit, [1], Channel.STEPS)
     try:
         with pytest.raises(JoinError, match="another secret"):
-            connect(RankAddress(host="127.0.0.1", port=listener.key.port, secret="guess"), 1, 0, far=True)
+            connect(
+                RankAddress(host="127.0.0.1", port=listener.key.port, secret="guess"), 1, 0, Channel.STEPS, far=True
+            )
         assert not admitting.done()
     finally:
-        connect(listener.key, 1, 0, far=True).close()
+        connect(listener.key, 1, 0, Channel.STEPS, far=True).close()
         admitting.result()[0].close()
 
 

@@ -47,18 +47,24 @@ class State:
     """Memory that a CUDA graph has reserved. It does not count as allocated."""
     pinned: dict[int, int] = field(default_factory=dict)
     """Sizes of the registered host memory, by address."""
-    lane: LateLane | None = None
-    """The current stream; None is the script's own, which works at once."""
     waits: int = 0
     float64: bool = True
     can_register: bool = True
     pending_error: bool = False
-    current: int = 0
     contexts: set[int] = field(default_factory=set)
     """Devices that were current when host memory was registered."""
 
 
+class Current(threading.local):
+    """The stream and the device that a thread has selected."""
+
+    lane: LateLane | None = None
+    """None is the script's own stream, which works at once."""
+    device = 0
+
+
 state = State()
+current = Current()
 METADATA = {"as_strided", "view", "_reshape_alias", "unfold", "set_", "view_as_real", "view_as_complex"}
 _libraries = []
 _streams = weakref.WeakSet()
@@ -103,10 +109,10 @@ def _host_view(tensor):
 def _defer(op, args, kwargs):
     """Queue an operation on the current stream. Until it has run, its result holds garbage."""
     if op._schema.is_mutable:
-        state.lane.do(lambda: op(*args, **kwargs))
+        current.lane.do(lambda: op(*args, **kwargs))
         return kwargs.get("out", args[0])
     result = op(*args, **kwargs).fill_(77)
-    state.lane.do(lambda: result.copy_(op(*args, **kwargs)))
+    current.lane.do(lambda: result.copy_(op(*args, **kwargs)))
     return result
 
 
@@ -129,7 +135,7 @@ def _kernel(name, overload):
             kwargs["device"] = torch.device("cpu")
         hosts = {id(tensor): _host_view(tensor) for tensor in tensors}
         args, kwargs = tree_map_only(torch.Tensor, lambda tensor: hosts[id(tensor)], (args, kwargs))
-        result = op(*args, **kwargs) if state.lane is None else _defer(op, args, kwargs)
+        result = op(*args, **kwargs) if current.lane is None else _defer(op, args, kwargs)
         for tensor in tensors:
             if tensor.shape != hosts[id(tensor)].shape:  # An output was resized.
                 _share_memory(tensor, hosts[id(tensor)])
@@ -176,6 +182,9 @@ class LateLane:
     def do(self, work: Callable[[], object]) -> None:
         self._work.append(work)
 
+    def allocate(self, size_bytes: int) -> torch.Tensor:
+        return torch.empty(size_bytes, dtype=torch.uint8)
+
     def record(self) -> LateEvent:
         return LateEvent(self, len(self._work))
 
@@ -208,10 +217,10 @@ class PromptLane(LateLane):
 
 
 def late_accelerator(seed: int, *, prompt: bool = False) -> Accelerator:
-    """Return an accelerator whose lanes defer their work. prompt: only the side lane does."""
+    """Return an accelerator whose lanes defer their work. prompt: only the lanes for copies do."""
     rng = random.Random(seed)
     training = (PromptLane if prompt else LateLane)(rng)
-    return Accelerator(torch.device("cpu"), training, LateLane(rng), lambda memory: None, lambda: 2**30)
+    return Accelerator(torch.device("cpu"), training, LateLane(rng), LateLane(rng), lambda memory: None, lambda: 2**30)
 
 
 class Stream(LateLane):
@@ -247,7 +256,7 @@ class Event:
 
 
 def _register(address, size, flags):
-    state.contexts.add(state.current)
+    state.contexts.add(current.device)
     state.pinned[address] = size if state.can_register else 0
     state.pending_error = not state.can_register
     return int(state.pending_error)
@@ -259,7 +268,7 @@ def _imitate_cuda():
     own = types.SimpleNamespace(wait_event=lambda event: event.late.synchronize())
     cuda._lazy_init = cuda._sleep = lambda *arguments: None
     cuda.synchronize = lambda device: [stream.run() for stream in _streams]
-    cuda.device = lambda device: mock.patch.object(state, "current", device.index)
+    cuda.device = lambda device: mock.patch.object(current, "device", device.index)
     cuda.mem_get_info = lambda device: (state.limit - cuda.memory_reserved(device), state.limit)
     cuda.memory_reserved = lambda device: state.used + state.graph_pool
     cuda.max_memory_allocated = lambda device=None: state.peak
@@ -271,7 +280,7 @@ def _imitate_cuda():
     cuda.Event = Event
     cuda.Stream = Stream
     cuda.current_stream = lambda device: own
-    cuda.stream = lambda stream: mock.patch.object(state, "lane", None if stream is own else stream)
+    cuda.stream = lambda stream: mock.patch.object(current, "lane", None if stream is own else stream)
     cuda.cudart = lambda: types.SimpleNamespace(cudaHostRegister=_register, cudaHostUnregister=state.pinned.pop)
     torch.empty = lambda *size, pin_memory=False, **options: empty(*size, **options)
 

@@ -10,7 +10,7 @@ import torch
 from torch import Tensor, nn
 
 from atoll.common.thread_pool import ThreadPool
-from atoll.learner.machine.events import ApplyMode
+from atoll.learner.machine.events import ApplyUpdate
 from atoll.learner.model_fragments import LocalBuffers, ModelFragments
 from atoll.learner.pytorch.backend import TorchBackend
 from atoll.method.weight_decay import StepDecay
@@ -104,10 +104,10 @@ class ModelBody(ABC):
         whole = self._layout.fragments[fragment]
         return torch.from_numpy(encode_fragment(self._fragments.anchor(fragment), whole, self._payload))
 
-    def apply(self, fragment: int, payload: Tensor, mode: ApplyMode, *, subtract_sent: bool) -> None:
+    def apply(self, action: ApplyUpdate, payload: Tensor) -> None:
         """Apply an update."""
         torch.frombuffer(self._heap.inbox(0, len(payload)), dtype=torch.uint8).copy_(payload)
-        self._fragments.apply(fragment, 0, mode, subtract_sent=subtract_sent)
+        self._fragments.apply(replace(action, inbox=0, exact=False))
 
     def revert(self, fragment: int) -> None:
         """Reset a fragment to its anchor."""

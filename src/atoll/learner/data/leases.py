@@ -412,14 +412,15 @@ class LeasedData(Leases):
         """Request and receive leases while `condition` holds. All other events are put back for the driver."""
         others: list[Any] = []
         give_up_s = time.monotonic() + timeout_s
-        while condition() and time.monotonic() < give_up_s:
-            self.poll()
-            for item in self._client.wait(WAKE_S):
-                if isinstance(item, MessageReceived) and isinstance(item.message, RowsGranted | FilesGranted):
-                    self.receive(item.message)
-                else:
-                    others.append(item)
-        self._client.put_back(others)
+        with self._client.lock:
+            while condition() and time.monotonic() < give_up_s:
+                self.poll()
+                for item in self._client.wait(WAKE_S):
+                    if isinstance(item, MessageReceived) and isinstance(item.message, RowsGranted | FilesGranted):
+                        self.receive(item.message)
+                    else:
+                        others.append(item)
+            self._client.put_back(others)
 
 
 def newest_leases() -> Leases | None:

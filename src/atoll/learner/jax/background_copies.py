@@ -1,6 +1,6 @@
 """Captures and updates that never make the training loop wait for the device.
 
-The device only takes a snapshot, or adds an array. A thread does the rest of the arithmetic, in the order of the calls.
+The device only takes a snapshot, or adds an array. Threads do the rest of the arithmetic.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ import numpy as np
 
 from atoll.learner.action_executor import PendingCopy
 from atoll.learner.jax.backend import JaxBackend
-from atoll.learner.machine.events import KEPT_SHARE, ApplyMode
+from atoll.learner.machine.events import ApplyMode, ApplyUpdate
 from atoll.learner.ranks.block_copies import TransferEvent
 from atoll.tensors import kernels
 from atoll.tensors.layout import Fragment
@@ -23,7 +23,9 @@ class BackgroundCopies:
     def __init__(self, backend: JaxBackend, payload: str) -> None:
         self._backend = backend
         self._dtype = np.uint16 if payload == "bf16" else np.float32
-        self._worker = ThreadPoolExecutor(1, "atoll-copies")
+        self._capture_worker = ThreadPoolExecutor(1, "atoll-captures")
+        self._update_worker = ThreadPoolExecutor(1, "atoll-updates")
+        """Updates have their own thread, because a capture may wait a whole step for its snapshot."""
         backend.copies = "background"
 
     def allocate(self, size_bytes: int) -> np.ndarray:
@@ -38,17 +40,17 @@ class BackgroundCopies:
         def subtract_anchor() -> None:
             kernels.capture(wait_for_theta(), anchor.view(self._dtype), upload.view(self._dtype))
 
-        done = self._worker.submit(subtract_anchor)
+        done = self._capture_worker.submit(subtract_anchor)
         return PendingCopy(TransferEvent(done), lambda: None)
 
     def apply(
-        self, fragment: Fragment, update: np.ndarray, anchor: np.ndarray, sent: np.ndarray | None, mode: ApplyMode
+        self, fragment: Fragment, update: np.ndarray, anchor: np.ndarray, sent: np.ndarray | None, action: ApplyUpdate
     ) -> PendingCopy:
         # A rebase is `keep * theta + shift`. The host computes the shift by rebasing zeros, and the device the rest.
         shift = np.zeros(fragment.size, dtype=np.float32)
-        keep = KEPT_SHARE.get(mode, 0.0)
+        keep = action.kept_share if action.mode is ApplyMode.REBASE else 0.0
         merged = None if sent is None else sent.view(self._dtype)
-        done = self._worker.submit(
+        done = self._update_worker.submit(
             kernels.rebase, shift, anchor.view(self._dtype), update.view(self._dtype), merged, keep
         )
         return PendingCopy(TransferEvent(done), lambda: self._backend.write(fragment, shift, keep))

@@ -62,7 +62,7 @@ class ProcessModel:
 
     def sample(self, keys: Sequence[str], count: int) -> PendingSamples:
         samples = [self.backend.sample(key, count) for key in keys]
-        return PendingSamples(lambda: all(array.is_ready() for array in samples), lambda: jax.device_get(samples))
+        return lambda: jax.device_get(samples)
 
 
 def join_together(backend: JaxBackend, arguments: JoinArguments) -> Rank:

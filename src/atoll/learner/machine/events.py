@@ -35,7 +35,7 @@ class Captured:
 
 @dataclass(frozen=True, slots=True)
 class UpdateApplied:
-    """The update is in the model, at this boundary."""
+    """The update is in the model, while the training thread waits. `Stepped` lists those that end with a step."""
 
     fragment: int
 
@@ -65,6 +65,8 @@ class Stepped:
     surplus: bool = False
     """Whether that data was leased after the run's last epoch had been given out."""
     decay: StepDecay = field(default_factory=dict)
+    applied: tuple[int, ...] = ()
+    """Fragments whose updates were written into the model after this step."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -141,13 +143,7 @@ class ApplyMode(StrEnum):
     OVERWRITE = "overwrite"
     """It discards the change."""
     REBASE = "rebase"
-    """It keeps the change, on top of the new values."""
-    DAMPED = "damped"
-    """It keeps half of the change."""
-
-
-KEPT_SHARE = {ApplyMode.REBASE: 1.0, ApplyMode.DAMPED: 0.5}
-"""Share of the unmerged change that each kind of rebase keeps. Powers of two avoid rounding errors."""
+    """It keeps a share of the change, on top of the new values."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -187,7 +183,8 @@ class CopyOut:
 class ApplyUpdate:
     """Apply a downloaded update to the model, and make it the anchor.
 
-    Answered by UpdateApplied, at this boundary or a later one.
+    With background copies, this may begin in the middle of a step. The model changes at the first boundary at which the
+    update has reached the device.
     """
 
     fragment: int
@@ -198,6 +195,8 @@ class ApplyUpdate:
     """The update includes the contribution in the upload buffer, so a rebase must not keep that work a second time."""
     exact: bool = False
     """Whether the update is in fp32 instead of the run's payload format, as the run's last updates are."""
+    kept_share: float = 1.0
+    """Share of the unmerged change that a rebase keeps."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -53,6 +53,7 @@ class PendingUpdate:
     mode: ApplyMode
     has_own_work: bool
     """Whether the update contains this learner's unsettled contribution."""
+    kept_share: float
 
 
 @dataclass(slots=True)

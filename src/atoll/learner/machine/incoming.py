@@ -1,6 +1,7 @@
-"""Updates and outcomes from the syncer, applied at step boundaries.
+"""Updates and outcomes from the syncer.
 
-They can arrive in the middle of a step, or while their fragment is being copied, so they wait here until `apply`.
+They can arrive in the middle of a step, or while their fragment is being copied. Only a boundary changes the model, but
+an update's background copy to the device begins as soon as its fragment is free.
 """
 
 from __future__ import annotations
@@ -8,18 +9,15 @@ from __future__ import annotations
 from collections.abc import Callable, Container
 
 from atoll.learner.machine.delay import DelayMeter
-from atoll.learner.machine.events import KEPT_SHARE, ApplyMode, ApplyUpdate, Free, LearnerAction, Revert
+from atoll.learner.machine.events import ApplyMode, ApplyUpdate, Free, LearnerAction, Revert
 from atoll.learner.machine.fragment_state import LearnerFragment, PendingUpdate
 from atoll.learner.machine.outgoing import OutgoingContributions
 from atoll.learner.machine.slot_forecast import Forecast
+from atoll.method.late_work import kept_share
 from atoll.protocol.agent_messages import UpdateArrived
 from atoll.protocol.config import RunConfig
 from atoll.protocol.messages import Outcome, UpdateReady
 from atoll.protocol.reasons import OutcomeKind
-
-DAMPED_FROM = 1 / 8
-DAMPED_TO = 1 / 2
-"""A rebase is damped if (steps since the capture) / (steps in the contribution) is between these two limits."""
 
 
 class IncomingUpdates:
@@ -72,25 +70,18 @@ class IncomingUpdates:
         self._outcomes.append(outcome)
 
     @property
-    def would_block_capture(self) -> bool:
-        """Whether `apply` would begin a background copy, so that captures must go first.
+    def begins_during_steps(self) -> bool:
+        """Whether an update may begin in the middle of a step. The synchronous modes apply it at an exact step."""
+        return self._async_copies and not self._config.locked
 
-        Copies end in order, so a capture behind an update would be announced late. And a slow learner, which finds a
-        new update of the same fragment at every boundary, would never contribute.
-        """
-        if not self._async_copies or self._config.locked:
-            return False
-        return any(fragment.arrived is not None for fragment in self._fragments)
-
-    def apply(self, now_ns: int, urgent: Container[int], *, is_joining: bool) -> None:
-        """Apply everything that may be applied at this boundary.
+    def begin_updates(self, now_ns: int, urgent: Container[int] = (), *, is_joining: bool = False) -> None:
+        """Begin all downloaded updates that may begin. Without background copies, this changes the model.
 
         Args:
             now_ns: The monotonic time.
             urgent: Fragments whose updates even the synchronous modes must not hold back.
             is_joining: Whether the updates are the learner's first parameters.
         """
-        self._apply_outcomes()
         for index, fragment in enumerate(self._fragments):
             update = fragment.arrived
             if update is None or fragment.is_copying:
@@ -99,7 +90,8 @@ class IncomingUpdates:
                 fragment.arrived = None
                 self._begin_update(update, now_ns, is_joining=is_joining)
 
-    def _apply_outcomes(self) -> None:
+    def apply_outcomes(self) -> None:
+        """Apply the waiting outcomes, at a boundary."""
         outcomes = self._outcomes
         self._outcomes = []
         for outcome in outcomes:
@@ -134,39 +126,30 @@ class IncomingUpdates:
     def _begin_update(self, update: UpdateArrived, now_ns: int, *, is_joining: bool) -> None:
         """Start applying an update, unless the anchor is as new."""
         fragment = self._fragments[update.fragment]
-        if update.slot > self._forecast.closed_slot:
-            self._forecast.receive_slot(update.slot, self._forecast.interval_ns, now_ns)
         if not fragment.is_newer(update):
             self._act(Free(update.inbox))
             return
         is_first = fragment.anchor is None or is_joining
         has_own_work = not is_first and fragment.contains_unsettled(update, self._generation)
-        mode = self._choose_mode(fragment, is_first=is_first, has_own_work=has_own_work)
-        fragment.applying = PendingUpdate(update, mode, has_own_work)
-        self._act(ApplyUpdate(update.fragment, update.version, update.inbox, mode, has_own_work, update.exact))
+        mode = ApplyMode.ADOPT if is_first else ApplyMode(self._config.apply)
+        share = 1.0 if is_first else self._kept_share(fragment, update, has_own_work=has_own_work)
+        fragment.applying = PendingUpdate(update, mode, has_own_work, share)
+        self._act(ApplyUpdate(update.fragment, update.version, update.inbox, mode, has_own_work, update.exact, share))
         if not self._async_copies:
             self.on_applied(update.fragment, now_ns)
 
-    def _choose_mode(self, fragment: LearnerFragment, *, is_first: bool, has_own_work: bool) -> ApplyMode:
-        if is_first:
-            return ApplyMode.ADOPT
-        if has_own_work and self._needs_damping(fragment):
-            return ApplyMode.DAMPED
-        return ApplyMode(self._config.apply)
-
-    def _needs_damping(self, fragment: LearnerFragment) -> bool:
-        """Return whether so many steps followed the capture that only half of their change should be kept (R7).
-
-        Those steps partly repeat what the update brings, and the sum would overshoot (benchmarks/trials.md). After
-        a much longer wait, such as an outage, they are mostly new work.
-        """
-        assert fragment.unsettled is not None
-        if self._config.apply != "rebase" or self._config.locked:
-            return False
-        later_steps = fragment.ledger.local_steps
-        sent_steps = fragment.unsettled.announce.c_steps
-        is_late = later_steps > self._config.overlap
-        return is_late and DAMPED_FROM * sent_steps <= later_steps <= DAMPED_TO * sent_steps
+    def _kept_share(self, fragment: LearnerFragment, update: UpdateArrived, *, has_own_work: bool) -> float:
+        """Return the share of the fragment's unmerged work that a rebase keeps (R7)."""
+        if self._config.apply != "rebase" or self._config.locked or update.exact:
+            return 1.0
+        unmerged_steps = fragment.ledger.local_steps
+        if self._async_copies:
+            unmerged_steps += 1  # The copy ends after the current step.
+        if fragment.unsettled is not None and not has_own_work:
+            if fragment.unsettled.slot > update.slot:
+                return 1.0  # A later update will subtract this contribution in full.
+            unmerged_steps += fragment.ledger.in_flight_steps
+        return kept_share(unmerged_steps, self._forecast.round_steps)
 
     def on_applied(self, index: int, now_ns: int) -> None:
         """Record that a fragment's update is in the model, and is its anchor now."""
@@ -175,6 +158,8 @@ class IncomingUpdates:
         assert applied is not None
         fragment.applying = None
         self._act(Free(applied.update.inbox))
+        if applied.update.slot > self._forecast.closed_slot:
+            self._forecast.receive_slot(applied.update.slot, self._forecast.interval_ns, now_ns)
         if applied.mode is ApplyMode.ADOPT:
             fragment.anchor = applied.update.version
             return
@@ -182,7 +167,7 @@ class IncomingUpdates:
             self._measure_delay(fragment, applied.update, now_ns)
         overwrite = applied.mode is ApplyMode.OVERWRITE
         fragment.ledger.count_update(contains_in_flight=applied.has_own_work, overwrite=overwrite)
-        fragment.ledger.local_decay *= KEPT_SHARE.get(applied.mode, 0.0)
+        fragment.ledger.scale_decay(applied.kept_share)
         fragment.record_update(applied.update, has_own_work=applied.has_own_work)
         if applied.has_own_work:
             self._forecast.record_outcome()

@@ -2,10 +2,10 @@
 
     joining --all first parameters adopted--> training --last slot closed--> finishing --all applied--> over
 
-A *boundary* is the moment between two training steps, at which the model may be read and written. Between
-boundaries, events only update the machine's state. It applies updates and captures fragments when the driver
-sends `Stepped`, or at once while the training thread waits anyway. `waiting` names the cause of such a wait; the
-driver blocks until it is None.
+A *boundary* is the moment between two training steps, at which the model may be read and written. The machine
+captures fragments and changes the model when the driver sends `Stepped`, or at once while the training thread waits
+anyway. `waiting` names the cause of such a wait; the driver blocks until it is None. Stages that do not touch the model
+need no boundary: a finished capture is announced at once, and a downloaded update begins its way to the device.
 """
 
 from __future__ import annotations
@@ -334,10 +334,9 @@ class LearnerMachine:
             case UploadDone():
                 self._outgoing.on_upload_done(event)
             case UpdateArrived():
-                self._link.down.add_rate(event.fragment, event.bytes_per_s)
-                self._incoming.receive(event)
+                self._on_update_arrived(event)
             case UpdateApplied():
-                self._on_update_applied(event)
+                self._incoming.on_applied(event.fragment, self._now_ns)
             case Captured():
                 self._on_captured(event)
             case StreamLost():
@@ -445,12 +444,15 @@ class LearnerMachine:
     def _on_stepped(self, event: Stepped) -> None:
         """Count the step, apply the updates that have arrived, and capture the fragments that are due."""
         if self.state is LearnerState.JOINING and self._is_rejoining:
-            self._step_uncounted()
+            self._step_uncounted(event)
             return
         assert self.state is LearnerState.TRAINING, "step() comes after the first parameters and before the end"
         self._count_step(event)
+        self._record_applied(event)
         self._link.choose_bits(self._forecast.round_ns, is_remote=self._forecast.is_remote)
-        if self._incoming.would_block_capture and not self._may_finish():
+        if self._incoming.begins_during_steps and not self._may_finish():
+            # Captures go first, or a slow learner, which finds a new update at every boundary, would never contribute.
+            self._incoming.apply_outcomes()
             self._capture_planned()
         self._apply_arrived()
         if self._may_finish():
@@ -458,7 +460,7 @@ class LearnerMachine:
             return
         if self._config.locked:
             self._outgoing.capture_in_turn(self._forecast.closed_slot, self._last_regular_slot, self._now_ns)
-        else:
+        elif not self._incoming.begins_during_steps:
             self._capture_planned()
         self._report_if_due(is_surplus=event.surplus)
         self._give_up_if_overdue()
@@ -476,6 +478,10 @@ class LearnerMachine:
         self._offline.passes += event.passes
         self._offline.has_private_data = event.private
         self._clock.end_step(self._now_ns)
+
+    def _record_applied(self, event: Stepped) -> None:
+        for fragment in event.applied:
+            self._incoming.on_applied(fragment, self._now_ns)
 
     def _count_decay(self, decay: StepDecay) -> None:
         for fragment in self.fragments:
@@ -522,8 +528,9 @@ class LearnerMachine:
             unmerged = f"{self._forecast.steps_since_closing} steps that this learner trained meanwhile are not merged"
             self._end(EndKind.SYNCER_LOST, f"{reason}; {unmerged}", is_at_end=self.progress == 1)
 
-    def _step_uncounted(self) -> None:
+    def _step_uncounted(self, event: Stepped) -> None:
         """Handle a step made while rejoining. It does not count, because the run's parameters will overwrite it."""
+        self._record_applied(event)
         self._apply_arrived()
         self._start_training_if_loaded()
         self._give_up_if_overdue()
@@ -550,11 +557,17 @@ class LearnerMachine:
             self._shutdown.on_captured(event.fragment)
         else:
             self._outgoing.on_captured(event.fragment, self._now_ns)
-        self._apply_arrived()  # Updates that waited for the copy belong to the same boundary.
+        self._begin_updates_early()
 
-    def _on_update_applied(self, event: UpdateApplied) -> None:
-        self._incoming.on_applied(event.fragment, self._now_ns)
-        self._apply_arrived()  # Updates that waited for the copy belong to the same boundary.
+    def _on_update_arrived(self, event: UpdateArrived) -> None:
+        self._link.down.add_rate(event.fragment, event.bytes_per_s)
+        self._incoming.receive(event)
+        self._begin_updates_early()
+
+    def _begin_updates_early(self) -> None:
+        """Begin the background copies of downloaded updates, without waiting for a boundary."""
+        if self._incoming.begins_during_steps and self.state is LearnerState.TRAINING and not self._shutdown.has_begun:
+            self._incoming.begin_updates(self._now_ns)
 
     def _apply_arrived(self) -> None:
         """Apply the waiting updates and outcomes, and answer the syncer's requests for anchors."""
@@ -563,7 +576,8 @@ class LearnerMachine:
         urgent = self._anchor_requests.fragments
         if self.state is not LearnerState.TRAINING:
             urgent = range(len(self.fragments))
-        self._incoming.apply(self._now_ns, urgent, is_joining=self.state is LearnerState.JOINING)
+        self._incoming.apply_outcomes()
+        self._incoming.begin_updates(self._now_ns, urgent, is_joining=self.state is LearnerState.JOINING)
         self._anchor_requests.answer()
 
     def _is_update_overdue(self) -> bool:

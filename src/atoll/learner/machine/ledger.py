@@ -66,6 +66,11 @@ class FragmentLedger:
             self._clear_local()
             self.detached = self.in_flight_steps > 0
 
+    def scale_decay(self, kept_share: float) -> None:
+        """Shrink the weight decay of the unmerged work, because an update has kept only this share of that work."""
+        self.local_decay = kept_share * self.local_decay
+        self.in_flight_decay = kept_share * self.in_flight_decay
+
     def count_miss(self) -> None:
         """Count the work in flight as local again, or as overwritten if the model no longer holds it."""
         if self.detached:

@@ -101,6 +101,12 @@ class Forecast:
         return self._config.interval * self._step_ns.get()
 
     @property
+    def round_steps(self) -> float:
+        """This learner's steps in one round."""
+        step_ns = self._step_ns.get()
+        return self.round_ns / step_ns if step_ns else self._config.interval
+
+    @property
     def round_trip_ns(self) -> int:
         """Shortest recent round trip of a control message."""
         return min(self._round_trips_ns, default=CONTROL_DELAY_NS)

@@ -14,6 +14,7 @@ import selectors
 import signal
 import socket
 import subprocess
+import threading
 import time
 import weakref
 from collections.abc import Callable, Iterator
@@ -58,6 +59,8 @@ class AgentClient:
         self.cost: AgentCost | None = None
         self.bulk_trouble: BulkTrouble | None = None
         self.restarts = 0
+        self.lock = threading.RLock()
+        """Whoever calls a method holds this lock, once the learner has threads that work between its steps."""
         self._pid = os.getpid()
         self._get_state: Callable[[], AgentHistory] | None = None
         self._waiting_items: list[Any] = []
@@ -112,19 +115,22 @@ class AgentClient:
             except LinkLostError as error:
                 self._drop_agent(str(error))
 
-    def poll(self) -> list[Any]:
+    def receive(self) -> list[Any]:
         """Return received items without blocking. Raises RunError if the agent ended before the session began."""
-        items: list[Any] = []
         if self.pipe is not None:
             try:
-                items = self._filter_status(self.pipe.receive())
-                self._check_heartbeat()
+                self._waiting_items += self._filter_status(self.pipe.receive())
             except LinkLostError as error:
                 self._drop_agent(str(error))
-        items += self._waiting_items
+        items = self._waiting_items
         self._waiting_items = []
+        return items
+
+    def poll(self) -> list[Any]:
+        """Like `receive`, but also replace an agent that has ended or hangs."""
+        self._drop_if_hung()
         # The new agent starts only after the old one's messages are handled: its buffers are in use until then.
-        return items or self._restart_if_due()
+        return self.receive() or self._restart_if_due()
 
     def put_back(self, items: list[Any]) -> None:
         """Let the next `poll` return these items first."""
@@ -146,7 +152,7 @@ class AgentClient:
             selector.register(self.pipe.sock, wanted)
             ready = selector.select(max(0.0, timeout_s))
         if not ready:
-            self._restart_if_hung()
+            self._drop_if_hung()
             return []
         return self.poll()
 
@@ -172,15 +178,9 @@ class AgentClient:
 
     # ------------------------------------------------------------ an agent that ends or hangs
 
-    def _check_heartbeat(self) -> None:
-        if self._hang_detector.is_hung(self.memory.heartbeats, time.monotonic()):
-            raise LinkLostError(f"it has sent no heartbeat for {self._hang_detector.limit_s:.0f} s")
-
-    def _restart_if_hung(self) -> None:
-        try:
-            self._check_heartbeat()
-        except LinkLostError as error:
-            self._drop_agent(str(error))
+    def _drop_if_hung(self) -> None:
+        if self.pipe is not None and self._hang_detector.is_hung(self.memory.heartbeats, time.monotonic()):
+            self._drop_agent(f"it has sent no heartbeat for {self._hang_detector.limit_s:.0f} s")
 
     def _drop_agent(self, reason: str) -> None:
         """Abandon this agent, keep its last messages, and schedule a replacement."""

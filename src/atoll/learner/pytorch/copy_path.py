@@ -12,7 +12,7 @@ import numpy as np
 import torch
 from torch import nn
 
-from atoll.learner.machine.events import ApplyMode
+from atoll.learner.machine.events import ApplyMode, ApplyUpdate
 from atoll.learner.model_fragments import LocalBuffers, ModelFragments, inbox_of
 from atoll.learner.options import GPU_BUFFER_MIN_BYTES
 from atoll.learner.pytorch.backend import TorchBackend
@@ -20,6 +20,7 @@ from atoll.learner.pytorch.flat import PIECE_VALUES
 from atoll.learner.pytorch.gpu.fragment_copies import WORKSPACE_BYTES_PER_VALUE, WORKSPACE_SHARE, GpuCopies
 from atoll.learner.pytorch.gpu.streams import Accelerator, accelerator_of
 from atoll.protocol.config import check_choice
+from atoll.protocol.messages import Version
 from atoll.protocol.shared_memory import SharedMemory
 from atoll.protocol.validation import one_line
 from atoll.tensors.codec import encode_fragment
@@ -33,6 +34,13 @@ AMPLE_BYTES = 2**20
 """A budget that holds the whole model of the self-check."""
 SCARCE_BYTES = 2**12
 """A budget so small that the model of the self-check is copied piece by piece."""
+_ANY_VERSION = Version(0, 0)
+CHECKED_UPDATES = {
+    "adopt": ApplyUpdate(0, _ANY_VERSION, 0, ApplyMode.ADOPT, subtract_sent=False),
+    "rebase": ApplyUpdate(0, _ANY_VERSION, 0, ApplyMode.REBASE, subtract_sent=True),
+    "late rebase": ApplyUpdate(0, _ANY_VERSION, 0, ApplyMode.REBASE, subtract_sent=False, kept_share=0.7),
+    "overwrite": ApplyUpdate(0, _ANY_VERSION, 0, ApplyMode.OVERWRITE, subtract_sent=False),
+}
 
 
 def copies_setting() -> str:
@@ -141,15 +149,15 @@ def _run_copies(model: nn.Module, payload: str, accelerator: Accelerator | None,
         for tensor in backend.tensors.values():
             tensor.detach().neg_()  # Negation is exact on any device.
 
-    for mode in (ApplyMode.ADOPT, ApplyMode.REBASE, ApplyMode.DAMPED, ApplyMode.OVERWRITE):
+    for name, action in CHECKED_UPDATES.items():
         update = 1 + random.random(fragment.size, np.float32)
         encode_fragment(update, fragment, payload, inbox_of(buffers, fragment, 0, payload))
-        fragments.begin_apply(0, 0, mode, subtract_sent=mode is ApplyMode.REBASE).finish()
+        fragments.begin_apply(action).finish()
         train()
         capture = fragments.begin_capture(0)
         train()
         capture.finish()
-        results[f"contribution after {mode}"] = crc32(buffers.upload(0))
-        results[f"anchor after {mode}"] = crc32(fragments.anchor(0).data)
-        results[f"model after {mode}"] = crc32(fragments.theta(0).data)
+        results[f"contribution after {name}"] = crc32(buffers.upload(0))
+        results[f"anchor after {name}"] = crc32(fragments.anchor(0).data)
+        results[f"model after {name}"] = crc32(fragments.theta(0).data)
     return results

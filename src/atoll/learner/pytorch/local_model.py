@@ -174,22 +174,26 @@ class LocalModel:
         samples = [sample(self.backend.tensors[key], count) for key in keys]
         self.backend.tensors.release()
         if not samples:
-            return PendingSamples(lambda: True, list)
+            return list
         device = samples[0].device
         copy = AsyncHostCopy(torch.cat([values.to(device) for values in samples]))
         borders = np.cumsum([len(values) for values in samples[:-1]], dtype=int)
-        return PendingSamples(lambda: copy.ready, lambda: np.split(copy.get().numpy(), borders))
+        return lambda: np.split(copy.get().numpy(), borders)
 
     def begin(self, action: ModelAction) -> PendingCopy:
         """Start an action. Reshards on every rank, even one with nothing to copy, or FSDP2 would deadlock."""
+        if isinstance(action, ApplyUpdate):
+            return self._begin_update(action)
         self.backend.tensors.refresh()
         if isinstance(action, CaptureSeed):  # Releasing after each fragment keeps offloaded weights off the GPU.
             self.fragments.capture_seed(check=action.check, after_each=self.backend.tensors.release)
             return DONE
         copy = self.fragments.begin(action)
         self._release(action.fragment if isinstance(action, Revert) else None)
-        if not isinstance(action, ApplyUpdate):
-            return copy
+        return copy
+
+    def _begin_update(self, action: ApplyUpdate) -> PendingCopy:
+        copy = self.fragments.begin_apply(action)
 
         def write() -> None:
             copy.end()

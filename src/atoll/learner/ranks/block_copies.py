@@ -4,17 +4,15 @@ from __future__ import annotations
 
 import logging
 import threading
-from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor, wait
-from functools import cache
 from typing import Any, Protocol
 
 import numpy as np
 
 from atoll.errors import RunError
-from atoll.learner.action_executor import DONE, Completion, PendingCopy
+from atoll.learner.action_executor import DONE, PendingCopy
 from atoll.learner.backend import ModelBackend
-from atoll.learner.machine.events import ApplyMode, CopyOut
+from atoll.learner.machine.events import ApplyUpdate, CopyOut
 from atoll.learner.model_fragments import FastCopies, LocalBuffers, ModelFragments
 from atoll.learner.ranks.blocks import Share
 from atoll.learner.ranks.messages import IF_IT_HANGS, LONG_WAIT_S, RESTART_RANKS
@@ -37,7 +35,7 @@ class BlockMemory(Protocol):
 class TransferEvent:
     """Completion of a transfer."""
 
-    def __init__(self, future: Future[None]) -> None:
+    def __init__(self, future: Future[Any]) -> None:
         self._future = future
 
     def query(self) -> bool:
@@ -65,22 +63,18 @@ class TransferEvent:
 class ArrivingUpdate:
     """The completion of two copies in a row: from the agent's memory to this rank, and from there to its device.
 
-    Only the training thread may use the device, so `query` or `synchronize` starts the second copy once the first
-    copy is done.
+    The result of `fetched` is the second copy.
     """
 
-    def __init__(self, fetched: Completion, begin: Callable[[], PendingCopy]) -> None:
+    def __init__(self, fetched: Future[PendingCopy]) -> None:
         self._fetched = fetched
-        self.copy = cache(begin)
 
     def query(self) -> bool:
-        return self._fetched.query() and self.copy().ready
+        return TransferEvent(self._fetched).query() and self._fetched.result().ready
 
     def synchronize(self) -> None:
-        self._fetched.synchronize()
-        event = self.copy().event
-        if event is not None:
-            event.synchronize()
+        TransferEvent(self._fetched).synchronize()
+        self._fetched.result().wait()
 
 
 class BlockFragments(ModelFragments):
@@ -94,16 +88,8 @@ class BlockFragments(ModelFragments):
         self._share = share
         self._memory = memory
         self._worker = ThreadPoolExecutor(1, "atoll-blocks")
-
-    def _transfer(self, move: Callable[..., None], *args: object, after: Completion | None = None) -> Completion:
-        """Queue `move(*args)`. It waits for `after`, which signals that the device has filled the buffer."""
-
-        def work() -> None:
-            if after is not None:
-                after.synchronize()
-            move(*args)
-
-        return TransferEvent(self._worker.submit(work))
+        self._device_waiter = ThreadPoolExecutor(1, "atoll-device")
+        """Waits for the device's captures. That may take a whole step, in which updates must pass."""
 
     def revert(self, index: int) -> None:
         if self._holds(index):
@@ -118,8 +104,13 @@ class BlockFragments(ModelFragments):
         captured = super().begin_capture(index) if self._holds(index) else DONE
         if not self._share.uploads(index):
             return captured
-        written = self._transfer(self._memory.write, index, self._upload(index), after=captured.event)
-        return PendingCopy(written, captured.end)
+        own = self._upload(index)
+
+        def write() -> None:
+            captured.wait()
+            self._write_now(index, own)
+
+        return PendingCopy(TransferEvent(self._device_waiter.submit(write)), captured.end)
 
     def _capture_values(self, fragment: Fragment, *, check: bool) -> None:
         if self._share.uploads(fragment.index):
@@ -133,31 +124,33 @@ class BlockFragments(ModelFragments):
 
     def _write_now(self, *args: Any) -> None:
         if threading.main_thread().is_alive():
-            self._transfer(self._memory.write, *args).synchronize()
+            TransferEvent(self._worker.submit(self._memory.write, *args)).synchronize()
         else:  # The model is being rescued in an exit hook, and Python has already ended the worker thread.
             self._memory.write(*args)
 
-    def begin_apply(
-        self, index: int, inbox: int, mode: ApplyMode, *, subtract_sent: bool, exact: bool = False
-    ) -> PendingCopy:
-        """Apply an update once this rank's blocks of it have arrived."""
-        if not self._holds(index):
+    def begin_apply(self, action: ApplyUpdate) -> PendingCopy:
+        """Fetch this rank's blocks of an update, and pass them on to its device."""
+        if not self._holds(action.fragment):
             return DONE
-        begin = self._prepare_apply(index, inbox, mode, subtract_sent=subtract_sent, exact=exact)
-        payload = "fp32" if exact else self._payload
-        own = self._inbox(index, inbox, payload)
-        # The agent has quantized the contribution in its own memory, so fetch the values that were really sent.
-        if subtract_sent and self.is_quantized.get(index):
-            self._transfer(self._memory.read, index, None, self._payload, self._upload(index))
-        fetched = self._transfer(self._memory.read, index, inbox, payload, own)
-        if exact:
-            return PendingCopy(fetched, lambda: self._end_final_update(index, inbox, begin()))
-        update = ArrivingUpdate(fetched, begin)
-        return PendingCopy(update, lambda: update.copy().end())
+        fetched = self._worker.submit(self._fetch, action)
 
-    def _end_final_update(self, index: int, inbox: int, copy: PendingCopy) -> None:
-        """Apply a fragment's final update, and free its buffers, because the new fp32 anchor takes twice the memory."""
-        copy.end()
-        self._own_buffers.free(index, inbox)
+        def end() -> None:
+            fetched.result().end()
+            if action.exact:
+                self._free_buffers(action)
+
+        return PendingCopy(ArrivingUpdate(fetched), end)
+
+    def _fetch(self, action: ApplyUpdate) -> PendingCopy:
+        index = action.fragment
+        # The agent has quantized the contribution in its own memory, so fetch the values that were really sent.
+        if action.subtract_sent and self.is_quantized.get(index):
+            self._memory.read(index, None, self._payload, self._upload(index))
+        self._memory.read(index, action.inbox, self._payload_of(action), self._inbox(action))
+        return super().begin_apply(action)
+
+    def _free_buffers(self, action: ApplyUpdate) -> None:
+        """Free a fragment's buffers after its final update, because the new fp32 anchor takes twice the memory."""
+        self._own_buffers.free(action.fragment, action.inbox)
         # This flag makes a later update fetch the contribution again, whose local copy was just freed.
-        self.is_quantized[index] = True
+        self.is_quantized[action.fragment] = True

@@ -7,9 +7,11 @@ import logging
 import math
 import time
 from collections.abc import Callable, Iterator
+from functools import partial
 from typing import Any
 
 from atoll.common.script_events import ActivityReporter, RunPaused, report_event
+from atoll.common.thread_pool import BackgroundQueue, in_background
 from atoll.errors import RunError
 from atoll.learner.arguments import JoinArguments
 from atoll.learner.data.leases import Answers, FollowerData
@@ -34,11 +36,12 @@ from atoll.learner.ranks.messages import (
     RankBatch,
     RankSocket,
     RankStep,
-    ReportCopies,
+    ReportUpdates,
     StillWaiting,
+    UpdatesReady,
 )
 from atoll.learner.ranks.model import RankModel
-from atoll.learner.ranks.rank_executor import RankExecutor
+from atoll.learner.ranks.rank_executor import RankExecutor, WaitForCapture
 from atoll.learner.ranks.remote_ranks import RemoteBlocks
 from atoll.learner.ranks.rendezvous import Connections, common_options
 from atoll.learner.ranks.union import Role
@@ -66,14 +69,16 @@ class FollowerRank:
         """Never called, because only rank 0 reports to the syncer."""
         self._active_s = -math.inf
         self._activity = ActivityReporter()
+        self._capture_reporter = BackgroundQueue("atoll-captures")
         # This stack closes the links if joining fails. Otherwise `close` inherits its callbacks.
         with contextlib.ExitStack() as self._resources, self._sharing_errors():
             self._resources.callback(connections.close)
+            self._resources.callback(self._capture_reporter.close)
             self.local = create()
             prepared = prepare_join((), arguments, leads=False)
             self._send(Introduction(self.local.holding, common_options(prepared, arguments), arguments.resumed_step))
             role, *route = map(self._raise_if_failed, self._receive())
-            connections.use_tree()
+            connections.use_trees()
             connections.open_route(*route)
             self._attach(role)
             self.data = FollowerData(self.settings.order_id, role.data_rank, role.data_ranks, self._first_leases)
@@ -87,6 +92,11 @@ class FollowerRank:
     @property
     def _link(self) -> RankSocket:
         [link] = self._connections.links.values()
+        return link
+
+    @property
+    def _background_link(self) -> RankSocket:
+        [link] = self._connections.background_links.values()
         return link
 
     def _attach(self, role: Role) -> None:
@@ -108,7 +118,30 @@ class FollowerRank:
         share = Share(make_layout(role.tensors, self.settings.fragments), role.blocks)
         memory = self._open_memory(share, descriptor)
         self.local.attach(share, self.settings, self.plan, memory, session_start.constants, leads=False)
-        self._executor = RankExecutor(self.local, self._connections.rank, self.timers)
+        self._executor = RankExecutor(self.local, self._connections.rank, self.timers, self._watch_capture)
+        in_background(self._follow_background_orders)
+
+    def _follow_background_orders(self) -> None:
+        """Begin the updates that rank 0 orders in the middle of a step, until the link ends."""
+        try:
+            while True:
+                turn, *orders = map(self._raise_if_failed, self._background_link.receive())
+                self._executor.execute(turn, orders)
+        except LinkLostError:
+            [parent] = self._connections.background_links
+            self._executor.interrupt(rank_ended(parent))
+        except Exception as error:
+            self._executor.interrupt(error)
+
+    def _watch_capture(self, wait_for_capture: WaitForCapture) -> None:
+        self._capture_reporter.submit(partial(self._report_capture, wait_for_capture))
+
+    def _report_capture(self, wait_for_capture: WaitForCapture) -> None:
+        """Send the result of a capture to rank 0, which passes an error on to all ranks."""
+        try:
+            self._background_link.send(wait_for_capture())
+        except Exception as error:
+            self._background_link.send(Failed.of(error))
 
     def _open_memory(self, share: Share, descriptor: int | None) -> SharedMemory | RemoteBlocks:
         """Map the agent's shared memory or, on another machine, return the network link to it."""
@@ -128,7 +161,7 @@ class FollowerRank:
             report = RankStep(
                 batches=[RankBatch(self._data_rank, tokens, loss)],
                 skipped=skipped,
-                progress=self._executor.progress(),
+                ready_updates=self._executor.ready_updates,
                 feeds={self._connections.rank: feed_states} if feed_states else {},
                 shutdown_timeout_s=self.termination.left_s,
                 decay=dict(decay),
@@ -156,8 +189,9 @@ class FollowerRank:
         while True:
             with self.timers.timed(cause):
                 *orders, last = self._receive()
-            for order in orders:
-                self._executor.execute(order)
+            if orders:
+                turn, *orders = orders
+                self._executor.execute(turn, orders)
             self._raise_if_failed(last)
             # FirstLeases arrives here if this rank has no loader, because rank 0 forwards its batches.
             if isinstance(last, NextStep | FirstLeases):
@@ -174,8 +208,8 @@ class FollowerRank:
                 case StillWaiting():
                     self._report_activity()
                     self._send(StillWaiting(self.termination.left_s))
-                case ReportCopies():
-                    self._send(self._executor.progress())
+                case ReportUpdates():
+                    self._send(UpdatesReady(self._executor.ready_updates))
 
     def _report_activity(self) -> None:
         """Show this node's launcher that the script does not hang. Rank 0 may have a different launcher."""

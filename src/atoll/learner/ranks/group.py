@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import logging
 import selectors
+from collections import deque
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
@@ -14,13 +15,14 @@ from atoll.learner.ranks.messages import (
     LEFT_ALONE,
     LONG_WAIT_S,
     RESTART_RANKS,
-    CopyProgress,
+    CaptureStored,
     Failed,
     MissingRanks,
     RankSocket,
     RankStep,
     ReplicaSamples,
     StillWaiting,
+    UpdatesReady,
     frame_of,
 )
 from atoll.protocol.shared_memory import SharedMemory
@@ -30,25 +32,26 @@ _log = logging.getLogger("atoll")
 
 
 class PendingAnswers:
-    """Collects one answer from each of these links. The keys are the ranks at their other ends."""
+    """Collects answers until each link has sent one. The keys of `links` are the ranks at their other ends."""
 
     def __init__(self, links: Mapping[int, RankSocket]) -> None:
         self._links = links
-        self._answers: dict[int, Any] = {}
+        self._answers = {rank: deque[Any]() for rank in sorted(links)}
+        """A rank may report several captures before another has reported the first."""
         self._awaited_by_relays: dict[int, tuple[int, ...]] = {}
 
     @property
     def has_begun(self) -> bool:
-        return bool(self._answers or self._awaited_by_relays)
+        return any(self._answers.values()) or bool(self._awaited_by_relays)
 
     @property
     def is_complete(self) -> bool:
-        return len(self._answers) == len(self._links)
+        return all(self._answers.values())
 
     @property
     def missing_ranks(self) -> tuple[int, ...]:
         """The ranks that are known not to have answered, also behind relays."""
-        silent = [rank for rank in self._links if rank not in self._answers]
+        silent = [rank for rank, answers in self._answers.items() if not answers]
         return tuple(sorted(missing for rank in silent for missing in self._awaited_by_relays.get(rank, (rank,))))
 
     def receive_from(self, rank: int) -> None:
@@ -62,10 +65,12 @@ class PendingAnswers:
         if isinstance(message, MissingRanks):
             self._awaited_by_relays[rank] = message.ranks
         else:
-            self._answers[rank] = message
+            self._answers[rank].append(message)
+            self._awaited_by_relays.pop(rank, None)
 
-    def in_order(self) -> list[Any]:
-        return [self._answers[rank] for rank in sorted(self._answers)]
+    def take(self) -> list[Any]:
+        """Remove and return the oldest answer of each link, in the order of their ranks."""
+        return [answers.popleft() for answers in self._answers.values()]
 
 
 class RankGroup:
@@ -75,6 +80,7 @@ class RankGroup:
         self.memory: SharedMemory | None = None
         """Set once the learner has an agent, which reports long waits to the syncer."""
         self._links = links
+        self._pending = PendingAnswers(links)
         self._selector = selectors.DefaultSelector()
         for rank, link in links.items():
             self._selector.register(link.sock, selectors.EVENT_READ, rank)
@@ -97,7 +103,7 @@ class RankGroup:
 
         Raises the error of a rank that failed, RankError if one is gone, and TimeoutError after `timeout_s` of silence.
         """
-        pending = PendingAnswers(self._links)
+        pending = self._pending
         while not pending.is_complete:
             readable = self._selector.select(LONG_WAIT_S if timeout_s is None else timeout_s)
             if not readable:
@@ -106,7 +112,7 @@ class RankGroup:
                 readable = self._explain_and_wait(pending.missing_ranks)
             for key, _ in readable:
                 pending.receive_from(key.data)
-        return pending.in_order()
+        return pending.take()
 
     def _explain_and_wait(self, missing: Sequence[int]) -> list[tuple[selectors.SelectorKey, int]]:
         """Name a missing rank in the log and in the run's status, until some rank answers."""
@@ -149,8 +155,10 @@ def combine(answers: Sequence[Any]) -> Any:
     match first:
         case RankStep():
             return _combine_steps(answers)
-        case CopyProgress():
-            return _combine_progress(answers)
+        case CaptureStored():
+            return _combine_captures(answers)
+        case UpdatesReady():
+            return UpdatesReady(min(answer.count for answer in answers))
         case StillWaiting():
             return StillWaiting(_shortest_timeout_s(answers))
         case _:
@@ -162,7 +170,7 @@ def _combine_steps(steps: Sequence[RankStep]) -> RankStep:
     return RankStep(
         batches=[batch for step in steps for batch in step.batches],
         skipped=steps[0].skipped,
-        progress=_combine_progress([step.progress for step in steps]),
+        ready_updates=min(step.ready_updates for step in steps),
         shutdown_timeout_s=_shortest_timeout_s(steps),
         feeds={rank: states for step in steps for rank, states in step.feeds.items()},
         decay={name: decay for step in steps for name, decay in step.decay.items()},
@@ -178,13 +186,13 @@ def check_same_skips(skipped_by_rank: Iterable[bool]) -> None:
         )
 
 
-def _combine_progress(reports: Sequence[CopyProgress]) -> CopyProgress:
-    """Return the progress of the slowest rank, and one of each group of identical samples."""
-    distinct: dict[tuple[int, bytes], ReplicaSamples] = {}
+def _combine_captures(reports: Sequence[CaptureStored]) -> CaptureStored:
+    """Return one of each group of identical samples."""
+    distinct: dict[bytes, ReplicaSamples] = {}
     for report in reports:
         for samples in report.samples:
-            distinct.setdefault((samples.capture, samples.changes), samples)
-    return CopyProgress(min(report.ready for report in reports), list(distinct.values()))
+            distinct.setdefault(samples.changes, samples)
+    return CaptureStored(list(distinct.values()))
 
 
 def _shortest_timeout_s(answers: Sequence[RankStep | StillWaiting]) -> float | None:

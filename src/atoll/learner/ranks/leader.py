@@ -1,8 +1,8 @@
 """Rank 0: runs the state machine and the agent, and sends the others their orders.
 
-A step costs one round trip through the tree of relay.py. Each rank reports its batch and which of its copies are ready.
-Rank 0 decides as any learner does, and answers with all orders of this boundary, which it then carries out itself too.
-Only a learner that waits anyway, at its start and its end, exchanges more.
+A step costs one round trip through the tree of relay.py. Each rank reports its batch and which of its updates are
+ready. Rank 0 decides as any learner does, and answers with all orders of this boundary, which it then carries out
+itself too. Only a learner that waits anyway, at its start and its end, exchanges more.
 """
 
 from __future__ import annotations
@@ -11,25 +11,22 @@ import contextlib
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import Any
 
 import numpy as np
 
 from atoll.errors import RunError
-from atoll.learner.action_executor import DONE, ActionExecutor, PendingCopy
 from atoll.learner.arguments import JoinArguments
 from atoll.learner.driver import BoundaryStatus, Driver
 from atoll.learner.join import PreparedJoin, prepare_join, start_driver
-from atoll.learner.machine.events import Capture, Captured, CaptureSeed, CopyOut, End, ModelAction, UpdateApplied
+from atoll.learner.machine.events import End
 from atoll.learner.process.connection import Connection
 from atoll.learner.process.signals import Termination
 from atoll.learner.ranks.blocks import Share
-from atoll.learner.ranks.group import RankGroup, check_same_skips, combine
+from atoll.learner.ranks.group import RankGroup, check_same_skips
+from atoll.learner.ranks.group_executor import GroupExecutor
 from atoll.learner.ranks.messages import (
     LEAVE_WAIT_S,
     LEFT_ALONE,
-    CopyProgress,
-    EndCopies,
     Failed,
     FirstLeases,
     Leaving,
@@ -37,14 +34,11 @@ from atoll.learner.ranks.messages import (
     Over,
     RankBatch,
     RankStep,
-    ReportCopies,
     SessionStart,
     StillWaiting,
 )
 from atoll.learner.ranks.model import RankModel
-from atoll.learner.ranks.rank_executor import Order, RankExecutor
 from atoll.learner.ranks.rendezvous import Connections, check_agreement, common_options
-from atoll.learner.ranks.replica_check import ReplicaCheck
 from atoll.learner.ranks.routes import busiest_values, routes_of
 from atoll.learner.ranks.union import assign_roles
 from atoll.learner.step_timers import Timers
@@ -52,75 +46,7 @@ from atoll.method.weight_decay import StepDecay
 from atoll.protocol.agent_pipe import AgentCost
 from atoll.protocol.messages import Report, SiteNetwork
 from atoll.protocol.reasons import Reason
-from atoll.tensors.bits import PLAIN
 from atoll.tensors.layout import PAYLOAD_BYTES
-
-
-class GroupExecutor(ActionExecutor):
-    """Collects the actions of a boundary as orders for all ranks. `own` carries them out on rank 0."""
-
-    def __init__(self, group: RankGroup, own: RankExecutor, timers: Timers) -> None:
-        super().__init__(self._collect, timers, async_copies=True)
-        self._group = group
-        self.own = own
-        self._replicas = ReplicaCheck()
-        self._orders: list[Order] = []
-        self._ready = 0
-        self.is_quantized = False
-        """Whether the newest contribution is quantized."""
-
-    def _collect(self, action: ModelAction) -> PendingCopy:
-        if isinstance(action, Capture):
-            self.is_quantized = action.announce.bits != PLAIN
-        self._orders.append(action)
-        return DONE
-
-    def start(self, action: ModelAction) -> None:
-        super().start(action)
-        if isinstance(action, CaptureSeed | CopyOut):  # The agent reads the result at once.
-            self.synchronize()
-
-    @property
-    def ready(self) -> int:
-        """Number of copies, from the oldest on, that all ranks have reported as ready."""
-        return self._ready
-
-    def end(self, count: int) -> list[Captured | UpdateApplied]:
-        """End the `count` oldest copies on all ranks. Waits for the ranks only if some copies are not ready."""
-        if count:
-            self._orders.append(EndCopies(count))
-            self._ready -= count
-        if self._ready < 0:
-            self.synchronize()
-        events = super().end(count)
-        for event in events:
-            if isinstance(event, Captured):
-                self._replicas.forget_oldest_capture()
-        return events
-
-    def drop_copies(self) -> None:
-        self.own.drop_copies()
-
-    def send_orders(self, last: Any) -> None:
-        """Send the collected orders, followed by `last`, and carry them out on this rank."""
-        orders = self._orders
-        self._orders = []
-        self._group.send(*orders, last)
-        for order in orders:
-            self.own.execute(order)
-
-    def receive(self, others: CopyProgress) -> None:
-        """Process the progress of the other ranks. Raises ConfigError if replicas differ."""
-        progress = combine([self.own.progress(), others])
-        self._replicas.add(progress.samples)
-        self._ready = progress.ready
-
-    def synchronize(self) -> None:
-        """Send the collected orders, and wait until all ranks have carried them out."""
-        self.send_orders(ReportCopies())
-        with self._timers.timed("ranks"):
-            others = self._group.answer()
-        self.receive(others)
 
 
 class LeaderRank:
@@ -134,7 +60,8 @@ class LeaderRank:
             prepared = self._distribute_roles(arguments)
             self.accumulation = prepared.share.accumulation
             self._driver: Driver = start_driver(self.local.backend, prepared, self._attach, self._check_ranks)
-            self._end_boundary(None)
+            with self._driver.client.lock:
+                self._end_boundary(None)
         driver = self._driver
         self.settings = driver.settings
         self.plan = driver.plan
@@ -163,7 +90,7 @@ class LeaderRank:
         routes = routes_of(blocks, self._connections.machines)
         self._group.scatter(list(zip(self._roles[1:], routes[1:], strict=True)))
         self._group.close()
-        self._connections.use_tree()
+        self._connections.use_trees()
         self._group = RankGroup(self._connections.links)
         self._connections.open_route(routes[0])
         count_values = partial(busiest_values, routes, blocks, self._connections.machines)
@@ -197,7 +124,7 @@ class LeaderRank:
         share = Share(layout, self._roles[0].blocks)
         self.local.attach(share, settings, welcome.plan, memory, constants, leads=True)
         self._connections.serve(layout, settings.payload, memory)
-        self._executor = GroupExecutor(self._group, RankExecutor(self.local, 0, timers), timers)
+        self._executor = GroupExecutor(self._group, RankGroup(self._connections.background_links), self.local, timers)
         return self._executor
 
     @property
@@ -209,8 +136,10 @@ class LeaderRank:
             others = self._receive_steps(skipped)
             own_batch = RankBatch(self._roles[0].data_rank, tokens, loss)
             total_tokens, total_loss = total_of([own_batch, *others.batches])
-            end = self._driver.step(total_tokens, total_loss, skipped, {**others.decay, **decay})
-            self._end_boundary(end)
+            with self._driver.client.lock:
+                self._executor.record_ready(others.ready_updates)
+                end = self._driver.step(total_tokens, total_loss, skipped, {**others.decay, **decay})
+                self._end_boundary(end)
         return end
 
     def hand_over(self) -> End:
@@ -221,9 +150,10 @@ class LeaderRank:
                 raise RunError(LEFT_ALONE) from None
             if not isinstance(answer, Leaving):
                 raise RunError(LEFT_ALONE)
-            self._executor.synchronize()
-            end = self._driver.hand_over()
-            self._end_boundary(end)
+            with self._driver.client.lock:
+                self._executor.synchronize()
+                end = self._driver.hand_over()
+                self._end_boundary(end)
         return end
 
     def close(self, reason: Reason) -> AgentCost | None:
@@ -233,7 +163,7 @@ class LeaderRank:
             return self._driver.close(reason)
 
     def _receive_steps(self, skipped: bool) -> RankStep:
-        """Wait for the other ranks' reports of this step, and process their shutdown deadlines, feeds and copies."""
+        """Wait for the other ranks' reports of this step, and process their shutdown deadlines and feeds."""
         with self.timers.timed("ranks"):
             others = self._group.answer()
         if not isinstance(others, RankStep):
@@ -243,7 +173,6 @@ class LeaderRank:
         check_same_skips([skipped, others.skipped])
         for rank, states in sorted(others.feeds.items()):
             self.data.files.update(states, rank)
-        self._executor.receive(others.progress)
         return others
 
     def _check_ranks(self, termination: Termination) -> None:

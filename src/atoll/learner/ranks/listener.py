@@ -10,6 +10,7 @@ import socket
 import tempfile
 import time
 from collections.abc import Sequence
+from enum import IntEnum
 
 import msgspec
 
@@ -27,6 +28,18 @@ PATH_MAX = 100
 """Maximum length of a Unix socket's path; the system allows about 107 bytes."""
 
 
+class Channel(IntEnum):
+    """The purpose of a link. Two ranks may have one of each."""
+
+    STEPS = 0
+    BACKGROUND = 1
+    BLOCKS = 2
+
+    def caller_number(self, rank: int) -> int:
+        """Return the number with which a rank calls on this channel."""
+        return rank * len(Channel) + self
+
+
 class RankAddress(msgspec.Struct, frozen=True):
     """What a rank needs to connect to another. All ranks receive it through a collective."""
 
@@ -37,11 +50,13 @@ class RankAddress(msgspec.Struct, frozen=True):
 
 
 class Listener:
-    """One rank's listening sockets. Accepted connections stay open when it closes."""
+    """One rank's listening sockets. Admitted links stay open when it closes."""
 
     def __init__(self) -> None:
         self.key = RankAddress(secret=secrets.token_hex())
         self._acceptors: list[Acceptor] = []
+        self._unclaimed: dict[int, RankSocket] = {}
+        """Accepted links by caller number. A rank may call before its link is awaited."""
 
     def open_locally(self) -> None:
         """Listen for ranks on this machine."""
@@ -68,30 +83,30 @@ class Listener:
         self._acceptors.append(Acceptor(sock))
         self.key = msgspec.structs.replace(self.key, host=host, port=sock.getsockname()[1])
 
-    def admit(self, ranks: Sequence[int]) -> list[RankSocket]:
+    def admit(self, ranks: Sequence[int], channel: Channel) -> list[RankSocket]:
         """Return links to these ranks. Raises JoinError if one does not connect."""
-        links: dict[int, RankSocket] = {}
-        missing = set(ranks)
         deadline_s = time.monotonic() + WAIT_S
-        while missing:
+        while missing := [rank for rank in ranks if channel.caller_number(rank) not in self._unclaimed]:
             if time.monotonic() > deadline_s:
                 raise JoinError(f"rank {min(missing)} of this learner did not connect; is it running?")
             time.sleep(POLL_S)
             for acceptor in self._acceptors:
                 for session in acceptor.poll(self.key.secret.encode(), len(ranks)):
-                    links[session.caller_number] = RankSocket(session.sock)
-                    missing.discard(session.caller_number)
-        return [links[rank] for rank in ranks]
+                    self._unclaimed[session.caller_number] = RankSocket(session.sock)
+        return [self._unclaimed.pop(channel.caller_number(rank)) for rank in ranks]
 
     def close(self) -> None:
         """Stop listening. May be called repeatedly."""
         while self._acceptors:
             self._acceptors.pop().close()
+        while self._unclaimed:
+            _, link = self._unclaimed.popitem()
+            link.close()
         if self.key.path:
             shutil.rmtree(os.path.dirname(self.key.path), ignore_errors=True)
 
 
-def connect(key: RankAddress, rank: int, other: int, *, far: bool) -> RankSocket:
+def connect(key: RankAddress, rank: int, other: int, channel: Channel, *, far: bool) -> RankSocket:
     """Connect this rank to the rank `other`, which has published `key`. Uses TCP if it is `far`. Raises JoinError."""
     try:
         with contextlib.ExitStack() as on_failure:
@@ -100,7 +115,7 @@ def connect(key: RankAddress, rank: int, other: int, *, far: bool) -> RankSocket
             else:
                 sock = on_failure.enter_context(socket.socket(socket.AF_UNIX))
                 sock.connect(key.path)
-            handshake = CallerHandshake(sock, rank)
+            handshake = CallerHandshake(sock, channel.caller_number(rank))
             while handshake.poll(key.secret.encode(), WAIT_S) is None:
                 time.sleep(POLL_S)
             on_failure.pop_all()

@@ -60,14 +60,20 @@ class SessionStart(RankMessage, frozen=True):
     accumulation: int | None = None
 
 
-class EndCopies(RankMessage, frozen=True):
-    """End the `count` oldest captures and updates."""
+class Turn(RankMessage, frozen=True):
+    """Precedes orders. Both trees carry them, and all ranks carry them out in the sequence of these numbers."""
+
+    number: int
+
+
+class EndUpdates(RankMessage, frozen=True):
+    """Write the `count` oldest updates into the model."""
 
     count: int
 
 
-class ReportCopies(RankMessage, frozen=True):
-    """Rank 0 waits until the earlier orders are carried out. Answered with `CopyProgress`."""
+class ReportUpdates(RankMessage, frozen=True):
+    """Rank 0 waits until the earlier orders are carried out. Answered with `UpdatesReady`."""
 
 
 class StillWaiting(RankMessage, frozen=True):
@@ -138,18 +144,20 @@ class ReplicaSamples(NamedTuple):
     """How a rank's replicated blocks have changed since `join`."""
 
     rank: int
-    capture: int
-    """Number of the capture at which they were taken."""
     changes: bytes
     """The result of `encode_changes`. It stays encoded, because replicas with the same bytes need no comparison."""
 
 
-class CopyProgress(RankMessage, frozen=True):
-    """The state of the copies of one rank, or of several."""
+class CaptureStored(RankMessage, frozen=True):
+    """One rank, or several, have put their blocks of the oldest unreported capture into the agent's memory."""
 
-    ready: int
-    """Number of copies, from the oldest on, that can end without waiting."""
     samples: list[ReplicaSamples]
+
+
+class UpdatesReady(RankMessage, frozen=True):
+    """One rank, or several, can end this many updates without waiting, from the oldest on."""
+
+    count: int
 
 
 class RankBatch(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -166,7 +174,8 @@ class RankStep(RankMessage, frozen=True):
 
     batches: list[RankBatch]
     skipped: bool
-    progress: CopyProgress
+    ready_updates: int
+    """The `count` of `UpdatesReady`."""
     shutdown_timeout_s: float | None = None
     """Seconds until the first of these ranks is killed; None: none has received SIGTERM."""
     feeds: dict[int, list[FeedState]] = {}
@@ -219,7 +228,8 @@ ACTIONS = (Capture, CaptureSeed, CopyOut, ApplyUpdate, Revert)
 _KINDS = Kinds(
     *ACTIONS,
     SessionStart,
-    EndCopies,
+    Turn,
+    EndUpdates,
     NextStep,
     FirstLeases,
     Over,
@@ -231,8 +241,9 @@ _KINDS = Kinds(
     Introduction,
     Role,
     BlockRoute,
-    CopyProgress,
-    ReportCopies,
+    CaptureStored,
+    UpdatesReady,
+    ReportUpdates,
     StillWaiting,
     PutBlocks,
     ReadyForBlocks,

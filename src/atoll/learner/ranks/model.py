@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from typing import NamedTuple, Protocol
+from typing import Protocol
 
 import numpy as np
 
@@ -18,18 +18,12 @@ from atoll.protocol.config import RunConfig
 from atoll.protocol.plan import Plan
 from atoll.protocol.shared_memory import SharedMemory
 
-
-class PendingSamples(NamedTuple):
-    """Values that may still be on their way from a device."""
-
-    ready: Callable[[], bool]
-    """Returns whether `get` would return without waiting."""
-    get: Callable[[], list[np.ndarray]]
-    """Returns one fp32 array per block."""
+PendingSamples = Callable[[], list[np.ndarray]]
+"""Waits, on any thread, for values that may still be on their way from a device. Returns one fp32 array per block."""
 
 
 class RankModel(Protocol):
-    """One rank's part of a model. All calls come from the training thread, between two steps."""
+    """One rank's part of a model. Calls come from the training thread at a step boundary, unless noted otherwise."""
 
     holding: Holding
     """The blocks that this rank holds."""
@@ -54,7 +48,10 @@ class RankModel(Protocol):
         """Prepare the copies between the model and the agent's `memory`, and write the run's integer tensors."""
 
     def begin(self, action: ModelAction) -> PendingCopy:
-        """Start an action. All ranks start the same ones in the same order, so it may include collectives."""
+        """Start an action. All ranks start the same ones in the same order, so it may include collectives.
+
+        An update begins on any thread and at any time, so only its end may access the model.
+        """
 
     def sample(self, keys: Sequence[str], count: int) -> PendingSamples:
         """Start copying up to `count` values of each of these blocks, always from the same positions."""

@@ -2,58 +2,93 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+import threading
+from collections.abc import Callable, Sequence
+from functools import partial
 
-from atoll.learner.action_executor import ActionExecutor, Completion, PendingCopy
+from atoll.errors import RunError
+from atoll.learner.action_executor import ActionExecutor, PendingCopy
 from atoll.learner.machine.events import Capture, ModelAction
-from atoll.learner.ranks.messages import CopyProgress, EndCopies
-from atoll.learner.ranks.model import PendingSamples, RankModel
+from atoll.learner.ranks.messages import CaptureStored, EndUpdates, ReplicaSamples, Turn
+from atoll.learner.ranks.model import RankModel
 from atoll.learner.ranks.replica_check import ReplicaSampler
 from atoll.learner.step_timers import Timers
 
-Order = ModelAction | EndCopies
-
-
-@dataclass(frozen=True, slots=True)
-class _SampledCapture:
-    """The completion of both a capture and the sample for the replica check that was taken with it."""
-
-    capture: Completion | None
-    sample: PendingSamples
-
-    def query(self) -> bool:
-        return self.sample.ready() and (self.capture is None or self.capture.query())
-
-    def synchronize(self) -> None:
-        self.sample.get()
-        if self.capture is not None:
-            self.capture.synchronize()
+Order = ModelAction | EndUpdates
+WaitForCapture = Callable[[], CaptureStored]
+"""Waits, on any thread, until a rank's blocks of a capture are in the agent's memory."""
+NO_TURN = -1
 
 
 class RankExecutor(ActionExecutor):
     """Carries out orders on this rank's blocks, and samples its replicated blocks at each capture.
 
-    Once a copy is ready, it no longer uses the agent's memory. So rank 0 need not wait until the ranks have ended it.
+    Orders come from two threads: most at step boundaries, and updates at any time. Their `Turn` gives all ranks the
+    same sequence. Once an update is ready, it no longer uses the agent's memory, so rank 0 need not wait for its end.
+
+    Args:
+        local: This rank's part of the model.
+        rank: Its number.
+        timers: Receives the time that the training thread spends.
+        watch: Receives each capture that has begun.
     """
 
-    def __init__(self, local: RankModel, rank: int, timers: Timers) -> None:
-        super().__init__(self._begin_sampled, timers, async_copies=True)
-        self._local = local
+    def __init__(self, local: RankModel, rank: int, timers: Timers, watch: Callable[[WaitForCapture], None]) -> None:
+        super().__init__(local.begin, timers, async_copies=True)
         self.sampler = ReplicaSampler(local, rank)
+        self._watch = watch
+        self._turn_changed = threading.Condition()
+        self._next_turn = 0
+        self._interruption: Exception | None = None
+        """Why no further turn can be awaited."""
 
-    def execute(self, order: Order) -> None:
-        """Carry out one order."""
-        if isinstance(order, EndCopies):
-            self.end(order.count)
+    def execute(self, turn: Turn, orders: Sequence[Order]) -> None:
+        """Carry out orders after those of all earlier turns. Raises the error of `interrupt` if these never come."""
+        with self._turn_changed:
+            while self._next_turn != turn.number:
+                if self._interruption is not None:
+                    raise self._interruption
+                self._turn_changed.wait()
+            for order in orders:
+                self._execute(order)
+            self._next_turn += 1
+            self._turn_changed.notify_all()
+
+    def interrupt(self, error: Exception) -> None:
+        """End all waits for a turn, because one of the two sources of orders has ended."""
+        with self._turn_changed:
+            self._interruption = error
+            self._turn_changed.notify_all()
+
+    @property
+    def ready_updates(self) -> int:
+        with self._turn_changed:
+            return self.updates.ready
+
+    def drop_copies(self) -> None:
+        """Wait until no copy uses the buffers, and take no more orders."""
+        with self._turn_changed:
+            self._next_turn = NO_TURN
+            self.interrupt(RunError("this rank has left its learner"))
+        super().drop_copies()
+
+    def _execute(self, order: Order) -> None:
+        if isinstance(order, EndUpdates):
+            self.end_updates(order.count)
+        elif isinstance(order, Capture):
+            self._start_capture(order)
         else:
             self.start(order)
 
-    def progress(self) -> CopyProgress:
-        """Return how many copies are ready, and all samples that have reached the host."""
+    def _start_capture(self, order: Capture) -> None:
         with self._timers.timed("capture"):
-            return CopyProgress(self.ready, self.sampler.take_arrived())
+            copy = self._begin(order)
+            get_samples = self.sampler.take(order.announce.fragment)
+        self.captures.end(self.captures.ready)
+        self.captures.add(order.announce.fragment, copy)
+        self._watch(partial(_wait_for_capture, copy, get_samples))
 
-    def _begin_sampled(self, action: ModelAction) -> PendingCopy:
-        copy = self._local.begin(action)
-        sample = self.sampler.take(action.announce.fragment) if isinstance(action, Capture) else None
-        return copy if sample is None else PendingCopy(_SampledCapture(copy.event, sample), copy.end)
+
+def _wait_for_capture(copy: PendingCopy, get_samples: Callable[[], list[ReplicaSamples]]) -> CaptureStored:
+    copy.wait()
+    return CaptureStored(get_samples())

@@ -6,6 +6,9 @@
 
 A program that waits for its GPU in every step also waits for this round trip. In a tree, its duration grows with the
 logarithm of the number of ranks.
+
+A site has two trees of this shape. One serves step boundaries. The other works in the background: it carries updates
+down and finished captures up, so that neither waits for the end of a step.
 """
 
 from __future__ import annotations
@@ -95,8 +98,7 @@ class Relay:
             else:
                 self._pending.receive_from(key.data)
         if self._pending.is_complete:
-            self._send_up(combine(self._pending.in_order()))
-            self._pending = PendingAnswers(self._links)
+            self._send_up(combine(self._pending.take()))
             self._reported_missing = ()
 
     def _forward_orders(self) -> None:

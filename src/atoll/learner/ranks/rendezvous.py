@@ -20,7 +20,7 @@ from atoll.learner.arguments import JoinArguments
 from atoll.learner.join import PreparedJoin
 from atoll.learner.model_fragments import TransferBuffers
 from atoll.learner.ranks.blocks import Share
-from atoll.learner.ranks.listener import FAR_REMEDY, Listener, RankAddress, connect
+from atoll.learner.ranks.listener import FAR_REMEDY, Channel, Listener, RankAddress, connect
 from atoll.learner.ranks.messages import RankSocket
 from atoll.learner.ranks.network_probe import answer_probes, measure_bytes_per_s, receivers_of
 from atoll.learner.ranks.regions import Block
@@ -98,21 +98,23 @@ def check_agreement(options: Sequence[dict[str, str]]) -> None:
 class Connections:
     """The links of one rank. `machine` defaults to `host_id()`.
 
-    Creating it connects all ranks directly to rank 0, which assigns their roles. `use_tree` then switches to relays.
+    Creating it connects all ranks directly to rank 0, which assigns their roles. `use_trees` then switches to relays.
     """
 
     def __init__(self, rank: int, all_gather: AllGather, machine: str | None = None) -> None:
         self.rank = rank
         self.links: dict[int, RankSocket] = {}
         """By rank: rank 0's links to the others, or another rank's one link toward rank 0."""
+        self.background_links: dict[int, RankSocket] = {}
+        """Like `links`, in the background tree. Set by `use_trees`."""
         self.remote: RemoteBlocks | None = None
         """Set by `open_route`, unless this rank is on the agent's machine."""
         self.network_bytes_per_s = 0
         """On rank 0: the measured rate from its machine to the others; 0 if there are none."""
         self._listener = Listener()
-        self._tree_links: dict[int, RankSocket] = {}
-        """The links to this rank's parent and children."""
-        self._relay: Relay | None = None
+        self._trees: dict[Channel, dict[int, RankSocket]] = {Channel.STEPS: {}, Channel.BACKGROUND: {}}
+        """In each tree, the links to this rank's parent and children."""
+        self._relays: list[Relay] = []
         self._block_links: list[RankSocket] = []
         self._served: dict[RankSocket, tuple[Block, ...]] = {}
         try:
@@ -123,7 +125,8 @@ class Connections:
             self._parents = parents_of(self.machines)
             self._connect_to_leader()
             self._measure_network()
-            self._open_tree_links()
+            for channel in self._trees:
+                self._open_tree(channel)
         except BaseException:
             self.close()
             raise
@@ -149,10 +152,13 @@ class Connections:
     def _connect_to_leader(self) -> None:
         if self.rank == 0:
             others = range(1, len(self._infos))
-            self.links = dict(zip(others, self._listener.admit(others), strict=True))
+            self.links = dict(zip(others, self._listener.admit(others, Channel.STEPS), strict=True))
         else:
-            is_far = self.machines[self.rank] != self.machines[0]
-            self.links = {0: connect(self._infos[0].key, self.rank, 0, far=is_far)}
+            self.links = {0: self._connect(0, Channel.STEPS)}
+
+    def _connect(self, other: int, channel: Channel) -> RankSocket:
+        is_far = other != 0 or self.machines[self.rank] != self.machines[0]  # Only rank 0 has a Unix socket.
+        return connect(self._infos[other].key, self.rank, other, channel, far=is_far)
 
     def _measure_network(self) -> None:
         """Time a transfer from rank 0 to other machines. Raises JoinError."""
@@ -171,37 +177,41 @@ class Connections:
         except LinkLostError as error:
             raise JoinError(f"a transfer between this learner's machines failed ({error}); {FAR_REMEDY}") from error
 
-    def _open_tree_links(self) -> None:
-        """Connect to this rank's parent and children. Rank 0 has its links already."""
-        children = self._children()
-        if self.rank == 0:
-            self._tree_links = {child: self.links[child] for child in children}
-            return
-        parent = self._parents[self.rank]
-        if parent == 0:
-            self._tree_links[parent] = self.links[0]
-        else:
-            self._tree_links[parent] = connect(self._infos[parent].key, self.rank, parent, far=True)
-        self._tree_links.update(zip(children, self._listener.admit(children), strict=True))
-
-    def use_tree(self) -> None:
-        """Replace `links` with those of the tree, and start this rank's relay if it has children."""
-        for rank, link in self.links.items():
-            if rank not in self._tree_links:
-                link.close()
-        self.links = self._tree_links
-        children = {child: self._tree_links[child] for child in self._children()}
-        if self.rank and children:
+    def _open_tree(self, channel: Channel) -> None:
+        """Connect to this rank's parent and children, unless there is such a link already."""
+        tree = self._trees[channel]
+        existing = self.links if channel is Channel.STEPS else {}
+        if self.rank:
             parent = self._parents[self.rank]
-            self._relay = Relay(self.rank, parent, self._tree_links[parent], children)
-            self._relay.start()
-            self.links = {parent: self._relay.own_link}
+            tree[parent] = existing[parent] if parent in existing else self._connect(parent, channel)
+        tree.update((child, existing[child]) for child in self._children() if child in existing)
+        missing = [child for child in self._children() if child not in existing]
+        tree.update(zip(missing, self._listener.admit(missing, channel), strict=True))
+
+    def use_trees(self) -> None:
+        """Replace `links` with those of the tree for steps, and set `background_links`."""
+        for rank, link in self.links.items():
+            if rank not in self._trees[Channel.STEPS]:
+                link.close()
+        self.links = self._start_relay(self._trees[Channel.STEPS])
+        self.background_links = self._start_relay(self._trees[Channel.BACKGROUND])
+
+    def _start_relay(self, tree: dict[int, RankSocket]) -> dict[int, RankSocket]:
+        """Start this rank's relay if it needs one, and return the links that the rank itself uses."""
+        children = {child: tree[child] for child in self._children()}
+        if not self.rank or not children:
+            return tree
+        parent = self._parents[self.rank]
+        relay = Relay(self.rank, parent, tree[parent], children)
+        relay.start()
+        self._relays.append(relay)
+        return {parent: relay.own_link}
 
     def open_route(self, route: BlockRoute) -> None:
         """Open the links for blocks, and stop listening. Raises JoinError."""
         if route.source is not None:
-            self._block_links.append(connect(self._infos[route.source].key, self.rank, route.source, far=True))
-        admitted = self._listener.admit([*route.replicas, *route.served])
+            self._block_links.append(self._connect(route.source, Channel.BLOCKS))
+        admitted = self._listener.admit([*route.replicas, *route.served], Channel.BLOCKS)
         self._block_links += admitted
         self._listener.close()
         if route.source is None:
@@ -216,7 +226,8 @@ class Connections:
     def close(self) -> None:
         """Close all links, which ends the ranks at their other ends."""
         self._listener.close()
-        if self._relay is not None:
-            self._relay.close()
-        for link in (*self.links.values(), *self._tree_links.values(), *self._block_links):
+        for relay in self._relays:
+            relay.close()
+        tree_links = [link for tree in self._trees.values() for link in tree.values()]
+        for link in (*self.links.values(), *tree_links, *self._block_links):
             link.close()

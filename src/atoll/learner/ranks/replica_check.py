@@ -5,8 +5,7 @@ These are replicas whose gradients are not averaged, undeclared experts, or pipe
 
 from __future__ import annotations
 
-from collections import defaultdict, deque
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 
 import numpy as np
 
@@ -36,37 +35,31 @@ class ReplicaSampler:
         self._all_blocks = list({block.key: block for blocks in self._blocks for block in blocks}.values())
         self._at_join: dict[str, np.ndarray] = {}
         self._captures = 0
-        self._unreported: deque[tuple[int, list[Block], PendingSamples]] = deque()
 
     def record_baseline(self) -> None:
         """Remember the run's values, which all ranks hold right after joining."""
-        samples = self._sample(self._all_blocks).get()
+        samples = self._sample(self._all_blocks)()
         self._at_join = {block.key: values for block, values in zip(self._all_blocks, samples, strict=True)}
 
-    def take(self, fragment: int) -> PendingSamples | None:
-        """Begin a sample for the capture of a fragment; None if there is nothing to sample."""
+    def take(self, fragment: int) -> Callable[[], list[ReplicaSamples]]:
+        """Begin a sample for the capture of a fragment. Returns a function that waits for it, on any thread."""
         self._captures += 1
         # The first round checks the whole model, so that a wrong setup fails before any of its work is merged.
         is_first_round = self._captures <= len(self._blocks)
         blocks = self._all_blocks if is_first_round else self._blocks[fragment]
         if not blocks:
-            return None
-        samples = self._sample(blocks)
-        self._unreported.append((self._captures, blocks, samples))
-        return samples
+            return list
+        get_values = self._sample(blocks)
+
+        def get_samples() -> list[ReplicaSamples]:
+            values = zip(blocks, get_values(), strict=True)
+            changes = encode_changes((block, now - self._at_join[block.key]) for block, now in values)
+            return [ReplicaSamples(self._rank, changes)]
+
+        return get_samples
 
     def _sample(self, blocks: Sequence[Block]) -> PendingSamples:
         return self._model.sample([block.key for block in blocks], VALUES)
-
-    def take_arrived(self) -> list[ReplicaSamples]:
-        """Return the samples that have reached the host since the last call."""
-        found = []
-        while self._unreported and self._unreported[0][-1].ready():
-            capture, blocks, samples = self._unreported.popleft()
-            values = zip(blocks, samples.get(), strict=True)
-            changes = encode_changes((block, now - self._at_join[block.key]) for block, now in values)
-            found.append(ReplicaSamples(self._rank, capture, changes))
-        return found
 
 
 def encode_changes(changes: Iterable[tuple[Block, np.ndarray]]) -> bytes:
@@ -78,28 +71,15 @@ def _label(block: Block) -> str:
     return f"{block.name}\n{block.region.starts}{block.region.shape}"
 
 
-class ReplicaCheck:
-    """Compares the samples of all ranks, on rank 0."""
-
-    def __init__(self) -> None:
-        self._first: dict[int, dict[str, tuple[int, bytes]]] = defaultdict(dict)
-        """For each capture and block: the first rank that has reported it, and that rank's values."""
-        self._ended_captures = 0
-
-    def add(self, samples: Sequence[ReplicaSamples]) -> None:
-        """Raise ConfigError if the values of two ranks differ."""
-        for rank, capture, changes in samples:
-            first = self._first[capture]
-            for label, change in _CHANGES.decode(changes):
-                other, expected = first.setdefault(label, (rank, change))
-                if change != expected and _differ(change, expected):
-                    name = label.partition("\n")[0]
-                    raise _different_values(name, min(rank, other), max(rank, other))
-
-    def forget_oldest_capture(self) -> None:
-        """Forget the oldest capture, which all ranks have reported."""
-        self._ended_captures += 1
-        self._first.pop(self._ended_captures, None)
+def check_replicas(samples: Iterable[ReplicaSamples]) -> None:
+    """Compare all ranks' samples of one capture. Raises ConfigError if the values of two ranks differ."""
+    first_reports: dict[str, tuple[int, bytes]] = {}
+    for rank, changes in samples:
+        for label, change in _CHANGES.decode(changes):
+            other, expected = first_reports.setdefault(label, (rank, change))
+            if change != expected and _differ(change, expected):
+                name = label.partition("\n")[0]
+                raise _different_values(name, min(rank, other), max(rank, other))
 
 
 def _differ(one: bytes, other: bytes) -> bool:

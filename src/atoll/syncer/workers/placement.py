@@ -19,7 +19,7 @@ sites. The number grows more slowly than the model, because a larger model also 
 SHARDS_PER_LEARNER = 2
 SHARDS_FOR_LEARNERS_MAX = 32
 """Many expected learners raise the default of a sharded model up to this number."""
-THREADS_PER_CORE = 2
+THREADS_PER_CORE = 3
 """Shards get unequal parts of each fragment. With spare threads, a large part can use the cores of a small one."""
 
 

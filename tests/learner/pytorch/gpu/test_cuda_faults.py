@@ -33,6 +33,7 @@ from atoll.tensors.layout import make_layout
 from tests.support.devices import stand_in
 from tests.support.devices.stand_in import late_accelerator, state
 from tests.support.forked import run_forked
+from tests.support.updates import update_of
 
 
 def attach(model: nn.Module) -> tuple[TorchBackend, ModelFragments]:
@@ -45,13 +46,13 @@ def attach(model: nn.Module) -> tuple[TorchBackend, ModelFragments]:
 def exchange(model: nn.Module, after_join: Callable[[], object] = int) -> bool:
     """Train from 0 to 3, and merge that into an update of 0. Returns whether background copies were chosen."""
     backend, fragments = attach(model)
-    fragments.apply(0, 0, ApplyMode.ADOPT, subtract_sent=False)
+    fragments.apply(update_of(0, ApplyMode.ADOPT, subtract_sent=False))
     after_join()
     for tensor in model.state_dict().values():
         tensor.add_(3)
     fragments.begin_capture(0).finish()
     assert (fragments.theta(0) == 3).all()
-    fragments.begin_apply(0, 0, ApplyMode.REBASE, subtract_sent=True).finish()
+    fragments.begin_apply(update_of(0, ApplyMode.REBASE, subtract_sent=True)).finish()
     assert not fragments.theta(0).any()
     return backend.gpu_copies is not None
 
@@ -260,7 +261,7 @@ def test_self_check__finds_an_event_that_comes_too_early__and_draws_no_random_nu
     random_state = torch.get_rng_state()
     self_check(accelerator.device, accelerator, ["bfloat16", "float16", "float64"], "bf16")
     assert torch.equal(torch.get_rng_state(), random_state)
-    accelerator.side.record = accelerator.training.record
+    accelerator.outbound.record = accelerator.training.record
     with pytest.raises(RuntimeError, match="with background copies on cpu, the contribution after adopt differs"):
         self_check(accelerator.device, accelerator, [], "bf16")
 

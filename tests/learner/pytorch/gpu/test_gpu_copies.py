@@ -12,7 +12,7 @@ import torch
 from torch import nn
 
 from atoll.learner.action_executor import ActionExecutor
-from atoll.learner.machine.events import ApplyMode, ApplyUpdate, Capture, Captured
+from atoll.learner.machine.events import ApplyMode, ApplyUpdate, Capture
 from atoll.learner.model_fragments import LocalBuffers, ModelFragments
 from atoll.learner.pytorch.backend import TorchBackend
 from atoll.learner.pytorch.gpu.fragment_copies import GpuCopies
@@ -21,6 +21,7 @@ from atoll.learner.step_timers import Timers
 from atoll.tensors.layout import make_layout
 from tests.support.devices.stand_in import LateLane, late_accelerator
 from tests.support.reference.codec import PAYLOADS
+from tests.support.updates import update_of
 
 FRAGMENTS = 3
 
@@ -47,7 +48,8 @@ class Twin:
         self.host = ModelFragments(TorchBackend(self.models[0]), layout, payload, self.heaps[0])
         self.device = ModelFragments(TorchBackend(self.models[1]), layout, payload, self.heaps[1], passes)
         self.copies = ActionExecutor(self.device.begin, Timers(), async_copies=True)
-        self.busy: dict[int, str] = {}
+        self.busy: dict[int, ApplyUpdate | None] = {}
+        """The pending update of each fragment; None for a capture."""
         self.sent: set[int] = set()
 
     def noise(self, scale: float) -> list[torch.Tensor]:
@@ -78,10 +80,10 @@ class Twin:
     def adopt(self) -> None:
         for fragment in range(FRAGMENTS):
             self.deliver(fragment)
-            self.host.apply(fragment, 0, ApplyMode.ADOPT, subtract_sent=False)
-            self.copies.start(ApplyUpdate(fragment, None, 0, ApplyMode.ADOPT, False))
-            assert self.copies.ready == 1
-            self.end(1)
+            self.busy[fragment] = update_of(fragment, ApplyMode.ADOPT, subtract_sent=False)
+            self.copies.start(self.busy[fragment])
+            assert self.copies.ready_updates == 1
+            self.end(captures=0, updates=1)
 
     def begin(self, inbox_full: bool) -> None:
         """A capture, or an update, for a fragment without a pending copy. There is one inbox."""
@@ -92,30 +94,30 @@ class Twin:
         if self.chance.random() < 0.5 or inbox_full:
             self.host.capture(fragment)
             self.copies.start(Capture(SimpleNamespace(fragment=fragment, bits=16)))
-            self.busy[fragment] = "captured"
+            self.busy[fragment] = None
             return
-        mode = self.chance.choice([ApplyMode.REBASE, ApplyMode.DAMPED, ApplyMode.OVERWRITE])
-        less = fragment in self.sent
+        mode = self.chance.choice([ApplyMode.REBASE, ApplyMode.REBASE, ApplyMode.OVERWRITE])
+        kept_share = self.chance.choice([1.0, self.chance.random()])
+        update = update_of(fragment, mode, subtract_sent=fragment in self.sent, kept_share=kept_share)
         self.deliver(fragment)
         if self.chance.random() < 0.5:  # the host does not wait for what the device has to wait for
-            self.device.begin_apply(fragment, 0, mode, subtract_sent=less).end()
-            self.host.apply(fragment, 0, mode, subtract_sent=less)
+            self.device.begin_apply(update).end()
+            self.host.apply(update)
             self.sent.discard(fragment)
             assert np.array_equal(self.host.anchor(fragment), self.device.anchor(fragment)), "a revert would be stale"
             return
-        self.busy[fragment] = mode
-        self.copies.start(ApplyUpdate(fragment, None, 0, mode, less))
+        self.busy[fragment] = update
+        self.copies.start(update)
 
-    def end(self, count: int) -> None:
-        for done in self.copies.end(count):
-            mode = self.busy.pop(done.fragment, None)
-            if isinstance(done, Captured):
-                uploads = [bytes(heap.upload(done.fragment)) for heap in self.heaps]
-                assert uploads[0] == uploads[1]
-                self.sent.add(done.fragment)
-            elif mode:
-                self.host.apply(done.fragment, 0, mode, subtract_sent=done.fragment in self.sent)
-                self.sent.discard(done.fragment)
+    def end(self, captures: int, updates: int) -> None:
+        for fragment in self.copies.end_captures(captures):
+            del self.busy[fragment]
+            uploads = [bytes(heap.upload(fragment)) for heap in self.heaps]
+            assert uploads[0] == uploads[1]
+            self.sent.add(fragment)
+        for fragment in self.copies.end_updates(updates):
+            self.host.apply(self.busy.pop(fragment))
+            self.sent.discard(fragment)
 
     def check(self) -> None:
         lane = self.accelerator.training
@@ -140,12 +142,12 @@ def test_late_lanes__change_no_bit(seed: int, payload: str, dtype: torch.dtype, 
     twin.check()
     for _ in range(60):
         twin.train()
-        twin.end(twin.copies.ready)
+        twin.end(twin.copies.captures.ready, twin.copies.ready_updates)
         for _ in range(twin.chance.randint(0, 2)):
-            twin.begin(inbox_full=any(mode != "captured" for mode in twin.busy.values()))
+            twin.begin(inbox_full=any(twin.busy.values()))
         if twin.chance.random() < 0.3:
             twin.check()
-    twin.end(twin.copies.pending)
+    twin.end(len(twin.copies.captures), len(twin.copies.updates))
     twin.check()
     assert not twin.busy
 

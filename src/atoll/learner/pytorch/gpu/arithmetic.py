@@ -12,13 +12,14 @@ from torch import Tensor
 def rebase(theta: Tensor, anchor: Tensor, anchor_new: Tensor, sent: Tensor | None, keep: float = 1.0) -> Tensor:
     """theta' = A' + r * keep, with r = theta - A, minus `sent` if A' contains the contribution (None otherwise).
 
-    Computed in fp32 in the order theta - A, - sent, A' + r. Rounding errors of the payload format remain in r, so
-    the next contribution includes them.
+    Computed in fp32 in the order theta - A, - sent, * keep, A' + r. Rounding errors of the payload format remain in
+    r, so the next contribution includes them.
     """
     rest = torch.sub(theta, anchor)
     if sent is not None:
         rest = torch.sub(rest, sent)
-    return torch.add(anchor_new, rest, alpha=keep)
+    # With `alpha`, a device could fuse both operations, and so round differently.
+    return torch.add(anchor_new, torch.mul(rest, keep))
 
 
 def rebase_buffers(theta: Tensor, base: Tensor, anchor_new: Tensor) -> Tensor:

@@ -1,15 +1,16 @@
 """Captures fragments and applies updates on the GPU, beside training, within one memory budget.
 
 If the budget has room, a copy gets a buffer on the device. The training stream then only fills or reads that buffer,
-and a second stream does the transfers. Otherwise the training stream does the transfers itself, piece by piece.
+and one more stream for each direction does the transfers. Otherwise the training stream does them, piece by piece.
 
-Buffers belong to the training stream, so they can be freed as soon as their last use on it is queued.
+A buffer belongs to the stream that fills it, and is freed once the stream that reads it has finished.
 """
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterator
+import threading
+from collections.abc import Iterator
 from functools import partial
 from typing import NamedTuple
 
@@ -19,10 +20,10 @@ from torch import Tensor
 
 from atoll.common.units import format_quantity
 from atoll.learner.action_executor import Completion, PendingCopy
-from atoll.learner.machine.events import KEPT_SHARE, ApplyMode
+from atoll.learner.machine.events import ApplyMode, ApplyUpdate
 from atoll.learner.pytorch.flat import PIECE_VALUES, pieces, tensors_of
 from atoll.learner.pytorch.gpu.arithmetic import rebase, rebase_buffers
-from atoll.learner.pytorch.gpu.streams import Accelerator
+from atoll.learner.pytorch.gpu.streams import Accelerator, DeviceStream
 from atoll.learner.pytorch.names import ModelTensors
 from atoll.tensors.layout import Fragment
 
@@ -53,7 +54,7 @@ class FragmentPiece(NamedTuple):
         raw = payload[self.span]
         # fp32 buffers are misaligned after an odd number of bf16 values.
         misaligned = raw.storage_offset() % self.dtype.itemsize != 0
-        on_device = raw.to(self.theta.device, non_blocking=True, copy=misaligned)
+        on_device = raw.to(self.theta.device, non_blocking=not self.theta.is_cpu, copy=misaligned)
         return on_device.view(self.dtype).view(self.theta.shape)
 
     def store(self, payload: Tensor, values: Tensor) -> None:
@@ -86,12 +87,17 @@ class GpuCopies:
         self._has_reported_shortage = False
         self._accelerator = accelerator
         self._training = accelerator.training
-        self._side = accelerator.side
+        self._outbound = accelerator.outbound
+        self._inbound = accelerator.inbound
+        self._retired: list[tuple[Completion, list[Tensor]]] = []
+        """Buffers that are free once their event has completed."""
+        self._budget_lock = threading.Lock()
         self._tensors = tensors
         self._dtype = PAYLOADS[payload]
 
     def after_step(self) -> None:
         """Measure the spare memory from time to time, because buffers stay allocated during the next step."""
+        self._free_retired()
         self._steps += 1
         if self._spare_share is not None and self._steps % MEASURE_EVERY_STEPS == FIRST_MEASURED_STEP:
             self._limit_bytes = min(self.budget_bytes, int(self._spare_share * self._accelerator.free_bytes()))
@@ -106,39 +112,43 @@ class GpuCopies:
         """Snapshot the fragment, and encode it in the background. Without memory, encode on the training stream."""
         model = list(self._pieces(fragment))
         encode = partial(_encode, anchor=torch.from_numpy(anchor), upload=torch.from_numpy(upload))
-        buffers = self._reserve(1, fragment.size * torch.float32.itemsize)
+        buffers = self._reserve(self._training, 1, fragment.size * torch.float32.itemsize)
         if not buffers:
             self._training.do(partial(encode, model))
             return PendingCopy(self._training.record(), lambda: None)
         flat = buffers[0].view(torch.float32).split([piece.theta.numel() for piece in model])
         snapshot = [piece._replace(theta=own.view(piece.theta.shape)) for piece, own in zip(model, flat, strict=True)]
         self._training.do(partial(_copy, [piece.theta for piece in snapshot], [piece.theta for piece in model]))
-        encoded = self._in_background(partial(encode, snapshot))
-        return PendingCopy(encoded, partial(self._release, buffers))
+        self._outbound.wait(self._training.record())
+        self._outbound.do(partial(encode, snapshot))
+        encoded = self._outbound.record()
+        self._retire(buffers, after=encoded)
+        return PendingCopy(encoded, lambda: None)
 
     def apply(
-        self, fragment: Fragment, update: np.ndarray, anchor: np.ndarray, sent: np.ndarray | None, mode: ApplyMode
+        self, fragment: Fragment, update: np.ndarray, anchor: np.ndarray, sent: np.ndarray | None, action: ApplyUpdate
     ) -> PendingCopy:
         """Move the payloads to the device in the background, if memory allows. The model changes when the copy ends."""
         on_host = [torch.from_numpy(raw) for raw in (update, anchor, sent) if raw is not None]
-        buffers = self._reserve(len(on_host), len(update))
+        buffers = self._reserve(self._inbound, len(on_host), len(update))
         if not buffers:
-            return PendingCopy(None, partial(self._apply_now, fragment, on_host, mode))
+            return PendingCopy(None, partial(self._apply_now, fragment, on_host, action))
         # After the uploads, the device writes the update back as the new anchor, which saves the host a copy.
         host_anchor = on_host[1]
         targets = [*buffers, host_anchor]
         sources = [*on_host, buffers[0]]
-        event = self._in_background(partial(_copy, targets, sources))
+        self._inbound.do(partial(_copy, targets, sources))
+        arrived = self._inbound.record()
 
         def end() -> None:
-            self._training.wait(event)
-            self._training.do(partial(_update, list(self._pieces(fragment)), mode, *buffers))
-            self._release(buffers)
+            self._training.wait(arrived)
+            self._training.do(partial(_update, list(self._pieces(fragment)), action, *buffers))
+            self._retire(buffers, after=self._training.record())
 
-        return PendingCopy(event, end)
+        return PendingCopy(arrived, end)
 
-    def _apply_now(self, fragment: Fragment, on_host: list[Tensor], mode: ApplyMode) -> None:
-        self._training.do(partial(_update, list(self._pieces(fragment)), mode, *on_host, store_anchor=True))
+    def _apply_now(self, fragment: Fragment, on_host: list[Tensor], action: ApplyUpdate) -> None:
+        self._training.do(partial(_update, list(self._pieces(fragment)), action, *on_host, store_anchor=True))
         self._training.record().synchronize()  # The inbox is reused after this.
 
     def _pieces(self, fragment: Fragment) -> Iterator[FragmentPiece]:
@@ -149,24 +159,19 @@ class GpuCopies:
                 yield FragmentPiece(theta, slice(start, stop), dtype, part is fragment.parameters)
                 start = stop
 
-    def _in_background(self, work: Callable[[], object]) -> Completion:
-        """Queue work on the second stream, behind everything that is queued on the training stream."""
-        self._side.wait(self._training.record())
-        self._side.do(work)
-        return self._side.record()
-
-    def _reserve(self, count: int, size_bytes: int) -> list[Tensor]:
+    def _reserve(self, stream: DeviceStream, count: int, size_bytes: int) -> list[Tensor]:
         """Return `count` buffers on the device, or none if the budget or the device has no room."""
-        if self._used_bytes + count * size_bytes > self._limit_bytes:
-            self._report_shortage(count * size_bytes)
-            return []
-        try:
-            device = self._accelerator.device
-            buffers = [torch.empty(size_bytes, dtype=torch.uint8, device=device) for _ in range(count)]
-        except torch.cuda.OutOfMemoryError:
-            return []
-        self._used_bytes += count * size_bytes
-        return buffers
+        self._free_retired()
+        with self._budget_lock:
+            if self._used_bytes + count * size_bytes > self._limit_bytes:
+                self._report_shortage(count * size_bytes)
+                return []
+            try:
+                buffers = [stream.allocate(size_bytes) for _ in range(count)]
+            except torch.cuda.OutOfMemoryError:
+                return []
+            self._used_bytes += count * size_bytes
+            return buffers
 
     def _report_shortage(self, needed_bytes: int) -> None:
         """Warn once if Atoll's own limit is too small for even one copy."""
@@ -181,9 +186,17 @@ class GpuCopies:
                 format_quantity(least_bytes, "size"),
             )
 
-    def _release(self, buffers: list[Tensor]) -> None:
-        self._used_bytes -= sum(map(len, buffers))
-        buffers.clear()
+    def _retire(self, buffers: list[Tensor], *, after: Completion) -> None:
+        with self._budget_lock:
+            self._retired.append((after, buffers))
+
+    def _free_retired(self) -> None:
+        with self._budget_lock:
+            for event, buffers in self._retired:
+                if event.query():
+                    self._used_bytes -= sum(map(len, buffers))
+                    buffers.clear()
+            self._retired = [(event, buffers) for event, buffers in self._retired if buffers]
 
 
 def _copy(targets: list[Tensor], sources: list[Tensor]) -> None:
@@ -200,7 +213,7 @@ def _encode(model: list[FragmentPiece], anchor: Tensor, upload: Tensor) -> None:
 
 def _update(
     model: list[FragmentPiece],
-    mode: ApplyMode,
+    action: ApplyUpdate,
     update: Tensor,
     anchor: Tensor,
     sent: Tensor | None = None,
@@ -211,11 +224,11 @@ def _update(
     for piece in model:
         theta = piece.theta
         new = piece.load(update)
-        if mode is ApplyMode.OVERWRITE:
+        if action.mode is ApplyMode.OVERWRITE:
             theta.copy_(new)
         elif piece.is_parameter:
             merged = None if sent is None else piece.load(sent)
-            theta.copy_(rebase(theta.float(), piece.load(anchor), new, merged, KEPT_SHARE[mode]))
+            theta.copy_(rebase(theta.float(), piece.load(anchor), new, merged, action.kept_share))
         else:
             base = piece.load(anchor if sent is None else sent)
             theta.copy_(rebase_buffers(theta.float(), base, new))

@@ -36,6 +36,9 @@ class DeviceStream(Protocol):
     def do(self, work: Callable[[], object]) -> None:
         """Queue work."""
 
+    def allocate(self, size_bytes: int) -> Tensor:
+        """Return uint8 [size_bytes] on the device. Once it is freed, this stream's later work may reuse the memory."""
+
     def record(self) -> Completion:
         """Return an event that completes after all work that has been queued so far."""
 
@@ -53,8 +56,10 @@ class Accelerator:
     device: torch.device
     training: DeviceStream
     """The stream of the script's own work."""
-    side: DeviceStream
-    """A stream for copies."""
+    outbound: DeviceStream
+    """A stream for captures, which wait for the training stream."""
+    inbound: DeviceStream
+    """A stream for updates. Any thread may use it."""
     register: Callable[[memoryview], object]
     """Makes host memory accessible to the device while the result exists."""
     free_bytes: Callable[[], int]
@@ -79,14 +84,15 @@ class Accelerator:
 
 
 class CudaEvent:
-    """A point in a CUDA stream, for which any thread may wait, even while the script captures a graph."""
+    """A point in a CUDA stream. Any thread may use it, even while the script captures a graph."""
 
     def __init__(self, stream: Any) -> None:
         self.event: Any = torch.cuda.Event(blocking=True)  # Otherwise a thread that waits for it spins on a core.
         self.event.record(stream)
 
     def query(self) -> bool:
-        return bool(self.event.query())
+        with _relaxed_capture_mode():
+            return bool(self.event.query())
 
     def synchronize(self) -> None:
         with _relaxed_capture_mode():
@@ -95,7 +101,7 @@ class CudaEvent:
 
 @contextlib.contextmanager
 def _relaxed_capture_mode() -> Iterator[None]:
-    """Let this thread wait for the GPU. In CUDA's default mode, that breaks a capture on any other thread."""
+    """Let this thread allocate, or wait for the GPU. In CUDA's default mode, that breaks a capture on any thread."""
     exchange_mode = _load_mode_exchange()
     mode = ctypes.c_int(RELAXED_CAPTURE)
     exchange_mode(ctypes.byref(mode))
@@ -125,14 +131,25 @@ class CudaStream:
     def _stream(self) -> Any:
         return self._own or torch.cuda.current_stream(self._device)
 
+    @contextlib.contextmanager
+    def _current(self) -> Iterator[None]:
+        # A new thread begins on GPU 0. Without `device`, leaving the stream would create a context there.
+        with _relaxed_capture_mode(), torch.cuda.device(self._device), torch.cuda.stream(self._stream):
+            yield
+
     def do(self, work: Callable[[], object]) -> None:
         """Queue work."""
-        with torch.no_grad(), torch.cuda.stream(self._stream):
+        with torch.no_grad(), self._current():
             work()
+
+    def allocate(self, size_bytes: int) -> Tensor:
+        with self._current():
+            return torch.empty(size_bytes, dtype=torch.uint8, device=self._device)
 
     def record(self) -> Completion:
         """Record an event."""
-        return CudaEvent(self._stream)
+        with self._current():
+            return CudaEvent(self._stream)
 
     def wait(self, event: Completion) -> None:
         """Make the stream wait for an event."""
@@ -151,7 +168,8 @@ class PinnedMemory:
 
     def __init__(self, device: torch.device, memory: memoryview) -> None:
         array = np.frombuffer(memory, dtype=np.uint8)
-        with torch.cuda.device(device):  # Otherwise every rank would create a context on GPU 0.
+        # Without `device`, every rank would create a context on GPU 0.
+        with _relaxed_capture_mode(), torch.cuda.device(device):
             status = int(torch.cuda.cudart().cudaHostRegister(array.ctypes.data, array.nbytes, PORTABLE))
         if status == 0:
             PinnedMemory.total_bytes += array.nbytes
@@ -179,7 +197,7 @@ def _warn_unpinned(status: int) -> None:
 
 
 def accelerator_of(devices: Collection[torch.device]) -> Accelerator | None:
-    """Return the GPU with a stream for copies; None if the model is not on exactly one GPU."""
+    """Return the GPU with streams for copies; None if the model is not on exactly one GPU."""
     if len(devices) != 1:
         return None
     [device] = devices
@@ -188,7 +206,8 @@ def accelerator_of(devices: Collection[torch.device]) -> Accelerator | None:
     return Accelerator(
         device,
         training=CudaStream(device),
-        side=CudaStream(device, torch.cuda.Stream(device)),
+        outbound=CudaStream(device, torch.cuda.Stream(device)),
+        inbound=CudaStream(device, torch.cuda.Stream(device)),
         register=functools.partial(PinnedMemory, device),
         free_bytes=functools.partial(_spare_bytes, device),
     )
@@ -224,14 +243,13 @@ class AsyncHostCopy:
 
     def __init__(self, values: Tensor) -> None:
         values = values.detach()
-        self._copied: Any = None
+        self._copied: CudaEvent | None = None
         on_gpu = values.device.type == CUDA
         # `to` would keep a subclass, such as that of FP8 weights, which numpy cannot read.
         self._host = torch.empty(values.shape, dtype=values.dtype, device="cpu", pin_memory=on_gpu)
         self._host.copy_(values, non_blocking=on_gpu)
         if on_gpu:
-            self._copied = torch.cuda.Event()
-            self._copied.record(torch.cuda.current_stream(values.device))
+            self._copied = CudaEvent(torch.cuda.current_stream(values.device))
 
     @property
     def ready(self) -> bool:
