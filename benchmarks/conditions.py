@@ -84,7 +84,9 @@ FAR = Condition(
     merge_ns=21 * S,  # on 192 cores
     bits=4,
 )
-CONDITIONS = {"near": NEAR, "far": FAR}
+FAR_FAST = FAR._replace(link_ns=24_600 * MS)
+"""With links of 2 Gbit/s or more, the syncer's cores limit the transfers."""
+CONDITIONS = {"near": NEAR, "far": FAR, "far-fast": FAR_FAST}
 
 
 def mean_delay(tape: Sequence[Record]) -> Delay:
