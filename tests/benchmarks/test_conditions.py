@@ -8,14 +8,17 @@ import pytest
 
 from atoll.protocol.config import INTERVAL
 from atoll.storage.tape.records import Record
-from benchmarks.conditions import FAR, NEAR, Condition, mean_delay, missed_share
+from benchmarks.conditions import FAR, FAR_FAST, NEAR, Condition, mean_delay, missed_share
 from benchmarks.speed.rehearsal.costs import calibrated_costs
 from benchmarks.speed.rehearsal.fleet import Fleet
 from benchmarks.speed.rehearsal.load import Job
 from simulator.world import LearnerSpec, World, even_layout
 
-REAL_STAGES = {"copy_out": 1.0, "upload": 0.0, "download": 0.0, "copy_in": 2.8}
-"""From `python -m benchmarks.speed.delay`. Its stage `merge` varies, because one missed slot costs a whole round."""
+REAL_STAGES = {
+    0: {"copy_out": 0.0, "upload": 0.0, "merge": 0.0, "download": 0.0, "copy_in": 1.0},
+    1: {"copy_out": 1.0, "upload": 0.0, "merge": 0.4, "download": 0.0, "copy_in": 1.0},
+}
+"""From `python -m benchmarks.speed.delay`, by the steps that a program runs ahead of its GPU."""
 ADVISED_8B = Job("8B", 2, sites=8, machines=1, cores=192, memory_gb=256, bits=4, link_gbit_per_s=1)
 
 
@@ -35,31 +38,40 @@ def tape_of(condition: Condition, sites: int, fragments: int) -> list[Record]:
     return world.syncer.tape
 
 
-def test_near__has_the_stages_of_real_sites() -> None:
-    stages = mean_delay(tape_of(NEAR, sites=2, fragments=12))._asdict()
-    assert {stage: stages[stage] for stage in REAL_STAGES} == pytest.approx(REAL_STAGES, abs=0.3)
+@pytest.mark.parametrize("steps_ahead", REAL_STAGES)
+def test_near__has_the_stages_of_real_sites(steps_ahead: int) -> None:
+    delay = mean_delay(tape_of(NEAR._replace(steps_ahead=steps_ahead), sites=2, fragments=12))
+    assert delay._asdict() == pytest.approx(REAL_STAGES[steps_ahead], abs=0.3)
 
 
-def test_far__charges_the_link_in_both_directions() -> None:
-    delay = mean_delay(tape_of(FAR, sites=2, fragments=6))
-    fragment_steps = FAR.link_ns / 6 / FAR.step_ns
+@pytest.mark.parametrize("fragments", [6, 12])
+def test_far__charges_the_link_in_both_directions__as_for_a_fragment_of_8b(fragments: int) -> None:
+    delay = mean_delay(tape_of(FAR, sites=2, fragments=fragments))
+    fragment_steps = FAR.link_ns / FAR.fragments / FAR.step_ns
     assert (delay.upload, delay.download) == pytest.approx((fragment_steps, fragment_steps), rel=0.25)
 
 
 @pytest.mark.slow
-def test_far__is_the_rehearsal_of_8b_on_eight_sites() -> None:
-    fleet = Fleet(ADVISED_8B, calibrated_costs())
+@pytest.mark.parametrize(("condition", "link_gbit_per_s"), [(FAR, 1), (FAR_FAST, 2)], ids=["far", "far-fast"])
+def test_far__is_the_rehearsal_of_8b_on_eight_sites(condition: Condition, link_gbit_per_s: float) -> None:
+    fleet = Fleet(ADVISED_8B._replace(link_gbit_per_s=link_gbit_per_s), calibrated_costs())
     bands_ns = len(fleet.layout.fragments) * fleet.bands_ns(band_rows=4096)
     rehearsed = fleet.condition._replace(merge_ns=fleet.condition.merge_ns + bands_ns)
-    assert tuple(FAR) == pytest.approx(tuple(rehearsed), rel=0.05)
+    assert tuple(condition) == pytest.approx(tuple(rehearsed), rel=0.05)
 
 
-@pytest.mark.parametrize(("condition", "fragments"), [(NEAR, 12), (FAR, 6)], ids=["near", "far"])
+@pytest.mark.parametrize(("condition", "fragments"), [(NEAR, 12), (FAR, 12)], ids=["near", "far"])
 def test_healthy_links__miss_few_slots(condition: Condition, fragments: int) -> None:
     assert missed_share(tape_of(condition, sites=2, fragments=fragments)) <= 0.01
 
 
-@pytest.mark.xfail(strict=True, raises=AssertionError, reason="stages wait for step boundaries (benchmarks/trials.md)")
-@pytest.mark.parametrize(("condition", "fragments", "steps_max"), [(NEAR, 12, 2), (FAR, 6, 5)], ids=["near", "far"])
-def test_updates__are_prompt(condition: Condition, fragments: int, steps_max: int) -> None:
-    assert mean_delay(tape_of(condition, sites=2, fragments=fragments)).steps <= steps_max
+FAR_MISS = pytest.mark.xfail(strict=True, raises=AssertionError, reason="the delay is 5.6 (benchmarks/trials.md)")
+
+
+@pytest.mark.parametrize(
+    ("condition", "steps_max"),
+    [(NEAR, 2), (FAR, 6), pytest.param(FAR, 5, marks=FAR_MISS)],
+    ids=["near", "far", "far-goal"],
+)
+def test_updates__are_prompt(condition: Condition, steps_max: int) -> None:
+    assert mean_delay(tape_of(condition, sites=2, fragments=12)).steps <= steps_max
