@@ -1,29 +1,30 @@
 """How much of its unmerged work a learner keeps when an update arrives (R7).
 
     late = (unmerged steps - 1) / steps per round
-    kept = 1 - 0.5 * rise * fall        rise = late^2 / (late^2 + 0.15^2)        fall = 1 / (1 + (late / 4)^2)
+    kept = 1 - 0.25 * rise * fall        rise = late^2 / (late^2 + 0.1^2)        fall = 1 / (1 + (late / 4)^2)
 
 The unmerged steps are those that the update lacks: the steps of the delay, and after a missed slot, also those of the
 missed contribution. They began from the old anchor, so they partly repeat what the update brings, and the sum would
 overshoot. A few steps repeat little. After many rounds, as in an outage, most of them are new work.
 
     late    0     0.04   0.2    0.5    1.2    4      40
-    kept    1     0.97   0.68   0.55   0.55   0.75   1
+    kept    1     0.97   0.80   0.76   0.77   0.88   1
 
 The loss depends only weakly on these constants (benchmarks/trials.md).
 """
 
 from __future__ import annotations
 
-DROPPED_SHARE_MAX = 0.5
-RISE_ROUNDS = 0.15
+DROPPED_SHARE_MAX = 0.25
+"""Pretraining gains little from dropping more, and fine-tuning at a low learning rate loses."""
+RISE_ROUNDS = 0.1
 """Lateness at which the dropped share has risen to half of its maximum."""
 FALL_ROUNDS = 4.0
 """Lateness at which it has fallen to half again."""
 
 
 def kept_share(unmerged_steps: int, round_steps: float) -> float:
-    """Return the factor on a learner's unmerged change, between 0.5 and 1.
+    """Return the factor on a learner's unmerged change, between 0.75 and 1.
 
     Args:
         unmerged_steps: The learner's steps that the update lacks. Even an instant update lacks one.

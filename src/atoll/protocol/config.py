@@ -178,7 +178,7 @@ class Method:
         choices=WEIGHTINGS,
     )
     apply: str | None = setting(
-        "rebase keeps work that was done while an update was on its way, at least half of it if the update is late; "
+        "rebase keeps work that was done while an update was on its way, less up to a quarter if the update is late; "
         "overwrite drops it, as in the paper.",
         choices=APPLY_MODES,
     )
