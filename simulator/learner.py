@@ -10,7 +10,7 @@ from typing import Any, Protocol, assert_never
 
 from atoll.common.state_machine import Wake
 from atoll.learner.action_executor import DONE, ActionExecutor, PendingCopy
-from atoll.learner.core import LearnerCore, ToAgent, split_prompt_events
+from atoll.learner.core import LearnerCore, ToAgent, split_off_updates
 from atoll.learner.machine.events import (
     AgentRestarted,
     ApplyUpdate,
@@ -178,7 +178,7 @@ class SimLearner:
             self._drain()
             self._continue()
         elif self._core.executor.async_copies:
-            updates, others = split_prompt_events(self._queue)
+            updates, others = split_off_updates(self._queue)
             self._queue = deque(others)
             for update in updates:
                 self._handle(update)

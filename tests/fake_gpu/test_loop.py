@@ -22,6 +22,8 @@ SCRIPT = str(SCRIPTS / "gpu_loop.py")
 RANKS = {"single": 1, "ddp": 2, "fsdp": 2, "hsdp": 4, "tensor": 2, "offload": 2}
 ROUNDING = 1.05
 """`join` prints two digits."""
+LEFTOVER_BYTES_MAX = 2**14
+"""Room for a few scalars, but not for a fragment."""
 
 
 @pytest.fixture
@@ -71,6 +73,7 @@ def check_costs(folder: Path, log: str) -> None:
         assert costs["waits"] == 0, "step has waited for the GPU"
         assert 0 < costs["gpu_bytes"] <= promised_bytes(log, "GPU"), "too much GPU memory"
         assert 0 < costs["pinned_bytes"] <= promised_bytes(log, "host"), "too much pinned memory"
+        assert costs["leftover_bytes"] < LEFTOVER_BYTES_MAX, "GPU memory is still in use after the run"
 
 
 @pytest.mark.parametrize("layout", ["single", "ddp", "fsdp", "hsdp", "tensor"])

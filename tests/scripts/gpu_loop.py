@@ -83,6 +83,7 @@ for _ in range(2):
     train_step()
 if on_gpu:
     own_gpu_bytes = torch.cuda.max_memory_allocated()
+    idle_gpu_bytes = torch.cuda.memory_allocated()
     own_pinned_bytes = fake_gpu.pinned_bytes()
 
 learner = atoll.join(model, optimizer, steps=STEPS)
@@ -97,6 +98,8 @@ while learner.running:
     if on_gpu:
         costs["pinned_bytes"] = max(costs["pinned_bytes"], fake_gpu.pinned_bytes() - own_pinned_bytes)
         costs["gpu_bytes"] = torch.cuda.max_memory_allocated() - own_gpu_bytes
+if on_gpu:
+    costs["leftover_bytes"] = torch.cuda.memory_allocated() - idle_gpu_bytes
 Path(f"{learner.name}.{rank}.json").write_text(json.dumps(costs))
 save_model()
 if ranks > 1:

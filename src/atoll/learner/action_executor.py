@@ -8,7 +8,6 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Protocol
 
-from atoll.errors import AtollError
 from atoll.learner.machine.events import ApplyUpdate, Capture, CaptureSeed, CopyOut, ModelAction
 from atoll.learner.step_timers import Timers
 
@@ -84,7 +83,7 @@ class CopyQueue:
         """Wait until no copy uses the buffers, and end none."""
         while self._copies:
             _, copy = self._copies.popleft()
-            with contextlib.suppress(AtollError):  # Another rank may be gone.
+            with contextlib.suppress(Exception):  # Another rank may be gone, or Python may have ended its threads.
                 copy.wait()
 
 

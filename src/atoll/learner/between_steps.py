@@ -8,7 +8,7 @@ from functools import partial
 
 from atoll.common.thread_pool import BackgroundQueue, in_background
 from atoll.learner.action_executor import PendingCopy
-from atoll.learner.core import LearnerCore, split_prompt_events
+from atoll.learner.core import LearnerCore, split_off_updates
 from atoll.learner.process.agent_client import AgentClient
 
 RECHECK_MS = 250
@@ -28,8 +28,13 @@ class BetweenSteps:
         self._announcer = BackgroundQueue("atoll-announce")
         self._jobs: list[Future[None]] = []
 
+    @property
+    def _is_training(self) -> bool:
+        """Whether events leave the model alone. During a wait that Ctrl-C has interrupted, they would not."""
+        return not self._is_stopped and self._core.machine.waiting is None
+
     def start(self) -> None:
-        self._core.executor.on_capture = self._watch_capture
+        self._core.executor.on_capture = self._announce_when_stored
         self._jobs.append(in_background(self._receive_updates))
 
     def stop(self) -> None:
@@ -45,20 +50,20 @@ class BetweenSteps:
             self._jobs.remove(job)
             job.result()
 
-    def _watch_capture(self, copy: PendingCopy) -> None:
+    def _announce_when_stored(self, copy: PendingCopy) -> None:
         self._jobs.append(self._announcer.submit(partial(self._announce, copy)))
 
     def _announce(self, copy: PendingCopy) -> None:
         copy.wait()
         with self._client.lock:
-            if not self._is_stopped:
+            if self._is_training:
                 self._core.announce_captures()
                 self._client.flush()
 
     def _receive_updates(self) -> None:
         while True:
             with self._client.lock:
-                if self._is_stopped:
+                if self._is_stopped or self._core.machine.over:
                     return
                 self._begin_updates()
                 poller = select.poll()
@@ -67,7 +72,8 @@ class BetweenSteps:
             poller.poll(RECHECK_MS)
 
     def _begin_updates(self) -> None:
-        updates, others = split_prompt_events(self._client.receive())
+        events = self._client.receive()
+        updates, others = split_off_updates(events) if self._is_training else ([], events)
         self._client.put_back(others)
         for update in updates:
             self._core.handle(update)

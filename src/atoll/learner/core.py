@@ -66,22 +66,22 @@ class Host(Protocol):
         """React to a new session, before the core handles its first event."""
 
 
-def split_prompt_events(events: Iterable[Any]) -> tuple[list[UpdateArrived], list[Any]]:
-    """Return the agent's events that may be handled in the middle of a step, and those that wait for its end.
+def split_off_updates(events: Iterable[Any]) -> tuple[list[UpdateArrived], list[Any]]:
+    """Return the updates that may begin in the middle of a step, and the agent's events that wait for its end.
 
     An update may overtake any event but a Welcome, which may begin another session.
     """
-    prompt = []
+    updates = []
     deferred = []
     is_behind_welcome = False
     for event in events:
         if isinstance(event, MessageReceived) and isinstance(event.message, Welcome):
             is_behind_welcome = True
         if isinstance(event, UpdateArrived) and not is_behind_welcome:
-            prompt.append(event)
+            updates.append(event)
         else:
             deferred.append(event)
-    return prompt, deferred
+    return updates, deferred
 
 
 class LearnerCore:

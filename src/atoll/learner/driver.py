@@ -6,7 +6,7 @@ import contextlib
 import logging
 import math
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from typing import Any, NamedTuple, Protocol
 
@@ -235,9 +235,15 @@ class Driver:
         return run_over(self._address, end.reason) if end.ok else JoinError(end.reason)
 
     def step(self, tokens: int, loss: float | None, skipped: bool, decay: StepDecay) -> End | None:
+        with self.boundary():
+            return self._pass_boundary(tokens, loss, skipped, decay)
+
+    @contextlib.contextmanager
+    def boundary(self) -> Iterator[None]:
+        """Hold the threads that work between steps, and raise their errors. Blocks may be nested."""
         with self.client.lock:
             self._between_steps.raise_errors()
-            return self._pass_boundary(tokens, loss, skipped, decay)
+            yield
 
     def _pass_boundary(self, tokens: int, loss: float | None, skipped: bool, decay: StepDecay) -> End | None:
         self._handle_agent_events(self.client.poll())
@@ -274,7 +280,8 @@ class Driver:
         return reported_tokens if self.fixed_tokens is None else self.fixed_tokens
 
     def hand_over(self) -> End:
-        self._between_steps.stop()
+        with self.boundary():
+            self._between_steps.stop()
         self._handle_messages_while(RECONNECT_WAIT_S, lambda: self._user_log.connection.is_offline)
         self._handle_messages_while(FINISH_WAIT_S, lambda: self._machine.progress >= NEAR_THE_END)
         deadline_ns = self.termination.deadline_ns or self.now_ns() + LAST_UPLOAD_NS

@@ -160,13 +160,13 @@ class ModelFragments:
     def begin_capture(self, index: int) -> PendingCopy:
         """Start a capture of the fragment as it is now."""
         fragment = self._layout.fragments[index]
-        self._check_support(fragment)
+        self._record_support(fragment)
         if self._fast is not None and index in self._fast_fragments:
             return self._fast.capture(fragment, self._anchors[index], self._upload(index))
         self.capture(index)
         return DONE
 
-    def _check_support(self, fragment: Fragment) -> None:
+    def _record_support(self, fragment: Fragment) -> None:
         if self._fast is not None and self._fast.supports(fragment):
             self._fast_fragments.add(fragment.index)
         else:
@@ -227,7 +227,7 @@ class ModelFragments:
         """Apply the update in an inbox and make it the anchor (R7)."""
         index = action.fragment
         fragment = self._layout.fragments[index]
-        self._check_support(fragment)
+        self._record_support(fragment)
         update = self._inbox(action)
         sent = self._upload(index) if action.subtract_sent else None
         is_rebase = action.mode is ApplyMode.REBASE

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import pytest
 
-from atoll.method.late_work import kept_share
 from atoll.learner.machine.events import (
     AgentRestarted,
     ApplyUpdate,
@@ -16,6 +15,7 @@ from atoll.learner.machine.events import (
     SendMessage,
     UpdateApplied,
 )
+from atoll.method.late_work import kept_share
 from atoll.protocol.agent_messages import StreamLost, UpdateArrived
 from atoll.protocol.messages import (
     Announce,

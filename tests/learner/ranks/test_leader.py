@@ -203,7 +203,7 @@ def test_a_copy_that_fails_in_the_background__ends_all_ranks(
 
     results = train(address, change, ranks=ranks)
     assert all(isinstance(result, RunError) for result in results)
-    assert "the copy has failed" in str(results[0])
+    assert "the copy has failed" in str(results[victim])
 
 
 @pytest.mark.parametrize("victim", [0, 1, 2, 3, 6, 11])

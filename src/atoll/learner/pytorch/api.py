@@ -29,6 +29,7 @@ from atoll.learner.pytorch.optim.script_values import ScriptValues
 from atoll.learner.pytorch.optim.state_origin import StateOrigin, current_stage
 from atoll.learner.pytorch.optim.undone_state import UndoneState
 from atoll.protocol.config import check_between
+from atoll.protocol.reasons import Reason
 from atoll.protocol.recipe import ACCUMULATION_MAX
 from atoll.protocol.site_changes import SHORT_STEPS
 
@@ -252,6 +253,11 @@ class Learner(TorchLearner):
         self._config_values.close()
         self._data_order.close_files()
         self._decay.close()
+
+    def _release(self, end_reason: str, reason: Reason) -> None:
+        super()._release(end_reason, reason)
+        if self._local.backend.gpu_copies is not None:
+            self._local.backend.gpu_copies.close()
 
     def shares_parameters(self, model: nn.Module) -> bool:
         """Return whether this learner trains a parameter that `model` has too."""

@@ -78,7 +78,7 @@ class ArrivingUpdate:
 
 
 class BlockFragments(ModelFragments):
-    """The fragments of one rank of several. A background thread moves its blocks to and from the agent's memory."""
+    """The fragments of one rank of several. Background threads move its blocks to and from the agent's memory."""
 
     def __init__(
         self, backend: ModelBackend, share: Share, payload: str, memory: BlockMemory, fast: FastCopies | None

@@ -41,7 +41,7 @@ from atoll.learner.ranks.messages import (
     UpdatesReady,
 )
 from atoll.learner.ranks.model import RankModel
-from atoll.learner.ranks.rank_executor import RankExecutor, WaitForCapture
+from atoll.learner.ranks.rank_executor import HAS_LEFT, RankExecutor, WaitForCapture
 from atoll.learner.ranks.remote_ranks import RemoteBlocks
 from atoll.learner.ranks.rendezvous import Connections, common_options
 from atoll.learner.ranks.union import Role
@@ -118,7 +118,8 @@ class FollowerRank:
         share = Share(make_layout(role.tensors, self.settings.fragments), role.blocks)
         memory = self._open_memory(share, descriptor)
         self.local.attach(share, self.settings, self.plan, memory, session_start.constants, leads=False)
-        self._executor = RankExecutor(self.local, self._connections.rank, self.timers, self._watch_capture)
+        self._executor = RankExecutor(self.local, self._connections.rank, self.timers, self._report_when_stored)
+        self._resources.callback(self._executor.interrupt, RunError(HAS_LEFT))
         in_background(self._follow_background_orders)
 
     def _follow_background_orders(self) -> None:
@@ -133,7 +134,7 @@ class FollowerRank:
         except Exception as error:
             self._executor.interrupt(error)
 
-    def _watch_capture(self, wait_for_capture: WaitForCapture) -> None:
+    def _report_when_stored(self, wait_for_capture: WaitForCapture) -> None:
         self._capture_reporter.submit(partial(self._report_capture, wait_for_capture))
 
     def _report_capture(self, wait_for_capture: WaitForCapture) -> None:

@@ -10,13 +10,14 @@ from functools import partial
 from typing import Any
 
 from atoll.common.thread_pool import BackgroundQueue, resolve
+from atoll.errors import RunError
 from atoll.learner.action_executor import DONE, ActionExecutor, PendingCopy
 from atoll.learner.machine.events import ApplyUpdate, Capture, CaptureSeed, CopyOut, ModelAction
 from atoll.learner.ranks.block_copies import TransferEvent
 from atoll.learner.ranks.group import RankGroup
 from atoll.learner.ranks.messages import LONG_WAIT_S, CaptureStored, EndUpdates, ReportUpdates, Turn
 from atoll.learner.ranks.model import RankModel
-from atoll.learner.ranks.rank_executor import Order, RankExecutor, WaitForCapture
+from atoll.learner.ranks.rank_executor import HAS_LEFT, Order, RankExecutor, WaitForCapture
 from atoll.learner.ranks.replica_check import check_replicas
 from atoll.learner.step_timers import Timers
 from atoll.tensors.bits import PLAIN
@@ -34,7 +35,7 @@ class GroupExecutor(ActionExecutor):
 
     def __init__(self, group: RankGroup, background: RankGroup, local: RankModel, timers: Timers) -> None:
         super().__init__(self._collect, timers, async_copies=True)
-        self.own = RankExecutor(local, 0, timers, self._watch_capture)
+        self.own = RankExecutor(local, 0, timers, self._collect_when_stored)
         self.is_quantized = False
         """Whether the newest contribution is quantized."""
         self._group = group
@@ -100,9 +101,10 @@ class GroupExecutor(ActionExecutor):
         """End the `count` oldest updates on all ranks. Waits for the ranks only if some are not ready."""
         if count:
             self._orders.append(EndUpdates(count))
-            self._ready_updates -= count
-        if self._ready_updates < 0:
+        if count > self._ready_updates:
             self.synchronize()
+        else:
+            self._ready_updates -= count
         return super().end_updates(count)
 
     # ------------------------------------------------------------ captures
@@ -112,7 +114,7 @@ class GroupExecutor(ActionExecutor):
             self.synchronize()
         return super().end_captures(count)
 
-    def _watch_capture(self, wait_for_own: WaitForCapture) -> None:
+    def _collect_when_stored(self, wait_for_own: WaitForCapture) -> None:
         stored = self._unsent_captures.popleft()
         self._capture_collector.submit(partial(resolve, stored, partial(self._wait_for_capture, wait_for_own)))
 
@@ -130,5 +132,7 @@ class GroupExecutor(ActionExecutor):
 
     def drop_copies(self) -> None:
         self.own.drop_copies()
+        while self._unsent_captures:
+            self._unsent_captures.pop().set_exception(RunError(HAS_LEFT))
         self._capture_collector.close()
         self._background.close()

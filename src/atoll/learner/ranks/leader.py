@@ -60,7 +60,7 @@ class LeaderRank:
             prepared = self._distribute_roles(arguments)
             self.accumulation = prepared.share.accumulation
             self._driver: Driver = start_driver(self.local.backend, prepared, self._attach, self._check_ranks)
-            with self._driver.client.lock:
+            with self._driver.boundary():
                 self._end_boundary(None)
         driver = self._driver
         self.settings = driver.settings
@@ -136,7 +136,7 @@ class LeaderRank:
             others = self._receive_steps(skipped)
             own_batch = RankBatch(self._roles[0].data_rank, tokens, loss)
             total_tokens, total_loss = total_of([own_batch, *others.batches])
-            with self._driver.client.lock:
+            with self._driver.boundary():
                 self._executor.record_ready(others.ready_updates)
                 end = self._driver.step(total_tokens, total_loss, skipped, {**others.decay, **decay})
                 self._end_boundary(end)
@@ -150,7 +150,7 @@ class LeaderRank:
                 raise RunError(LEFT_ALONE) from None
             if not isinstance(answer, Leaving):
                 raise RunError(LEFT_ALONE)
-            with self._driver.client.lock:
+            with self._driver.boundary():
                 self._executor.synchronize()
                 end = self._driver.hand_over()
                 self._end_boundary(end)

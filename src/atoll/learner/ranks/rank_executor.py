@@ -18,6 +18,7 @@ Order = ModelAction | EndUpdates
 WaitForCapture = Callable[[], CaptureStored]
 """Waits, on any thread, until a rank's blocks of a capture are in the agent's memory."""
 NO_TURN = -1
+HAS_LEFT = "this rank has left its learner"
 
 
 class RankExecutor(ActionExecutor):
@@ -30,13 +31,15 @@ class RankExecutor(ActionExecutor):
         local: This rank's part of the model.
         rank: Its number.
         timers: Receives the time that the training thread spends.
-        watch: Receives each capture that has begun.
+        report_capture: Receives each capture that has begun, and reports its end in the background.
     """
 
-    def __init__(self, local: RankModel, rank: int, timers: Timers, watch: Callable[[WaitForCapture], None]) -> None:
+    def __init__(
+        self, local: RankModel, rank: int, timers: Timers, report_capture: Callable[[WaitForCapture], None]
+    ) -> None:
         super().__init__(local.begin, timers, async_copies=True)
         self.sampler = ReplicaSampler(local, rank)
-        self._watch = watch
+        self._report_capture = report_capture
         self._turn_changed = threading.Condition()
         self._next_turn = 0
         self._interruption: Exception | None = None
@@ -49,13 +52,17 @@ class RankExecutor(ActionExecutor):
                 if self._interruption is not None:
                     raise self._interruption
                 self._turn_changed.wait()
-            for order in orders:
-                self._execute(order)
+            try:
+                for order in orders:
+                    self._execute(order)
+            except Exception as error:
+                self.interrupt(error)
+                raise
             self._next_turn += 1
             self._turn_changed.notify_all()
 
     def interrupt(self, error: Exception) -> None:
-        """End all waits for a turn, because one of the two sources of orders has ended."""
+        """End all waits for a turn, because an order has failed, or one of their two sources has ended."""
         with self._turn_changed:
             self._interruption = error
             self._turn_changed.notify_all()
@@ -69,7 +76,7 @@ class RankExecutor(ActionExecutor):
         """Wait until no copy uses the buffers, and take no more orders."""
         with self._turn_changed:
             self._next_turn = NO_TURN
-            self.interrupt(RunError("this rank has left its learner"))
+            self.interrupt(RunError(HAS_LEFT))
         super().drop_copies()
 
     def _execute(self, order: Order) -> None:
@@ -86,7 +93,7 @@ class RankExecutor(ActionExecutor):
             get_samples = self.sampler.take(order.announce.fragment)
         self.captures.end(self.captures.ready)
         self.captures.add(order.announce.fragment, copy)
-        self._watch(partial(_wait_for_capture, copy, get_samples))
+        self._report_capture(partial(_wait_for_capture, copy, get_samples))
 
 
 def _wait_for_capture(copy: PendingCopy, get_samples: Callable[[], list[ReplicaSamples]]) -> CaptureStored:

@@ -8,6 +8,7 @@ A buffer belongs to the stream that fills it, and is freed once the stream that 
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import threading
 from collections.abc import Iterator
@@ -101,6 +102,13 @@ class GpuCopies:
         self._steps += 1
         if self._spare_share is not None and self._steps % MEASURE_EVERY_STEPS == FIRST_MEASURED_STEP:
             self._limit_bytes = min(self.budget_bytes, int(self._spare_share * self._accelerator.free_bytes()))
+
+    def close(self) -> None:
+        """Free all buffers, which the script may need for its evaluation."""
+        for event, _ in self._retired:
+            with contextlib.suppress(RuntimeError):  # The device may have failed.
+                event.synchronize()
+        self._retired = []
 
     def allocate(self, size_bytes: int) -> np.ndarray:
         return self._accelerator.host_memory(size_bytes)
