@@ -15,6 +15,7 @@ import sys
 from collections.abc import Iterator
 from dataclasses import dataclass
 from itertools import count, takewhile
+from math import log2
 from pathlib import Path
 from statistics import fmean
 from typing import NamedTuple
@@ -24,17 +25,7 @@ from atoll.protocol.config import check_between, check_choice
 from atoll.syncer.first_join import config_in
 from benchmarks.cli import run_module
 from benchmarks.conditions import CONDITIONS, FAR
-from benchmarks.speedup.results import (
-    FLEETS,
-    RECIPES,
-    RESULTS,
-    Job,
-    Results,
-    setting_of,
-    speedup,
-    spread,
-    stored_trials,
-)
+from benchmarks.speedup.results import FLEETS, RECIPES, RESULTS, Job, Results, setting_of, spread, stored_trials
 from benchmarks.speedup.trial import DOWN_STEPS, Outcome
 from simulator.specs import S
 
@@ -47,6 +38,7 @@ class Row(NamedTuple):
     """One of FLEETS."""
     condition: str = "far"
     recipe: str = "llama"
+    steps: int = 1536
     settings: str = ""
     kills: int = 0
     outage_rounds: int = 0
@@ -61,7 +53,7 @@ ROWS = {
     "far-2": Row("2 sites", "2"),
     "near-8": Row("8 sites", condition="near"),
     "far-8": Row("8 sites"),
-    "long": Row("8 sites, 6,144 steps", recipe="llama-long"),
+    "long": Row("8 sites, 6,144 steps", steps=6144),
     "fast-links": Row("8 sites, links of 2 Gbit/s", condition="far-fast"),
     "slow-links": Row("8 sites, slow uplinks", "8-thin", settings="bits=0"),
     "unequal": Row("4 sites, three at a quarter of the speed", "slow"),
@@ -72,6 +64,8 @@ ROWS = {
 }
 OVERVIEW = ("far-2", "far-8", "unequal", "kills")
 """The rows of the README."""
+SLOPE_STEPS = 3072
+"""Each baseline also runs for this many steps, which shows how much loss a doubling of its tokens is worth."""
 FAR_PARAMETERS = 8e9
 FAR_LINK_BITS_PER_S = 1e9
 
@@ -94,8 +88,8 @@ class Comparison(NamedTuple):
 
     atoll: Job
     baseline: Job
-    half_baseline: Job
-    """The baseline with half its steps, which shows what tokens are worth."""
+    slope_baseline: Job
+    """The baseline with SLOPE_STEPS."""
 
     def with_seed(self, seed: int) -> Comparison:
         return Comparison(*(job._replace(seed=seed) for job in self))
@@ -106,7 +100,7 @@ class Measured(NamedTuple):
 
     atoll: Outcome
     baseline: Outcome
-    half_baseline: Outcome
+    slope_baseline: Outcome
 
     @property
     def gap(self) -> float:
@@ -114,11 +108,13 @@ class Measured(NamedTuple):
 
     @property
     def extra_tokens(self) -> float:
-        """Atoll's tokens beyond those with which the baseline reaches the same loss, as a share of the latter."""
-        return 2 / speedup(self.atoll.loss, {1: self.half_baseline.loss, 2: self.baseline.loss}) - 1
+        """Share of extra tokens that would close the gap, if Atoll's loss falls with them as the baseline's does."""
+        doublings = log2(self.slope_baseline.tokens / self.baseline.tokens)
+        loss_per_doubling = (self.baseline.loss - self.slope_baseline.loss) / doublings
+        return float(2 ** ((self.atoll.loss - self.baseline.loss) / loss_per_doubling) - 1)
 
 
-def stored_baselines(recipe: str, results: Results) -> list[Job]:
+def stored_baselines(row: Row, results: Results) -> list[Job]:
     """Return the stored baselines of the first seed, best first.
 
     Those with the most seeds come first, by their mean loss. The best rate on one seed may be unstable on another.
@@ -129,20 +125,20 @@ def stored_baselines(recipe: str, results: Results) -> list[Job]:
         losses = [results.stored[stored_job].loss for stored_job in stored_jobs]
         return -len(losses), fmean(losses)
 
-    first = Job(recipe, RECIPES[recipe].steps, RECIPES[recipe].lr)
+    first = Job(row.recipe, row.steps, RECIPES[row.recipe].lr)
     jobs = [job for job in results.stored if job._replace(lr=first.lr, decay_factor=1.0) == first]
     return sorted(jobs, key=rank) or [first]
 
 
 def _tune(row: Row, results: Results) -> None:
     """Find the best learning rate within a factor of 2, and then try a quarter and three times the decay."""
-    best = results.tuned(stored_baselines(row.recipe, results)[0]._replace(decay_factor=1.0))
+    best = results.tuned(stored_baselines(row, results)[0]._replace(decay_factor=1.0))
     results.of(best._replace(decay_factor=factor) for factor in (0.25, 3.0))
 
 
 def comparison_of(row: Row, options: Options, results: Results) -> Comparison:
     """Return the jobs of a row's first seed."""
-    baseline = stored_baselines(row.recipe, results)[0]
+    baseline = stored_baselines(row, results)[0]
     atoll = baseline._replace(
         atoll=True,
         translated=True,
@@ -154,7 +150,7 @@ def comparison_of(row: Row, options: Options, results: Results) -> Comparison:
         kills=row.kills,
         outage_rounds=row.outage_rounds,
     )
-    return Comparison(atoll, baseline, baseline._replace(steps=baseline.steps // 2))
+    return Comparison(atoll, baseline, baseline._replace(steps=SLOPE_STEPS))
 
 
 def measured_seeds(row: Row, options: Options, results: Results) -> list[Measured]:
@@ -193,7 +189,7 @@ def table(options: Options, results: Results) -> Iterator[str]:
 def _perfect_network_time(row: Row) -> float:
     """Return the relative time of data-parallel training that splits batches by speed and waits for killed sites."""
     _, machines = FLEETS[row.fleet]
-    return 1 / fmean(machine.speed for machine in machines) + row.kills * DOWN_STEPS / RECIPES[row.recipe].steps
+    return 1 / fmean(machine.speed for machine in machines) + row.kills * DOWN_STEPS / row.steps
 
 
 def _far_link_time(row: Row) -> float:

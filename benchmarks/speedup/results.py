@@ -121,7 +121,6 @@ RECIPES = {
     ),
     "pretrain-tied": Recipe("Pretraining, tied", functools.partial(Pretraining, rows=16, model=TiedGpt), 768, 4e-3),
     "llama": Recipe("Llama", functools.partial(Pretraining, model=Llama), 1536, 16e-3),
-    "llama-long": Recipe("Llama, 6,144 steps", functools.partial(Pretraining, model=Llama), 6144, 12e-3),
     "llama-muon": Recipe("Llama, Muon", functools.partial(Pretraining, model=Llama, inner="muon"), 1536, 8e-3),
     "llama-muon-short": Recipe(
         "Llama, Muon, no weight decay", functools.partial(Pretraining, model=Llama, inner="muon", decay=0), 384, 16e-3

@@ -12,8 +12,8 @@ from benchmarks.speedup.results import RESULTS, Job, Results
 from benchmarks.speedup.trial import Outcome
 
 
-def outcome_with(loss: float) -> Outcome:
-    return Outcome(loss=loss, accuracies=[], tokens=1, time=1, curve=[], delay_steps=5.0, missed=0.01)
+def outcome_with(loss: float, tokens: int = 1) -> Outcome:
+    return Outcome(loss=loss, accuracies=[], tokens=tokens, time=1, curve=[], delay_steps=5.0, missed=0.01)
 
 
 @pytest.fixture
@@ -32,16 +32,16 @@ def test_atoll__is_compared_at_the_baselines_best_recipe(no_results: Results) ->
     comparison = gap.comparison_of(gap.ROWS["far-8"], gap.Options(), no_results)
     assert {job.lr for job in comparison} == {0.004}
     no_results.stored[comparison.atoll] = outcome_with(2.55)
-    no_results.stored[comparison.half_baseline] = outcome_with(2.6)
+    no_results.stored[comparison.slope_baseline] = outcome_with(2.4, tokens=2)
     _, row = gap.table(gap.Options(), no_results)
-    assert row == "| 8 sites | far | 5.0 | 1.0% | +2.0% (1 seed) | 41% |", "halfway, in the logarithm of the tokens"
+    assert row == "| 8 sites | far | 5.0 | 1.0% | +2.0% (1 seed) | 41% |", "the gap is half of what a doubling gains"
 
 
 def test_a_baseline_that_is_unstable_on_one_seed__is_not_the_best(no_results: Results) -> None:
     for lr, losses in {0.016: (2.0, 2.0, 3.0), 0.008: (2.1, 2.1, 2.1), 0.032: (1.9,)}.items():
         for seed, loss in enumerate(losses):
             no_results.stored[Job("llama", 1536, lr, seed)] = outcome_with(loss)
-    assert gap.stored_baselines("llama", no_results)[0].lr == 0.008
+    assert gap.stored_baselines(gap.ROWS["far-8"], no_results)[0].lr == 0.008
 
 
 def test_every_row__has_a_named_condition() -> None:
