@@ -239,6 +239,15 @@ def test_a_slow_syncer__lengthens_the_interval__but_not_the_run(merge_ms: int) -
     assert world.records(TrafficLine)[-1].stretch_reason.startswith("the syncer needs")
 
 
+def test_an_outage_of_the_store__does_not_lengthen_the_interval() -> None:
+    """Every fragment has a commit that waits for it, so these could outvote all other timed commits."""
+    world = world_of(line("a"), line("b"), fragments=6)
+    world.at(15 * S, lambda: setattr(world.syncer.disk, "full", True))
+    world.at(35 * S, lambda: setattr(world.syncer.disk, "full", False))
+    world.run()
+    assert not changes(world)
+
+
 def test_a_slow_syncer__with_a_fixed_interval__does_not_lengthen_the_run_either() -> None:
     world = ran(line("a"), merge_ns=900 * MS, stretch_max=1, steps=240)
     assert world.sessions[0].machine.ledger.steps == pytest.approx(240, rel=0.05)

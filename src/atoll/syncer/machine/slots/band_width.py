@@ -37,7 +37,6 @@ class _Timing(NamedTuple):
     """Time of the orthogonalization, per unit of its estimated work."""
     rest_ns: float
     """Time of the merge without the orthogonalization."""
-    commit_ns: float
 
 
 class BandWidth:
@@ -63,6 +62,9 @@ class BandWidth:
         self._timings_max = max(YOUNG, config.fragments)
         self._timings: deque[_Timing] = deque(maxlen=self._timings_max)
         self._merged_ns = 0
+        self._commits_ns: deque[int] = deque(maxlen=self._timings_max)
+        """Durations of commits that did not overlap. So an outage of the store counts once, however many it delays."""
+        self._timed_commit_end_ns = 0
         self._commit_waits = config.fragments / merges_at_once(ctx.layout)
         """How often per round a merge may have to wait for a commit."""
 
@@ -76,7 +78,10 @@ class BandWidth:
         bands_ns = min(slot.merge.bands_ns, merge_ns)
         span = self._work[slot.plan.band_rows].span(self._ctx.cores)
         bands_ns_per_work = bands_ns / span if span else 0
-        self._timings.append(_Timing(bands_ns_per_work, merge_ns - bands_ns, self._ctx.now_ns - merged_ns))
+        self._timings.append(_Timing(bands_ns_per_work, merge_ns - bands_ns))
+        if merged_ns >= self._timed_commit_end_ns:
+            self._commits_ns.append(self._ctx.now_ns - merged_ns)
+            self._timed_commit_end_ns = self._ctx.now_ns
 
     def shortest_round_ns(self, band_rows: int | None = None, cores: int | None = None) -> float:
         """Return the shortest round that the syncer can keep up with.
@@ -95,16 +100,16 @@ class BandWidth:
             ns_per_work = max(ns_per_work, WORK_NS_MIN)
         bands_ns = ns_per_work * self._work[band_rows].span(cores)
         merge_ns = bands_ns + usual.rest_ns * self._ctx.cores / cores
-        return MERGE_SPARE * (self._config.fragments * merge_ns + self._commit_waits * usual.commit_ns)
+        commit_ns = median(self._commits_ns or [0])
+        return MERGE_SPARE * (self._config.fragments * merge_ns + self._commit_waits * commit_ns)
 
     def _median_timing(self) -> _Timing:
-        """Return the median of each time. Unlike means, medians ignore an outage of the store."""
+        """Return the median of each time. Unlike means, medians ignore a single stall."""
         if not self._timings:
-            return _Timing(0, 0, 0)
+            return _Timing(0, 0)
         return _Timing(
             median(timing.bands_ns_per_work for timing in self._timings),
             median(timing.rest_ns for timing in self._timings),
-            median(timing.commit_ns for timing in self._timings),
         )
 
     def next_rows(self, slot: int, round_ns: float) -> int:
