@@ -241,11 +241,11 @@ def test_a_slow_syncer__lengthens_the_interval__but_not_the_run(merge_ms: int) -
 
 def test_an_outage_of_the_store__does_not_lengthen_the_interval() -> None:
     """Every fragment has a commit that waits for it, so these could outvote all other timed commits."""
-    world = world_of(line("a"), line("b"), fragments=6)
+    world = world_of(line("a", 8, 8), line("b", 8, 8), fragments=6, merge_ns=100 * MS)
     world.at(15 * S, lambda: setattr(world.syncer.disk, "full", True))
     world.at(35 * S, lambda: setattr(world.syncer.disk, "full", False))
     world.run()
-    assert not changes(world)
+    assert changes(world) == [(4, 24)]
 
 
 def test_a_slow_syncer__with_a_fixed_interval__does_not_lengthen_the_run_either() -> None:

@@ -85,8 +85,8 @@ def test_too_little_memory__is_refused__and_the_advised_machines_fit(tmp_path: P
 
 
 def test_a_little_too_little_memory__is_enough_with_the_advised_option(tmp_path: Path, monkeypatch) -> None:
-    [size_gib] = re.findall(r"`--memory (\d+)GiB`", str(first_join(tmp_path / "1", monkeypatch, 121)))
-    assert isinstance(first_join(tmp_path / "2", monkeypatch, 121, memory_bytes=int(size_gib) * GIB), Opened)
+    [size_gib] = re.findall(r"`--memory (\d+)GiB`", str(first_join(tmp_path / "1", monkeypatch, 114)))
+    assert isinstance(first_join(tmp_path / "2", monkeypatch, 114, memory_bytes=int(size_gib) * GIB), Opened)
 
 
 def test_spare_pages__are_unmapped_by_the_memory_check(tmp_path: Path, monkeypatch) -> None:
