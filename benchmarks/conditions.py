@@ -81,7 +81,7 @@ FAR = Condition(
     link_ns=33 * S,  # 4.1 GB at 1 Gbit/s
     link_jitter=0.3,
     site_network_ns=5 * S,  # 16 GB at 25 Gbit/s
-    merge_ns=21 * S,  # on 192 cores
+    merge_ns=22_500 * MS,  # on 192 cores
     bits=4,
 )
 FAR_FAST = FAR._replace(link_ns=24_600 * MS)

@@ -104,20 +104,15 @@ def test_steps_of_two_seconds__allow_whole_matrices(job: Job, width: int) -> Non
     assert fleet.memory_bytes() < job.memory_gb * 1e9
 
 
-late_updates = pytest.mark.xfail(
-    strict=True, raises=AssertionError, reason="with the copies of real sites, updates are late (benchmarks/trials.md)"
-)
-
-
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("job", "costs"),
     [
         (Job("70B", 10, 8, 4, 128, 512), frozen_costs),
-        pytest.param(Job("8B", 2, 8, 1, 128, 256), frozen_costs, marks=late_updates),
-        pytest.param(Job("1B", 2, 8, 1, 32, 64, bits=4), calibrated_costs, marks=late_updates),
-        pytest.param(Job("8B", 2, 8, 1, 192, 256, bits=4), calibrated_costs, marks=late_updates),
-        pytest.param(Job("8B", 2, 8, 1, 192, 256, bits=4, link_gbit_per_s=1), calibrated_costs, marks=late_updates),
+        (Job("8B", 2, 8, 1, 128, 256), frozen_costs),
+        (Job("1B", 2, 8, 1, 32, 64, bits=4), calibrated_costs),
+        (Job("8B", 2, 8, 1, 192, 256, bits=4), calibrated_costs),
+        (Job("8B", 2, 8, 1, 192, 256, bits=4, link_gbit_per_s=1), calibrated_costs),
     ],
 )
 def test_eight_sites__take_part_every_24_steps(job: Job, costs: Callable[[], Costs]) -> None:
