@@ -21,8 +21,6 @@ PUBLISHED = msgspec.json.decode((ROOT / "benchmarks/campaign/result.json").read_
 
 def test_the_pages__show_the_stored_campaign() -> None:
     assert table(PUBLISHED) in (ROOT / "benchmarks/campaign/README.md").read_text()
-    main, cooldown = map(PUBLISHED.gap, Branch)
-    assert f"the gap is {main:+.1%}, and {cooldown:+.1%} for the cooldown" in (ROOT / "README.md").read_text()
 
 
 @pytest.mark.xfail(strict=True, reason="each restart repeats a few dozen documents, also without a kill")

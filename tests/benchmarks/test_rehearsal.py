@@ -62,7 +62,7 @@ def test_sharded_job__spreads_its_sockets_over_the_first_node(split: str) -> Non
     [
         ("8B", 1, 24, 24),
         ("8B", 8, 24, 24),
-        ("8B", 16, 12, 24),
+        ("8B", 16, 12, 12),
         ("8B", 32, 6, 12),
         ("8B", 128, 6, 6),
         ("70B", 256, 12, 12),

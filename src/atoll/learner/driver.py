@@ -247,6 +247,8 @@ class Driver:
 
     def _pass_boundary(self, tokens: int, loss: float | None, skipped: bool, decay: StepDecay) -> End | None:
         self._handle_agent_events(self.client.poll())
+        if self.client.pipe is None:  # The old agent's last events are handled now, so the next one can start.
+            self._handle_agent_events(self.client.poll())
         self._wait(math.inf)  # Ctrl-C may have ended the previous step's wait.
         self.data.record_step()  # A skipped step has read its rows too, and the other ranks count them.
         can_train = not self._machine.over and self._machine.waiting is None

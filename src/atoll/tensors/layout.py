@@ -46,6 +46,8 @@ SERIAL_SPLITS_PLAIN = 2
 SERIAL_SPLITS_QUANTIZED = 5
 """Largest `Layout.serial_size`, in even shares of a shard. A shard's thread spends half of its time on uploads, so
 downloads may take twice as long as an even split would. Quantized values cost that thread less than half as much."""
+QUANTIZED_FRAGMENTS_MAX = 12
+"""Quantization adds fragments only up to this number. Each merge has a serial part, so more would narrow the bands."""
 SERIAL_SHARE_MAX = 0.85
 """Fragments are enlarged only if that lowers `Layout.serial_size` below this share of its previous value."""
 SHARDED_FRAGMENTS_MIN = 6
@@ -434,8 +436,12 @@ def fragments_of(tensors: Sequence[TensorSpec], interval: int, shards: int = 1, 
     fragments = largest_balanced_fragments(tensors, limit=min(interval, worthwhile), divides=interval)
     if shards == 1:
         return fragments
-    splits = SERIAL_SPLITS_QUANTIZED if may_quantize else SERIAL_SPLITS_PLAIN
-    return _fewer_fragments(tensors, fragments, interval, serial_goal=splits * values / shards)
+    even_split = values / shards
+    for_plain = _fewer_fragments(tensors, fragments, interval, SERIAL_SPLITS_PLAIN * even_split)
+    if not may_quantize or for_plain >= QUANTIZED_FRAGMENTS_MAX:
+        return for_plain
+    most = largest_balanced_fragments(tensors, limit=min(fragments, QUANTIZED_FRAGMENTS_MAX), divides=interval)
+    return _fewer_fragments(tensors, most, interval, SERIAL_SPLITS_QUANTIZED * even_split)
 
 
 def _fewer_fragments(tensors: Sequence[TensorSpec], fragments: int, interval: int, serial_goal: float) -> int:

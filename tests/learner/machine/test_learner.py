@@ -337,6 +337,18 @@ def test_background_copies__leave_the_fragment_alone_until_they_are_done() -> No
     assert only(hand.step(applied=(fragment,)), Revert) == [Revert(fragment)]
 
 
+def test_streaming__reconnect_in_the_middle_of_a_step__begins_no_wait_before_its_end() -> None:
+    """Only a boundary applies outcomes and updates, so nothing could end that wait."""
+    hand = LearnerBench(mode="streaming", overlap=1)
+    hand.feed(StreamLost("the agent was killed"))
+    for _ in range(4):
+        hand.step()
+    hand.receive(Welcome(7, 1, False, (), 0, 0, "running", (Merged(), Merged())))
+    assert hand.core.waiting is None
+    hand.step()
+    assert hand.core.waiting == "lock"
+
+
 def bench_with_background_copies(**settings: object) -> LearnerBench:
     """Return a learner that has captured fragment 1 for slot 1, and announced it."""
     hand = LearnerBench(adopt=False, async_copies=True, **settings)

@@ -212,7 +212,7 @@ class LearnerMachine:
             return None if self._is_rejoining else WaitCause.PARAMETERS
         if not self._offline.begun:
             return WaitCause.START
-        if self._is_update_overdue():
+        if self._clock.is_at_boundary and self._is_update_overdue():
             return WaitCause.LOCK
         if self._lacks_data:
             return WaitCause.DATA

@@ -248,9 +248,9 @@ class FollowerRank:
         """Send an exception of this block to rank 0, so that all ranks raise the same one."""
         try:
             yield
-        except LinkLostError as error:
+        except LinkLostError:
             [parent] = self._connections.links
-            raise rank_ended(parent) from error
+            raise rank_ended(parent) from None  # The launcher would take the socket's error for the script's own.
         except Exception as error:
             self._send(Failed.of(error))
             raise
