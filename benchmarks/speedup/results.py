@@ -39,10 +39,6 @@ JITTERY = Machine(jitter=0.1)
 LAGGING = Machine(jitter=0.1, speed=1 / 1.18)
 SITE_A = Machine(site=0)
 SITE_B = Machine(site=1)
-SIZES = tuple(Machine(batch=3 * rows / 64) for rows in (54, 7, 3))
-"""Three sites whose layouts force these rows of a batch of 64, relative to an equal share."""
-LARGEST_JOINS_AT = 300 + 983
-"""The two smaller sites wait for the largest one for 300 steps, and then train a tenth of 1,536 batches."""
 FLEETS: dict[str, tuple[str, tuple[Machine, ...]]] = {
     "1": ("1 machine", (ONE,)),
     "2": ("2 equal", (ONE,) * 2),
@@ -63,10 +59,6 @@ FLEETS: dict[str, tuple[str, tuple[Machine, ...]]] = {
     "strong-thin": ("1 on a slow link + 1 slow", (THIN, SLOW)),
     **{f"4-{n}": (f"4, and {n} by day", (ONE,) * 4 + (BORROWED,) * (n - 4)) for n in (8, 16)},
     "unequal": ("8 learners with 10% jitter, half of them 18% slower", (JITTERY,) * 4 + (LAGGING,) * 4),
-    "speeds": ("speeds 54:7:3", (ONE, Machine(speed=7 / 54), Machine(speed=3 / 54))),
-    "one-large": ("batches 4:1:1:1", (Machine(batch=36 / 16), *[Machine(batch=9 / 16)] * 3)),
-    "sizes": ("batches 54:7:3", SIZES),
-    "sizes-late": ("batches 54:7:3, the largest late", (replace(SIZES[0], joins_at=LARGEST_JOINS_AT), *SIZES[1:])),
     "private": ("2 sites with private data", (SITE_A, SITE_B)),
     "private-small": ("site B has a quarter of the batch", (SITE_A, replace(SITE_B, batch=0.25))),
     "private-slow": ("site B has a quarter of the speed", (SITE_A, replace(SITE_B, speed=0.25))),
@@ -112,23 +104,12 @@ RECIPES = {
     "grpo": Recipe("GRPO, all weights", functools.partial(Guesses, lora=False), 384, 1e-6, ("2",), False),
     "grpo-lora": Recipe("GRPO with LoRA", functools.partial(Guesses, lora=True), 384, 1e-4, ("2",), False),
     "pretrain": Recipe("Pretraining", Pretraining, 1536, 8e-3),
-    "pretrain-long": Recipe("Pretraining, 6,144 steps", functools.partial(Pretraining, rows=32), 6144, 4e-3),
-    "pretrain-128": Recipe("Pretraining, width 128", functools.partial(Pretraining, rows=32, width=128), 3072, 4e-3),
-    "pretrain-256": Recipe("Pretraining, 2M parameters", functools.partial(Pretraining, width=256), 8016, 2e-3),
-    "pretrain-muon": Recipe("Pretraining, Muon", functools.partial(Pretraining, inner="muon"), 1536, 8e-3),
     "pretrain-words": Recipe(
         "Pretraining, 8,192 words", functools.partial(Pretraining, rows=16, vocabulary=8192), 768, 4e-3
     ),
     "pretrain-tied": Recipe("Pretraining, tied", functools.partial(Pretraining, rows=16, model=TiedGpt), 768, 4e-3),
     "llama": Recipe("Llama", functools.partial(Pretraining, model=Llama), 1536, 16e-3),
     "llama-muon": Recipe("Llama, Muon", functools.partial(Pretraining, model=Llama, inner="muon"), 1536, 8e-3),
-    "llama-muon-short": Recipe(
-        "Llama, Muon, no weight decay", functools.partial(Pretraining, model=Llama, inner="muon", decay=0), 384, 16e-3
-    ),
-    "llama-256": Recipe("Llama, width 256", functools.partial(Pretraining, model=Llama, width=256), 768, 2e-3),
-    "llama-256-long": Recipe(
-        "Llama, width 256, 1,536 steps", functools.partial(Pretraining, model=Llama, width=256), 1536, 2e-3
-    ),
     "gan": Recipe("Tiny GAN", lambda _: Gan(), 600, 5e-4, ("2",), False),
     "small-data": Recipe("Classifier, 2,048 samples", lambda _: SmallData(), 640, 1e-2, ("2",), False),
     "languages": Recipe("Two languages", lambda _: Languages(), 300, 1e-3, ("minority",), by_speedup=False),

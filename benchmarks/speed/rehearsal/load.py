@@ -43,7 +43,7 @@ class Job(NamedTuple):
 
 
 @cache
-def default_layout(model: str, machines: int = 1, sites: int = 1, bits: int = 4) -> tuple[Layout, int]:
+def default_layout(model: str, machines: int = 1, sites: int = 1, bits: int = PLAIN) -> tuple[Layout, int]:
     """Return the layout and the number of shards that a syncer chooses by itself."""
     tensors = tensors_of(MODELS[model])
     shards = shard_count(sum(tensor.size for tensor in tensors), machines, sites)
