@@ -248,8 +248,9 @@ class Event:
         return state.step > self.step
 
     def synchronize(self):
-        assert self.blocking or threading.current_thread() is threading.main_thread(), "this thread would spin"
-        if not self.query():
+        is_training_thread = threading.current_thread() is threading.main_thread()
+        assert self.blocking or is_training_thread, "this thread would spin"
+        if not self.query() and is_training_thread:
             state.waits += 1
         self.step = -1
         self.query()
