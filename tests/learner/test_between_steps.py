@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import threading
 from concurrent.futures import Future
-from unittest.mock import Mock
+from unittest.mock import Mock, PropertyMock
 
 import pytest
 
 from atoll.learner.action_executor import CopyQueue, PendingCopy
-from atoll.learner.between_steps import BetweenSteps
+from atoll.learner.between_steps import WAITING_EVENTS_MAX, BetweenSteps
 from atoll.learner.core import split_off_updates
 from atoll.learner.machine.events import WaitCause
 from atoll.learner.ranks.block_copies import TransferEvent
@@ -28,12 +28,14 @@ def test_an_update__overtakes_other_events__but_no_welcome() -> None:
 UPDATE = UpdateArrived(0, Version(1, 1), 1, 0, Merged())
 
 
-def run_threads(core: Mock) -> tuple[BetweenSteps, Mock]:
+def run_threads(core: Mock, waiting_count: int = 0) -> tuple[BetweenSteps, Mock]:
     """Let the threads find one update, and stop them. Returns them and the agent's client."""
     client = Mock(lock=threading.RLock(), pipe=None, receive=Mock(return_value=[UPDATE]))
+    count = PropertyMock(return_value=waiting_count)
+    type(client).waiting_count = count
     threads = BetweenSteps(core, client)
     threads.start()
-    wait_for(lambda: client.put_back.called or threads._jobs[0].done(), "the thread")
+    wait_for(lambda: count.called or threads._jobs[0].done(), "the thread")
     threads.stop()
     wait_for(threads._jobs[0].done, "its end")
     return threads, client
@@ -55,6 +57,11 @@ def test_during_an_interrupted_wait__updates_are_left_to_the_training_thread() -
 
 def test_after_the_run__the_agents_exit_is_not_taken_for_a_crash() -> None:
     _, client = run_threads(Mock(machine=Mock(over=True)))
+    client.receive.assert_not_called()
+
+
+def test_a_script_that_does_not_step__collects_a_bounded_number_of_events() -> None:
+    _, client = run_threads(Mock(machine=Mock(over=False, waiting=None)), waiting_count=WAITING_EVENTS_MAX)
     client.receive.assert_not_called()
 
 

@@ -13,6 +13,8 @@ from atoll.learner.process.agent_client import AgentClient
 
 RECHECK_MS = 250
 """Longest wait on the agent's pipe. A new agent has another pipe."""
+WAITING_EVENTS_MAX = 4096
+"""If a script does not step for a long time, further events stay with the agent, which limits them."""
 
 
 class BetweenSteps:
@@ -65,10 +67,11 @@ class BetweenSteps:
             with self._client.lock:
                 if self._is_stopped or self._core.machine.over:
                     return
-                self._begin_updates()
                 poller = select.poll()
-                if self._client.pipe is not None:
-                    poller.register(self._client.pipe.sock, select.POLLIN)
+                if self._client.waiting_count < WAITING_EVENTS_MAX:
+                    self._begin_updates()
+                    if self._client.pipe is not None:
+                        poller.register(self._client.pipe.sock, select.POLLIN)
             poller.poll(RECHECK_MS)
 
     def _begin_updates(self) -> None:

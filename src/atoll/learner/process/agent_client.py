@@ -132,6 +132,11 @@ class AgentClient:
         # The new agent starts only after the old one's messages are handled: its buffers are in use until then.
         return self.receive() or self._restart_if_due()
 
+    @property
+    def waiting_count(self) -> int:
+        """Number of items that were read from the pipe, and wait for the next `poll`."""
+        return len(self._waiting_items)
+
     def put_back(self, items: list[Any]) -> None:
         """Let the next `poll` return these items first."""
         self._waiting_items = items + self._waiting_items
