@@ -6,7 +6,7 @@ from collections import deque
 from collections.abc import Sequence
 
 from atoll.learner.data.leases import Leases
-from atoll.protocol.messages import RowsRequest
+from atoll.protocol.file_messages import FilesRequest
 
 
 class SimReader(Leases):
@@ -14,7 +14,9 @@ class SimReader(Leases):
 
     def __init__(self, dataset_rows: int, batch_rows: int, ahead: int) -> None:
         super().__init__()
-        self.rows.dataset_rows = dataset_rows
+        self.start_requests()
+        if dataset_rows:
+            self.share(dataset_rows)
         self.rows.first_rows = 16 * batch_rows
         self._batch_rows = batch_rows
         self._ahead = ahead
@@ -29,9 +31,9 @@ class SimReader(Leases):
             self.drawn += 1
         return [self._held.popleft() for _ in range(self._batch_rows)]
 
-    def stepped(self, now_ns: int) -> RowsRequest | None:
+    def stepped(self, now_ns: int) -> FilesRequest | None:
         """Record the rows drawn so far, and return a request for more rows if one is due."""
         if not self.rows.dataset_rows:
             return None
         self.rows.record_step(self.drawn, now_ns)
-        return self.rows.request(now_ns)
+        return self.next_request(now_ns)

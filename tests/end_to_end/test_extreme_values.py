@@ -26,7 +26,6 @@ from atoll.protocol.messages import (
     Hello,
     Merged,
     Refuse,
-    RowsRequest,
     SessionId,
     UpdateReady,
     Version,
@@ -40,6 +39,7 @@ from atoll.syncer.options import SyncerOptions
 from atoll.syncer.persistence.bootstrap import Bootstrap, Opened
 from atoll.tensors.layout import TensorSpec
 from tests.support.processes.child import Start
+from tests.support.row_requests import rows_request
 from tests.support.tapes import summarise_run, tape_lines
 from tests.support.wire import lies
 from tests.support.wire.lies import TOKENS, Lie
@@ -72,7 +72,7 @@ class Liar:
     def _control(self, slot: int, ready: UpdateReady) -> list[Any]:
         counted = lies.counters(1, 1)
         announce = Announce(1, 0, slot + 2, ready.version, 1, 1, TOKENS, counted, ready.size_bytes)
-        return [lies.report(counted), Heartbeat(1, False), RowsRequest(1, 100, 1, 1), announce, lies.leave(counted)]
+        return [lies.report(counted), Heartbeat(1, False), rows_request(1, 100, 1, 1), announce, lies.leave(counted)]
 
     def _transfer(self, session: SessionId, ready: UpdateReady) -> list[Any]:
         data = bytes(ready.size_bytes)

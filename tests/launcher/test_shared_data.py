@@ -16,6 +16,7 @@ from atoll.storage.tape.data_ledger import DataLedger
 from atoll.storage.tape.files import read_tape
 from atoll.testing.waiting import wait_for
 from tests.support.launched_runs import FAST, SCRIPT, merges, pid_of, sessions
+from tests.support.row_positions import leased_until, unread_ranges
 
 ROWS = 1500
 
@@ -29,7 +30,7 @@ def ledger_of(run: Path) -> DataLedger:
 
 
 def leased_rows(run: Path) -> int:
-    return sum(source.next for source in ledger_of(run).sources.values())
+    return leased_until(ledger_of(run))
 
 
 def received(folder: Path) -> Counter[int]:
@@ -58,13 +59,12 @@ def test_no_row_is_lost__and_few_come_twice(start_atoll, tmp_path: Path) -> None
     assert not list((run / "contributions").iterdir()), "nobody asked the second syncer to keep them"
     ledger = ledger_of(run)
     times = received(rows)
-    [source] = ledger.sources.values()
-    still_open = [each.start for each in source.free]
-    epochs = min([source.next, *still_open]) // ROWS
+    epochs = min([leased_until(ledger), *(unread.start for unread in unread_ranges(ledger))]) // ROWS
     assert epochs >= 2
     assert min(times[row] for row in range(ROWS)) >= epochs
     unreported = 3 * 8 * 8
-    assert times.total() <= source.next + ledger.repeated + unreported
+    unleased = sum(int(file.read_text()) for file in tmp_path.glob("unleased-*"))
+    assert times.total() <= leased_until(ledger) + unleased + unreported
 
 
 @pytest.mark.slow

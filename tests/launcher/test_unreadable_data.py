@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import signal
 import sys
+import time
 from pathlib import Path
 
 import pytest
@@ -13,7 +14,7 @@ import webdataset
 from atoll.cli.main import main
 from atoll.protocol.reasons import ReasonCode
 from atoll.storage.tape.files import read_tape
-from atoll.storage.tape.records import FilesLine, ProblemsLine, SessionEndLine
+from atoll.storage.tape.records import ProblemsLine, SessionEndLine
 from atoll.testing.waiting import wait_for
 from tests.support.launched_runs import FAST, SCRIPT, merges, pid_of, sessions
 
@@ -73,10 +74,10 @@ def test_the_wait_of_two_ranks__is_no_hang__and_ends_after_a_repair(start_atoll,
     run = tmp_path / "run"
     process = start_waiting(start_atoll, tmp_path, "--hang-timeout", "30s", *TWO_RANKS)
     os.kill(pid_of(run, "syncer"), signal.SIGKILL)
-    polls = len(lines_of(run, FilesLine))
-    wait_for(lambda: len(lines_of(run, FilesLine)) > polls + 4, "half of the timeout", of=process)
+    killed_s = time.monotonic()
+    wait_for(lambda: time.monotonic() > killed_s + 20, "half of the timeout", of=process)
     merged = len(merges(run))
-    wait_for(lambda: len(lines_of(run, FilesLine)) > polls + 8, "more than the timeout", of=process)
+    wait_for(lambda: time.monotonic() > killed_s + 40, "more than the timeout", of=process)
     assert is_waiting(run)
     assert len(merges(run)) == merged
     write_file(tmp_path, 4)

@@ -19,7 +19,7 @@ from atoll.monitor.display.metrics import MetricsPages, RunCollector
 from atoll.monitor.view.run_view import RunView
 from atoll.protocol.messages import Announce
 from atoll.storage.directory.terms import announce_standby, announce_takeover, read_standby
-from atoll.storage.tape.records import DataLine, NoticeLine, RefusalLine
+from atoll.storage.tape.records import LeaseLine, NoticeLine, RefusalLine
 from atoll.syncer.machine.events import SettingsRequested, ShardSilence, SiteLockedOut
 from atoll.syncer.serving.refusal_log import RECENT_MAX, RefusalLog
 from atoll.syncer.serving.throttled_log import ThrottledLog
@@ -82,8 +82,9 @@ def test_a_shared_source__that_only_the_departed_site_has_read() -> None:
     world.at(5 * S, lambda: world.agents["l1"].learner.terminate(yielding=False))
     view = view_at(world, 10)
     assert problems(view) == set()
-    lease = next(line for line in world.records(DataLine) if line.session.name == "l1")
-    view.feed(replace(lease, now_ns=view.last_ns, source=lease.source + 1))
+    lease = next(line for line in world.records(LeaseLine) if line.session.name == "l1")
+    other_piece = lease.leases[0][0]._replace(source=2)
+    view.feed(replace(lease, now_ns=view.last_ns, leases=((other_piece,),)))
     assert problems(view) == {"warning absent data l1"}
 
 

@@ -30,3 +30,4 @@ with open(folder / f"{learner.name}-{os.getpid()}", "w", buffering=1) as receive
         time.sleep(0.01)
         if not learner.step(tokens=8, loss=loss):
             break
+(folder.parent / f"unleased-{learner.name}").write_text(str(learner._rank.data.requests.unleased_samples))

@@ -26,6 +26,7 @@ from tests.simulation.helpers import equal
 from tests.simulation.plan import CHANGES, Fault, Plan
 from tests.simulation.random_plans import FAULTY_SEEDS, draw
 from tests.simulation.search import run_plan
+from tests.support.row_positions import read_count
 from tests.support.world_tapes import tape_of
 
 ROUND_NS = 800 * MS
@@ -162,7 +163,7 @@ def test_the_others_read_every_row_of_an_epoch() -> None:
     steps = {line.session.name: line.steps for line in world.records(SessionEndLine)}
     [excluded] = [line for line in world.records(MemberLine) if line.state == "excluded"]
     assert sum(steps.values()) - steps["l3"] >= 600 - excluded.now_ns // (100 * MS)
-    assert world.syncer.core.data.ledger.read_once <= 4 * (sum(steps.values()) - steps["l3"] + 32)
+    assert read_count(world.syncer.core.data) <= 4 * (sum(steps.values()) - steps["l3"] + 32)
 
 
 @pytest.mark.slow

@@ -17,6 +17,7 @@ from atoll.protocol.messages import RefusalKind
 from atoll.protocol.plan import NO_OPTIONS, Plan, PlanOptions
 from atoll.protocol.reasons import ReasonCode
 from atoll.protocol.stages import next_plan, plan_with_options
+from atoll.storage.tape.data_ledger import Position
 from atoll.storage.tape.records import Checkpoint, ProblemsLine, SlotLine, StageLine, StartLine
 from atoll.syncer.machine.events import SettingsRequested
 from atoll.syncer.persistence.bootstrap import run_line
@@ -232,13 +233,13 @@ def test_fork__cools_down_on_unread_rows() -> None:
     world = new_world()
     train_to(world, 0.5)
     target = newest_checkpoint(world)
-    [source] = target.data.sources
+    [position] = target.data.positions
     for name in "ab":
         world.crash(name)
     assert world.syncer.continue_as_fork(target, S)
     assert (world.config.run_id, world.config.order_id) == ("sim-1-fork", "sim-1")
     wait(world, 2)
-    assert world.syncer.core.data.ledger.sources[source.number].next == source.next
+    assert world.syncer.core.data.position(position.source) == Position.of(position)
     assert refusals_of(world, site("a", TOKENS * 2 // 3)) == [RefusalKind.OTHER_PLAN], "no site changes a fork either"
     change_plan(world, site("a", TOKENS * 2 // 3))
     for name in "ab":

@@ -18,17 +18,18 @@ from atoll.monitor.analysis.diagnostics import evaluation_rise
 from atoll.monitor.view.evaluations import EvaluationView
 from atoll.monitor.view.run_view import RunView
 from atoll.protocol.config import Length
-from atoll.protocol.messages import RowRange
 from atoll.protocol.plan import Plan
 from atoll.protocol.reasons import NO_REASON
 from atoll.storage.checkpoints.merged_model import MergedReader
 from atoll.storage.checkpoints.reader import candidate_for_best, keep_best, read_best
 from atoll.storage.directory.terms import take_term
 from atoll.storage.logs.evaluations import EvalLine, read_evals
+from atoll.storage.tape.data_ledger import DataLedger
 from atoll.storage.tape.files import Tape, load_past
 from atoll.storage.tape.records import PhaseLine
 from tests.support.checkpointed_run import Run
 from tests.support.fake_run import spoil
+from tests.support.row_positions import unread_ranges
 
 CRASHING_ROLLBACKS = """
 import itertools, os, shutil, sys
@@ -79,7 +80,7 @@ def test_rollback__returns_model_progress_and_data__and_can_be_undone(run, capsy
     assert rollback(run, "--to", "6") == 0
     state = run.state()
     assert (run.slots(), state.progress, state.reached, state.sessions) == ([6, 4, 5], 0.2, 15, ())
-    assert (state.data.sources[0].free, state.data.held) == ((RowRange(6, 50),), ())
+    assert (unread_ranges(DataLedger(state.data)), state.data.held) == ([range(6, 50), range(50, 100)], ())
     assert int(load_file(run.path / "model/model.safetensors")["a"][0, 0]) == 6
     assert (rollback(run, "--to", "3"), run.slots()) == (0, [3, 1, 2])
     assert (rollback(run, "--to", "undo"), run.slots(), run.state().progress) == (0, [15, 13, 14], 0.5)
@@ -90,9 +91,9 @@ def test_rollback__can_skip_the_undone_data__and_lower_the_learning_rate(run, ca
         assert (rollback(run, *words), error in capsys.readouterr().err, run.state().rollbacks) == (2, True, 0)
     assert rollback(run, "--to", "6", "--skip-data", "--lr-scale", "0.5") == 0
     state = run.state()
-    assert (state.progress, state.data.sources[0].free) == (0.2, (RowRange(15, 50),))
+    assert (state.progress, unread_ranges(DataLedger(state.data))) == (0.2, [range(15, 50), range(50, 100)])
     assert (state.changes, state.rollbacks) == ((("lr_scale", 0.5),), 1)
-    assert checkpoints_of(run.path)[2].data.sources == state.data.sources, "a crash may return the run to it"
+    assert checkpoints_of(run.path)[2].data.positions == state.data.positions, "a crash may return the run to it"
 
 
 def test_rollback__crashed_at_any_write__is_complete_or_void__and_can_be_repeated(run, tmp_path, monkeypatch) -> None:

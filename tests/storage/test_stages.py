@@ -101,7 +101,7 @@ def test_fork__has_the_position_of_its_checkpoint__and_outlives_its_parent(run: 
     config = StoredRun(Path("fork")).config()
     assert (config.order_id, state.plan.length) == (parent.run_id, state_of(run).plan.length)
     assert config.run_id != parent.run_id
-    assert (state.ended_tokens, state.data.files) == (newest.tokens, newest.data.files)
+    assert (state.ended_tokens, state.data.positions) == (newest.tokens, newest.data.positions)
     assert state.data.catalog == state_of(run).data.catalog
     assert has_same_model(run, Path("fork"))
     assert not [name for name in ("ticket", "key.pem", "sites", "listening.json") if Path("fork", name).exists()]

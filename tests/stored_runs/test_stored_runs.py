@@ -17,7 +17,7 @@ from atoll.errors import RunError
 from atoll.protocol.sites import site_token
 from atoll.storage.directory import run_directory
 from atoll.storage.directory.site_tickets import digest_of
-from atoll.storage.tape.records import DataReadLine, ReopenedLine
+from atoll.storage.tape.records import ReopenedLine
 from atoll.syncer.serving.credentials import Credentials, new_certificate, new_token, write_ticket
 from atoll.syncer.workers.placement import shard_count
 from atoll.tensors.layout import make_layout
@@ -128,9 +128,7 @@ def test_run_by_epochs__reads_each_row_three_times(version: Path, finish, tmp_pa
     _, new_rows = read_steps(tmp_path / "new.txt")
     readings = Counter(old_rows + new_rows)
     assert len(readings) == 640
-    missing = sum(max(0, 3 - count) for count in readings.values())
-    unleased = lines_of(tmp_path / "run", DataReadLine)[-1].rows.repeated
-    assert missing <= unleased, "a learner reads other rows only while its next lease is late"
+    assert min(readings.values()) >= 3
     assert readings.total() <= 3 * 640 + UNMERGED_ROWS
 
 

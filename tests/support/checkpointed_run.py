@@ -4,14 +4,16 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from atoll.protocol.messages import RowRange, RowsRead, SessionId
+from atoll.protocol.file_messages import ONLY_BLOCK, Piece, joined_names
+from atoll.protocol.messages import SessionId
 from atoll.storage.checkpoints.rollback import IdleRun
-from atoll.storage.tape.data_state import RowSource
+from atoll.storage.tape.data_state import CatalogEntry, StoredPosition
 from atoll.storage.tape.files import load_past
-from atoll.storage.tape.records import DataLine, DataReadLine, QuorumLine, RowSourceLine, RunState
+from atoll.storage.tape.records import LeaseLine, QuorumLine, ReadLine, RunState, SourceLine
 from tests.support.fake_run import FakeRun
 
 SESSION = SessionId("a", 1)
+LEASE = Piece(1, 0, ONLY_BLOCK, 0, 50)
 
 
 class Run(FakeRun):
@@ -20,12 +22,12 @@ class Run(FakeRun):
     def __init__(self, path: Path) -> None:
         super().__init__(path)
         self.begin(0)
-        self.tape.append(RowSourceLine(0, RowSource(1, 100)))
-        self.tape.append(DataLine(0, SESSION, 1, 1, (RowRange(0, 50),)))
+        self.tape.append(SourceLine(0, CatalogEntry(1, joined_names([ONLY_BLOCK]), rows=100), StoredPosition(1)))
+        self.tape.append(LeaseLine(0, SESSION, 1, ((LEASE,),)))
 
     def train(self, first: int, last: int) -> None:
         for slot in range(first, last + 1):
-            self.tape.append(DataReadLine(slot, SESSION, RowsRead(slot)))
+            self.tape.append(ReadLine(slot, SESSION, (LEASE._replace(offset=slot),)))
             self.commit(slot, save=False)
             self.tape.append(QuorumLine(slot, slot, 1, 1, 0, 0, 0, 0, 0, slot / 30), sync=True)
 

@@ -17,7 +17,7 @@ from atoll.learner.data.leases import Answers, FollowerData, LeasedData
 from atoll.learner.pytorch.data.order import DataOrder
 from atoll.protocol.agent_messages import MessageReceived
 from atoll.protocol.file_messages import FilesGranted
-from atoll.protocol.messages import Leave, RowsGranted, Timings
+from atoll.protocol.messages import Leave, Timings
 from atoll.protocol.problems import Problem
 from atoll.protocol.reasons import Reason, ReasonCode
 from atoll.storage.tape.records import NoticeLine, ProblemsLine
@@ -71,10 +71,10 @@ class Site:
             sent = self.fleet.bench.sent[self.fleet.bench.streams[self.name]]
             before = len(sent)
             self.fleet.bench.receive_from(self.name, item.message)
-            self._inbox += [message for message in sent[before:] if isinstance(message, FilesGranted | RowsGranted)]
+            self._inbox += [message for message in sent[before:] if isinstance(message, FilesGranted)]
 
     def _wait(self, timeout_s: float) -> list[MessageReceived]:
-        has_lease = any(isinstance(answer, RowsGranted) or any(answer.leases) for answer in self._inbox)
+        has_lease = any(any(answer.leases) for answer in self._inbox)
         if not has_lease and isinstance(leases.time, SimpleNamespace):
             leases.time.s += timeout_s
         if self.leader.steps > 0:

@@ -98,7 +98,7 @@ class FakeRun:
             write_tensors(file_of(self.path, name, index, 0), Tensors(self.theta(index, row.slot).numpy()))
             for index, row in enumerate(rows)
         )
-        data = DataLedger(state.data).release()
+        data = DataLedger(state.data).released()
         return checkpoint_of(name, (hashes,), slot=slot, fragments=rows, progress=state.progress, data=data)
 
     def file(self, slot: int) -> Location:

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from atoll.learner.data.leases import Leases
-from atoll.protocol.messages import RowRange, RowsGranted
+from atoll.learner.machine.shared_rows import RowLease
+from atoll.protocol.file_messages import ONLY_BLOCK, Piece
 
 ROWS = 1000
 STEP_NS = 10**8
@@ -20,9 +21,20 @@ class Reader(Leases):
         self.has_one_process = ranks == 1
         self._leased = leased
         self.now_ns = 0
+        self.start_requests()
 
     def wait_for_rows(self) -> None:
-        self.rows.receive(RowsGranted(1 + self.rows.loader, (RowRange(0, self._leased),), "", self.rows.loader))
+        self.lease(range(self._leased))
+
+    def lease(self, *ranges: range) -> None:
+        pieces = tuple(Piece(1, 0, ONLY_BLOCK, rows.start, rows.stop) for rows in ranges)
+        self.rows.receive(RowLease(self.rows.key, pieces))
+
+    @property
+    def read(self) -> tuple[int, int]:
+        """The rows that the loop has received with a lease, and without one."""
+        unleased = self.requests.unleased_samples
+        return self.requests.samples - unleased, unleased
 
     def step(self) -> None:
         self.now_ns += STEP_NS

@@ -41,7 +41,7 @@ from atoll.protocol.agent_messages import (
 )
 from atoll.protocol.config import SYNCER_WAIT_NS, RunConfig
 from atoll.protocol.file_messages import FilesGranted
-from atoll.protocol.messages import Announce, LearnerMessage, Leave, Report, RowsGranted, SessionId, Timings, Welcome
+from atoll.protocol.messages import Announce, LearnerMessage, Leave, Report, SessionId, Timings, Welcome
 from atoll.tensors.layout import Layout
 
 ToAgent = FromLearner | Handover | SeedOffered | AnchorOffered | SessionBegun | InboxFreed
@@ -123,7 +123,9 @@ class LearnerCore:
         message = event.message if isinstance(event, MessageReceived) else None
         if isinstance(message, Welcome) and message.generation != self.session.generation and not self.machine.over:
             self._replace_session(message.generation)
-        elif isinstance(message, RowsGranted | FilesGranted):
+        elif isinstance(message, Welcome) and self._data.requests is not None:
+            self._data.requests.repeat_at_once()
+        elif isinstance(message, FilesGranted):
             self._data.receive(message)
         for action in self.machine.handle(event, now_ns=self.host.now_ns()):
             self._carry_out(action)
@@ -203,16 +205,29 @@ class LearnerCore:
             self.host.send(InboxFreed(inbox))
 
     def _send_to_syncer(self, message: LearnerMessage) -> None:
+        if isinstance(message, Report):
+            self._send_offsets()
         self.host.send(FromLearner(self._fill_in_fields(message)))
+
+    def _send_offsets(self) -> None:
+        """Send the position in the data before a report, so that a checkpoint with these steps also has their data."""
+        if self._data.requests is None:
+            return
+        self._data.requests.send_offsets()
+        request = self._data.next_request(self.host.now_ns())
+        if request is not None:
+            self.host.send(FromLearner(request))
 
     def _fill_in_fields(self, message: LearnerMessage) -> LearnerMessage:
         """Return the message with the fields that the machine does not track."""
         if isinstance(message, Report | Announce | Leave):
             data = self._data
-            counters = replace(message.counters, rows=data.rows.read, private=data.private, data_weight=data.weight)
+            counters = replace(message.counters, private=data.private, data_weight=data.weight)
             message = replace(message, counters=counters)
         if isinstance(message, Report | Leave):
             message = replace(message, timings=self.host.timings())
+        if isinstance(message, Leave) and self._data.requests is not None:
+            message = replace(message, read=self._data.requests.unconfirmed_offsets())
         if isinstance(message, Report):
             message = replace(message, uneven=self._data.uneven)
             for hook in self.report_hooks:

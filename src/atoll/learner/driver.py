@@ -255,7 +255,7 @@ class Driver:
         if tokens and not skipped and can_train:
             tokens = self.counted_tokens(tokens)
             self._count_step(tokens, loss or 0.0, decay)
-            if self.data.files.must_wait:
+            if self.data.requests.must_wait:
                 self._core.handle(DataChecked(must_wait=True))
             self._wait(math.inf)
             self.client.flush()
@@ -494,7 +494,7 @@ class Driver:
         """End a wait for unreadable files if they work again, here or at another site."""
         self.data.poll()
         self.check_ranks(self.termination)
-        self._core.handle(DataChecked(self.data.files.must_wait))
+        self._core.handle(DataChecked(self.data.requests.must_wait))
 
     def _check_termination(self) -> None:
         """Pass SIGTERM on to the machine."""

@@ -1,7 +1,13 @@
-"""Messages with which a learner leases the files of its streams (R48).
+"""Messages with which a learner leases its data (R16).
 
-A *source* is a list of files. A file is known by a hash of its name, because paths differ between sites and URLs may
-hold secrets. A *reader* is a process that reads: a rank, or a worker of its loader.
+A *source* is a list of *blocks*, and a block consists of *parts*. A lease has *pieces*, which are ranges of parts.
+
+    source                  its blocks                its parts
+    files                   the files                 `PARTS` equal shares of a file's samples
+    a data set with rows    one, its shuffled order   the positions in that order
+
+A file is known by a hash of its name, because paths differ between sites and URLs may hold secrets. A *reader* is a
+process that reads files: a rank, or a worker of its loader. For a data set, all ranks together are one reader.
 """
 
 from __future__ import annotations
@@ -31,13 +37,27 @@ READ = 2**40
 UNREADABLE_MAX = 4096
 """Most unreadable files that a learner lists. It exceeds the number that a run may skip."""
 FILE_TEXT_MAX = 160
+ROWS_MAX = 2**40
+"""Most rows in a data set. A stream of unknown length counts as a data set with this many batches."""
+ONLY_BLOCK = 0
+"""Name of a data set's block."""
+GROWTHS_MAX = 16
+FINGERPRINT_ROWS = 32
+FIELDS_MAX = 16
+FIELD_LENGTH_MAX = 40
+FLOATS = "~"
+"""Prefix of float fields in a data fingerprint. Floats may come from random augmentation, so they may differ."""
 
-Part = Annotated[int, Meta(le=PARTS)]
+Part = Annotated[int, Meta(le=ROWS_MAX)]
+FieldHashes = tuple[
+    Annotated[str, Meta(max_length=FIELD_LENGTH_MAX)], Annotated[bytes, Meta(max_length=FINGERPRINT_ROWS)]
+]
+Fingerprint = Annotated[tuple[FieldHashes, ...], Meta(max_length=FIELDS_MAX)]
 Probes = Annotated[tuple[tuple[Count, Count], ...], Meta(max_length=PROBES_MAX)]
 
 
 class Piece(NamedTuple):
-    """[source, epoch, file, start, stop, offset]: parts `start` to `stop` of a file, in one epoch of its source."""
+    """[source, epoch, file, start, stop, offset]: parts `start` to `stop` of a block, in one epoch of its source."""
 
     source: Count
     """The syncer's number for the source."""
@@ -47,12 +67,17 @@ class Piece(NamedTuple):
     start: Part = 0
     stop: Part = PARTS
     offset: Annotated[int, Meta(le=READ)] = 0
-    """Number of the piece's samples that are already read."""
+    """Index in the block before which the piece's samples are already read."""
 
     @property
     def key(self) -> tuple[int, int, int, int]:
         """The fields that identify the piece while it is read."""
         return self.source, self.epoch, self.file, self.start
+
+    @property
+    def unread_rows(self) -> range:
+        """The unread positions, if the source is a data set."""
+        return range(max(self.start, self.offset), self.stop)
 
 
 PieceKey = tuple[int, int, int, int]
@@ -72,8 +97,30 @@ class FileAccess(IntEnum):
     """It reads only its part."""
 
 
+class Growth(NamedTuple):
+    """[epoch, rows, start]: a data set of `rows` rows grew when the run had leased `start` positions of this epoch."""
+
+    epoch: Count
+    rows: Annotated[int, Meta(ge=1, le=ROWS_MAX)]
+    start: Annotated[int, Meta(le=ROWS_MAX)]
+
+
+class DataSet(NamedTuple):
+    """[rows, fingerprint, order, is_strict, is_first]: the properties by which the syncer recognizes a data set."""
+
+    rows: Annotated[int, Meta(ge=1, le=ROWS_MAX)]
+    fingerprint: Fingerprint = ()
+    """Name of each field, with a checksum byte for each of a few rows; empty if the learner's data is not compared."""
+    order: Count = 0
+    """Checksum of a custom sampler's order. Learners with different checksums do not divide the rows."""
+    is_strict: bool = False
+    """Whether checksums that differ from another learner's are an error at the run's start, or only a warning."""
+    is_first: bool = True
+    """Whether the script has read no other data set before."""
+
+
 class Source(NamedTuple):
-    """[key, names, probes, readers, weight, shuffles, access, width]: a source as one learner has it."""
+    """[key, names, probes, readers, weight, shuffles, access, width, dataset]: a source as one learner has it."""
 
     key: Count
     """The learner's number for the source."""
@@ -88,6 +135,13 @@ class Source(NamedTuple):
     access: FileAccess = FileAccess.SEQUENTIAL
     width: Count = 1
     """Number of files that a reader reads at once."""
+    dataset: DataSet | None = None
+    """None for a source of files."""
+
+    @classmethod
+    def of_dataset(cls, key: int, dataset: DataSet) -> Source:
+        """Return the source whose only block is this data set."""
+        return cls(key, joined_names([ONLY_BLOCK]), dataset=dataset)
 
     @property
     def files(self) -> int:
@@ -96,18 +150,20 @@ class Source(NamedTuple):
 
 
 class LeaseRequest(NamedTuple):
-    """[key, lead_parts, file_samples, epochs, is_trial]: asks for one reader's next lease. The syncer sizes it."""
+    """[key, lead_parts, file_samples, epochs, is_trial, wanted_rows]: asks for one reader's next lease."""
 
     key: Count
     """The learner's number for the source."""
     lead_parts: Count = 0
-    """Parts of files that the reader consumes while a request is on its way, or 0 while unknown."""
+    """Parts that the reader consumes while a request is on its way, or 0 while unknown."""
     file_samples: Count = 0
     """Samples in one file, or 0 while unknown."""
     epochs: Count = 0
     """Passes over the source after which the run ends, or 0 if its length does not depend on the data."""
     is_trial: bool = False
     """Whether to lease only a little, from which the reader measures its files."""
+    wanted_rows: Count = 0
+    """The size of a lease from a data set, while enough of its epoch is left."""
 
 
 class UnreadableFile(NamedTuple):
@@ -166,6 +222,8 @@ class FilesGranted:
     """The learner must not train, because of unreadable files that the run may not skip."""
     skipped_passes: float = 0.0
     """Share of the last epoch that was in skipped files. It counts as read, or the run would repeat other data."""
+    growth: Annotated[tuple[Growth, ...], Meta(max_length=GROWTHS_MAX)] = ()
+    """How the learner's data set has grown. This changes the order of the rest of that epoch."""
 
 
 def names_in(names: bytes) -> list[int]:

@@ -30,7 +30,7 @@ from atoll.common.limits import (
 from atoll.method.inner_lr import LR_FACTOR_MAX
 from atoll.method.translation import BATCH_RATIO_MAX
 from atoll.protocol.config import INTERVAL_MAX, LR_SCALE_MIN, NO_LENGTH, SHARDS_MAX, STEPS_MAX, Length
-from atoll.protocol.file_messages import FilesGranted, FilesRequest
+from atoll.protocol.file_messages import FilesGranted, FilesRequest, Pieces
 from atoll.protocol.initial_weights import UNKNOWN_WEIGHTS, InitialWeights
 from atoll.protocol.plan import NO_PLAN, Plan, Proposal
 from atoll.protocol.problems import Problems
@@ -40,12 +40,6 @@ from atoll.tensors.bits import PLAIN
 from atoll.tensors.layout import CONSTANTS_BYTES_MAX, EXTRA_LENGTH_MAX, TENSORS_MAX, TensorName, TensorSpec
 
 ADDRESS_LENGTH_MAX = 300
-FINGERPRINT_ROWS = 32
-FIELDS_MAX = 16
-FIELD_LENGTH_MAX = 40
-ROWS_MAX = 2**40
-RANGES_MAX = 16
-GROWTHS_MAX = 16
 MILLION = 1_000_000
 DATA_WEIGHT_MIN = 1e-9
 DATA_WEIGHT_MAX = 1e18
@@ -65,12 +59,6 @@ GREETING: Topic = "greeting"
 """Topic of notes that matter only when a learner joins."""
 Note = tuple[Topic, Annotated[str, Meta(max_length=NOTE_LENGTH_MAX)]]
 METRICS_MAX = 32
-FieldHashes = tuple[
-    Annotated[str, Meta(max_length=FIELD_LENGTH_MAX)], Annotated[bytes, Meta(max_length=FINGERPRINT_ROWS)]
-]
-Fingerprint = Annotated[tuple[FieldHashes, ...], Meta(max_length=FIELDS_MAX)]
-FLOATS = "~"
-"""Prefix of float fields in a data fingerprint. Floats may come from random augmentation, so they may differ."""
 Metrics = Annotated[tuple[tuple[MetricName, float], ...], Meta(max_length=METRICS_MAX)]
 GROUPS_MAX = 16
 GROUP_NAME_MAX = 100
@@ -110,31 +98,6 @@ class ContributionId(NamedTuple):
     session: SessionId
     fragment: FragmentIndex
     seq: int
-
-
-class RowRange(NamedTuple):
-    """[start, stop]: positions in the shared data, from `start` to before `stop`. They count over all epochs."""
-
-    start: int
-    stop: int
-
-
-class Growth(NamedTuple):
-    """[epoch, rows, start]: a data set of `rows` rows grew when the run had leased `start` positions of this epoch."""
-
-    epoch: Count
-    rows: Annotated[int, Meta(ge=1, le=ROWS_MAX)]
-    start: Annotated[int, Meta(le=ROWS_MAX)]
-
-
-class RowsRead(NamedTuple):
-    """[leased, repeated]: rows that a session's training loop has received, with and without a lease."""
-
-    leased: Count = 0
-    repeated: Count = 0
-
-
-NO_ROWS = RowsRead()
 
 
 class Progress(NamedTuple):
@@ -234,7 +197,6 @@ class Counters:
     """Tokens whose work an update has overwritten, per fragment. Empty means 0 for every fragment."""
     lost: PerFragment[int] = ()
     """Tokens whose work was lost in other ways, per fragment. Empty means 0 for every fragment."""
-    rows: RowsRead = NO_ROWS
     private: bool = False
     """Whether these steps read private data. Must not change after the first step."""
     data_weight: float = 0.0
@@ -389,29 +351,8 @@ class Leave:
     timings: Timings
     uploading: bool = False
     """The agent still announces and uploads the learner's last work, until it sends another Leave."""
-
-
-@dataclass(frozen=True, slots=True)
-class RowsRequest:
-    """Asks for rows to read."""
-
-    number: int
-    """Number of the request, from 1 in each session. A repeated number gets the same answer."""
-    dataset_rows: Annotated[int, Meta(le=ROWS_MAX)]
-    """Length of the data set. With the fingerprint, it identifies the data set."""
-    wanted: Count
-    least: Count
-    """Smallest number of rows that the learner can use."""
-    fingerprint: Fingerprint = ()
-    """Name of each field, with a checksum byte for each of a few rows; empty if the learner's data is not compared."""
-    strict: bool = False
-    """Whether checksums that differ from another learner's are an error at the run's start, or only a warning."""
-    order: Count = 0
-    """Checksum of a custom sampler's order. Learners with different checksums do not divide the rows."""
-    loader: Count = 0
-    """How often the script has switched to other data. A switch returns the learner's unread rows."""
-    switched_at: Count = 0
-    """Leased rows that the session had read at its newest switch."""
+    read: Pieces = ()
+    """The leased pieces whose newest offsets the syncer has not confirmed."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -422,7 +363,7 @@ class Anchors:
     versions: PerFragment[Version]
 
 
-LearnerMessage = Hello | Report | Heartbeat | Announce | Declare | Leave | RowsRequest | FilesRequest | Anchors
+LearnerMessage = Hello | Report | Heartbeat | Announce | Declare | Leave | FilesRequest | Anchors
 
 
 # The syncer sends these messages to a learner.
@@ -677,18 +618,6 @@ class Replaced:
     reason: str
 
 
-@dataclass(frozen=True, slots=True)
-class RowsGranted:
-    """Answer to RowsRequest. If this learner cannot share the run's data, `fault` gives the reason."""
-
-    number: int
-    ranges: Annotated[tuple[RowRange, ...], Meta(max_length=RANGES_MAX)] = ()
-    fault: str = ""
-    loader: Count = 0
-    growth: Annotated[tuple[Growth, ...], Meta(max_length=GROWTHS_MAX)] = ()
-    """How the data set has grown. This changes the order of the rest of that epoch."""
-
-
 SyncerMessage = (
     Welcome
     | ShardsAt
@@ -707,6 +636,5 @@ SyncerMessage = (
     | Advice
     | Problems
     | Replaced
-    | RowsGranted
     | FilesGranted
 )

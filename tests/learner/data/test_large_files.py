@@ -14,7 +14,6 @@ import atoll
 from atoll.errors import ConfigError
 from atoll.learner.data import file_stream
 from atoll.learner.data.sources import Slice, names_of
-from atoll.learner.machine.shared_rows import NEW_SESSION
 from atoll.protocol.file_messages import PARTS
 from tests.support.corpus import STEP_S, Corpus, repeats, site_of, train
 from tests.support.data_fleet import Fleet, Site
@@ -127,7 +126,7 @@ def test_ranks__agree_on_the_length_of_a_stream(clock) -> None:
 
 def test_a_crash_that_loses_reports_of_offsets__evicts_nobody(clock) -> None:
     train([site := site_of(fleet := Fleet(), [Corpus("web", range(8), 400)])], 10, clock)
-    fleet.bench.core.data.ledger.files.held[fleet.bench.core.roster.by_name(site.name).session].number -= 2
+    fleet.bench.core.data.held[fleet.bench.core.roster.by_name(site.name).session].number -= 2
     assert (repeats(train([site], 200, clock)), fleet.notices) == (0, [])
 
 
@@ -142,9 +141,9 @@ def test_a_restart_of_the_syncer__changes_nothing__and_an_outage_stops_nobody(cl
     samples = train([site], 120, clock)
     site.is_online = False
     train([site], 200, clock)
-    state = fleet.bench.core.data.ledger.state()
+    state = fleet.bench.core.data.state()
     restarted(fleet.bench)
-    assert fleet.bench.core.data.ledger.state() == state
+    assert fleet.bench.core.data.state() == state
     back(fleet.bench, site.name)
     site.is_online = True
     train([site], 300, clock)  # it finishes a pass without a lease, which is no longer than the outage
@@ -165,7 +164,7 @@ def test_a_new_session__drops_the_old_leases_on_all_ranks(clock) -> None:
     before = train([site], 5, clock)
     fleet.bench = Fleet().bench  # as after a rollback to the start
     fleet.bench.join(site.name)
-    site._inbox.append(NEW_SESSION)
+    site.leader.begin_session()
     site.step()
     assert train([site], 5, clock) == before
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from itertools import islice
 from types import SimpleNamespace
 from typing import Any
@@ -15,10 +16,12 @@ from torch.utils.data import DataLoader
 
 import atoll
 from atoll.errors import ConfigError
-from atoll.learner.data.leases import LeasedData
+from atoll.learner.data.leases import Answers, FollowerData, LeasedData
 from atoll.learner.data.permutation import rows_at
-from atoll.learner.machine.shared_rows import REPEAT_NS, SharedRows
-from atoll.protocol.messages import NO_ROWS, RowRange, RowsGranted, RowsRead
+from atoll.learner.machine.lease_requests import REPEAT_NS
+from atoll.learner.machine.shared_rows import SharedRows
+from atoll.protocol.file_messages import ONLY_BLOCK, FilesGranted, Piece
+from tests.support.data_fleet import Fleet, Site
 from tests.support.fixed_leases import ROWS, STEP_NS, Reader
 
 
@@ -52,7 +55,7 @@ def test_read__is_what_the_loop_received__not_what_the_loader_holds_ready(worker
         seen += batch.tolist()
         reader.step()
     assert seen == rows_at(0, 200, ROWS, "r").tolist()
-    assert reader.rows.read == RowsRead(200, 0)
+    assert reader.read == (200, 0)
     assert reader.drawn == 200 + 2 * 10 * workers
     again = next(iter(loader_of(reader, num_workers=workers)))
     assert again.tolist() == rows_at(200, 210, ROWS, "r").tolist(), "a new pass goes on where the loop was"
@@ -66,7 +69,7 @@ def test_read__behind_a_loader_that_looks_one_batch_ahead__as_accelerate_does() 
         received = held
         held = batch
         reader.step()
-    assert reader.rows.read == RowsRead(120, 0)
+    assert reader.read == (120, 0)
     assert received.tolist() == rows_at(110, 120, ROWS, "r").tolist()
 
 
@@ -75,7 +78,7 @@ def test_read__with_several_batches_for_each_step() -> None:
     for number, _ in enumerate(islice(loader_of(reader, num_workers=2), 30)):
         if number % 3 == 2:
             reader.step()
-    assert reader.rows.read == RowsRead(300, 0)
+    assert reader.read == (300, 0)
 
 
 def test_without_a_lease__it_reads_on_far_from_the_others__until_a_new_one_comes() -> None:
@@ -86,11 +89,11 @@ def test_without_a_lease__it_reads_on_far_from_the_others__until_a_new_one_comes
         seen += next(batches).tolist()
         reader.step()
     assert seen[100:] == rows_at(500, 550, ROWS, "r").tolist(), "half an epoch from where the others are"
-    assert reader.rows.read == RowsRead(100, 50)
-    reader.rows.receive(RowsGranted(2, (RowRange(700, 900),)))
+    assert reader.read == (100, 50)
+    reader.lease(range(700, 900))
     assert next(batches).tolist() == rows_at(700, 710, ROWS, "r").tolist()
     reader.step()
-    assert reader.rows.read == RowsRead(110, 50)
+    assert reader.read == (110, 50)
 
 
 def test_ranks__divide_the_rows__and_get_the_same_number_of_batches() -> None:
@@ -102,47 +105,62 @@ def test_ranks__divide_the_rows__and_get_the_same_number_of_batches() -> None:
             batches += batch.tolist()
             reader.step()
         found.append(batches)
-        assert reader.rows.read.leased + reader.rows.read.repeated == 180, "rank 0 reports the rows of all"
+        assert sum(reader.read) == 180, "rank 0 reports the rows of all"
     order = np.stack(found, axis=1).reshape(-1)
     assert order[:125].tolist() == rows_at(0, 125, ROWS, "r").tolist()
 
 
+def granted(number: int, start: int, stop: int) -> FilesGranted:
+    return FilesGranted(number, ((Piece(1, 0, ONLY_BLOCK, start, stop),),))
+
+
 def test_request__comes_before_the_rows_end__and_again_if_nobody_answers() -> None:
-    rows = SharedRows()
-    assert rows.request(0) is None, "this learner shares no data"
-    rows.dataset_rows = ROWS
-    rows.first_rows = 64
-    first = rows.request(0)
-    assert first is not None
-    assert (first.number, first.wanted, first.least) == (1, 64, 1)
-    assert rows.request(REPEAT_NS - 1) is None
-    assert rows.request(REPEAT_NS) == first
-    rows.receive(RowsGranted(1, (RowRange(0, 64),)))
-    rows.receive(RowsGranted(1, (RowRange(0, 64),)))
-    index = rows.begin_pass()
+    reader = Reader()
+    reader.wait_for_rows = lambda: None
+    assert reader.next_request(0) is None, "this learner shares no data"
+    reader.rows.first_rows = 64
+    reader.share(ROWS)
+    first = reader.next_request(0)
+    [want] = first.wants
+    assert (first.number, want.wanted_rows, want.lead_parts) == (1, 64, 1)
+    assert reader.next_request(REPEAT_NS - 1) is None
+    assert reader.next_request(REPEAT_NS) == first
+    reader.receive(granted(1, 0, 64))
+    reader.receive(granted(1, 0, 64))
+    index = reader.rows.begin_pass()
     for step in range(1, 5):
         index += 8
-        assert rows.at(index - 1).stop == 64, "an answer that comes twice counts once"
-        rows.record_step(index, step * STEP_NS)
-    second = rows.request(5 * STEP_NS)
-    assert second is not None
-    assert (second.number, second.least, second.wanted) == (2, 40, 4800), "half a second and a minute of work"
+        assert reader.rows.at(index - 1).stop == 64
+        reader.rows.record_step(index, step * STEP_NS)
+    second = reader.next_request(5 * STEP_NS)
+    [want] = second.wants
+    assert (second.number, want.lead_parts, want.wanted_rows) == (2, 40, 4800), "half a second and a minute of work"
+    assert [piece.offset for piece in second.read] == [32]
+    assert reader.rows.at(64).start >= ROWS // 2, "an answer that comes twice counts once"
 
 
-def test_new_session__has_no_leases__and_what_is_left_counts_as_repeated() -> None:
+def test_new_session__drops_the_old_lease__because_the_run_leases_it_again() -> None:
     reader = Reader(leased=100)
     batches = iter(loader_of(reader))
     for _ in range(3):
         next(batches)
         reader.step()
-    reader.rows.begin_session()
-    assert reader.rows.read == NO_ROWS
-    next(batches)
+    reader.begin_session()
+    asked = reader.next_request(reader.now_ns)
+    assert (asked.number, len(asked.sources), asked.read) == (1, 1, ())
+    reader.receive(granted(1, 700, 800))
+    assert next(batches).tolist() == rows_at(700, 710, ROWS, "r").tolist()
     reader.step()
-    assert reader.rows.read == RowsRead(0, 10)
-    asked = reader.rows.request(reader.now_ns)
-    assert asked is not None
-    assert asked.number == 1
+    assert reader.read == (10, 0)
+
+
+def test_learners_that_are_offline_together__read_different_rows() -> None:
+    found = []
+    for start in range(0, 4000, 1000):
+        reader = Reader()
+        reader.wait_for_rows = partial(reader.lease, range(start, start + 1000))
+        found += islice(atoll_sampler(reader, 10**6), 5000)
+    assert len(set(found)) == len(found)
 
 
 def test_sampler__without_rows__says_so() -> None:
@@ -151,10 +169,10 @@ def test_sampler__without_rows__says_so() -> None:
 
 
 def test_sampler__of_a_data_set_that_others_do_not_have__raises_what_the_syncer_said() -> None:
-    reader = Reader()
-    reader.wait_for_rows = lambda: reader.rows.receive(RowsGranted(1, fault="a has 3 rows, b 4"))  # type: ignore
-    with pytest.raises(ConfigError, match="a has 3 rows, b 4"):
-        next(iter(loader_of(reader)))
+    fleet = Fleet(2)
+    Site(fleet, lambda: DataLoader(range(300), 10)).step()
+    with pytest.raises(ConfigError, match="s1 has 400 rows of data, but learner s0 has 300"):
+        Site(fleet, lambda: DataLoader(range(400), 10)).step()
 
 
 def test_passes_of_one_step__do_not_repeat_the_same_batch() -> None:
@@ -196,19 +214,20 @@ def test_two_data_sets_at_once__are_an_error_that_says_so() -> None:
         next(first)
 
 
-def test_ranks__begin_a_new_session_at_the_same_answer() -> None:
-    answers = [RowsGranted(1, (RowRange(0, 10),)), RowsGranted(2, (RowRange(10, 20),))]
-    client = SimpleNamespace(send=None)
-    leader = LeasedData("r", client)  # type: ignore[arg-type]
+def test_ranks__begin_a_new_session_at_the_same_row() -> None:
+    leader = LeasedData("r", SimpleNamespace(send=lambda _: None))  # type: ignore[arg-type]
     leader.send_first = lambda *_: None
-    follower = SharedRows()
-    for rows in (leader.rows, follower):
-        rows.dataset_rows = ROWS
-    for answer in answers:
-        leader.receive(answer)
+    leader.wait_for_rows = leader.poll
+    follower = FollowerData("r", 1, 2, lambda: (Answers(), ROWS))
+    for leases in (leader, follower):
+        leases.share(ROWS)
+    leader.receive(granted(1, 0, 100))
+    follower.follow(leader.take_answers())
+    leader.drawn = 20
+    follower.drawn = 30
     leader.begin_session()
-    leader.receive(RowsGranted(1, (RowRange(500, 600),)))
-    for answer in leader.take_answers().rows:
-        follower.receive(answer)
-    assert [follower.at(index) for index in (0, 10, 20)] == [leader.rows.at(index) for index in (0, 10, 20)]
-    assert follower.at(20) == RowRange(500, 600)
+    leader.poll()
+    leader.receive(granted(1, 500, 600))
+    follower.follow(leader.take_answers())
+    for leases in (leader, follower):
+        assert [leases.rows.at(index) for index in (0, 20)] == [range(20), range(500, 600)]

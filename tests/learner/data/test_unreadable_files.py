@@ -74,7 +74,7 @@ def train(sites: list[Site], steps: int, clock: SimpleNamespace) -> list[Any]:
     for _ in range(steps):
         clock.s += STEP_S
         for site in sites:
-            if site.leader.files.must_wait:
+            if site.leader.requests.must_wait:
                 site.poll()
             else:
                 samples += (sample for batch in site.step() for sample in batch)
@@ -142,7 +142,7 @@ def test_files_that_may_not_be_skipped__make_the_sites_wait__and_nothing_is_lost
 def test_one_percent_of_a_source__may_be_skipped(damaged: int, waits: bool, clock) -> None:
     site = site_of(Fleet(), [Damaged(dict.fromkeys(range(damaged), 0), files=300)])
     train([site], EPOCH_STEPS + 20, clock)
-    assert site.leader.files.must_wait == waits
+    assert site.leader.requests.must_wait == waits
 
 
 @pytest.mark.parametrize("error", [*map(http_error, (404, 403, 429, 503)), TimeoutError, PermissionError])
@@ -160,7 +160,7 @@ def test_a_few_unreachable_files__stop_nobody__and_stay_a_problem(error, files: 
 def test_a_quarter_of_the_data__is_awaited__unless_it_is_one_missing_file(status: int, waits: bool, clock) -> None:
     site = site_of(Fleet(), [Damaged({1: 0}, http_error(status), files=4)])
     train([site], EPOCH_STEPS + 20, clock)
-    assert site.leader.files.must_wait == waits
+    assert site.leader.requests.must_wait == waits
 
 
 @pytest.mark.parametrize("error", [ValueError, TimeoutError])
@@ -181,7 +181,7 @@ def test_a_mix__waits_for_much_of_one_source__but_not_for_one_file(lost: int, wa
     web = Damaged(dict.fromkeys(range(lost), 10), TimeoutError)
     site = site_of(Fleet(), [web, Corpus("code", range(1000), SIZE)])
     train([site], 3 * EPOCH_STEPS, clock)
-    assert site.leader.files.must_wait == waits
+    assert site.leader.requests.must_wait == waits
 
 
 @pytest.mark.parametrize("error", [http_error(503), FileNotFoundError])

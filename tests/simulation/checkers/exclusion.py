@@ -48,10 +48,10 @@ class Exclusion:
     def check(self) -> None:
         """After each event of the syncer."""
         checkers = self._world.checkers
-        ledger = self._world.syncer.core.data.ledger
+        ledger = self._world.syncer.core.data
         assert not self.names or checkers.settings.now("exclusion"), "exclusion is off"
         for member in checkers.shadow.members.values() if self.ever else ():
             listed = member.session.name in self.names
             assert member.state != ("ready" if listed else "excluded"), f"{member.session} is {member.state}"
-            holds_rows = member.state != "ended" and ledger.has_unread(member.session, 2**62)
+            holds_rows = member.state != "ended" and ledger.pieces_of(member.session)
             assert not (listed and holds_rows), f"{member.session} is excluded, and holds rows"

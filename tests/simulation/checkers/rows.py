@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import itertools
 from collections import Counter
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
-from atoll.storage.tape.data_state import RowSource
+from tests.support.row_positions import leased_until, unread_ranges
 
 if TYPE_CHECKING:
     from tests.simulation.world import World
@@ -23,26 +24,16 @@ class Rows:
     def received(self, positions: Sequence[int]) -> None:
         self.times.update(positions)
 
-    @property
-    def _source(self) -> RowSource:
-        return next(iter(self._world.syncer.core.data.ledger.sources.values()), RowSource(0, 0))
-
-    def _open(self) -> list[range]:
-        """Ranges that are free, or leased and not read."""
-        ledger = self._world.syncer.core.data.ledger
-        leased = [each for share in ledger.held.values() for each in share.unread if not each.withdrawn]
-        return [range(start, stop) for start, stop, *_ in [*self._source.free, *leased]]
-
     def check(self) -> None:
-        """Free, leased and read positions are all there are, and none is two of them."""
+        """No position is both free and leased, or leased twice."""
         if self._world.dataset_rows:
-            ledger = self._world.syncer.core.data.ledger
-            still_open = self._open()
-            assert ledger.read_once + sum(map(len, still_open)) == self._source.next, "a row has two outcomes, or none"
+            for earlier, later in itertools.pairwise(unread_ranges(self._world.syncer.core.data)):
+                assert earlier.stop <= later.start, "a row has two outcomes"
 
     def check_end(self) -> None:
-        """Whoever counts as read was received by a training loop."""
+        """Whatever counts as read was received by a training loop."""
         if self._world.dataset_rows:
-            still_open = {position for each in self._open() for position in each}
-            lost = [each for each in range(self._source.next) if each not in self.times]
-            assert still_open.issuperset(lost), f"rows that nobody has read count as read: {lost[:5]}"
+            ledger = self._world.syncer.core.data
+            unread = set(itertools.chain(*unread_ranges(ledger)))
+            lost = [position for position in range(leased_until(ledger)) if position not in self.times]
+            assert unread.issuperset(lost), f"rows that nobody has read count as read: {lost[:5]}"

@@ -74,7 +74,7 @@ def _plain(message: Any) -> Any:
 
 def counters(steps: int, fragments: int, *, private: bool = False) -> core.Counters:
     zeros = (0,) * fragments
-    return core.Counters(steps, steps * TOKENS, steps * 250.0, zeros, zeros, core.RowsRead(), private, float(private))
+    return core.Counters(steps, steps * TOKENS, steps * 250.0, zeros, zeros, private, float(private))
 
 
 def report(counted: core.Counters) -> core.Report:

@@ -14,7 +14,16 @@ from atoll.protocol import messages as core
 from atoll.protocol.config import Length
 from atoll.protocol.declared_recipe import DeclaredRecipe, RecipeOptions
 from atoll.protocol.eval_faults import EvalFault, FaultKind
-from atoll.protocol.file_messages import FilesGranted, FilesRequest, LeaseRequest, Piece, Source, UnreadableFile
+from atoll.protocol.file_messages import (
+    DataSet,
+    FilesGranted,
+    FilesRequest,
+    Growth,
+    LeaseRequest,
+    Piece,
+    Source,
+    UnreadableFile,
+)
 from atoll.protocol.problems import Problem, Problems
 from atoll.protocol.reasons import Reason, ReasonCode
 from atoll.protocol.recipe import Recipe
@@ -39,7 +48,7 @@ SESSION = core.SessionId("berlin-1", 2**32 + 5)
 V1 = core.Version(1, 8)
 V2 = core.Version(1, 9)
 MERGED = core.Merged(SESSION.generation, 6)
-COUNTERS = core.Counters(40, 81920, 245760.5, (0, 512), (1024, 0), core.RowsRead(320, 8), True, 2.5)
+COUNTERS = core.Counters(40, 81920, 245760.5, (0, 512), (1024, 0), True, 2.5)
 TIMINGS = core.Timings((("parameters", 5_000_000), ("apply", 70_000)), 900_000, 50_000, 120_000_000)
 TENSORS = (
     TensorSpec("embed.weight", (16, 4), "float32", True, ("head.weight",)),
@@ -55,8 +64,7 @@ EXAMPLES: tuple[Any, ...] = (
     core.Heartbeat(41, True, 10**9),
     core.Announce(7, 1, 12, V1, 40, 4, 8192, COUNTERS, 128, True, 4, bytes(4)),
     core.Declare(),
-    core.RowsRequest(3, 10_000, 640, 64, (("ids", b"rows"),)),
-    core.Leave(Reason(ReasonCode.FAILED, "ValueError"), COUNTERS, TIMINGS),
+    core.Leave(Reason(ReasonCode.FAILED, "ValueError"), COUNTERS, TIMINGS, read=(PIECE,)),
     core.Welcome(
         *(SESSION.generation, 1, False, (("run_id", "run-1"), ("steps", 100), ("momentum", 0.9)), 11, 10**8, "running"),
         merged=(MERGED, core.Merged()),
@@ -78,16 +86,15 @@ EXAMPLES: tuple[Any, ...] = (
     core.Finished((V2, V2)),
     core.Advice("learners a and b read the same batches"),
     Problems((Problem("shard 1 is offline", "start it again", is_blocking=True),)),
-    core.RowsGranted(3, (core.RowRange(128, 640), core.RowRange(9000, 10_010)), growth=(core.Growth(0, 9000, 64),)),
     FilesRequest(
         2,
         (LeaseRequest(0, 2**20, 64),),
         (PIECE,),
         (PIECE,),
-        (Source(0, bytes(range(12)), ((5, 77),), 8, 0.25),),
+        (Source(0, bytes(range(12)), ((5, 77),), 8, 0.25), Source.of_dataset(1, DataSet(10_000, (("ids", b"rows"),)))),
         (UnreadableFile(0, 5, "web/13.tar", "ReadError: empty file", is_damaged=True),),
     ),
-    FilesGranted(2, ((PIECE,), ())),
+    FilesGranted(2, ((PIECE,), ()), growth=(Growth(0, 9000, 64),)),
     core.Replaced("a newer session has this name"),
     bulk_messages.OpenTransfer("run-1", SESSION),
     bulk_messages.Request(

@@ -13,12 +13,13 @@ from hypothesis import strategies as st
 from atoll.monitor.analysis.status import status
 from atoll.monitor.analysis.summary import fold, summarise
 from atoll.protocol import codec
-from atoll.protocol.messages import Announce, Declare, Heartbeat, Outcome, Refuse, Report, RowsRequest, Version
+from atoll.protocol.messages import Announce, Declare, Heartbeat, Outcome, Refuse, Report, Version
 from atoll.protocol.validation import WireError
 from atoll.storage.tape.files import decode_line, encode_line
 from atoll.storage.tape.records import RunLine, SlotLine
 from atoll.storage.tape.run_snapshot import RunSnapshot
 from atoll.syncer.machine.events import Commit, Send, StreamClosed, Write
+from tests.support.row_requests import rows_request
 from tests.support.syncer_bench import MS, Bench
 from tests.support.wire import lies
 from tests.support.wire.lies import TOKENS, Lie
@@ -54,7 +55,7 @@ class Learner:
         anchor = core.fragments.version(slot % FRAGMENTS)
         return [
             Announce(self.steps, slot % FRAGMENTS, slot, anchor, self.steps, 1, TOKENS, counted, 20),
-            RowsRequest(self.steps, 1000, 10, 1, (("ids", b"7"),)),
+            rows_request(self.steps, 1000, 10, 1, fingerprint=(("ids", b"7"),)),
             Heartbeat(self.steps, False),
             lies.report(counted),
             lies.leave(counted),

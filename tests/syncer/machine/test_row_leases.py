@@ -2,36 +2,60 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
+from typing import Any
 
 import pytest
 
 from atoll.learner.data.permutation import rows_at
+from atoll.protocol.file_messages import (
+    PIECES_MAX,
+    ROWS_MAX,
+    DataSet,
+    FilesGranted,
+    FilesRequest,
+    Piece,
+    Source,
+    joined_names,
+)
 from atoll.protocol.fingerprint_rows import fingerprint_rows
-from atoll.protocol.messages import Advice, Leave, Refuse, Report, RowRange, RowsGranted, RowsRead, RowsRequest, Timings
+from atoll.protocol.messages import Advice, Leave, Refuse, Timings
 from atoll.protocol.reasons import Reason, ReasonCode
 from atoll.storage.tape.data_ledger import DataLedger
-from atoll.storage.tape.records import DataLine, DataReturnLine, NoticeLine
+from atoll.storage.tape.records import LeaseLine, NoticeLine, ReadLine
 from atoll.syncer.machine.events import Send, StreamClosed, Write
-from atoll.syncer.machine.learners.data import MINIMUM_LEASE_CAP, UNREAD_MAX
+from atoll.syncer.machine.learners.row_offers import MINIMUM_LEASE_CAP
+from tests.support.row_positions import leased_until, ranges_of, read_count
+from tests.support.row_requests import rows_request
 from tests.support.syncer_bench import Bench, S, back, restarted, two
 
 ROWS = 1000
 
 
-def ask(bench: Bench, name: str, number: int, wanted: int = 10**6, least: int = 1, rows: int = ROWS) -> RowsGranted:
-    bench.receive_from(name, RowsRequest(number, rows, wanted, least))
-    granted: RowsGranted = bench.sent_to(name, RowsGranted)[-1]
-    return granted
+def ask(bench: Bench, name: str, number: int, wanted: int = 10**6, rows: int = ROWS, **fields: Any) -> list[range]:
+    """Return the positions in the lease."""
+    bench.receive_from(name, rows_request(number, rows, wanted, **fields))
+    return [positions for lease in answer_to(bench, name).leases for positions in ranges_of(lease, rows)]
 
 
-def read(bench: Bench, name: str, steps: int, leased: int, repeated: int = 0) -> None:
-    bench.receive_from(name, Report(replace(bench.counters(steps), rows=RowsRead(leased, repeated))))
+def answer_to(bench: Bench, name: str) -> FilesGranted:
+    return bench.sent_to(name, FilesGranted)[-1]
 
 
-def leave(bench: Bench, name: str, steps: int, leased: int) -> None:
-    counters = replace(bench.counters(steps), rows=RowsRead(leased, 0))
-    bench.receive_from(name, Leave(Reason(ReasonCode.LEFT), counters, Timings()))
+def oldest_piece(bench: Bench, name: str) -> Piece:
+    return bench.core.data.pieces_of(bench.core.roster.by_name(name).session)[0]
+
+
+def read(bench: Bench, name: str, number: int, offset: int) -> None:
+    bench.receive_from(name, FilesRequest(number, read=(oldest_piece(bench, name)._replace(offset=offset),)))
+
+
+def leave(bench: Bench, name: str, steps: int, offset: int = 0) -> None:
+    read = (oldest_piece(bench, name)._replace(offset=offset),) if offset else ()
+    bench.receive_from(name, Leave(Reason(ReasonCode.LEFT), bench.counters(steps), Timings(), read=read))
+
+
+def returns(bench: Bench) -> int:
+    return sum(bool(line.returned) for line in bench.written(ReadLine))
 
 
 def go_away(bench: Bench, name: str) -> None:
@@ -48,7 +72,7 @@ def wait(bench: Bench, seconds: int) -> None:
 
 def take_all(bench: Bench, name: str, first: int, until: int = ROWS) -> int:
     """Lease to one learner what is left of the epoch; returns the number of its next request."""
-    while max((each.next for each in bench.core.data.ledger.sources.values()), default=0) < until:
+    while leased_until(bench.core.data) < until:
         ask(bench, name, first)
         first += 1
     return first
@@ -56,12 +80,12 @@ def take_all(bench: Bench, name: str, first: int, until: int = ROWS) -> int:
 
 def test_grant__is_a_part_of_what_is_left__on_the_tape_before_it_is_sent__and_the_same_if_asked_again() -> None:
     bench = two()
-    assert ask(bench, "a", 1).ranges == (RowRange(0, 250),), "1/(2 * ready)"
-    assert ask(bench, "b", 1, wanted=100).ranges == (RowRange(250, 350),)
-    assert ask(bench, "b", 1, wanted=100).ranges == (RowRange(250, 350),)
-    assert len(bench.written(DataLine)) == 2
+    assert ask(bench, "a", 1) == [range(250)], "1/(2 * ready)"
+    assert ask(bench, "b", 1, wanted=100) == [range(250, 350)]
+    assert ask(bench, "b", 1, wanted=100) == [range(250, 350)]
+    assert len(bench.written(LeaseLine)) == 2
     written = [index for index, each in enumerate(bench.actions) if isinstance(each, Write)]
-    lines = [index for index in written if isinstance(bench.actions[index].record, DataLine)]
+    lines = [index for index in written if isinstance(bench.actions[index].record, LeaseLine)]
     assert all(bench.actions[index].sync for index in lines)
     assert isinstance(bench.actions[lines[0] + 1], Send)
 
@@ -69,11 +93,19 @@ def test_grant__is_a_part_of_what_is_left__on_the_tape_before_it_is_sent__and_th
 def test_end_of_an_epoch__is_dealt_out_in_small_parts__and_nobody_waits() -> None:
     bench = two()
     number = take_all(bench, "a", 1)
-    sizes = [sum(each.stop - each.start for each in line.ranges) for line in bench.written(DataLine)]
+    sizes = [sum(piece.stop - piece.start for piece in line.leases[0]) for line in bench.written(LeaseLine)]
     assert sizes == sorted(sizes, reverse=True)
     assert sizes[-1] == 1
-    assert ask(bench, "b", 1).ranges == (RowRange(1000, 1250),), "the next epoch"
-    assert ask(bench, "a", number, least=900).ranges == (RowRange(1250, 2150),), "as much as its loader needs"
+    assert ask(bench, "b", 1) == [range(1000, 1250)], "the next epoch"
+    assert ask(bench, "a", number, least=900) == [range(1250, 2000), range(2000, 2150)], "as much as its loader needs"
+
+
+def test_stream_of_unknown_length__has_little_leased_and_unread__wherever_it_ends() -> None:
+    bench = two()
+    for number in range(1, 300):
+        [leased] = ask(bench, "a", number, rows=ROWS_MAX, least=4)
+        assert len(leased) <= max(4, leased.start / 64)
+    assert len(leased) > 50
 
 
 def test_session_that_ends__leaves_its_unread_rows_to_others() -> None:
@@ -81,51 +113,50 @@ def test_session_that_ends__leaves_its_unread_rows_to_others() -> None:
     ask(bench, "a", 1)
     read(bench, "a", 2, 100)
     leave(bench, "a", 4, 120)
-    assert ask(bench, "b", 1, wanted=300).ranges == (RowRange(120, 250), RowRange(250, 420))
-    ledger = bench.core.data.ledger
-    assert (ledger.read_once, ledger.repeated, ledger.sources[1].free) == (120, 0, ())
+    assert ask(bench, "b", 1, wanted=300) == [range(120, 250), range(250, 420)]
+    assert read_count(bench.core.data) == 120
 
 
 def test_learner_that_is_away__keeps_its_rows_until_the_end_of_the_epoch() -> None:
     bench = two()
     ask(bench, "a", 1)
     read(bench, "a", 2, 100)
+    piece = oldest_piece(bench, "a")
     go_away(bench, "a")
     wait(bench, 600)
-    assert not bench.written(DataReturnLine), "the epoch goes on"
+    assert not returns(bench), "the epoch goes on"
     number = take_all(bench, "b", 1, until=ROWS - 1)
-    assert not bench.written(DataReturnLine)
-    assert ask(bench, "b", number, wanted=200).ranges == (RowRange(100, 175),), "half of what is left"
+    assert not returns(bench)
+    assert ask(bench, "b", number, wanted=200) == [range(100, 175)], "half of what is left"
     wait(bench, 100)
-    assert len(bench.written(DataReturnLine)) == 1
+    assert returns(bench) == 1
     back(bench, "a")
-    read(bench, "a", 8, 180)
-    ledger = bench.core.data.ledger
-    assert (ledger.read_once, ledger.repeated) == (100, 80), "it had read 80 of them meanwhile"
+    bench.receive_from("a", FilesRequest(3, read=(piece._replace(offset=180),)))
+    assert read_count(bench.core.data) == 100, "the rows that it has read meanwhile are no longer its own"
 
 
 def test_restart__goes_on_with_the_leases_on_the_tape() -> None:
     bench = two()
     ask(bench, "a", 1)
-    ask(bench, "b", 1)
     read(bench, "a", 2, 100)
-    before = bench.core.data.ledger.state()
+    ask(bench, "b", 1)
+    before = bench.core.data.state()
     restarted(bench)
-    assert bench.core.data.ledger.state() == before
+    assert bench.core.data.state() == before
     back(bench, "a")
-    assert ask(bench, "a", 1).ranges == (RowRange(0, 250),), "the answer may have been lost"
+    assert ask(bench, "a", 1) == [range(250)], "the answer may have been lost"
     bench.pass_ns(100 * S)
-    read(bench, "a", 4, 150)
-    assert bench.core.data.ledger.read_once == 150
+    read(bench, "a", 3, 150)
+    assert read_count(bench.core.data) == 150
 
 
 def test_data_sets_of_different_length__are_refused__and_both_learners_named() -> None:
     bench = two()
     ask(bench, "a", 1)
-    refused = ask(bench, "b", 1, rows=980)
-    assert "learner b has 980 rows of data, but learner a has 1,000" in refused.fault
-    assert refused.ranges == ()
-    assert [line.text for line in bench.written(NoticeLine)] == [refused.fault]
+    assert ask(bench, "b", 1, rows=980) == []
+    fault = answer_to(bench, "b").fault
+    assert "learner b has 980 rows of data, but learner a has 1,000" in fault
+    assert [line.text for line in bench.written(NoticeLine)] == [fault]
 
 
 def test_data_set__with_other_rows__is_refused__unless_only_a_few_differ() -> None:
@@ -133,8 +164,8 @@ def test_data_set__with_other_rows__is_refused__unless_only_a_few_differ() -> No
     fingerprints = {"a": (1, 2, 3, 4), "b": (1, 2, 0, 0), "c": (1, 2, 3, 0), "d": ()}
     for name, fingerprint in fingerprints.items():
         bench.join(name)
-        bench.receive_from(name, RowsRequest(1, ROWS, 5, 1, (("ids", bytes(fingerprint)),), strict=True))
-    faults = {name: bench.sent_to(name, RowsGranted)[-1].fault for name in fingerprints}
+        ask(bench, name, 1, fingerprint=(("ids", bytes(fingerprint)),), is_strict=True)
+    faults = {name: answer_to(bench, name).fault for name in fingerprints}
     assert faults.pop("b").startswith(
         "learner b has other data than learner a in 2 of 4 rows (field 'ids'); give all learners"
     )
@@ -144,28 +175,34 @@ def test_data_set__with_other_rows__is_refused__unless_only_a_few_differ() -> No
 def test_data_set__with_other_rows__is_named_to_the_operator_and_both_sites__if_it_is_not_strict() -> None:
     bench = two()
     for name, fingerprint in {"a": (1, 2, 3, 4), "b": (1, 2, 0, 0)}.items():
-        bench.receive_from(name, RowsRequest(1, ROWS, 5, 1, (("ids", bytes(fingerprint)),)))
+        assert ask(bench, name, 1, fingerprint=(("ids", bytes(fingerprint)),))
     [advice] = bench.sent_to("b", Advice)
     assert bench.sent_to("a", Advice) == [advice]
     assert advice.text.startswith("learner b has other data than learner a in 2 of 4 rows")
     assert advice.text in [line.text for line in bench.written(NoticeLine)]
-    assert bench.sent_to("b", RowsGranted)[-1].ranges
 
 
 def test_data_set__with_fewer_rows_than_learners__goes_round() -> None:
     bench = Bench(learners=4)
     for name in "abcd":
         bench.join(name)
-    ranges = [ask(bench, name, 1, rows=3, least=2).ranges for name in "abcd"]
-    assert ranges == [(RowRange(start, start + 2),) for start in (0, 2, 4, 6)]
+    leases = [ask(bench, name, 1, rows=3, least=2) for name in "abcd"]
+    assert leases == [[range(2)], [range(2, 3), range(3, 4)], [range(4, 6)], [range(6, 8)]]
 
 
-def test_request_that_makes_no_sense__ends_the_session() -> None:
-    for message in (RowsRequest(2, ROWS, 5, 1), RowsRequest(1, 0, 5, 1), RowsRequest(1, ROWS, 5, 0)):
-        bench = two()
-        stream = bench.streams["a"]
-        bench.receive_from("a", message)
-        assert any(isinstance(each, Refuse) for each in bench.sent[stream])
+@pytest.mark.parametrize(
+    "message",
+    [
+        rows_request(0, ROWS),
+        FilesRequest(1, sources=(Source(0, joined_names([0, 1]), dataset=DataSet(ROWS)),)),
+        FilesRequest(1, sources=tuple(Source.of_dataset(key, DataSet(ROWS)) for key in range(2))),
+    ],
+)
+def test_request_that_makes_no_sense__ends_the_session(message: FilesRequest) -> None:
+    bench = two()
+    stream = bench.streams["a"]
+    bench.receive_from("a", message)
+    assert any(isinstance(each, Refuse) for each in bench.sent[stream])
 
 
 def test_short_epochs__do_not_put_off_the_return_of_an_absent_learners_rows() -> None:
@@ -176,35 +213,31 @@ def test_short_epochs__do_not_put_off_the_return_of_an_absent_learners_rows() ->
     for epoch in range(1, 10):
         number = take_all(bench, "b", number, epoch * ROWS)
         wait(bench, 10)
-    assert len(bench.written(DataReturnLine)) == 1
+    assert returns(bench) == 1
 
 
-def test_greedy_learner__gets_a_bounded_number_of_rows__and_is_evicted_if_it_reads_none() -> None:
+def test_greedy_learner__gets_a_bounded_number_of_rows_and_pieces() -> None:
+    assert ask(two(), "a", 1, wanted=2**53, least=2**53, rows=ROWS_MAX) == [range(MINIMUM_LEASE_CAP)]
     bench = two()
-    stream = bench.streams["a"]
-    assert ask(bench, "a", 1, wanted=2**53, least=2**53).ranges == (RowRange(0, MINIMUM_LEASE_CAP),)
-    for number in range(2, UNREAD_MAX + 3):
-        assert not any(isinstance(each, Refuse) for each in bench.sent[stream][-1:])
-        bench.receive_from("a", RowsRequest(number, ROWS, 1, 1))
-    assert any(isinstance(each, Refuse) for each in bench.sent[stream])
+    pieces = sum(len(ask(bench, "a", number, least=2**53, rows=1)) for number in range(1, 131))
+    assert pieces == PIECES_MAX
 
 
 def test_another_data_set__has_a_position_of_its_own() -> None:
     bench = two()
     ask(bench, "a", 1)
-    assert ask(bench, "b", 1, rows=700).fault
+    assert not ask(bench, "b", 1, rows=700)
     leave(bench, "a", 2, 100)
-    assert ask(bench, "b", 1, wanted=50, rows=700).ranges == (RowRange(0, 50),)
-    for number, (rows, expected) in enumerate([(ROWS, RowRange(100, 110)), (700, RowRange(20, 30))], 1):
-        bench.receive_from(
-            "b", RowsRequest(2 * number + 1, rows, 10, 1, loader=number, switched_at=20)
-        )  # one request is lost
-        assert bench.sent_to("b", RowsGranted)[-1].ranges == (expected,)
+    assert ask(bench, "b", 1, wanted=50, rows=700) == [range(50)]
+    rest = oldest_piece(bench, "b")._replace(offset=20)
+    bench.receive_from("b", FilesRequest(2, read=(rest,), returned=(rest,)))
+    assert ask(bench, "b", 3, wanted=10, key=1, is_first=False) == [range(100, 110)]
+    assert ask(bench, "b", 4, wanted=10, rows=700, key=2, is_first=False) == [range(20, 30)]
     ledger = DataLedger()
     for each in bench.actions:
         if isinstance(each, Write):
             ledger.feed(each.record)
-    assert ledger.state() == bench.core.data.ledger.state(), "the tape gives the same state"
+    assert ledger.state() == bench.core.data.state(), "the tape gives the same state"
 
 
 @pytest.mark.parametrize("has_grown", [True, False])
@@ -215,10 +248,8 @@ def test_a_longer_data_set__keeps_the_position__if_it_begins_with_the_old_one(ha
         shift = 0 if has_grown else rows
         fingerprint = (("ids", bytes((row + shift) % 251 for row in fingerprint_rows(rows))),)
         for number in range(1, 2 if name == "a" else 60):
-            bench.receive_from(name, RowsRequest(number, rows, 10**6, 1, fingerprint))
-            granted = bench.sent_to(name, RowsGranted)[-1]
-            for start, stop in granted.ranges:
-                seen += rows_at(start, stop, rows, "r", granted.growth).tolist()
+            for positions in ask(bench, name, number, rows=rows, fingerprint=fingerprint):
+                seen += rows_at(positions.start, positions.stop, rows, "r", answer_to(bench, name).growth).tolist()
         if name == "a":
             del seen[100:]
             leave(bench, "a", 2, 100)
@@ -230,29 +261,29 @@ def test_another_data_set__after_a_restart__is_taken_unless_somebody_still_reads
     ask(bench, "a", 1)
     restarted(bench)
     back(bench, "b")
-    assert ask(bench, "b", 1, wanted=50, rows=700).ranges, "learner a is gone"
+    assert ask(bench, "b", 1, wanted=50, rows=700), "learner a is gone"
     bench = two()
     ask(bench, "a", 1)
     restarted(bench)
     back(bench, "a")
     back(bench, "b")
-    assert "learner a has 1,000" in ask(bench, "b", 1, rows=700).fault
+    ask(bench, "b", 1, rows=700)
+    assert "learner a has 1,000" in answer_to(bench, "b").fault
 
 
 def test_samplers_that_differ__get_rows__and_a_notice_of_what_an_epoch_covers() -> None:
     (bench := two()).join("c")
     for name, order in (("a", 7), ("b", 7), ("c", 8)):
-        bench.receive_from(name, RowsRequest(1, ROWS, 5, 1, order=order))
-    assert bench.sent_to("c", RowsGranted)[-1].ranges
+        assert ask(bench, name, 1, order=order)
     [notice] = bench.written(NoticeLine)
     assert "learner c and learner a order their data differently, so some rows will repeat" in notice.text
 
 
 def test_data_set__with_a_few_more_rows__is_accepted_with_a_notice__and_the_epoch_goes_on() -> None:
     bench = two()
-    [first] = ask(bench, "a", 1).ranges
-    assert ask(bench, "b", 1, rows=ROWS + 3).ranges[0].start == first.stop
-    assert ask(bench, "a", 2).ranges[0].stop < ROWS
+    [first] = ask(bench, "a", 1)
+    assert ask(bench, "b", 1, rows=ROWS + 3)[0].start == first.stop
+    assert ask(bench, "a", 2)[0].stop < ROWS
     [notice] = bench.written(NoticeLine)
     assert "num_proc" in notice.text
 
@@ -261,11 +292,10 @@ def test_other_rows__do_not_lock_out_a_replacement() -> None:
     bench = two()
 
     def is_refused(name: str) -> bool:
-        bench.receive_from(name, RowsRequest(1, ROWS, 5, 1, (("ids", name.encode()),), strict=True))
-        return bool(bench.sent_to(name, RowsGranted)[-1].fault)
+        return not ask(bench, name, 1, fingerprint=(("ids", name.encode()),), is_strict=True)
 
     assert [is_refused("a"), is_refused("b")] == [False, True]
-    leave(bench, "b", 0, 0)
+    leave(bench, "b", 0)
     for steps in range(1, 9):
         bench.report("a", steps)
         bench.pass_ns(S)
@@ -277,6 +307,5 @@ def test_other_rows__do_not_lock_out_a_replacement() -> None:
 def test_other_floats__get_only_a_warning() -> None:
     bench = two()
     for name in "ab":
-        bench.receive_from(name, RowsRequest(1, ROWS, 5, 1, (("~latents", name.encode()),), strict=True))
+        assert ask(bench, name, 1, fingerprint=(("~latents", name.encode()),), is_strict=True)
     assert bench.sent_to("b", Advice)
-    assert bench.sent_to("b", RowsGranted)[-1].ranges

@@ -18,7 +18,7 @@ from safetensors.numpy import save_file
 from atoll.protocol import codec
 from atoll.protocol.bulk_messages import FetchQuery
 from atoll.protocol.channel import credentials_of
-from atoll.protocol.messages import Counters, Hello, Leave, Report, RowsRequest, Timings
+from atoll.protocol.messages import Counters, Hello, Leave, Report, Timings
 from atoll.protocol.reasons import Reason, ReasonCode
 from atoll.protocol.sites import OWNER, name_at, site_token
 from atoll.protocol.versions import PROTOCOL_VERSION
@@ -33,6 +33,7 @@ from atoll.syncer.serving.link_meter import STREAMS_MAX, LinkMeter
 from atoll.syncer.serving.observer_service import OBSERVERS_MAX, Observers
 from atoll.syncer.serving.served_run import ServedRun
 from atoll.tensors.layout import TensorSpec, make_layout
+from tests.support.row_requests import rows_request
 
 LIMIT_S = 20
 BURST_BYTES = 20_000
@@ -40,7 +41,7 @@ LAYOUT = make_layout([TensorSpec("t", (10,), "float32")], 1)
 LEAVE = Leave(Reason(ReasonCode.INTERRUPTED), Counters(), Timings())
 FLOODS = {
     "reports": [Report(Counters(), metrics=tuple((f"{n:064}", 1.0) for n in range(32)))] * 50 + [LEAVE],
-    "rows": [*(RowsRequest(n, 10**6, 1, 1) for n in range(1, 50)), LEAVE],
+    "rows": [*(rows_request(n, 10**6, 1, 1) for n in range(1, 50)), LEAVE],
     "sessions": [LEAVE],
     "faults": [Report(Counters(steps=-1))],
 }

@@ -9,7 +9,8 @@ from dataclasses import dataclass, field
 
 from atoll.learner.data.feed import Feed
 from atoll.learner.data.sources import Slice
-from atoll.learner.machine.shared_files import Assignment, FeedId, FeedState
+from atoll.learner.machine.lease_requests import FeedId
+from atoll.learner.machine.shared_files import Assignment, FeedState
 
 LEAD_STEPS = 4
 """A reader requests a lease this many steps early, because requests and answers travel only at step boundaries."""

@@ -20,7 +20,7 @@ from atoll.learner.data.leases import Leases, newest_leases
 from atoll.learner.data.plain import SoloData, own_positions, place_of_process, single_pass
 from atoll.learner.data.read_errors import public_label, unreadable_source
 from atoll.learner.data.sources import FileSource, SampleChunk, Slice, names_of
-from atoll.learner.machine.shared_files import FeedId
+from atoll.learner.machine.lease_requests import FeedId
 from atoll.protocol.file_messages import (
     FILES_MAX,
     PIECES_MAX,

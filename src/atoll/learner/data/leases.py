@@ -20,12 +20,13 @@ from atoll.errors import ConfigError
 from atoll.learner.data.feed import Feed
 from atoll.learner.data.file_feeds import FileFeeds
 from atoll.learner.data.unreadable_files import UnreadableFiles
+from atoll.learner.machine.lease_requests import LeaseRequests
 from atoll.learner.machine.shared_files import Assignment, SharedFiles
-from atoll.learner.machine.shared_rows import NEW_SESSION, SharedRows
+from atoll.learner.machine.shared_rows import NewSession, RowLease, SharedRows
 from atoll.learner.process.agent_client import AgentClient
 from atoll.protocol.agent_messages import FromLearner, MessageReceived
-from atoll.protocol.file_messages import FilesGranted
-from atoll.protocol.messages import DATA_WEIGHT_MAX, DATA_WEIGHT_MIN, RowsGranted
+from atoll.protocol.file_messages import FilesGranted, FilesRequest
+from atoll.protocol.messages import DATA_WEIGHT_MAX, DATA_WEIGHT_MIN
 
 _log = logging.getLogger("atoll")
 FIRST_ROWS_S = 20.0
@@ -70,10 +71,12 @@ def data_choice_of(shared: object, weight: object) -> DataChoice:
 class Answers(NamedTuple):
     """New leases, as rank 0 sends them to the others."""
 
-    rows: tuple[RowsGranted, ...] = ()
+    new_session: NewSession | None = None
+    """If this is set, it precedes the leases."""
+    rows: tuple[RowLease, ...] = ()
     files: tuple[Assignment, ...] = ()
     fault: str | None = None
-    """Why the learner cannot share its files."""
+    """Why the learner cannot share its data."""
     stream_batches: int = 0
     """Rank 0's estimate of the batches in a pass over the files."""
     must_restart: bool = False
@@ -94,6 +97,8 @@ class Leases:
     ranks = 1
     """Number of ranks that read different batches."""
     has_one_process = True
+    requests: LeaseRequests | None = None
+    """The requests of all ranks; None on all ranks but the first."""
 
     def __init__(self) -> None:
         self.rows = SharedRows()
@@ -188,14 +193,18 @@ class Leases:
         """
         if self.rows.dataset_rows not in (0, dataset_rows):
             self.rows.switch()
-        self.rows.dataset_rows = dataset_rows
+        if self.rows.key is None:
+            self.rows.key = next(self.keys)
+            self.rows.dataset_rows = dataset_rows
         if self.rows.waiting:
             self.wait_for_rows()
-        if self.rows.fault is not None:
-            raise ConfigError(self.rows.fault)
 
     def wait_for_rows(self) -> None:
-        """Return when the first rows are leased, or after some seconds without an answer."""
+        """Return when the first rows are leased, or after some seconds without an answer.
+
+        Raises:
+            ConfigError: The syncer refuses the data set, or its length differs between ranks.
+        """
 
     def wait_for_files(self, keys: Sequence[int], checksum: int) -> None:
         """Return when these sources have their first leases, or after some seconds without an answer.
@@ -238,21 +247,40 @@ class Leases:
         self.private = not self.choice.shared or (self.has_private_loader and not self.is_divided)
         self.weight = self.choice.weight
 
-    def receive(self, answer: RowsGranted | FilesGranted) -> None:
+    def start_requests(self) -> None:
+        """Let this rank request the leases of a new session."""
+        self.requests = LeaseRequests()
+        self.rows.requests = self.requests
+        self.files = SharedFiles(self.requests)
+
+    def next_request(self, now_ns: int) -> FilesRequest | None:
+        """Return the request that is due, if there is one."""
+        if self.requests is None:
+            return None
+        self.rows.ask_if_low()
+        return self.requests.request(now_ns)
+
+    def receive(self, answer: FilesGranted) -> None:
         """Process an answer from the syncer."""
-        if isinstance(answer, RowsGranted):
-            self.rows.receive(answer)
-            if answer == NEW_SESSION:
-                self.restarts += 1
-        elif self.files is not None:
-            self.files.receive(answer)
+        if self.requests is None or self.files is None:
+            return
+        for grant in self.requests.receive(answer):
+            if grant.feed.key == self.rows.key:
+                self._add_rows(RowLease(grant.feed.key, grant.pieces, answer.growth))
+            else:
+                self.files.unassigned.append(grant)
+
+    def _add_rows(self, lease: RowLease) -> None:
+        self.rows.receive(lease)
 
     def begin_session(self) -> None:
-        """Continue in a new session.
+        """Continue in a new session, without the leases of the old one."""
+        self.start_requests()
+        self._drop_leases(NewSession(self.drawn))
 
-        The switch is passed on like a lease, so that all ranks make it at the same point.
-        """
-        self.receive(NEW_SESSION)
+    def _drop_leases(self, session: NewSession) -> None:
+        self.rows.begin_session(session.stop_index)
+        self.restarts += 1
 
 
 class FollowerData(Leases):
@@ -279,8 +307,10 @@ class FollowerData(Leases):
 
     def follow(self, answers: Answers) -> None:
         """Process the leases that rank 0 has sent."""
-        for answer in answers.rows:
-            self.receive(answer)
+        if answers.new_session is not None:
+            self._drop_leases(answers.new_session)
+        for lease in answers.rows:
+            self._add_rows(lease)
         self.feeds.install(answers.files)
         self.stream_batches = answers.stream_batches
         if answers.must_restart:
@@ -288,6 +318,8 @@ class FollowerData(Leases):
 
     def wait_for_rows(self) -> None:
         answers, rows = self._receive_first()
+        if answers.fault is not None:
+            raise ConfigError(answers.fault)
         if rows != self.rows.dataset_rows:
             own = self.rows.dataset_rows
             raise ConfigError(f"rank {self.rank} has {own:,} rows of data, but rank 0 has {rows:,}; {SAME_ON_RANKS}")
@@ -311,11 +343,12 @@ class LeasedData(Leases):
     """The leases of a learner with one process, or of rank 0."""
 
     files: SharedFiles
+    requests: LeaseRequests
 
     def __init__(self, order_id: str, client: AgentClient) -> None:
         super().__init__()
         self.order_id = order_id
-        self.files = SharedFiles()
+        self.start_requests()
         self.send_first: Callable[[Answers, int], None] | None = None
         """Sends the first leases of new data to the other ranks, with its length or checksum; None without ranks."""
         self._answers = NO_ANSWERS
@@ -362,18 +395,21 @@ class LeasedData(Leases):
     def poll(self) -> None:
         """Try unreadable files again, and send the requests that are due."""
         self.unreadable.poll(time.monotonic())
-        self.files.unreadable = self.unreadable.listed
-        for shared in (self.rows, self.files):
-            request = shared.request(time.monotonic_ns())
-            if request is not None:
-                self._client.send(FromLearner(request))
+        self.requests.unreadable = self.unreadable.listed
+        request = self.next_request(time.monotonic_ns())
+        if request is not None:
+            self._client.send(FromLearner(request))
 
-    def receive(self, answer: RowsGranted | FilesGranted) -> None:
-        super().receive(answer)
-        if answer == NEW_SESSION:
-            self.files = SharedFiles()
-        if self.send_first is not None and isinstance(answer, RowsGranted):
-            self._answers = self._answers._replace(rows=(*self._answers.rows, answer))
+    def _add_rows(self, lease: RowLease) -> None:
+        super()._add_rows(lease)
+        if self.send_first is not None:
+            self._answers = self._answers._replace(rows=(*self._answers.rows, lease))
+
+    def _drop_leases(self, session: NewSession) -> None:
+        """Also pass the switch on like a lease, so that all ranks make it at the same point."""
+        super()._drop_leases(session)
+        if self.send_first is not None:
+            self._answers = self._answers._replace(new_session=session, rows=())
 
     def take_answers(self) -> Answers:
         """Return the answers that the other ranks have not received."""
@@ -383,17 +419,20 @@ class LeasedData(Leases):
 
     def wait_for_rows(self) -> None:
         """Return when the first rows are leased. Other messages are handled at the next step."""
-        self._wait_while(lambda: self.rows.waiting, FIRST_ROWS_S)
-        if self.send_first is not None:
-            self.send_first(self.take_answers(), self.rows.dataset_rows)
+        self._wait_while(lambda: self.rows.waiting and self.requests.fault is None, FIRST_ROWS_S)
+        self._share_first_leases(self.rows.dataset_rows)
 
     def wait_for_files(self, keys: Sequence[int], checksum: int) -> None:
-        self._wait_while(lambda: self.files.is_waiting(keys[0]), FIRST_ROWS_S)
+        self._wait_while(lambda: self.requests.is_asking(keys[0]), FIRST_ROWS_S)
         self._serve_feeds(keys)
+        self._share_first_leases(checksum)
+
+    def _share_first_leases(self, identity: int) -> None:
+        """Send the first leases of new data to the other ranks. Raises ConfigError if the syncer has refused it."""
         if self.send_first is not None:
-            self.send_first(self.take_answers()._replace(fault=self.files.fault), checksum)
-        if self.files.fault is not None:
-            raise ConfigError(self.files.fault)
+            self.send_first(self.take_answers()._replace(fault=self.requests.fault), identity)
+        if self.requests.fault is not None:
+            raise ConfigError(self.requests.fault)
 
     def agree(self, verdict: bool) -> bool:
         if self.send_first is not None:
@@ -416,7 +455,7 @@ class LeasedData(Leases):
             while condition() and time.monotonic() < give_up_s:
                 self.poll()
                 for item in self._client.wait(WAKE_S):
-                    if isinstance(item, MessageReceived) and isinstance(item.message, RowsGranted | FilesGranted):
+                    if isinstance(item, MessageReceived) and isinstance(item.message, FilesGranted):
                         self.receive(item.message)
                     else:
                         others.append(item)

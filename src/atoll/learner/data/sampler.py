@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Iterator, Sized
+from typing import Any
 
 from atoll.errors import ConfigError
 from atoll.learner.data.leases import Leases, newest_leases
@@ -102,17 +103,17 @@ def leased_positions(
     switches_at_start = rows.loader
     while True:
         index = max(index, rows.received)  # Another pass over the same data may be ahead of this one.
-        start, stop = rows.at(index)
-        stop = min(stop, start + CHUNK_ROWS)
+        sessions = rows.sessions
+        positions: Any = rows.at(index)[:CHUNK_ROWS]
         if shuffle:
-            positions = rows_at(start, stop, dataset_rows, leases.order_id, rows.growth).tolist()
-        else:
-            positions = range(start, stop)
+            positions = rows_at(positions.start, positions.stop, dataset_rows, leases.order_id, rows.growth).tolist()
         for position in positions:
             yield index, position
             index += 1
             if rows.loader != switches_at_start:
                 raise ConfigError(ONE_AT_A_TIME)
+            if rows.sessions != sessions:
+                break
 
 
 def _accelerated_processes() -> int:

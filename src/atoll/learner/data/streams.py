@@ -15,7 +15,7 @@ from typing import Any
 from atoll.errors import ConfigError
 from atoll.learner.data.leases import Leases
 from atoll.learner.data.sampler import leased_positions
-from atoll.protocol.messages import ROWS_MAX
+from atoll.protocol.file_messages import ROWS_MAX
 
 _log = logging.getLogger("atoll")
 FIRST_BATCHES = 16

@@ -76,7 +76,6 @@ from atoll.protocol.messages import (
     Refuse,
     Replaced,
     Report,
-    RowsGranted,
     SeedProgress,
     SeedRequest,
     ShardsAt,
@@ -393,7 +392,7 @@ class LearnerMachine:
                 self._offline.pause()
             case Advice() | Problems() | SeedProgress():
                 pass  # The driver logs these.
-            case ShardsAt() | AnchorQuery() | Admitted() | RowsGranted() | FilesGranted():
+            case ShardsAt() | AnchorQuery() | Admitted() | FilesGranted():
                 pass  # The agent and the data's leases handle these.
             case _:
                 assert_never(message)

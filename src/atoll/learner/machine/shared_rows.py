@@ -13,31 +13,40 @@ from collections import deque
 from typing import NamedTuple
 
 from atoll.common.state_machine import Average
+from atoll.learner.machine.lease_requests import FeedId, LeaseRequests
 from atoll.protocol.config import SECOND_NS
-from atoll.protocol.messages import Fingerprint, Growth, RowRange, RowsGranted, RowsRead, RowsRequest
+from atoll.protocol.file_messages import DataSet, Fingerprint, Growth, LeaseRequest, Piece, Source
 
 LEASE_NS = 60 * SECOND_NS
 """Target training time per lease, if the epoch has enough rows left."""
 LEASE_MIN_NS = SECOND_NS // 2
 """Minimum training time per lease."""
-REPEAT_NS = 5 * SECOND_NS
-"""Time after which a request without an answer is sent again."""
 AVERAGE_RATE = 0.1
-NEW_SESSION = RowsGranted(0)
-"""Marker between the answers of two sessions, so that all ranks switch sessions at the same point."""
+GOLDEN = (5**0.5 - 1) / 2
+"""Multiples of this number, modulo 1, spread evenly."""
+
+
+class RowLease(NamedTuple):
+    """A lease of rows, as all ranks receive it."""
+
+    key: int
+    """The learner's number for the data set."""
+    pieces: tuple[Piece, ...]
+    growth: tuple[Growth, ...] = ()
+
+
+class NewSession(NamedTuple):
+    """Ends the leases of a session at this index of the stream, so that all ranks switch at the same row."""
+
+    stop_index: int
 
 
 class _StreamSegment(NamedTuple):
     """Consecutive positions in the stream."""
 
-    start: int
-    stop: int
-    is_leased: bool
-    """If False, another learner may read these rows too."""
-
-    @property
-    def rows(self) -> int:
-        return self.stop - self.start
+    positions: range
+    piece: Piece | None = None
+    """Their piece of a lease. Without one, another learner may read these rows too."""
 
 
 class _LoaderPace:
@@ -78,7 +87,11 @@ class _LoaderPace:
 class SharedRows:
     """The stream of one learner, over all its sessions."""
 
-    def __init__(self) -> None:
+    def __init__(self, requests: LeaseRequests | None = None) -> None:
+        self.requests = requests
+        """The requests of the current session; None on all ranks but the first."""
+        self.key: int | None = None
+        """The learner's number for the data set."""
         self.dataset_rows = 0
         """Length of the data set; 0 if this learner does not share data."""
         self.fingerprint: Fingerprint | None = None
@@ -97,27 +110,22 @@ class SharedRows:
         """Minimum number of rows in the first lease: enough to fill the loader and to train until the next lease."""
         self.received = 0
         """Number of rows that the training loop has received, which is also the index of the next one."""
-        self.read = RowsRead()
-        """Rows that the loop has received in this session."""
-        self.fault: str | None = None
-        """Why the syncer does not share the data with this learner."""
+        self.sessions = 0
+        """How often a new session has replaced the undrawn part of the stream."""
         self._pace = _LoaderPace()
         self._segments: deque[_StreamSegment] = deque()
         """The stream from index `received` on."""
         self._stop = 0
         """Index after the last row of the stream."""
-        self._newest_lease: tuple[RowRange, ...] = ()
-        self._newest_range: RowRange | None = None
-        self._unleased_offset: int | None = None
-        """Position within the epoch at which reading without a lease continues."""
-        self._leased_rows_at_switch = 0
-        self._answered_number = 0
-        self._open_request: tuple[RowsRequest, int] | None = None
-        """The unanswered request, and when it was last sent."""
+        self._newest_lease_rows = 0
+        self._newest_position: int | None = None
+        """The start of the newest leased piece."""
+        self._unleased_position: int | None = None
+        """Position at which reading without a lease continues."""
 
     # ------------------------------------------------------------ the sampler
 
-    def at(self, index: int) -> RowRange:
+    def at(self, index: int) -> range:
         """Return the positions from `index` on, as far as they are consecutive.
 
         If the leases have run out, the stream continues without one, so that training never waits.
@@ -126,32 +134,33 @@ class SharedRows:
             self._extend_without_lease()
         offset = index - self.received
         for segment in self._segments:
-            if offset < segment.rows:
-                return RowRange(segment.start + offset, segment.stop)
-            offset -= segment.rows
+            if offset < len(segment.positions):
+                return segment.positions[offset:]
+            offset -= len(segment.positions)
         raise AssertionError(f"row {index} was received before")
 
     def _extend_without_lease(self) -> None:
-        """Append unleased rows to the stream.
-
-        They start half an epoch after the last lease, because other learners are reading the rows right after it.
-        """
-        last_position = 0 if self._newest_range is None else self._newest_range.start
-        epoch, offset = divmod(last_position, self.dataset_rows)
-        if self._unleased_offset is None:
-            self._unleased_offset = (offset + self.dataset_rows // 2) % self.dataset_rows
+        """Append unleased rows to the stream."""
+        if self._unleased_position is None:
+            self._unleased_position = self._distant_position()
         # Append as many rows as the loader has prefetched, so that a long queue fills in a few calls.
         prefetched_rows = self._stop - self.received
         count = max(self._pace.rows_per_step, prefetched_rows)
-        start = self._unleased_offset
-        stop = min(start + count, self.dataset_rows)
-        epoch_start = epoch * self.dataset_rows
-        self._append(_StreamSegment(epoch_start + start, epoch_start + stop, is_leased=False))
-        self._unleased_offset = stop % self.dataset_rows
+        self._append(_StreamSegment(range(self._unleased_position, self._unleased_position + count)))
+        self._unleased_position += count
+
+    def _distant_position(self) -> int:
+        """Return a position in the later half of the rest of the epoch, which the run reaches last.
+
+        It is derived from the newest lease, so that learners that are offline together choose different ones.
+        """
+        newest = self._newest_position or 0
+        rest = self.dataset_rows - newest % self.dataset_rows
+        return newest + int(rest * (1 + newest * GOLDEN % 1) / 2)
 
     def _append(self, segment: _StreamSegment) -> None:
         self._segments.append(segment)
-        self._stop += segment.rows
+        self._stop += len(segment.positions)
 
     def begin_pass(self, prefetched: int | None = None) -> int:
         """Return the index at which a new pass over the loader begins. The loader has dropped its prefetched rows.
@@ -176,56 +185,47 @@ class SharedRows:
             self._count_as_read(drawn - self._pace.prefetched)
 
     def _count_as_read(self, stop_index: int) -> None:
-        """Remove the rows before `stop_index` from the stream, and add them to `read`."""
-        leased, repeated = self.read
-        while self.received < stop_index:
-            segment = self._segments.popleft()
-            count = min(stop_index - self.received, segment.rows)
-            if count < segment.rows:
-                self._segments.appendleft(segment._replace(start=segment.start + count))
-            if segment.is_leased:
-                leased += count
-            else:
-                repeated += count
+        """Remove the rows before `stop_index` from the stream, and record them for the next request."""
+        while self.received < min(stop_index, self._stop):
+            positions, piece = self._segments.popleft()
+            count = min(stop_index - self.received, len(positions))
+            unread = positions[count:]
+            if unread:
+                self._segments.appendleft(_StreamSegment(unread, piece))
             self.received += count
-        self.read = RowsRead(leased, repeated)
+            if self.requests is not None:
+                self.requests.count_samples(count, count if piece is None else 0)
+            if self.requests is not None and piece is not None:
+                self.requests.add_offset(piece, piece.stop - len(unread))
 
     # ------------------------------------------------------------ leases
 
-    def request(self, now_ns: int) -> RowsRequest | None:
-        """Return a new request if the rows run low, or the unanswered one if it is due to be repeated."""
-        if not self.dataset_rows or self.fault is not None:
-            return None
-        if self._open_request is None:
-            request = self._new_request()
-            if request is None:
-                return None
-        else:
-            request, sent_ns = self._open_request
-            if now_ns < sent_ns + REPEAT_NS:
-                return None
-        self._open_request = (request, now_ns)
-        return request
-
-    def _new_request(self) -> RowsRequest | None:
-        """Return a request once half of the newest lease is drawn, or less than a minimal lease is left."""
+    def ask_if_low(self) -> None:
+        """Ask for a lease once half of the newest one is drawn, or less than a minimal lease is left."""
+        requests = self.requests
+        if requests is None or self.key is None or requests.is_asking(self.key):
+            return
+        if self.key not in requests.sources:
+            dataset = DataSet(self.dataset_rows, self.fingerprint or (), self.order, self.strict, not self.loader)
+            requests.open(Source.of_dataset(self.key, dataset))
         wanted_rows, min_rows = self._lease_size()
-        leased_rows = sum(segment.rows for segment in self._segments if segment.is_leased)
-        undrawn_rows = leased_rows - (self._pace.drawn - self.received)
-        newest_lease_rows = sum(stop - start for start, stop in self._newest_lease)
-        if self._newest_range is not None and undrawn_rows >= max(newest_lease_rows // 2, min_rows):
-            return None
-        return RowsRequest(
-            number=self._answered_number + 1,
-            dataset_rows=self.dataset_rows,
-            wanted=wanted_rows,
-            least=min_rows,
-            fingerprint=self.fingerprint or (),
-            strict=self.strict,
-            order=self.order,
-            loader=self.loader,
-            switched_at=self._leased_rows_at_switch,
-        )
+        if self.waiting or self._undrawn_rows() < max(self._newest_lease_rows // 2, min_rows):
+            requests.ask(FeedId(self.key), LeaseRequest(self.key, lead_parts=min_rows, wanted_rows=wanted_rows))
+
+    @property
+    def is_lease_late(self) -> bool:
+        """Whether the next step would draw rows without a lease."""
+        return self.key is not None and self._undrawn_rows() < self._pace.rows_per_step
+
+    def _undrawn_rows(self) -> int:
+        """Return the number of leased rows that the sampler has not drawn yet."""
+        undrawn = 0
+        stop_index = self.received
+        for positions, piece in self._segments:
+            stop_index += len(positions)
+            if piece is not None:
+                undrawn += min(len(positions), max(0, stop_index - self._pace.drawn))
+        return undrawn
 
     def _lease_size(self) -> tuple[int, int]:
         """Return the wanted and the smallest number of rows for a lease."""
@@ -237,39 +237,43 @@ class SharedRows:
         min_rows = max(rows_until_answer, self.first_rows_min // 2, int(LEASE_MIN_NS / row_ns))
         return max(min_rows, int(LEASE_NS / row_ns)), min_rows
 
-    def receive(self, answer: RowsGranted) -> None:
+    def receive(self, lease: RowLease) -> None:
         """Append the rows that the syncer has leased to the stream."""
-        if answer == NEW_SESSION:
-            self.begin_session()
-        if answer.number <= self._answered_number or answer.loader != self.loader:
+        if lease.key != self.key:  # This rank has no loader.
             return
-        self._answered_number = answer.number
-        self._open_request = None
-        self.fault = answer.fault or None
-        self.growth = answer.growth
-        self._newest_lease = answer.ranges
-        for leased in answer.ranges:
-            self._append(_StreamSegment(leased.start, leased.stop, is_leased=True))
-            self._newest_range = leased
-            self._unleased_offset = None
+        self.growth = lease.growth
+        self._newest_lease_rows = sum(len(piece.unread_rows) for piece in lease.pieces)
+        for piece in lease.pieces:
+            first = piece.epoch * self.dataset_rows
+            positions = range(first + piece.unread_rows.start, first + piece.stop)
+            self._append(_StreamSegment(positions, piece))
+            self._newest_position = positions.start
+            self._unleased_position = None
 
     @property
     def waiting(self) -> bool:
         """Whether the first batch must wait, because no rows were ever leased."""
-        return self.dataset_rows > 0 and self._newest_range is None and self.fault is None
+        return self.key is not None and self._newest_position is None
 
-    def begin_session(self) -> None:
-        """Continue in a new session. The old leases may go to others, so their rows count as repeated."""
-        self._segments = deque(segment._replace(is_leased=False) for segment in self._segments)
-        self._answered_number = 0
-        self._open_request = None
-        self.read = RowsRead()
-        self._leased_rows_at_switch = 0
+    def begin_session(self, stop_index: int) -> None:
+        """Drop the old leases from this index on, because the run will lease them again."""
+        drawn = self._segments
+        missing = max(0, stop_index - self.received)
+        self._segments = deque()
+        self._stop = self.received
+        for positions, _ in drawn:
+            kept = positions[:missing]
+            self._append(_StreamSegment(kept))
+            missing -= len(kept)
+        self.sessions += 1
 
     def switch(self) -> None:
         """Leave the data set for another one, on all ranks at the same step. Its unread rows go to other learners."""
+        if self.requests is not None and self.key in self.requests.sources:
+            self.requests.give_back(piece for _, piece in self._segments if piece is not None)
+            self.requests.close(self.key)
         self.loader += 1
-        self._leased_rows_at_switch = self.read.leased
+        self.key = None
         self.dataset_rows = 0
         self.fingerprint = None
         self.order = 0
@@ -277,10 +281,5 @@ class SharedRows:
         self._segments = deque()
         self._stop = self.received
         self._pace.drawn = self.received
-        self._newest_range = None
-        self._unleased_offset = None
-        # The answer to an open request will be ignored, but the next request must still get a new number.
-        if self._open_request is not None:
-            abandoned, _ = self._open_request
-            self._answered_number = abandoned.number
-            self._open_request = None
+        self._newest_position = None
+        self._unleased_position = None

@@ -30,11 +30,10 @@ from atoll.storage.tape.records import (
     SITE_CHANGES,
     CheckpointLine,
     ClosedLine,
-    DataLine,
-    FilesLine,
     FleetLine,
     GrantLine,
     HeadLine,
+    LeaseLine,
     MemberLine,
     NoticeLine,
     OutcomeLine,
@@ -304,12 +303,9 @@ class RunView:
         if line.session in self.sessions:
             self.sessions[line.session].is_end_confirmed = True
 
-    def _on_rows(self, line: DataLine) -> None:
-        self._session(line.session).add_source(f"rows {line.source}")
-
-    def _on_files(self, line: FilesLine) -> None:
+    def _on_lease(self, line: LeaseLine) -> None:
         for source in {piece.source for lease in line.leases for piece in lease}:
-            self._session(line.session).add_source(f"files {source}")
+            self._session(line.session).add_source(source)
 
     def _on_report(self, line: ReportLine) -> None:
         session = self._session(line.session)
@@ -418,8 +414,7 @@ HANDLERS: dict[type, Callable[[RunView, Any], None]] = {
     MemberLine: RunView._on_member,
     RefusalLine: lambda view, line: view.alerts.on_refusal(line),
     PlannedEndLine: RunView._on_planned_end,
-    DataLine: RunView._on_rows,
-    FilesLine: RunView._on_files,
+    LeaseLine: RunView._on_lease,
     ReportLine: RunView._on_report,
     SessionEndLine: RunView._on_session_end,
     SimilarityLine: RunView._on_similarity,

@@ -122,10 +122,10 @@ class SessionView:
     end: SessionEndLine | None = None
     is_end_confirmed: bool = False
     """Whether its end was intended, although the reason alone does not show that."""
-    sources: set[str] = field(default_factory=set)
+    sources: set[int] = field(default_factory=set)
     """The sources of shared data from which it has had a lease."""
 
-    def add_source(self, source: str) -> None:
+    def add_source(self, source: int) -> None:
         if len(self.sources) < SOURCES_MAX:
             self.sources.add(source)
 

@@ -17,6 +17,7 @@ from atoll.protocol.plan import Plan
 from atoll.protocol.reasons import Reason, ReasonCode
 from atoll.protocol.stages import Position, describe_differences, describe_position
 from atoll.storage.tape.committed import Committed
+from atoll.storage.tape.data_state import CatalogEntry
 from atoll.storage.tape.records import (
     NO_LAST_SLOT,
     Checkpoint,
@@ -160,10 +161,15 @@ class Reopening:
             progress=self._present_progress() if stage is None else stage.progress,
             epochs=target.epochs,
             ended_tokens=target.tokens,
-            data=target.data._replace(catalog=state.data.catalog),
+            data=target.data._replace(catalog=self._catalog()),
             rollbacks=state.rollbacks + 1 if is_rollback else state.rollbacks,
             stage=stage,
         )
+
+    def _catalog(self) -> tuple[CatalogEntry, ...]:
+        """Return the run's sources. A checkpoint of Atoll 0.10 has its own entries for data sets."""
+        entries = (*self._state.data.catalog, *self._target.data.catalog)
+        return tuple({entry.number: entry for entry in entries}.values())
 
     def _republished(self, saved: FragmentVersion, newest: FragmentVersion) -> FragmentVersion:
         """Return saved values as the version that follows `newest`."""

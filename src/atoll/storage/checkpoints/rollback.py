@@ -92,7 +92,7 @@ class IdleRun:
         The checkpoint itself must change, or a return to it after a crash would read the skipped data again.
         """
         state = self._past.snapshot.run_state()
-        target = replace(target, data=DataLedger(state.data).release())
+        target = replace(target, data=DataLedger(state.data).released())
         if not state.plan.length.epochs:
             return target
         plan = replace(target.plan, length=state.plan.length, has_owners_length=state.plan.has_owners_length)
@@ -120,6 +120,9 @@ class IdleRun:
             if not ancestors:
                 raise RunError(f"the run in {self._dir.path} has no model yet; start a new run with the new recipe")
             target = self._prepare_for_training(ancestors[-1])
+            if not self._past.snapshot.committed.merges_since(ancestors[-1]):
+                # The sites may have reported their last offsets after the checkpoint began.
+                target = replace(target, data=DataLedger(self._past.snapshot.run_state().data).released())
             lines = self._reopening(target, term).change_plan(plan)
             self._write(term, lines)
         assert isinstance(lines[-1], ReopenedLine)

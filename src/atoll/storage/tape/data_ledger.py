@@ -1,223 +1,201 @@
-"""Records which learner reads which rows of each data set, from the lines of the tape.
+"""Records which learner reads which data, and how far, from the lines of the tape (R16).
 
-Positions count over all epochs: `p` belongs to epoch `p // rows`. learner/data/permutation.py maps it to a row.
+    untaken block -> leased piece -> read          or: leased piece -> free piece, with its offset
 
-    free -> leased -> read                     or: leased -> free, when a session ends or is offline for too long
-
-Every change is a line on the tape, so a restarted syncer continues with the same leases.
+The position in a source is one bit per block, which says whether any of it was leased in this epoch, and the list of
+free pieces. Unlike a counter, that stays valid when files are added or removed. Every change is a line on the tape, so
+a restarted syncer continues with the same leases.
 """
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 
-from atoll.protocol.messages import NO_ROWS, RANGES_MAX, RowRange, RowsRead, SessionId
-from atoll.storage.tape.data_state import NO_DATA, DataState, HeldRows, LeasedRows, RowSource
-from atoll.storage.tape.file_ledger import FileLedger
-from atoll.storage.tape.records import DataLine, DataReadLine, DataReturnLine, Record, RowSourceLine, SessionEndLine
+from atoll.protocol.file_messages import PARTS, READ, Piece, PieceKey, names_in
+from atoll.protocol.messages import SessionId
+from atoll.storage.tape.data_state import NO_DATA, CatalogEntry, DataState, StoredLeases, StoredPosition
+from atoll.storage.tape.records import LeaseLine, ReadLine, Record, SessionEndLine, SourceLine
+
+PROBES_KEPT = 16
+"""Probes kept per source. A probe is the checksum of a file's first sample, and helps to recognize the source."""
+
+
+@dataclass(slots=True)
+class Position:
+    """The run's position in one source. `StoredPosition` is its stored form."""
+
+    epoch: int = 0
+    taken: int = 0
+    """A mask with one bit per block, which is set once any part of the block was leased in this epoch."""
+    free: dict[PieceKey, Piece] = field(default_factory=dict)
+
+    @classmethod
+    def of(cls, stored: StoredPosition) -> Position:
+        return cls(stored.epoch, int.from_bytes(stored.taken), _by_key(stored.free))
+
+    def take(self, piece: Piece, block_index: int, block_parts: int = PARTS) -> None:
+        """Mark a piece as leased.
+
+        The piece is the start of a free piece, or of a block that was not yet leased in this epoch. The remainder
+        stays free for other readers.
+        """
+        if piece.epoch > self.epoch:
+            self.begin_epoch(piece.epoch)
+        available = self.free.pop(piece.key, None)
+        if available is None:
+            available = piece._replace(stop=block_parts)
+            self.taken |= 1 << block_index
+        if piece.stop < available.stop:
+            self.add_free(available._replace(start=piece.stop))
+
+    def add_free(self, piece: Piece) -> None:
+        self.free[piece.key] = piece
+
+    def begin_epoch(self, epoch: int) -> None:
+        self.epoch = epoch
+        self.taken = 0
+        # Drop pieces that nobody has leased for a whole epoch, because their files must have been removed.
+        self.free = {key: piece for key, piece in self.free.items() if piece.epoch >= epoch - 1}
+
+    def stored(self, source: int) -> StoredPosition:
+        mask_bytes = (self.taken.bit_length() + 7) // 8
+        return StoredPosition(source, self.epoch, self.taken.to_bytes(mask_bytes), tuple(self.free.values()))
 
 
 @dataclass(slots=True)
 class _SessionLeases:
-    """Leases of one session."""
+    """The leases of one session. `StoredLeases` is their stored form."""
 
     number: int = 0
     """Number of the session's newest lease request."""
-    granted: tuple[RowRange, ...] = ()
-    """The ranges that were granted for the newest request."""
-    unread: list[LeasedRows] = field(default_factory=list)
-    """Ranges in reading order."""
-    seen: RowsRead = NO_ROWS
-    """Counts of the rows that the session has read, according to the tape."""
-    source: int = 0
-    """Number of the data set that the session reads."""
-    loader: int = 0
-    """Identifies its data loader. A new loader will not read the leases of the old one."""
-
-
-def choose_rows(source: RowSource, wanted: int, least: int, ready: int, run_end: int = 0) -> tuple[RowRange, ...]:
-    """Choose the rows of a lease, lowest positions first.
-
-    A lease takes at most 1/(2 * ready) of the rest of the epoch, so that all learners reach the epoch's end at about
-    the same time. Near the end of the run, leases shrink sooner: rows that a slow learner still holds then are never
-    read, and faster learners may yet join.
-
-    Args:
-        source: The data set.
-        wanted: The number of rows that the learner asks for.
-        least: The number of rows that it needs, however little is left of the epoch.
-        ready: The number of learners that share the data.
-        run_end: The position at which the run ends; 0 if it has none.
-    """
-    learners = max(1, ready)
-    first = source.free[0].start if source.free else source.next
-    epoch_end = (first // source.rows + 1) * source.rows
-    fair_share = _count_free_below(source, epoch_end) // (2 * learners)
-    if run_end:
-        fair_share = min(fair_share, _count_free_below(source, run_end) // (8 * learners))
-    missing = min(wanted, max(least, fair_share))
-
-    never_leased = RowRange(source.next, source.next + missing)
-    candidates = [*source.free[: RANGES_MAX - 1], never_leased]
-    chosen: list[RowRange] = []
-    for start, stop in candidates:
-        count = min(missing, stop - start)
-        if count:
-            chosen.append(RowRange(start, start + count))
-        missing -= count
-    return tuple(chosen)
-
-
-def _count_free_below(source: RowSource, end: int) -> int:
-    """Return the number of positions below `end` that can still be leased."""
-    never_leased = max(0, end - source.next)
-    returned = sum(min(stop, end) - start for start, stop in source.free if start < end)
-    return never_leased + returned
-
-
-def _remove_from_free(source: RowSource, leased: RowRange) -> RowSource:
-    """Return a copy of the source in which the `leased` range is no longer free.
-
-    The range comes from `choose_rows`, so it starts at `source.next` or at the start of a free range.
-    """
-    if leased.start >= source.next:
-        return source._replace(next=leased.stop)
-    free = []
-    for start, stop in source.free:
-        new_start = leased.stop if start == leased.start else start
-        if new_start < stop:
-            free.append(RowRange(new_start, stop))
-    return source._replace(free=tuple(free))
+    granted: tuple[tuple[Piece, ...], ...] = ()
+    """The leases that were granted for the newest request."""
+    pieces: dict[PieceKey, Piece] = field(default_factory=dict)
+    """The pieces that it has not read to their end."""
 
 
 class DataLedger:
-    """State of every row: free, leased to one session, or read. `DataState` describes the attributes."""
+    """State of every block of every source."""
 
     def __init__(self, state: DataState = NO_DATA) -> None:
-        self.sources = {source.number: source for source in state.sources}
-        self.files = FileLedger(state.files, state.catalog)
-        self.read_once = state.read_once
-        self.repeated = state.repeated
-        self.held = {
-            rows.session: _SessionLeases(
-                rows.number, rows.granted, list(rows.unread), rows.seen, rows.source, rows.loader
-            )
-            for rows in state.held
+        self.catalog = {source.number: source for source in state.catalog}
+        self._positions = {
+            stored.source: Position.of(stored) for stored in state.positions if stored.source in self.catalog
         }
+        self.held = {
+            stored.session: _SessionLeases(stored.number, stored.granted, _by_key(stored.pieces))
+            for stored in state.held
+        }
+        self._bits: dict[int, dict[int, int]] = {}
+        """A cache of the results of `bits`."""
 
     def state(self) -> DataState:
         """Return the whole ledger in its stored form, for the head of a tape file."""
-        held_rows = tuple(
-            HeldRows(session, held.number, held.granted, tuple(held.unread), held.seen, held.source, held.loader)
-            for session, held in sorted(self.held.items())
-        )
-        return DataState(
-            sources=tuple(self.sources.values()),
-            held=held_rows,
-            read_once=self.read_once,
-            repeated=self.repeated,
-            files=self.files.state(),
-            catalog=tuple(self.files.catalog.values()),
-        )
+        positions = [position.stored(source) for source, position in sorted(self._positions.items())]
+        held = [
+            StoredLeases(session, leases.number, leases.granted, tuple(leases.pieces.values()))
+            for session, leases in sorted(self.held.items())
+        ]
+        return DataState(tuple(positions), tuple(held), tuple(self.catalog.values()))
 
-    def release(self) -> DataState:
-        """Free the unread rows and files of all sessions, and return the state for a checkpoint."""
+    def released(self) -> DataState:
+        """Return the positions for a checkpoint, in which the unread pieces of all sessions are free."""
+        copy = DataLedger(self.state())
         for session in self.held:
-            self._free_rows(session)
-        self.held.clear()
-        for session in list(self.files.held):
-            self.files.end_session(session)
-        return self.state()._replace(catalog=())
+            copy._end_session(session)
+        return DataState(copy.state().positions)
 
-    def unread_below(self, source: RowSource, end: int) -> int:
-        """Return the number of positions below `end` that nobody has read."""
-        count = _count_free_below(source, end)
-        for held in self.held.values():
-            if held.source != source.number:
-                continue
-            for rows in held.unread:
-                if not rows.withdrawn:  # Withdrawn rows were counted as free.
-                    count += max(0, min(rows.stop, end) - rows.start)
-        return count
+    def datasets(self) -> list[CatalogEntry]:
+        """Return the data sets that have a position, oldest first. A rollback removes the positions of later ones."""
+        return [source for source in self.catalog.values() if source.rows and source.number in self._positions]
 
-    def rows_read(self, session: SessionId) -> RowsRead:
-        """Return the rows that a session has read, according to its newest line."""
-        held = self.held.get(session)
-        return NO_ROWS if held is None else held.seen
+    def position(self, source: int) -> Position:
+        """Return the position in a source, which is its start if nothing was leased yet."""
+        return self._positions.get(source, Position())
 
-    def has_unread(self, session: SessionId, before: int) -> bool:
-        """Return whether a session has unread rows at positions below `before`."""
-        held = self.held.get(session)
-        if held is None:
-            return False
-        return any(rows.start < before and not rows.withdrawn for rows in held.unread)
+    def bits(self, source: int) -> dict[int, int]:
+        """Map the hash of each block's name to the block's index, which is also its bit in `Position.taken`."""
+        if source not in self._bits:
+            names = names_in(self.catalog[source].names)
+            self._bits[source] = {name: block_index for block_index, name in enumerate(names)}
+        return self._bits[source]
 
-    # ------------------------------------------------------------ lines of the tape
+    def pieces_of(self, session: SessionId) -> list[Piece]:
+        """Return a session's unread pieces."""
+        return list(self._unread(session).values())
 
     def feed(self, record: Record) -> None:
         """Process one line."""
-        self.files.feed(record)
         match record:
-            case RowSourceLine():
-                self.sources[record.source.number] = record.source
-                for number in record.forgotten:
-                    del self.sources[number]
-            case DataLine():
+            case SourceLine():
+                self._update_catalog(record)
+            case ReadLine():
+                self._advance_offsets(record.session, record.read)
+                self._free_pieces(record.session, record.returned)
+            case LeaseLine():
                 self._lease(record)
-            case DataReadLine():
-                self._count_read(record.session, record.rows)
-            case DataReturnLine():
-                self._free_rows(record.session, record.before)
             case SessionEndLine():
-                self._free_rows(record.session)
-                self.held.pop(record.session, None)
+                self._end_session(record.session)
 
-    def _lease(self, line: DataLine) -> None:
-        """Move the granted rows to the session. If its data set or loader has changed, free its old rows first."""
+    def _end_session(self, session: SessionId) -> None:
+        """Free a session's unread pieces, and forget it."""
+        self._free_pieces(session, self.pieces_of(session))
+        self.held.pop(session, None)
+
+    def _unread(self, session: SessionId) -> dict[PieceKey, Piece]:
+        return self.held[session].pieces if session in self.held else {}
+
+    def _update_catalog(self, line: SourceLine) -> None:
+        """Add a source or its new files to the catalog, and drop the sources that the line lists as forgotten."""
+        source = line.source
+        known = self.catalog.get(source.number)
+        if known is not None and not source.rows:
+            probes = dict(known.probes) | dict(source.probes)
+            source = source._replace(names=known.names + source.names, probes=tuple(probes.items())[-PROBES_KEPT:])
+        self.catalog[source.number] = source
+        self._bits.pop(source.number, None)
+        if line.position is not None:
+            self._positions[source.number] = Position.of(line.position)
+        for number in line.forgotten:
+            self.catalog.pop(number, None)
+            self._positions.pop(number, None)
+            self._bits.pop(number, None)
+
+    def _lease(self, line: LeaseLine) -> None:
         held = self.held.setdefault(line.session, _SessionLeases())
-        if held.source != line.source or held.loader != line.loader:
-            self._free_rows(line.session)
-            held.source = line.source
-            held.loader = line.loader
-            held.unread = []
-        for rows in line.ranges:
-            self.sources[line.source] = _remove_from_free(self.sources[line.source], rows)
-            held.unread.append(LeasedRows(rows.start, rows.stop))
         held.number = line.number
-        held.granted = line.ranges
+        held.granted = line.leases
+        for lease in line.leases:
+            for piece in lease:
+                position = self._positions.setdefault(piece.source, Position())
+                position.take(piece, self.bits(piece.source)[piece.file], self.catalog[piece.source].block_parts)
+                held.pieces[piece.key] = piece
 
-    def _count_read(self, session: SessionId, totals: RowsRead) -> None:
-        """Count the rows that a session has read since its last line. It reads them in the order of their leases."""
-        held = self.held.get(session)
-        if held is None or totals.leased < held.seen.leased:
-            return
-        uncounted = totals.leased - held.seen.leased
-        self.repeated += totals.repeated - held.seen.repeated
-        held.seen = totals
-        while uncounted and held.unread:
-            oldest = held.unread.pop(0)
-            count = min(uncounted, oldest.stop - oldest.start)
-            if oldest.start + count < oldest.stop:
-                held.unread.insert(0, oldest._replace(start=oldest.start + count))
-            if oldest.withdrawn:
-                self.repeated += count
+    def _advance_offsets(self, session: SessionId, reported: Iterable[Piece]) -> None:
+        """Record how far a session has read its pieces, and drop those that it has finished."""
+        unread = self._unread(session)
+        for piece in reported:
+            leased = unread.get(piece.key)
+            if leased is None:
+                continue
+            end = leased.stop if self._is_dataset(leased.source) else READ
+            if piece.offset >= end:
+                del unread[piece.key]
             else:
-                self.read_once += count
-            uncounted -= count
+                unread[piece.key] = leased._replace(offset=max(leased.offset, piece.offset))
 
-    def _free_rows(self, session: SessionId, before: int | None = None) -> None:
-        """Free a session's unread rows, or only the ranges that start below `before`.
+    def _is_dataset(self, source: int) -> bool:
+        return source in self.catalog and self.catalog[source].rows > 0
 
-        The ranges stay in the session's list, marked as withdrawn, because an offline learner goes on reading them.
-        """
-        held = self.held.get(session)
-        if held is None or held.source not in self.sources:
-            return
-        source = self.sources[held.source]
-        free = list(source.free)
-        for index, rows in enumerate(held.unread):
-            is_selected = before is None or rows.start < before
-            if is_selected and not rows.withdrawn:
-                free.append(RowRange(rows.start, rows.stop))
-                held.unread[index] = rows._replace(withdrawn=True)
-        self.sources[held.source] = source._replace(free=tuple(sorted(free)))
+    def _free_pieces(self, session: SessionId, returned: Iterable[Piece]) -> None:
+        """Take pieces from a session. They keep their offsets, so the next reader continues there."""
+        unread = self._unread(session)
+        for piece in returned:
+            leased = unread.pop(piece.key, None)
+            if leased is not None and leased.source in self._positions:
+                self._positions[leased.source].add_free(leased)
+
+
+def _by_key(pieces: Iterable[Piece]) -> dict[PieceKey, Piece]:
+    return {piece.key: piece for piece in pieces}

@@ -27,6 +27,7 @@ from atoll.common.bucket import BucketPath, Location, local_folder
 from atoll.common.version import __version__
 from atoll.errors import DamagedError, RunError
 from atoll.storage.directory.terms import newest_term
+from atoll.storage.tape.old_data import NEW_KINDS
 from atoll.storage.tape.records import OLDEST_SCHEMA, TAPE_SCHEMA, HeadLine, Record, RunState, TapeFile
 from atoll.storage.tape.run_snapshot import RunSnapshot
 from atoll.storage.tape.segments import Segments
@@ -111,12 +112,16 @@ def decode_line(line: bytes, upgrade: Upgrade | None = None) -> tuple[int, str, 
         prefix = _prefix_decoder.decode(line)
         i = prefix.i
         kind = prefix.kind
+    if upgrade is not None and is_old_line(kind, line):
+        converted = upgrade.line(kind, line)
+        if converted is None:
+            return i, kind, None
+        line = converted
+        kind = NEW_KINDS.get(kind, kind)
     decoder = _decoders.get(kind)
     if decoder is None:
         _prefix_decoder.decode(line)  # This only checks that the line is valid JSON.
         return i, kind, None
-    if upgrade is not None and is_old_line(kind, line):
-        line = upgrade.line(kind, line)
     return i, kind, decoder.decode(line)
 
 

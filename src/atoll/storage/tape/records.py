@@ -18,11 +18,11 @@ from typing import NamedTuple
 from atoll.method.bands import FIRST_ROWS
 from atoll.protocol.config import length_in
 from atoll.protocol.file_messages import Piece
-from atoll.protocol.messages import ContributionId, Delay, RowRange, RowsRead, SessionId, Version
+from atoll.protocol.messages import ContributionId, Delay, SessionId, Version
 from atoll.protocol.plan import NO_PLAN, Plan, Proposal
 from atoll.protocol.problems import Problem
 from atoll.protocol.reasons import OutcomeKind, Reason
-from atoll.storage.tape.data_state import NO_DATA, DataState, RowSource
+from atoll.storage.tape.data_state import NO_DATA, CatalogEntry, DataState, StoredPosition
 from atoll.storage.tape.states import DataKind, Phase
 from atoll.tensors.bits import PLAIN
 
@@ -709,64 +709,21 @@ class SessionEndLine:
 
 
 @dataclass(frozen=True, slots=True)
-class RowSourceLine:
-    """A learner has a data set that the run has not read before."""
+class SourceLine:
+    """A source of data is new, or has new files."""
 
     now_ns: int
-    source: RowSource
-    forgotten: tuple[int, ...] = ()
-    """Old data sets whose positions are dropped, to limit the size of the ledger."""
-
-
-@dataclass(frozen=True, slots=True)
-class DataLine:
-    """A learner may read these rows. Positions count over all epochs."""
-
-    now_ns: int
-    session: SessionId
-    number: int
-    """Number of the request."""
-    source: int
-    """Number of the data set."""
-    ranges: tuple[RowRange, ...]
-    loader: int = 0
-    """Identifies the learner's data loader. When it changes, the learner's unread rows are freed."""
-
-
-@dataclass(frozen=True, slots=True)
-class DataReadLine:
-    """The rows that a session's training loop has received so far. Written after a report or at the session's end."""
-
-    now_ns: int
-    session: SessionId
-    rows: RowsRead
-
-
-@dataclass(frozen=True, slots=True)
-class DataReturnLine:
-    """Frees an offline or excluded learner's unread rows below position `before` for other learners."""
-
-    now_ns: int
-    session: SessionId
-    before: int
-
-
-@dataclass(frozen=True, slots=True)
-class FileSourceLine:
-    """A source of files is new, or has new files."""
-
-    now_ns: int
-    source: int
-    names: bytes
-    """Hashes of the names of the new files."""
-    probes: tuple[tuple[int, int], ...]
+    source: CatalogEntry
+    """The source, with only its new blocks."""
+    position: StoredPosition | None = None
+    """The position at which a data set begins. One that has grown inherits it from the shorter one."""
     forgotten: tuple[int, ...] = ()
     """Old sources that are dropped, to limit the size of the ledger."""
 
 
 @dataclass(frozen=True, slots=True)
-class FilesLine:
-    """A learner may read these pieces of files. There is one lease for each reader that has asked."""
+class LeaseLine:
+    """A learner may read these pieces. There is one lease for each reader that has asked."""
 
     now_ns: int
     session: SessionId
@@ -776,8 +733,8 @@ class FilesLine:
 
 
 @dataclass(frozen=True, slots=True)
-class FilesReadLine:
-    """A session has read further in its files, or has given some of them up."""
+class ReadLine:
+    """A session has read further in its pieces, or has lost some of them."""
 
     now_ns: int
     session: SessionId
@@ -863,13 +820,9 @@ Record = (
     | StopLine
     | SettingsLine
     | SessionEndLine
-    | RowSourceLine
-    | DataLine
-    | DataReadLine
-    | DataReturnLine
-    | FileSourceLine
-    | FilesLine
-    | FilesReadLine
+    | SourceLine
+    | LeaseLine
+    | ReadLine
     | ClockJumpLine
     | NoticeLine
     | ProblemsLine

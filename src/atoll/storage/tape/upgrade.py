@@ -1,6 +1,7 @@
 """Gives the lines and checkpoints of Atoll 0.10 their plans, as they are read. The store itself stays as it is.
 
 That version spread the plan over run.toml, the settings of each stage, and later changes of the length.
+`old_data.py` converts its positions in the data.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ from atoll.common.bucket import Location
 from atoll.protocol.config import Length, RunConfig
 from atoll.protocol.plan import NO_PLAN, Plan, Purpose
 from atoll.storage.directory.run_directory import read_model_settings, read_settings
+from atoll.storage.tape.old_data import NEW_KINDS, OldData
 
 Json = dict[str, Any]
 PLAN_KEY = b'"plan":'
@@ -36,7 +38,9 @@ def read_config(run: Location) -> RunConfig:
 
 
 def is_old_line(kind: str, line: bytes) -> bool:
-    """Return whether a line of the tape lacks its plan, or has a setting that is gone."""
+    """Return whether a line of the tape lacks its plan, or has a kind or a setting that is gone."""
+    if kind in NEW_KINDS:
+        return True
     if kind == "settingsline":
         return b'["batch_tokens",' in line
     if kind == "headline":
@@ -49,6 +53,7 @@ class Upgrade:
 
     def __init__(self, run: Location) -> None:
         self._run = run
+        self._data = OldData()
 
     def _has_first_settings(self) -> bool:
         """Return False before the first join, when run.toml has only the run's id."""
@@ -62,26 +67,28 @@ class Upgrade:
     def _first_model_settings(self) -> str:
         return read_model_settings(self._run)
 
-    def line(self, kind: str, line: bytes) -> bytes:
-        """Return a line of the tape in the present form. Raises msgspec.DecodeError if it is damaged."""
+    def line(self, kind: str, line: bytes) -> bytes | None:
+        """Return a line of the tape in the present form, if it has one. Raises msgspec.DecodeError if it is damaged."""
         old = msgspec.json.decode(line, type=Json)
         try:
-            self._convert(kind, old)
+            converted = self._data.line(kind, old) if kind in NEW_KINDS else self._convert(kind, old)
         except (KeyError, IndexError, TypeError, ValueError) as error:
-            raise msgspec.DecodeError(f"the line has no plan, and is not one of Atoll 0.10: {error!r}") from error
-        return msgspec.json.encode(old)
+            raise msgspec.DecodeError(f"the line is outdated, but not one of Atoll 0.10: {error!r}") from error
+        return None if converted is None else msgspec.json.encode(converted)
 
     def checkpoint(self, manifest: bytes) -> bytes:
         """Return a checkpoint's manifest in the present form. Raises msgspec.DecodeError if it is damaged."""
         if PLAN_KEY in manifest:
             return manifest
         converted = self.line("seedline", b'{"checkpoint":%s}' % manifest)
+        assert converted is not None
         return msgspec.json.encode(msgspec.json.decode(converted)["checkpoint"])
 
-    def _convert(self, kind: str, line: Json) -> None:
+    def _convert(self, kind: str, line: Json) -> Json:
         match kind:
             case "headline" if not line["checkpoints"] and not self._has_first_settings():
                 line["standing"]["plan"] = line["standing"]["stage"]["plan"] = NO_PLAN
+                line["standing"]["data"] = self._data.restart(line["standing"]["data"])
             case "headline":
                 self._convert_state(line["standing"])
                 self._convert_checkpoints(line["checkpoints"])
@@ -95,19 +102,23 @@ class Upgrade:
                 self._convert_reopening(line)
             case "settingsline":
                 line["changes"] = [change for change in line["changes"] if change[0] != "batch_tokens"]
+        return line
 
     def _convert_state(self, state: Json) -> None:
         state["plan"] = self._plan(state["stage"]["stage"], state["changes"])
         state["stage"]["plan"] = state["plan"]
+        state["data"] = self._data.restart(state["data"])
         state["changes"] = [change for change in state["changes"] if change[0] not in OLD_SETTINGS]
 
     def _convert_checkpoints(self, checkpoints: list[Json]) -> None:
         for checkpoint in checkpoints:
             length = Length(*checkpoint["length"])
             checkpoint["plan"] = self._plan(checkpoint["stage"], list(length._asdict().items()))
+            checkpoint["data"] = OldData().restart(checkpoint["data"])
 
     def _convert_reopening(self, line: Json) -> None:
         self._convert_checkpoints(line["checkpoints"])
+        line["data"] = self._data.restart(line["data"])
         stage = line["stage"]
         if stage is None:
             return

@@ -6,12 +6,12 @@ from itertools import count
 
 from atoll.common.state_machine import SetTimer
 from atoll.protocol.config import RunConfig
-from atoll.protocol.messages import RowsRead, SessionId, SyncerMessage
+from atoll.protocol.messages import SyncerMessage
 from atoll.protocol.plan import Plan
 from atoll.protocol.problems import Problem
 from atoll.storage.tape.committed import Committed
 from atoll.storage.tape.data_ledger import DataLedger
-from atoll.storage.tape.records import HARM, NO_FLEET, NO_STAGE_LINE, DataReadLine, NoticeLine, Record, TrafficLine
+from atoll.storage.tape.records import HARM, NO_FLEET, NO_STAGE_LINE, NoticeLine, Record, TrafficLine
 from atoll.syncer.machine.events import Commit, Notice, Send, SyncerAction, Write
 from atoll.tensors.layout import Layout
 
@@ -88,11 +88,6 @@ class Context:
         Each answer repeats the turn of its request, so that late answers to earlier requests can be ignored.
         """
         return next(self._turns)
-
-    def write_rows(self, session: SessionId, rows: RowsRead) -> None:
-        """Record on the tape how much of the shared data a session has read, if that has changed."""
-        if rows != self.data.rows_read(session):
-            self.write(DataReadLine(self.now_ns, session, rows))
 
     def send(self, stream: int | None, message: SyncerMessage) -> None:
         """Send a message on a learner's stream.

@@ -75,7 +75,6 @@ from atoll.syncer.machine.intake.incoming import IncomingContributions
 from atoll.syncer.machine.intake.messages import TrainingMessage, TrainingMessages
 from atoll.syncer.machine.intake.recipes import Recipes
 from atoll.syncer.machine.learners.admission import Admission
-from atoll.syncer.machine.learners.data import SharedData
 from atoll.syncer.machine.learners.fleet import Fleet
 from atoll.syncer.machine.learners.members import Member, Roster
 from atoll.syncer.machine.learners.outcomes import Outcomes, outcome_of
@@ -153,9 +152,9 @@ class Syncer:
         self._problems = ProblemPublisher(ctx, roster)
 
     @property
-    def data(self) -> SharedData:
-        """The leases of shared rows."""
-        return self._messages.rows
+    def data(self) -> DataLedger:
+        """The run's position in its data, and the leases."""
+        return self._ctx.data
 
     @property
     def traffic(self) -> TrafficLine:

@@ -14,8 +14,8 @@ from PIL import Image
 from torch.utils.data import DataLoader, Dataset
 
 from atoll.learner.pytorch.data.fingerprint import data_fingerprint
-from atoll.protocol.messages import Fingerprint
-from atoll.syncer.machine.learners.data import _difference
+from atoll.protocol.file_messages import Fingerprint
+from atoll.syncer.machine.learners.datasets import _difference
 
 
 def fingerprint(row: Callable[[int], Any]) -> Fingerprint:

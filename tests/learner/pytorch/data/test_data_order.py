@@ -30,7 +30,6 @@ from atoll.learner.notes import forget_notes
 from atoll.learner.pytorch.data.order import DataOrder
 from atoll.learner.pytorch.data.reseeding import has_seed, seeds_separate
 from atoll.learner.pytorch.data.samplers import reorder, share
-from atoll.protocol.messages import RowRange, RowsGranted
 from tests.support.fixed_leases import Reader
 
 ROWS = torch.arange(32)
@@ -192,9 +191,9 @@ UNTRUSTED = {
 }
 
 
-def first_rows_of_site(loader: DataLoader, name: str, lease: RowRange) -> set[int]:
+def first_rows_of_site(loader: DataLoader, name: str, lease: range) -> set[int]:
     reader = Reader()
-    reader.wait_for_rows = lambda: reader.rows.receive(RowsGranted(1, (lease,)))
+    reader.wait_for_rows = lambda: reader.lease(lease)
     return set(torch.cat(list(islice(Session(name, leases=reader).batches(loader), 16))).tolist())
 
 
@@ -205,16 +204,14 @@ def test_a_set_epoch_that_does_not_separate_learners__is_not_trusted(kind: str) 
 
 @pytest.mark.parametrize("kind", sorted(UNTRUSTED.keys() - {"small"}))
 def test_such_a_stream__is_divided(kind: str) -> None:
-    a = first_rows_of_site(DataLoader(Corpus(UNTRUSTED[kind]), 50), "a", RowRange(0, 16))
-    b = first_rows_of_site(DataLoader(Corpus(UNTRUSTED[kind]), 50), "b", RowRange(16, 32))
+    a = first_rows_of_site(DataLoader(Corpus(UNTRUSTED[kind]), 50), "a", range(16))
+    b = first_rows_of_site(DataLoader(Corpus(UNTRUSTED[kind]), 50), "b", range(16, 32))
     assert len(a | b) == 1600
 
 
 def test_a_stream_that_its_seed_shuffles__is_sampled_independently__without_skipping(caplog) -> None:
     forget_notes()
-    a, b = (
-        first_rows_of_site(DataLoader(Corpus(lambda e, _: shuffled(e)), 50), name, RowRange(0, 16)) for name in "ab"
-    )
+    a, b = (first_rows_of_site(DataLoader(Corpus(lambda e, _: shuffled(e)), 50), name, range(16)) for name in "ab")
     assert len(a | b) == 1600
     assert "draws from it independently" in caplog.text
 
@@ -252,8 +249,8 @@ def test_a_stream_whose_rows_cannot_be_read__is_not_trusted(collate, is_readable
 def test_stream_without_a_seed__is_divided_by_leases__and_read_on_without_one(ranks: int) -> None:
     reader = Reader(ranks=ranks)
     session = Session("a", leases=reader)
-    leases = (RowRange(3, 5), RowRange(20, 21), RowRange(10**9 + 7, 10**9 + 9), RowRange(1, 2))
-    reader.wait_for_rows = lambda: reader.rows.receive(RowsGranted(1, leases))
+    leases = (range(3, 5), range(20, 21), range(10**9 + 7, 10**9 + 9), range(1, 2))
+    reader.wait_for_rows = lambda: reader.lease(*leases)
     found = [int(batch) for batch in islice(session.batches(DataLoader(Numbers())), 8)]
     assert found == [3, 4, 20, 7, 8, 1, 2, 3]
 

@@ -25,10 +25,12 @@ from torch.utils.data import (
 from atoll.learner.data.leases import Leases
 from atoll.learner.pytorch.data import replay
 from atoll.learner.pytorch.data.order import DataOrder
-from atoll.protocol.messages import RowsGranted, SessionId
-from atoll.storage.tape.data_ledger import DataLedger, choose_rows
-from atoll.storage.tape.data_state import RowSource
-from atoll.storage.tape.records import DataLine, DataReadLine, DataReturnLine
+from atoll.protocol.file_messages import FilesGranted
+from atoll.protocol.messages import SessionId
+from atoll.storage.tape.data_ledger import DataLedger
+from atoll.storage.tape.data_state import CatalogEntry
+from atoll.storage.tape.records import LeaseLine, ReadLine
+from atoll.syncer.machine.learners.row_offers import RowPlanner
 from tests.support.data_fleet import SESSION_PLANS
 from tests.support.fixed_leases import Reader
 
@@ -47,6 +49,7 @@ class Learner(Leases):
         self.fleet = fleet
         self.session = SessionId("a", len(fleet.learners))
         self.answer = None
+        self.start_requests()
         order = DataOrder(self, seed=lambda: self.session.generation, epochs=lambda: fleet.epochs)
         self.batches = order.batches(loader, by_epoch=True)
 
@@ -59,14 +62,14 @@ class Learner(Leases):
         if self.answer is not None:
             self.receive(self.answer)
         self.answer = None
-        ledger.feed(DataReadLine(0, self.session, self.rows.read))
-        if request := self.rows.request(0):
-            source = ledger.sources.setdefault(1, RowSource(1, request.dataset_rows))
-            ranges = choose_rows(
-                source, request.wanted, request.least, self.fleet.size, int(self.fleet.epochs * source.rows)
-            )
-            ledger.feed(DataLine(0, self.session, request.number, 1, ranges))
-            self.answer = RowsGranted(request.number, ranges)
+        self.requests.send_offsets()
+        if request := self.next_request(0):
+            source = ledger.catalog.setdefault(1, CatalogEntry(1, bytes(6), rows=self.rows.dataset_rows))
+            ledger.feed(ReadLine(0, self.session, request.read, request.returned))
+            planner = RowPlanner(source, ledger.position(1), self.fleet.size, self.fleet.epochs)
+            leases = tuple(planner.lease(want, 100) for want in request.wants)
+            ledger.feed(LeaseLine(0, self.session, request.number, leases))
+            self.answer = FilesGranted(request.number, leases)
 
     def step(self) -> list[int]:
         batch = next(self.batches)
@@ -98,7 +101,8 @@ class Fleet:
             if index not in running:
                 self.learners.append(running.setdefault(index, Learner(self, self.make())))
             if now >= lives[index][2]:
-                self.ledger.feed(DataReturnLine(0, running[index].session, 2**60))
+                session = running[index].session
+                self.ledger.feed(ReadLine(0, session, (), tuple(self.ledger.pieces_of(session))))
                 continue
             rows.update(running[index].step())
             heapq.heappush(due, (now + lives[index][1], index))

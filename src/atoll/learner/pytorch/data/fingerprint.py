@@ -22,8 +22,8 @@ from torch.utils.data import DataLoader
 from atoll.learner.model_fragments import odd_stride
 from atoll.learner.pytorch.data.replay import global_seed
 from atoll.learner.pytorch.flat import sample
+from atoll.protocol.file_messages import FIELD_LENGTH_MAX, FIELDS_MAX, FLOATS, Fingerprint
 from atoll.protocol.fingerprint_rows import fingerprint_rows
-from atoll.protocol.messages import FIELD_LENGTH_MAX, FIELDS_MAX, FLOATS, Fingerprint
 
 VALUES_MAX = 4096
 """At most this many values of a field are read."""

@@ -5,18 +5,17 @@ from __future__ import annotations
 from typing import assert_never
 
 from atoll.protocol.file_messages import FilesRequest
-from atoll.protocol.messages import Announce, Counters, Declare, Leave, RefusalKind, Refuse, Report, RowsRequest
+from atoll.protocol.messages import Announce, Counters, Declare, Leave, RefusalKind, Refuse, Report
 from atoll.protocol.reasons import Reason, ReasonCode
 from atoll.storage.tape.records import MetricsLine, ReportLine
 from atoll.syncer.machine.context import Context
 from atoll.syncer.machine.intake.departures import Departures
 from atoll.syncer.machine.intake.incoming import IncomingContributions
 from atoll.syncer.machine.intake.recipes import Recipes
-from atoll.syncer.machine.learners.data import SharedData
 from atoll.syncer.machine.learners.differences import Differences
-from atoll.syncer.machine.learners.files import FileLeases
 from atoll.syncer.machine.learners.fleet import Fleet
 from atoll.syncer.machine.learners.fleet_batch import FleetBatch
+from atoll.syncer.machine.learners.leases import DataLeases, record_offsets
 from atoll.syncer.machine.learners.members import Member, Roster
 from atoll.syncer.machine.learners.notices import LearnerNotices
 from atoll.syncer.machine.learners.same_batches import SameBatches, describe_same_batches
@@ -29,7 +28,7 @@ from atoll.syncer.machine.slots.engine import SlotEngine
 PASSES_PER_TOKEN_MAX = 1000
 """Limit on reported passes over the data per token. A higher claim is false, and would end a run of epochs early."""
 
-TrainingMessage = Report | Announce | Declare | Leave | RowsRequest | FilesRequest
+TrainingMessage = Report | Announce | Declare | Leave | FilesRequest
 
 
 class TrainingMessages:
@@ -57,8 +56,7 @@ class TrainingMessages:
         self._incoming = incoming
         self._departures = departures
         self._recipes = recipes
-        self.rows = SharedData(ctx, roster)
-        self._files = FileLeases(ctx, roster)
+        self._leases = DataLeases(ctx, roster)
         self._notices = LearnerNotices(ctx, roster)
         self._same_batches = SameBatches(ctx, roster)
         self._differences = Differences(ctx, roster)
@@ -86,10 +84,8 @@ class TrainingMessages:
                 fault = None
             case Leave():
                 fault = self._on_leave(member, message)
-            case RowsRequest():
-                fault = self.rows.handle_request(member, message)
             case FilesRequest():
-                fault = self._files.handle_request(member, message)
+                fault = self._leases.handle_request(member, message)
             case _:
                 assert_never(message)
         if fault is not None:
@@ -153,7 +149,6 @@ class TrainingMessages:
             report.delay,
         )
         self._ctx.write(line)
-        self._ctx.write_rows(member.session, report.counters.rows)
         if report.metrics:
             self._ctx.write(MetricsLine(self._ctx.now_ns, member.session, dict(report.metrics)))
 
@@ -178,6 +173,7 @@ class TrainingMessages:
         if fault is not None:
             return fault
         member.timings = leave.timings
+        record_offsets(self._ctx, member, leave.read)
         if leave.uploading and self._roster.ready() == [member]:
             self._slots.progress.keep_last_steps(member)
         self._departures.leave(member, leave)

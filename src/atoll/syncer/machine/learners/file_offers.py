@@ -22,7 +22,7 @@ from atoll.protocol.file_messages import (
     lease_pieces_max,
     names_in,
 )
-from atoll.storage.tape.file_ledger import FileLedger, Position
+from atoll.storage.tape.data_ledger import DataLedger, Position
 from atoll.syncer.machine.learners.lease_size import Supply, lease_files, preferred_files
 
 COMPLETE_SHARE = 0.75
@@ -153,7 +153,7 @@ class LeasePlanner:
 
     def __init__(
         self,
-        ledger: FileLedger,
+        ledger: DataLedger,
         own: OwnFiles,
         others: Sequence[OwnFiles],
         readers: int,
@@ -170,6 +170,8 @@ class LeasePlanner:
         self._readers = readers
         self._salt = salt
         self._supply: Supply | None = None
+        self._file_samples = max(files.file_samples for files in (own, *others))
+        """A learner that has just joined has not measured this, but may inherit the short rest of a file."""
 
     @property
     def is_exhausted(self) -> bool:
@@ -197,7 +199,7 @@ class LeasePlanner:
             self.position.take(piece, self._own.bits[piece.file])
             pieces.append(piece)
             files.add(piece.file)
-            parts += piece.stop - piece.start
+            parts += max(1, round(PARTS * unread_files([piece], self._file_samples)))
         return tuple(pieces)
 
     def _begin_epoch(self) -> bool:

@@ -66,8 +66,8 @@ class FileWatch:
         Call this before the leases are in the ledger.
         """
         for want, lease in zip(wants, leases, strict=True):
-            own = member.data.files[want.key]
-            position = self._ctx.data.files.position(own.number)
+            own = member.data.sources[want.key]
+            position = self._ctx.data.position(own.number)
             begins_epoch = any(piece.epoch > position.epoch for piece in lease)
             if want.epochs and own.unreadable and begins_epoch:
                 return self._skipped_files(own) / own.source.files
@@ -75,7 +75,7 @@ class FileWatch:
 
     def _skipped_files(self, own: OwnFiles) -> float:
         """Return how many files' worth of the current epoch is left in files that no site can read."""
-        position = self._ctx.data.files.position(own.number)
+        position = self._ctx.data.position(own.number)
         everywhere = unreadable_everywhere(list(self._sources()[own.number]))
         names = {file.file for file in everywhere} & own.bits.keys()
         untaken = [name for name in names if not own.is_taken(name, position)]
@@ -83,11 +83,12 @@ class FileWatch:
         return len(untaken) + unread_files(free, own.file_samples)
 
     def _sources(self) -> defaultdict[int, SourceReaders]:
-        """Return the online learners of each source, by source number."""
+        """Return the online learners of each source of files, by its number."""
         sources = defaultdict[int, SourceReaders](dict)
         for member in self._roster.present():
-            for own in member.data.files.values():
-                sources[own.number][own] = member
+            for own in member.data.sources.values():
+                if own.source.dataset is None:
+                    sources[own.number][own] = member
         return sources
 
     def _site_problem(self, member: Member, own: OwnFiles, everywhere: list[UnreadableFile]) -> Problem | None:
@@ -97,14 +98,16 @@ class FileWatch:
         return site_problem(member.session.name, files, is_waiting=self._is_stuck(own))
 
     def _is_stuck(self, own: OwnFiles) -> bool:
-        return own.is_stuck(self._ctx.data.files.position(own.number))
+        return own.is_stuck(self._ctx.data.position(own.number))
 
     def _held_pieces(self) -> defaultdict[OwnFiles, list[Piece]]:
         """Return the leased pieces of those sources that are beyond their first epoch."""
-        ledger = self._ctx.data.files
+        ledger = self._ctx.data
         held = defaultdict[OwnFiles, list[Piece]](list)
         for member in self._roster.present():
-            repeating = {own.number: own for own in member.data.files.values() if ledger.position(own.number).epoch > 0}
+            repeating = {
+                own.number: own for own in member.data.sources.values() if ledger.position(own.number).epoch > 0
+            }
             if not repeating:
                 continue
             for piece in ledger.pieces_of(member.session):

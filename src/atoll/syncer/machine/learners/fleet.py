@@ -16,8 +16,7 @@ from atoll.protocol.plan import NEW_RECIPE_COMMAND
 from atoll.storage.tape.records import FleetLine
 from atoll.storage.tape.states import DataKind
 from atoll.syncer.machine.context import Context
-from atoll.syncer.machine.learners.data import free_rows
-from atoll.syncer.machine.learners.files import free_files
+from atoll.syncer.machine.learners.leases import free_pieces
 from atoll.syncer.machine.learners.members import NAMES_MAX, Member, Roster
 
 DECLARED_BY = {
@@ -128,8 +127,7 @@ class Fleet:
         for member in self._roster:
             self._roster.follow_exclusion(member)
             if self._roster.is_excluded(member):
-                free_rows(self._ctx, member)
-                free_files(self._ctx, member)
+                free_pieces(self._ctx, member)
 
     def _change(self, fleet: FleetLine) -> None:
         if fleet != self._ctx.fleet:

@@ -21,7 +21,6 @@ def _is_monotone(old: Counters, new: Counters) -> bool:
         and new.tokens >= old.tokens
         and all(map(ge, new.overwritten, old.overwritten))
         and all(map(ge, new.lost, old.lost))
-        and all(map(ge, new.rows, old.rows))
     )
 
 

@@ -11,8 +11,9 @@ from typing import NamedTuple
 from atoll.common.state_machine import Average
 from atoll.method.weighting import Work
 from atoll.protocol.config import STEPS_MAX, RunConfig
+from atoll.protocol.file_messages import DataSet
 from atoll.protocol.initial_weights import UNKNOWN_WEIGHTS, InitialWeights
-from atoll.protocol.messages import Outcome, Report, RowsRequest
+from atoll.protocol.messages import Outcome, Report
 from atoll.protocol.reasons import NO_REASON, Reason
 from atoll.protocol.recipe import FIXED_RECIPE, Recipe
 from atoll.protocol.site_changes import SiteChanges
@@ -180,14 +181,17 @@ class RunPosition:
 class MemberData:
     """The training data that a learner reads."""
 
-    rows_request: RowsRequest | None = None
-    """Its newest request for rows, with which those of other learners are compared."""
-    files: dict[int, OwnFiles] = field(default_factory=dict)
-    """The sources of its streams, by the learner's own keys."""
+    sources: dict[int, OwnFiles] = field(default_factory=dict)
+    """Its sources, by the learner's own keys."""
     identity: Hashable = None
     """A value that is equal for learners that read the same shared data; None while unknown."""
     may_be_skewed: bool = False
     """Whether the learner's batches may not be a fair sample of the data, as with unshuffled rows."""
+
+    @property
+    def dataset(self) -> DataSet | None:
+        """The data set that it reads; None if it reads only files."""
+        return next((own.source.dataset for own in self.sources.values() if own.source.dataset is not None), None)
 
 
 @dataclass(slots=True)

@@ -412,7 +412,7 @@ class Roster:
 
     def _restored_account(self, previous: KnownSession) -> SessionAccount:
         zeros = (0,) * self._config.fragments
-        received = Counters(*previous.computed, zeros, zeros, self._ctx.data.rows_read(previous.session))
+        received = Counters(*previous.computed, zeros, zeros)
         merged_tokens = list(previous.merged or zeros)
         return SessionAccount(received, merged_tokens, excluded=previous.session.name in self._ctx.fleet.excluded)
 
@@ -466,7 +466,6 @@ class Roster:
         warn_of_unmerged_work(self._ctx, member)
         received = member.account.received
         timings = member.timings
-        self._ctx.write_rows(member.session, received.rows)
         budget_tokens = self.budget_tokens(member)
         self.ended_tokens += budget_tokens
         self._ctx.write(

@@ -7,7 +7,6 @@ from dataclasses import replace
 
 from atoll.protocol.config import SECOND_NS
 from atoll.protocol.problems import Problem
-from atoll.storage.tape.data_ledger import DataLedger
 from atoll.storage.tape.records import (
     Checkpoint,
     CheckpointKind,
@@ -197,7 +196,7 @@ class Checkpoints:
             progress=progress.done,
             epochs=progress.epochs,
             tokens=self._roster.settled_tokens(),
-            data=DataLedger(ctx.data.state()).release(),
+            data=ctx.data.released(),
         )
         ctx.act(Save(self._saving.name, full, ctx.config.fragment_of(slot + 1)))
 

@@ -21,9 +21,9 @@ from atoll.storage.tape.records import PhaseLine, RunState, SettingsLine, StartL
 from atoll.storage.tape.states import Phase
 from atoll.syncer.machine.context import Context
 from atoll.syncer.machine.events import RunOver, SettingsRequested
-from atoll.syncer.machine.learners.data import report_unread
 from atoll.syncer.machine.learners.members import Member, Roster
 from atoll.syncer.machine.learners.outcomes import Outcomes
+from atoll.syncer.machine.learners.row_offers import report_unread
 from atoll.syncer.machine.lifecycle.checkpoints import Checkpoints
 from atoll.syncer.machine.model.fragments import CommittedFragments
 from atoll.syncer.machine.slots.engine import SlotEngine

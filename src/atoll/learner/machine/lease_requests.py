@@ -1,0 +1,214 @@
+"""Collects the needs and the progress of a learner's readers into one request at a time (R16)."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass, field, replace
+from typing import NamedTuple
+
+from atoll.protocol.config import SECOND_NS
+from atoll.protocol.file_messages import (
+    PIECES_MAX,
+    FilesGranted,
+    FilesRequest,
+    LeaseRequest,
+    Piece,
+    PieceKey,
+    Source,
+    UnreadableFile,
+)
+
+REPEAT_NS = 5 * SECOND_NS
+"""Time after which a request without an answer is sent again."""
+
+
+class FeedId(NamedTuple):
+    """Identifies one reader of one source. Ranks that share their batches have the same readers."""
+
+    key: int
+    """The learner's number for the source."""
+    reader: int = 0
+
+
+class Grant(NamedTuple):
+    """The lease that one reader has received."""
+
+    feed: FeedId
+    pieces: tuple[Piece, ...]
+
+
+@dataclass(slots=True)
+class _News:
+    """Everything that the next request must carry."""
+
+    wants: list[tuple[FeedId, LeaseRequest]] = field(default_factory=list)
+    read: dict[PieceKey, Piece] = field(default_factory=dict)
+    returned: list[Piece] = field(default_factory=list)
+    has_new_sources: bool = False
+    are_offsets_due: bool = False
+
+
+class _OpenRequest(NamedTuple):
+    message: FilesRequest
+    feeds: list[FeedId]
+    """The feed that has made each request in `message.wants`."""
+
+
+class LeaseRequests:
+    """The requests of one session. Only the learner's first rank has them."""
+
+    def __init__(self) -> None:
+        self.sources: dict[int, Source] = {}
+        """The sources that the learner reads, by their keys."""
+        self.fault: str | None = None
+        """Why the syncer does not share the data with this learner."""
+        self.unreadable: tuple[UnreadableFile, ...] = ()
+        """The files that this learner cannot read. The next request reports any change."""
+        self.skipped_passes = 0.0
+        """Share of an epoch that the run has skipped, because its files are unreadable."""
+        self.samples = 0
+        """Samples that the readers have read."""
+        self.unleased_samples = 0
+        """Those among them that had no lease."""
+        self._news = _News()
+        self._open_request: _OpenRequest | None = None
+        self._answered_number = 0
+        self._repeat_at_ns = 0
+        self._reported_unreadable: tuple[UnreadableFile, ...] = ()
+        self._syncer_demands_wait = False
+
+    @property
+    def must_wait(self) -> bool:
+        """Whether the learner must not train, because of unreadable files (R49)."""
+        return self._syncer_demands_wait and bool(self.unreadable)
+
+    # ------------------------------------------------------------ readers
+
+    def open(self, source: Source) -> None:
+        """List a source in the next request."""
+        self.sources[source.key] = source
+        self._news.has_new_sources = True
+
+    def close(self, key: int) -> None:
+        """Forget a source. Leases that still arrive for it are given back."""
+        del self.sources[key]
+        self._news.wants = [(feed_id, want) for feed_id, want in self._news.wants if feed_id.key != key]
+        self._news.has_new_sources = True
+
+    def ask(self, feed_id: FeedId, want: LeaseRequest) -> None:
+        """Ask for a reader's next lease."""
+        self._news.wants.append((feed_id, want))
+
+    def is_asking(self, key: int) -> bool:
+        """Return whether the syncer has yet to answer a reader of this source."""
+        asking = [feed_id for feed_id, _ in self._news.wants]
+        if self._open_request is not None:
+            asking += self._open_request.feeds
+        return self.fault is None and any(feed_id.key == key for feed_id in asking)
+
+    def add_offset(self, piece: Piece, offset: int) -> Piece:
+        """Record for the next request that a piece is read up to this offset. Returns the piece with that offset."""
+        advanced = piece._replace(offset=offset)
+        self._news.read[piece.key] = advanced
+        return advanced
+
+    def send_offsets(self) -> None:
+        """Make a request for the new offsets, even if no reader needs a lease."""
+        if self._news.read:
+            self._news.are_offsets_due = True
+
+    def give_back(self, pieces: Iterable[Piece]) -> None:
+        """Let other learners read the rest of these pieces."""
+        self._news.returned += pieces
+
+    def count_samples(self, samples: int, unleased_samples: int) -> None:
+        """Add to `samples` and `unleased_samples`."""
+        self.samples += samples
+        self.unleased_samples += unleased_samples
+
+    # ------------------------------------------------------------ the syncer
+
+    def unconfirmed_offsets(self) -> tuple[Piece, ...]:
+        """Return the pieces whose newest offsets the syncer may lack, for the session's last message."""
+        sent = () if self._open_request is None else self._open_request.message.read
+        pieces = {piece.key: piece for piece in sent} | self._news.read
+        return tuple(pieces.values())[:PIECES_MAX]
+
+    def request(self, now_ns: int) -> FilesRequest | None:
+        """Return a new request if there is news, or the unanswered one if it is due to be repeated."""
+        if self.fault is not None:
+            return None
+        is_repeat_due = now_ns >= self._repeat_at_ns
+        if self._open_request is None:
+            is_poll_due = self.must_wait and is_repeat_due  # Another site may have read the files.
+            if not self._has_news() and not is_poll_due:
+                return None
+            self._open_request = self._take_news()
+        elif not is_repeat_due:
+            return None
+        self._repeat_at_ns = now_ns + REPEAT_NS
+        return self._open_request.message
+
+    def repeat_at_once(self) -> None:
+        """Send the unanswered request again without delay, because a broken connection may have lost it."""
+        self._repeat_at_ns = 0
+
+    def _has_news(self) -> bool:
+        news = self._news
+        return bool(news.wants or news.are_offsets_due or news.returned) or self.unreadable != self._reported_unreadable
+
+    def _take_news(self) -> _OpenRequest:
+        """Build the next request from everything that has not been sent yet."""
+        news = self._news
+        self._news = _News()
+        message = FilesRequest(
+            self._answered_number + 1,
+            wants=tuple(want for _, want in news.wants),
+            read=tuple(news.read.values()),
+            returned=tuple(news.returned),
+            unreadable=None if self.unreadable == self._reported_unreadable else self.unreadable,
+            samples=self.samples,
+            unleased_samples=self.unleased_samples,
+        )
+        if news.has_new_sources:
+            message = self._with_sources(message)
+        self._reported_unreadable = self.unreadable
+        return _OpenRequest(message, [feed_id for feed_id, _ in news.wants])
+
+    def _with_sources(self, message: FilesRequest) -> FilesRequest:
+        return replace(message, sources=tuple(self.sources.values()), unreadable=self.unreadable)
+
+    def receive(self, answer: FilesGranted) -> list[Grant]:
+        """Return the leases in the syncer's answer to the open request. Any other answer is a duplicate."""
+        request = self._open_request
+        if request is None or answer.number != self._answered_number + 1:
+            return []
+        if answer.needs_sources:
+            self._news.has_new_sources = True
+            if request.message.wants:
+                self._repeat_with_sources(request)
+                return []
+        else:
+            # `must_wait` is valid only here. A syncer that needs the sources has restarted, and also lacks the list of
+            # unreadable files.
+            self._syncer_demands_wait = answer.must_wait
+        self._answered_number = answer.number
+        self._open_request = None
+        self.fault = answer.fault or None
+        self.skipped_passes += answer.skipped_passes
+        grants = []
+        for feed_id, pieces in zip(request.feeds, answer.leases, strict=False):
+            if feed_id.key in self.sources:
+                grants.append(Grant(feed_id, pieces))
+            else:
+                self.give_back(pieces)
+        return grants
+
+    def _repeat_with_sources(self, request: _OpenRequest) -> None:
+        """Ask a restarted syncer again at once, for the sources that are still open."""
+        pairs = zip(request.feeds, request.message.wants, strict=True)
+        kept = [(feed_id, want) for feed_id, want in pairs if feed_id.key in self.sources]
+        message = replace(request.message, wants=tuple(want for _, want in kept))
+        self._open_request = _OpenRequest(self._with_sources(message), [feed_id for feed_id, _ in kept])
+        self._repeat_at_ns = 0
+        self._reported_unreadable = self.unreadable

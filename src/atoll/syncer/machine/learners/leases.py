@@ -1,0 +1,178 @@
+"""Leases the shared data to learners, so that each trains on different samples (R16)."""
+
+from __future__ import annotations
+
+import zlib
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Sequence
+from math import ceil
+
+from atoll.protocol.file_messages import (
+    FILES_MAX,
+    NAME_BYTES,
+    ONLY_BLOCK,
+    PIECES_MAX,
+    FilesGranted,
+    FilesRequest,
+    Growth,
+    LeaseRequest,
+    Piece,
+    names_in,
+)
+from atoll.storage.tape.records import LeaseLine, ReadLine
+from atoll.storage.tape.states import MemberState
+from atoll.syncer.machine.context import Context
+from atoll.syncer.machine.learners.file_offers import LeasePlanner, OwnFiles
+from atoll.syncer.machine.learners.file_watch import FileWatch
+from atoll.syncer.machine.learners.members import Member, Roster
+from atoll.syncer.machine.learners.row_offers import RowPlanner, is_needed
+from atoll.syncer.machine.learners.sources import Sources
+
+
+def record_offsets(ctx: Context, member: Member, read: tuple[Piece, ...], returned: tuple[Piece, ...] = ()) -> None:
+    """Record how far a learner has read its pieces, and which it gives back."""
+    if read or returned:
+        ctx.write(ReadLine(ctx.now_ns, member.session, read, returned))
+
+
+def free_pieces(ctx: Context, member: Member, is_selected: Callable[[Piece], bool] | None = None) -> None:
+    """Let others lease a learner's unread pieces, or the selected ones. The learner may still read them too."""
+    pieces = tuple(filter(is_selected, ctx.data.pieces_of(member.session)))
+    if pieces:
+        ctx.write(ReadLine(ctx.now_ns, member.session, (), pieces), sync=True)
+
+
+class DataLeases:
+    """Answers requests for data."""
+
+    def __init__(self, ctx: Context, roster: Roster) -> None:
+        self._ctx = ctx
+        self._roster = roster
+        self._sources = Sources(ctx, roster)
+        self._watch = FileWatch(ctx, roster)
+
+    def handle_request(self, member: Member, message: FilesRequest) -> str | None:
+        """Record a learner's offsets, and lease pieces to it. Return the fault if the request breaks the protocol."""
+        ctx = self._ctx
+        held = ctx.data.held.get(member.session)
+        number = held.number if held else 0
+        fault = _request_fault(message, number)
+        if fault is not None:
+            return fault
+        if message.number > number:  # This comes first, because a data set that has grown inherits a position.
+            record_offsets(ctx, member, message.read, message.returned)
+        refusal = self._sources.register(member, message) if message.sources else None
+        if refusal is not None:
+            ctx.notice(refusal)
+            ctx.send(member.stream, FilesGranted(message.number, fault=refusal))
+            return None
+        if message.unreadable is not None:
+            for own in member.data.sources.values():
+                own.set_unreadable(message.unreadable)
+        if held and message.number == number:  # A repeated request gets the same leases again.
+            self._answer(member, message, held.granted)
+        elif any(want.key not in member.data.sources for want in message.wants):
+            ctx.send(member.stream, FilesGranted(message.number, needs_sources=True))
+        else:
+            self._grant(member, message)
+        return None
+
+    def _grant(self, member: Member, message: FilesRequest) -> None:
+        """Choose a learner's new leases, and send them once they are on the tape."""
+        ctx = self._ctx
+        leases = tuple(self._leases(member, message.wants))
+        skipped_passes = self._watch.skipped_passes(member, message.wants, leases)
+        if leases:
+            ctx.write(LeaseLine(ctx.now_ns, member.session, message.number, leases), sync=True)
+        if self._roster.is_excluded(member):
+            free_pieces(ctx, member)
+        self._answer(member, message, leases, skipped_passes)
+
+    def _answer(
+        self, member: Member, message: FilesRequest, leases: tuple[tuple[Piece, ...], ...], skipped_passes: float = 0.0
+    ) -> None:
+        must_wait = self._watch.review(member, message)
+        answer = FilesGranted(
+            message.number,
+            leases,
+            needs_sources=not member.data.sources and not leases,
+            must_wait=must_wait,
+            skipped_passes=skipped_passes,
+            growth=self._growth_of(leases),
+        )
+        self._ctx.send(member.stream, answer)
+
+    def _growth_of(self, leases: tuple[tuple[Piece, ...], ...]) -> tuple[Growth, ...]:
+        numbers = {lease[0].source for lease in leases if lease}
+        return next((source.growth for source in self._ctx.data.datasets() if source.number in numbers), ())
+
+    def _leases(self, member: Member, wants: Sequence[LeaseRequest]) -> Iterator[tuple[Piece, ...]]:
+        """Yield one lease for each reader's request. The learner's limit on pieces is divided among them."""
+        if not wants:
+            return
+        ledger = self._ctx.data
+        held_by_source = defaultdict[int, list[Piece]](list)
+        for held in ledger.held.values():
+            for piece in held.pieces.values():
+                held_by_source[piece.source].append(piece)
+        planners: dict[int, LeasePlanner | RowPlanner] = {}
+        pieces_left = PIECES_MAX - len(ledger.pieces_of(member.session))
+        for index, want in enumerate(wants):
+            own = member.data.sources[want.key]
+            if want.file_samples:
+                own.file_samples = want.file_samples
+            if own.number not in planners and own.source.dataset is None:
+                planners[own.number] = self._file_planner(member, own, held_by_source[own.number])
+            elif own.number not in planners:
+                planners[own.number] = self._row_planner(own.number, want)
+            pieces_max = ceil(pieces_left / (len(wants) - index))
+            lease = planners[own.number].lease(want, pieces_max)
+            pieces_left -= len(lease)
+            yield lease
+
+    def _row_planner(self, number: int, want: LeaseRequest) -> RowPlanner:
+        """Prepare the lease of a data set. If an epoch is about to end, take its rows back from offline learners."""
+        ctx = self._ctx
+        source = ctx.data.catalog[number]
+        epochs = ctx.plan.length.epochs
+        is_selected = is_needed(source, ctx.data.position(number), want, epochs)
+        for other in self._roster:
+            if not other.ready:
+                free_pieces(ctx, other, is_selected)
+        return RowPlanner(source, ctx.data.position(number), len(self._roster.ready()), epochs)
+
+    def _file_planner(self, member: Member, own: OwnFiles, held: Sequence[Piece]) -> LeasePlanner:
+        """Prepare the leases of files. Near the end of an epoch, take pieces back from offline learners."""
+        ctx = self._ctx
+        ledger = ctx.data
+        untaken_files = (own.mask & ~ledger.position(own.number).taken).bit_count()
+        if untaken_files < own.source.readers:
+            for other in self._roster:
+                if other.state is MemberState.AWAY:
+                    free_pieces(ctx, other, lambda piece: piece.source == own.number)
+        present = [other for other in self._roster.present() if other is not member]
+        others = [files for other in present for files in other.data.sources.values() if files.number == own.number]
+        learners = 1 + len(present)
+        if member.is_founder:
+            learners = max(learners, ctx.plan.sites)
+        # Learners that have yet to ask probably have as many readers as this one.
+        learners_like_this = max(1, learners - len(others))
+        readers = sum(files.source.readers for files in others) + learners_like_this * own.source.readers
+        salt = zlib.crc32(ctx.config.order_id.encode())
+        return LeasePlanner(ledger, own, others, readers, salt, held)
+
+
+def _request_fault(message: FilesRequest, number: int) -> str | None:
+    """Return how a request breaks the protocol, or None. `number` is the number of the previous request."""
+    if message.number < max(1, number):  # Numbers may be skipped, because a crash can lose tape lines.
+        return f"it asked for data with number {message.number} after {number}"
+    if sum(len(source.names) for source in message.sources) > FILES_MAX * NAME_BYTES:
+        return f"it listed more than {FILES_MAX} files"
+    for source in message.sources:
+        if not source.names or len(set(names_in(source.names))) * NAME_BYTES != len(source.names):
+            return "it listed a source without files, or one file twice"
+        if source.dataset is not None and names_in(source.names) != [ONLY_BLOCK]:
+            return "it listed a data set with files"
+    if sum(source.dataset is not None for source in message.sources) > 1:
+        return "it listed more than one data set"
+    return None
