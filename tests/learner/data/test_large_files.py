@@ -165,7 +165,7 @@ def test_a_new_session__drops_the_old_leases_on_all_ranks(clock) -> None:
     fleet.bench = Fleet().bench  # as after a rollback to the start
     fleet.bench.join(site.name)
     site.leader.begin_session()
-    site.step()
+    site._followers[0].follow(site.leader.take_answers())
     assert train([site], 5, clock) == before
 
 
