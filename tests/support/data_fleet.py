@@ -7,22 +7,28 @@ import heapq
 import threading
 from collections import Counter
 from collections.abc import Callable
+from functools import partial
 from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
 
 from atoll.learner.data import leases
-from atoll.learner.data.leases import Answers, FollowerData, LeasedData
+from atoll.learner.data.leases import Answers, FollowerData, LeasedData, Leases
+from atoll.learner.data.reader_watch import ReaderWatch
+from atoll.learner.machine.shared_files import Assignment, FeedState
 from atoll.learner.pytorch.data.order import DataOrder
+from atoll.learner.pytorch.data.stream_files import chain_of
 from atoll.protocol.agent_messages import MessageReceived
-from atoll.protocol.file_messages import FilesGranted
+from atoll.protocol.file_messages import FilesGranted, Piece
 from atoll.protocol.messages import Leave, Timings
 from atoll.protocol.problems import Problem
 from atoll.protocol.reasons import Reason, ReasonCode
 from atoll.storage.tape.records import NoticeLine, ProblemsLine
 from tests.support.syncer_bench import Bench
 
+WAIT_S = 1.0
+"""Virtual time that passes with each poll of a waiting reader, while its site is offline."""
 # Each session is (start time, duration of a step, time of its kill).
 SESSION_PLANS = {
     "one": [(0, 1, np.inf)],
@@ -41,17 +47,21 @@ class Site:
         self.name = f"s{len(fleet.sites)}"
         self.is_online = True
         fleet.sites.append(self)
-        fleet.bench.join(self.name)
+        with fleet.lock:
+            fleet.bench.join(self.name)
         self._inbox: list[Any] = []
         self._first: tuple[Answers, int] = Answers(), 0
-        self.leader = LeasedData(
-            "r", SimpleNamespace(lock=threading.RLock(), send=self._send, wait=self._wait, put_back=list)
+        client = SimpleNamespace(
+            lock=fleet.lock, send=self._send, wait=self._wait, receive=self._receive, flush=list, put_back=list
         )
+        self.leader = LeasedData("r", client)
         self.leader.ranks = ranks
         self._followers = [FollowerData("r", n // peers, ranks, lambda: self._first) for n in range(1, ranks * peers)]
         if self._followers:
             self.leader.has_one_process = False
             self.leader.send_first = lambda *first: setattr(self, "_first", first)
+        self._connect_readers()
+        self._watches: list[ReaderWatch] = []
         seed = len(fleet.sites)
         self.orders = [
             DataOrder(leases, seed=lambda: seed, epochs=lambda: fleet.epochs)
@@ -60,11 +70,43 @@ class Site:
         self.loops: list[Any] = []
         self.read(make)
 
+    @property
+    def ranks(self) -> list[Leases]:
+        return [self.leader, *self._followers]
+
+    def _connect_readers(self) -> None:
+        """Replace the ranks' links for waiting readers. A follower's reader also does the work of rank 0's thread."""
+
+        def send_late_leases(assignments: list[Assignment]) -> None:
+            for follower in self._followers:
+                follower.feeds.receive(assignments)
+
+        def serve_waiting(rank: int, states: list[FeedState]) -> None:
+            if states:
+                self.leader.waiting_reports.append((rank, states))
+            self.leader.serve_waiting_readers()
+            self._followers[rank - 1].feeds.install()
+
+        self.leader.send_late_leases = send_late_leases
+        for rank, follower in enumerate(self._followers, 1):
+            follower._serve_waiting = partial(serve_waiting, rank)
+
     def read(self, make: Callable[[], Any]) -> None:
         """Switch to another loader."""
         for loop in self.loops:
             loop.close()
-        self.loops = [order.batches(make(), by_epoch=bool(self.fleet.epochs)) for order in self.orders]
+        loaders = [make() for _ in self.orders]
+        by_epoch = bool(self.fleet.epochs)
+        self.loops = [order.batches(each, by_epoch=by_epoch) for order, each in zip(self.orders, loaders, strict=True)]
+        if any(getattr(part, "num_workers", 0) for part in chain_of(loaders[0])):
+            self.watch_readers()
+
+    def watch_readers(self) -> None:
+        """Serve readers in other processes. Only loaders with workers need these threads, which `close` ends."""
+        if not self._watches:
+            self._watches = [ReaderWatch(data) for data in self.ranks]
+            for watch in self._watches:
+                watch.start()
 
     def _send(self, item: Any) -> None:
         if self.is_online:
@@ -83,23 +125,32 @@ class Site:
         self._inbox = []
         return [MessageReceived(message, 0) for message in inbox]
 
+    def _receive(self) -> list[MessageReceived]:
+        is_silent = not self.is_online and not self.leader.requests.is_unreachable(leases.time.monotonic_ns())
+        return self._wait(WAIT_S if is_silent else 0.0)
+
     def step(self) -> list[Any]:
         """Return the batch of each rank."""
         batches = [next(loop) for loop in self.loops]
+        with contextlib.ExitStack() as locks:
+            for data in (*self._followers, self.leader):
+                locks.enter_context(data.lock)
+            self._pass_boundary()
+        return batches
+
+    def _pass_boundary(self) -> None:
         for answer in self._inbox:
             self.leader.receive(answer)
         self._inbox = []
-        with contextlib.ExitStack() as holds:
-            for rank, follower in enumerate(self._followers, 1):
-                holds.enter_context(follower.feeds.held())
-                follower.record_step()
-                self.leader.files.update(follower.feeds.collect_states(follower.steps, leases.time.monotonic()), rank)
-            self.leader.record_step()
-            answers = self.leader.take_answers()
-            for follower in self._followers:
-                follower.follow(answers)
+        for rank, follower in enumerate(self._followers, 1):
+            follower.record_step()
+            states, offsets, _ = follower.feeds.report(follower.steps, leases.time.monotonic())
+            self.leader.record_other_ranks({rank: states}, {rank: offsets} if offsets else {})
+        self.leader.record_step()
+        answers = self.leader.take_answers()
+        for follower in self._followers:
+            follower.follow(answers)
         self.fleet.passes += self.leader.take_passes()
-        return batches
 
     def poll(self) -> None:
         """Poll for leases, as a learner does while it waits for its data."""
@@ -112,16 +163,27 @@ class Site:
         batches = (batch for _ in range(steps) for batch in self.step())
         return [int(row) for batch in batches for row in (batch["row"] if isinstance(batch, dict) else batch)]
 
+    def stop(self) -> None:
+        """End the session as planned, as after SIGTERM."""
+        with self.fleet.lock:
+            read = self.leader.files.unconfirmed_offsets()
+        self._leave(read)
+
     def kill(self) -> None:
         """End the session without a final report on its data."""
-        self.is_online = False
-        self.fleet.bench.receive_from(
-            self.name, Leave(Reason(ReasonCode.LEFT), self.fleet.bench.counters(0), Timings())
-        )
+        self._leave(())
+
+    def _leave(self, read: tuple[Piece, ...]) -> None:
+        leave = Leave(Reason(ReasonCode.LEFT), self.fleet.bench.counters(0), Timings(), read=read)
+        with self.fleet.lock:
+            self.is_online = False
+            self.fleet.bench.receive_from(self.name, leave)
         self.close()
 
     def close(self) -> None:
         """End the loaders' workers."""
+        for watch in self._watches:
+            watch.stop()
         for loop, order in zip(self.loops, self.orders, strict=True):
             loop.close()
             order.close_files()
@@ -132,6 +194,8 @@ class Fleet:
 
     def __init__(self, sites: int = 1, epochs: float = 0.0) -> None:
         self.bench = Bench(learners=sites)
+        self.lock = threading.RLock()
+        """The lock of all sites' first ranks, whose threads share the syncer."""
         self.epochs = epochs
         self.sites: list[Site] = []
         self.passes = 0.0

@@ -211,9 +211,9 @@ class LearnerCore:
 
     def _send_offsets(self) -> None:
         """Send the position in the data before a report, so that a checkpoint with these steps also has their data."""
-        if self._data.requests is None:
+        if self._data.files is None:
             return
-        self._data.requests.send_offsets()
+        self._data.files.send_offsets()
         request = self._data.next_request(self.host.now_ns())
         if request is not None:
             self.host.send(FromLearner(request))
@@ -226,8 +226,8 @@ class LearnerCore:
             message = replace(message, counters=counters)
         if isinstance(message, Report | Leave):
             message = replace(message, timings=self.host.timings())
-        if isinstance(message, Leave) and self._data.requests is not None:
-            message = replace(message, read=self._data.requests.unconfirmed_offsets())
+        if isinstance(message, Leave) and self._data.files is not None:
+            message = replace(message, read=self._data.files.unconfirmed_offsets())
         if isinstance(message, Report):
             message = replace(message, uneven=self._data.uneven)
             for hook in self.report_hooks:

@@ -18,6 +18,7 @@ from atoll.learner.action_executor import ActionExecutor
 from atoll.learner.between_steps import BetweenSteps
 from atoll.learner.core import LearnerCore, ToAgent
 from atoll.learner.data.leases import LeasedData, Leases
+from atoll.learner.data.reader_watch import ReaderWatch
 from atoll.learner.machine.events import (
     CaptureSeed,
     DataChecked,
@@ -160,6 +161,7 @@ class Driver:
         )
         self.report_hooks = self._core.report_hooks
         self._between_steps = BetweenSteps(self._core, self.client)
+        self._reader_watch = ReaderWatch(self.data)
 
     @property
     def _machine(self) -> LearnerMachine:
@@ -222,6 +224,7 @@ class Driver:
             self.client.finish()
             raise self._error_of_join(self._machine.ended)
         self._user_log.connection.joined = True
+        self._reader_watch.start()
         if self.executor.async_copies:
             self._between_steps.start()
 
@@ -243,6 +246,7 @@ class Driver:
         """Hold the threads that work between steps, and raise their errors. Blocks may be nested."""
         with self.client.lock:
             self._between_steps.raise_errors()
+            self._reader_watch.raise_errors()
             yield
 
     def _pass_boundary(self, tokens: int, loss: float | None, skipped: bool, decay: StepDecay) -> End | None:
@@ -284,6 +288,7 @@ class Driver:
     def hand_over(self) -> End:
         with self.boundary():
             self._between_steps.stop()
+            self._reader_watch.stop()
         self._handle_messages_while(RECONNECT_WAIT_S, lambda: self._user_log.connection.is_offline)
         self._handle_messages_while(FINISH_WAIT_S, lambda: self._machine.progress >= NEAR_THE_END)
         deadline_ns = self.termination.deadline_ns or self.now_ns() + LAST_UPLOAD_NS
@@ -328,6 +333,7 @@ class Driver:
 
     def close(self, reason: Reason) -> AgentCost | None:
         self._between_steps.stop()
+        self._reader_watch.stop()
         self._user_log.report_activity(self._machine)
         end = self._machine.ended
         if end is not None and end.kind is EndKind.TERMINATED:
@@ -461,6 +467,7 @@ class Driver:
             elif cause is WaitCause.DATA:
                 self._check_data()
             elif cause is WaitCause.PAUSE:
+                self._send_offsets()
                 self.check_ranks(self.termination)
                 deadline_s = time.monotonic() + timeout_s
             items = self._receive_while_waiting(cause, transfers)
@@ -489,6 +496,11 @@ class Driver:
             if isinstance(item, MessageReceived) and isinstance(item.message, SeedProgress):
                 transfers.on_seed_progress(item.message, time.monotonic())
         return items
+
+    def _send_offsets(self) -> None:
+        """Send the position in the data during a pause, because a new recipe or a rollback may follow."""
+        self.data.files.send_offsets()
+        self.data.poll()
 
     def _check_data(self) -> None:
         """End a wait for unreadable files if they work again, here or at another site."""

@@ -9,7 +9,7 @@ from typing import Any
 import grain.python as grain
 import numpy as np
 
-from atoll.learner.data.sources import IndexedSource, Slice
+from atoll.learner.data.sources import IndexedSource
 
 FILE_ROWS = 2**14
 """A source with random access is leased as files of this many rows."""
@@ -49,7 +49,8 @@ class RowFiles(IndexedSource):
         return (row for [row] in boxed.to_iter_dataset(self._options))
 
     def checksum(self, file: int) -> int | None:
-        return next((self._checksum(chunk.item) for chunk in self.chunks(Slice(file)) if chunk.samples), None)
+        rows = self.read(file, np.arange(self.length(file)))
+        return next((self._checksum(row) for row in rows if row is not None), None)
 
 
 class SampleDataset(grain.IterDataset):  # type: ignore[misc]

@@ -40,7 +40,7 @@ def test_a_mix_of_large_files__is_read_once__in_whole_files(count: int, ranks: i
             assert repeats(own) < 0.01
             assert source.read / len(own) <= 1.2
     assert len({file for name, file, _ in train(sites[:1], 4, clock) if name == "web"}) >= 0.9 * ranks
-    assert fleet.waits == 0
+    assert fleet.waits <= 3 * readers, "a reader of the tiny source waits until it has measured its need"
 
 
 @pytest.mark.slow

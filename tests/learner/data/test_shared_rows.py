@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 from functools import partial
 from itertools import islice
 from types import SimpleNamespace
@@ -215,7 +216,7 @@ def test_two_data_sets_at_once__are_an_error_that_says_so() -> None:
 
 
 def test_ranks__begin_a_new_session_at_the_same_row() -> None:
-    leader = LeasedData("r", SimpleNamespace(send=lambda _: None))  # type: ignore[arg-type]
+    leader = LeasedData("r", SimpleNamespace(lock=threading.RLock(), send=lambda _: None))  # type: ignore[arg-type]
     leader.send_first = lambda *_: None
     leader.wait_for_rows = leader.poll
     follower = FollowerData("r", 1, 2, lambda: (Answers(), ROWS))

@@ -58,11 +58,12 @@ def epoch_of(make: Callable[[], Any], lives: str = "three", epochs: float = 1, *
     return Fleet(sum(not start for start, *_ in SESSION_PLANS[lives]), epochs).train(make, SESSION_PLANS[lives], **site)
 
 
-def assert_divided(rows: Counter[int], samples: int = SAMPLES) -> None:
+def assert_divided(rows: Counter[int], samples: int = SAMPLES, *, was_killed: bool = False) -> None:
+    """A kill skips the site's shuffle buffers, and the run makes up for them with data of the next epoch."""
     covered = len(rows) / samples
     twice = (rows.total() - len(rows)) / samples
-    assert covered >= 0.99, (covered, twice)
-    assert twice <= 0.05, (covered, twice)
+    assert covered >= (0.975 if was_killed else 0.99), (covered, twice)
+    assert twice <= (0.1 if was_killed else 0.05), (covered, twice)
 
 
 @pytest.mark.parametrize(
@@ -71,7 +72,7 @@ def assert_divided(rows: Counter[int], samples: int = SAMPLES) -> None:
 def test_webdataset__one_epoch_reads_each_sample_once__and_decodes_no_other(tars: list[str], lives: str) -> None:
     decoded = []
     dataset = web(tars, lambda sample: decoded.append(1) or row_of(sample)).with_length(SAMPLES, silent=True)
-    assert_divided(rows := epoch_of(lambda: DataLoader(dataset, BATCH), lives))
+    assert_divided(rows := epoch_of(lambda: DataLoader(dataset, BATCH), lives), was_killed=lives == "killed")
     assert len(decoded) == pytest.approx(rows.total(), abs=BATCH)
 
 
@@ -121,7 +122,7 @@ def test_hugging_face__one_epoch_reads_each_sample_once(shards, kind, lives, tmp
         stream = datasets.IterableDataset.from_generator(generate, gen_kwargs=arguments)
     stream = stream.map(lambda row: mapped.append(1) or row)
     rows = epoch_of(lambda: DataLoader(stream.shuffle(), BATCH), lives)  # each learner has another seed
-    assert_divided(rows)
+    assert_divided(rows, was_killed=lives == "killed")
     assert len(mapped) < 1.2 * rows.total(), "only shuffle buffers hold more"
 
 
@@ -198,7 +199,8 @@ def test_ranks_in_lockstep__cover_an_epoch(tars: list[str]) -> None:
 
 @pytest.mark.slow
 def test_ranks_that_share_batches__agree__although_their_workers_race_with_late_leases(tars, monkeypatch) -> None:
-    monkeypatch.setattr("atoll.learner.machine.shared_files.REPEAT_NS", 0)
+    monkeypatch.setattr("atoll.learner.machine.lease_requests.REPEAT_NS", 0)
+    monkeypatch.setattr("atoll.learner.machine.lease_requests.UNREACHABLE_NS", 10**8)
     delays_s = itertools.cycle([0, 0.0005])
 
     def make() -> DataLoader:
@@ -263,7 +265,8 @@ def test_a_kill__costs_about_one_shuffle_buffer(shuffled: str, monkeypatch) -> N
     repeated = rows.total() - len(rows)
     skipped = sum(row * 8 // size in opened for row in range(size) if not rows[row])
     print(f"a buffer of {buffer} rows after the {shuffled}: {repeated} repeated, {skipped} skipped")
-    assert repeated + skipped <= buffer + 2 * 1000 * (shuffled == "mix"), "a mix takes 1,000 rows of a source at once"
+    assert repeated == 0
+    assert skipped <= buffer + 2 * 1000, "the stages take 1,000 rows of a source at once"
 
 
 @pytest.mark.slow

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import Any, ClassVar, NoReturn
@@ -17,6 +17,8 @@ from torch import nn
 from atoll.errors import ConfigError, RunError
 from atoll.learner.action_executor import PendingCopy
 from atoll.learner.arguments import JoinArguments
+from atoll.learner.data.file_stream import LeasedStream
+from atoll.learner.data.sources import names_of
 from atoll.learner.initial_weights import random_weights
 from atoll.learner.pytorch.backend import TorchBackend
 from atoll.learner.pytorch.checks.arguments import check_model
@@ -27,8 +29,10 @@ from atoll.learner.ranks.leader import LeaderRank
 from atoll.learner.ranks.messages import RankSocket
 from atoll.learner.ranks.rendezvous import Connections
 from atoll.protocol.reasons import Reason, ReasonCode
+from atoll.storage.tape.records import ReadLine
 from atoll.testing.waiting import wait_for
-from tests.support.real_runs import address_of
+from tests.support.corpus import Corpus, Mix
+from tests.support.real_runs import address_of, lines_of
 from tests.support.tapes import tape_lines
 
 RANKS = 12
@@ -166,6 +170,29 @@ def test_captures_and_updates__move_on_in_the_middle_of_a_step(address: str, tmp
     results = train(address, change, leaves=lambda rank, steps: steps == 33, ranks=ranks)
     assert all(torch.equal(values, results[0][0]) for values, _ in results)
     assert any(ready_updates)
+
+
+def test_late_leases__pass_the_relays_in_the_middle_of_a_step__and_all_offsets_leave(address: str, tmp_path) -> None:
+    """The first step needs several leases on each rank, and the last one ends in the middle of a file."""
+    ranks: dict[int, Any] = {}
+    streams: dict[int, Iterator[list[Any]]] = {}
+    samples: list[Any] = []
+    corpus = Corpus("web", range(2000), 10)
+
+    def read(number: int, model: nn.ParameterList) -> None:
+        data = ranks[number].data
+        if number not in streams:
+            files = Mix([corpus], data.rank, data.ranks, batch=35)
+            streams[number] = LeasedStream(files, files, 0, 0, data, lambda: 0.0).batches
+        samples.extend(next(streams[number]))
+        add_a_little(number, model)
+
+    train(address, read, leaves=lambda rank, steps: steps == 3, ranks=ranks)
+    wait_for(lambda: tape_lines(tmp_path / "run", "sessionendline"), "the end of the session")
+    names = dict(zip(corpus.labels, names_of(corpus.labels), strict=True))
+    offsets = {piece.file: piece.offset for line in lines_of(tmp_path / "run", ReadLine) for piece in line.read}
+    assert len(set(samples)) == 3 * 35 * RANKS
+    assert all(index < offsets[names[label]] for _, label, index in samples)
 
 
 def test_ranks_that_leave_together__upload_all_their_work(address: str, tmp_path) -> None:

@@ -3,7 +3,8 @@
     files ── chunks of samples ──► the source's stages: shuffle, decode, tokenize ── outputs ──► the loader
 
 The stages' shuffle buffers hold samples that are read, but not trained on. They run empty at the end of each pass, and
-only then is a lease certainly finished. Within a pass, the published offsets lag behind by the size of these buffers.
+only then is a lease certainly finished. Within a pass, the published offsets include these buffers, so that a stop
+skips their samples instead of repeating others.
 
 If a file cannot be read, its piece ends there, and the reader reports that and goes on (R49).
 """
@@ -13,29 +14,32 @@ from __future__ import annotations
 import contextlib
 import logging
 import math
-import random
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
 from atoll.errors import AtollError, ConfigError
-from atoll.learner.data.feed import Feed
+from atoll.learner.data.feed import Feed, Lease
 from atoll.learner.data.read_errors import may_be_outage, public_error, public_label, unreadable_source
 from atoll.learner.data.read_progress import BufferedSamples, EpochCounter
 from atoll.learner.data.sources import FileSource, Raw, SampleChunk, Slice
+from atoll.learner.data.unleased_parts import UnleasedParts
 from atoll.learner.machine.shared_files import ReadFailure
-from atoll.protocol.file_messages import PARTS, READ, FileAccess
+from atoll.protocol.file_messages import READ, FileAccess
 
 _log = logging.getLogger("atoll")
 LEAD_SAMPLES_MIN = 64
 LEAD_SAMPLES_MAX = 2**14
 UNLEASED_SAMPLES_MIN = 32
-"""Samples in the first pass without a lease.
+"""Samples in the first passes without a lease."""
+UNLEASED_GROWTH = 1 / 4
+"""Length of a later pass without a lease, as a share of the outage's samples so far.
 
-Each further such pass is twice as long, because every pass must fill the shuffle buffers again.
+Each pass must fill the shuffle buffers again, but a reader cannot return to its leases in the middle of one.
 """
 UNLEASED_SAMPLES_MAX = 2**14
 EMPTY_EPOCHS_MAX = 4
@@ -54,6 +58,15 @@ A longer wait within a step could exceed the timeout of the ranks' collectives.
 NAMED_FILES_MAX = 8
 
 
+@dataclass(slots=True)
+class _Outage:
+    """A series of passes without a lease."""
+
+    chunks: Iterator[SampleChunk]
+    passes: int = 0
+    samples: int = 0
+
+
 class FileReader:
     """One reader's samples of one source.
 
@@ -61,14 +74,14 @@ class FileReader:
         source: The files and their stages.
         feed: Where it gets its leases.
         seed: Equal on ranks that share their batches, and different for all other readers.
-        readers: Number of the learner's readers.
+        unleased: Chooses the files that it reads without a lease.
     """
 
-    def __init__(self, source: FileSource, feed: Feed, seed: int, readers: int) -> None:
+    def __init__(self, source: FileSource, feed: Feed, seed: int, unleased: UnleasedParts) -> None:
         self.source = source
         self.feed = feed
         self._seed = seed
-        self._readers = readers
+        self._unleased = unleased
         self._lock: Any = contextlib.nullcontext()
         """Becomes a lock in the process that reads, because a lock cannot be passed to a spawned worker."""
         self._buffered = BufferedSamples(feed, source.buffer_samples)
@@ -85,21 +98,22 @@ class FileReader:
         """Files that have failed. Passes without a lease do not choose them."""
         self._unleased_part = Slice(0)
 
-    def samples(self, wait_for_lease: Callable[[Feed], None]) -> Iterator[Any]:
-        """Yield the source's outputs. Raises ConfigError if it has none, and DataError if no file can be read."""
-        unleased_chunks = self._unleased_chunks()
-        unleased_passes = 0
+    def samples(self, serve: Callable[[Feed], None]) -> Iterator[Any]:
+        """Yield the source's outputs. `serve` is called while a lease is late.
+
+        Raises ConfigError if the source has no outputs, and DataError if no file can be read.
+        """
         self._lock = threading.Lock()  # A library may read the pieces in threads.
+        outage: _Outage | None = None
         while True:
-            if not unleased_passes:
-                wait_for_lease(self.feed)
-            parts, is_surplus = self.feed.begin_pass()
-            if parts:
-                unleased_passes = 0
-                yield from self._leased_pass(parts, is_surplus=is_surplus)
+            lease = self.feed.begin_pass(serve)
+            if lease.parts:
+                outage = None
+                self._unleased.record_lease(lease)
+                yield from self._leased_pass(lease)
             else:
-                yield from self._unleased_pass(unleased_chunks, unleased_passes)
-                unleased_passes += 1
+                outage = outage or _Outage(self._unleased_chunks())
+                yield from self._unleased_pass(outage)
             if self._files_without_output > EMPTY_EPOCHS_MAX * len(self.source.labels):
                 raise ConfigError("the loader has no batches; check its files and filters")
 
@@ -168,25 +182,28 @@ class FileReader:
 
     # ------------------------------------------------------------ with a lease
 
-    def _leased_pass(self, parts: list[Slice], *, is_surplus: bool) -> Iterator[Any]:
+    def _leased_pass(self, lease: Lease) -> Iterator[Any]:
         """Yield the outputs of one lease, and publish the reader's progress with each output."""
+        parts = lease.parts
         leased_files = sum(part.share for part in parts)
-        entered_before = self._buffered.entered
-        self._counter.begin_lease(is_surplus=is_surplus)
+        self._buffered.begin_pass()
+        self._counter.begin_lease(is_surplus=lease.is_surplus)
         self._pieces_until_request = math.ceil(len(parts) / 2)
         self._files_without_output += leased_files
         outputs = 0
         for output in self._leased_outputs(parts):
             outputs += 1
-            released = self._buffered.publish_offsets() - entered_before
-            self._counter.advance_lease(leased_files, released, outputs)
+            self._counter.advance_lease(leased_files, self._buffered.released, outputs)
+            if self.source.access is not FileAccess.WHOLE:  # A whole file is read only when the next one is drawn.
+                self._buffered.publish_offsets(outputs)
             yield output
-        self._buffered.clear()
+            if self.source.access is FileAccess.WHOLE:
+                self._buffered.publish_offsets(outputs)
         self._request_lease()
         read_files = sum(self._read_share(index, part) for index, part in enumerate(parts))
         self._counter.end_lease(read_files, outputs)
 
-    def _leased_outputs(self, parts: list[Slice]) -> Iterator[Any]:
+    def _leased_outputs(self, parts: Sequence[Slice]) -> Iterator[Any]:
         """Yield the outputs of a lease. If a stage cannot decode one file, begin the stages again for the others."""
         self._opened = []
         self._failed_at = {}
@@ -260,17 +277,19 @@ class FileReader:
 
     # ------------------------------------------------------------ without a lease
 
-    def _unleased_pass(self, chunks: Iterator[SampleChunk], earlier_passes: int) -> Iterator[Any]:
-        """Read random samples for a short while. `earlier_passes` counts such passes directly before this one."""
+    def _unleased_pass(self, outage: _Outage) -> Iterator[Any]:
+        """Read random samples for a short while."""
         self._request_lease()
-        stop = self._buffered.entered + self._unleased_pass_samples(earlier_passes)
-        is_offline = earlier_passes > 1
+        stop = outage.samples + self._unleased_pass_samples(outage)
+        is_offline = outage.passes > 1
+        outage.passes += 1
 
         def read_items() -> Iterator[Any]:
-            while self._buffered.entered < stop:
-                chunk = next(chunks)
+            while outage.samples < stop:
+                chunk = next(outage.chunks)
                 if not chunk.samples:
                     return
+                outage.samples += chunk.samples
                 self._buffered.entered += chunk.samples
                 self.feed.unleased_samples += chunk.samples
                 yield chunk.item
@@ -284,17 +303,18 @@ class FileReader:
             file = self._blame_file_or_raise(error, [self._unleased_part])
             self._fail(0, Slice(file), error)
 
-    def _unleased_pass_samples(self, earlier_passes: int) -> int:
+    def _unleased_pass_samples(self, outage: _Outage) -> float:
         if self.source.access is FileAccess.WHOLE:
             return 1  # Each of its samples is a whole file.
-        doublings = min(earlier_passes, 32)
-        return min(UNLEASED_SAMPLES_MIN << doublings, UNLEASED_SAMPLES_MAX)
+        return min(max(UNLEASED_SAMPLES_MIN, UNLEASED_GROWTH * outage.samples), UNLEASED_SAMPLES_MAX)
 
     def _unleased_chunks(self) -> Iterator[SampleChunk]:
         """Yield the chunks of random pieces. An empty piece yields one empty chunk, so that the pass can end."""
-        rng = random.Random(self._seed)
+        parts = self._unleased.choose(self._seed + int(self.feed.started), self._failed_files)
         while True:
-            part = self._choose_part(rng)
+            if len(self._failed_files) == len(self.source.labels):  # Some may have been repaired.
+                self._failed_files.clear()
+            part = next(parts)
             self._unleased_part = part
             self._files_without_output += part.share
             is_first = True
@@ -304,15 +324,3 @@ class FileReader:
                 if chunk.samples or is_first:
                     is_first = False
                     yield chunk
-
-    def _choose_part(self, rng: random.Random) -> Slice:
-        """Return a random file, or a share of one if the learner has more readers than files."""
-        files = len(self.source.labels)
-        if len(self._failed_files) == files:  # Some may have been repaired.
-            self._failed_files.clear()
-        shares = 1 if self.source.access is FileAccess.WHOLE else min(PARTS, math.ceil(self._readers / files))
-        share = rng.randrange(shares)
-        file = rng.randrange(files)
-        while file in self._failed_files:
-            file = rng.randrange(files)
-        return Slice(file, share * PARTS // shares, (share + 1) * PARTS // shares)

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
 import math
 import os
-import threading
 import zlib
 from collections import deque
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
@@ -19,7 +19,8 @@ from atoll.learner.data.file_reader import FileReader
 from atoll.learner.data.leases import Leases, newest_leases
 from atoll.learner.data.plain import SoloData, own_positions, place_of_process, single_pass
 from atoll.learner.data.read_errors import public_label, unreadable_source
-from atoll.learner.data.sources import FileSource, SampleChunk, Slice, names_of
+from atoll.learner.data.sources import FileSource, IndexedSource, SampleChunk, Slice, names_of
+from atoll.learner.data.unleased_parts import SourceOrder, UnleasedParts
 from atoll.learner.machine.lease_requests import FeedId
 from atoll.protocol.file_messages import (
     FILES_MAX,
@@ -42,22 +43,37 @@ UNFAIR_SHARE_MAX = 0.1
 class Inputs:
     """The readers of one rank, which a loader may pass on to its workers."""
 
-    def __init__(self, readers: list[list[FileReader]], wait_for_lease: Callable[[Feed], None]) -> None:
+    def __init__(self, readers: list[list[FileReader]], serve_readers: Callable[[], None]) -> None:
         self._readers = readers
-        self._wait_for_lease = wait_for_lease
+        self._serve_readers = serve_readers
         self._pid = os.getpid()
 
     def __getstate__(self) -> dict[str, Any]:
-        return vars(self) | {"_wait_for_lease": None}
+        return vars(self) | {"_serve_readers": None}
 
     def samples(self, source: int, worker: int = 0) -> Iterator[Any]:
         """Yield the outputs of the source with this index, without end."""
-        return self._readers[source][worker].samples(self._wait)
+        return self._readers[source][worker].samples(self._serve)
 
-    def _wait(self, feed: Feed) -> None:
-        """Wait for a lease, but only in the training thread. Workers cannot receive the syncer's answer."""
-        if os.getpid() == self._pid and threading.current_thread() is threading.main_thread():
-            self._wait_for_lease(feed)
+    def close(self) -> None:
+        """Let no reader wait for a lease. A loader that ends waits for its threads and workers."""
+        for reader in itertools.chain(*self._readers):
+            reader.feed.is_closed = True
+
+    def _serve(self, feed: Feed) -> None:
+        """Fetch a late lease. A worker leaves that to its rank, but does not wait for one that was killed."""
+        if os.getpid() == self._pid:
+            self._serve_readers()
+        elif not _is_running(self._pid):
+            feed.is_closed = True
+
+
+def _is_running(pid: int) -> bool:
+    try:
+        os.kill(pid, 0)
+    except OSError:
+        return False
+    return True
 
 
 @runtime_checkable
@@ -138,13 +154,15 @@ class LeasedStream:
                 self._leases.close_files(keys)
 
     def _batches_until_restart(self, readers: list[list[FileReader]], restarts: int) -> Iterator[Any]:
-        inputs = Inputs(readers, self._leases.wait_for_lease)
-        for count, batch in enumerate(self._files.batches(inputs, self._seed_of(restarts)), 1):
-            self._leases.own_stream_batches = self._estimated_length(readers[self._main_source], count)
-            self.length = self._given_length or self._leases.stream_batches
-            yield batch
-            if self._leases.restarts != restarts:
-                return
+        inputs = Inputs(readers, self._leases.serve_waiting_readers)
+        batches = iter(self._files.batches(inputs, self._seed_of(restarts)))
+        with contextlib.closing(inputs):  # This happens first. The loader ends when `batches` is dropped.
+            for count, batch in enumerate(batches, 1):
+                self._leases.own_stream_batches = self._estimated_length(readers[self._main_source], count)
+                self.length = self._given_length or self._leases.stream_batches
+                yield batch
+                if self._leases.restarts != restarts:
+                    return
         raise ConfigError("the loader has ended although its files are repeated; remove any limit on its length")
 
     def _estimated_length(self, readers: list[FileReader], batches: int) -> int:
@@ -179,11 +197,26 @@ class LeasedStream:
         indices = {name: file for file, name in enumerate(self.names[index])}
         epochs = self._whole_epochs if index == self._main_source else lambda: 0
         readers = files.ranks * files.workers
+        if isinstance(source, IndexedSource) and self._leases.is_adopted:
+            source.order_id = self._leases.order_id
         if self._leases.files is not None:
-            self._leases.files.open(_describe(key, source, indices, readers), epochs)
-            self._leases.unreadable.open(key, source, self.names[index])
+            description = _describe(key, source, indices, readers)
+            with self._leases.lock:
+                self._leases.files.open(description, epochs)
+                self._leases.unreadable.open(key, source, self.names[index])
         feeds = [self._new_feed(key, worker, indices, counts_epochs=epochs() > 0) for worker in range(files.workers)]
-        return [FileReader(source, feed, self._seed_of(key, worker), readers) for worker, feed in enumerate(feeds)]
+        return [
+            FileReader(source, feed, self._seed_of(key, worker), self._unleased_parts(index, worker))
+            for worker, feed in enumerate(feeds)
+        ]
+
+    def _unleased_parts(self, index: int, worker: int) -> UnleasedParts:
+        files = self._files
+        source = files.sources[index]
+        order = SourceOrder(self.names[index], self._leases.order_id, source.shuffles or self._leases.is_adopted)
+        reader = files.rank * files.workers + worker
+        can_divide = source.access is not FileAccess.WHOLE
+        return UnleasedParts(order, reader, files.ranks * files.workers, can_divide=can_divide)
 
     def _new_feed(self, key: int, worker: int, indices: dict[int, int], *, counts_epochs: bool) -> Feed:
         files = self._files
@@ -191,7 +224,7 @@ class LeasedStream:
         lead_steps = LEAD_STEPS * files.workers  # Workers take turns, so each of n serves only every n-th step.
         history = deque([0.0], maxlen=files.prefetched + 1)
         feed_id = FeedId(key, files.rank * files.workers + worker)
-        self._leases.feeds.feeds[feed_id] = OwnFeed(
+        own = OwnFeed(
             feed=feed,
             files=indices,
             lead_steps=lead_steps,
@@ -199,6 +232,8 @@ class LeasedStream:
             counts_epochs=counts_epochs,
             read_files=history,
         )
+        with self._leases.lock:
+            self._leases.feeds.add(feed_id, own)
         return feed
 
 

@@ -11,17 +11,18 @@ import logging
 import multiprocessing
 import numbers
 import os
+import threading
 import time
 import weakref
-from collections.abc import Callable, Sequence
+from collections import deque
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple, cast
 
 from atoll.errors import ConfigError
-from atoll.learner.data.feed import Feed
 from atoll.learner.data.file_feeds import FileFeeds
 from atoll.learner.data.unreadable_files import UnreadableFiles
 from atoll.learner.machine.lease_requests import LeaseRequests
-from atoll.learner.machine.shared_files import Assignment, SharedFiles
+from atoll.learner.machine.shared_files import Assignment, FeedState, SharedFiles
 from atoll.learner.machine.shared_rows import NewSession, RowLease, SharedRows
 from atoll.learner.process.agent_client import AgentClient
 from atoll.protocol.agent_messages import FromLearner, MessageReceived
@@ -31,8 +32,6 @@ from atoll.protocol.messages import DATA_WEIGHT_MAX, DATA_WEIGHT_MIN
 _log = logging.getLogger("atoll")
 FIRST_ROWS_S = 20.0
 """Longest wait of the first batch for its rows."""
-NEXT_LEASE_S = 1.0
-"""Longest wait for the next lease of files. It is late only if the previous lease lasted less than a few steps."""
 WAKE_S = 0.25
 SAME_ON_RANKS = (
     "Atoll divides the data among the ranks, so remove the script's own division by rank. If each site has its own "
@@ -97,6 +96,8 @@ class Leases:
     ranks = 1
     """Number of ranks that read different batches."""
     has_one_process = True
+    own_stream_batches = 0
+    """This rank's estimate of the batches in a pass over the files."""
     requests: LeaseRequests | None = None
     """The requests of all ranks; None on all ranks but the first."""
 
@@ -105,10 +106,10 @@ class Leases:
         self.files: SharedFiles | None = None
         """The leases of files for all ranks; None on all ranks but the first."""
         self.feeds = FileFeeds()
+        self.lock = threading.RLock()
+        """Guards `files`, `feeds` and `unreadable`, because other threads serve waiting readers."""
         self.keys = itertools.count()
         """Yields the number that identifies each newly opened source."""
-        self.own_stream_batches = 0
-        """This rank's estimate of the batches in a pass over the files."""
         self.stream_batches = 0
         """`own_stream_batches` of rank 0. Schedules use this value, so that all ranks have the same learning rate."""
         self.restarts = 0
@@ -217,18 +218,32 @@ class Leases:
         """Return rank 0's verdict on a new loader. All ranks that have a loader must call this."""
         return verdict
 
-    def wait_for_lease(self, feed: Feed) -> None:
-        """Wait a moment for a feed's next lease. With several ranks it returns at once: leases come only at steps."""
+    def serve_waiting_readers(self) -> None:
+        """Get leases for the readers that wait for one. Any thread may call this in the middle of a step.
+
+        It never blocks, because the thread that has the lock may be waiting for the caller's thread to end.
+        """
+        if not self.lock.acquire(blocking=False):
+            return
+        try:
+            if not self.feeds.is_closed:
+                self._serve_waiting(self.feeds.collect_waiting(self.steps, time.monotonic()))
+        finally:
+            self.lock.release()
+
+    def _serve_waiting(self, states: list[FeedState]) -> None:
+        """Pass on the states of this rank's readers that have begun to wait, if any."""
 
     def close_files(self, keys: Sequence[int]) -> None:
         """Stop reading these sources."""
         if self._is_retired:  # A script's reader may be closed as late as Python's exit, when imports are gone.
             return
-        self.feeds.remove_sources(keys)
-        if self.files is not None:
-            for key in keys:
-                self.files.close(key)
-                self.unreadable.close(key)
+        with self.lock:
+            self.feeds.remove_sources(keys)
+            if self.files is not None:
+                for key in keys:
+                    self.files.close(key)
+                    self.unreadable.close(key)
 
     def log_open_file(self) -> None:
         """Name the file that the script was reading when it failed."""
@@ -262,13 +277,20 @@ class Leases:
 
     def receive(self, answer: FilesGranted) -> None:
         """Process an answer from the syncer."""
+        for lease in self._receive_files(answer):
+            self._add_rows(lease)
+
+    def _receive_files(self, answer: FilesGranted) -> list[RowLease]:
+        """Keep the leases of files in an answer for their readers, and return those of rows."""
         if self.requests is None or self.files is None:
-            return
+            return []
+        row_leases = []
         for grant in self.requests.receive(answer):
             if grant.feed.key == self.rows.key:
-                self._add_rows(RowLease(grant.feed.key, grant.pieces, answer.growth))
+                row_leases.append(RowLease(grant.feed.key, grant.pieces, answer.growth))
             else:
                 self.files.unassigned.append(grant)
+        return row_leases
 
     def _add_rows(self, lease: RowLease) -> None:
         self.rows.receive(lease)
@@ -297,6 +319,8 @@ class FollowerData(Leases):
         self.order_id = order_id
         self.rank = rank
         self.ranks = ranks
+        self.send_waiting: Callable[[list[FeedState]], None] = lambda states: None
+        """Reports waiting readers to rank 0."""
         self._receive_first = receive_first
         self.activate()
 
@@ -311,10 +335,16 @@ class FollowerData(Leases):
             self._drop_leases(answers.new_session)
         for lease in answers.rows:
             self._add_rows(lease)
-        self.feeds.install(answers.files)
+        self.feeds.receive(answers.files)
+        with self.lock:
+            self.feeds.install()
         self.stream_batches = answers.stream_batches
         if answers.must_restart:
             self.restarts += 1
+
+    def _serve_waiting(self, states: list[FeedState]) -> None:
+        if states:
+            self.send_waiting(states)
 
     def wait_for_rows(self) -> None:
         answers, rows = self._receive_first()
@@ -351,15 +381,19 @@ class LeasedData(Leases):
         self.start_requests()
         self.send_first: Callable[[Answers, int], None] | None = None
         """Sends the first leases of new data to the other ranks, with its length or checksum; None without ranks."""
+        self.send_late_leases: Callable[[list[Assignment]], None] = lambda assignments: None
+        """Sends leases to the other ranks in the middle of a step."""
+        self.waiting_reports = deque[tuple[int, list[FeedState]]]()
+        """Other ranks, and the states of their waiting readers. Any thread may append."""
+        self.lock = client.lock
+        self._deferred_rows: list[RowLease] = []
+        """Leases that have arrived in the middle of a step."""
         self._answers = NO_ANSWERS
         self._client = client
         self.activate()
 
     def record_step(self) -> None:
-        """Count what the training loop has received, and request more in time.
-
-        The other ranks must be within `FileFeeds.held`, because this assigns leases to their readers too.
-        """
+        """Count what the training loop has received, and request more in time."""
         self.steps += 1
         if self.rows.dataset_rows:
             self.rows.record_step(self.drawn, time.monotonic_ns())
@@ -367,36 +401,77 @@ class LeasedData(Leases):
         self._serve_feeds()
         self.poll()
 
-    def _serve_feeds(self, keys: Sequence[int] | None = None) -> None:
-        """Collect the progress of this rank's readers, and assign the granted leases of these sources, or of all."""
+    def record_other_ranks(self, states: Mapping[int, list[FeedState]], offsets: Mapping[int, bytes]) -> None:
+        """Process the reports on the other ranks' readers, by rank. Call this before `record_step`."""
+        with self.lock:
+            for rank in sorted(states):
+                self.files.update(states[rank], rank)
+            self.files.encoded_offsets.update(offsets)
+
+    def _serve_feeds(self) -> None:
+        """Collect the progress of this rank's readers at a step boundary, and assign the granted leases."""
+        report = self.feeds.report(self.steps, time.monotonic())
         if not self.feeds.feeds:
             return
-        with self.feeds.held():
-            states = self.feeds.collect_states(self.steps, time.monotonic())
-            self.files.update(states, rank=0)
-            assignments = self.files.assign(keys)
-            self.feeds.install(assignments)
-        self._handle_failures()
-        if self.send_first is not None:
-            self._answers = self._answers._replace(files=(*self._answers.files, *assignments))
-
-    def _handle_failures(self) -> None:
-        """Record the files on which readers have failed (R49). Restart the streams if the ranks' failures differ."""
-        are_out_of_step = False
-        for feed, failures_by_rank in self.files.take_failures().items():
-            for failure in itertools.chain(*failures_by_rank):
-                self.unreadable.add(feed.key, failure, time.monotonic())
-            if any(failures != failures_by_rank[0] for failures in failures_by_rank):
-                are_out_of_step = True
-        if are_out_of_step:  # Ranks that share their batches would read different samples from now on.
+        self.files.update(report.states, rank=0)
+        self.files.encoded_offsets[0] = report.offsets
+        if report.is_regular:
+            self.files.send_offsets()
+        self._assign_with_answers()
+        if not self.files.compare_failures():  # Ranks that share their batches would read different samples now.
             self.restarts += 1
             self._answers = self._answers._replace(must_restart=True)
 
+    def _serve_waiting(self, states: list[FeedState]) -> None:
+        if not states and not self.waiting_reports and not self.files.has_starving_readers:
+            return
+        self.files.update(states, rank=0)
+        while self.waiting_reports:
+            rank, other_states = self.waiting_reports.popleft()
+            self.files.update(other_states, rank)
+        self._exchange_in_step()
+        assignments = self._assign()
+        if assignments:
+            self.send_late_leases(assignments)
+
+    def _exchange_in_step(self) -> None:
+        """Send a request and receive its answer, without waiting. Rows stay untouched, because a sampler may draw."""
+        self._check_unreadable()
+        self._send(self.requests.request(time.monotonic_ns()))
+        self._client.flush()
+        answers, others = _split_off_answers(self._client.receive())
+        self._client.put_back(others)
+        for answer in answers:
+            self._deferred_rows += self._receive_files(answer)
+
+    def _assign(self) -> list[Assignment]:
+        """Give this rank's readers their new leases, and return those of all ranks."""
+        assignments = self.files.assign(time.monotonic_ns())
+        self.feeds.receive(assignments)
+        self.feeds.install()
+        return assignments
+
+    def _assign_with_answers(self) -> None:
+        """Assign the new leases. The other ranks receive theirs with the next answers."""
+        assignments = self._assign()
+        if self.send_first is not None:
+            self._answers = self._answers._replace(files=(*self._answers.files, *assignments))
+
     def poll(self) -> None:
         """Try unreadable files again, and send the requests that are due."""
+        while self._deferred_rows:
+            self._add_rows(self._deferred_rows.pop(0))
+        self._check_unreadable()
+        self._send(self.next_request(time.monotonic_ns()))
+
+    def _check_unreadable(self) -> None:
+        """Record the files on which readers have failed, and try them again (R49)."""
+        for key, failure in self.files.take_failures():
+            self.unreadable.add(key, failure, time.monotonic())
         self.unreadable.poll(time.monotonic())
         self.requests.unreadable = self.unreadable.listed
-        request = self.next_request(time.monotonic_ns())
+
+    def _send(self, request: FilesRequest | None) -> None:
         if request is not None:
             self._client.send(FromLearner(request))
 
@@ -408,6 +483,7 @@ class LeasedData(Leases):
     def _drop_leases(self, session: NewSession) -> None:
         """Also pass the switch on like a lease, so that all ranks make it at the same point."""
         super()._drop_leases(session)
+        self._deferred_rows.clear()
         if self.send_first is not None:
             self._answers = self._answers._replace(new_session=session, rows=())
 
@@ -424,7 +500,8 @@ class LeasedData(Leases):
 
     def wait_for_files(self, keys: Sequence[int], checksum: int) -> None:
         self._wait_while(lambda: self.requests.is_asking(keys[0]), FIRST_ROWS_S)
-        self._serve_feeds(keys)
+        with self.lock:
+            self._assign_with_answers()
         self._share_first_leases(checksum)
 
     def _share_first_leases(self, identity: int) -> None:
@@ -439,14 +516,6 @@ class LeasedData(Leases):
             self.send_first(self.take_answers(), int(verdict))
         return verdict
 
-    def wait_for_lease(self, feed: Feed) -> None:
-        def is_late() -> bool:
-            self._serve_feeds()
-            return not feed.has_lease(int(feed.started) + 1)
-
-        if self.has_one_process:
-            self._wait_while(is_late, NEXT_LEASE_S)
-
     def _wait_while(self, condition: Callable[[], bool], timeout_s: float) -> None:
         """Request and receive leases while `condition` holds. All other events are put back for the driver."""
         others: list[Any] = []
@@ -454,12 +523,23 @@ class LeasedData(Leases):
         with self._client.lock:
             while condition() and time.monotonic() < give_up_s:
                 self.poll()
-                for item in self._client.wait(WAKE_S):
-                    if isinstance(item, MessageReceived) and isinstance(item.message, FilesGranted):
-                        self.receive(item.message)
-                    else:
-                        others.append(item)
+                answers, new_others = _split_off_answers(self._client.wait(WAKE_S))
+                others += new_others
+                for answer in answers:
+                    self.receive(answer)
             self._client.put_back(others)
+
+
+def _split_off_answers(events: list[Any]) -> tuple[list[FilesGranted], list[Any]]:
+    """Return the syncer's answers among the agent's events, and all other events."""
+    answers = []
+    others = []
+    for event in events:
+        if isinstance(event, MessageReceived) and isinstance(event.message, FilesGranted):
+            answers.append(event.message)
+        else:
+            others.append(event)
+    return answers, others
 
 
 def newest_leases() -> Leases | None:

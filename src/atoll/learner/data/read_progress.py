@@ -2,16 +2,13 @@
 
 from __future__ import annotations
 
-from collections import deque
-from typing import NamedTuple
-
 from atoll.learner.data.feed import Feed
 from atoll.learner.data.sources import SampleChunk
 
-BUFFERED_SHARE = 0.5
-"""Share of a lease's outputs that counts toward the epoch before their offsets are published.
+OUTPUT_SHARE_MIN = 1 / 8
+"""A pass publishes no offsets until it has output this share of what its buffers hold.
 
-They do not count in full, because after a kill they would be read and counted again.
+Otherwise a script that often closes its loader would skip far more samples than it trains on.
 """
 UNFINISHED_SHARE_MAX = 0.95
 """Limit on the counted share of a lease until it has really ended, because that share is only an estimate."""
@@ -22,17 +19,10 @@ It is below 1, so that such leases do not end the run while other learners still
 """
 
 
-class _BufferedChunk(NamedTuple):
-    entered: int
-    """Samples that had entered the stages, up to the end of this chunk."""
-    piece: int
-    offset: int
-
-
 class BufferedSamples:
-    """Publishes a chunk's offset once its samples have most likely left the shuffle buffers.
+    """Publishes the offsets of the chunks that have entered the source's stages.
 
-    With a `capacity` of 1,000 samples, that is the case when 1,000 more have entered after it.
+    So a reader that continues there repeats nothing, but skips the shuffle buffers. They hold about `capacity` samples.
     """
 
     def __init__(self, feed: Feed, capacity: int) -> None:
@@ -40,7 +30,18 @@ class BufferedSamples:
         """Samples that have entered the source's stages."""
         self._feed = feed
         self._capacity = capacity
-        self._chunks: deque[_BufferedChunk] = deque()
+        self._entered_before_pass = 0
+        self._unpublished: dict[int, int] = {}
+        """New offsets by the index of their piece."""
+
+    @property
+    def released(self) -> int:
+        """Samples of this pass that have most likely left the buffers. Negative while those are not full."""
+        return self.entered - self._entered_before_pass - self._capacity
+
+    def begin_pass(self) -> None:
+        self._entered_before_pass = self.entered
+        self._unpublished.clear()
 
     def raise_capacity(self, samples: int) -> None:
         """Record that the buffers hold at least this many samples."""
@@ -49,19 +50,20 @@ class BufferedSamples:
     def add(self, piece: int, chunk: SampleChunk) -> None:
         """Record that a chunk of the piece with this index enters the stages."""
         self.entered += chunk.samples
-        self._chunks.append(_BufferedChunk(self.entered, piece, chunk.end))
+        self._unpublished[piece] = chunk.end
 
-    def publish_offsets(self) -> int:
-        """Write the offsets into the feed, and return the number of samples that have left the buffers."""
-        released = self.entered - self._capacity
-        while self._chunks and self._chunks[0].entered <= released:
-            chunk = self._chunks.popleft()
-            self._feed.offsets[chunk.piece] = chunk.offset
-        return released
+    def publish_offsets(self, outputs: int) -> None:
+        """Write the offsets into the feed, unless the `outputs` of this pass are still very few."""
+        held = min(self._capacity, self.entered - self._entered_before_pass)
+        if max(self.released, outputs) < OUTPUT_SHARE_MIN * held:
+            return
+        while self._unpublished:
+            piece, offset = self._unpublished.popitem()
+            self._feed.offsets[piece] = offset
 
     def clear(self) -> None:
-        """Forget the chunks in the buffers, because the stages have ended."""
-        self._chunks.clear()
+        """Forget the unpublished offsets, because the stages have failed."""
+        self._unpublished.clear()
 
 
 class EpochCounter:
@@ -94,7 +96,7 @@ class EpochCounter:
             return
         released_files = released_samples / feed.file_samples
         output_files = min(leased_files, outputs / feed.file_outputs)
-        read_files = min(max(released_files, BUFFERED_SHARE * output_files), UNFINISHED_SHARE_MAX * leased_files)
+        read_files = min(max(released_files, output_files), UNFINISHED_SHARE_MAX * leased_files)
         feed.read_files = self._counted_files + self._weight * read_files
 
     def end_lease(self, read_files: float, outputs: int) -> None:

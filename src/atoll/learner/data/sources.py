@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from atoll.learner.data.permutation import rows_at
 from atoll.protocol.file_messages import NAME_BYTES, PARTS, FileAccess
 
 GOLDEN = (math.sqrt(5) - 1) / 2
@@ -102,23 +103,32 @@ class IndexedSource(FileSource):
     """Files with random access, of which a reader reads only the samples that it keeps."""
 
     access = FileAccess.RANDOM
+    order_id: str | None = None
+    """Atoll sets this to shuffle the samples within each file, if plain training has read their beginning."""
 
     def length(self, file: int) -> int:
         """Return the number of samples in a file."""
         raise NotImplementedError
 
     def read(self, file: int, indices: np.ndarray) -> Iterable[Any]:
-        """Yield these samples of a file; None for one that a filter drops."""
+        """Yield these samples of a file, in the order of `indices`; None for one that a filter drops."""
         raise NotImplementedError
 
     def chunks(self, part: Slice) -> Iterator[SampleChunk]:
         length = self.length(part.file)
-        indices = np.flatnonzero(part.holds(np.arange(length)))
-        if len(indices):
-            for index, sample in zip(indices.tolist(), self.read(part.file, indices), strict=True):
+        positions = np.flatnonzero(part.holds(np.arange(length)))
+        if len(positions):
+            samples = self.read(part.file, self._indices_at(positions, length))
+            for position, sample in zip(positions.tolist(), samples, strict=True):
                 if sample is not None:
-                    yield SampleChunk(index + 1, 1, sample)
+                    yield SampleChunk(position + 1, 1, sample)
         yield SampleChunk(length)
+
+    def _indices_at(self, positions: np.ndarray, length: int) -> np.ndarray:
+        """Return the samples at these positions of a file. All sites have the same order, because they share files."""
+        if self.order_id is None:
+            return positions
+        return rows_at(0, length, length, self.order_id).take(positions)
 
 
 @dataclass(frozen=True)

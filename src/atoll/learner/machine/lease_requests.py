@@ -20,6 +20,8 @@ from atoll.protocol.file_messages import (
 
 REPEAT_NS = 5 * SECOND_NS
 """Time after which a request without an answer is sent again."""
+UNREACHABLE_NS = 5 * SECOND_NS
+"""Time without an answer after which the syncer counts as unreachable. Readers wait at most this long in an outage."""
 
 
 class FeedId(NamedTuple):
@@ -72,6 +74,7 @@ class LeaseRequests:
         """Those among them that had no lease."""
         self._news = _News()
         self._open_request: _OpenRequest | None = None
+        self._unanswered_since_ns: int | None = None
         self._answered_number = 0
         self._repeat_at_ns = 0
         self._reported_unreadable: tuple[UnreadableFile, ...] = ()
@@ -147,11 +150,21 @@ class LeaseRequests:
         elif not is_repeat_due:
             return None
         self._repeat_at_ns = now_ns + REPEAT_NS
+        if self._unanswered_since_ns is None:
+            self._unanswered_since_ns = now_ns
         return self._open_request.message
+
+    def is_unreachable(self, now_ns: int) -> bool:
+        """Return whether waiting for a lease is useless, because the syncer is silent or has refused the data."""
+        if self.fault is not None:
+            return True
+        since_ns = self._unanswered_since_ns
+        return since_ns is not None and now_ns >= since_ns + UNREACHABLE_NS
 
     def repeat_at_once(self) -> None:
         """Send the unanswered request again without delay, because a broken connection may have lost it."""
         self._repeat_at_ns = 0
+        self._unanswered_since_ns = None
 
     def _has_news(self) -> bool:
         news = self._news
@@ -183,6 +196,7 @@ class LeaseRequests:
         request = self._open_request
         if request is None or answer.number != self._answered_number + 1:
             return []
+        self._unanswered_since_ns = None
         if answer.needs_sources:
             self._news.has_new_sources = True
             if request.message.wants:

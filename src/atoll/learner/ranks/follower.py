@@ -15,12 +15,14 @@ from atoll.common.thread_pool import BackgroundQueue, in_background
 from atoll.errors import RunError
 from atoll.learner.arguments import JoinArguments
 from atoll.learner.data.leases import Answers, FollowerData
+from atoll.learner.data.reader_watch import ReaderWatch
 from atoll.learner.driver import BoundaryStatus
 from atoll.learner.join import prepare_join
 from atoll.learner.machine.events import End
 from atoll.learner.process.learner_log import ACTIVITY_EVERY_S
 from atoll.learner.process.signals import DeferredInterrupt, Termination
 from atoll.learner.ranks.blocks import Share
+from atoll.learner.ranks.feed_links import connect_follower
 from atoll.learner.ranks.group import rank_ended
 from atoll.learner.ranks.messages import (
     IF_IT_HANGS,
@@ -85,6 +87,7 @@ class FollowerRank:
             self.data.is_adopted = self.settings.adopt == 1
             self.data.choice = prepared.data_choice
             self._follow_orders("parameters")
+            self._watch_readers()
             self._executor.sampler.record_baseline()
             self._resources = self._resources.pop_all()
         self.termination.watch()
@@ -122,6 +125,14 @@ class FollowerRank:
         self._resources.callback(self._executor.interrupt, RunError(HAS_LEFT))
         in_background(self._follow_background_orders)
 
+    def _watch_readers(self) -> None:
+        """Serve this rank's readers in the middle of a step from now on."""
+        [link] = self._connections.feed_links.values()
+        connect_follower(self.data, link, self._connections.rank)
+        self._reader_watch = ReaderWatch(self.data)
+        self._reader_watch.start()
+        self._resources.callback(self._reader_watch.stop)
+
     def _follow_background_orders(self) -> None:
         """Begin the updates that rank 0 orders in the middle of a step, until the link ends."""
         try:
@@ -156,14 +167,18 @@ class FollowerRank:
         return memory
 
     def step(self, tokens: int, loss: float | None, skipped: bool, decay: StepDecay) -> End | None:
-        with self._sharing_errors(), self.data.feeds.held():
+        # With the lock, no report of a waiting reader overtakes this one, which may name a failure in its last pass.
+        with self._sharing_errors(), self.data.lock:
+            self._reader_watch.raise_errors()
             self.data.record_step()
-            feed_states = self.data.feeds.collect_states(self.data.steps, time.monotonic())
+            rank = self._connections.rank
+            feeds = self.data.feeds.report(self.data.steps, time.monotonic())
             report = RankStep(
                 batches=[RankBatch(self._data_rank, tokens, loss)],
                 skipped=skipped,
                 ready_updates=self._executor.ready_updates,
-                feeds={self._connections.rank: feed_states} if feed_states else {},
+                feeds={rank: feeds.states} if feeds.states else {},
+                offsets={rank: feeds.offsets} if feeds.offsets else {},
                 shutdown_timeout_s=self.termination.left_s,
                 decay=dict(decay),
             )

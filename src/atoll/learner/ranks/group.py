@@ -173,6 +173,7 @@ def _combine_steps(steps: Sequence[RankStep]) -> RankStep:
         ready_updates=min(step.ready_updates for step in steps),
         shutdown_timeout_s=_shortest_timeout_s(steps),
         feeds={rank: states for step in steps for rank, states in step.feeds.items()},
+        offsets={rank: encoded for step in steps for rank, encoded in step.offsets.items()},
         decay={name: decay for step in steps for name, decay in step.decay.items()},
     )
 

@@ -22,6 +22,7 @@ from atoll.learner.machine.events import End
 from atoll.learner.process.connection import Connection
 from atoll.learner.process.signals import Termination
 from atoll.learner.ranks.blocks import Share
+from atoll.learner.ranks.feed_links import connect_leader
 from atoll.learner.ranks.group import RankGroup, check_same_skips
 from atoll.learner.ranks.group_executor import GroupExecutor
 from atoll.learner.ranks.messages import (
@@ -74,6 +75,7 @@ class LeaderRank:
         self.data.ranks = self._roles[0].data_ranks
         self.data.has_one_process = False
         self.data.send_first = lambda leases, identity: self._group.send(FirstLeases(leases, identity))
+        connect_leader(self.data, connections.feed_links)
         self._executor.own.sampler.record_baseline()
 
     def _distribute_roles(self, arguments: JoinArguments) -> PreparedJoin:
@@ -171,8 +173,7 @@ class LeaderRank:
         if others.shutdown_timeout_s is not None:
             self._driver.termination.request(others.shutdown_timeout_s)
         check_same_skips([skipped, others.skipped])
-        for rank, states in sorted(others.feeds.items()):
-            self.data.files.update(states, rank)
+        self.data.record_other_ranks(others.feeds, others.offsets)
         return others
 
     def _check_ranks(self, termination: Termination) -> None:

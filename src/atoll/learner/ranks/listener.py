@@ -34,6 +34,7 @@ class Channel(IntEnum):
     STEPS = 0
     BACKGROUND = 1
     BLOCKS = 2
+    FEEDS = 3
 
     def caller_number(self, rank: int) -> int:
         """Return the number with which a rank calls on this channel."""

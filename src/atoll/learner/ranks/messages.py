@@ -23,7 +23,7 @@ from atoll.errors import AtollError, RankError
 from atoll.learner.data.leases import NO_ANSWERS, Answers
 from atoll.learner.driver import BoundaryStatus
 from atoll.learner.machine.events import ApplyUpdate, Capture, CaptureSeed, CopyOut, End, Revert
-from atoll.learner.machine.shared_files import FeedState
+from atoll.learner.machine.shared_files import Assignment, FeedState
 from atoll.learner.ranks.routes import BlockRoute
 from atoll.learner.ranks.union import Holding, Role
 from atoll.protocol.codec import Kinds
@@ -96,6 +96,19 @@ class FirstLeases(RankMessage, frozen=True):
     leases: Answers
     identity: int
     """Length or checksum of that data on rank 0."""
+
+
+class ReadersWait(RankMessage, frozen=True):
+    """Readers of one rank have run out of data in the middle of a step."""
+
+    rank: int
+    states: list[FeedState]
+
+
+class LateLeases(RankMessage, frozen=True):
+    """Leases that cannot wait for the end of the step."""
+
+    assignments: list[Assignment]
 
 
 class Over(RankMessage, frozen=True):
@@ -182,6 +195,8 @@ class RankStep(RankMessage, frozen=True):
     """News of the readers of files, by rank."""
     decay: dict[str, float] = {}
     """lr * weight_decay of the parameters that these ranks report."""
+    offsets: dict[int, bytes] = {}
+    """`BoundaryReport.offsets`, by rank."""
 
 
 class MissingRanks(RankMessage, frozen=True):
@@ -232,6 +247,8 @@ _KINDS = Kinds(
     EndUpdates,
     NextStep,
     FirstLeases,
+    ReadersWait,
+    LateLeases,
     Over,
     Leaving,
     Failed,

@@ -7,8 +7,9 @@
 A program that waits for its GPU in every step also waits for this round trip. In a tree, its duration grows with the
 logarithm of the number of ranks.
 
-A site has two trees of this shape. One serves step boundaries. The other works in the background: it carries updates
-down and finished captures up, so that neither waits for the end of a step.
+A site has three trees of this shape. One serves step boundaries. Another works in the background: it carries updates
+down and finished captures up, so that neither waits for the end of a step. The third serves readers whose lease is
+late (feed_links.py).
 """
 
 from __future__ import annotations
@@ -116,3 +117,15 @@ class Relay:
 
     def _send_up(self, message: object) -> None:
         send_to_all([self._parent], frame_of([message]))
+
+
+class ForwardingRelay(Relay):
+    """A node that passes each answer up by itself, without waiting for the other ranks."""
+
+    def serve(self) -> None:
+        for key, _ in self._selector.select():
+            if key.data == self._parent_rank:
+                self._forward_orders()
+            else:
+                frame = self._links[key.data].receive_frame()
+                send_to_all([self._parent], frame)

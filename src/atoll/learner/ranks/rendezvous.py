@@ -24,7 +24,7 @@ from atoll.learner.ranks.listener import FAR_REMEDY, Channel, Listener, RankAddr
 from atoll.learner.ranks.messages import RankSocket
 from atoll.learner.ranks.network_probe import answer_probes, measure_bytes_per_s, receivers_of
 from atoll.learner.ranks.regions import Block
-from atoll.learner.ranks.relay import Relay, parents_of
+from atoll.learner.ranks.relay import ForwardingRelay, Relay, parents_of
 from atoll.learner.ranks.remote_ranks import RemoteBlocks, serve
 from atoll.learner.ranks.routes import BlockRoute
 from atoll.protocol.site_link.frames import LinkLostError
@@ -33,6 +33,7 @@ from atoll.tensors.layout import Layout
 _log = logging.getLogger("atoll")
 AllGather = Callable[[bytes], list[bytes]]
 """Returns the bytes of all ranks, in order. All pass the same number of bytes."""
+TREE_CHANNELS = (Channel.STEPS, Channel.BACKGROUND, Channel.FEEDS)
 INFO_BYTES = 4096
 LENGTH_BYTES = 4
 MACHINE = "ATOLL_MACHINE"
@@ -107,12 +108,14 @@ class Connections:
         """By rank: rank 0's links to the others, or another rank's one link toward rank 0."""
         self.background_links: dict[int, RankSocket] = {}
         """Like `links`, in the background tree. Set by `use_trees`."""
+        self.feed_links: dict[int, RankSocket] = {}
+        """Like `links`, in the tree for waiting readers. Set by `use_trees`."""
         self.remote: RemoteBlocks | None = None
         """Set by `open_route`, unless this rank is on the agent's machine."""
         self.network_bytes_per_s = 0
         """On rank 0: the measured rate from its machine to the others; 0 if there are none."""
         self._listener = Listener()
-        self._trees: dict[Channel, dict[int, RankSocket]] = {Channel.STEPS: {}, Channel.BACKGROUND: {}}
+        self._trees: dict[Channel, dict[int, RankSocket]] = {channel: {} for channel in TREE_CHANNELS}
         """In each tree, the links to this rank's parent and children."""
         self._relays: list[Relay] = []
         self._block_links: list[RankSocket] = []
@@ -189,20 +192,21 @@ class Connections:
         tree.update(zip(missing, self._listener.admit(missing, channel), strict=True))
 
     def use_trees(self) -> None:
-        """Replace `links` with those of the tree for steps, and set `background_links`."""
+        """Replace `links` with those of the tree for steps, and set those of the other trees."""
         for rank, link in self.links.items():
             if rank not in self._trees[Channel.STEPS]:
                 link.close()
-        self.links = self._start_relay(self._trees[Channel.STEPS])
-        self.background_links = self._start_relay(self._trees[Channel.BACKGROUND])
+        self.links = self._start_relay(Relay, self._trees[Channel.STEPS])
+        self.background_links = self._start_relay(Relay, self._trees[Channel.BACKGROUND])
+        self.feed_links = self._start_relay(ForwardingRelay, self._trees[Channel.FEEDS])
 
-    def _start_relay(self, tree: dict[int, RankSocket]) -> dict[int, RankSocket]:
+    def _start_relay(self, kind: type[Relay], tree: dict[int, RankSocket]) -> dict[int, RankSocket]:
         """Start this rank's relay if it needs one, and return the links that the rank itself uses."""
         children = {child: tree[child] for child in self._children()}
         if not self.rank or not children:
             return tree
         parent = self._parents[self.rank]
-        relay = Relay(self.rank, parent, tree[parent], children)
+        relay = kind(self.rank, parent, tree[parent], children)
         relay.start()
         self._relays.append(relay)
         return {parent: relay.own_link}

@@ -22,6 +22,7 @@ from atoll.protocol.file_messages import (
     lease_pieces_max,
     names_in,
 )
+from atoll.protocol.file_order import shuffled_names
 from atoll.storage.tape.data_ledger import DataLedger, Position
 from atoll.syncer.machine.learners.lease_size import Supply, lease_files, preferred_files
 
@@ -37,8 +38,6 @@ POSTPONED_SHARE_MAX = 0.1
 """Share of a source's files that may be unreadable while the run trains on the others."""
 POSTPONED_FILES_MAX = UNREADABLE_MAX // 4
 """Limit on the number of such files, which a learner must be able to list for several sources."""
-SHUFFLE_MULTIPLIER = 0x9E3779B97F4A7C15
-"""2^64 divided by the golden ratio. Multiplying by it scatters consecutive integers over all 64 bits."""
 
 
 def may_skip(unreadable: Collection[UnreadableFile], files: int) -> bool:
@@ -63,12 +62,6 @@ def _mask_of(bits: Iterable[int], width: int) -> int:
     for bit in bits:
         digits[width - 1 - bit] = ord("1")
     return int(digits, 2)
-
-
-def _shuffled(names: Iterable[int], seed: int) -> list[int]:
-    """Return the names in an order that depends only on the seed, so that all learners agree on it."""
-    odd_factor = (seed * SHUFFLE_MULTIPLIER % 2**64) | 1
-    return sorted(names, key=lambda name: name * odd_factor % 2**64)
 
 
 class OwnFiles:
@@ -128,10 +121,10 @@ class OwnFiles:
         """Return whether any reader has been leased a part of this file in the position's epoch."""
         return bool((position.taken >> self.bits[name]) & 1)
 
-    def next_untaken(self, position: Position, salt: int) -> int | None:
+    def next_untaken(self, position: Position, order_id: str) -> int | None:
         """Return the name of the learner's next file that nobody has taken in this epoch, or None."""
         if self._queue_epoch != position.epoch:
-            order = _shuffled(self.names, salt + position.epoch + 1) if self.source.shuffles else self.names
+            order = shuffled_names(self.names, order_id, position.epoch) if self.source.shuffles else self.names
             self._queue_epoch = position.epoch
             self._queue = [name for name in reversed(order) if name not in self.unreadable]
         while self._queue and self.is_taken(self._queue[-1], position):
@@ -147,7 +140,7 @@ class LeasePlanner:
         own: The files of the learner that asks.
         others: The files of the other learners that train on this source.
         readers: Number of the whole fleet's readers.
-        salt: Gives each run another order of files.
+        order_id: Gives each run another order of files.
         held: The pieces of this source that are leased.
     """
 
@@ -157,7 +150,7 @@ class LeasePlanner:
         own: OwnFiles,
         others: Sequence[OwnFiles],
         readers: int,
-        salt: int,
+        order_id: str,
         held: Sequence[Piece],
     ) -> None:
         position = ledger.position(own.number)
@@ -168,7 +161,7 @@ class LeasePlanner:
         self._own = own
         self._others = others
         self._readers = readers
-        self._salt = salt
+        self._order_id = order_id
         self._supply: Supply | None = None
         self._file_samples = max(files.file_samples for files in (own, *others))
         """A learner that has just joined has not measured this, but may inherit the short rest of a file."""
@@ -219,7 +212,7 @@ class LeasePlanner:
     def _candidates(self) -> Iterator[Piece]:
         """Yield pieces that could be leased next: first some returned pieces, then one untouched file."""
         yield from itertools.islice(self.position.free.values(), CANDIDATES_MAX)
-        if (name := self._own.next_untaken(self.position, self._salt)) is not None:
+        if (name := self._own.next_untaken(self.position, self._order_id)) is not None:
             yield Piece(self._own.number, self.position.epoch, name)
 
     def _next_piece(self, leased_files: set[int]) -> Piece:

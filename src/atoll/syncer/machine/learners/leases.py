@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import zlib
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from math import ceil
@@ -158,8 +157,7 @@ class DataLeases:
         # Learners that have yet to ask probably have as many readers as this one.
         learners_like_this = max(1, learners - len(others))
         readers = sum(files.source.readers for files in others) + learners_like_this * own.source.readers
-        salt = zlib.crc32(ctx.config.order_id.encode())
-        return LeasePlanner(ledger, own, others, readers, salt, held)
+        return LeasePlanner(ledger, own, others, readers, ctx.config.order_id, held)
 
 
 def _request_fault(message: FilesRequest, number: int) -> str | None:

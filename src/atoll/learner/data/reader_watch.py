@@ -1,0 +1,43 @@
+"""Serves readers that run out of data in the middle of a step, while the training thread waits for their batch."""
+
+from __future__ import annotations
+
+import threading
+
+from atoll.learner.data.leases import Leases
+
+POLL_S = 0.02
+IDLE_POLL_S = 0.25
+"""Time between two checks while the rank has no readers of files."""
+
+
+class ReaderWatch:
+    """A thread in each rank that serves its loader's workers. On rank 0, it also serves the other ranks."""
+
+    def __init__(self, leases: Leases) -> None:
+        self._leases = leases
+        self._is_stopped = threading.Event()
+        self._error: Exception | None = None
+
+    def start(self) -> None:
+        threading.Thread(target=self._run, name="atoll-readers", daemon=True).start()
+
+    def stop(self) -> None:
+        """End the thread's work, and let no reader wait any longer."""
+        with self._leases.lock:
+            self._is_stopped.set()
+            self._leases.feeds.close_all()
+
+    def raise_errors(self) -> None:
+        """Raise any exception of the thread."""
+        if self._error is not None:
+            raise self._error
+
+    def _run(self) -> None:
+        feeds = self._leases.feeds
+        while not self._is_stopped.wait(POLL_S if feeds.feeds else IDLE_POLL_S):
+            try:
+                self._leases.serve_waiting_readers()
+            except Exception as error:
+                self._error = error
+                feeds.close_all()  # Otherwise the step would never end, and nobody would see the error.

@@ -1,0 +1,69 @@
+"""Carries the reports of waiting readers up to rank 0, and their leases down, in the middle of a step.
+
+The receiving threads only append to queues, and take no lock. So a rank may send while it holds its own lock.
+"""
+
+from __future__ import annotations
+
+import selectors
+from collections.abc import Mapping
+from functools import partial
+
+from atoll.common.thread_pool import in_background
+from atoll.learner.data.leases import FollowerData, LeasedData
+from atoll.learner.machine.shared_files import Assignment, FeedState
+from atoll.learner.ranks.group import send_to_all
+from atoll.learner.ranks.messages import LateLeases, RankSocket, ReadersWait, frame_of
+from atoll.protocol.site_link.frames import LinkLostError
+
+
+def connect_leader(data: LeasedData, links: Mapping[int, RankSocket]) -> None:
+    """Let rank 0 serve the readers of the ranks behind these links."""
+
+    def send(assignments: list[Assignment]) -> None:
+        send_to_all(links.values(), frame_of([LateLeases(assignments)]))
+
+    data.send_late_leases = send
+    in_background(partial(_receive_reports, data, links))
+
+
+def _receive_reports(data: LeasedData, links: Mapping[int, RankSocket]) -> None:
+    """Queue the ranks' reports until all links have ended. The step's boundary reports a lost rank."""
+    with selectors.PollSelector() as selector:
+        for link in links.values():
+            selector.register(link.sock, selectors.EVENT_READ, link)
+        while selector.get_map():
+            for key, _ in selector.select():
+                message = _next_message(key.data)
+                if isinstance(message, ReadersWait):
+                    data.waiting_reports.append((message.rank, message.states))
+                else:
+                    selector.unregister(key.fd)
+
+
+def connect_follower(data: FollowerData, link: RankSocket, rank: int) -> None:
+    """Let rank 0 serve this rank's readers."""
+
+    def send(states: list[FeedState]) -> None:
+        send_to_all([link], frame_of([ReadersWait(rank, states)]))
+
+    data.send_waiting = send
+    in_background(partial(_receive_leases, data, link))
+
+
+def _receive_leases(data: FollowerData, link: RankSocket) -> None:
+    """Queue the leases until the link ends. No reader may wait after that."""
+    try:
+        while isinstance(message := _next_message(link), LateLeases):
+            data.feeds.receive(message.assignments)
+    finally:
+        data.feeds.close_all()
+
+
+def _next_message(link: RankSocket) -> object:
+    """Return the next message; None if the link has ended."""
+    try:
+        [message] = link.receive()
+    except LinkLostError:
+        return None
+    return message
