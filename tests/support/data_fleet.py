@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import heapq
 import threading
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Callable
 from functools import partial
 from types import SimpleNamespace
@@ -50,16 +50,16 @@ class Site:
         with fleet.lock:
             fleet.bench.join(self.name)
         self._inbox: list[Any] = []
-        self._first: tuple[Answers, int] = Answers(), 0
+        firsts = {n: deque[tuple[Answers, int]]() for n in range(1, ranks * peers)}
         client = SimpleNamespace(
             lock=fleet.lock, send=self._send, wait=self._wait, receive=self._receive, flush=list, put_back=list
         )
         self.leader = LeasedData("r", client)
         self.leader.ranks = ranks
-        self._followers = [FollowerData("r", n // peers, ranks, lambda: self._first) for n in range(1, ranks * peers)]
+        self._followers = [FollowerData("r", n // peers, ranks, queue.popleft) for n, queue in firsts.items()]
         if self._followers:
             self.leader.has_one_process = False
-            self.leader.send_first = lambda *first: setattr(self, "_first", first)
+            self.leader.send_first = lambda *first: [queue.append(first) for queue in firsts.values()]
         self._connect_readers()
         self._watches: list[ReaderWatch] = []
         seed = len(fleet.sites)

@@ -229,7 +229,7 @@ class LearnerCore:
         if isinstance(message, Leave) and self._data.files is not None:
             message = replace(message, read=self._data.files.unconfirmed_offsets())
         if isinstance(message, Report):
-            message = replace(message, uneven=self._data.uneven)
+            message = replace(message, uneven=self._data.uneven, draw=self._data.draw)
             for hook in self.report_hooks:
                 message = hook(message)
         return message

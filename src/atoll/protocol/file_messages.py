@@ -45,6 +45,8 @@ GROWTHS_MAX = 16
 FINGERPRINT_ROWS = 32
 FIELDS_MAX = 16
 FIELD_LENGTH_MAX = 40
+NEW_DATA = "ATOLL_NEW_DATA"
+"""Environment variable that lets a learner bring a stream with other batches than the run has read so far."""
 FLOATS = "~"
 """Prefix of float fields in a data fingerprint. Floats may come from random augmentation, so they may differ."""
 
@@ -105,8 +107,19 @@ class Growth(NamedTuple):
     start: Annotated[int, Meta(le=ROWS_MAX)]
 
 
+class StreamLayout(NamedTuple):
+    """[ranks, workers, batch_size, is_one_way]: the properties that decide which samples are in batch N of a stream."""
+
+    ranks: Count
+    workers: Count
+    batch_size: Count
+    """Samples in one rank's batch; 0 if the stream makes its own batches."""
+    is_one_way: bool = False
+    """Whether a pass cannot be read again, because the stream is random or counts its passes in a hidden place."""
+
+
 class DataSet(NamedTuple):
-    """[rows, fingerprint, order, is_strict, is_first]: the properties by which the syncer recognizes a data set."""
+    """[rows, fingerprint, order, is_strict, is_first, layout]: how the syncer recognizes a data set."""
 
     rows: Annotated[int, Meta(ge=1, le=ROWS_MAX)]
     fingerprint: Fingerprint = ()
@@ -117,6 +130,12 @@ class DataSet(NamedTuple):
     """Whether checksums that differ from another learner's are an error at the run's start, or only a warning."""
     is_first: bool = True
     """Whether the script has read no other data set before."""
+    layout: StreamLayout | None = None
+    """Set for a stream, whose batches are the rows. Its fingerprint then covers its first batches."""
+
+    @property
+    def is_one_way(self) -> bool:
+        return self.layout is not None and self.layout.is_one_way
 
 
 class Source(NamedTuple):

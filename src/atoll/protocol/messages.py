@@ -265,6 +265,17 @@ class Hello:
         return Proposal(length, declared.batch_tokens, self.extra)
 
 
+class Draw(NamedTuple):
+    """[rows, order, copies]: an order of the shared data. Learners with different orders may read the same samples."""
+
+    rows: Count
+    """Length of the data set; 0 for a stream."""
+    order: Count
+    """A checksum or a seed."""
+    copies: Count = 1
+    """Number of ranks that each draw from all the data, with a seed of their own."""
+
+
 @dataclass(frozen=True, slots=True)
 class Report:
     """A learner's state, sent once per slot's worth of steps. The first, with steps=0, makes the learner ready."""
@@ -297,6 +308,8 @@ class Report:
     site_network: SiteNetwork = NO_SITE_NETWORK
     delay: Delay | None = None
     """Mean over the contributions since the previous value. It is sent about once per round."""
+    draw: Draw | None = None
+    """The order in which the learner reads, unless leases alone rule out repeats."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -25,6 +25,7 @@ class ProblemKind(StrEnum):
     SITE_NETWORK = "site network"
     BATCH = "batch"
     OTHER_DATA = "other data"
+    REPEATS = "repeats"
     LEARNING_RATE = "learning rate"
     OPTIMIZER = "optimizer"
     UNUSED_CHECKPOINT = "unused checkpoint"

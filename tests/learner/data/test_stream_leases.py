@@ -19,6 +19,7 @@ from torch.utils.data import DataLoader
 
 from atoll.errors import ConfigError
 from atoll.learner.data import leases
+from atoll.learner.data.leases import Leases
 from atoll.learner.pytorch.data.stream_files import files_of
 from tests.support.data_fleet import SESSION_PLANS, Fleet, Site
 
@@ -130,8 +131,8 @@ def test_hugging_face__one_epoch_reads_each_sample_once(shards, kind, lives, tmp
 def test_hugging_face__with_workers__and_a_stream_that_skips_its_validation_rows() -> None:
     stream = pytest.importorskip("datasets").Dataset.from_dict({"row": range(SAMPLES)}).to_iterable_dataset(SHARDS)
     assert_divided(epoch_of(lambda: DataLoader(stream.shuffle(), BATCH, num_workers=2)))
-    assert files_of(DataLoader(stream.filter(lambda _, index: index > 100, with_indices=True)), 0, 1) is None
-    assert files_of(DataLoader(stream.skip(100)), 0, 1) is None
+    assert files_of(DataLoader(stream.filter(lambda _, index: index > 100, with_indices=True)), Leases()) is None
+    assert files_of(DataLoader(stream.skip(100)), Leases()) is None
 
 
 @pytest.mark.slow

@@ -16,7 +16,7 @@ import time
 import weakref
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, NamedTuple, cast
+from typing import Any, NamedTuple, TypeVar, cast
 
 from atoll.errors import ConfigError
 from atoll.learner.data.file_feeds import FileFeeds
@@ -27,8 +27,9 @@ from atoll.learner.machine.shared_rows import NewSession, RowLease, SharedRows
 from atoll.learner.process.agent_client import AgentClient
 from atoll.protocol.agent_messages import FromLearner, MessageReceived
 from atoll.protocol.file_messages import FilesGranted, FilesRequest
-from atoll.protocol.messages import DATA_WEIGHT_MAX, DATA_WEIGHT_MIN
+from atoll.protocol.messages import DATA_WEIGHT_MAX, DATA_WEIGHT_MIN, Draw
 
+Verdict = TypeVar("Verdict", bool, int)
 _log = logging.getLogger("atoll")
 FIRST_ROWS_S = 20.0
 """Longest wait of the first batch for its rows."""
@@ -100,6 +101,8 @@ class Leases:
     """This rank's estimate of the batches in a pass over the files."""
     requests: LeaseRequests | None = None
     """The requests of all ranks; None on all ranks but the first."""
+    draw: Draw | None = None
+    """The order of the training loader, if other learners may read the same samples in another one."""
 
     def __init__(self) -> None:
         self.rows = SharedRows()
@@ -214,7 +217,7 @@ class Leases:
             ConfigError: The syncer refuses the sources, or the `checksum` of their names differs between ranks.
         """
 
-    def agree(self, verdict: bool) -> bool:
+    def agree(self, verdict: Verdict) -> Verdict:
         """Return rank 0's verdict on a new loader. All ranks that have a loader must call this."""
         return verdict
 
@@ -363,10 +366,10 @@ class FollowerData(Leases):
             raise ConfigError(f"rank {self.rank} has other files than rank 0; {SAME_ON_RANKS}")
         self.follow(answers)
 
-    def agree(self, verdict: bool) -> bool:
+    def agree(self, verdict: Verdict) -> Verdict:
         answers, first_verdict = self._receive_first()
         self.follow(answers)
-        return bool(first_verdict)
+        return type(verdict)(first_verdict)
 
 
 class LeasedData(Leases):
@@ -511,7 +514,7 @@ class LeasedData(Leases):
         if self.requests.fault is not None:
             raise ConfigError(self.requests.fault)
 
-    def agree(self, verdict: bool) -> bool:
+    def agree(self, verdict: Verdict) -> Verdict:
         if self.send_first is not None:
             self.send_first(self.take_answers(), int(verdict))
         return verdict

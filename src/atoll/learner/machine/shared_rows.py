@@ -15,7 +15,7 @@ from typing import NamedTuple
 from atoll.common.state_machine import Average
 from atoll.learner.machine.lease_requests import FeedId, LeaseRequests
 from atoll.protocol.config import SECOND_NS
-from atoll.protocol.file_messages import DataSet, Fingerprint, Growth, LeaseRequest, Piece, Source
+from atoll.protocol.file_messages import DataSet, Fingerprint, Growth, LeaseRequest, Piece, Source, StreamLayout
 
 LEASE_NS = 60 * SECOND_NS
 """Target training time per lease, if the epoch has enough rows left."""
@@ -86,6 +86,9 @@ class _LoaderPace:
 
 class SharedRows:
     """The stream of one learner, over all its sessions."""
+
+    layout: StreamLayout | None = None
+    """Set if the rows are the batches of a stream."""
 
     def __init__(self, requests: LeaseRequests | None = None) -> None:
         self.requests = requests
@@ -206,7 +209,14 @@ class SharedRows:
         if requests is None or self.key is None or requests.is_asking(self.key):
             return
         if self.key not in requests.sources:
-            dataset = DataSet(self.dataset_rows, self.fingerprint or (), self.order, self.strict, not self.loader)
+            dataset = DataSet(
+                self.dataset_rows,
+                self.fingerprint or (),
+                self.order,
+                self.strict,
+                not self.loader,
+                self.layout,
+            )
             requests.open(Source.of_dataset(self.key, dataset))
         wanted_rows, min_rows = self._lease_size()
         if self.waiting or self._undrawn_rows() < max(self._newest_lease_rows // 2, min_rows):
@@ -277,6 +287,7 @@ class SharedRows:
         self.dataset_rows = 0
         self.fingerprint = None
         self.order = 0
+        self.layout = None
         self.growth = ()
         self._segments = deque()
         self._stop = self.received

@@ -15,6 +15,7 @@ HARMFUL_KINDS = (
     ProblemKind.FILES,
     ProblemKind.SKIPPED_STEPS,
     ProblemKind.OTHER_DATA,
+    ProblemKind.REPEATS,
     ProblemKind.LEARNING_RATE,
     ProblemKind.OPTIMIZER,
 )

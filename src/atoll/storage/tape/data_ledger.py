@@ -13,12 +13,13 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 
 from atoll.protocol.file_messages import PARTS, READ, Piece, PieceKey, names_in
-from atoll.protocol.messages import SessionId
+from atoll.protocol.messages import Draw, SessionId
 from atoll.storage.tape.data_state import NO_DATA, CatalogEntry, DataState, StoredLeases, StoredPosition
-from atoll.storage.tape.records import LeaseLine, ReadLine, Record, SessionEndLine, SourceLine
+from atoll.storage.tape.records import DrawLine, LeaseLine, ReadLine, Record, SessionEndLine, SourceLine
 
 PROBES_KEPT = 16
 """Probes kept per source. A probe is the checksum of a file's first sample, and helps to recognize the source."""
+DRAWS_MAX = 256
 
 
 @dataclass(slots=True)
@@ -87,6 +88,7 @@ class DataLedger:
             stored.session: _SessionLeases(stored.number, stored.granted, _by_key(stored.pieces))
             for stored in state.held
         }
+        self.draws: dict[Draw, float] = dict(state.draws)
         self._bits: dict[int, dict[int, int]] = {}
         """A cache of the results of `bits`."""
 
@@ -97,14 +99,14 @@ class DataLedger:
             StoredLeases(session, leases.number, leases.granted, tuple(leases.pieces.values()))
             for session, leases in sorted(self.held.items())
         ]
-        return DataState(tuple(positions), tuple(held), tuple(self.catalog.values()))
+        return DataState(tuple(positions), tuple(held), tuple(self.catalog.values()), tuple(self.draws.items()))
 
     def released(self) -> DataState:
         """Return the positions for a checkpoint, in which the unread pieces of all sessions are free."""
         copy = DataLedger(self.state())
         for session in self.held:
             copy._end_session(session)
-        return DataState(copy.state().positions)
+        return copy.state()._replace(held=(), catalog=())
 
     def datasets(self) -> list[CatalogEntry]:
         """Return the data sets that have a position, oldest first. A rollback removes the positions of later ones."""
@@ -135,8 +137,17 @@ class DataLedger:
                 self._free_pieces(record.session, record.returned)
             case LeaseLine():
                 self._lease(record)
+            case DrawLine():
+                self._count_draw(record)
             case SessionEndLine():
                 self._end_session(record.session)
+
+    def _count_draw(self, line: DrawLine) -> None:
+        """Add passes to an order. Beyond DRAWS_MAX, the two smallest orders count as one."""
+        self.draws[line.draw] = self.draws.get(line.draw, 0.0) + line.passes
+        if len(self.draws) > DRAWS_MAX:
+            smallest, second, *_ = sorted(self.draws, key=self.draws.__getitem__)
+            self.draws[second] += self.draws.pop(smallest)
 
     def _end_session(self, session: SessionId) -> None:
         """Free a session's unread pieces, and forget it."""

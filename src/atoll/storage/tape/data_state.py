@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from atoll.protocol.file_messages import PARTS, Fingerprint, Growth, Piece
-from atoll.protocol.messages import SessionId
+from atoll.protocol.file_messages import PARTS, Fingerprint, Growth, Piece, StreamLayout
+from atoll.protocol.messages import Draw, SessionId
 
 
 class CatalogEntry(NamedTuple):
@@ -20,6 +20,7 @@ class CatalogEntry(NamedTuple):
     """Length of a data set, or 0 for files. With the fingerprint, it identifies the data set."""
     fingerprint: Fingerprint = ()
     growth: tuple[Growth, ...] = ()
+    layout: StreamLayout | None = None
 
     @property
     def block_parts(self) -> int:
@@ -54,6 +55,8 @@ class DataState(NamedTuple):
     held: tuple[StoredLeases, ...] = ()
     catalog: tuple[CatalogEntry, ...] = ()
     """Checkpoints leave the catalog empty, because it can be large."""
+    draws: tuple[tuple[Draw, float], ...] = ()
+    """The passes that were read in each independent order."""
 
 
 NO_DATA = DataState()

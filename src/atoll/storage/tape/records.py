@@ -18,7 +18,7 @@ from typing import NamedTuple
 from atoll.method.bands import FIRST_ROWS
 from atoll.protocol.config import length_in
 from atoll.protocol.file_messages import Piece
-from atoll.protocol.messages import ContributionId, Delay, SessionId, Version
+from atoll.protocol.messages import ContributionId, Delay, Draw, SessionId, Version
 from atoll.protocol.plan import NO_PLAN, Plan, Proposal
 from atoll.protocol.problems import Problem
 from atoll.protocol.reasons import OutcomeKind, Reason
@@ -745,6 +745,15 @@ class ReadLine:
 
 
 @dataclass(frozen=True, slots=True)
+class DrawLine:
+    """A learner has read this many more passes in an order that other learners may not share."""
+
+    now_ns: int
+    draw: Draw
+    passes: float
+
+
+@dataclass(frozen=True, slots=True)
 class ClockJumpLine:
     """The syncer itself was suspended: timeouts are extended, and the queued reports count toward one slot."""
 
@@ -823,6 +832,7 @@ Record = (
     | SourceLine
     | LeaseLine
     | ReadLine
+    | DrawLine
     | ClockJumpLine
     | NoticeLine
     | ProblemsLine

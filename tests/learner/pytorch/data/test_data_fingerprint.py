@@ -15,7 +15,7 @@ from torch.utils.data import DataLoader, Dataset
 
 from atoll.learner.pytorch.data.fingerprint import data_fingerprint
 from atoll.protocol.file_messages import Fingerprint
-from atoll.syncer.machine.learners.datasets import _difference
+from atoll.syncer.machine.learners.datasets import fingerprint_difference
 
 
 def fingerprint(row: Callable[[int], Any]) -> Fingerprint:
@@ -48,7 +48,7 @@ ROWS: dict[str, Callable[[int], Any]] = {
 
 @pytest.mark.parametrize("kind", ROWS)
 def test_other_rows__differ(kind: str) -> None:
-    assert _difference(ours := fingerprint(ROWS[kind]), fingerprint(lambda n: ROWS[kind](n + 100)))
+    assert fingerprint_difference(ours := fingerprint(ROWS[kind]), fingerprint(lambda n: ROWS[kind](n + 100)))
     assert ours == fingerprint(ROWS[kind])
 
 
@@ -64,7 +64,7 @@ def test_other_rows__differ(kind: str) -> None:
 )
 def test_the_date_and_the_machine__do_not_count(row: Callable[[int, int], Any]) -> None:
     assert fingerprint(lambda n: row(n, 3))
-    assert not _difference(fingerprint(lambda n: row(n, 3)), fingerprint(lambda n: row(n, 4)))
+    assert not fingerprint_difference(fingerprint(lambda n: row(n, 3)), fingerprint(lambda n: row(n, 4)))
 
 
 def test_augmentation__floats_and_folders__do_not_count() -> None:

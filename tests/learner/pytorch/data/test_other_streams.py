@@ -10,12 +10,14 @@ import pytest
 import torch
 
 from atoll.testing.lab import TORCHRUN
+from atoll.testing.waiting import wait_for
 from tests.support.paths import SCRIPTS
 
 CHUNK_ROWS = 25
 ROWS = 2000
 BLOCK_TOKENS = 8
 OTHER_SOURCE = 10**6
+SHARDED_STREAM = str(SCRIPTS / "sharded_stream.py")
 
 
 def train(start_atoll, folder: Path, kind: str, *launcher: str) -> tuple[int, str, dict[str, list[int]]]:
@@ -24,11 +26,14 @@ def train(start_atoll, folder: Path, kind: str, *launcher: str) -> tuple[int, st
     options = ("--run", "run", "--listen", "127.0.0.1:0", "--learners", "2")
     run = start_atoll("run", *options, "--", *script, LITDATA_DISABLE_VERSION_CHECK="1", LITDATA_CACHE_DIR=str(folder))
     output, _ = run.communicate(timeout=250)
-    rows = {
+    return run.returncode, output, rows_in(folder)
+
+
+def rows_in(folder: Path) -> dict[str, list[int]]:
+    return {
         file.stem: [row for line in file.read_text().splitlines() for row in json.loads(line)]
         for file in folder.glob("*.rows")
     }
-    return run.returncode, output, rows
 
 
 def assert_disjoint(rows: dict[str, list[int]], ranks: int) -> list[int]:
@@ -57,6 +62,41 @@ def test_the_ranks_of_a_site__agree_whether_to_trust_set_epoch(start_atoll, tmp_
     assert status == 0, output
     assert_disjoint(rows, ranks=4)
     assert ("draws from it independently" in output) == (kind == "seeded")
+
+
+def test_a_site_with_other_ranks__is_stopped_for_good__and_the_remedy_works(start_atoll, tmp_path: Path) -> None:
+    def start_site(name: str, *launcher: str):
+        return start_atoll("run", "--", *launcher, SHARDED_STREAM, ATOLL_JOIN="./run", ATOLL_NAME=name)
+
+    two_ranks = (*TORCHRUN, "--nproc-per-node", "2")
+    (tmp_path / "hold").touch()
+    syncer = start_atoll("syncer", "--run", "run", "--listen", "127.0.0.1:0")
+    wait_for((tmp_path / "run/ticket").exists, "the syncer", of=syncer)
+    first = start_site("a", *two_ranks)
+    wait_for((tmp_path / "a.1.rows").exists, "the first step", of=first, deadline_s=120)
+    refused = start_site("b", sys.executable)
+    output, _ = refused.communicate(timeout=120)
+    assert refused.returncode == 1, output
+    assert "with ranks=1 and batch_size=4, but the run with ranks=2" in output
+    assert "restarting it" not in output
+    assert not (tmp_path / "b.0.rows").exists()
+
+    second = start_site("b", *two_ranks)
+    wait_for((tmp_path / "b.1.rows").exists, "the second site", of=second, deadline_s=120)
+    (tmp_path / "hold").unlink()
+    output, _ = second.communicate(timeout=120)
+    assert second.returncode == 0, output
+    assert_disjoint(rows_in(tmp_path), ranks=4)
+
+
+def test_a_script_that_restores_its_loader__repeats_only_the_steps_before_its_kill(start_atoll, tmp_path: Path) -> None:
+    options = ("--run", "run", "--listen", "127.0.0.1:0", "--learners", "2")
+    run = start_atoll("run", *options, "--", sys.executable, SHARDED_STREAM, "crash")
+    output, _ = run.communicate(timeout=250)
+    assert run.returncode == 0, output
+    assert (tmp_path / "restored").exists()
+    rows = [row for own in rows_in(tmp_path).values() for row in own]
+    assert len(set(rows)) > 0.97 * len(rows)
 
 
 def write_litdata(folder: Path) -> None:

@@ -27,6 +27,8 @@ from atoll.protocol.fingerprint_rows import fingerprint_rows
 
 VALUES_MAX = 4096
 """At most this many values of a field are read."""
+READ_FIELDS_MAX = 256
+"""Limit on the fields of a row. Each item of a list is a field."""
 
 
 class Field(NamedTuple):
@@ -46,17 +48,29 @@ def data_fingerprint(loader: Any) -> Fingerprint:
     indices = fingerprint_rows(len(loader.dataset))
     try:
         with global_seed(0):
-            reads = list(_field_loader(loader, indices + indices))
+            twice = indices + indices
+            reads = list(DataLoader(loader.dataset, None, sampler=twice, collate_fn=_fields, **worker_options(loader)))
     except Exception:  # The data set may accept only batches of indices. A real fault shows when the script reads it.
         return ()
-    common_names = [name for name in sorted(reads[0]) if all(name in row for row in reads)]
+    return stable_fingerprint(reads[: len(indices)], reads[len(indices) :])
+
+
+def stable_fingerprint(reads: list[dict[str, Field]], second_reads: list[dict[str, Field]]) -> Fingerprint:
+    """Return the fingerprint of those fields that are equal in two reads of the same rows or batches."""
+    all_reads = reads + second_reads
+    names = {name for row in all_reads for name in row}
+    common_names = [name for name in sorted(names) if all(name in row for row in all_reads)]
     stable = []
     for name in common_names:
         column = [row[name] for row in reads]
-        first_reads = column[: len(indices)]
-        if first_reads == column[len(indices) :]:
-            stable.append((name, _min_hashes(first_reads)))
+        if column and column == [row[name] for row in second_reads]:
+            stable.append((name, _min_hashes(column)))
     return tuple(stable[:FIELDS_MAX])
+
+
+def fields_of(row: Any) -> dict[str, Field]:
+    """Return the checksums of the first fields of a row or a batch."""
+    return dict(_field(name, value) for name, value in _named_fields(row)[:READ_FIELDS_MAX])
 
 
 def sample_checksum(sample: Any) -> int:
@@ -66,15 +80,12 @@ def sample_checksum(sample: Any) -> int:
     return _checksum([value for value in values if not isinstance(value, float)])
 
 
-def _field_loader(loader: Any, indices: list[int]) -> Any:
-    """Return a loader that yields the fields of these rows.
-
-    It uses a worker if the script's loader does, because some data sets open their files only in workers.
-    """
+def worker_options(loader: Any) -> dict[str, Any]:
+    """Return DataLoader's options for one worker if this loader has any. Some data sets open files only in workers."""
     inner = getattr(loader, "loader", loader)  # timm wraps its DataLoader.
-    workers = {name: getattr(inner, name, None) for name in ("multiprocessing_context", "worker_init_fn")}
-    workers["num_workers"] = min(1, getattr(inner, "num_workers", 0))
-    return DataLoader(loader.dataset, None, sampler=indices, collate_fn=_fields, **workers)
+    options = {name: getattr(inner, name, None) for name in ("multiprocessing_context", "worker_init_fn")}
+    options["num_workers"] = min(1, getattr(inner, "num_workers", 0))
+    return options
 
 
 def _min_hashes(column: list[Field]) -> bytes:
@@ -89,7 +100,7 @@ def _fields(row: Any) -> dict[str, Field]:
     This also changes torch's seed. Augmentations that derive from that seed then differ between two reads.
     """
     torch.default_generator.manual_seed(random.getrandbits(32))
-    return dict(_field(name, value) for name, value in _named_fields(row))
+    return fields_of(row)
 
 
 def _named_fields(row: Any) -> list[tuple[Any, Any]]:

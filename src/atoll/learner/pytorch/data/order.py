@@ -1,6 +1,7 @@
 """Chooses how the learners divide a loader's data.
 
     data with random access    a plain sampler    they lease rows of one shuffled order (data/sampler.py)
+                               with indexing      they lease blocks of its rows like files (indexed_stream.py)
                                any other          they lease batches of the script's own sampler (replay.py)
     a stream                   of known files     they lease the files (data/file_stream.py)
                                any other          they lease batch numbers, or use different seeds (data/streams.py)
@@ -127,6 +128,7 @@ class DataOrder:
         """Add a batch to the learner's passes. While the loader's length is unknown, batches are saved up for later."""
         self.batch_count += 1
         self.batches_per_pass = counted.pass_length
+        self._leases.draw = counted.draw
         self._uncounted += counted.weight
         passes = 0.0
         if counted.pass_length:

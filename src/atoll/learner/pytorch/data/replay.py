@@ -26,6 +26,7 @@ from torch.utils.data import BatchSampler
 from atoll.learner.data.leases import Leases
 from atoll.learner.data.sampler import FIRST_ROWS, leased_positions
 from atoll.learner.data.streams import batch_count, no_batches
+from atoll.protocol.messages import Draw
 
 CHUNK_ROWS = 2**17
 """Rows of the data set per chunk."""
@@ -61,6 +62,8 @@ class Replay:
         """Batches that were already drawn from `_source`, and belong to later chunks."""
         self.length = 0
         """Batches of the loader in the newest epoch. Some samplers only estimate their `len`."""
+        self.draw: Draw | None = None
+        """The order of the leased batches, by which the syncer computes the share of repeats."""
 
     def install(self, loader: Any, draw: Callable[[], Iterator[Any]]) -> Callable[[], None]:
         """Let new passes over the loader take their batches from `draw`. Returns a function that undoes this."""
@@ -93,6 +96,7 @@ class Replay:
         if not leases.rows.order:
             first_batches = [group[0] for group in self._groups(0)[:ORDER_BATCHES]]
             leases.rows.order = zlib.crc32(repr(first_batches).encode())
+            self.draw = Draw(self._rows, leases.rows.order, self._count_copies(leases.ranks))
         for index, position in leased_positions(leases, self._rows, FIRST_ROWS):
             chunk = position * self._chunks_per_epoch // self._rows
             groups = self._groups(chunk)
@@ -105,6 +109,14 @@ class Replay:
                     undrawn_rows = round(group_rows * (1 - number / len(group)))
                     leases.drawn = max(leases.drawn, index + 1 - undrawn_rows)
                     yield batch
+
+    def _count_copies(self, ranks: int) -> int:
+        """Return how many ranks draw from all rows. That is 1 if the loader or its sampler divides them."""
+        if self._seed is not None:
+            return 1
+        chunk_rows = sum(batch_count(batch) or 1 for group in self._groups(0) for batch in group)
+        own_share = chunk_rows * self._chunks_per_epoch / self._rows
+        return min(max(1, round(own_share * ranks)), ranks)
 
     def _first_position(self, chunk: int) -> int:
         """Return the first position of a chunk: chunk * rows / chunks per epoch, rounded up."""
@@ -251,8 +263,13 @@ def _skip(items: Iterator[Any], count: int) -> None:
 
 def replace_iter(part: Any, draw: Callable[[], Iterator[Any]]) -> Callable[[], None]:
     """Let loops over this object call `draw`. Returns a function that undoes this."""
+    return replace_methods(part, {"__iter__": lambda _: draw()})
+
+
+def replace_methods(part: Any, methods: dict[str, Callable[..., Any]]) -> Callable[[], None]:
+    """Override methods of one object. Returns a function that undoes this."""
     kind = type(part)
-    _set_class(part, type(kind.__name__, (kind,), {"__iter__": lambda _: draw(), "__slots__": ()}))
+    _set_class(part, type(kind.__name__, (kind,), {**methods, "__slots__": ()}))
     return lambda: _set_class(part, kind)
 
 

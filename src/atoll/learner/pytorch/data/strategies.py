@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import math
+import os
 import random
 import zlib
 from collections import deque
@@ -14,14 +15,17 @@ from typing import Any, NamedTuple
 from atoll.learner.api import SEED_MAX
 from atoll.learner.data.file_stream import LeasedStream, can_lease
 from atoll.learner.data.leases import Leases
-from atoll.learner.data.streams import RepeatedStream, batch_count, no_batches
+from atoll.learner.data.streams import NumberedStream, RepeatedStream, batch_count, no_batches
 from atoll.learner.notes import note_waste
 from atoll.learner.pytorch.data.fingerprint import data_fingerprint
+from atoll.learner.pytorch.data.numbering import copy_loader, find_numbering, read_start, seed_for_rank, seeded_pass
 from atoll.learner.pytorch.data.replay import Replay, rotated
 from atoll.learner.pytorch.data.reseeding import has_seed, seeds_separate
 from atoll.learner.pytorch.data.samplers import counts_own_rank_only, reorder, rows_of, share
 from atoll.learner.pytorch.data.stream_files import chain_of, files_of
 from atoll.learner.pytorch.data.web_source import reorder_web, web_shuffles
+from atoll.protocol.file_messages import NEW_DATA
+from atoll.protocol.messages import Draw
 
 UNDIVIDED = (
     "Atoll cannot divide this loader, so each learner draws from it independently: an epoch covers about 75% of the "
@@ -31,6 +35,7 @@ FIRST_LEASE_STEPS = 3
 """Steps that the first lease of rows must last, because requests and answers are exchanged only at step boundaries."""
 STREAMS_MAX = 4
 """Number of streams whose position is kept. It is limited, because a script may create a new stream in each epoch."""
+Stream = LeasedStream | NumberedStream | RepeatedStream
 
 
 class LoopRequest(NamedTuple):
@@ -52,6 +57,8 @@ class CountedBatch(NamedTuple):
     """Batches in a pass over the loader; 0 while that is unknown."""
     weight: int = 1
     """Batches of the loader that all ranks together have just drawn; 0 if the stream counts its passes itself."""
+    draw: Draw | None = None
+    """Its order, if other learners may read the same samples in another one."""
 
 
 class Seeds:
@@ -74,7 +81,7 @@ class Streams:
         self._leases = leases
         self._seeds = seeds
         self._run_epochs = run_epochs
-        self._recent: deque[RepeatedStream | LeasedStream] = deque(maxlen=STREAMS_MAX)
+        self._recent: deque[Stream] = deque(maxlen=STREAMS_MAX)
         self._leased: LeasedStream | None = None
 
     @property
@@ -90,13 +97,14 @@ class Streams:
         if stream is None:
             stream = self._open(request, is_shared=may_share and is_outermost)
             self._recent.append(stream)
-            if isinstance(request.loader, Iterator) and is_outermost and not stream.length:
+            is_iterator = isinstance(request.loader, Iterator)
+            if is_iterator and is_outermost and isinstance(stream, RepeatedStream) and not stream.length:
                 stream.length = last_length  # The script creates a new iterator over the same data for each epoch.
         if isinstance(stream, LeasedStream):
             return (CountedBatch(batch, stream.length, weight=0) for batch in stream.batches)
         if is_outermost:
             self._leases.uneven = True
-        return (CountedBatch(batch, stream.length) for batch in stream.batches)
+        return (CountedBatch(batch, stream.length, draw=stream.draw) for batch in stream.batches)
 
     def close_files(self) -> None:
         """Give the files of the leased stream back, and end its workers."""
@@ -107,33 +115,71 @@ class Streams:
             self._recent.remove(self._leased)
         self._leased = None
 
-    def _find(self, loader: Any) -> RepeatedStream | LeasedStream | None:
+    def _find(self, loader: Any) -> Stream | None:
         return next((stream for stream in self._recent if _identity(stream.loader) == _identity(loader)), None)
 
-    def _open(self, request: LoopRequest, *, is_shared: bool) -> RepeatedStream | LeasedStream:
-        """Open a stream over leased files if possible, and otherwise a stream that repeats the whole loader."""
+    def _open(self, request: LoopRequest, *, is_shared: bool) -> Stream:
+        """Open a stream over leased files if possible, or else over leased batch numbers, or else all of the loader."""
         leased = self._lease_files(request) if is_shared else None
         if leased is not None:
             return leased
         loader = request.loader
         dataset = chain_of(loader)[-1]
-        is_random = web_shuffles(dataset)  # Batch numbers mean nothing in a random order.
-        if is_random:
+        leases = self._leases
+        # A stream between the epochs over files or rows is a validation.
+        is_validation = request.by_epoch and leases.is_divided and leases.rows.layout is None
+        if web_shuffles(dataset):  # Batch numbers mean nothing in a random order.
             reorder_web(dataset, self._seeds.draw())
-        divides = is_shared and not isinstance(loader, Iterator)
-        if divides and (is_random or self._can_reseed(loader)):
-            note_waste(UNDIVIDED)
-            divides = False
-        return RepeatedStream(loader, self._seeds.draw(), self._leases if divides else None, by_epoch=request.by_epoch)
+            if is_shared:
+                note_waste(UNDIVIDED)
+        elif is_shared and not is_validation and not isinstance(loader, Iterator):
+            return self._open_unknown(request)
+        return RepeatedStream(loader, self._seeds.draw(), by_epoch=request.by_epoch)
+
+    def _open_unknown(self, request: LoopRequest) -> Stream:
+        """Start a stream a few times, to find out how the learners can share it."""
+        leases = self._leases
+        loader = request.loader
+        self.close_files()
+        trial = copy_loader(loader)
+        batches, uses_leases = self._begin_pass(trial)
+        if uses_leases:
+            return RepeatedStream(loader, self._seeds.draw(), by_epoch=request.by_epoch, first_pass=batches)
+        start = read_start(batches)
+        del batches  # This ends the loader's workers.
+        rank_seed = 0 if request.verify is False else seed_for_rank(loader, start, leases)
+        numbering = find_numbering(loader, trial, start, rank_seed, leases)
+        if self._can_reseed(trial):
+            return self._reseed(request)
+        may_be_new = request.verify is False or bool(os.environ.get(NEW_DATA))
+        return NumberedStream(loader, numbering, leases, self._seeds.draw(), may_be_new=may_be_new)
 
     def _can_reseed(self, loader: Any) -> bool:
         """Return the first rank's verdict. All ranks try, because drawing a batch may be a collective."""
         return has_seed(loader) and self._leases.agree(seeds_separate(loader))
 
+    def _begin_pass(self, loader: Any) -> tuple[Iterator[Any], bool]:
+        """Return the batches of a first pass, and whether the stream itself uses `atoll.files` or `atoll.Sampler`."""
+        leases = self._leases
+        rows_before = (leases.rows.dataset_rows, leases.drawn)
+        batches = seeded_pass(loader)
+        first = list(itertools.islice(batches, 1))
+        has_drawn_rows = (leases.rows.dataset_rows, leases.drawn) != rows_before
+        return itertools.chain(first, batches), bool(leases.feeds.feeds) or has_drawn_rows
+
+    def _reseed(self, request: LoopRequest) -> RepeatedStream:
+        """Read a stream with this learner's seed. If it has a length, the syncer computes the share of repeats."""
+        seed = self._seeds.draw()
+        stream = RepeatedStream(request.loader, seed, by_epoch=request.by_epoch)
+        stream.draw = Draw(0, seed)
+        if not stream.length:
+            note_waste(UNDIVIDED)
+        return stream
+
     def _lease_files(self, request: LoopRequest) -> LeasedStream | None:
         """Return a stream over leased files; None if the loader has no known files, or is a validation."""
         leases = self._leases
-        files = files_of(request.loader, leases.rank, leases.ranks)
+        files = files_of(request.loader, leases)
         if files is None or not can_lease(files):
             return None
         epochs = partial(self._counted_epochs, by_epoch=request.by_epoch)
@@ -188,7 +234,8 @@ class SharedDataset:
         # A script with epochs may create the same data set again for each.
         may_be_same = loader.dataset is self._dataset or request.by_epoch
         is_same = may_be_same and rows_of(loader) == batch_count(self._dataset)
-        if self._leases.is_divided and self._dataset is not None and not is_same:
+        has_read_stream = rows.layout is not None
+        if has_read_stream or (self._leases.is_divided and self._dataset is not None and not is_same):
             rows.switch()
             self._replay = None
         self._streams.close_files()
@@ -209,7 +256,7 @@ class SharedDataset:
         while True:
             restore = replay.install(request.loader, partial(replay.leased, self._leases))
             for batch in _one_pass(request.loader, restore):
-                yield CountedBatch(batch, replay.length)
+                yield CountedBatch(batch, replay.length, draw=replay.draw)
 
 
 class OwnOrder:

@@ -9,9 +9,11 @@ from typing import Any, Protocol
 from torch.utils.data import DataLoader, IterableDataset, get_worker_info
 
 from atoll.learner.data.file_stream import Files, Inputs
+from atoll.learner.data.leases import Leases
 from atoll.learner.data.sources import FileSource
 from atoll.learner.pytorch.data.adapting import copy_with
 from atoll.learner.pytorch.data.hub_source import HubStream
+from atoll.learner.pytorch.data.indexed_stream import indexed_mix
 from atoll.learner.pytorch.data.lit_source import lit_mix, plain_loader
 from atoll.learner.pytorch.data.web_source import WebSource, is_web_pipeline
 
@@ -54,29 +56,30 @@ class LoaderFiles:
         self.prefetched = max((loader.num_workers * loader.prefetch_factor for loader in loaders), default=0)
 
     def batches(self, inputs: Inputs, seed: int) -> Iterable[Any]:
-        part: Any = _Leased(self._dataset, inputs, seed)
-        for outer in reversed(self._chain[:-1]):
-            part = _copy_around(outer, part)
-            if "persistent_workers" in vars(part):
-                vars(part).update(persistent_workers=False, _iterator=None)
-        return part  # type: ignore[no-any-return]
+        loader = copy_around(self._chain[:-1], _Leased(self._dataset, inputs, seed))
+        if getattr(loader, "next_iter_state", None):  # torchdata's loader would skip to the position that it restored.
+            loader.next_iter_state = None
+        return loader  # type: ignore[no-any-return]
 
 
-def files_of(loader: Any, rank: int, ranks: int) -> Files | None:
+def files_of(loader: Any, leases: Leases) -> Files | None:
     """Return the files of a loader; None if it has none that Atoll can divide."""
     if isinstance(loader, Files):
         return loader
     chain = chain_of(loader)
-    dataset = WebSource.of(chain[-1]) or HubStream.of(chain[-1]) or lit_mix(chain[-1])
-    chain = [plain_loader(part) for part in chain]
     names = {type(part).__name__ for part in chain}
-    if dataset is None or any(is_web_pipeline(part) and part.repetitions != 1 for part in chain):
+    if any(is_web_pipeline(part) and part.repetitions != 1 for part in chain):
         return None
-    if names & {"DataLoaderDispatcher", "IterableDatasetShard"}:  # Accelerate divides the samples among the ranks.
+    accelerate_divides = bool(names & {"DataLoaderDispatcher", "IterableDatasetShard"})
+    if "DataLoaderShard" in names and leases.ranks > 1 and not accelerate_divides:
+        return None  # Accelerate has left this rank only some of the files.
+    dataset = WebSource.of(chain[-1]) or HubStream.of(chain[-1]) or lit_mix(chain[-1]) or indexed_mix(chain, leases)
+    if dataset is None:
+        return None
+    chain = [plain_loader(part) for part in chain]
+    if accelerate_divides:
         return LoaderFiles(chain, dataset, 0, 1)
-    if "DataLoaderShard" in names and ranks > 1:  # Accelerate has left this rank only some of the files.
-        return None
-    return LoaderFiles(chain, dataset, rank, ranks)
+    return LoaderFiles(chain, dataset, leases.rank, leases.ranks)
 
 
 def chain_of(loader: Any) -> list[Any]:
@@ -86,6 +89,16 @@ def chain_of(loader: Any) -> list[Any]:
         return [loader]
     inner = loader.pipeline[0] if name == "pipeline" else vars(loader)[name]
     return [loader, *chain_of(inner)]
+
+
+def copy_around(outer_parts: list[Any], dataset: Any) -> Any:
+    """Return a copy of a chain's outer parts that reads `dataset`, with workers of its own."""
+    part = dataset
+    for outer in reversed(outer_parts):
+        part = _copy_around(outer, part)
+        if "persistent_workers" in vars(part):
+            vars(part).update(persistent_workers=False, _iterator=None)
+    return part
 
 
 def _copy_around(outer: Any, inner: Any) -> Any:

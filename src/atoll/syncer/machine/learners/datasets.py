@@ -51,16 +51,17 @@ class DataSets:
         newest_first = self._ctx.data.datasets()[::-1]
         fingerprint = _without_floats(dataset.fingerprint)
         for source in newest_first:
-            if source.rows == dataset.rows and _difference(fingerprint, source.fingerprint) is None:
+            if source.rows == dataset.rows and fingerprint_difference(fingerprint, source.fingerprint) is None:
                 return source
         if not dataset.is_first or self._find_shorter(dataset) is not None:
             return None
         others = [source for source in newest_first if source.rows != dataset.rows]
-        return next((source for source in others if _is_similar_length(dataset.rows, source.rows)), None)
+        return next((source for source in others if is_similar_length(dataset.rows, source.rows)), None)
 
     def begin(self, number: int, dataset: DataSet) -> tuple[CatalogEntry, StoredPosition]:
         """Return the entry and the position of a new data set. If it extends a known one, it inherits its position."""
-        source = CatalogEntry(number, joined_names([ONLY_BLOCK]), rows=dataset.rows, fingerprint=dataset.fingerprint)
+        names = joined_names([ONLY_BLOCK])
+        source = CatalogEntry(number, names, rows=dataset.rows, fingerprint=dataset.fingerprint, layout=dataset.layout)
         shorter = self._find_shorter(dataset)
         if shorter is None:
             return source, StoredPosition(number)
@@ -88,14 +89,14 @@ class DataSets:
         names = (member.session.name, other.session.name)
         we, they = (f"learner {name}" for name in names)
         lengths = f"{we} has {ours.rows:,} rows of data, but {they} has {theirs.rows:,}"
-        if not _is_similar_length(ours.rows, theirs.rows):
+        if not is_similar_length(ours.rows, theirs.rows):
             return f"{lengths}; {SAME_DATA}" if member.is_founder and theirs.is_first else None
         if theirs.rows != ours.rows:
             text = f"{lengths}, {INDEPENDENT}; prepare the same files with the same num_proc everywhere"
             self._ctx.notice(text, WASTED, names)
-        elif difference := _difference(ours.fingerprint, theirs.fingerprint):
+        elif difference := fingerprint_difference(ours.fingerprint, theirs.fingerprint):
             fault = f"{we} has other data than {they} in {difference}; {SAME_DATA}"
-            integers_differ = _difference(_without_floats(ours.fingerprint), theirs.fingerprint) is not None
+            integers_differ = fingerprint_difference(_without_floats(ours.fingerprint), theirs.fingerprint) is not None
             if ours.is_strict and member.is_founder and integers_differ:
                 return fault
             self._ctx.notice(fault, WASTED, names)
@@ -133,7 +134,8 @@ def describe_change(source: CatalogEntry) -> str:
     return "is new to the run, so rows that were also in its earlier data will be read again"
 
 
-def _is_similar_length(rows: int, other_rows: int) -> bool:
+def is_similar_length(rows: int, other_rows: int) -> bool:
+    """Return whether two lengths may belong to the same data."""
     return abs(rows - other_rows) <= LENGTH_TOLERANCE * other_rows
 
 
@@ -159,7 +161,7 @@ def _has_grown(old: CatalogEntry, new: DataSet) -> bool:
     theirs = _only_samples(old.fingerprint, shared_samples)
     shared_fields = dict(ours).keys() & dict(theirs).keys()
     is_comparable = len(shared_samples) >= COMPARED_MIN and bool(shared_fields)
-    return is_comparable and _difference(ours, theirs) is None
+    return is_comparable and fingerprint_difference(ours, theirs) is None
 
 
 def _grown(old: CatalogEntry, position: Position, new: CatalogEntry) -> tuple[CatalogEntry, StoredPosition]:
@@ -175,7 +177,7 @@ def _grown(old: CatalogEntry, position: Position, new: CatalogEntry) -> tuple[Ca
     return new._replace(growth=(*earlier_growth, Growth(epoch, old.rows, start))), inherited.stored(new.number)
 
 
-def _difference(ours: Fingerprint, theirs: Fingerprint) -> str | None:
+def fingerprint_difference(ours: Fingerprint, theirs: Fingerprint) -> str | None:
     """Describe the first field in which two data sets differ, if there is one."""
     their_fields = dict(theirs)
     for name, hashes in ours:

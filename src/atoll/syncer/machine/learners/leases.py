@@ -123,13 +123,13 @@ class DataLeases:
             if own.number not in planners and own.source.dataset is None:
                 planners[own.number] = self._file_planner(member, own, held_by_source[own.number])
             elif own.number not in planners:
-                planners[own.number] = self._row_planner(own.number, want)
+                planners[own.number] = self._row_planner(member, own.number, want)
             pieces_max = ceil(pieces_left / (len(wants) - index))
             lease = planners[own.number].lease(want, pieces_max)
             pieces_left -= len(lease)
             yield lease
 
-    def _row_planner(self, number: int, want: LeaseRequest) -> RowPlanner:
+    def _row_planner(self, member: Member, number: int, want: LeaseRequest) -> RowPlanner:
         """Prepare the lease of a data set. If an epoch is about to end, take its rows back from offline learners."""
         ctx = self._ctx
         source = ctx.data.catalog[number]
@@ -138,7 +138,17 @@ class DataLeases:
         for other in self._roster:
             if not other.ready:
                 free_pieces(ctx, other, is_selected)
-        return RowPlanner(source, ctx.data.position(number), len(self._roster.ready()), epochs)
+        return RowPlanner(
+            source, ctx.data.position(number), len(self._roster.ready()), epochs, self._first_row(member, number)
+        )
+
+    def _first_row(self, member: Member, number: int) -> int:
+        """Return the lowest row that a learner can read: after its previous lease if its stream is one-way, else 0."""
+        held = self._ctx.data.held.get(member.session)
+        dataset = member.data.dataset
+        if held is None or dataset is None or not dataset.is_one_way:
+            return 0
+        return max((piece.stop for lease in held.granted for piece in lease if piece.source == number), default=0)
 
     def _file_planner(self, member: Member, own: OwnFiles, held: Sequence[Piece]) -> LeasePlanner:
         """Prepare the leases of files. Near the end of an epoch, take pieces back from offline learners."""

@@ -33,11 +33,15 @@ class RowPlanner:
         position: Its position in the ledger.
         learners: The number of learners that train.
         run_epochs: The length of the run, or 0 if it has another unit.
+        first_row: Free pieces that begin before this row are left to other learners.
     """
 
-    def __init__(self, source: CatalogEntry, position: Position, learners: int, run_epochs: float) -> None:
+    def __init__(
+        self, source: CatalogEntry, position: Position, learners: int, run_epochs: float, first_row: int = 0
+    ) -> None:
         self._source = source
-        self._position = replace(position, free=dict(position.free))
+        free = {key: piece for key, piece in position.free.items() if piece.unread_rows.start >= first_row}
+        self._position = replace(position, free=free)
         self._learners = max(1, learners)
         self._run_end = int(run_epochs * source.rows)
 

@@ -14,12 +14,14 @@ from atoll.protocol.file_messages import (
     joined_names,
     names_in,
 )
+from atoll.protocol.messages import WASTED
 from atoll.storage.tape.data_state import CatalogEntry
 from atoll.storage.tape.records import SourceLine
 from atoll.syncer.machine.context import Context
 from atoll.syncer.machine.learners.datasets import DataSets, describe_change
 from atoll.syncer.machine.learners.file_offers import OwnFiles
 from atoll.syncer.machine.learners.members import Member, Roster
+from atoll.syncer.machine.learners.streams import describe_own_order, find_stream, stream_refusal
 
 CATALOG_FILES_MAX = 2 * FILES_MAX
 CATALOG_SOURCES_MAX = 2 * SOURCES_MAX
@@ -63,6 +65,10 @@ class Sources:
             shuffles = source.shuffles or self._ctx.config.adopt == 1
             bits = self._ctx.data.bits(number)
             member.data.sources[source.key] = OwnFiles(source._replace(shuffles=shuffles), number, bits)
+        dataset = member.data.dataset
+        if dataset is not None and dataset.is_one_way:  # A random stream is another source at each site.
+            member.data.identity = dataset.layout
+            return None
         # Names are hashes, so their count and their sum serve as a checksum of the list of files.
         member.data.identity = frozenset(
             (own.number, len(own.names), sum(own.names), round(own.source.weight, WEIGHT_DECIMALS))
@@ -72,13 +78,15 @@ class Sources:
 
     def _compare_with_others(self, member: Member, sources: Sequence[Source]) -> str | None:
         for source in sources:
+            if source.dataset is not None and source.dataset.layout is not None:
+                return stream_refusal(self._ctx.data, member.session.name, source.dataset)
             if source.dataset is not None:
                 return self._datasets.compare_with_others(member, source.dataset)
         return self._compare_with_founders(member, sources)
 
     def _register_dataset(self, member: Member, dataset: DataSet, *, should_report: bool) -> int | None:
         """Return the number of a data set, after adding it to the catalog if it is new; None if it does not fit."""
-        known = self._datasets.find(dataset)
+        known = self._datasets.find(dataset) if dataset.layout is None else self._find_stream(dataset)
         if known is not None:
             return known.number
         number = self._unused_number()
@@ -86,10 +94,21 @@ class Sources:
         if forgotten is None:
             return None
         source, position = self._datasets.begin(number, dataset)
-        if should_report and self._ctx.data.datasets():
-            self._ctx.notice(f"the data set of learner {member.session.name} {describe_change(source)}")
+        name = member.session.name
+        if dataset.is_one_way and self._ctx.data.datasets():
+            self._ctx.notice(describe_own_order(name), WASTED, (name,))
+        elif (should_report or dataset.layout is not None) and self._ctx.data.catalog:
+            self._ctx.notice(f"the data set of learner {name} {describe_change(source)}")
         self._ctx.write(SourceLine(self._ctx.now_ns, source, position, forgotten))
         return number
+
+    def _find_stream(self, dataset: DataSet) -> CatalogEntry | None:
+        """Return the known stream with these batches. One from version 0.10 gets their fingerprint."""
+        known = find_stream(self._ctx.data, dataset)
+        if known is not None and known.layout is None:
+            checked = known._replace(fingerprint=dataset.fingerprint, layout=dataset.layout)
+            self._ctx.write(SourceLine(self._ctx.now_ns, checked))
+        return known
 
     def _unused_number(self) -> int:
         return max(self._ctx.data.catalog, default=0) + 1
@@ -103,6 +122,11 @@ class Sources:
             return None
         count = sum(len(source.names) for source in sources) // NAME_BYTES
         for other in self._roster.present():
+            if other.data.dataset is not None and other.data.dataset.layout is not None:
+                return (
+                    f"the data of learner {member.session.name} is divided by files, but the stream of learner "
+                    f"{other.session.name} can be divided only by batches; give all sites the same loader and library"
+                )
             theirs = sum(len(own.names) for own in other.data.sources.values())
             is_comparable = other.data.dataset is None and len(other.data.sources) == len(sources)
             if other is not member and is_comparable and theirs != count:
