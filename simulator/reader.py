@@ -6,7 +6,7 @@ from collections import deque
 from collections.abc import Sequence
 
 from atoll.learner.data.leases import Leases
-from atoll.protocol.file_messages import FilesRequest
+from atoll.protocol.data_messages import DataRequest
 
 
 class SimReader(Leases):
@@ -31,7 +31,7 @@ class SimReader(Leases):
             self.drawn += 1
         return [self._held.popleft() for _ in range(self._batch_rows)]
 
-    def stepped(self, now_ns: int) -> FilesRequest | None:
+    def stepped(self, now_ns: int) -> DataRequest | None:
         """Record the rows drawn so far, and return a request for more rows if one is due."""
         if not self.rows.dataset_rows:
             return None

@@ -19,6 +19,7 @@ from tests.support.launched_runs import FAST, SCRIPT, merges, pid_of, sessions
 from tests.support.row_positions import leased_until, unread_ranges
 
 ROWS = 1500
+BATCH_ROWS = 8
 
 
 def ledger_of(run: Path) -> DataLedger:
@@ -65,6 +66,33 @@ def test_no_row_is_lost__and_few_come_twice(start_atoll, tmp_path: Path) -> None
     unreported = 3 * 8 * 8
     unleased = sum(int(file.read_text()) for file in tmp_path.glob("unleased-*"))
     assert times.total() <= leased_until(ledger) + unleased + unreported
+
+
+@pytest.mark.slow
+@pytest.mark.alone
+def test_a_learner__waits_for_late_rows__but_not_in_an_outage(start_atoll, tmp_path: Path) -> None:
+    run = tmp_path / "run"
+    rows = tmp_path / "rows"
+    rows.mkdir()
+    script = str(SCRIPT.with_name("rows.py"))
+    process = start_atoll("run", "--run", "run", "--steps", "100000", *FAST, script, "rows", str(ROWS))
+    wait_for(lambda: len(merges(run)) > 10, "the first merges", of=process)
+    syncer = pid_of(run, "syncer")
+
+    def train_without_syncer(unleased_rows: int) -> None:
+        os.kill(syncer, signal.SIGSTOP)
+        try:
+            wait_for(lambda: received(rows).total() >= leased_rows(run) + unleased_rows, "the rows", of=process)
+        finally:
+            os.kill(syncer, signal.SIGCONT)
+
+    for _ in range(3):
+        train_without_syncer(unleased_rows=-BATCH_ROWS)
+        leased = leased_rows(run)
+        wait_for(lambda leased=leased: received(rows).total() > leased, "the next lease", of=process)
+    counts = received(rows)
+    assert max(counts.values()) - min(counts[row] for row in range(ROWS)) <= 1, "no row came twice in one epoch"
+    train_without_syncer(unleased_rows=100)
 
 
 @pytest.mark.slow

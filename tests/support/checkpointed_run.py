@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from atoll.protocol.file_messages import ONLY_BLOCK, Piece, joined_names
+from atoll.protocol.data_messages import ONLY_BLOCK, Piece, joined_names
 from atoll.protocol.messages import SessionId
 from atoll.storage.checkpoints.rollback import IdleRun
 from atoll.storage.tape.data_state import CatalogEntry, StoredPosition

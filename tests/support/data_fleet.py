@@ -20,7 +20,7 @@ from atoll.learner.machine.shared_files import Assignment, FeedState
 from atoll.learner.pytorch.data.order import DataOrder
 from atoll.learner.pytorch.data.stream_files import chain_of
 from atoll.protocol.agent_messages import MessageReceived
-from atoll.protocol.file_messages import FilesGranted, Piece
+from atoll.protocol.data_messages import DataGranted, Piece
 from atoll.protocol.messages import Leave, Timings
 from atoll.protocol.problems import Problem
 from atoll.protocol.reasons import Reason, ReasonCode
@@ -113,7 +113,7 @@ class Site:
             sent = self.fleet.bench.sent[self.fleet.bench.streams[self.name]]
             before = len(sent)
             self.fleet.bench.receive_from(self.name, item.message)
-            self._inbox += [message for message in sent[before:] if isinstance(message, FilesGranted)]
+            self._inbox += [message for message in sent[before:] if isinstance(message, DataGranted)]
 
     def _wait(self, timeout_s: float) -> list[MessageReceived]:
         has_lease = any(any(answer.leases) for answer in self._inbox)

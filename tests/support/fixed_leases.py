@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from atoll.learner.data.leases import Leases
 from atoll.learner.machine.shared_rows import RowLease
-from atoll.protocol.file_messages import ONLY_BLOCK, Piece
+from atoll.protocol.data_messages import ONLY_BLOCK, Piece
 
 ROWS = 1000
 STEP_NS = 10**8

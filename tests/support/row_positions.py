@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from atoll.protocol.file_messages import Piece
+from atoll.protocol.data_messages import Piece
 from atoll.storage.tape.data_ledger import DataLedger
 from atoll.syncer.machine.learners.row_offers import first_untouched
 

@@ -40,7 +40,7 @@ from atoll.protocol.agent_messages import (
     UpdateArrived,
 )
 from atoll.protocol.config import SYNCER_WAIT_NS, RunConfig
-from atoll.protocol.file_messages import FilesGranted
+from atoll.protocol.data_messages import DataGranted
 from atoll.protocol.messages import Announce, LearnerMessage, Leave, Report, SessionId, Timings, Welcome
 from atoll.tensors.layout import Layout
 
@@ -125,7 +125,7 @@ class LearnerCore:
             self._replace_session(message.generation)
         elif isinstance(message, Welcome) and self._data.requests is not None:
             self._data.requests.repeat_at_once()
-        elif isinstance(message, FilesGranted):
+        elif isinstance(message, DataGranted):
             self._data.receive(message)
         for action in self.machine.handle(event, now_ns=self.host.now_ns()):
             self._carry_out(action)

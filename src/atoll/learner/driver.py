@@ -269,8 +269,23 @@ class Driver:
             self._skip_step()
             self._wait(math.inf)
             self.client.flush()
+        self._wait_for_late_rows()
         end = self._machine.ended
         return None if end is None else self._save_last_work(end)
+
+    def _wait_for_late_rows(self) -> None:
+        """Wait for a lease that the next step needs, unless the syncer is unreachable."""
+        self.data.poll()  # This step may have begun a new session, which has no rows yet.
+        while self._is_connected_and_training() and self.data.rows.must_wait_for_lease(self.now_ns()):
+            with self.timers.timed(WaitCause.DATA.value):
+                items = self.client.wait(WAKE_S)
+            self._handle_agent_events(items)
+            self._wait(math.inf)
+            self.data.poll()
+
+    def _is_connected_and_training(self) -> bool:
+        is_stopping = self._machine.over or self.termination.deadline_ns is not None or self.interrupt.noted
+        return not is_stopping and not self._user_log.connection.is_offline
 
     def _follow_stop_cost(self) -> None:
         """Adapt the time limit of a stop, and warn if the learner may get less time than it needs."""

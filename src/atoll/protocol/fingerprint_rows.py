@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from atoll.protocol.file_messages import FINGERPRINT_ROWS
+from atoll.protocol.data_messages import FINGERPRINT_ROWS
 
 UINT64_MODULUS = 2**64
 GOLDEN_RATIO_64 = 0x9E3779B97F4A7C15

@@ -30,7 +30,7 @@ from atoll.common.limits import (
 from atoll.method.inner_lr import LR_FACTOR_MAX
 from atoll.method.translation import BATCH_RATIO_MAX
 from atoll.protocol.config import INTERVAL_MAX, LR_SCALE_MIN, NO_LENGTH, SHARDS_MAX, STEPS_MAX, Length
-from atoll.protocol.file_messages import FilesGranted, FilesRequest, Pieces
+from atoll.protocol.data_messages import DataGranted, DataRequest, Pieces
 from atoll.protocol.initial_weights import UNKNOWN_WEIGHTS, InitialWeights
 from atoll.protocol.plan import NO_PLAN, Plan, Proposal
 from atoll.protocol.problems import Problems
@@ -376,7 +376,7 @@ class Anchors:
     versions: PerFragment[Version]
 
 
-LearnerMessage = Hello | Report | Heartbeat | Announce | Declare | Leave | FilesRequest | Anchors
+LearnerMessage = Hello | Report | Heartbeat | Announce | Declare | Leave | DataRequest | Anchors
 
 
 # The syncer sends these messages to a learner.
@@ -649,5 +649,5 @@ SyncerMessage = (
     | Advice
     | Problems
     | Replaced
-    | FilesGranted
+    | DataGranted
 )

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 import atoll
 from atoll.errors import ConfigError
-from atoll.protocol.file_messages import FileAccess
+from atoll.protocol.data_messages import FileAccess
 from tests.support.corpus import STEP_S, Corpus, IndexedCorpus, repeats, site_of, train
 from tests.support.data_fleet import Fleet, Site
 

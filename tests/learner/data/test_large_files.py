@@ -14,7 +14,7 @@ import atoll
 from atoll.errors import ConfigError
 from atoll.learner.data import file_stream
 from atoll.learner.data.sources import Slice, names_of
-from atoll.protocol.file_messages import PARTS
+from atoll.protocol.data_messages import PARTS
 from tests.support.corpus import STEP_S, Corpus, repeats, site_of, train
 from tests.support.data_fleet import Fleet, Site
 from tests.support.syncer_bench import back, restarted

@@ -21,7 +21,7 @@ from atoll.learner.data.leases import Answers, FollowerData, LeasedData
 from atoll.learner.data.permutation import rows_at
 from atoll.learner.machine.lease_requests import REPEAT_NS
 from atoll.learner.machine.shared_rows import SharedRows
-from atoll.protocol.file_messages import ONLY_BLOCK, FilesGranted, Piece
+from atoll.protocol.data_messages import ONLY_BLOCK, DataGranted, Piece
 from tests.support.data_fleet import Fleet, Site
 from tests.support.fixed_leases import ROWS, STEP_NS, Reader
 
@@ -111,8 +111,8 @@ def test_ranks__divide_the_rows__and_get_the_same_number_of_batches() -> None:
     assert order[:125].tolist() == rows_at(0, 125, ROWS, "r").tolist()
 
 
-def granted(number: int, start: int, stop: int) -> FilesGranted:
-    return FilesGranted(number, ((Piece(1, 0, ONLY_BLOCK, start, stop),),))
+def granted(number: int, start: int, stop: int) -> DataGranted:
+    return DataGranted(number, ((Piece(1, 0, ONLY_BLOCK, start, stop),),))
 
 
 def test_request__comes_before_the_rows_end__and_again_if_nobody_answers() -> None:

@@ -12,18 +12,18 @@ from typing import Any, get_args
 from atoll.protocol import bulk_messages, codec
 from atoll.protocol import messages as core
 from atoll.protocol.config import Length
-from atoll.protocol.declared_recipe import DeclaredRecipe, RecipeOptions
-from atoll.protocol.eval_faults import EvalFault, FaultKind
-from atoll.protocol.file_messages import (
+from atoll.protocol.data_messages import (
+    DataGranted,
+    DataRequest,
     DataSet,
-    FilesGranted,
-    FilesRequest,
     Growth,
     LeaseRequest,
     Piece,
     Source,
     UnreadableFile,
 )
+from atoll.protocol.declared_recipe import DeclaredRecipe, RecipeOptions
+from atoll.protocol.eval_faults import EvalFault, FaultKind
 from atoll.protocol.problems import Problem, Problems
 from atoll.protocol.reasons import Reason, ReasonCode
 from atoll.protocol.recipe import Recipe
@@ -86,7 +86,7 @@ EXAMPLES: tuple[Any, ...] = (
     core.Finished((V2, V2)),
     core.Advice("learners a and b read the same batches"),
     Problems((Problem("shard 1 is offline", "start it again", is_blocking=True),)),
-    FilesRequest(
+    DataRequest(
         2,
         (LeaseRequest(0, 2**20, 64),),
         (PIECE,),
@@ -94,7 +94,7 @@ EXAMPLES: tuple[Any, ...] = (
         (Source(0, bytes(range(12)), ((5, 77),), 8, 0.25), Source.of_dataset(1, DataSet(10_000, (("ids", b"rows"),)))),
         (UnreadableFile(0, 5, "web/13.tar", "ReadError: empty file", is_damaged=True),),
     ),
-    FilesGranted(2, ((PIECE,), ()), growth=(Growth(0, 9000, 64),)),
+    DataGranted(2, ((PIECE,), ()), growth=(Growth(0, 9000, 64),)),
     core.Replaced("a newer session has this name"),
     bulk_messages.OpenTransfer("run-1", SESSION),
     bulk_messages.Request(

@@ -7,12 +7,12 @@ from typing import Any
 import pytest
 
 from atoll.learner.data.permutation import rows_at
-from atoll.protocol.file_messages import (
+from atoll.protocol.data_messages import (
     PIECES_MAX,
     ROWS_MAX,
+    DataGranted,
+    DataRequest,
     DataSet,
-    FilesGranted,
-    FilesRequest,
     Piece,
     Source,
     joined_names,
@@ -37,8 +37,8 @@ def ask(bench: Bench, name: str, number: int, wanted: int = 10**6, rows: int = R
     return [positions for lease in answer_to(bench, name).leases for positions in ranges_of(lease, rows)]
 
 
-def answer_to(bench: Bench, name: str) -> FilesGranted:
-    return bench.sent_to(name, FilesGranted)[-1]
+def answer_to(bench: Bench, name: str) -> DataGranted:
+    return bench.sent_to(name, DataGranted)[-1]
 
 
 def oldest_piece(bench: Bench, name: str) -> Piece:
@@ -46,7 +46,7 @@ def oldest_piece(bench: Bench, name: str) -> Piece:
 
 
 def read(bench: Bench, name: str, number: int, offset: int) -> None:
-    bench.receive_from(name, FilesRequest(number, read=(oldest_piece(bench, name)._replace(offset=offset),)))
+    bench.receive_from(name, DataRequest(number, read=(oldest_piece(bench, name)._replace(offset=offset),)))
 
 
 def leave(bench: Bench, name: str, steps: int, offset: int = 0) -> None:
@@ -131,7 +131,7 @@ def test_learner_that_is_away__keeps_its_rows_until_the_end_of_the_epoch() -> No
     wait(bench, 100)
     assert returns(bench) == 1
     back(bench, "a")
-    bench.receive_from("a", FilesRequest(3, read=(piece._replace(offset=180),)))
+    bench.receive_from("a", DataRequest(3, read=(piece._replace(offset=180),)))
     assert read_count(bench.core.data) == 100, "the rows that it has read meanwhile are no longer its own"
 
 
@@ -194,11 +194,11 @@ def test_data_set__with_fewer_rows_than_learners__goes_round() -> None:
     "message",
     [
         rows_request(0, ROWS),
-        FilesRequest(1, sources=(Source(0, joined_names([0, 1]), dataset=DataSet(ROWS)),)),
-        FilesRequest(1, sources=tuple(Source.of_dataset(key, DataSet(ROWS)) for key in range(2))),
+        DataRequest(1, sources=(Source(0, joined_names([0, 1]), dataset=DataSet(ROWS)),)),
+        DataRequest(1, sources=tuple(Source.of_dataset(key, DataSet(ROWS)) for key in range(2))),
     ],
 )
-def test_request_that_makes_no_sense__ends_the_session(message: FilesRequest) -> None:
+def test_request_that_makes_no_sense__ends_the_session(message: DataRequest) -> None:
     bench = two()
     stream = bench.streams["a"]
     bench.receive_from("a", message)
@@ -230,7 +230,7 @@ def test_another_data_set__has_a_position_of_its_own() -> None:
     leave(bench, "a", 2, 100)
     assert ask(bench, "b", 1, wanted=50, rows=700) == [range(50)]
     rest = oldest_piece(bench, "b")._replace(offset=20)
-    bench.receive_from("b", FilesRequest(2, read=(rest,), returned=(rest,)))
+    bench.receive_from("b", DataRequest(2, read=(rest,), returned=(rest,)))
     assert ask(bench, "b", 3, wanted=10, key=1, is_first=False) == [range(100, 110)]
     assert ask(bench, "b", 4, wanted=10, rows=700, key=2, is_first=False) == [range(20, 30)]
     ledger = DataLedger()

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 
 from atoll.learner.data.sources import Slice
 from atoll.learner.machine.shared_files import ReadFailure
-from atoll.protocol.file_messages import lease_pieces_max
+from atoll.protocol.data_messages import lease_pieces_max
 
 LEASES = 2
 """Size of the ring of leases: one for the current pass, and one for the next."""

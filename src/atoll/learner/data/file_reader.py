@@ -29,7 +29,7 @@ from atoll.learner.data.read_progress import BufferedSamples, EpochCounter
 from atoll.learner.data.sources import FileSource, Raw, SampleChunk, Slice
 from atoll.learner.data.unleased_parts import UnleasedParts
 from atoll.learner.machine.shared_files import ReadFailure
-from atoll.protocol.file_messages import READ, FileAccess
+from atoll.protocol.data_messages import READ, FileAccess
 
 _log = logging.getLogger("atoll")
 LEAD_SAMPLES_MIN = 64

@@ -22,7 +22,7 @@ from atoll.learner.data.read_errors import public_label, unreadable_source
 from atoll.learner.data.sources import FileSource, IndexedSource, SampleChunk, Slice, names_of
 from atoll.learner.data.unleased_parts import SourceOrder, UnleasedParts
 from atoll.learner.machine.lease_requests import FeedId
-from atoll.protocol.file_messages import (
+from atoll.protocol.data_messages import (
     FILES_MAX,
     PIECES_MAX,
     PROBES_MAX,

@@ -26,7 +26,7 @@ from atoll.learner.machine.shared_files import Assignment, FeedState, SharedFile
 from atoll.learner.machine.shared_rows import NewSession, RowLease, SharedRows
 from atoll.learner.process.agent_client import AgentClient
 from atoll.protocol.agent_messages import FromLearner, MessageReceived
-from atoll.protocol.file_messages import FilesGranted, FilesRequest
+from atoll.protocol.data_messages import DataGranted, DataRequest
 from atoll.protocol.messages import DATA_WEIGHT_MAX, DATA_WEIGHT_MIN, Draw
 
 Verdict = TypeVar("Verdict", bool, int)
@@ -271,19 +271,19 @@ class Leases:
         self.rows.requests = self.requests
         self.files = SharedFiles(self.requests)
 
-    def next_request(self, now_ns: int) -> FilesRequest | None:
+    def next_request(self, now_ns: int) -> DataRequest | None:
         """Return the request that is due, if there is one."""
         if self.requests is None:
             return None
         self.rows.ask_if_low()
         return self.requests.request(now_ns)
 
-    def receive(self, answer: FilesGranted) -> None:
+    def receive(self, answer: DataGranted) -> None:
         """Process an answer from the syncer."""
         for lease in self._receive_files(answer):
             self._add_rows(lease)
 
-    def _receive_files(self, answer: FilesGranted) -> list[RowLease]:
+    def _receive_files(self, answer: DataGranted) -> list[RowLease]:
         """Keep the leases of files in an answer for their readers, and return those of rows."""
         if self.requests is None or self.files is None:
             return []
@@ -474,7 +474,7 @@ class LeasedData(Leases):
         self.unreadable.poll(time.monotonic())
         self.requests.unreadable = self.unreadable.listed
 
-    def _send(self, request: FilesRequest | None) -> None:
+    def _send(self, request: DataRequest | None) -> None:
         if request is not None:
             self._client.send(FromLearner(request))
 
@@ -533,12 +533,12 @@ class LeasedData(Leases):
             self._client.put_back(others)
 
 
-def _split_off_answers(events: list[Any]) -> tuple[list[FilesGranted], list[Any]]:
+def _split_off_answers(events: list[Any]) -> tuple[list[DataGranted], list[Any]]:
     """Return the syncer's answers among the agent's events, and all other events."""
     answers = []
     others = []
     for event in events:
-        if isinstance(event, MessageReceived) and isinstance(event.message, FilesGranted):
+        if isinstance(event, MessageReceived) and isinstance(event.message, DataGranted):
             answers.append(event.message)
         else:
             others.append(event)

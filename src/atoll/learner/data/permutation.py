@@ -13,7 +13,7 @@ from typing import Any
 
 import numpy as np
 
-from atoll.protocol.file_messages import Growth
+from atoll.protocol.data_messages import Growth
 
 Array = np.ndarray[Any, Any]
 ROUNDS = 6

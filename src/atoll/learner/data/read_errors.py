@@ -7,7 +7,7 @@ import re
 from http import HTTPStatus
 
 from atoll.errors import DataError, DataUnreachableError
-from atoll.protocol.file_messages import FILE_TEXT_MAX
+from atoll.protocol.data_messages import FILE_TEXT_MAX
 from atoll.protocol.validation import one_line
 
 DAMAGE_ERRNOS = {errno.ENOENT, errno.EINVAL, errno.EISDIR}

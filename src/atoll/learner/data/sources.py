@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import hashlib
-import math
 import os
 import random
 import re
@@ -16,9 +15,8 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from atoll.learner.data.permutation import rows_at
-from atoll.protocol.file_messages import NAME_BYTES, PARTS, FileAccess
+from atoll.protocol.data_messages import GOLDEN, NAME_BYTES, PARTS, FileAccess
 
-GOLDEN = (math.sqrt(5) - 1) / 2
 SITE_SPECIFIC = re.compile(r"\?\S*|(?<=::).*/")
 """The query of a URL, and the archive's folder in a chained URL such as `zip://a.json::/data/b.zip`."""
 Raw = Callable[[], Iterator[Any]]

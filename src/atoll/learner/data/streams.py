@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 from atoll.errors import ConfigError
 from atoll.learner.data.leases import Leases
 from atoll.learner.data.sampler import leased_positions
-from atoll.protocol.file_messages import ROWS_MAX, Fingerprint, StreamLayout
+from atoll.protocol.data_messages import ROWS_MAX, Fingerprint, StreamLayout
 from atoll.protocol.messages import Draw
 
 _log = logging.getLogger("atoll")

@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 from atoll.learner.data.feed import Lease
 from atoll.learner.data.sources import Slice
-from atoll.protocol.file_messages import PARTS
+from atoll.protocol.data_messages import PARTS
 from atoll.protocol.file_order import shuffled_names
 
 

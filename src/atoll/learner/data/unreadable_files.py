@@ -14,7 +14,7 @@ from typing import NamedTuple
 from atoll.learner.data.read_errors import is_damage, public_error, public_label
 from atoll.learner.data.sources import FileSource
 from atoll.learner.machine.shared_files import ReadFailure
-from atoll.protocol.file_messages import UNREADABLE_MAX, UnreadableFile
+from atoll.protocol.data_messages import UNREADABLE_MAX, UnreadableFile
 
 _log = logging.getLogger("atoll")
 PAUSE_S_MIN = 5.0

@@ -56,7 +56,7 @@ from atoll.protocol.agent_messages import (
     UploadDone,
 )
 from atoll.protocol.config import LAST_UPLOAD_NS, SECOND_NS, SYNCER_WAIT_NS, Length, RunConfig
-from atoll.protocol.file_messages import FilesGranted
+from atoll.protocol.data_messages import DataGranted
 from atoll.protocol.link_fit import LinkFit
 from atoll.protocol.messages import (
     Admitted,
@@ -392,7 +392,7 @@ class LearnerMachine:
                 self._offline.pause()
             case Advice() | Problems() | SeedProgress():
                 pass  # The driver logs these.
-            case ShardsAt() | AnchorQuery() | Admitted() | FilesGranted():
+            case ShardsAt() | AnchorQuery() | Admitted() | DataGranted():
                 pass  # The agent and the data's leases handle these.
             case _:
                 assert_never(message)

@@ -7,10 +7,10 @@ from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
 from atoll.protocol.config import SECOND_NS
-from atoll.protocol.file_messages import (
+from atoll.protocol.data_messages import (
     PIECES_MAX,
-    FilesGranted,
-    FilesRequest,
+    DataGranted,
+    DataRequest,
     LeaseRequest,
     Piece,
     PieceKey,
@@ -51,7 +51,7 @@ class _News:
 
 
 class _OpenRequest(NamedTuple):
-    message: FilesRequest
+    message: DataRequest
     feeds: list[FeedId]
     """The feed that has made each request in `message.wants`."""
 
@@ -137,7 +137,7 @@ class LeaseRequests:
         pieces = {piece.key: piece for piece in sent} | self._news.read
         return tuple(pieces.values())[:PIECES_MAX]
 
-    def request(self, now_ns: int) -> FilesRequest | None:
+    def request(self, now_ns: int) -> DataRequest | None:
         """Return a new request if there is news, or the unanswered one if it is due to be repeated."""
         if self.fault is not None:
             return None
@@ -174,7 +174,7 @@ class LeaseRequests:
         """Build the next request from everything that has not been sent yet."""
         news = self._news
         self._news = _News()
-        message = FilesRequest(
+        message = DataRequest(
             self._answered_number + 1,
             wants=tuple(want for _, want in news.wants),
             read=tuple(news.read.values()),
@@ -188,10 +188,10 @@ class LeaseRequests:
         self._reported_unreadable = self.unreadable
         return _OpenRequest(message, [feed_id for feed_id, _ in news.wants])
 
-    def _with_sources(self, message: FilesRequest) -> FilesRequest:
+    def _with_sources(self, message: DataRequest) -> DataRequest:
         return replace(message, sources=tuple(self.sources.values()), unreadable=self.unreadable)
 
-    def receive(self, answer: FilesGranted) -> list[Grant]:
+    def receive(self, answer: DataGranted) -> list[Grant]:
         """Return the leases in the syncer's answer to the open request. Any other answer is a duplicate."""
         request = self._open_request
         if request is None or answer.number != self._answered_number + 1:

@@ -16,7 +16,7 @@ from typing import NamedTuple
 import msgspec
 
 from atoll.learner.machine.lease_requests import FeedId, Grant, LeaseRequests
-from atoll.protocol.file_messages import PARTS, READ, LeaseRequest, Piece, Source
+from atoll.protocol.data_messages import PARTS, READ, LeaseRequest, Piece, Source
 
 
 class ReadFailure(NamedTuple):

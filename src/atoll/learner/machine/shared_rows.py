@@ -15,15 +15,13 @@ from typing import NamedTuple
 from atoll.common.state_machine import Average
 from atoll.learner.machine.lease_requests import FeedId, LeaseRequests
 from atoll.protocol.config import SECOND_NS
-from atoll.protocol.file_messages import DataSet, Fingerprint, Growth, LeaseRequest, Piece, Source, StreamLayout
+from atoll.protocol.data_messages import GOLDEN, DataSet, Fingerprint, Growth, LeaseRequest, Piece, Source, StreamLayout
 
 LEASE_NS = 60 * SECOND_NS
 """Target training time per lease, if the epoch has enough rows left."""
 LEASE_MIN_NS = SECOND_NS // 2
 """Minimum training time per lease."""
 AVERAGE_RATE = 0.1
-GOLDEN = (5**0.5 - 1) / 2
-"""Multiples of this number, modulo 1, spread evenly."""
 
 
 class RowLease(NamedTuple):
@@ -131,7 +129,7 @@ class SharedRows:
     def at(self, index: int) -> range:
         """Return the positions from `index` on, as far as they are consecutive.
 
-        If the leases have run out, the stream continues without one, so that training never waits.
+        If the leases have run out, the stream continues without one, because the syncer is unreachable.
         """
         while index >= self._stop:
             self._extend_without_lease()
@@ -222,10 +220,12 @@ class SharedRows:
         if self.waiting or self._undrawn_rows() < max(self._newest_lease_rows // 2, min_rows):
             requests.ask(FeedId(self.key), LeaseRequest(self.key, lead_parts=min_rows, wanted_rows=wanted_rows))
 
-    @property
-    def is_lease_late(self) -> bool:
-        """Whether the next step would draw rows without a lease."""
-        return self.key is not None and self._undrawn_rows() < self._pace.rows_per_step
+    def must_wait_for_lease(self, now_ns: int) -> bool:
+        """Return whether the next step would draw rows without a lease, although one is on its way."""
+        requests = self.requests
+        if requests is None or self.key is None or requests.is_unreachable(now_ns):
+            return False
+        return requests.is_asking(self.key) and self._undrawn_rows() < self._pace.rows_per_step
 
     def _undrawn_rows(self) -> int:
         """Return the number of leased rows that the sampler has not drawn yet."""

@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 
-from atoll.protocol.file_messages import PARTS, READ, Piece, PieceKey, names_in
+from atoll.protocol.data_messages import PARTS, READ, Piece, PieceKey, names_in
 from atoll.protocol.messages import Draw, SessionId
 from atoll.storage.tape.data_state import NO_DATA, CatalogEntry, DataState, StoredLeases, StoredPosition
 from atoll.storage.tape.records import DrawLine, LeaseLine, ReadLine, Record, SessionEndLine, SourceLine

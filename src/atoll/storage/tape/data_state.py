@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from atoll.protocol.file_messages import PARTS, Fingerprint, Growth, Piece, StreamLayout
+from atoll.protocol.data_messages import PARTS, Fingerprint, Growth, Piece, StreamLayout
 from atoll.protocol.messages import Draw, SessionId
 
 

@@ -10,7 +10,7 @@ from collections import deque
 from dataclasses import dataclass, field
 from typing import Any
 
-from atoll.protocol.file_messages import ONLY_BLOCK, Piece, joined_names
+from atoll.protocol.data_messages import ONLY_BLOCK, Piece, joined_names
 
 Json = dict[str, Any]
 NEW_KINDS = {

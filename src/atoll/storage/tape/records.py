@@ -17,7 +17,7 @@ from typing import NamedTuple
 
 from atoll.method.bands import FIRST_ROWS
 from atoll.protocol.config import length_in
-from atoll.protocol.file_messages import Piece
+from atoll.protocol.data_messages import Piece
 from atoll.protocol.messages import ContributionId, Delay, Draw, SessionId, Version
 from atoll.protocol.plan import NO_PLAN, Plan, Proposal
 from atoll.protocol.problems import Problem

@@ -14,7 +14,7 @@ from PIL import Image
 from torch.utils.data import DataLoader, Dataset
 
 from atoll.learner.pytorch.data.fingerprint import data_fingerprint
-from atoll.protocol.file_messages import Fingerprint
+from atoll.protocol.data_messages import Fingerprint
 from atoll.syncer.machine.learners.datasets import fingerprint_difference
 
 

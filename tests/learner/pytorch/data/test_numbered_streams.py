@@ -14,7 +14,7 @@ from torch.utils.data import DataLoader, IterableDataset
 from atoll.errors import ConfigError
 from atoll.learner.data.streams import NumberedBatches
 from atoll.learner.pytorch.data.numbering import seeded_pass
-from atoll.protocol.file_messages import NEW_DATA
+from atoll.protocol.data_messages import NEW_DATA
 from atoll.storage.tape.records import SourceLine
 from tests.support.data_fleet import Fleet, Site
 from tests.support.source_kinds import LOADERS, Place

@@ -25,7 +25,7 @@ from torch.utils.data import (
 from atoll.learner.data.leases import Leases
 from atoll.learner.pytorch.data import replay
 from atoll.learner.pytorch.data.order import DataOrder
-from atoll.protocol.file_messages import FilesGranted
+from atoll.protocol.data_messages import DataGranted
 from atoll.protocol.messages import SessionId
 from atoll.storage.tape.data_ledger import DataLedger
 from atoll.storage.tape.data_state import CatalogEntry
@@ -69,7 +69,7 @@ class Learner(Leases):
             planner = RowPlanner(source, ledger.position(1), self.fleet.size, self.fleet.epochs)
             leases = tuple(planner.lease(want, 100) for want in request.wants)
             ledger.feed(LeaseLine(0, self.session, request.number, leases))
-            self.answer = FilesGranted(request.number, leases)
+            self.answer = DataGranted(request.number, leases)
 
     def step(self) -> list[int]:
         batch = next(self.batches)

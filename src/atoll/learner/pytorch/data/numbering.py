@@ -22,7 +22,7 @@ from atoll.learner.data.streams import END, Numbering, no_batches, set_epoch
 from atoll.learner.pytorch.data.adapting import fresh_copy
 from atoll.learner.pytorch.data.fingerprint import Field, fields_of, stable_fingerprint
 from atoll.learner.pytorch.data.stream_files import chain_of, copy_around
-from atoll.protocol.file_messages import StreamLayout
+from atoll.protocol.data_messages import StreamLayout
 
 COMPARED_BATCHES = 16
 OWN_ORDERS = 8

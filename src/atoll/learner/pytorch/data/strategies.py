@@ -24,7 +24,7 @@ from atoll.learner.pytorch.data.reseeding import has_seed, seeds_separate
 from atoll.learner.pytorch.data.samplers import counts_own_rank_only, reorder, rows_of, share
 from atoll.learner.pytorch.data.stream_files import chain_of, files_of
 from atoll.learner.pytorch.data.web_source import reorder_web, web_shuffles
-from atoll.protocol.file_messages import NEW_DATA
+from atoll.protocol.data_messages import NEW_DATA
 from atoll.protocol.messages import Draw
 
 UNDIVIDED = (

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import assert_never
 
-from atoll.protocol.file_messages import FilesRequest
+from atoll.protocol.data_messages import DataRequest
 from atoll.protocol.messages import Announce, Counters, Declare, Leave, RefusalKind, Refuse, Report
 from atoll.protocol.reasons import Reason, ReasonCode
 from atoll.storage.tape.records import MetricsLine, ReportLine
@@ -29,7 +29,7 @@ from atoll.syncer.machine.slots.engine import SlotEngine
 PASSES_PER_TOKEN_MAX = 1000
 """Limit on reported passes over the data per token. A higher claim is false, and would end a run of epochs early."""
 
-TrainingMessage = Report | Announce | Declare | Leave | FilesRequest
+TrainingMessage = Report | Announce | Declare | Leave | DataRequest
 
 
 class TrainingMessages:
@@ -85,7 +85,7 @@ class TrainingMessages:
                 fault = None
             case Leave():
                 fault = self._on_leave(member, message)
-            case FilesRequest():
+            case DataRequest():
                 fault = self._leases.handle_request(member, message)
             case _:
                 assert_never(message)

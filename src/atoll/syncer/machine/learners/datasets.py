@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from atoll.common.limits import COUNT_MAX
-from atoll.protocol.file_messages import (
+from atoll.protocol.data_messages import (
     FLOATS,
     GROWTHS_MAX,
     ONLY_BLOCK,

@@ -11,7 +11,7 @@ import math
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import replace
 
-from atoll.protocol.file_messages import (
+from atoll.protocol.data_messages import (
     PARTS,
     UNREADABLE_MAX,
     FileAccess,

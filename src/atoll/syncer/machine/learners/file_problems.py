@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-from atoll.protocol.file_messages import FileAccess, FilesRequest, Piece, UnreadableFile
+from atoll.protocol.data_messages import DataRequest, FileAccess, Piece, UnreadableFile
 from atoll.protocol.problems import Problem
 from atoll.syncer.machine.learners.file_offers import OwnFiles, may_postpone, may_skip, unread_files
 
@@ -95,7 +95,7 @@ def early_repeats(held: Mapping[OwnFiles, Sequence[Piece]]) -> Problem | None:
     )
 
 
-def unleased_repeats(name: str, request: FilesRequest) -> Problem | None:
+def unleased_repeats(name: str, request: DataRequest) -> Problem | None:
     """Describe a learner that has read many random samples, because it had no lease."""
     share = request.unleased_samples / max(1, request.samples)
     if request.unleased_samples < UNLEASED_SAMPLES_MIN or share < UNLEASED_SHARE_MIN:

@@ -6,7 +6,7 @@ from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import replace
 
-from atoll.protocol.file_messages import FilesRequest, LeaseRequest, Piece, UnreadableFile
+from atoll.protocol.data_messages import DataRequest, LeaseRequest, Piece, UnreadableFile
 from atoll.protocol.problems import Problem, ProblemKind
 from atoll.syncer.machine.context import Context
 from atoll.syncer.machine.learners.file_offers import OwnFiles, unread_files
@@ -34,7 +34,7 @@ class FileWatch:
         self._unleased: dict[str, Problem | None] = {}
         """For each learner's name, its problem with samples that it read without a lease."""
 
-    def review(self, member: Member, request: FilesRequest) -> bool:
+    def review(self, member: Member, request: DataRequest) -> bool:
         """Update the problems after a learner's request. Return whether that learner must wait."""
         self._unleased[member.session.name] = unleased_repeats(member.session.name, request)
         self._unleased = {name: problem for name, problem in self._unleased.items() if self._roster.by_name(name)}

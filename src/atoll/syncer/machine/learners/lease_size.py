@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from atoll.protocol.file_messages import PARTS, FileAccess, LeaseRequest, Source
+from atoll.protocol.data_messages import PARTS, FileAccess, LeaseRequest, Source
 
 LEADS_MIN = 2
 LEADS_MAX = 256

@@ -6,13 +6,13 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from math import ceil
 
-from atoll.protocol.file_messages import (
+from atoll.protocol.data_messages import (
     FILES_MAX,
     NAME_BYTES,
     ONLY_BLOCK,
     PIECES_MAX,
-    FilesGranted,
-    FilesRequest,
+    DataGranted,
+    DataRequest,
     Growth,
     LeaseRequest,
     Piece,
@@ -50,7 +50,7 @@ class DataLeases:
         self._sources = Sources(ctx, roster)
         self._watch = FileWatch(ctx, roster)
 
-    def handle_request(self, member: Member, message: FilesRequest) -> str | None:
+    def handle_request(self, member: Member, message: DataRequest) -> str | None:
         """Record a learner's offsets, and lease pieces to it. Return the fault if the request breaks the protocol."""
         ctx = self._ctx
         held = ctx.data.held.get(member.session)
@@ -63,7 +63,7 @@ class DataLeases:
         refusal = self._sources.register(member, message) if message.sources else None
         if refusal is not None:
             ctx.notice(refusal)
-            ctx.send(member.stream, FilesGranted(message.number, fault=refusal))
+            ctx.send(member.stream, DataGranted(message.number, fault=refusal))
             return None
         if message.unreadable is not None:
             for own in member.data.sources.values():
@@ -71,12 +71,12 @@ class DataLeases:
         if held and message.number == number:  # A repeated request gets the same leases again.
             self._answer(member, message, held.granted)
         elif any(want.key not in member.data.sources for want in message.wants):
-            ctx.send(member.stream, FilesGranted(message.number, needs_sources=True))
+            ctx.send(member.stream, DataGranted(message.number, needs_sources=True))
         else:
             self._grant(member, message)
         return None
 
-    def _grant(self, member: Member, message: FilesRequest) -> None:
+    def _grant(self, member: Member, message: DataRequest) -> None:
         """Choose a learner's new leases, and send them once they are on the tape."""
         ctx = self._ctx
         leases = tuple(self._leases(member, message.wants))
@@ -88,10 +88,10 @@ class DataLeases:
         self._answer(member, message, leases, skipped_passes)
 
     def _answer(
-        self, member: Member, message: FilesRequest, leases: tuple[tuple[Piece, ...], ...], skipped_passes: float = 0.0
+        self, member: Member, message: DataRequest, leases: tuple[tuple[Piece, ...], ...], skipped_passes: float = 0.0
     ) -> None:
         must_wait = self._watch.review(member, message)
-        answer = FilesGranted(
+        answer = DataGranted(
             message.number,
             leases,
             needs_sources=not member.data.sources and not leases,
@@ -170,7 +170,7 @@ class DataLeases:
         return LeasePlanner(ledger, own, others, readers, ctx.config.order_id, held)
 
 
-def _request_fault(message: FilesRequest, number: int) -> str | None:
+def _request_fault(message: DataRequest, number: int) -> str | None:
     """Return how a request breaks the protocol, or None. `number` is the number of the previous request."""
     if message.number < max(1, number):  # Numbers may be skipped, because a crash can lose tape lines.
         return f"it asked for data with number {message.number} after {number}"

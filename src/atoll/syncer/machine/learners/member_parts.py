@@ -11,7 +11,7 @@ from typing import NamedTuple
 from atoll.common.state_machine import Average
 from atoll.method.weighting import Work
 from atoll.protocol.config import STEPS_MAX, RunConfig
-from atoll.protocol.file_messages import DataSet
+from atoll.protocol.data_messages import DataSet
 from atoll.protocol.initial_weights import UNKNOWN_WEIGHTS, InitialWeights
 from atoll.protocol.messages import Outcome, Report
 from atoll.protocol.reasons import NO_REASON, Reason

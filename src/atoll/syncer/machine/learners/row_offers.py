@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from dataclasses import replace
 
-from atoll.protocol.file_messages import LEASE_PIECES_MAX, ONLY_BLOCK, ROWS_MAX, LeaseRequest, Piece
+from atoll.protocol.data_messages import LEASE_PIECES_MAX, ONLY_BLOCK, ROWS_MAX, LeaseRequest, Piece
 from atoll.storage.tape.data_ledger import Position
 from atoll.storage.tape.data_state import CatalogEntry
 from atoll.syncer.machine.context import Context

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from atoll.protocol.file_messages import (
+from atoll.protocol.data_messages import (
     FILES_MAX,
     NAME_BYTES,
     SOURCES_MAX,
+    DataRequest,
     DataSet,
-    FilesRequest,
     Source,
     joined_names,
     names_in,
@@ -39,7 +39,7 @@ class Sources:
         self._reported: set[tuple[int, int]] = set()
         """Lists of files that were seen before and need no notice, as (source number, sum of the names' hashes)."""
 
-    def register(self, member: Member, message: FilesRequest) -> str | None:
+    def register(self, member: Member, message: DataRequest) -> str | None:
         """Find or add each of a learner's sources. Return the reason if the learner must be refused."""
         is_first_request = message.number == 1 and member.session not in self._ctx.data.held
         refusal = self._compare_with_others(member, message.sources) if is_first_request else None

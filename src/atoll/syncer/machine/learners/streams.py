@@ -5,7 +5,7 @@ The catalog keeps each stream's layout and first batches, so the check also cove
 
 from __future__ import annotations
 
-from atoll.protocol.file_messages import NEW_DATA, ROWS_MAX, DataSet, StreamLayout
+from atoll.protocol.data_messages import NEW_DATA, ROWS_MAX, DataSet, StreamLayout
 from atoll.storage.tape.data_ledger import DataLedger
 from atoll.storage.tape.data_state import CatalogEntry
 from atoll.syncer.machine.learners.datasets import INDEPENDENT, fingerprint_difference

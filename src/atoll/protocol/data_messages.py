@@ -42,6 +42,8 @@ ROWS_MAX = 2**40
 ONLY_BLOCK = 0
 """Name of a data set's block."""
 GROWTHS_MAX = 16
+GOLDEN = (5**0.5 - 1) / 2
+"""Multiples of this number, modulo 1, spread evenly. That assigns the samples of a file to its parts."""
 FINGERPRINT_ROWS = 32
 FIELDS_MAX = 16
 FIELD_LENGTH_MAX = 40
@@ -206,7 +208,7 @@ class UnreadableFile(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class FilesRequest:
+class DataRequest:
     """Reports how far the leased pieces are read, and asks for more."""
 
     number: int
@@ -227,8 +229,8 @@ class FilesRequest:
 
 
 @dataclass(frozen=True, slots=True)
-class FilesGranted:
-    """Answer to FilesRequest, with one lease for each entry of its `wants`. A lease is empty if no file is free."""
+class DataGranted:
+    """Answer to DataRequest, with one lease for each entry of its `wants`. A lease is empty if no file is free."""
 
     number: int
     leases: Annotated[tuple[Lease, ...], Meta(max_length=PIECES_MAX)] = ()
