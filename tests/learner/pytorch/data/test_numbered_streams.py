@@ -35,9 +35,67 @@ class Numbers(IterableDataset):
         return count(self.first)
 
 
+class Rows(IterableDataset):
+    def __iter__(self) -> Iterator[int]:
+        return iter(range(100))
+
+
 class RandomNumbers(IterableDataset):
     def __iter__(self) -> Iterator[int]:
         return (random.randrange(10**9) for _ in count())
+
+
+class Node:
+    """An iterator that can be reset, like torchdata's nodes."""
+
+    def __init__(self, source: Node | None = None) -> None:
+        self.source = source
+
+    def reset(self) -> None:
+        if self.source is None:
+            self.batches = ([row] for row in range(100))
+        else:
+            self.source.reset()
+
+    def __iter__(self) -> Node:
+        return self
+
+    def __next__(self) -> list[int]:
+        return next(self.batches if self.source is None else self.source)
+
+
+class NodeLoader:
+    """Like torchdata's loaders, it begins its next pass early if it is asked for its state before the first."""
+
+    def __init__(self) -> None:
+        self.root = Node(Node())
+        self.is_started = False
+
+    def state_dict(self) -> None:
+        self.root.reset()
+        self.is_started = True
+
+    def __iter__(self) -> Node:
+        if not self.is_started:
+            self.root.reset()
+        self.is_started = False
+        return self.root
+
+
+class StatefulLoader(DataLoader):
+    """Has the attributes of torchdata's StatefulDataLoader."""
+
+    _initial_iter_for_state_dict = False
+
+    def state_dict(self) -> None:
+        self._iterator = self._get_iterator()
+        self._initial_iter_for_state_dict = True
+
+    def __iter__(self) -> Any:
+        if not self._initial_iter_for_state_dict:
+            self._iterator = self._get_iterator()
+        self._initial_iter_for_state_dict = False
+        return self._iterator
 
 
 def site_with(fleet: Fleet, first: int = 0) -> Site:
@@ -57,6 +115,23 @@ def test_other_batches__are_refused__after_the_first_site_and_the_syncer_are_gon
     assert "is new to the run" in fleet.notices[-1]
     monkeypatch.delenv(NEW_DATA)
     assert site_with(fleet, 500).rows()[0] > 503
+
+
+@pytest.mark.parametrize("saved_at", [0, 30])
+@pytest.mark.parametrize("make", [NodeLoader, lambda: StatefulLoader(Rows(), 1)], ids=["nodes", "stateful"])
+def test_saving_the_loaders_state__changes_no_pass(make, saved_at: int) -> None:
+    loader = make()
+    site = Site(Fleet(), lambda: loader)
+    rows = site.rows(saved_at)
+    loader.state_dict()
+    rows += site.rows(300 - saved_at)
+    assert rows == 3 * list(range(100))
+
+
+def test_a_generator_without_state__is_not_copied() -> None:
+    stream = Numbers()
+    stream.generator = random.SystemRandom()
+    assert Site(Fleet(), lambda: DataLoader(stream, 4)).rows() == [0, 1, 2, 3]
 
 
 def test_a_script_that_switches_streams__keeps_a_position_in_each() -> None:

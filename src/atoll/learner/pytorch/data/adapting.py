@@ -6,6 +6,7 @@ import copy
 import os
 import random
 import zlib
+from collections.abc import Iterable, Iterator
 from typing import Any
 
 import numpy as np
@@ -13,6 +14,7 @@ import torch
 from torch.utils.data import IterableDataset
 
 GENERATORS = (random.Random, np.random.Generator, np.random.RandomState, torch.Generator)
+STREAMS = (IterableDataset, Iterator)
 
 
 def file_label(file: Any) -> str:
@@ -32,26 +34,46 @@ def copy_with(original: Any, **changes: Any) -> Any:
     return duplicate
 
 
-def fresh_copy(part: Any, depth: int = 4) -> Any:
+def fresh_copy(part: Any) -> Any:
     """Return a copy of a loader or a stream with its own counters, lists and generators, but with the same data.
 
-    Streams inside it are copied too, down to `depth` levels. An object that cannot be copied safely is returned as it
-    is: a copy's `__del__` would close the original's files.
+    Streams and iterators inside it are copied too. An object that cannot be copied safely is returned as it is: a
+    copy's `__del__` would close the original's files.
     """
+    return _copy_stream(part, {})
+
+
+def _copy_stream(part: Any, copies: dict[int, Any]) -> Any:
+    """Copy one stream. `copies` has the earlier copies by their original's id, because streams may form a cycle."""
+    if id(part) in copies:
+        return copies[id(part)]
     if hasattr(type(part), "__del__") or (hasattr(part, "__slots__") and part.__slots__):
         return part
     try:
-        state = {name: _copy_state(value, depth) for name, value in vars(part).items()}
-        return copy_with(part, **state)
+        duplicate = copy_with(part)
     except TypeError:  # The class is implemented in C.
         return part
+    copies[id(part)] = duplicate
+    vars(duplicate).update({name: _copy_state(value, copies) for name, value in vars(part).items()})
+    return duplicate
 
 
-def _copy_state(value: Any, depth: int) -> Any:
+def _copy_state(value: Any, copies: dict[int, Any]) -> Any:
     if isinstance(value, GENERATORS):
-        return copy.deepcopy(value)
-    if depth and isinstance(value, IterableDataset):
-        return fresh_copy(value, depth - 1)
-    if type(value) is list and value and isinstance(value[0], IterableDataset):
-        return [_copy_state(stream, depth) for stream in value]
+        return _copy_generator(value)
+    if isinstance(value, STREAMS):
+        return _copy_stream(value, copies)
+    if type(value) is list and _begins_with_stream(value):
+        return [_copy_state(stream, copies) for stream in value]
+    if type(value) is dict and _begins_with_stream(value.values()):
+        return {name: _copy_state(stream, copies) for name, stream in value.items()}
     return value.copy() if type(value) in (list, dict, set) else value
+
+
+def _copy_generator(generator: Any) -> Any:
+    has_state = not isinstance(generator, random.SystemRandom)
+    return copy.deepcopy(generator) if has_state else generator
+
+
+def _begins_with_stream(values: Iterable[Any]) -> bool:
+    return isinstance(next(iter(values), None), STREAMS)

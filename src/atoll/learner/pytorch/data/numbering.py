@@ -128,14 +128,18 @@ def find_numbering(loader: Any, trial: Any, first: Start, seed: int, leases: Lea
     second = read_start(seeded_pass(trial))
     if not first and not second:
         raise no_batches(loader)
+    unread = copy_loader(loader)  # The script may change its loader later, if only by saving its state.
     if leases.agree(_are_same(first, second)):
-        return Numbering(partial(_open_copy, loader, seed), stable_fingerprint(first, second), layout)
+        # If the script has already started its loader, all copies may continue that one pass.
+        is_unstarted = leases.agree(_are_same(first, read_start(_open_copy(unread, 0, 0))))
+        template = unread if is_unstarted else copy_loader(trial)
+        return Numbering(partial(_open_copy, template, seed), stable_fingerprint(first, second), layout)
     third = read_start(seeded_pass(trial))
     if leases.agree(_are_same(second, third)):  # The script has restored a position, which only the first pass used.
         return Numbering(partial(_open_copy, copy_loader(trial), seed), stable_fingerprint(second, third), layout)
-    of_new_copy = read_start(_open_copy(loader, 0, 0))
+    of_new_copy = read_start(_open_copy(unread, 0, 0))
     if leases.agree(_are_same(first, of_new_copy)):
-        return Numbering(partial(_open_counting_copy, loader, seed), stable_fingerprint(first, of_new_copy), layout)
+        return Numbering(partial(_open_counting_copy, unread, seed), stable_fingerprint(first, of_new_copy), layout)
     one_way = layout._replace(is_one_way=True)
     return Numbering(_OneWayPasses(trial, seed).open, stable_fingerprint(third, third), one_way)
 

@@ -98,6 +98,8 @@ def copy_around(outer_parts: list[Any], dataset: Any) -> Any:
         part = _copy_around(outer, part)
         if "persistent_workers" in vars(part):
             vars(part).update(persistent_workers=False, _iterator=None)
+        if "_initial_iter_for_state_dict" in vars(part):  # torchdata's loader would expect its `_iterator`.
+            part._initial_iter_for_state_dict = False
     return part
 
 
