@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 from collections.abc import Iterator
 from itertools import count
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -43,6 +44,18 @@ class Rows(IterableDataset):
 class RandomNumbers(IterableDataset):
     def __iter__(self) -> Iterator[int]:
         return (random.randrange(10**9) for _ in count())
+
+
+class SharedPosition(IterableDataset):
+    """Keeps its position where a copy shares it."""
+
+    def __init__(self, position: int = 0) -> None:
+        self.state = SimpleNamespace(position=position)
+
+    def __iter__(self) -> Iterator[int]:
+        while True:
+            self.state.position += 1
+            yield self.state.position
 
 
 class Node:
@@ -115,6 +128,15 @@ def test_other_batches__are_refused__after_the_first_site_and_the_syncer_are_gon
     assert "is new to the run" in fleet.notices[-1]
     monkeypatch.delenv(NEW_DATA)
     assert site_with(fleet, 500).rows()[0] > 503
+
+
+def test_a_restored_one_way_stream__is_refused__once_two_sites_have_begun_alike() -> None:
+    fleet = Fleet(2)
+    rows = [row for _ in range(2) for row in Site(fleet, lambda: DataLoader(SharedPosition(), 4)).rows(30)]
+    restarted(fleet.bench)
+    with pytest.raises(ConfigError, match="do not restore"):
+        Site(fleet, lambda: DataLoader(SharedPosition(100), 4)).step()
+    assert Site(fleet, lambda: DataLoader(SharedPosition(), 4)).rows()[0] > max(rows)
 
 
 @pytest.mark.parametrize("saved_at", [0, 30])

@@ -21,7 +21,7 @@ from atoll.syncer.machine.context import Context
 from atoll.syncer.machine.learners.datasets import DataSets, describe_change
 from atoll.syncer.machine.learners.file_offers import OwnFiles
 from atoll.syncer.machine.learners.members import Member, Roster
-from atoll.syncer.machine.learners.streams import describe_own_order, find_stream, stream_refusal
+from atoll.syncer.machine.learners.streams import confirm_order, describe_own_order, find_stream, stream_refusal
 
 CATALOG_FILES_MAX = 2 * FILES_MAX
 CATALOG_SOURCES_MAX = 2 * SOURCES_MAX
@@ -45,6 +45,8 @@ class Sources:
         refusal = self._compare_with_others(member, message.sources) if is_first_request else None
         if refusal is not None:
             return refusal
+        if is_first_request:
+            self._confirm_stream(message.sources)
         member.data.sources = {}
         has_data = bool(self._ctx.data.catalog)
         matches = [(source, self._match_scores(source)) for source in message.sources]
@@ -83,6 +85,16 @@ class Sources:
             if source.dataset is not None:
                 return self._datasets.compare_with_others(member, source.dataset)
         return self._compare_with_founders(member, sources)
+
+    def _confirm_stream(self, sources: Sequence[Source]) -> None:
+        """Record that a new session begins with the batches of a known one-way stream, if it does."""
+        ledger = self._ctx.data
+        for source in sources:
+            if source.dataset is None or not source.dataset.is_one_way:
+                continue
+            known = find_stream(ledger, source.dataset)
+            if known is not None and (confirmed := confirm_order(ledger, known)) != known:
+                self._ctx.write(SourceLine(self._ctx.now_ns, confirmed))
 
     def _register_dataset(self, member: Member, dataset: DataSet, *, should_report: bool) -> int | None:
         """Return the number of a data set, after adding it to the catalog if it is new; None if it does not fit."""

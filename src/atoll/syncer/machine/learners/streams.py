@@ -24,7 +24,7 @@ def find_stream(ledger: DataLedger, dataset: DataSet) -> CatalogEntry | None:
 def stream_refusal(ledger: DataLedger, name: str, dataset: DataSet) -> str | None:
     """Return why a learner must not begin with this stream, if it must not.
 
-    A one-way stream may be random, so other batches than the run's are no mistake.
+    A one-way stream may be random, so other batches than the run's are no mistake before `confirm_order`.
     """
     assert dataset.layout is not None
     if not dataset.is_strict or not dataset.is_first or find_stream(ledger, dataset) is not None:
@@ -50,6 +50,17 @@ def stream_refusal(ledger: DataLedger, name: str, dataset: DataSet) -> str | Non
         f"data, seed and num_workers ({layouts[0].workers}) at all sites, and do not restore the loader's position. "
         f"{ON_PURPOSE}"
     )
+
+
+def confirm_order(ledger: DataLedger, source: CatalogEntry) -> CatalogEntry:
+    """Return the entry of a stream with whose batches a new session begins too.
+
+    Such a stream is not random, so the catalog no longer lists it as one-way. A site with other batches has probably
+    restored its position. It would read the run's order again, and no estimate for independent orders would show that.
+    """
+    if source.layout is None or not _is_begun(ledger, source):
+        return source
+    return source._replace(layout=source.layout._replace(is_one_way=False))
 
 
 def describe_own_order(name: str) -> str:
