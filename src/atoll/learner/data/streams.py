@@ -127,8 +127,10 @@ class NumberedBatches:
         self._skip_to(index)
         if self._next_batch is not END:
             return self._take()
-        is_beyond_first_pass = index >= self.pass_length
-        return self.batch_at(number if is_beyond_first_pass else number - self._next_index)
+        if index >= self.pass_length:  # The first pass has just ended, so the number is in a later one.
+            return self.batch_at(number)
+        first_number = number - index
+        return self.batch_at(first_number + index % self._next_index)
 
     def _begin_pass(self, number: int) -> None:
         self._pass_number = number

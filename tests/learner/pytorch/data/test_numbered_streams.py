@@ -221,6 +221,11 @@ def test_a_number__is_the_same_batch_in_any_order__also_if_passes_differ_in_leng
     assert [numbered.batch_at(n) for n in numbers] == [(n // 10, n % 10 % lengths[n // 10]) for n in numbers]
 
 
+def test_a_far_shorter_pass__is_repeated() -> None:
+    numbered = NumberedBatches(lambda number: iter(range(2 if number else 5000)))
+    assert numbered.batch_at(9999) == 1
+
+
 def test_a_stream_between_the_epochs_over_rows__is_a_validation() -> None:
     site = Site(Fleet(epochs=2), lambda: DataLoader(range(1000), 4))
     site.rows(5)
