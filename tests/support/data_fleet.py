@@ -46,6 +46,8 @@ class Site:
         self.fleet = fleet
         self.name = f"s{len(fleet.sites)}"
         self.is_online = True
+        self.counters = fleet.bench.counters(0)
+        """The counters of its newest report. A `Leave` with lower ones would be a fault."""
         fleet.sites.append(self)
         with fleet.lock:
             fleet.bench.join(self.name)
@@ -174,7 +176,7 @@ class Site:
         self._leave(())
 
     def _leave(self, read: tuple[Piece, ...]) -> None:
-        leave = Leave(Reason(ReasonCode.LEFT), self.fleet.bench.counters(0), Timings(), read=read)
+        leave = Leave(Reason(ReasonCode.LEFT), self.counters, Timings(), read=read)
         with self.fleet.lock:
             self.is_online = False
             self.fleet.bench.receive_from(self.name, leave)

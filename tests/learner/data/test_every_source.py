@@ -91,7 +91,8 @@ class ReportingSite(Site):
         self.leader.files.send_offsets()
         self.leader.poll()
         bench = self.fleet.bench
-        bench.receive_from(self.name, Report(bench.counters(1), passes=self.passes, draw=self.leader.draw))
+        self.counters = bench.counters(1)
+        bench.receive_from(self.name, Report(self.counters, passes=self.passes, draw=self.leader.draw))
 
 
 def _in_own_process(loop: Iterator[Any], leases: Leases) -> Iterator[Any]:
